@@ -15,8 +15,8 @@ EXIT_STOPPED = 75  # the status of a run that has saved its state after a signal
 LOST_AT_KILL = 200_000  # µs; a process sends its events every 0.1 s, and the writer needs as long again
 SLOW_LINK = 3  # how many times slower than the fast links
 SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an asynchronous method
-IN_SLOWDOWNS = 0.75  # share of a slow rank's extra time that must lie in its slowdowns, or else it counts as slow throughout
-MAX_RANGES = 3  # of steps that a finding lists
+IN_SLOWDOWNS = 0.75  # a finding names steps only if they account for this fraction of the rank's extra time
+MAX_RANGES = 3  # a finding lists at most this many ranges of steps
 LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
 SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
 IN_A_PROGRAM = {"--sync": "pass the method to `tutti_torch.synchronize()` or `Synchronizer`",
@@ -92,41 +92,40 @@ def early_end(trace):
 
 
 def distinct_slowdowns(trace):
-    """Maps pids to their extra time in slowdowns. Leaves out ranks whose slowdowns may be chance, given the jitter of their other steps."""
+    """Maps pids to the extra compute time of their slowdowns, if these are well above the jitter of their other steps."""
     extra = {}
     for pid, slowdowns in trace.slowdowns.items():
         outside = dict(trace.excess[pid])
-        inside = [outside.pop(number) for slowdown in slowdowns for number in slowdown]
+        inside = [outside.pop(number) for number in slowdowns.lags]
         if not outside or quantiles(inside)[0] > 3 * fmean(map(abs, outside.values())):
             extra[pid] = sum(inside)
     return extra
 
 
 def slow_ranks(trace):
-    """Maps the ranks that work notably longer than the typical one to their slowdowns, or to [] if they are slow throughout."""
+    """Maps the ranks that work notably longer than the typical one to their Slowdowns, or to None if they are slow throughout."""
     means = {pid: fmean(excess.values()) for pid, excess in trace.excess.items()}
     typical = median_low(means.values())
     in_slowdowns = distinct_slowdowns(trace)
+    # Ranks that are slow in turn may all have the same mean, so the threshold applies to the sum of their slowdowns.
+    are_costly, worst = sum(in_slowdowns.values()) >= NOTABLE_CAUSE * trace.total, max(in_slowdowns.values(), default=0)
     slow = {}
     for pid, excess in trace.excess.items():
         longer = means[pid] - typical
         # If all ranks jitter, one of them has the highest mean by chance.
         standard_error = math.sqrt(fmean((time - means[pid]) ** 2 for time in excess.values()) / len(excess))
         if longer * len(excess) >= NOTABLE_CAUSE * trace.total and longer >= 4 * standard_error:
-            slow[pid] = []
-        if pid not in in_slowdowns:
-            continue
-        # Ranks that are slow in turn may all have the same mean, so slowdowns count by what they cost together.
-        if pid in slow or (sum(in_slowdowns.values()) >= NOTABLE_CAUSE * trace.total and in_slowdowns[pid] >= max(in_slowdowns.values()) / 4):
-            has_normal_steps = len(excess) - sum(map(len, trace.slowdowns[pid])) >= SHORTEST_SLOWDOWN
-            slow[pid] = trace.slowdowns[pid] if has_normal_steps and in_slowdowns[pid] >= IN_SLOWDOWNS * sum(excess.values()) else []
+            slow[pid] = None
+        if pid in in_slowdowns and (pid in slow or (are_costly and in_slowdowns[pid] >= worst / 4)):
+            has_normal_steps = len(excess) - len(trace.slowdowns[pid].lags) >= SHORTEST_SLOWDOWN
+            slow[pid] = trace.slowdowns[pid] if has_normal_steps and in_slowdowns[pid] >= IN_SLOWDOWNS * sum(excess.values()) else None
     return slow
 
 
-def in_steps(slowdowns):
-    """Returns "in steps 10 to 29 and 70 to 89". Slowdowns that overlap or adjoin are merged."""
+def in_steps(*slowdowns):
+    """Formats Slowdowns as "in steps 10 to 29 and 70 to 89". Overlapping and adjacent ranges are merged."""
     ranges = []
-    for first, last in sorted((min(slowdown), max(slowdown)) for slowdown in slowdowns):
+    for first, last in sorted(steps for own in slowdowns for steps in own.ranges):
         if ranges and first <= ranges[-1][1] + 1:
             ranges[-1][1] = max(last, ranges[-1][1])
         else:
@@ -148,9 +147,9 @@ def subject(trace, pids):
 
 
 def slow_title(trace, slowdowns):
-    """`slowdowns` maps the slow ranks to their slowdowns, or to [] if they are slow throughout."""
+    """`slowdowns` maps the slow ranks to their Slowdowns, or to None if they are slow throughout."""
     title = f"{subject(trace, list(slowdowns))} {'is' if len(slowdowns) == 1 else 'are'} slow"
-    return f"{title} {in_steps(slowdown for own in slowdowns.values() for slowdown in own)}" if all(slowdowns.values()) else title
+    return f"{title} {in_steps(*slowdowns.values())}" if all(slowdowns.values()) else title
 
 
 def slow_advice(trace, pids):
@@ -161,10 +160,9 @@ def slow_advice(trace, pids):
 
 def slow_rounds(trace, slowdowns):
     """Returns (round, its slow ranks, its other ranks) for the rounds that have both. An elastic run or a subgroup may lack either."""
-    numbers = {pid: {number for slowdown in own for number in slowdown} or trace.rounds for pid, own in slowdowns.items()}
     rounds = []
     for number, ranks in trace.rounds.items():
-        behind = {pid for pid in slowdowns if pid in ranks and number in numbers[pid]}
+        behind = {pid for pid, own in slowdowns.items() if pid in ranks and (own is None or number in own.lags)}
         if behind and ranks.keys() - behind:
             rounds.append((number, behind, ranks.keys() - behind))
     return rounds
@@ -174,7 +172,7 @@ def waiting_of_others(trace, pids):
     """Returns how long a typical rank apart from `pids` has waited in the whole run, for any reason."""
     if not trace.steps:
         return fmean(trace.in_collectives[pid] for pid in trace.excess if pid not in pids)
-    # Members come and go, so each step has its own mean. If all ranks are slow at times, the one that waits longest counts.
+    # Average per step, since the membership may change. If every rank of a step is in `pids`, take the longest wait.
     total = 0
     for ranks in trace.steps.values():
         others = [step.synchronize for pid, step in ranks.items() if pid not in pids]
@@ -265,9 +263,9 @@ def slow_asynchronous_rank(trace):
     slowdowns, lags = {}, {}
     for pid, own in times.items():
         if medians[pid] > SLOW_GRADIENT * usual:
-            slowdowns[pid], lags[pid] = [], dict.fromkeys(own, medians[pid] - usual)
+            slowdowns[pid], lags[pid] = None, dict.fromkeys(own, medians[pid] - usual)
         elif found := slowdowns_of({number: time - usual for number, time in own.items()}, (SLOW_GRADIENT - 1) * usual):
-            slowdowns[pid], lags[pid] = found, {number: lag for slowdown in found for number, lag in slowdown.items()}
+            slowdowns[pid], lags[pid] = found, found.lags
     if not lags:
         return None
     pids = sorted(lags, key=trace.ranks.get)

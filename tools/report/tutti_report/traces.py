@@ -21,6 +21,7 @@ Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents o
 Pause = namedtuple("Pause", "start end")  # no rank is in a step
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
 Stall = namedtuple("Stall", "length is_freeze is_checkpoint")  # time by which a rank has worked longer than usual in one round
+Slowdowns = namedtuple("Slowdowns", "ranges lags")  # [(first step, last step)] in which a rank is slow, and {step: smoothed lag} for those steps
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
@@ -29,7 +30,7 @@ MIN_MESSAGES = 8  # from which a link has a rate
 STALL_FACTOR = 3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
 SHORTEST_STALL = 50_000
 SHORTEST_SLOWDOWN = 8  # steps; shorter runs of slow steps are treated as stalls
-SLOWDOWN_LAG = 0.25  # share of the usual work by which a rank is behind during a slowdown
+SLOWDOWN_LAG = 0.25  # a slow step exceeds the median rank's compute time by at least this fraction of the usual one
 QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
 
@@ -114,24 +115,30 @@ def overlap(intervals, start, end):
     return sum(max(0, min(end, last) - max(start, first)) for first, last in nearby)
 
 
+def median_filter(values, width):
+    """Replaces each value by the median of a centered window. Near the ends, the window is shifted so that it keeps its width."""
+    starts = (min(max(0, index - width // 2), len(values) - width) for index in range(len(values)))
+    return [median_low(values[start:start + width]) for start in starts]
+
+
 def slowdowns_of(lags, min_lag):
-    """Returns the stretches of steps in which a rank is consistently more than `min_lag` behind, each as {step: smoothed lag}.
+    """Returns the Slowdowns in which a rank is consistently more than `min_lag` behind, or None if there are none.
 
     `lags` maps step numbers, in order, to the rank's compute time minus that of the median rank.
     """
-    numbers, values, width = list(lags), list(lags.values()), 2 * SHORTEST_SLOWDOWN - 1
-    if len(values) < width:
-        return []
-    # A running median of this width removes stalls, but keeps SHORTEST_SLOWDOWN slow steps in a row.
-    medians = [median_low(values[start:start + width]) for start in range(len(values) - width + 1)]
-    smoothed = medians[:1] * (width // 2) + medians + medians[-1:] * (width // 2)
-    slowdowns = []
+    width = 2 * SHORTEST_SLOWDOWN - 1  # filters out stalls, but keeps SHORTEST_SLOWDOWN slow steps in a row
+    if len(lags) < width:
+        return None
+    numbers, values = list(lags), list(lags.values())
+    smoothed = median_filter(values, width)
+    found = Slowdowns([], {})
     for is_behind, indices in groupby(range(len(values)), key=lambda index: smoothed[index] > min_lag):
-        # Next to a slowdown, the median picks the largest of the normal steps. So the stretch is trimmed to steps that are slow themselves.
+        # With jitter, the filter can widen a slowdown. Trim it so that its first and last steps are slow themselves.
         slow = [index for index in indices if is_behind and values[index] > min_lag]
         if len(slow) >= SHORTEST_SLOWDOWN and quantiles(values[slow[0]:slow[-1] + 1])[0] > min_lag:
-            slowdowns.append({numbers[index]: smoothed[index] for index in range(slow[0], slow[-1] + 1)})
-    return slowdowns
+            found.ranges.append((numbers[slow[0]], numbers[slow[-1]]))
+            found.lags.update((numbers[index], smoothed[index]) for index in range(slow[0], slow[-1] + 1))
+    return found if found.ranges else None
 
 
 def trainings_of(events):
@@ -469,7 +476,7 @@ class Trace:
 
     @cached_property
     def rounds(self):
-        """Maps each step number, or without steps each collective, to {pid: (time of its own work, time of its arrival)}.
+        """Maps rounds to {pid: (compute time, arrival time)}. A round is a step, or a collective if the trace has no steps.
 
         Slow ranks are found by their work, not by their arrival: a rank behind a slow link arrives last, too, because it got
         the previous result last. Before a collective, the work is the time since the rank was last in one.
@@ -534,7 +541,7 @@ class Trace:
         """Tells whether a RankStep has a checkpoint that can explain its stall.
 
         A C++ program saves between two steps, so most of the stall must lie there. In PyTorch, the time between steps is a part of the
-        next gradient, and so is the checkpoint; then most of the stall must come after its start.
+        next gradient, and so is the checkpoint. It can explain the stall only if at least half that time remains after it begins.
         """
         end = step.start + step.work + step.synchronize
         return any(step.start < time < step.gradient_end - stall / 2 or (step.absence > stall / 2 and step.start <= time <= end)
@@ -547,7 +554,7 @@ class Trace:
 
     @cached_property
     def slowdowns(self):
-        """Maps pids to the result of slowdowns_of(), if it is not empty. Empty if the program has no steps."""
+        """Maps the pids of ranks that have Slowdowns to these. Empty if the program has no steps."""
         lags = defaultdict(dict)
         for number, ranks in self.steps.items():
             for pid, step in ranks.items():
@@ -561,7 +568,7 @@ class Trace:
     def _delays(self):
         """Returns `excess` and `stalls`."""
         excess, stalls = defaultdict(dict), defaultdict(list)
-        lags = {(pid, number): lag for pid, own in self.slowdowns.items() for slowdown in own for number, lag in slowdown.items()}
+        lags = {(pid, number): lag for pid, slowdowns in self.slowdowns.items() for number, lag in slowdowns.lags.items()}
         # Without steps, most rounds may have hardly any work, and say nothing about the speed of a rank.
         usual = {pid: weighted_median((ranks[pid][0], self.typical_work[number]) for number, ranks in self.rounds.items() if pid in ranks)
                  for pid in {pid for ranks in self.rounds.values() for pid in ranks}}
