@@ -21,8 +21,8 @@ namespace {
 
 constexpr std::size_t long_bytes = 4 << 20;
 
-/// Returns the median time per call in seconds. After one warm-up call, it times `samples` batches of `calls`
-/// calls each.
+/// Returns the seconds per call: the median of `samples` measurements, each averaged over `calls` calls.
+/// One warm-up call is not timed.
 template <class Call>
 double median_of(const base::Clock& clock, int samples, int calls, const Call& call) {
   call();

@@ -139,7 +139,7 @@ def site(device, folder, role):
         distributed.init_process_group("cpu:tutti,cuda:nccl" if device.type == "cuda" else "tutti")
         fully_shard(model, mesh=distributed.init_device_mesh(device.type, (distributed.get_world_size(),)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
-    # expected_ranks waits 10 s. On a busy machine torchrun starts the survivor later than that, and the victim would train alone.
+    # A barrier between both jobs. Membership waits only 10 s for the other member, and torchrun can take longer on a busy machine.
     (folder / f"{role} is ready").touch()
     wait_until(lambda: len(list(folder.glob("* is ready"))) == 2, timeout=400)
     members = tutti_torch.Membership(str(folder / "store"), expected_ranks=2)

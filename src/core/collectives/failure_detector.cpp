@@ -21,7 +21,8 @@ constexpr Seconds time_to_answer{0.4};
 /// that it sent before its end may still arrive.
 constexpr Seconds time_for_last_messages{0.1};
 
-/// Serializes a failure for the text of a `closed` message: one digit for its kind, then the error message.
+/// Encodes a failure as the payload of a `closed` message. Format: ControlMessage::Kind as one decimal digit,
+/// followed by the error message.
 std::string encode_failure(const ControlMessage& failure) {
   return fmt::format("{}{}", static_cast<int>(failure.kind), failure.text);
 }

@@ -52,9 +52,9 @@ class FailureBoard : private base::NonCopyable {
 /// - The first failure that a rank learns of is final. Every later collective fails with it, because ranks
 ///   may disagree about which operations completed.
 /// - A rank reports a failure before it throws, so its peers can name the cause rather than its exit.
-/// - A rank that learns of a failure publishes it in shared memory (see FailureBoard), and includes it in its
-///   `closed` message. Messages from different senders are not ordered, so a peer may receive `closed` before
-///   the original error, and would otherwise blame the wrong rank.
+/// - A rank that learns of a failure propagates it, through shared memory (FailureBoard) and in its `closed`
+///   message. That message may overtake the original error report, which comes from another sender. Without
+///   the error in it, a peer would mistake this rank's exit for the root cause.
 ///
 /// Callers must hold the progress lock.
 class FailureDetector {

@@ -35,8 +35,8 @@ struct CollectiveCost {
   double shares = 1;
 };
 
-/// Collective. Each rank runs `call` repeatedly and takes its median duration. Returns the largest of these
-/// medians, in seconds.
+/// Benchmarks `call`, and returns the median time of the slowest rank, in seconds. All ranks must call this
+/// function, and all get the same result.
 double agreed_time(Communicator& communicator, const base::Clock& clock, int times,
                    const std::function<void()>& call);
 

@@ -62,9 +62,10 @@ class WrongOperationError : public MismatchError {
 
 /// A control message. It travels independently of operations.
 ///
-/// Most kinds tell all ranks why an operation failed. A rank sends `closed` to all ranks when it destroys its
-/// communicator, with its next unused sequence number in `sequence`, and the communicator's error, if any, in
-/// `text`. `inquiry` and `answer` are a request and its reply between two ranks; see FailureDetector.
+/// - `mismatch`, `peer_lost` and `timeout` broadcast the reason why an operation failed.
+/// - `closed` is broadcast when a rank destroys its communicator. `sequence` is the number that its next
+///   operation would have had. If the communicator had failed, `text` contains the error.
+/// - `inquiry` and `answer` are the point-to-point request and reply of the FailureDetector.
 struct ControlMessage {
   enum class Kind : std::uint8_t {
     mismatch,

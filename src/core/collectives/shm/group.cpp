@@ -131,8 +131,8 @@ std::optional<transport::ControlMessage> Group::find_failure(std::uint32_t seque
   using Kind = transport::ControlMessage::Kind;
   for (Rank r = 0; r < ranks_; ++r) {
     const RankStatus& status = of(r).status;
-    // Read the closed flag first. A rank sets it last, with a release store, so once it is set, the error and
-    // the call count that are read below are final.
+    // Load order matters: a rank stores its error and its call count, and then sets `closed` with release
+    // semantics. If we see `closed`, the loads below therefore return the final values.
     const bool has_closed = is_closed(r);
     if (const std::uint32_t failure = status.failure.load(std::memory_order_acquire); failure != 0) {
       return transport::ControlMessage{
