@@ -1,5 +1,6 @@
 """`tutti report`: its findings on traces with known times, its plots, its errors, and real output of the program."""
 import base64
+import heapq
 import itertools
 import json
 import random
@@ -31,6 +32,11 @@ def written(name, text):
 
 def titles(*paths):
     return [finding.title for finding in analyze(paths).findings]
+
+
+def seconds_lost(spans, ranks):
+    """Maps the titles of the findings, up to their colon, to the seconds that they cost."""
+    return {finding.title.partition(":")[0]: finding.seconds for finding in analyze([write_spans("trace.json", ranks, spans)]).findings}
 
 
 def curves(report, title):
@@ -215,11 +221,23 @@ def test_steps_are_named_only_for_steady_slowdowns(delays, expected):
     (lambda rank, step: 40 * (step // 20 == {0: 1, 1: 2}.get(rank)), {"Ranks 0 and 1 on node are slow in steps 20 to 59": 1.6}),
     (lambda rank, step: (rank == 1) * (1000 if step % 25 == 5 else 200 * (step >= 200)),
      {"Rank 1 on node is slow in steps 200 to 299": 20, "Rank 1 on node stalled 12 times, for up to 1 s": 11.2}),
-], ids=["always, most in the warm-up", "warm-up", "twice", "often", "in turn", "each below the threshold", "many stalls"])
+    (lambda rank, step: 200 * (rank == 1 and (20 <= step < 30 or 37 <= step < 47)), {"Rank 1 on node is slow in steps 20 to 29 and 37 to 46": 4}),
+], ids=["always, most in the warm-up", "warm-up", "twice", "often", "in turn", "each below the threshold", "many stalls", "close together"])
 def test_the_named_steps_account_for_the_cost(lag, expected, ranks):
     spans = lockstep(lambda rank, step: ("stall", lag(rank, step)), ranks=ranks, steps=300)
-    findings = analyze([write_spans("trace.json", range(ranks), spans)]).findings
-    assert {finding.title.partition(":")[0]: finding.seconds for finding in findings} == pytest.approx(expected, rel=0.01)
+    assert seconds_lost(spans, range(ranks)) == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.parametrize("lag, expected", [
+    (lambda rank, step: (rank == 1) * (25 if 30 <= step < 60 else -10), {"Rank 1 on node is slow in steps 30 to 59": 0.75}),
+    (lambda rank, step: 16 * (rank == 0 and 1 <= step < 21) + 9 * (rank > 0 and step // 8 == 2 + rank),
+     {"Ranks 0, 1, 2, 3, 4 and 5 on node are slow in steps 1 to 20 and 24 to 63": 0.68}),
+    (lambda rank, step: 60 * (rank == 3 and step >= 50) + 1000 * (rank in (1, 2) and step == 20),
+     {"Rank 3 on node is slow in steps 50 to 99": 3, "Ranks 1 and 2 on node stalled 2 times, for up to 1 s": 1}),
+    (lambda rank, step: 90 * (rank == step % 6), {"Ranks 0, 1, 2, 3, 4 and 5 on node stalled 99 times, for up to 90 ms": 7.5}),
+], ids=["otherwise faster", "one costly and many cheap", "simultaneous stalls", "a stall in each step"])
+def test_lost_time_is_counted_once_and_in_full(lag, expected):
+    assert seconds_lost(lockstep(lambda rank, step: ("stall", lag(rank, step)), ranks=6, steps=100), range(6)) == pytest.approx(expected, rel=0.01)
 
 
 @pytest.mark.parametrize("ranks, steps", [(2, 40), (4, 30), (4, 100)])
@@ -230,19 +248,44 @@ def test_heavy_jitter_has_no_slowdowns(ranks, steps):
         assert not [title for title in titles(write_spans("trace.json", range(ranks), spans)) if " slow " in title or " slow:" in title], seed
 
 
+def elastic(generations, lag, period=1):
+    """Returns the spans of steps of 30 ms plus lag(pid, step), with an exchange of 2 ms in each period. A generation is (steps, pids)."""
+    spans, now = [], {}
+    for group, (steps, pids) in enumerate(generations):
+        now = dict.fromkeys(pids, max(now.values(), default=0))
+        for step in steps:
+            arrivals = {pid: now[pid] + 30 + lag(pid, step) for pid in pids}
+            for pid, arrival in arrivals.items():
+                end = max(arrivals.values()) + 2 if (step + 1) % period == 0 else arrival + 0.01
+                spans += step_spans(pid, now[pid], arrival, end, step, group=group)
+                now[pid] = end
+    return spans
+
+
 @pytest.mark.parametrize("period", [1, 16])
 def test_a_slowdown_costs_what_the_remaining_members_wait(period):
     """With local SGD, they wait for the last slow steps only at the next exchange."""
-    spans, now = [], [0] * 4
-    for step in range(128):
-        group, pids = (0, range(4)) if step < 48 else (1, range(2))
-        arrivals = {pid: now[pid] + 30 + 60 * (pid == 1 and 70 <= step < 90) for pid in pids}
-        for pid, arrival in arrivals.items():
-            end = max(arrivals.values()) + 2 if (step + 1) % period == 0 else arrival + 0.01
-            spans += step_spans(pid, now[pid], arrival, end, step, group=group)
-            now[pid] = end
-    [finding] = analyze([write_spans("trace.json", range(4), spans)]).findings
-    assert finding.title.startswith("Rank 1 on node is slow in steps 70 to 89:") and finding.seconds == pytest.approx(1.2, rel=0.01)
+    spans = elastic([(range(48), range(4)), (range(48, 128), range(2))], lambda pid, step: 60 * (pid == 1 and 70 <= step < 90), period)
+    assert seconds_lost(spans, range(4)) == pytest.approx({"Rank 1 on node is slow in steps 70 to 89": 1.2}, rel=0.01)
+
+
+@pytest.mark.parametrize("generations, lag, seconds", [
+    ([(range(21), range(4)), (range(21, 1000), range(3))], lambda pid, step: 270 * (pid == 3), 20 * 0.27),
+    ([(range(50), range(4)), (range(50, 100), range(2))], lambda pid, step: 300 * (pid == 1 and step >= 50), 50 * 0.3),
+], ids=["the slow member leaves early", "the fast members leave early"])
+def test_a_cost_is_a_share_of_the_whole_elastic_run(generations, lag, seconds):
+    [finding] = analyze([write_spans("trace.json", range(4), elastic(generations, lag))]).findings
+    total = 0.032 * generations[-1][0][-1] + seconds
+    assert (finding.seconds, finding.cost) == pytest.approx((seconds, seconds / total), rel=0.01)
+
+
+def test_two_slow_processes_with_the_same_rank_are_told_apart():
+    spans = elastic([(range(50), [0, 1, 2]), (range(50, 100), [0, 2, 3])], lambda pid, step: 60 * (pid in (1, 3) and step % 50 > 20))
+    assert list(seconds_lost(spans, [0, 1, 2, 1])) == ["Ranks 1 and 1 (process 2) on node are slow in steps 21 to 49 and 71 to 99"]
+
+
+def test_a_trace_whose_only_collective_has_a_freeze_is_read():
+    assert " slow" not in str(seconds_lost([allreduce(0, 0, 500, 0), allreduce(1, 0, 500, 0), (1, "pause", "frozen", 100, 400, {})], range(2)))
 
 
 @pytest.mark.parametrize("cause, title", [("absence", "stalled at checkpoints 8 times"), ("stall", "stalled 8 times")])
@@ -441,6 +484,26 @@ def test_an_asynchronous_rank_that_slows_down_is_found_although_most_of_its_step
     [finding] = analyze([write_spans("trace.json", range(3), spans)]).findings
     assert finding.title == "Rank 2 on node is slow in steps 400 to 890: a gradient takes 99 ms, against 9.9 ms elsewhere"
     assert finding.cost == pytest.approx(0.9 * 5 / 9 / 3, abs=0.01)
+
+
+@pytest.mark.parametrize("ms, title, cost", [
+    (lambda pid, now: (10 if now < 6000 else 30) * (1.2 if pid == 2 else 1), None, None),
+    (lambda pid, now: (10 if now < 6000 else 30) * (4 if pid == 2 else 1), "Rank 2 on node is slow:", 0.75 / 4),
+    (lambda pid, now: 50 if now // 2500 == pid else 10, "Ranks 0, 1, 2 and 3 on node are slow in 4 stretches", 0.8 / 4),
+    (lambda pid, now: 1000 if pid == 1 and 2000 < now < 9000 else 10, "Rank 1 on node stalled 7 times", 0.7 / 4),
+    (lambda pid, now: 2000 if 0 <= now - 2000 * pid - 1000 < 10 else 10, "Ranks 0, 1, 2 and 3 on node stalled 4 times", 0.8 / 4),
+    (lambda pid, now: 300 if 0 <= now - 2000 * pid - 1000 < 10 else 10, None, None),
+], ids=["all slow down", "all slow down, and one is slower", "in turn", "few long gradients", "stalls in turn", "short stalls"])
+def test_an_asynchronous_rank_costs_only_its_own_time(ms, title, cost):
+    """Four ranks compute for 10 s without waiting, and the job makes a step for every four gradients. A gradient takes ms(pid, start)."""
+    spans, starts = [], [(0, pid) for pid in range(4)]
+    for count in itertools.takewhile(lambda _: starts[0][0] < 10_000, itertools.count()):
+        start, pid = starts[0]
+        end = start + ms(pid, start)
+        spans += step_spans(pid, start, end, end + 0.01, count // 4)
+        heapq.heapreplace(starts, (end + 0.01, pid))
+    findings = analyze([write_spans("trace.json", range(4), spans)]).findings
+    assert [(finding.title[:len(title or "")], finding.cost) for finding in findings] == ([(title, pytest.approx(cost, rel=0.1))] if title else [])
 
 
 def test_an_elastic_job_that_has_recovered_has_not_failed():

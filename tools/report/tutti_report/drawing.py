@@ -10,6 +10,7 @@ from matplotlib.patches import Patch
 
 from . import content
 from .content import printable, rounded
+from .files import grouped
 
 # The palette of Okabe and Ito, which readers with color blindness can tell apart. Markers do the same in print.
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
@@ -124,14 +125,12 @@ def draw_bars(figure, axes, chart):
 
 
 def draw_timeline(figure, axes, chart):
-    groups = {}
-    for row, part, start, length in chart.spans:
-        groups.setdefault((part, row), []).append((start, length))
-    for (part, row), spans in groups.items():
+    groups = grouped(chart.spans, lambda span: span[:2])
+    for (row, part), spans in groups.items():
         place = (row + 0.2, 0.18) if part == content.IN_FLIGHT else (row - 0.38, 0.52)
-        axes.broken_barh(spans, place, facecolor=PART_COLORS[part], edgecolor="white", linewidth=0.4)
+        axes.broken_barh([(start, length) for _, _, start, length in spans], place, facecolor=PART_COLORS[part], edgecolor="white", linewidth=0.4)
     axes.set_xlabel("ms")
-    label_rows(figure, axes, chart.rows, dict.fromkeys(part for part, _ in groups))
+    label_rows(figure, axes, chart.rows, dict.fromkeys(part for _, part in groups))
 
 
 def draw_matrix(figure, axes, chart):

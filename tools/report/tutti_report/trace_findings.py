@@ -1,7 +1,7 @@
 """Finds the causes of lost time in a trace.
 
-Each cause claims only the time that removing it would save. The general findings, about communication and about random
-stragglers, get what the specific ones leave. So a cause comes before its symptom, unless it explains less than half of it.
+Each finding claims the time that removing its cause would save. The finding on the network gets only the communication time that
+links, codec and buckets do not explain. So a cause comes before this symptom, unless it explains less than half of it.
 """
 import math
 from collections import Counter, defaultdict
@@ -9,7 +9,7 @@ from dataclasses import replace
 from statistics import fmean, median, median_low, quantiles
 
 from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rate, counted, duration, listed, percent, size)
-from .traces import SHORTEST_SLOWDOWN, covered, slowdowns_of
+from .traces import SHORTEST_SLOWDOWN, covered, is_stall, slowdowns_of, smoothed_lags
 
 EXIT_STOPPED = 75  # the status of a run that has saved its state after a signal
 LOST_AT_KILL = 200_000  # µs; a process sends its events every 0.1 s, and the writer needs as long again
@@ -17,8 +17,11 @@ SLOW_LINK = 3  # how many times slower than the fast links
 SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an asynchronous method
 IN_SLOWDOWNS = 0.75  # a finding names steps only if they account for this fraction of the rank's extra time
 MAX_RANGES = 3  # a finding lists at most this many ranges of steps
+MAX_LISTED_RANKS = 3  # a finding lists each rank's own steps for at most this many slow ranks
 LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
 SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
+STALL_ADVICE = ("Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "
+                "a background thread, or make all ranks do it in the same step.")
 IN_A_PROGRAM = {"--sync": "pass the method to `tutti_torch.synchronize()` or `Synchronizer`",
                 "--codec": "pass the codec to `synchronize()`, `compress()` or `Reducer`",
                 "--bucket-size": "set `bucket_bytes` (for DDP, `bucket_cap_mb`)",
@@ -97,7 +100,8 @@ def distinct_slowdowns(trace):
     for pid, slowdowns in trace.slowdowns.items():
         outside = dict(trace.excess[pid])
         inside = [outside.pop(number) for number in slowdowns.lags]
-        if not outside or quantiles(inside)[0] > 3 * fmean(map(abs, outside.values())):
+        level = median(outside.values() or [0])  # the rank may otherwise be faster or slower than the others
+        if not outside or quantiles(inside)[0] - level > 3 * fmean(abs(time - level) for time in outside.values()):
             extra[pid] = sum(inside)
     return extra
 
@@ -108,7 +112,7 @@ def slow_ranks(trace):
     typical = median_low(means.values())
     in_slowdowns = distinct_slowdowns(trace)
     # Ranks that are slow in turn may all have the same mean, so the threshold applies to the sum of their slowdowns.
-    are_costly, worst = sum(in_slowdowns.values()) >= NOTABLE_CAUSE * trace.total, max(in_slowdowns.values(), default=0)
+    are_costly = sum(in_slowdowns.values()) >= NOTABLE_CAUSE * trace.total
     slow = {}
     for pid, excess in trace.excess.items():
         longer = means[pid] - typical
@@ -116,7 +120,7 @@ def slow_ranks(trace):
         standard_error = math.sqrt(fmean((time - means[pid]) ** 2 for time in excess.values()) / len(excess))
         if longer * len(excess) >= NOTABLE_CAUSE * trace.total and longer >= 4 * standard_error:
             slow[pid] = None
-        if pid in in_slowdowns and (pid in slow or (are_costly and in_slowdowns[pid] >= worst / 4)):
+        if pid in in_slowdowns and (pid in slow or are_costly):
             has_normal_steps = len(excess) - len(trace.slowdowns[pid].lags) >= SHORTEST_SLOWDOWN
             slow[pid] = trace.slowdowns[pid] if has_normal_steps and in_slowdowns[pid] >= IN_SLOWDOWNS * sum(excess.values()) else None
     return slow
@@ -143,13 +147,14 @@ def subject(trace, pids):
     """Names ranks and their hosts at the beginning of a title."""
     if len(pids) == 1:
         return capitalized(trace.label(pids[0]))
-    return f"Ranks {listed(sorted(trace.ranks[pid] for pid in pids))} on {hosts_of(trace, pids)}"
+    numbers = (trace.names[pid].removeprefix("rank ") for pid in sorted(pids, key=trace.ranks.get))
+    return f"Ranks {listed(numbers)} on {hosts_of(trace, pids)}"
 
 
-def slow_title(trace, slowdowns):
-    """`slowdowns` maps the slow ranks to their Slowdowns, or to None if they are slow throughout."""
-    title = f"{subject(trace, list(slowdowns))} {'is' if len(slowdowns) == 1 else 'are'} slow"
-    return f"{title} {in_steps(*slowdowns.values())}" if all(slowdowns.values()) else title
+def slow_title(trace, slow_steps):
+    """`slow_steps` maps the slow ranks to their Slowdowns, or to None if they are slow throughout."""
+    title = f"{subject(trace, list(slow_steps))} {'is' if len(slow_steps) == 1 else 'are'} slow"
+    return f"{title} {in_steps(*slow_steps.values())}" if all(slow_steps.values()) else title
 
 
 def slow_advice(trace, pids):
@@ -158,11 +163,11 @@ def slow_advice(trace, pids):
                                  "may need more steps to converge." if is_plain(trace) else ""))
 
 
-def slow_rounds(trace, slowdowns):
+def slow_rounds(trace, slow_steps):
     """Returns (round, its slow ranks, its other ranks) for the rounds that have both. An elastic run or a subgroup may lack either."""
     rounds = []
     for number, ranks in trace.rounds.items():
-        behind = {pid for pid, own in slowdowns.items() if pid in ranks and (own is None or number in own.lags)}
+        behind = {pid for pid, own in slow_steps.items() if pid in ranks and (own is None or number in own.lags)}
         if behind and ranks.keys() - behind:
             rounds.append((number, behind, ranks.keys() - behind))
     return rounds
@@ -181,21 +186,21 @@ def waiting_of_others(trace, pids):
 
 
 def slow_rank(trace):
-    slowdowns = slow_ranks(trace)
-    pids, rounds = sorted(slowdowns, key=trace.ranks.get), slow_rounds(trace, slowdowns)
+    slow_steps = slow_ranks(trace) if trace.rounds else {}
+    pids, rounds = sorted(slow_steps, key=trace.ranks.get), slow_rounds(trace, slow_steps)
     if not rounds:
         return None
-    lost = min(sum(max(trace.excess[pid][number] for pid in behind) for number, behind, _ in rounds), waiting_of_others(trace, slowdowns))
+    lost = min(sum(max(trace.excess[pid][number] for pid in behind) for number, behind, _ in rounds), waiting_of_others(trace, slow_steps), trace.total)
     if lost < NOTABLE_CAUSE * trace.total:
         return None
 
-    title, among, timing = slow_title(trace, slowdowns), "the steps" if trace.steps else "the collectives, weighted by time", ""
-    if all(slowdowns.values()):
+    title, among, timing = slow_title(trace, slow_steps), "the steps" if trace.steps else "the collectives, weighted by time", ""
+    if all(slow_steps.values()):
         among = "these steps"
         if onset := trace.start_of(rounds[0][0]) - trace.start_of(min(trace.steps)):
             timing = f" The slowdown begins {duration(onset)} into the run."
-        if len(pids) <= MAX_RANGES and len({in_steps(own) for own in slowdowns.values()}) > 1:
-            timing += "".join(f" {capitalized(trace.names[pid])} is slow {in_steps(slowdowns[pid])}." for pid in pids)
+        if len(pids) <= MAX_LISTED_RANKS and len({in_steps(own) for own in slow_steps.values()}) > 1:
+            timing += "".join(f" {capitalized(trace.names[pid])} is slow {in_steps(slow_steps[pid])}." for pid in pids)
 
     # Without steps, most collectives may follow each other at once. They count by the work before them.
     weights, slow_work, usual_work = Counter(), [], []
@@ -207,7 +212,7 @@ def slow_rank(trace):
             works += [trace.typical_work[number] + trace.excess[pid][number] for pid in group]  # without stalls
     was_last, slow, usual = weights[True] / weights.total(), fmean(slow_work), fmean(usual_work)
     if trace.steps:
-        unit, loss = "in a step", f"These wait for {percent(lost / trace.total)} of the run.{timing}"
+        unit, loss = "in a step", f"The others wait for {percent(lost / trace.total)} of the run.{timing}"
     else:
         unit, loss = "between two collectives", (f"That costs about {percent(lost / trace.total)} of the time. This is uncertain, since a "
                                                  "trace without steps does not show what ranks compute while a collective is open.")
@@ -221,20 +226,29 @@ def how_often(lengths):
     return f"once, for {duration(lengths[0])}" if len(lengths) == 1 else f"{len(lengths)} times, for up to {duration(max(lengths))}"
 
 
-def stalled_ranks(trace, are_freezes):
-    """Reports ranks with occasional long steps: either freezes of the whole process, or stalls in the program."""
-    lengths = {pid: own for pid, stalls in trace.stalls.items() if (own := [stall.length for stall in stalls if stall.is_freeze == are_freezes])}
-    if not lengths:
-        return None
-    # Stalls cost nothing as far as they coincide, or as the other ranks do not wait for them.
-    waiting = max(parts.slower_rank for parts in trace.parts.values()) * trace.step_count if trace.steps else max(trace.in_collectives.values())
-    stalled = sum(map(sum, lengths.values()))
-    cost = min(stalled, waiting, trace.total) / trace.total
-    if cost < NOTABLE_CAUSE:
-        return None
+def main_stalls(trace, lengths):
+    """`lengths` maps pids to those of their stalls. Returns the ranks that are worth naming, and the lengths of their stalls."""
     worst = max(map(sum, lengths.values()))
     pids = sorted((pid for pid in lengths if sum(lengths[pid]) >= worst / 4), key=trace.ranks.get)
-    times = [length for pid in pids for length in lengths[pid]]
+    return pids, [length for pid in pids for length in lengths[pid]]
+
+
+def stalled_ranks(trace, are_freezes):
+    """Reports ranks with occasional long steps: either freezes of the whole process, or stalls in the program."""
+    lengths, longest = defaultdict(list), Counter()
+    for pid, stalls in trace.stalls.items():
+        for stall in stalls:
+            if stall.is_freeze == are_freezes:
+                lengths[pid].append(stall.length)
+                longest[stall.round] = max(longest[stall.round], stall.length)
+    if not lengths:
+        return None
+    # Of simultaneous stalls only the longest counts, and only as far as other ranks wait for it.
+    waiting = max(parts.slower_rank for parts in trace.parts.values()) * trace.step_count if trace.steps else max(trace.in_collectives.values())
+    cost = min(longest.total(), waiting, trace.total) / trace.total
+    if cost < NOTABLE_CAUSE:
+        return None
+    pids, times = main_stalls(trace, lengths)
     who = subject(trace, pids)
     evidence = f"That is {duration(sum(times))} in all, and the other ranks wait for it."
     if are_freezes:
@@ -246,45 +260,60 @@ def stalled_ranks(trace, are_freezes):
         return Finding(trace.name, f"{who} stalled at checkpoints {how_often(times)}", cost, evidence,
                        f"Save less often, or to faster storage on {hosts_of(trace, pids)}. An evaluation in the same steps counts too.")
     return Finding(trace.name, f"{who} stalled {how_often(times)}", cost,
-                   f"{evidence} The program was outside of tutti, and the process kept running.",
-                   "Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "
-                   "a background thread, or make all ranks do it in the same step.")
+                   f"{evidence} The program was outside of tutti, and the process kept running.", STALL_ADVICE)
 
 
-def slow_asynchronous_rank(trace):
-    """Ranks differ in their gradients per step, so single gradients are compared. The extra time of a slow rank is lost, too."""
+def asynchronous_cost(trace, pids, extra):
+    """Returns the share of the time of all ranks that is lost if `pids` compute for `extra` longer, and the others wait for that."""
+    waiting = sum(min(extra, parts.slower_rank * trace.rank_steps[pid][1]) for pid, parts in trace.parts.items() if pid not in pids)
+    return min(1, (extra + waiting) / (len(trace.parts) * trace.total))
+
+
+def asynchronous_delays(trace):
+    """Yields the findings on slow and on stalled ranks of an asynchronous run. A step may have several gradients, so single ones are compared."""
     times = defaultdict(dict)
     for number, ranks in trace.steps.items():
         for pid, step in ranks.items():
             times[pid][number] = step.gradient / step.gradients
     medians = {pid: median(own.values()) for pid, own in times.items()}
     usual = median_low(medians.values())
-    # A rank makes few steps while it is slow, so its median misses even a long slowdown.
-    slowdowns, lags = {}, {}
+
+    def expected(pid, number):
+        """No rank is to blame if all slow down together."""
+        return max(usual, median_low([times[other][number] for other in trace.steps[number] if other != pid] or [usual]))
+
+    slow_steps, lags, stalls = {}, defaultdict(dict), defaultdict(list)
     for pid, own in times.items():
+        behind = {number: time - expected(pid, number) for number, time in own.items()}
         if medians[pid] > SLOW_GRADIENT * usual:
-            slowdowns[pid], lags[pid] = None, dict.fromkeys(own, medians[pid] - usual)
-        elif found := slowdowns_of({number: time - usual for number, time in own.items()}, (SLOW_GRADIENT - 1) * usual):
-            slowdowns[pid], lags[pid] = found, found.lags
-    if not lags:
-        return None
-    pids = sorted(lags, key=trace.ranks.get)
-    extra = sum(trace.steps[number][pid].gradients * lag for pid in pids for number, lag in lags[pid].items())
-    waiting = sum(min(extra, trace.parts[pid].slower_rank * trace.rank_steps[pid][1]) for pid in times if pid not in pids)
-    cost = min(1, (extra + waiting) / (len(times) * trace.total))
-    if cost < NOTABLE_CAUSE:
-        return None
-    title, slow = slow_title(trace, slowdowns), usual + fmean(median(own.values()) for own in lags.values())
-    return Finding(trace.name, f"{title}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere", cost,
-                   f"Faster ranks compute more gradients in its place. The extra time, and waiting for it, are {percent(cost)} of the "
-                   "time of all ranks.", slow_advice(trace, pids))
+            slow_steps[pid], lags[pid] = None, dict(zip(own, smoothed_lags(list(behind.values()))))
+        # A rank makes few steps while it is slow, so its median misses even a long slowdown.
+        elif found := slowdowns_of(behind, (SLOW_GRADIENT - 1) * usual):
+            slow_steps[pid], lags[pid] = found, found.lags
+        for number, time in own.items():
+            if is_stall(time, without_stall := time - behind[number] + lags[pid].get(number, 0)):
+                stalls[pid].append(trace.steps[number][pid].gradients * (time - without_stall))
+
+    pids = sorted(slow_steps, key=trace.ranks.get)
+    cost = asynchronous_cost(trace, pids, sum(trace.steps[number][pid].gradients * lag for pid in pids for number, lag in lags[pid].items()))
+    if cost >= NOTABLE_CAUSE:
+        slow = usual + fmean(median(lags[pid].values()) for pid in pids)
+        yield Finding(trace.name, f"{slow_title(trace, slow_steps)}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere", cost,
+                      f"Faster ranks compute more gradients in its place. The extra time, and waiting for it, are {percent(cost)} of the "
+                      "time of all ranks.", slow_advice(trace, pids))
+    cost = asynchronous_cost(trace, stalls, sum(map(sum, stalls.values())))
+    if cost >= NOTABLE_CAUSE:
+        pids, lengths = main_stalls(trace, stalls)
+        yield Finding(trace.name, f"{subject(trace, pids)} stalled {how_often(lengths)}", cost,
+                      f"That is {duration(sum(lengths))} in all. With any waiting for it, {percent(cost)} of the time of all ranks is lost.", STALL_ADVICE)
 
 
 def uneven_ranks(trace):
     if not trace.steps:
         return None
-    # The median keeps a few long steps from causing this finding.
-    lag = median(max(step.work for step in ranks.values()) - fmean(step.work for step in ranks.values()) for ranks in trace.steps.values())
+    # Stalls have their own finding, so they are left out. The median also keeps a few long steps from causing this one.
+    excess = ([trace.excess[pid][number] for pid in ranks] for number, ranks in trace.steps.items())
+    lag = median(max(times) - fmean(times) for times in excess)
     share = min(lag, trace.mean_parts.slower_rank) / trace.mean_parts.total
     if share < NOTABLE_OVERHEAD:
         return None
@@ -458,8 +487,10 @@ def findings_of(trace):
             return max(0, trace.communication - sum(cause.cost for cause in causes if cause))
 
         causes.append(large_buckets(trace, unexplained()))
-        findings.append(slow_asynchronous_rank(trace) if trace.is_asynchronous else slow_rank(trace) or uneven_ranks(trace))
-        findings += [stalled_ranks(trace, are_freezes=False), stalled_ranks(trace, are_freezes=True)]
+        if trace.is_asynchronous:
+            findings += asynchronous_delays(trace)
+        else:
+            findings += [slow_rank(trace) or uneven_ranks(trace), stalled_ranks(trace, are_freezes=False), stalled_ranks(trace, are_freezes=True)]
         findings += [*causes, out_of_data(trace), regrouping(trace), network(trace, unexplained())]
     findings = [with_options_of_programs(finding) for finding in findings if finding]
     return [finding if finding.cost == FAILURE or finding.seconds else replace(finding, seconds=finding.cost * trace.total / 1e6)

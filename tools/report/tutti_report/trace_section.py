@@ -6,8 +6,10 @@ from .content import (CHECKPOINT, COMMUNICATION, COMPUTE, EXCHANGE, FREEZE, IN_F
                       Lines, Matrix, Section, Table, Timeline, counted, duration, percent, rounded, size)
 from .files import grouped
 from .trace_findings import findings_of, has_codec, rate_of
+from .traces import transfer_of
 
-MAX_ROWS = 12  # of ranks in a plot, and of collectives in the table
+MAX_ROWS = 12  # of ranks in a plot
+MAX_COLLECTIVES = 6  # in the table
 MAX_CURVES = 6
 MAX_POINTS = 200  # of a curve
 SPAN_PARTS = {"gradient": COMPUTE, "update": UPDATE, "synchronize": WAITING}
@@ -100,12 +102,12 @@ def collectives_table(trace):
     for (name, count, ranks), keys in grouped(trace.calls, trace.call_sizes.get).items():
         calls = [trace.calls[key].values() for key in keys]
         waits = [max(call.start for call in parts) - min(call.start for call in parts) for parts in calls]
-        times = [max(call.end for call in parts) - max(call.start for call in parts) for parts in calls]
+        times = [end - start for start, end in map(transfer_of, calls)]
         rows.append((sum(times), [name, size(count), str(ranks), str(len(keys)), duration(median(waits)), duration(median(times))]))
     rows.sort(key=lambda row: -row[0])
     return Table("Medians of the collectives that take the most time",
                  ["collective", "size", "ranks", "calls", "first to last arrival", "then until complete"],
-                 [row for _, row in rows[:MAX_ROWS // 2]])
+                 [row for _, row in rows[:MAX_COLLECTIVES]])
 
 
 def section_of(trace):

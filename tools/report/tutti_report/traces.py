@@ -8,7 +8,7 @@ from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, groupby, pairwise
-from statistics import fmean, median_low, quantiles
+from statistics import median_low, quantiles
 
 from .files import InputError, json_lines, malformed
 
@@ -20,16 +20,17 @@ Idle = namedtuple("Idle", "step start length")  # a rank has no data from this s
 Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents of their steps, and to lists of Idle
 Pause = namedtuple("Pause", "start end")  # no rank is in a step
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
-Stall = namedtuple("Stall", "length is_freeze is_checkpoint")  # time by which a rank has worked longer than usual in one round
+Stall = namedtuple("Stall", "round length is_freeze is_checkpoint")  # time by which a rank has worked longer than usual in one round
 Slowdowns = namedtuple("Slowdowns", "ranges lags")  # [(first step, last step)] in which a rank is slow, and {step: smoothed lag} for those steps
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
-LONG_TRACE = 5  # steps from which the first is left out, since it opens connections and touches memory for the first time
+LONG_TRACE = 5  # with at least this many steps, the first is dropped as warm-up: it opens connections and causes page faults
 SMALLEST_MESSAGE = 8 << 10  # bytes; the time of shorter ones is mostly latency
-MIN_MESSAGES = 8  # from which a link has a rate
+MIN_MESSAGES = 8  # needed to estimate the throughput of a link
 STALL_FACTOR = 3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
 SHORTEST_STALL = 50_000
-SHORTEST_SLOWDOWN = 8  # steps; shorter runs of slow steps are treated as stalls
+SHORTEST_SLOWDOWN = 8  # the fewest consecutive slow steps that count as a slowdown
+FILTER_WIDTH = 2 * SHORTEST_SLOWDOWN - 1  # steps; the widest median filter that keeps such a slowdown
 SLOWDOWN_LAG = 0.25  # a slow step exceeds the median rank's compute time by at least this fraction of the usual one
 QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
 
@@ -71,7 +72,7 @@ class RankStep:
 
 @dataclass
 class Parts:
-    """The mean step of a rank. Waiting counts as `slower_rank` as far as another rank has worked longer, and else as `communication`."""
+    """How the time of a step is spent. Waiting counts as `slower_rank` as far as another rank has worked longer, and else as `communication`."""
 
     gradient: float
     update: float
@@ -96,6 +97,11 @@ def extent(calls):
     return max(call.end for call in calls) - min(call.start for call in calls)
 
 
+def transfer_of(calls):
+    """Returns the interval in which a collective had all its ranks: from the last arrival to the last completion."""
+    return Call(max(call.start for call in calls), max(call.end for call in calls))
+
+
 def overlaps(intervals, start, end):
     """Tells whether one of the intervals, which are sorted and disjoint, overlaps with this one."""
     before_end = bisect_left(intervals, (end,))
@@ -103,10 +109,10 @@ def overlaps(intervals, start, end):
 
 
 def weighted_median(pairs):
-    """`pairs` are (value, weight). Returns None without any."""
+    """`pairs` are (value, weight)."""
     pairs = sorted(pairs)
     sums = list(accumulate(weight for _, weight in pairs))
-    return pairs[bisect_left(sums, sums[-1] / 2)][0] if pairs else None
+    return pairs[bisect_left(sums, sums[-1] / 2)][0]
 
 
 def overlap(intervals, start, end):
@@ -115,10 +121,20 @@ def overlap(intervals, start, end):
     return sum(max(0, min(end, last) - max(start, first)) for first, last in nearby)
 
 
-def median_filter(values, width):
-    """Replaces each value by the median of a centered window. Near the ends, the window is shifted so that it keeps its width."""
-    starts = (min(max(0, index - width // 2), len(values) - width) for index in range(len(values)))
-    return [median_low(values[start:start + width]) for start in starts]
+def smoothed_lags(lags):
+    """Removes stalls from a list of lags with a median filter. Near the ends, the window is shifted so that it keeps its width."""
+    width = min(FILTER_WIDTH, len(lags))
+    starts = (min(max(0, index - width // 2), len(lags) - width) for index in range(len(lags)))
+    return [median_low(lags[start:start + width]) for start in starts]
+
+
+def consecutive_runs(numbers):
+    """Splits [1, 2, 5] into [1, 2] and [5]."""
+    return [[number for _, number in run] for _, run in groupby(enumerate(numbers), key=lambda pair: pair[1] - pair[0])]
+
+
+def is_stall(work, expected):
+    return work > max(STALL_FACTOR * expected, expected + SHORTEST_STALL)
 
 
 def slowdowns_of(lags, min_lag):
@@ -126,18 +142,20 @@ def slowdowns_of(lags, min_lag):
 
     `lags` maps step numbers, in order, to the rank's compute time minus that of the median rank.
     """
-    width = 2 * SHORTEST_SLOWDOWN - 1  # filters out stalls, but keeps SHORTEST_SLOWDOWN slow steps in a row
-    if len(lags) < width:
+    if len(lags) < FILTER_WIDTH:
         return None
     numbers, values = list(lags), list(lags.values())
-    smoothed = median_filter(values, width)
+    smoothed = smoothed_lags(values)
     found = Slowdowns([], {})
     for is_behind, indices in groupby(range(len(values)), key=lambda index: smoothed[index] > min_lag):
         # With jitter, the filter can widen a slowdown. Trim it so that its first and last steps are slow themselves.
         slow = [index for index in indices if is_behind and values[index] > min_lag]
-        if len(slow) >= SHORTEST_SLOWDOWN and quantiles(values[slow[0]:slow[-1] + 1])[0] > min_lag:
-            found.ranges.append((numbers[slow[0]], numbers[slow[-1]]))
-            found.lags.update((numbers[index], smoothed[index]) for index in range(slow[0], slow[-1] + 1))
+        is_steady = len(slow) >= SHORTEST_SLOWDOWN and quantiles(values[slow[0]:slow[-1] + 1])[0] > min_lag
+        # The filter also joins slowdowns that are close together. If the result has too many normal steps, split it at these.
+        for run in [slow] if is_steady else consecutive_runs(slow):
+            if len(run) >= SHORTEST_SLOWDOWN:
+                found.ranges.append((numbers[run[0]], numbers[run[-1]]))
+                found.lags.update((numbers[index], smoothed[index]) for index in range(run[0], run[-1] + 1))
     return found if found.ranges else None
 
 
@@ -267,15 +285,18 @@ class Trace:
         return f"{self.names[pid]} on {self.hosts[pid]}"
 
     @cached_property
+    def _failed_groups(self):
+        return {failure.group for failure in self.failures}
+
+    @cached_property
     def last_group_start(self):
         """When the newest group began in which no collective has failed. A job has recovered from what has failed before.
 
         A split does not count, since the ranks outside of it still belong to the job.
         """
-        failed = {failure.group for failure in self.failures}
         starts = {}
         for (group, _), calls in self.calls.items():
-            if group not in failed and (group in self.created_groups or not self.created_groups):
+            if group not in self._failed_groups and (group in self.created_groups or not self.created_groups):
                 starts[group] = min(starts.get(group, math.inf), *(call.start for call in calls.values()))
         return max(starts.values(), default=-math.inf)
 
@@ -288,8 +309,7 @@ class Trace:
     @cached_property
     def final_pids(self):
         """The processes that have taken part since the newest group began, unlike those that an elastic run has lost before."""
-        failed = {failure.group for failure in self.failures}
-        pids = {pid for (group, _), calls in self.calls.items() if group not in failed
+        pids = {pid for (group, _), calls in self.calls.items() if group not in self._failed_groups
                 for pid, call in calls.items() if call.start >= self.last_group_start}
         return sorted(pids or self.ranks, key=self.ranks.get)
 
@@ -385,6 +405,7 @@ class Trace:
         """
         steps = defaultdict(RankStep)
         waits = self._own_waits.get(pid, [])
+        idle = [(each.start, each.start + each.length) for each in self.idle.get(pid, ())]
         step = RankStep()  # takes what comes before the first gradient
         timeline = [(-math.inf, step)]
         returned = math.inf  # when the last event ended
@@ -399,11 +420,10 @@ class Trace:
             inside = waits[bisect_left(waits, (event.start,)):bisect_left(waits, (end,))]
             step.add(event, [(start, min(stop, end)) for start, stop in inside], overlap(self.freezes.get(pid, ()), event.start, end))
             if event.start > returned:
-                idle = [(each.start, each.start + each.length) for each in self.idle.get(pid, ())]
                 step.absence += event.start - returned - overlap(idle, returned, event.start)
             returned = end
         # A rank without data still sends buckets, which belong to no step.
-        timeline += [(idle.start, RankStep()) for idle in self.idle.get(pid, ())]
+        timeline += [(start, RankStep()) for start, _ in idle]
         self._assign_buckets(pid, timeline)
         return steps
 
@@ -441,38 +461,53 @@ class Trace:
         return min(step.start for step in self.steps[number].values())
 
     @cached_property
-    def rank_steps(self):
-        """Maps pids to their RankSteps, and to the number of steps that the job has made meanwhile."""
+    def _step_numbers(self):
         numbers = defaultdict(list)
         for number, ranks in self.steps.items():
             for pid in ranks:
                 numbers[pid].append(number)
-        return {pid: ([self.steps[number][pid] for number in own], own[-1] - own[0] + 1) for pid, own in numbers.items()}
+        return numbers
+
+    @cached_property
+    def rank_steps(self):
+        """Maps pids to their RankSteps, and to the number of steps that the job has made meanwhile."""
+        return {pid: ([self.steps[number][pid] for number in own], own[-1] - own[0] + 1) for pid, own in self._step_numbers.items()}
 
     @cached_property
     def is_asynchronous(self):
-        """Tells whether some ranks compute notably more gradients than others."""
+        """Tells whether ranks compute notably different numbers of gradients, over the run or within many of its steps."""
         rates = [sum(step.gradients for step in steps) / count for steps, count in self.rank_steps.values()]
-        return bool(rates) and max(rates) > 1.1 * min(rates)
+        uneven_steps = sum(len({step.gradients for step in ranks.values()}) > 1 for ranks in self.steps.values())
+        return bool(rates) and (max(rates) > 1.1 * min(rates) or uneven_steps > len(self.steps) / 4)
 
-    @cached_property
-    def parts(self):
-        """Maps pids to their Parts. Empty if the program has no steps."""
+    def _weighted_parts(self, weight):
+        """Maps pids to the weighted sums of their steps, as Parts. `weight` is a function of the pid and the step number."""
         rows = defaultdict(list)
-        for ranks in self.steps.values():
+        for number, ranks in self.steps.items():
             longest = max(step.work for step in ranks.values())
             for pid, step in ranks.items():
-                rows[pid].append((step.gradient, step.update, longest - step.work, step.synchronize))
+                factor = weight(pid, number)
+                rows[pid].append([factor * time for time in (step.gradient, step.update, longest - step.work, step.synchronize)])
         parts = {}
         for pid in sorted(rows, key=self.ranks.get):
-            gradient, update, behind, waiting = (sum(times) / self.rank_steps[pid][1] for times in zip(*rows[pid]))
+            gradient, update, behind, waiting = map(sum, zip(*rows[pid]))
             # With an asynchronous method, a rank waits for less than the others are behind.
             parts[pid] = Parts(gradient, update, min(behind, waiting), waiting - min(behind, waiting))
         return parts
 
     @cached_property
+    def parts(self):
+        """Maps pids to their mean step. Empty if the program has no steps."""
+        return self._weighted_parts(lambda pid, _: 1 / self.rank_steps[pid][1])
+
+    @cached_property
     def mean_parts(self):
-        return Parts(*map(fmean, zip(*(vars(parts).values() for parts in self.parts.values()))))
+        """The mean step of the job. All steps have the same weight, however many members an elastic run had in each."""
+        # A rank is a member from its first step to its last, even in those that it skips with an asynchronous method.
+        members = Counter(number for own in self._step_numbers.values() for number in range(own[0], own[-1] + 1))
+        count = self.step_count
+        shares = self._weighted_parts(lambda _, number: 1 / (members[number] * count))
+        return Parts(*map(sum, zip(*(vars(parts).values() for parts in shares.values()))))
 
     @cached_property
     def rounds(self):
@@ -527,15 +562,13 @@ class Trace:
         if self.steps:
             return self.mean_parts.communication / self.mean_parts.total
         freezes = [interval for own in self.freezes.values() for interval in own]
-        transfers = [(max(call.start for call in calls.values()), max(call.end for call in calls.values()))
-                     for calls in self.calls.values() if len(calls) > 1]
+        transfers = [transfer_of(calls.values()) for calls in self.calls.values() if len(calls) > 1]
         return (covered(transfers + freezes) - covered(freezes)) / self.total
 
     @cached_property
     def typical_size(self):
-        """The median bytes of the collectives, weighted by time, so that short calls for control do not count. None without any."""
-        return weighted_median((self.call_sizes[key][1], max(call.end for call in calls.values()) - max(call.start for call in calls.values()))
-                               for key, calls in self.calls.items())
+        """The median bytes of the collectives, weighted by time, so that short calls for control do not count."""
+        return weighted_median((self.call_sizes[key][1], extent([transfer_of(calls.values())])) for key, calls in self.calls.items())
 
     def _is_saving(self, pid, step, stall):
         """Tells whether a RankStep has a checkpoint that can explain its stall.
@@ -576,10 +609,9 @@ class Trace:
             typical = self.typical_work[number]
             for pid, (work, arrival) in ranks.items():
                 expected = typical + lags[pid, number] if (pid, number) in lags else max(typical, usual[pid])
-                # With an asynchronous method, a long step has many gradients.
-                if work > max(STALL_FACTOR * expected, expected + SHORTEST_STALL) and not self.is_asynchronous:
+                if is_stall(work, expected):
                     frozen = overlap(self.freezes.get(pid, ()), arrival - work, arrival + work)
-                    stalls[pid].append(Stall(work - expected, frozen > (work - expected) / 3,
+                    stalls[pid].append(Stall(number, work - expected, frozen > (work - expected) / 3,
                                              bool(self.steps) and self._is_saving(pid, self.steps[number][pid], work - expected)))
                     work = expected
                 excess[pid][number] = work - typical
@@ -597,7 +629,7 @@ class Trace:
 
     @cached_property
     def member_changes(self):
-        """The Pauses after which other processes took the steps of an elastic run."""
+        """The Pauses between those generations of an elastic run whose members differ."""
         starts, ends, members = {}, {}, defaultdict(set)
         for pid, events in self._step_events.items():
             for event in events:
@@ -615,7 +647,7 @@ class Trace:
             name, size, ranks = self.call_sizes[key]
             if self._tensors[key] == "codec state":  # needed only with a codec, and mostly summed within a site or host
                 continue
-            # These many times `size` must reach or leave all places but one. The size of the last two is that of a rank's block.
+            # Each additional place needs at least `copies * size` bytes. For allgather and reduce_scatter, `size` is one rank's block.
             copies = {"allreduce": 2, "broadcast": 1, "reduce": 1, "allgather": ranks, "reduce_scatter": ranks}.get(name, 0)
             least += copies * size * (len({places[pid] for pid in calls}) - 1)
         return sent, least
