@@ -8,8 +8,8 @@
 ///     tutti_allreduce(gradient, gradient, count, TUTTI_F32, TUTTI_AVERAGE, world, NULL);
 ///     tutti_finalize();
 ///
-/// Each function wraps the C++ function of the same name and has the same guarantees; see the headers in
-/// tutti/ for details. Conventions:
+/// Each function wraps the corresponding C++ function and has the same guarantees; see the headers in tutti/
+/// for details. Conventions:
 ///
 /// - **Results.** No function throws. After a failure, tutti_last_error() has the message.
 /// - **Handles** are checked: a null, freed or foreign one gives TUTTI_INVALID_ARGUMENT. A function that
@@ -41,7 +41,7 @@ typedef int32_t tutti_result_t;
 /// After MISMATCH, PEER_LOST or TIMEOUT in a collective, all later collectives on that communicator fail.
 enum {
   TUTTI_SUCCESS = 0,
-  TUTTI_INVALID_ARGUMENT = 1,  ///< the call was refused, and may be repeated with valid arguments
+  TUTTI_INVALID_ARGUMENT = 1,  ///< the call was refused; in training also divergence or a codec overflow
   TUTTI_MISMATCH = 2,          ///< ranks have made different calls
   TUTTI_PEER_LOST = 3,         ///< a rank has died, cannot be reached, or has aborted the communicator
   TUTTI_TIMEOUT = 4,           ///< an operation did not complete within its timeout
@@ -139,7 +139,7 @@ typedef struct {
 #define TUTTI_RENDEZVOUS_INIT \
   { sizeof(tutti_rendezvous_t), 0, 0, 0, 0, 0, 0, 0, 0 }
 
-/// Creates a group, for buffers in host memory. Collective over its processes. Needs no tutti_init().
+/// Creates a group, which never uses NCCL. Collective over its processes. Needs no tutti_init().
 tutti_result_t tutti_join(const tutti_rendezvous_t* rendezvous, tutti_comm_t* comm);
 
 // ---- Communicators
@@ -430,8 +430,8 @@ typedef struct {
   int32_t max_ranks;       ///< by default no limit; further processes wait as spares
   int32_t expected_ranks;  ///< number of processes launched together; startup waits for them
   int32_t reserved;
-  double timeout;       ///< seconds after which a hung rank is dropped; by default 300
-  double host_timeout;  ///< seconds of silence after which a host counts as dead; by default 20
+  double timeout;       ///< seconds until a hung rank is dropped; by default TUTTI_TIMEOUT, or 300
+  double host_timeout;  ///< seconds until a silent host is dead; by default TUTTI_HOST_TIMEOUT, or 20
   /// Called periodically while this process waits for a generation. If `has_too_few`, save a checkpoint.
   tutti_result_t (*on_wait)(void* user, int32_t has_too_few);
   void* user;
@@ -545,7 +545,8 @@ typedef struct {
   int32_t kind;    ///< TUTTI_DONE, TUTTI_GRADIENT or TUTTI_UPDATE
   int32_t blocks;  ///< whether the next call may wait for other ranks
   /// The flattened gradients of all parameters: write them for TUTTI_GRADIENT, read them for TUTTI_UPDATE.
-  /// Null for a local step, whose gradients can stay in the caller's own buffers.
+  /// Null for a local step, whose gradients can stay in the caller's own buffers. With `reducer->sum` they
+  /// cannot: use tutti_sync_gradients() then.
   float* gradients;
   double rate_factor;  ///< multiply the learning rate of this update by it
   uint64_t batch;      ///< index of the batch on this rank, from 0
@@ -637,7 +638,8 @@ enum { TUTTI_REPLICAS_IDENTICAL = 0, TUTTI_OPTIMIZERS_DIFFER = 1, TUTTI_PARAMETE
 tutti_result_t tutti_sync_replicas(tutti_sync_t sync, int32_t* replicas);
 /// Fills in `statistics`, which must be initialized with TUTTI_SYNC_STATISTICS_INIT.
 tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t* statistics);
-/// Writes one model for all ranks to the tensors, to evaluate it. Collective, after TUTTI_DONE.
+/// Writes one model for all ranks to the tensors, to evaluate it. Collective, after TUTTI_DONE. In an
+/// elastic run, it leaves the tensors unchanged.
 tutti_result_t tutti_sync_use_common_model(tutti_sync_t sync);
 /// Gives this rank its own replica back. Call it before the run continues.
 tutti_result_t tutti_sync_use_own_model(tutti_sync_t sync);

@@ -11,7 +11,7 @@
 ///     const tutti::Advice& advice = tutti::codec_advice("topk:density=0.01");
 ///     if (advice.without_momentum) sgd = Sgd(rate * advice.rate_factor, /*momentum=*/0);
 ///
-/// `tutti train` follows the advice by default, and `tutti_torch` warns if an optimizer does not.
+/// `tutti train` follows the advice by default. `tutti_torch` warns only if a codec must not have momentum.
 namespace tutti {
 
 /// How to change an optimizer that is tuned for uncompressed, synchronous steps.

@@ -67,11 +67,11 @@ struct TensorSlice {
 ///
 /// It contains named arrays and named numbers. Both start as zeros and are saved in checkpoints.
 ///
-/// With Aggregation::by_owner, the owner of a slice encodes the sum with a second state. The step fails if
-/// that has more than the residual of error feedback, and caches; see Codec::is_cache(). Also, on several
-/// nodes each parameter is sharded across the ranks of a node or site. Arrays with one value per element or
-/// per block are sharded with it. All other state is rank-local, and may be reset to zero if a checkpoint is
-/// restored on a different placement.
+/// With Aggregation::by_owner, the owner of a slice encodes the sum with a second CodecState. That one may
+/// hold only the residual and arrays for which Codec::is_cache() is true; otherwise the step fails. On
+/// several nodes each parameter is sharded across the ranks of a node or site. Arrays with one value per
+/// element or per block are sharded with it. All other state is rank-local, and may be reset to zero if a
+/// checkpoint is restored on a different placement.
 class TUTTI_API CodecState {
  public:
   /// `size` is the number of elements of the parameter.
@@ -186,16 +186,13 @@ class TUTTI_API Codec {
 /// Base class of codecs whose encodings consist of fp32 numbers that an allreduce can add.
 ///
 /// Some need several rounds, each of which depends on the sums of the previous one. For one rank, encode()
-/// and decode() do the work of all rounds.
+/// and decode() do the work of all rounds. Parameters are never cut into slices for such a codec.
 class TUTTI_API LinearCodec : public Codec {
  public:
   Aggregation aggregation() const final { return Aggregation::allreduce; }
 
   /// Number of consecutive allreduces.
   virtual std::size_t rounds() const { return 1; }
-
-  /// Returns whether the codec needs whole parameters, so that they must not be cut into slices.
-  virtual bool needs_whole_parameters() const { return false; }
 
   /// Returns how many fp32 numbers are added in `round` (from 0) for `count` elements of `slice`. It is the
   /// same on every rank.

@@ -316,7 +316,7 @@ class TUTTI_API Communicator {
 
   /// An alltoall of blocks of different sizes, like MPI_Alltoallv. This rank sends in_counts[r] elements to
   /// each rank r, and receives out_counts[r] from it; both ranks must agree. The blocks are in rank order,
-  /// without gaps. The counts are copied. It cannot be called in place.
+  /// without gaps. The counts are copied. It cannot be called in place. Host memory only.
   template <class In = ConstView, class Out = View>
   void alltoallv(In&& in, std::span<const std::size_t> in_counts, Out&& out,
                  std::span<const std::size_t> out_counts, const CallOptions& options = {}) {
@@ -335,7 +335,7 @@ class TUTTI_API Communicator {
 
   /// Gathers every rank's `in` into the root's `out`, in rank order, like MPI_Gather. On the root, `out` must
   /// have `in.size() * size()` elements; elsewhere it is ignored and may be empty. To call in place, the root
-  /// passes its own block of `out` as `in`.
+  /// passes its own block of `out` as `in`. Host memory only.
   template <class In = ConstView, class Out = View>
   void gather(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
     run({.collective = Collective::gather, .root = root}, detail::operands<detail::copies, In, Out>(in, out),
@@ -351,7 +351,7 @@ class TUTTI_API Communicator {
 
   /// Splits the root's `in` into equal blocks and copies block r to `out` on rank r, like MPI_Scatter. On the
   /// root, `in` must have `out.size() * size()` elements; elsewhere it is ignored and may be empty. If the
-  /// root's `out` is its own block of `in`, that block is not copied, as with MPI_IN_PLACE.
+  /// root's `out` is its own block of `in`, that block is not copied, as with MPI_IN_PLACE. Host memory only.
   template <class In = ConstView, class Out = View>
   void scatter(In&& in, Out&& out, Rank root, const CallOptions& options = {}) {
     run({.collective = Collective::scatter, .root = root}, detail::operands<detail::copies, In, Out>(in, out),

@@ -6,7 +6,7 @@
 #include "tutti/export.hpp"
 
 /// The exceptions of tutti. A collective that fails throws on all ranks of its communicator. An invalid
-/// argument throws only on the rank that passed it.
+/// argument of a collective throws only on the rank that passed it.
 ///
 ///     try {
 ///       world.allreduce(gradients, tutti::Op::average);
@@ -23,7 +23,9 @@ class TUTTI_API Error : public std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-/// An argument or option is invalid. Nothing was sent, and the communicator can still be used.
+/// An argument or option is invalid. A collective that throws it has sent nothing, and may be repeated.
+/// Reducer and Synchronizer also throw it, on every rank, for errors that the ranks have agreed on, such as a
+/// diverged model, a codec overflow or a rank's lack of memory.
 class TUTTI_API InvalidArgument : public Error {
  public:
   using Error::Error;

@@ -37,7 +37,8 @@ struct Launcher {
   /// The job ID: the same on all ranks, and unique to the job. Empty if the launcher provides none. Do not
   /// print it: under `tutti --ranks` it is a secret.
   std::string job = {};
-  /// The host of rank 0, from MASTER_ADDR or from the launcher. Empty if unknown.
+  /// The host of rank 0, from MASTER_ADDR or from the launcher. Empty if unknown. Under mpirun or srun on a
+  /// single host, it is "127.0.0.1" even if MASTER_ADDR is set.
   std::string master_host = {};
   std::uint16_t master_port = 0;  ///< MASTER_PORT; 0 if it is not set
   bool serves_store = false;      ///< whether torchrun serves its store at that address
@@ -45,7 +46,7 @@ struct Launcher {
   /// Whether the launcher may have started further processes.
   bool may_have_peers() const { return size != 1; }
 
-  /// Whether all processes are known to be on this host.
+  /// Whether the launcher says that all processes are on this host. False without a launcher.
   bool is_single_host() const { return size && local_size == size; }
 };
 

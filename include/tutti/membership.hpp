@@ -54,8 +54,8 @@ class TUTTI_API Store {
   /// A host that all processes can reach, as in JoinOptions::common_host. Empty if there is none.
   virtual std::string host() const { return {}; }
 
-  /// Tells this store from others, and is the same in all its processes. Signatures include it, so values
-  /// that were copied from another store are ignored. It may be empty.
+  /// An identifier of this store, equal in all processes; may be empty. With TUTTI_SECRET_FILE it is signed
+  /// together with each value, so values that were copied from another store are ignored.
   virtual std::string name() const { return {}; }
 };
 
@@ -100,8 +100,8 @@ struct MembershipOptions {
 ///
 /// At most one generation can complete a collective at any time: a collective needs all ranks, and a new
 /// generation needs a rank that has left the old one for good. The only exception is a generation of which no
-/// rank answers, neither directly nor through the store, for five minutes. It is aborted as soon as it
-/// reaches the store again.
+/// rank answers, neither directly nor through the store, for 15 times `host_timeout` (five minutes by
+/// default). It is aborted as soon as it reaches the store again.
 ///
 /// With TUTTI_SECRET_FILE, all values in the store are signed, and others are ignored. If the store loses its
 /// keys, the ranks write them again.
@@ -120,9 +120,9 @@ class TUTTI_API Membership {
   void add_identity(std::string_view lines);
 
   /// Calls `train` once for each generation that includes this process, until the run ends. `train` returns
-  /// true, on all ranks, when the run is complete, and false to form the next generation. A PeerLostError or
-  /// TimeoutError from it also starts the next generation; other exceptions propagate. The current value of
-  /// `step` is passed to each next().
+  /// true, on all ranks, when the run is complete, and false to form the next generation. PeerLostError,
+  /// TimeoutError and an error that reports another rank's SystemError also start the next generation; other
+  /// exceptions propagate. The current value of `step` is passed to each next().
   ///
   /// Returns whether this process took part in completing the run, and therefore has the result. Throws the
   /// same errors as next().

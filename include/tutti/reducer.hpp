@@ -163,8 +163,8 @@ class TUTTI_API Reducer {
   /// Sets all gradients to zero, for a step that adds to them. Call it between steps, on any rank. On a GPU
   /// it is put on ReducerOptions::stream.
   ///
-  /// Views may also be cleared by hand. But on a GPU, or if gradient() is not called again before the first
-  /// addition, such a gradient counts only after ready().
+  /// If you zero a view yourself, call gradient() again before you add to it, so that the Reducer notices.
+  /// Otherwise, and always on a GPU, finish() discards that gradient unless you have called ready() for it.
   void clear();
 
   /// Accumulates rows into a sparse parameter's gradient. `values` holds one full row per index in `rows`.
@@ -179,8 +179,8 @@ class TUTTI_API Reducer {
   SparseRows rows(std::size_t parameter) const;
 
   /// Marks a parameter's gradient as written. Do not touch the view until finish() returns. May start
-  /// communication, but does not wait for it. Throws InvalidArgument if called more than once per step or,
-  /// with ReducerOptions::shards, more than once per shard.
+  /// communication, but does not wait for it. Call it once per step or, with ReducerOptions::shards, once for
+  /// each of this rank's shards. Further calls in the step throw InvalidArgument.
   void ready(std::size_t parameter);
 
   /// A caller-owned tensor that pack() reads. It has as many elements as the parameter, and is in the same
@@ -232,11 +232,11 @@ class TUTTI_API Reducer {
 
   /// Gathers the codec state of all ranks on rank 0, for a checkpoint. It consists mainly of residuals: the
   /// parts of gradients that codecs have not sent yet, with names such as "rank/1/local/residual/PARAMETER".
-  /// Those of a member (see ReducerOptions::order) have the number of its lowest rank. Collective; call it
-  /// between steps. It can be expensive: each member's residuals are as large as the model.
+  /// Those of a node or site (see ReducerOptions::order) are stored under its lowest rank. Collective; call
+  /// it between steps. It can be expensive: each set of residuals is as large as the model.
   ///
-  /// Other ranks receive only the integers "step", "ranks" and "checksum". With the last, restore() detects
-  /// missing data; erase it from a state that you have changed.
+  /// Other ranks receive only the integers "step", "ranks" and "checksum". restore() uses "checksum" to
+  /// detect missing data; erase that entry if you edit the state.
   State save();
   /// Resumes from a saved state. Every rank passes either rank 0's state or its own result of save().
   /// Collective; call it between steps. With the same codec, nodes and sites, training is bit-identical to an

@@ -40,7 +40,8 @@ struct SyncOptions {
   /// "auto" measures the job, chooses a method and a codec, and prints them as METHOD+CODEC. That form is
   /// accepted here too, for built-in codecs.
   std::string method = "bsp";
-  /// Planned number of steps. `sync-switch` and `smooth-switch` need it for their schedules; others accept 0.
+  /// Planned number of steps, or 0 if unknown. `sync-switch` and `smooth-switch` need it for their schedules.
+  /// `local` averages the replicas at that step, and `auto` limits its period by it.
   std::uint64_t steps = 0;
   /// Codec, buckets, order of additions and seed. The codec compresses what the method sends: gradients or
   /// parameter changes. Methods that send whole replicas reject a codec.
@@ -125,7 +126,7 @@ struct SyncTraits {
   bool remembers_model = false;
   /// Whether it writes to the parameters. An optimizer with its own copy of them would undo that.
   bool averages_parameters = false;
-  bool has_outer_momentum = false;    ///< whether it may keep a velocity of the center
+  bool has_outer_momentum = false;    ///< whether its outer optimizer may have momentum
   bool has_phases = false;            ///< whether it changes at a planned step, as after a warm-up
   bool depends_on_gradients = false;  ///< whether their values decide in which steps ranks exchange
   bool changes_momentum = false;      ///< whether it writes to tensors with Role::momentum
@@ -137,6 +138,9 @@ struct SyncTraits {
 /// ranks take more of these batches, so Request::step can repeat or jump. A rank with a pace below 1 gets no
 /// request for the steps that it skips, so Request::step and Request::batch jump, and it leaves those batches
 /// out. Evaluate and save at the steps that you pass to next(), not at those with `step % n == 0`.
+///
+/// **Center.** Methods with local steps keep the last model that all ranks had in common, the *center*. A
+/// replica's *change* is its difference from the center: the negative of DiLoCo's pseudo-gradient.
 ///
 /// **Your own collectives** are safe after next() or next_without_data() has returned nullopt. They are also
 /// safe between any two requests if traits() has `is_lockstep` but not `skips_steps`, and all ranks have the
@@ -169,7 +173,7 @@ class TUTTI_API Synchronizer {
     /// model only, and never passes through a codec or an outer optimizer. It may be infinite.
     buffer,
     momentum,      ///< optimizer state; used by a method's `momentum=` option, and sent to newcomers
-    second_moment  ///< optimizer state; averaged like momentum, but never reset or rescaled
+    second_moment  ///< Adam's; averaged by momentum=average or second-moment=N, and sent to newcomers
   };
 
   /// The memory of a tensor: a container or span of fp32, bf16 or fp16 values, {pointer, count}, or {address,
@@ -211,7 +215,7 @@ class TUTTI_API Synchronizer {
     std::uint64_t batch = 0;   ///< for a gradient: index of the batch on this rank, from 0
     std::uint64_t step = 0;    ///< completed steps of the run, for the learning-rate schedule
     std::uint64_t update = 0;  ///< number of this optimizer step, from 1, for Adam's bias correction
-    float rate_factor = 1;     ///< learning-rate multiplier; below 1 if only some ranks contributed
+    float rate_factor = 1;     ///< learning-rate multiplier; below 1 only in asynchronous methods
   };
 
   /// How the state of the ranks can differ after next() has returned nullopt.
@@ -232,7 +236,7 @@ class TUTTI_API Synchronizer {
   ///   while the others train. It begins at the center, and keeps its own optimizer state and
   ///   Request::update.
   /// - Only next() and finish() communicate. Ranks do not synchronize at `until`, and may pass different
-  ///   values. use_common_model() keeps this rank's replica, which is closer to the mean than the center is.
+  ///   values. use_common_model() does not average: the tensors keep this rank's replica.
   ///   The result of save() omits codec state and in-flight exchanges, so any process can load it. Pass it to
   ///   restore() before the first next(); the run resumes from the newest state that any process has. A
   ///   state has the ID of its run, and next() throws InvalidArgument if another run is training.
@@ -261,8 +265,8 @@ class TUTTI_API Synchronizer {
   /// tensors.
   ///
   /// Returns nullopt, on all ranks, once the run has completed `until` steps or a rank has asked to stop.
-  /// Later calls continue the run. All ranks pass the same `until`; changing it before nullopt has been
-  /// returned throws InvalidArgument.
+  /// Later calls continue the run. All ranks pass the same `until`. Unless traits() has `is_lockstep`,
+  /// changing it before nullopt has been returned throws InvalidArgument.
   std::optional<Request> next(std::uint64_t until = forever);
 
   /// Replaces next() on a rank that has run out of data, and cancels a pending gradient request. The rank
@@ -314,15 +318,15 @@ class TUTTI_API Synchronizer {
   /// This rank's measurements so far. Not collective.
   SyncStatistics statistics() const;
 
-  /// Writes one model for all ranks to the tensors, to evaluate or save it: the mean of the replicas. If the
-  /// method has a codec, their changes since the center are sent once as int4. That changes no later result.
+  /// Writes one model for all ranks to the tensors, to evaluate or save it: the mean of the replicas. With a
+  /// codec of under 16 bits per value, their changes are sent as int4. That affects no later result.
   /// Collective. Call it after next() has returned nullopt.
   void use_common_model();
   /// Restores this rank's own replica, so that the run continues bit for bit. Call it before next().
   void use_own_model();
 
-  /// Ends the run, and leaves the mean of the replicas in every rank's tensors. If the method compresses
-  /// parameter updates, a last allreduce, quantized to int8, averages what has not been sent yet. Collective.
+  /// Ends the run, and leaves the mean of the replicas in every rank's tensors. A last allreduce averages the
+  /// changes that have not been sent yet; with a codec of under 16 bits per value, it uses int8. Collective.
   /// Throws InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
   void finish();
 

@@ -102,8 +102,6 @@ class PowerSgd final : public LinearCodec {
 
   const DeviceFormat* device_format() const override { return &device_format_; }
 
-  bool needs_whole_parameters() const override { return true; }
-
   std::size_t max_bytes(std::size_t count) const override { return sizeof(float) * count; }
 
   std::size_t sum_count(const TensorSlice& slice, std::size_t count, std::size_t round) const override {
