@@ -30,6 +30,11 @@ void CommandList::reuse_scratch() {
   for (Block& block : scratch_) block.is_used = false;
 }
 
+// Not inline, since GCC 12 then warns falsely that a HostCollective is uninitialized.
+void CommandList::add(Command command) {
+  commands_.push_back(std::move(command));
+}
+
 void CommandList::copy(void* to, const void* from, std::size_t bytes) {
   end_round();
   if (bytes > 0 && to != from) add([=](DeviceApi& api, Stream stream) { api.copy(to, from, bytes, stream); });

@@ -57,7 +57,7 @@ class CommandList {
   /// stream, each as a whole.
   void release_scratch() { scratch_.clear(); }
 
-  void add(Command command) { commands_.push_back(std::move(command)); }
+  void add(Command command);
 
   /// These do nothing for 0 bytes. Neither does copy() if both addresses are equal.
   void copy(void* to, const void* from, std::size_t bytes);
