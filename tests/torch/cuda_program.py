@@ -1,6 +1,7 @@
 """The ranks of cuda_test.py. The first argument names one of the functions below, and the others are passed to it."""
 import contextlib
 import copy
+import dataclasses
 import gc
 import hashlib
 import os
@@ -58,21 +59,21 @@ def check_counts():
         assert 1 < pcie < 1.2 and all(map(int.__le__, waits, most_waits)) and pageable < 1000, (setup, pcie, waits, pageable)
 
 
-def check_resume():
-    """A state with an exchange in flight is saved on the GPU, and continues to the bit there and on the CPU."""
-    setup = Setup("module", method=STREAMING, codec="int4", dtype=torch.bfloat16)
+def check_resume(offload):
+    """A state with an exchange in flight is saved on the GPU. It continues to the bit there, with and without offloading, and on the CPU."""
+    setup = Setup("module", method=STREAMING, codec="int4", dtype=torch.bfloat16, offload=offload)
     model, optimizer, sync = prepare(GPU, setup)
     take_steps(model, optimizer, GPU, range(3))
     saved = copy.deepcopy((model.state_dict(), optimizer.state_dict(), sync.state_dict()))
     take_steps(model, optimizer, GPU, range(3, 6))
     sync.finish()
-    for device in (GPU, torch.device("cpu")):
-        resumed = prepare(device, setup)
+    for device, offloads in ((GPU, False), (GPU, True), (torch.device("cpu"), False)):
+        resumed = prepare(device, dataclasses.replace(setup, offload=offloads))
         for each, state in zip(resumed, copy.deepcopy(saved)):
             each.load_state_dict(state)
         take_steps(*resumed[:2], device, range(3, 6))
         resumed[2].finish()
-        assert torch.equal(flat_parameters(resumed[0]), flat_parameters(model)), device
+        assert torch.equal(flat_parameters(resumed[0]), flat_parameters(model)), (device, offload, offloads)
 
 
 def check_without_kernels():
@@ -88,8 +89,10 @@ def check_without_kernels():
 
 def pair():
     distributed.init_process_group("cpu:tutti,cuda:nccl")
-    for check in (check_counts, check_resume, check_without_kernels):
-        check()
+    check_counts()
+    for offload in (False, True):
+        check_resume(offload)
+    check_without_kernels()
     distributed.destroy_process_group()
 
 
@@ -130,7 +133,7 @@ def only_encoded_bytes(model):
     assert on_cuda.counts().pcie_bytes - before < 1.2 * sum(each.numel() for each in model.parameters())
 
 
-def site(device, folder, role):
+def site(device, folder, role, *offloading_roles):
     """A member of an elastic run. The site "survivor" has FSDP2, and "victim" is killed between two exchanges."""
     device, folder = torch.device(device), pathlib.Path(folder)
     model = on_gpu.create_model().to(device)
@@ -143,7 +146,9 @@ def site(device, folder, role):
     (folder / f"{role} is ready").touch()
     wait_until(lambda: len(list(folder.glob("* is ready"))) == 2, timeout=400)
     members = tutti_torch.Membership(str(folder / "store"), expected_ranks=2)
-    with tutti_torch.synchronize(model, optimizer, "local:period=4:fragments=2:outer-momentum=0.5", "int8", across=members) as sync:
+    encodes_on_gpu = device.type == "cuda" and not offloading_roles  # if one member offloads, all encode on the host
+    with tutti_torch.synchronize(model, optimizer, "local:period=4:fragments=2:outer-momentum=0.5", "int8", across=members,
+                                 offload=role in offloading_roles) as sync:
         while (step := sync.step) < 10:
             if step == 5 and role == "survivor":
                 (folder / "has merged").touch()
@@ -151,7 +156,7 @@ def site(device, folder, role):
                 wait_until((folder / "has merged").exists)
                 os.kill(os.getpid(), signal.SIGKILL)
             inputs = torch.randn(8, 64, generator=torch.Generator().manual_seed(2 * step + (role == "victim"))).to(device)
-            with only_encoded_bytes(model) if step == 3 and device.type == "cuda" else contextlib.nullcontext():
+            with only_encoded_bytes(model) if step == 3 and encodes_on_gpu else contextlib.nullcontext():
                 optimizer.zero_grad()
                 (model(inputs) - inputs[:, :1]).square().sum().div(64).backward()
                 optimizer.step()

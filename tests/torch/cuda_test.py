@@ -48,12 +48,16 @@ def test_the_state_is_offloaded_on_request_and_where_it_would_undo_sharding():
     output_of(launch(2, "cuda_program.py", "offloading"))
 
 
-def test_a_site_survives_a_kill_with_the_bits_of_the_cpu(tmp_path):
+@pytest.mark.parametrize("offloading_roles", [
+    pytest.param([], id="no offloading"),
+    *(pytest.param(roles, id=" and ".join(roles), marks=pytest.mark.long("torch")) for roles in (["victim"], ["survivor"], ["victim", "survivor"]))])
+def test_a_site_survives_a_kill_with_the_bits_of_the_cpu(tmp_path, offloading_roles):
     def models_on(device):
         (tmp_path / device).mkdir()
+        site = ("cuda_program.py", "site", device, tmp_path / device)
         with concurrent.futures.ThreadPoolExecutor() as threads:
-            victim = threads.submit(launch, None, "cuda_program.py", "site", device, tmp_path / device, "victim", device=device)
-            output = output_of(launch(2, "cuda_program.py", "site", device, tmp_path / device, "survivor", device=device))
+            victim = threads.submit(launch, None, *site, "victim", *offloading_roles, device=device)
+            output = output_of(launch(2, *site, "survivor", *offloading_roles, device=device))
         assert victim.result().returncode == -9, victim.result().stderr
         return sorted(re.findall("model .*", output))
 

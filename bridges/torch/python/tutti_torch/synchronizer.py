@@ -245,7 +245,8 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         journal: A file to which rank 0 appends the decisions that depend on timing.
         replay: Such a file, which all ranks can read. The run repeats its decisions, and has the same bits if it has the same data.
         offload: For a model on a GPU, keeps the method's state in host memory, and encodes there. That frees 9 to 15 bytes of the GPU for each
-            parameter, but an exchange stalls it for 2 to 7 s per billion of them.
+            parameter, but an exchange stalls it for 2 to 7 s per billion of them. If only some ranks pass it, the others also exchange
+            through host memory, with a warning.
 
     Raises:
         ValueError: If an argument is invalid, or cannot act on this model or optimizer.
