@@ -278,20 +278,22 @@ def asynchronous_delays(trace):
     medians = {pid: median(own.values()) for pid, own in times.items()}
     usual = median_low(medians.values())
 
-    def expected(pid, number):
-        """No rank is to blame if all slow down together."""
+    def baseline(pid, number):
+        """Compares with the other ranks in the same step, so that a slowdown of the whole job is not blamed on one rank."""
         return max(usual, median_low([times[other][number] for other in trace.steps[number] if other != pid] or [usual]))
 
     slow_steps, lags, stalls = {}, defaultdict(dict), defaultdict(list)
     for pid, own in times.items():
-        behind = {number: time - expected(pid, number) for number, time in own.items()}
+        expected = {number: baseline(pid, number) for number in own}
+        behind = {number: time - expected[number] for number, time in own.items()}
         if medians[pid] > SLOW_GRADIENT * usual:
             slow_steps[pid], lags[pid] = None, dict(zip(own, smoothed_lags(list(behind.values()))))
         # A rank makes few steps while it is slow, so its median misses even a long slowdown.
         elif found := slowdowns_of(behind, (SLOW_GRADIENT - 1) * usual):
             slow_steps[pid], lags[pid] = found, found.lags
         for number, time in own.items():
-            if is_stall(time, without_stall := time - behind[number] + lags[pid].get(number, 0)):
+            without_stall = expected[number] + lags[pid].get(number, 0)
+            if is_stall(time, without_stall):
                 stalls[pid].append(trace.steps[number][pid].gradients * (time - without_stall))
 
     pids = sorted(slow_steps, key=trace.ranks.get)

@@ -392,7 +392,7 @@ class Trace:
         waits = defaultdict(list)
         for key, calls in self.calls.items():
             if (key[0], self._tensors[key]) not in of_tutti:
-                last_arrival = max(call.start for call in calls.values())
+                last_arrival = transfer_of(calls.values()).start
                 for pid, call in calls.items():
                     if call.start < last_arrival:
                         waits[pid].append((call.start, min(call.end, last_arrival)))
