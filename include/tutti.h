@@ -41,7 +41,7 @@ typedef int32_t tutti_result_t;
 /// After MISMATCH, PEER_LOST or TIMEOUT in a collective, all later collectives on that communicator fail.
 enum {
   TUTTI_SUCCESS = 0,
-  TUTTI_INVALID_ARGUMENT = 1,  ///< the call was refused; in training also divergence or a codec overflow
+  TUTTI_INVALID_ARGUMENT = 1,  ///< invalid argument; also reports divergence and codec overflow
   TUTTI_MISMATCH = 2,          ///< ranks have made different calls
   TUTTI_PEER_LOST = 3,         ///< a rank has died, cannot be reached, or has aborted the communicator
   TUTTI_TIMEOUT = 4,           ///< an operation did not complete within its timeout
@@ -430,8 +430,11 @@ typedef struct {
   int32_t max_ranks;       ///< by default no limit; further processes wait as spares
   int32_t expected_ranks;  ///< number of processes launched together; startup waits for them
   int32_t reserved;
-  double timeout;       ///< seconds until a hung rank is dropped; by default TUTTI_TIMEOUT, or 300
-  double host_timeout;  ///< seconds until a silent host is dead; by default TUTTI_HOST_TIMEOUT, or 20
+  /// Seconds after which an unresponsive rank is dropped. Default: TUTTI_TIMEOUT if set, otherwise 300.
+  double timeout;
+  /// Seconds after which an unreachable host is presumed dead. Default: TUTTI_HOST_TIMEOUT if set,
+  /// otherwise 20.
+  double host_timeout;
   /// Called periodically while this process waits for a generation. If `has_too_few`, save a checkpoint.
   tutti_result_t (*on_wait)(void* user, int32_t has_too_few);
   void* user;
@@ -545,8 +548,8 @@ typedef struct {
   int32_t kind;    ///< TUTTI_DONE, TUTTI_GRADIENT or TUTTI_UPDATE
   int32_t blocks;  ///< whether the next call may wait for other ranks
   /// The flattened gradients of all parameters: write them for TUTTI_GRADIENT, read them for TUTTI_UPDATE.
-  /// Null for a local step, whose gradients can stay in the caller's own buffers. With `reducer->sum` they
-  /// cannot: use tutti_sync_gradients() then.
+  /// Null for a local step, whose gradients can stay in the caller's own buffers. If `reducer->sum` is set,
+  /// use the buffer of tutti_sync_gradients() in such a step instead.
   float* gradients;
   double rate_factor;  ///< multiply the learning rate of this update by it
   uint64_t batch;      ///< index of the batch on this rank, from 0

@@ -11,7 +11,8 @@
 ///     const tutti::Advice& advice = tutti::codec_advice("topk:density=0.01");
 ///     if (advice.without_momentum) sgd = Sgd(rate * advice.rate_factor, /*momentum=*/0);
 ///
-/// `tutti train` follows the advice by default. `tutti_torch` warns only if a codec must not have momentum.
+/// `tutti train` applies the advice by default. `tutti_torch` does not apply it, but warns if the optimizer
+/// uses momentum and the codec advises against that.
 namespace tutti {
 
 /// How to change an optimizer that is tuned for uncompressed, synchronous steps.

@@ -71,7 +71,7 @@ struct TensorSlice {
 /// hold only the residual and arrays for which Codec::is_cache() is true; otherwise the step fails. On
 /// several nodes each parameter is sharded across the ranks of a node or site. Arrays with one value per
 /// element or per block are sharded with it. All other state is rank-local, and may be reset to zero if a
-/// checkpoint is restored on a different placement.
+/// checkpoint is restored with a different mapping of ranks to nodes.
 class TUTTI_API CodecState {
  public:
   /// `size` is the number of elements of the parameter.
@@ -186,7 +186,7 @@ class TUTTI_API Codec {
 /// Base class of codecs whose encodings consist of fp32 numbers that an allreduce can add.
 ///
 /// Some need several rounds, each of which depends on the sums of the previous one. For one rank, encode()
-/// and decode() do the work of all rounds. Parameters are never cut into slices for such a codec.
+/// and decode() do the work of all rounds. A linear codec always receives whole parameters.
 class TUTTI_API LinearCodec : public Codec {
  public:
   Aggregation aggregation() const final { return Aggregation::allreduce; }

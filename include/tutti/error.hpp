@@ -6,7 +6,7 @@
 #include "tutti/export.hpp"
 
 /// The exceptions of tutti. A collective that fails throws on all ranks of its communicator. An invalid
-/// argument of a collective throws only on the rank that passed it.
+/// argument to a collective throws only on the rank that passed it.
 ///
 ///     try {
 ///       world.allreduce(gradients, tutti::Op::average);
@@ -24,8 +24,8 @@ class TUTTI_API Error : public std::runtime_error {
 };
 
 /// An argument or option is invalid. A collective that throws it has sent nothing, and may be repeated.
-/// Reducer and Synchronizer also throw it, on every rank, for errors that the ranks have agreed on, such as a
-/// diverged model, a codec overflow or a rank's lack of memory.
+/// Reducer and Synchronizer also use it to report a training error on all ranks at once: for example, if the
+/// model has diverged, a value has overflowed in the codec, or a rank has run out of memory.
 class TUTTI_API InvalidArgument : public Error {
  public:
   using Error::Error;

@@ -99,9 +99,10 @@ struct MembershipOptions {
 /// run, and the others notice that at once.
 ///
 /// At most one generation can complete a collective at any time: a collective needs all ranks, and a new
-/// generation needs a rank that has left the old one for good. The only exception is a generation of which no
-/// rank answers, neither directly nor through the store, for 15 times `host_timeout` (five minutes by
-/// default). It is aborted as soon as it reaches the store again.
+/// generation needs a rank that has left the old one for good. There is one exception: if no rank of a
+/// generation responds, either directly or through the store, for 15 times `host_timeout` (five minutes by
+/// default), it is presumed dead and can be replaced. If its ranks are in fact alive, they abort once they
+/// reach the store.
 ///
 /// With TUTTI_SECRET_FILE, all values in the store are signed, and others are ignored. If the store loses its
 /// keys, the ranks write them again.

@@ -40,8 +40,9 @@ struct SyncOptions {
   /// "auto" measures the job, chooses a method and a codec, and prints them as METHOD+CODEC. That form is
   /// accepted here too, for built-in codecs.
   std::string method = "bsp";
-  /// Planned number of steps, or 0 if unknown. `sync-switch` and `smooth-switch` need it for their schedules.
-  /// `local` averages the replicas at that step, and `auto` limits its period by it.
+  /// Total number of training steps, or 0 if unknown. `sync-switch` and `smooth-switch` require it for their
+  /// schedules. If it is set, `local` averages the replicas after the last step, and `auto` takes it into
+  /// account when it chooses how often to synchronize.
   std::uint64_t steps = 0;
   /// Codec, buckets, order of additions and seed. The codec compresses what the method sends: gradients or
   /// parameter changes. Methods that send whole replicas reject a codec.
@@ -172,8 +173,12 @@ class TUTTI_API Synchronizer {
     /// Has no gradient, such as the running variance of batch normalization. It is averaged for the common
     /// model only, and never passes through a codec or an outer optimizer. It may be infinite.
     buffer,
-    momentum,      ///< optimizer state; used by a method's `momentum=` option, and sent to newcomers
-    second_moment  ///< Adam's; averaged by momentum=average or second-moment=N, and sent to newcomers
+    /// Optimizer state: SGD's momentum buffer, or Adam's `exp_avg`. A method's `momentum=` option says how it
+    /// is synchronized. It is also sent to ranks that join an elastic run.
+    momentum,
+    /// Optimizer state: Adam's `exp_avg_sq`. The method options `momentum=average` and `second-moment=N`
+    /// average it across ranks. It is also sent to ranks that join an elastic run.
+    second_moment
   };
 
   /// The memory of a tensor: a container or span of fp32, bf16 or fp16 values, {pointer, count}, or {address,
@@ -319,7 +324,7 @@ class TUTTI_API Synchronizer {
   SyncStatistics statistics() const;
 
   /// Writes one model for all ranks to the tensors, to evaluate or save it: the mean of the replicas. With a
-  /// codec of under 16 bits per value, their changes are sent as int4. That affects no later result.
+  /// codec of under 16 bits per value, their changes are sent as int4. Training is not affected.
   /// Collective. Call it after next() has returned nullopt.
   void use_common_model();
   /// Restores this rank's own replica, so that the run continues bit for bit. Call it before next().

@@ -21,8 +21,8 @@ namespace {
 
 constexpr std::size_t long_bytes = 4 << 20;
 
-/// Returns the seconds per call: the median of `samples` measurements, each averaged over `calls` calls.
-/// One warm-up call is not timed.
+/// Returns the median latency of `call` in seconds, after one warm-up call. It takes `samples` measurements,
+/// each of which times a loop of `calls` iterations.
 template <class Call>
 double median_of(const base::Clock& clock, int samples, int calls, const Call& call) {
   call();

@@ -63,8 +63,8 @@ class WrongOperationError : public MismatchError {
 /// A control message. It travels independently of operations.
 ///
 /// - `mismatch`, `peer_lost` and `timeout` broadcast the reason why an operation failed.
-/// - `closed` is broadcast when a rank destroys its communicator. `sequence` is the number that its next
-///   operation would have had. If the communicator had failed, `text` contains the error.
+/// - `closed` is broadcast when a rank destroys its communicator. `sequence` is the rank's first unused
+///   sequence number. `text` carries the communicator's error, if any.
 /// - `inquiry` and `answer` are the point-to-point request and reply of the FailureDetector.
 struct ControlMessage {
   enum class Kind : std::uint8_t {

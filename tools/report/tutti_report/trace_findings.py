@@ -227,7 +227,7 @@ def how_often(lengths):
 
 
 def main_stalls(trace, lengths):
-    """`lengths` maps pids to those of their stalls. Returns the ranks that are worth naming, and the lengths of their stalls."""
+    """`lengths` maps pids to their stall durations. Returns the ranks with the most stall time, and the durations of their stalls."""
     worst = max(map(sum, lengths.values()))
     pids = sorted((pid for pid in lengths if sum(lengths[pid]) >= worst / 4), key=trace.ranks.get)
     return pids, [length for pid in pids for length in lengths[pid]]
@@ -307,7 +307,8 @@ def asynchronous_delays(trace):
     if cost >= NOTABLE_CAUSE:
         pids, lengths = main_stalls(trace, stalls)
         yield Finding(trace.name, f"{subject(trace, pids)} stalled {how_often(lengths)}", cost,
-                      f"That is {duration(sum(lengths))} in all. With any waiting for it, {percent(cost)} of the time of all ranks is lost.", STALL_ADVICE)
+                      f"That is {duration(sum(lengths))} in all. Including any time that others wait for it, that is {percent(cost)} of "
+                      "the time of all ranks.", STALL_ADVICE)
 
 
 def uneven_ranks(trace):
