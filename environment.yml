@@ -5,7 +5,7 @@ channels:
   - nodefaults
 dependencies:
   - gxx=14  # CUDA 12 accepts no later one
-  - sysroot_linux-64=2.28  # so that the build also runs on nodes with RHEL 8
+  - sysroot_linux-64=2.28  # so that the build also runs on nodes with RHEL 8; on ARM, use sysroot_linux-aarch64
   - binutils
   - cmake>=3.25
   - make

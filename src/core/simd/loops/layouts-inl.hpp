@@ -56,6 +56,11 @@ struct BrainPairs {
   using D = hn::ScalableTag<float>;
 
   struct V {
+    // Implicit constructors would lack the target attribute, so GCC could not inline those of NEON vectors.
+    HWY_INLINE V() {}  // NOLINT(modernize-use-equals-default)
+
+    HWY_INLINE V(hn::Vec<D> a, hn::Vec<D> b) : first(a), second(b) {}
+
     hn::Vec<D> first, second;
   };
 
