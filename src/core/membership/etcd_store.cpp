@@ -152,15 +152,16 @@ class EtcdStore final : public Store {
  public:
   explicit EtcdStore(std::string_view location) : scheme_(location.starts_with("etcds:") ? "https" : "http") {
     std::string_view rest = location.substr(location.find("://") + 3);
-    std::string login = base::environment("ETCDCTL_USER").value_or("");
+    const std::string default_login = base::environment("ETCDCTL_USER").value_or("");
+    std::string_view login = default_login;
     if (const std::size_t at = rest.rfind('@'); at != std::string_view::npos) {
       login = rest.substr(0, at);
       rest.remove_prefix(at + 1);
     }
     const std::size_t colon = login.find(':');
     user_ = login.substr(0, colon);
-    password_ = colon != std::string::npos ? login.substr(colon + 1)
-                                           : base::environment("ETCDCTL_PASSWORD").value_or("");
+    password_ = colon != std::string_view::npos ? std::string(login.substr(colon + 1))
+                                                : base::environment("ETCDCTL_PASSWORD").value_or("");
     const std::size_t slash = rest.find('/');
     base::require(slash != std::string_view::npos && slash > 0 && slash + 1 < rest.size(),
                   "invalid store '{}': expected etcd://HOST:PORT/PREFIX, with a prefix for this run only",

@@ -318,7 +318,7 @@ Member::Opening Member::await_admission() {
   Admission admission(ledger_, presence_, position_,
                       {.retry = host_timeout / 20, .refused = host_timeout / 4, .silent = rules_.max_wait},
                       !has_remote_store_);
-  std::optional<Seconds> blocked_since;
+  Seconds give_up_at = Seconds::max();
   std::set<std::string> warnings;
   for (base::Backoff backoff(poll_backoff);; call_on_wait(false)) {
     const Ledger::View view = with_retries([&] { return admission.poll(); });
@@ -331,7 +331,7 @@ Member::Opening Member::await_admission() {
     base::require(verdict != Admission::Verdict::unreachable || has_been_rank_,
                   "this process cannot join the run: {}", problem);
     if (verdict == Admission::Verdict::welcome) {
-      blocked_since.reset();
+      give_up_at = Seconds::max();
       // If too few ranks are left, nobody trains, so there is nothing to interrupt or to follow.
       const bool is_needed = std::ssize(admission.reachable_ranks()) <
                              std::min<std::ptrdiff_t>(rules_.min_ranks, std::ssize(decision().ranks));
@@ -341,8 +341,8 @@ Member::Opening Member::await_admission() {
     } else if (!problem.empty()) {
       if (warnings.insert(problem).second) log_(base::Level::warning, "waiting to join the run: {}", problem);
       // A former rank waits for the end of a partition, however long it takes.
-      if (!blocked_since) blocked_since = clock_.now();
-      if (!has_been_rank_ && admission.is_live() && clock_.now() - *blocked_since > rules_.max_wait)
+      give_up_at = std::min(give_up_at, clock_.now() + rules_.max_wait);
+      if (!has_been_rank_ && admission.is_live() && clock_.now() > give_up_at)
         base::fail<TimeoutError>("this process could not join the run within {:g} s: {}",
                                  rules_.max_wait.count(), problem);
     }
@@ -481,7 +481,8 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
   if (are_ranks_gone) {
     for (const Entry& rank : decision().ranks) call.ended.insert(rank.name);
   }
-  std::optional<Seconds> first_rank_at = is_rank() ? std::optional(begin) : std::nullopt;
+  bool has_rank_answered = is_rank();
+  Seconds first_rank_at = begin;
   Seconds last_entry_at = begin;
   std::size_t numbered_entries = 1;
   bool has_warned = false;
@@ -517,12 +518,14 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
       backoff.reset();
     }
     if (view.values[look_ahead]) continue;
-    if (!first_rank_at && std::ranges::any_of(call.entries, [&](const Entry& each) {
+    if (!has_rank_answered && std::ranges::any_of(call.entries, [&](const Entry& each) {
           return decision().rank_of(each.name).has_value();
-        }))
+        })) {
+      has_rank_answered = true;
       first_rank_at = clock_.now();
+    }
     call.waited = now - begin;
-    if (first_rank_at) call.since_first_rank = now - *first_rank_at;
+    if (has_rank_answered) call.since_first_rank = now - first_rank_at;
 
     const bool is_over =
         record_liveness(call, now - last_entry_at) && now >= earliest_decision && call.is_over(rules_);
