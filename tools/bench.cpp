@@ -32,7 +32,7 @@ namespace tutti::tools {
 namespace {
 
 /// Raw arguments that need conversion for bench::Options, or have no field there.
-struct Arguments {
+struct BenchArguments {
   std::string program;
   std::string collective = "allreduce";
   std::string op = "sum";
@@ -60,7 +60,7 @@ struct Arguments {
 };
 
 /// Returns the ranks that a process of nccl-tests would have. In tutti, each of them is a process.
-Rank ranks_per_process(const Arguments& arguments) {
+Rank ranks_per_process(const BenchArguments& arguments) {
   const Rank ranks = arguments.threads * arguments.gpus;
   const Launcher launcher = find_launcher();
   base::require(ranks == 1 || !launcher.may_have_peers() || launcher.kind == Launcher::Kind::tutti,
@@ -71,7 +71,7 @@ Rank ranks_per_process(const Arguments& arguments) {
 }
 
 /// As in nccl-tests, a factor above 1 has precedence over an increment, and a factor of 1 selects one.
-void set_sizes(bench::Options& options, const Arguments& arguments, std::vector<std::string>& notes) {
+void set_sizes(bench::Options& options, const BenchArguments& arguments, std::vector<std::string>& notes) {
   if (options.factor == 1 && options.increment == 0) options.increment = 1 << 20;
   if (options.factor > 1 && arguments.has("--stepfactor") && std::exchange(options.increment, 0) > 0)
     notes.emplace_back("-i (--stepbytes) has no effect: -f sets the sizes");
@@ -89,7 +89,7 @@ void set_check(bench::Options& options, const std::string& text) {
   }
 }
 
-void set_memory(bench::Options& options, const Arguments& arguments, std::vector<std::string>& notes) {
+void set_memory(bench::Options& options, const BenchArguments& arguments, std::vector<std::string>& notes) {
   base::require(arguments.registration == 0 || arguments.device == "cpu",
                 "-R {} (--local_register) cannot be measured: tutti does not register GPU buffers with NCCL. "
                 "Leave out the option",
@@ -101,7 +101,7 @@ void set_memory(bench::Options& options, const Arguments& arguments, std::vector
 }
 
 /// Completes the options, as far as that needs no session. Returns notes on those that have no effect.
-std::vector<std::string> read_arguments(bench::Options& options, const Arguments& arguments) {
+std::vector<std::string> read_arguments(bench::Options& options, const BenchArguments& arguments) {
   std::vector<std::string> notes = arguments.nccl_only.check(arguments.device == "cuda");
   options.collective = schedule::parse_collective(arguments.collective);
   if (!arguments.program.empty()) {
@@ -133,7 +133,7 @@ std::vector<std::string> read_arguments(bench::Options& options, const Arguments
   return notes;
 }
 
-void check_format(bench::Format format, const bench::Options& options, const Arguments& arguments) {
+void check_format(bench::Format format, const bench::Options& options, const BenchArguments& arguments) {
   if (format == bench::Format::osu) {
     base::require(!options.limit, "--format osu has no column for --limit; choose nccl, csv or json");
     base::require(arguments.type != "all" && arguments.op != "all" && arguments.root != "all",
@@ -145,7 +145,7 @@ void check_format(bench::Format format, const bench::Options& options, const Arg
 
 /// Returns the options for each combination that the value `all` stands for. An op or a root counts only if
 /// the collective has one.
-std::vector<bench::Options> combinations(const bench::Options& options, const Arguments& arguments,
+std::vector<bench::Options> combinations(const bench::Options& options, const BenchArguments& arguments,
                                          Rank ranks) {
   std::vector<bench::Options> all{options};
   const auto vary = [&all]<class T>(T bench::Options::*field, std::size_t count) {
@@ -164,7 +164,7 @@ std::vector<bench::Options> combinations(const bench::Options& options, const Ar
   return all;
 }
 
-int run(bench::Options options, const Arguments& arguments) {
+int run_bench(bench::Options options, const BenchArguments& arguments) {
   std::vector<std::string> notes = read_arguments(options, arguments);
   const bench::Format format = bench::format_from(arguments.format);
   check_format(format, options, arguments);
@@ -217,7 +217,7 @@ int run(bench::Options options, const Arguments& arguments) {
 }
 
 /// The options shared with nccl-tests.
-std::vector<Option> options_of_nccl_tests(bench::Options& o, Arguments& a) {
+std::vector<Option> options_of_nccl_tests(bench::Options& o, BenchArguments& a) {
   return {
       {.names = "PROGRAM",
        .value = &a.program,
@@ -256,9 +256,9 @@ std::vector<Option> options_of_nccl_tests(bench::Options& o, Arguments& a) {
 
 Subcommand describe_bench() {
   const auto o = std::make_shared<bench::Options>();
-  const auto a = std::make_shared<Arguments>();
+  const auto a = std::make_shared<BenchArguments>();
   Subcommand command{
-      .options = options_of_nccl_tests(*o, *a), .notes = {}, .run = [o, a] { return run(*o, *a); }};
+      .options = options_of_nccl_tests(*o, *a), .notes = {}, .run = [o, a] { return run_bench(*o, *a); }};
   a->given = command.given;
   command.options.insert(
       command.options.end(),

@@ -24,7 +24,7 @@
 namespace tutti::tools {
 namespace {
 
-struct Options {
+struct ExplainArguments {
   std::string bytes;
   std::string type = "f32";
   std::string op = "sum";
@@ -65,7 +65,7 @@ constexpr const char* step_group = "A prediction of a training step";
 constexpr Rank max_predicted_ranks = 1 << 17;
 
 /// Throws InvalidArgument if an option that the user has given has no effect on a prediction.
-void refuse_unused_by_prediction(const Option& option, const Options& options) {
+void refuse_unused_by_prediction(const Option& option, const ExplainArguments& options) {
   const bool is_of_other_calls = option.names == "--collective" || option.names == "--root" ||
                                  option.names == "--type" || option.names == "--op";
   base::require(option.group != schedule_group && !is_of_other_calls,
@@ -81,7 +81,7 @@ void refuse_unused_by_prediction(const Option& option, const Options& options) {
 }
 
 /// Throws InvalidArgument if the user has given an option that would have no effect.
-void refuse_unused(const Subcommand& explain, const Options& options) {
+void refuse_unused(const Subcommand& explain, const ExplainArguments& options) {
   const bool has_bytes = !options.bytes.empty();
   for (const Option& option : explain.options) {
     if (std::ranges::find(*explain.given, option.names) == explain.given->end()) continue;
@@ -104,7 +104,7 @@ void refuse_unused(const Subcommand& explain, const Options& options) {
 }
 
 /// Explains a call on the ranks that mpirun has started.
-int run_call(const Options& options) {
+int run_call(const ExplainArguments& options) {
   const std::uint64_t bytes = base::parse_bytes(options.bytes, "--bytes");
   bench::Options call{.collective = schedule::parse_collective(options.collective),
                       .begin = bytes,
@@ -169,7 +169,7 @@ collectives::TuningProfile costs_of(Communicator& world) {
 }
 
 void set_sites(prediction::Cluster& cluster, const collectives::CommunicatorState& world,
-               const Options& options) {
+               const ExplainArguments& options) {
   cluster.sites = options.sites > 0 ? options.sites : world.topology().sites;
   base::require(cluster.sites > 1 || options.site_link.empty(),
                 "--site-link has no effect with one site; add --sites, such as --sites 2");
@@ -191,7 +191,7 @@ void set_sites(prediction::Cluster& cluster, const collectives::CommunicatorStat
 
 /// The cluster whose nodes and links are like those of this session, unless the options say otherwise.
 /// Collective.
-prediction::Cluster cluster_like(Communicator& communicator, const Options& options) {
+prediction::Cluster cluster_like(Communicator& communicator, const ExplainArguments& options) {
   const collectives::CommunicatorState& world = collectives::state_of(communicator);
   prediction::Cluster cluster{
       .options = world.runtime().options,
@@ -219,7 +219,7 @@ prediction::Cluster cluster_like(Communicator& communicator, const Options& opti
 }
 
 /// The constants of a prediction, and where they are from.
-base::Json describe_cluster(const prediction::Cluster& cluster, const Options& options) {
+base::Json describe_cluster(const prediction::Cluster& cluster, const ExplainArguments& options) {
   const collectives::TuningProfile& costs = cluster.profile;
   const auto source = [&](const std::string& option, bool is_known) {
     if (!option.empty()) return "given";
@@ -244,7 +244,7 @@ base::Json describe_cluster(const prediction::Cluster& cluster, const Options& o
   return constants;
 }
 
-prediction::Training training_of(const Options& options) {
+prediction::Training training_of(const ExplainArguments& options) {
   prediction::Training training{.tensors = parse_sizes(options.bytes),
                                 .compute = train::StragglerModel::parse(options.compute, "--compute"),
                                 .bucket_bytes = options.bucket_size,
@@ -268,7 +268,7 @@ std::optional<methods::PlanningPolicy> planning_policy_of(const std::string& syn
 }
 
 /// Predicts calls or training steps. The ranks that were started only serve to measure the network.
-int run_prediction(const Options& options) {
+int run_prediction(const ExplainArguments& options) {
   std::vector<Rank> ranks;
   for (const std::string& item : items_of(options.predict))
     ranks.push_back(parse_count(item, max_predicted_ranks, "--predict"));
@@ -307,7 +307,7 @@ int run_prediction(const Options& options) {
   return 0;
 }
 
-int run(const Options& options) {
+int run_explain(const ExplainArguments& options) {
   if (!options.predict.empty()) return run_prediction(options);
   if (!options.bytes.empty()) return run_call(options);
   base::require(
@@ -338,7 +338,7 @@ int run(const Options& options) {
 }  // namespace
 
 Subcommand describe_explain() {
-  const auto o = std::make_shared<Options>();
+  const auto o = std::make_shared<ExplainArguments>();
   Subcommand explain{
       .options =
           {{"--collective", &o->collective, "NAME",
@@ -400,7 +400,7 @@ Subcommand describe_explain() {
           "tutti explain --predict 64,1000 --ranks-per-node 8 --bytes 4K,16M"};
   explain.run = [o, explain] {
     refuse_unused(explain, *o);
-    return run(*o);
+    return run_explain(*o);
   };
   return explain;
 }

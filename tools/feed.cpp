@@ -18,7 +18,7 @@ void print_line(const std::string& text) {
   std::fflush(stdout);
 }
 
-int run(const feed::Feed::Options& options) {
+int run_feed(const feed::Feed::Options& options) {
   const StopSignal stop;
   feed::Feed feed(options, print_line);
   print_line(fmt::format("ready: tutti train --data feed:{}", options.name));
@@ -50,7 +50,7 @@ Subcommand describe_feed() {
           "Runs without mpirun, and serves jobs of the same user on this machine until SIGTERM or Ctrl-C.\n"
           "Jobs that are reading then write a checkpoint and stop.\n"
           "Example: tutti feed --augment affine:rotate=10 & tutti train --data feed:default",
-      .run = [o] { return run(*o); }};
+      .run = [o] { return run_feed(*o); }};
 }
 
 }  // namespace tutti::tools

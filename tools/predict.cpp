@@ -21,7 +21,7 @@
 namespace tutti::tools {
 namespace {
 
-struct Options {
+struct PredictArguments {
   std::string run = "latest";
   std::string data;
   std::string output;
@@ -73,7 +73,7 @@ std::string line_of(const data::Format& format, std::span<const float> outputs) 
                      fmt::join(outputs, ","));
 }
 
-int predict(const Options& options) {
+int predict(const PredictArguments& options) {
   if (is_extra_copy()) return 0;
   if (options.data.empty()) throw UsageError("--data needs a file with new inputs: --data FILE");
   train::TrainedModel model = load(options.run);
@@ -95,7 +95,7 @@ int predict(const Options& options) {
 }  // namespace
 
 Subcommand describe_predict() {
-  const auto options = std::make_shared<Options>();
+  const auto options = std::make_shared<PredictArguments>();
   Subcommand predict_command;
   predict_command.options = {
       {"RUN", &options->run, "", "Use this run: its folder or one of its checkpoints, by default the latest"},
@@ -110,7 +110,7 @@ Subcommand describe_predict() {
 }
 
 Subcommand describe_export() {
-  const auto options = std::make_shared<Options>();
+  const auto options = std::make_shared<PredictArguments>();
   Subcommand export_command;
   export_command.options = {
       {"RUN", &options->run, "", "Use this run: its folder or one of its checkpoints"},

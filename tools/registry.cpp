@@ -23,7 +23,7 @@
 namespace tutti::tools {
 namespace {
 
-struct Options {
+struct RegistryArguments {
   registry::ServerOptions server;
   registry::MergeOptions merge;
   std::string output = "tutti-registry";
@@ -63,7 +63,7 @@ class AuditLog {
 };
 
 /// Serves the registry until a signal asks to stop. Saves the model at intervals if it has changed.
-void serve(registry::Registry& registry, const Options& options, const AuditLog& audit,
+void serve(registry::Registry& registry, const RegistryArguments& options, const AuditLog& audit,
            const StopSignal& stop, const std::function<void()>& save) {
   std::uint64_t version = registry.version();
   const registry::Server server(registry, options.server);
@@ -87,7 +87,7 @@ void serve(registry::Registry& registry, const Options& options, const AuditLog&
   }
 }
 
-int run(const Options& options) {
+int run_registry(const RegistryArguments& options) {
   const StopSignal stop;
   const std::string path = options.output + "/registry.tutti";
   std::optional<State> state;
@@ -127,7 +127,7 @@ int run(const Options& options) {
 }  // namespace
 
 Subcommand describe_registry() {
-  const auto o = std::make_shared<Options>();
+  const auto o = std::make_shared<RegistryArguments>();
   return {
       .options =
           {{"--listen", &o->server.address.host, "ADDRESS",
@@ -151,7 +151,7 @@ Subcommand describe_registry() {
           "model. audit.jsonl records which clients joined, pulled, pushed, left or were refused, and the "
           "weight of\n"
           "each pushed model in each merge.",
-      .run = [o] { return run(*o); }};
+      .run = [o] { return run_registry(*o); }};
 }
 
 }  // namespace tutti::tools

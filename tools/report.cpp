@@ -13,7 +13,7 @@
 namespace tutti::tools {
 namespace {
 
-struct Options {
+struct ReportArguments {
   std::vector<std::string> inputs;
   std::string output = "report.html";
   std::string figures;
@@ -21,7 +21,7 @@ struct Options {
 };
 
 /// Replaces this process by report/tutti-report. The build and the installation link it beside the program.
-int run(const Options& options) {
+int run_report(const ReportArguments& options) {
   if (options.inputs.empty())
     throw UsageError("name a run, a trace or a file of measurements: tutti report tutti-runs/latest");
   if (is_extra_copy()) return 0;
@@ -42,7 +42,7 @@ int run(const Options& options) {
 }  // namespace
 
 Subcommand describe_report() {
-  const auto o = std::make_shared<Options>();
+  const auto o = std::make_shared<ReportArguments>();
   return {
       .options = {{"INPUT...", &o->inputs, "",
                    "Read these folders of runs, traces, results of tutti bench --format json or csv, and CSV "
@@ -53,7 +53,7 @@ Subcommand describe_report() {
       .notes =
           "The page needs no network. This command needs Python 3 with matplotlib.\n"
           "Example: tutti report tutti-runs/latest trace.json",
-      .run = [o] { return run(*o); }};
+      .run = [o] { return run_report(*o); }};
 }
 
 }  // namespace tutti::tools

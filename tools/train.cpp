@@ -199,7 +199,7 @@ int run_elastic(const train::TrainOptions& options) {
   }
 }
 
-int run(const train::TrainOptions& options) {
+int run_train(const train::TrainOptions& options) {
   if (options.elastic) return run_elastic(options);
   if (!options.emulate_link.empty()) base::parse_link(options.emulate_link, "--emulate-link");
   StopSignal stop;  // before MPI starts threads, which inherit the blocked signals
@@ -235,7 +235,7 @@ int run(const train::TrainOptions& options) {
   }
 }
 
-struct Arguments {
+struct TrainArguments {
   train::TrainOptions options;
   bool list_sync = false;
   bool list_conflicts = false;
@@ -245,7 +245,7 @@ struct Arguments {
 }  // namespace
 
 Subcommand describe_train() {
-  const auto arguments = std::make_shared<Arguments>();
+  const auto arguments = std::make_shared<TrainArguments>();
   Subcommand train;
   for (const train::TrainOption& option : describe(arguments->options))
     train.options.push_back({option.flag, option.value, std::string(option.form), std::string(option.help),
@@ -301,7 +301,7 @@ Subcommand describe_train() {
       arguments->options.optimizer = "adam";
     // The gradients of most words are smaller than the usual L2 penalty.
     if (model.needs_words && !is_chosen("--weight-decay")) arguments->options.weight_decay = 0;
-    return run(arguments->options);
+    return run_train(arguments->options);
   };
   return with_ranks(with_trace(train), [arguments] { return arguments->options.elastic; });
 }

@@ -29,14 +29,15 @@
 namespace tutti::tools {
 namespace {
 
-struct Options {
+struct TuneArguments {
   std::vector<std::string> collectives;  ///< empty for all of them
   bench::TuneOptions tune;
   std::string output;
 };
 
 /// --output, or else the path that sessions read.
-std::string target_of(const Options& options, const base::CoreOptions& core, const std::string& machine) {
+std::string target_of(const TuneArguments& options, const base::CoreOptions& core,
+                      const std::string& machine) {
   if (!options.output.empty()) return options.output;
   if (!core.profile.empty() && core.profile != "off") return core.profile;
   base::require(!core.cache_folder.empty(),
@@ -116,7 +117,7 @@ void agree(Communicator& world, const std::string& problem) {
         problem.empty() ? "see the message of rank 0" : problem);
 }
 
-int run(Options options) {
+int run_tune(TuneArguments options) {
   if (options.collectives.empty()) {
     for (const schedule::Collective collective : schedule::backend_collectives)
       options.collectives.emplace_back(schedule::name_of(collective));
@@ -171,7 +172,7 @@ int run(Options options) {
 }  // namespace
 
 Subcommand describe_tune() {
-  const auto o = std::make_shared<Options>();
+  const auto o = std::make_shared<TuneArguments>();
   return with_ranks(
       {.options = {{"--collective", &o->collectives, "NAME...",
                     "Measure only these, instead of all: " + schedule::collective_names()},
@@ -192,7 +193,7 @@ Subcommand describe_tune() {
            "profile. Later sessions with the same machines, nodes and ranks use it; TUTTI_TUNING_FILE=off "
            "prevents\n"
            "that. To see what is chosen for a message, run: mpirun -n 4 tutti explain --bytes 1M",
-       .run = [o] { return run(*o); }});
+       .run = [o] { return run_tune(*o); }});
 }
 
 }  // namespace tutti::tools

@@ -15,7 +15,7 @@
 namespace tutti::tools {
 namespace {
 
-struct Options {
+struct VerifyArguments {
   std::string ranks = "1..128";
   std::string collective;
   std::string algorithm;
@@ -41,7 +41,7 @@ double peak_megabytes() {
   return static_cast<double>(usage.ru_maxrss) / 1024;
 }
 
-int run(const Options& options) {
+int run_verify(const VerifyArguments& options) {
   schedule::VerifyOptions selection{.algorithm = options.algorithm, .threads = options.threads};
   std::tie(selection.first, selection.last) = parse_range(options.ranks, "--ranks");
   if (!options.collective.empty()) selection.collective = schedule::parse_collective(options.collective);
@@ -74,14 +74,14 @@ int run(const Options& options) {
 }  // namespace
 
 Subcommand describe_verify() {
-  const auto o = std::make_shared<Options>();
+  const auto o = std::make_shared<VerifyArguments>();
   return {
       .options = {{"--ranks", &o->ranks, "N|FIRST..LAST", "Prove the algorithms for these rank counts"},
                   {"--collective", &o->collective, "NAME", "Prove only the algorithms of this collective"},
                   {"--algorithm", &o->algorithm, "NAME", "Prove only this algorithm, for example ring"},
                   {"--threads", &o->threads, "1..1024", "Use this many threads"}},
       .notes = "Prints one line for each algorithm. The exit status is 1 if a proof fails.",
-      .run = [o] { return run(*o); }};
+      .run = [o] { return run_verify(*o); }};
 }
 
 }  // namespace tutti::tools
