@@ -10,7 +10,7 @@ repos:
         require_serial: true
       - id: compile
         name: sources compile alone, clang-tidy
-        entry: scripts/lint --only compile --only clang-tidy --seconds 60
+        entry: scripts/lint --only compile --only clang-tidy
         language: system
         files: \.(cpp|hpp|inl)$
         require_serial: true

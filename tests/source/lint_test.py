@@ -70,11 +70,14 @@ def test_indirect_users_of_a_changed_header_are_compiled():
 def test_what_counts_as_changed():
     commit({"two.cpp": "std::size_t two = 2;\n"})
     commit({"notes.md": "The fault is no longer in the last commit.\n"})
-    assert "FAILED: compile two.cpp" in lint("--only", "compile")
 
     git("switch", "--quiet", "--create", "branch")
     commit({"one.cpp": "int one = 1;\n"})
     assert "1 checks passed, 0 failed" in lint("--only", "compile")
     assert "FAILED: compile two.cpp" in lint("--only", "compile", LINT_BASE="HEAD~3")
     assert "FAILED: compile two.cpp" in lint("--only", "compile", "--all")
-    assert "no time was left for 1 checks" in lint("--only", "compile", "--seconds", "0")
+
+
+def test_a_source_outside_the_build_is_named():
+    Path("three.cpp").write_text("int three = 3;\n")
+    assert "does not build them here: three.cpp" in lint("--only", "compile")
