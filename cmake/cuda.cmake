@@ -54,13 +54,6 @@ if(NOT TUTTI_NCCL STREQUAL "OFF")
   endif()
 endif()
 
-# The revision is read when CMake configures, not in each build. That is exact enough to tell builds apart.
-set(TUTTI_REVISION "")
-find_package(Git QUIET)
-if(Git_FOUND AND EXISTS ${PROJECT_SOURCE_DIR}/.git)  # otherwise git could answer for a repository around this folder
-  execute_process(COMMAND ${GIT_EXECUTABLE} -C ${PROJECT_SOURCE_DIR} rev-parse --short=12 HEAD
-                  OUTPUT_VARIABLE TUTTI_REVISION OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
-endif()
 configure_file(${CMAKE_CURRENT_LIST_DIR}/config.hpp.in ${PROJECT_BINARY_DIR}/generated/tutti_config.hpp @ONLY)
 
 set(TUTTI_CUDA_ARCHITECTURES default CACHE STRING
@@ -100,7 +93,7 @@ endif()
 # tests/unit/cuda compares them with a budget. The PTX is kept as ptx/ARCHITECTURE/NAME.ptx, and tests/gpu/ptx runs it.
 # The global property TUTTI_CUDA_OBJECTS lists the objects of all targets.
 function(tutti_cuda_sources target)
-  set(flags -O3 --fmad=false --threads 2 -Xcompiler=-fPIC -Xptxas=-v,-warn-spills,-warn-lmem-usage
+  set(flags -O3 --fmad=false --threads=2 -Xcompiler=-fPIC -Xptxas=-v,-warn-spills,-warn-lmem-usage
       -I${PROJECT_SOURCE_DIR} -I${PROJECT_SOURCE_DIR}/src/core -I${PROJECT_SOURCE_DIR}/src/trainer -I${PROJECT_SOURCE_DIR}/include)
   foreach(architecture IN LISTS TUTTI_CUDA_TARGETS)
     list(APPEND flags -gencode=arch=compute_${architecture},code=sm_${architecture})
@@ -113,8 +106,8 @@ function(tutti_cuda_sources target)
     cmake_path(GET file STEM name)
     list(TRANSFORM TUTTI_PTX_TARGETS REPLACE ".+" "${PROJECT_BINARY_DIR}/ptx/\\0/${name}.ptx" OUTPUT_VARIABLE ptx_files)
     add_custom_command(OUTPUT ${object} ${object}.ptxas ${ptx_files}
-      COMMAND ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh ${object}.ptxas ${ptx_files} -- ${TUTTI_NVCC} ${flags}
-              -MD -MF ${object}.d -MT ${object} -c ${CMAKE_CURRENT_SOURCE_DIR}/${file} -o ${object}
+      COMMAND ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh ${object} ${ptx_files} -- ${TUTTI_CACHE_LAUNCHER} ${TUTTI_NVCC} ${flags}
+              -MD -MF ${object}.d -MT ${file}.o -c ${CMAKE_CURRENT_SOURCE_DIR}/${file}
       DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/${file} ${PROJECT_SOURCE_DIR}/cmake/nvcc.sh DEPFILE ${object}.d
       COMMENT "Building CUDA object ${file}" VERBATIM)
     target_sources(${target} PRIVATE ${object})

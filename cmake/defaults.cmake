@@ -27,10 +27,31 @@ add_link_options(-Wl,--disable-new-dtags)
 
 find_program(TUTTI_CCACHE ccache)
 mark_as_advanced(TUTTI_CCACHE)
+# compile.sh comes before each command of the C++ compiler. TUTTI_CACHE_LAUNCHER is its form for nvcc, or empty without ccache.
+set(compile_script ${CMAKE_CURRENT_LIST_DIR}/compile.sh)
+set(launcher_arguments ${CMAKE_CXX_COMPILER_LAUNCHER})
+set(TUTTI_CACHE_LAUNCHER "")
 if(TUTTI_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
-  # ccache stores files that use a precompiled header only with these two settings (manual of ccache, "Precompiled headers").
-  set(CMAKE_CXX_COMPILER_LAUNCHER env CCACHE_SLOPPINESS=pch_defines,time_macros ${TUTTI_CCACHE})
-  set(CMAKE_C_COMPILER_LAUNCHER ${TUTTI_CCACHE})
+  set(launcher_arguments ${TUTTI_CCACHE})
+  if(CMAKE_GENERATOR MATCHES Ninja)  # Makefiles compile in many folders, which makes relative paths of dependencies ambiguous
+    list(PREPEND launcher_arguments --relative ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR})
+  endif()
+  set(TUTTI_CACHE_LAUNCHER ${compile_script} ${launcher_arguments})
+  set(CMAKE_CXX_COMPILER_LAUNCHER ${TUTTI_CACHE_LAUNCHER})
+endif()
+if(TUTTI_WERROR)
+  set(CMAKE_CXX_COMPILER_LAUNCHER ${compile_script} --werror ${launcher_arguments})
+endif()
+
+# Each unit instantiates the same templates of the standard library, which takes seconds. Still larger units would make edits slow.
+set(CMAKE_UNITY_BUILD_BATCH_SIZE 16)
+
+# The revision is read when CMake configures, not in each build. That is exact enough to tell builds apart.
+set(TUTTI_REVISION "")
+find_package(Git QUIET)
+if(Git_FOUND AND EXISTS ${PROJECT_SOURCE_DIR}/.git)  # otherwise git could answer for a repository around this folder
+  execute_process(COMMAND ${GIT_EXECUTABLE} -C ${PROJECT_SOURCE_DIR} rev-parse --short=12 HEAD
+                  OUTPUT_VARIABLE TUTTI_REVISION OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET)
 endif()
 
 set(TUTTI_SANITIZE "" CACHE STRING "Sanitizers, as -fsanitize takes them (address, undefined, thread)")

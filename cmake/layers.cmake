@@ -30,9 +30,9 @@ set(TUTTI_LAYERS
   "prediction:train,bench"
   "tools:prediction,session,registry")
 
-# The layers through which every byte of a gradient passes. With TUTTI_QUICK_BUILD, only these are compiled as in a release.
-# base also compiles the precompiled header, and GCC 12 can crash if that was optimized less than its users.
-set(TUTTI_HOT_LAYERS base simd transport collectives codecs workspace compressed_allreduce model)
+# The layers that make decisions, and leave nearly all work on gradients to others. They are compiled with less optimization.
+# base cannot be one of them: it compiles the precompiled header, and GCC 12 can crash if that was optimized less than its users.
+set(TUTTI_COLD_LAYERS bootstrap tracing session membership methods registry synchronizer train prediction)
 
 function(tutti_layer_edges layer out)
   foreach(row IN LISTS TUTTI_LAYERS)
@@ -55,7 +55,7 @@ function(tutti_layer layer)
     ${PROJECT_BINARY_DIR}/generated)
   target_link_libraries(tutti_${layer} PUBLIC fmt::fmt Threads::Threads PRIVATE tutti_warnings ${arg_LIBRARIES})
   tutti_precompiled(tutti_${layer})
-  if(TUTTI_QUICK_BUILD AND NOT layer IN_LIST TUTTI_HOT_LAYERS)
+  if(layer IN_LIST TUTTI_COLD_LAYERS)
     tutti_compile_quickly(tutti_${layer})
   endif()
   tutti_layer_edges(${layer} edges)

@@ -1,11 +1,12 @@
 # Defines one precompiled header for nearly all files: fmt, and the headers of the standard library that most files include.
 # Each file still includes what it uses. scripts/lint finds missing includes.
-set(TUTTI_PRECOMPILED <algorithm> <array> <atomic> <bit> <chrono> <cmath> <condition_variable> <cstddef> <cstdint> <cstring> <exception>
-    <filesystem> <fstream> <functional> <limits> <map> <memory> <mutex> <numeric> <optional> <span> <string> <string_view> <thread>
-    <utility> <vector> <fmt/format.h> <fmt/ranges.h>)
+set(TUTTI_PRECOMPILED <algorithm> <array> <atomic> <bit> <chrono> <cmath> <condition_variable> <cstddef> <cstdint> <cstring> <deque>
+    <exception> <filesystem> <fstream> <functional> <limits> <list> <map> <memory> <mutex> <numeric> <optional> <set> <span> <string>
+    <string_view> <thread> <utility> <variant> <vector> <fmt/format.h> <fmt/ranges.h>)
 
-# Less optimization, for targets that use this header. -O2 implies the last two options, and later GCCs refuse the header without them.
-set(quick_options -O1 ${TUTTI_FALSE_WARNINGS})
+# Less optimization, for targets that use this header. Their few loops over arrays are still vectorized.
+set(quick_options -O1 -ftree-vectorize -fstrict-aliasing ${TUTTI_FALSE_WARNINGS})
+# -O2 implies these two options, and later GCCs refuse the header without them.
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_GREATER_EQUAL 13 AND CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
   list(APPEND quick_options -munroll-only-small-loops -mvzeroupper)
 endif()

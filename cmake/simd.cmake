@@ -24,13 +24,14 @@ elseif(NOT TUTTI_SIMD STREQUAL "all")
   message(FATAL_ERROR "TUTTI_SIMD=${TUTTI_SIMD}: expected all or native")
 endif()
 
-# tutti_simd(target) prepares a target whose folder loops/ contains vector loops.
+# tutti_simd(target [sources…]) prepares a target whose folder loops/ contains vector loops. The sources are other files that include
+# loops/targets.hpp. The rest of the target does not depend on TUTTI_SIMD, so that presets share its objects in ccache.
 function(tutti_simd target)
   # Highway compiles each of these files several times, which works only for one file in each translation unit.
   get_target_property(loops ${target} SOURCES)
   list(FILTER loops INCLUDE REGEX "^loops/")
   set_source_files_properties(${loops} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
   if(TUTTI_SIMD_ONLY)
-    target_compile_definitions(${target} PRIVATE TUTTI_SIMD_ONLY=${TUTTI_SIMD_ONLY})
+    set_source_files_properties(${loops} ${ARGN} PROPERTIES COMPILE_DEFINITIONS TUTTI_SIMD_ONLY=${TUTTI_SIMD_ONLY})
   endif()
 endfunction()

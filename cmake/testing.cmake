@@ -12,11 +12,17 @@ if(TUTTI_HAVE_LLD AND NOT TUTTI_SANITIZE)
   set(TUTTI_TEST_LINKER -fuse-ld=lld)
 endif()
 
+# The only object of the tests that contains the names of this clone's folders.
+add_library(tutti_test_paths STATIC ${PROJECT_SOURCE_DIR}/tests/support/paths.cpp)
+set_target_properties(tutti_test_paths PROPERTIES UNITY_BUILD OFF)
+target_include_directories(tutti_test_paths PUBLIC ${PROJECT_SOURCE_DIR}/tests)
+target_compile_definitions(tutti_test_paths PRIVATE TUTTI_SOURCE_DIR="${PROJECT_SOURCE_DIR}" TUTTI_BINARY_DIR="${PROJECT_BINARY_DIR}")
+
 # Catch2 itself is compiled once, without optimization, because it only counts and reports.
 add_library(tutti_catch STATIC ${PROJECT_SOURCE_DIR}/tests/support/catch_session.cpp)
 target_compile_options(tutti_catch PRIVATE -O0)
 target_include_directories(tutti_catch PUBLIC ${PROJECT_SOURCE_DIR}/tests)
-target_link_libraries(tutti_catch PUBLIC Catch2::Catch2)
+target_link_libraries(tutti_catch PUBLIC Catch2::Catch2 tutti_test_paths)
 target_compile_definitions(tutti_catch PUBLIC $<$<VERSION_GREATER_EQUAL:${Catch2_VERSION},3>:TUTTI_CATCH3=1>)
 
 add_library(tutti_catch_main STATIC ${PROJECT_SOURCE_DIR}/tests/support/main.cpp)
@@ -53,7 +59,6 @@ function(tutti_test_program name)
   foreach(layer IN LISTS arg_LAYERS)
     target_link_libraries(${name} PRIVATE tutti_${layer})
   endforeach()
-  target_compile_definitions(${name} PRIVATE TUTTI_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
   target_compile_options(${name} PRIVATE ${TUTTI_TEST_OPTIONS})
   target_link_options(${name} PRIVATE ${TUTTI_TEST_LINKER})
   target_precompile_headers(${name} REUSE_FROM tutti_test_headers)
@@ -61,6 +66,9 @@ endfunction()
 
 # The programs of the tests with the label `unit`. The sanitizer presets build only these.
 add_custom_target(unit_tests)
+
+# The programs of the tests with the label `quick`. Without arguments, scripts/test builds only these.
+add_custom_target(quick_tests)
 
 # Timeout multiplier for unit tests, which run several times slower under a sanitizer, and up to 17 times under the thread sanitizer.
 set(TUTTI_TEST_SLOWDOWN 1)
@@ -80,9 +88,10 @@ endfunction()
 # tutti_test(name SOURCES … LAYERS … [TIMEOUT seconds]) defines a Catch2 program in one process, with the ctest entry <name>.
 #   LONG       adds the entry <name>.long, which checks more cases in the long tier; see tests/support/amount.hpp
 #   ONLY_LONG  builds and runs it only for the long tier
-#   NOT_QUICK  leaves it out of `scripts/test quick`
+#   NOT_QUICK  builds and runs it only for `scripts/test all`
+#   SLOW_CASES moves its cases with the tag [slow] to the entry <name>.slow, which only `scripts/test all` runs
 function(tutti_test name)
-  cmake_parse_arguments(arg "LONG;ONLY_LONG;NOT_QUICK" "TIMEOUT" "" ${ARGN})
+  cmake_parse_arguments(arg "LONG;ONLY_LONG;NOT_QUICK;SLOW_CASES" "TIMEOUT" "" ${ARGN})
   tutti_test_program(${name} ${arg_UNPARSED_ARGUMENTS})
   if(NOT arg_TIMEOUT)
     set(arg_TIMEOUT 300)
@@ -96,9 +105,16 @@ function(tutti_test name)
     add_dependencies(unit_tests ${name})
     if(NOT arg_NOT_QUICK)
       list(APPEND labels quick)
+      add_dependencies(quick_tests ${name})
     endif()
   endif()
-  add_test(NAME ${name} COMMAND ${name})
+  if(arg_SLOW_CASES)
+    add_test(NAME ${name} COMMAND ${name} "~[slow]")
+    add_test(NAME ${name}.slow COMMAND ${name} "[slow]")
+    set_tests_properties(${name}.slow PROPERTIES TIMEOUT ${arg_TIMEOUT} LABELS unit)
+  else()
+    add_test(NAME ${name} COMMAND ${name})
+  endif()
   set_tests_properties(${name} PROPERTIES TIMEOUT ${arg_TIMEOUT} LABELS "${labels}")
   if(arg_LONG)
     add_test(NAME ${name}.long COMMAND ${name})

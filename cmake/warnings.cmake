@@ -14,9 +14,6 @@ if(CMAKE_UNITY_BUILD)
   # GCC takes a source that a generated one includes for a header, and then rejects its anonymous namespace.
   target_compile_options(tutti_warnings INTERFACE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
 endif()
-if(TUTTI_WERROR)
-  target_compile_options(tutti_warnings INTERFACE -Werror)
-endif()
 # Contraction would round a*b+c once in some loops and twice in others, so that equal sums would differ in bits.
 target_compile_options(tutti_warnings INTERFACE -ffp-contract=off)
 

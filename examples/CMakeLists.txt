@@ -7,8 +7,6 @@ if(PROJECT_IS_TOP_LEVEL AND NOT SKBUILD AND NOT TUTTI_TORCH STREQUAL "OFF")
   find_package(Libtorch QUIET)
   if(Libtorch_FOUND)
     add_subdirectory(libtorch)
-    if(TUTTI_QUICK_BUILD)
-      target_compile_options(digits PRIVATE -O0)  # libtorch does the computing
-    endif()
+    target_compile_options(digits PRIVATE -O0)  # libtorch does the computing
   endif()
 endif()

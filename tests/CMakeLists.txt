@@ -32,14 +32,19 @@ if(TARGET tutti_torch)
   add_subdirectory(torch)
 endif()
 
-# `scripts/test quick` runs the programs of Catch2, and these.
+# The quick tests are most programs of Catch2, and these.
 tutti_set_tests(LABELS quick source.layers c_api.abi c_api.calls c_api.misuse programs.commands programs.ranks programs.bad_input programs.predict)
+tutti_set_tests(LABELS "unit;quick" gpu.emulator)
+add_dependencies(quick_tests tutti_c)
+if(TARGET tutti_program)
+  add_dependencies(quick_tests tutti_program tutti_fake_program gpu_selftest_with_fake_devices)
+endif()
 # The sanitizers run the programs of Catch2, and these.
 tutti_set_tests(LABELS unit gpu.selftests unit.simd.processor)
 
 # A fresh build has no timings. The slowest tests must start first, or they would run alone at the end.
 tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults programs.scaling
-                programs.commands programs.mpi_failures consumer.installed gpu.ptx.ptx)
+                programs.commands programs.mpi_failures consumer.installed gpu.ptx.ptx source.arm)
 # The ranks of this one compete for the cores, which takes far longer if other tests have one of them.
 tutti_set_tests(RUN_SERIAL TRUE unit.mpi.suites)
 # This one counts bytes, which depend on the speed of the link that a job measures when it starts.

@@ -20,12 +20,12 @@
 #include "cuda/availability.hpp"
 #include "net/tls.hpp"
 #include "simd/simd.hpp"
+#include "tools/build_description.hpp"
 #include "tools/command_line.hpp"
 #include "tools/launch.hpp"
 #include "tutti/launcher.hpp"
 #include "tutti/session.hpp"
 #include "tutti/version.hpp"
-#include "tutti_config.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -178,12 +178,6 @@ Row set_variables() {
   return result;
 }
 
-std::string build() {
-  const std::string_view revision = config::revision;
-  return fmt::format("{}, {}{}{}", config::build_type, config::compiler,
-                     revision.empty() ? "" : ", revision ", revision);
-}
-
 Row memory_row() {
   const base::Memory memory = base::find_memory();
   return {"memory limit",
@@ -191,7 +185,7 @@ Row memory_row() {
           {{"bytes", memory.limit}, {"available", memory.available}, {"control_group", memory.group}}};
 }
 
-Row simd() {
+Row simd_row() {
   std::vector<std::string> usable;
   for (const std::string_view name : simd::simd_targets()) usable.emplace_back(name);
   return {"SIMD",
@@ -227,7 +221,7 @@ std::vector<Row> collect(Session& session) {
   const std::vector<RankInfo> rank_infos = gather_rank_infos(world);
   return {
       {"version", fmt::format("tutti {}", tutti::version), tutti::version},
-      row("build", build()),
+      row("build", build_description()),
       row("MPI", info.mpi_library),
       row("MPI threads", info.thread_level),
       {"background progress",
@@ -245,7 +239,7 @@ std::vector<Row> collect(Session& session) {
       profile_row(collectives::state_of(world).runtime().profile.get()),
       row("shared memory", shared_memory()),
       memory_row(),
-      simd(),
+      simd_row(),
       cuda_row(),
       row("NCCL", cuda::describe_nccl()),
       row("TLS", net::describe_tls()),
@@ -254,7 +248,7 @@ std::vector<Row> collect(Session& session) {
   };
 }
 
-int run(bool json) {
+int run_info(bool json) {
   Session session;
   const std::vector<Row> rows = collect(session);
   if (session.world().rank() != 0) return 0;
@@ -273,7 +267,7 @@ int run(bool json) {
 Subcommand describe_info() {
   const auto json = std::make_shared<bool>(false);
   return with_ranks(
-      {.options = {{"--json", json.get(), "", "Print JSON"}}, .run = [json] { return run(*json); }});
+      {.options = {{"--json", json.get(), "", "Print JSON"}}, .run = [json] { return run_info(*json); }});
 }
 
 }  // namespace tutti::tools

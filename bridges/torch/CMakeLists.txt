@@ -49,9 +49,6 @@ target_link_libraries(tutti_torch PRIVATE tutti tutti_warnings ${torch}/lib/libt
 # All sources are one translation unit, because the templates of PyTorch take most of the time. With a precompiled header,
 # each unit would still instantiate them.
 set_target_properties(tutti_torch PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
-if(TUTTI_QUICK_BUILD)
-  tutti_compile_quickly(tutti_torch)
-endif()
 
 # The classes of methods and codecs are made at import, so editors and type checkers need a stub. Without it, the package still works.
 add_custom_command(TARGET tutti_torch POST_BUILD VERBATIM WORKING_DIRECTORY ${package}/..

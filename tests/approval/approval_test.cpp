@@ -9,6 +9,7 @@
 #include "support/approval.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
+#include "support/paths.hpp"
 #include "train/options.hpp"
 #include "train/output/reporter.hpp"
 
@@ -18,7 +19,7 @@ namespace {
 
 /// Returns what the program prints on both streams.
 std::string output_of(const std::string& arguments) {
-  FILE* pipe = popen((std::string(TUTTI_PROGRAM) + " " + arguments + " 2>&1").c_str(), "r");
+  FILE* pipe = popen((build_path("tutti") + " " + arguments + " 2>&1").c_str(), "r");
   REQUIRE(pipe != nullptr);
   std::string text;
   std::array<char, 4096> chunk{};

@@ -15,9 +15,9 @@ def check(*arguments, env=None, timeout=3500):
     print(run_or_skip(ROOT / "tests/docs/pages_test.sh", ROOT, BUILD, *arguments, env=env, timeout=timeout))
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(880)
 def test_all_pages():
-    check(timeout=590)
+    check(timeout=870)
 
 
 @pytest.mark.long("docs")

@@ -31,14 +31,7 @@ cd "$source" || exit 2
 pages=("$@")
 if [ ${#pages[@]} = 0 ]; then pages=(README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md docs/*.md); fi
 
-if [ "$kind" = build ]; then
-  # ccache finds an object only under the same path. With it, a run that was interrupted catches up quickly.
-  work=${TMPDIR:-/tmp}/tutti-docs-$(id -u)-$(cksum <<<"$source" | cut -d' ' -f1)
-  rm -rf "$work"
-  mkdir -m 700 "$work" || exit 2
-else
-  work=$(mktemp -d)
-fi
+work=$(mktemp -d)
 clean_up=()
 finish() {
   local step

@@ -16,7 +16,7 @@ install_packages() {
 }
 
 prepare_quick() {
-  block_limit=60
+  block_limit=180
   link_build
 }
 

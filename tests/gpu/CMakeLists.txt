@@ -4,9 +4,8 @@
 add_library(tutti_gpu_selftest STATIC device.cpp host.cpp models.cpp selftest.cpp workspace.cpp)
 set_target_properties(tutti_gpu_selftest PROPERTIES UNITY_BUILD OFF)  # the kernels are included in a namespace of each file
 target_include_directories(tutti_gpu_selftest PUBLIC ${PROJECT_SOURCE_DIR}/tests)
-if(TUTTI_QUICK_BUILD)
-  tutti_compile_quickly(tutti_gpu_selftest)
-endif()
+tutti_compile_quickly(tutti_gpu_selftest)
+tutti_precompiled(tutti_gpu_selftest)
 target_link_libraries(tutti_gpu_selftest PUBLIC tutti_model_cuda PRIVATE tutti_warnings)
 tutti_test(test_selftest SOURCES selftest_test.cpp LAYERS model_cuda LIBRARIES tutti_gpu_selftest tutti_fakes ONLY_LONG TIMEOUT 300)
 
@@ -30,9 +29,4 @@ add_executable(gpu_collectives_with_fake_devices fakes/system.cpp)
 target_link_libraries(gpu_collectives_with_fake_devices PRIVATE tutti_gpu_collectives tutti_fakes tutti_warnings)
 
 tutti_for_long_tests(gpu_kernels gpu_kernels_with_fake_devices tutti_gpu_collectives gpu_collectives gpu_collectives_with_fake_devices)
-add_dependencies(unit_tests gpu_selftest)
-if(TUTTI_HAVE_CUDA)  # tests/gpu/ptx runs the same cases
-  tutti_for_long_tests(gpu_selftest_with_fake_devices)
-else()
-  add_dependencies(unit_tests gpu_selftest_with_fake_devices)
-endif()
+add_dependencies(unit_tests gpu_selftest gpu_selftest_with_fake_devices)

@@ -17,12 +17,6 @@ def test_the_loops_of_all_instruction_sets():
         assert_lines(run(SELFTEST, "cpu", 5000, timeout=LIMIT), once=[ALL_GOOD])
 
 
-@pytest.mark.skipif(bool(CONFIG.ptx), reason="ptx_test.py runs the same cases")
-def test_the_kernels_on_a_fake_device():
-    output = run(f"{SELFTEST}_with_fake_devices", "cuda", 20000, timeout=LIMIT)
-    assert_lines(output, once=["^fake device 0 against [A-Z0-9_]+ loops$", r"^  codec int8 +\d+ cases  good$", ALL_GOOD])
-
-
 def test_usage():
     assert_lines(run(SELFTEST, "gpu", status=1), once=["^usage: gpu_selftest "])
 

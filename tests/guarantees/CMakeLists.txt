@@ -2,6 +2,7 @@ add_executable(guarantees c_calls.cpp calls.cpp main.cpp messages.cpp paths.cpp 
 target_link_libraries(guarantees PRIVATE tutti_c_api tutti_fakes tutti_bench tutti_warnings)
 target_compile_options(guarantees PRIVATE ${TUTTI_TEST_OPTIONS})
 add_dependencies(unit_tests guarantees)
+add_dependencies(quick_tests guarantees)
 target_link_options(guarantees PRIVATE ${TUTTI_TEST_LINKER})
 
 # This path uses shared memory and TCP, so it reaches the most code.

@@ -3,12 +3,12 @@
 # Usage: clean_debian.sh [--keep FOLDER] [--deb FILE] [--wheel FILE] [--as-root] STEP…
 # Steps, which run in the given order on one system. Only the first five have sudo:
 #   demo   scripts/demo
-#   test   scripts/test
+#   test   scripts/test, and scripts/test all
 #   pip    pip install . in a virtual environment, and a training run; PyTorch is a download of several gigabytes
 #   deb    apt install of the package, the C and C++ examples against it, and its removal
 #   wheel  pip install of the wheel, without a compiler, and training runs; then the same under Debian's mpirun
 #   conda  the commands of docs/install.md for users without root; the host needs micromamba
-#   conda-test  scripts/test in that environment
+#   conda-test  the same tests in that environment
 # Options:
 #   --keep FOLDER  keep the system in this folder, or continue with the one that is there
 #   --deb FILE     test this package, instead of building one on the host, which must then be Debian 12
@@ -28,7 +28,10 @@ step_demo() {
   [ "$(services)" = "$before" ]
 }
 
-step_test() { scripts/test; }
+step_test() {
+  scripts/test
+  scripts/test all
+}
 
 step_pip() {
   # Only the packages that the documentation names.
@@ -83,6 +86,7 @@ step_conda() {
 step_conda-test() {
   micromamba run --name tutti true || micromamba create --yes --file environment.yml
   micromamba run --name tutti scripts/test
+  micromamba run --name tutti scripts/test all
 }
 
 # Private namespaces ensure that no mount and no process outlives the command.

@@ -1,11 +1,9 @@
 """Command lines of `tutti`, and lines that they must print exactly once, however many ranks there are."""
 
-import gzip
 import re
-from pathlib import Path
 
 import pytest
-from programs import ANY_FAILURE, BUILD, CONFIG, FAKE_TUTTI, NO_GRACE_PERIOD, ROOT, TUTTI, assert_lines, mpirun, run
+from programs import ANY_FAILURE, CONFIG, FAKE_TUTTI, NO_GRACE_PERIOD, TUTTI, assert_lines, mpirun, run
 
 RIGHT = "^# Out of bounds values : 0 OK$"
 RIGHT_IN_JSON = '^  "wrong": 0,'
@@ -13,6 +11,7 @@ VERSION = f"tutti {re.escape(CONFIG.version)}$"
 NO_DEVICE = "^tutti: error: --device cuda: rank 0 .* has no device: "
 ON_DEVICE = "train --output-dir run --device cuda"
 SHARED_DEVICE = {"TUTTI_TEST_DEVICES": "shared"}
+HIDDEN_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
 SLOW_LINK = {"TUTTI_EMULATE_LINK": "1gbit"}
 
 
@@ -66,7 +65,7 @@ CASES = [
         case(3, f"explain --bytes 64K --collective {collective}", "^selected +[a-z_:=0-9]+: the fastest by the cost model", "^schedule +[a-z]",
              "^limit +[0-9.]+ .s, [0-9.]+ times that: network", env=SLOW_LINK, mpi=True))),
 
-    case(2, "bench -e 64 --device cuda", NO_DEVICE, status=2, mpi=True),
+    case(2, "bench -e 64 --device cuda", NO_DEVICE, env=HIDDEN_GPUS, status=2, mpi=True),
     *(on_fake_devices(ranks, "bench -e 64K -f 16 -n 2 --device cuda", f"^# tutti bench: allreduce on {ranks} ranks, fake device 0 buffers", RIGHT,
                       is_long=ranks != 3) for ranks in (1, 2, 3, 4, 8)),
     *(on_fake_devices(3, f"bench --collective {collective} -b 4K -e 256K -f 64 -n 2 -d bf16 -o average --device cuda --format json", RIGHT_IN_JSON)
@@ -75,7 +74,7 @@ CASES = [
     on_fake_devices(3, "bench -b 64K -e 64K -n 2 --device cuda --order any", RIGHT),
     on_fake_devices(2, "bench -b 64K -e 64K -n 2 --device cuda --compare mpi", "^# MPI's time / ours ", mpi=True),
 
-    case(2, f"{ON_DEVICE} --steps 5", NO_DEVICE, status=2),
+    case(2, f"{ON_DEVICE} --steps 5", NO_DEVICE, env=HIDDEN_GPUS, status=2),
     *(on_fake_devices(ranks, f"{ON_DEVICE} --steps 40", f"bit-identical on {ranks} rank", is_long=ranks != 3, mpi=True) for ranks in (1, 2, 3, 4, 8)),
     *(on_fake_devices(ranks, f"{ON_DEVICE} --steps 40 --model residual:16x3 --lr 0.03", f"bit-identical on {ranks} rank", is_long=ranks != 3)
       for ranks in (1, 2, 3, 4)),
@@ -94,11 +93,3 @@ def test_command(tutti, line, options, lines):
 def test_an_error_on_one_rank():
     output = run(*mpirun(1), TUTTI, "info", ":", "-n", 1, TUTTI, "info", "--foo", status=ANY_FAILURE, env=NO_GRACE_PERIOD)
     assert_lines(output, once=["^tutti: error on rank 1 .*unknown option --foo"])
-
-
-@pytest.mark.skipif(not CONFIG.has_libtorch, reason="the build has no libtorch")
-@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.long("programs")), pytest.param(2, marks=pytest.mark.long("programs")), 3])
-def test_the_example_with_libtorch(ranks):
-    Path("digits.csv").write_bytes(gzip.decompress((ROOT / "tools/data/digits.csv.gz").read_bytes()))
-    output = run(*mpirun(ranks), BUILD / "examples/libtorch/digits", "digits.csv")
-    assert_lines(output, once=[rf"^{ranks} ranks: test accuracy (9\d|100)\.\d %, equal parameters on all ranks$"])

@@ -32,7 +32,7 @@ def remove_a_library():
     write_program("bin/cmake", '[ "$1" = --list-presets ]')
 
 
-@pytest.mark.parametrize("options", [[], ["--demo"], ["--check"]])
+@pytest.mark.parametrize("options", [[], ["--demo"], ["--quick"], ["--check"]])
 def test_a_complete_environment_needs_no_root(options):
     assert set_up(*options) == ("setup: everything is installed\n", [])
 
@@ -41,6 +41,20 @@ def test_the_demo_gets_nothing_that_only_the_tests_need():
     remove_a_library()
     _, words = set_up("--demo")
     assert "libfmt-dev" in words and not [word for word in words if word.startswith(("etcd", "python", "catch", "nft"))]
+
+
+def test_the_quick_tests_get_no_server():
+    remove_a_library()
+    _, words = set_up("--quick")
+    assert "catch2" in words and not [word for word in words if word.startswith(("etcd", "nebula", "nft"))]
+
+
+def test_the_output_of_apt_is_shown_only_after_a_failure():
+    remove_a_library()
+    write_program("bin/apt-get", "echo Unpacking")
+    assert "Unpacking" not in set_up("--demo")[0]
+    write_program("bin/apt-get", 'echo "E: the disk is full" >&2; [ "$1" = update ]')
+    assert "E: the disk is full" in set_up("--demo", status=1)[0]
 
 
 def test_the_server_for_the_tests_does_not_stay_a_service():

@@ -73,7 +73,7 @@ def name_clashes(sources):
     first_file = {}
     for path, text in sources.items():
         layer = layer_of(path)
-        compiled_alone = layer == "tools" or "/loops/" in path or "/algorithms/" in path
+        compiled_alone = "/loops/" in path or "/algorithms/" in path
         if path.endswith(".cpp") and layer and not compiled_alone:
             for name in private_names(text):
                 if first_file.setdefault((layer, name), path) != path:

@@ -5,7 +5,7 @@
 namespace tutti {
 
 /// Returns true in tests with the ctest label `long`, which check more cases of the same kinds: more ranks,
-/// codecs and random calls. `scripts/test` leaves them out.
+/// codecs and random calls. `scripts/test all` leaves them out.
 inline bool is_long_test() {
   return base::environment("TUTTI_TEST_LONG").has_value();
 }

@@ -5,6 +5,8 @@
 #include <iterator>
 #include <string>
 
+#include "support/paths.hpp"
+
 namespace tutti {
 
 /// Compares text that a user sees with the committed file tests/approval/baseline/<name>. Returns an empty
@@ -12,7 +14,7 @@ namespace tutti {
 /// If they differ, the new text is written to <name>.received in the build folder of the test. If it is
 /// right, copy it over the baseline.
 inline std::string approve(const std::string& name, const std::string& received) {
-  const std::string path = std::string(TUTTI_SOURCE_DIR) + "/tests/approval/baseline/" + name;
+  const std::string path = source_path("tests/approval/baseline/" + name);
   std::ifstream file(path, std::ios::binary);
   const std::string approved((std::istreambuf_iterator<char>(file)), std::istreambuf_iterator<char>());
   if (approved == received) return {};

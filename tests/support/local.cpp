@@ -16,9 +16,9 @@
 #include "transport/mixed_transport.hpp"
 
 namespace tutti {
-namespace {
 
 std::string text_of(const std::exception_ptr& error) {
+  if (!error) return "nothing";
   try {
     std::rethrow_exception(error);
   } catch (const std::exception& e) {
@@ -27,6 +27,8 @@ std::string text_of(const std::exception_ptr& error) {
     return "unknown exception";
   }
 }
+
+namespace {
 
 /// Exchanges texts between the threads of a group.
 class ThreadStore {

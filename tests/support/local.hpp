@@ -1,5 +1,6 @@
 #pragma once
 
+#include <exception>
 #include <functional>
 #include <memory>
 #include <string>
@@ -54,5 +55,8 @@ std::vector<std::exception_ptr> run_local_catching(Rank ranks, const LocalOption
 /// Does the same, and returns the error message of each rank, or "".
 std::vector<std::string> local_errors(Rank ranks, const LocalOptions& options,
                                       const std::function<void(Communicator&)>& body);
+
+/// The message of an error that a rank has thrown, or "nothing".
+std::string text_of(const std::exception_ptr& error);
 
 }  // namespace tutti

@@ -19,5 +19,5 @@ tutti_torch_entry(synchronize synchronize membership sites frameworks)
 tutti_torch_entry(replicas parallelism checkpoint checks settings)
 tutti_torch_entry(cuda cuda)
 tutti_pytest(torch.others ${torch_python} ${CMAKE_CURRENT_SOURCE_DIR} ${ignored})
-set_tests_properties(torch.backend PROPERTIES LABELS quick COST 100)
+set_tests_properties(torch.backend PROPERTIES COST 100)
 set_tests_properties(torch.guarantees torch.synchronize torch.replicas torch.cuda torch.others PROPERTIES COST 200)  # they take longest, so they start first

@@ -1,4 +1,4 @@
-# A short call passes through the eight files of the first line. They form one batch of a unity build, and can inline each other.
+# A short call passes through the eight files of the first line. They are in one batch of a unity build, and can inline each other.
 tutti_layer(collectives SOURCES
   call.cpp communicator/communicator.cpp communicator/state.cpp selector.cpp signature.cpp shm/backend.cpp shm/group.cpp shm/short_call.cpp
   agreement.cpp backend_context.cpp choice.cpp failure_detector.cpp mailbox.cpp messages.cpp progress_engine.cpp task_operation.cpp topology.cpp

@@ -1,7 +1,7 @@
 tutti_layer(simd
   SOURCES simd.cpp loops/floating.cpp loops/half.cpp loops/integer.cpp loops/stream.cpp
   LIBRARIES PkgConfig::hwy)
-tutti_simd(tutti_simd)
+tutti_simd(tutti_simd simd.cpp processor.cpp)
 if(TUTTI_SIMD_ONLY)
   # Every program that contains the loops must also contain the check of the processor, although nothing calls it.
   target_sources(tutti_simd PRIVATE processor.cpp)

@@ -1,3 +1,2 @@
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} *.cpp)
 tutti_layer(train SOURCES ${sources})
-tutti_compile_quickly(tutti_train)

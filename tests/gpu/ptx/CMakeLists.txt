@@ -2,9 +2,9 @@
 # linker's command line, so nothing is taken from that.
 list(GET TUTTI_PTX_TARGETS 0 oldest)
 add_library(tutti_ptx OBJECT arithmetic.cpp cuda_runtime.cpp execution.cpp mnemonic.cpp parser.cpp program.cpp)
-target_compile_definitions(tutti_ptx PRIVATE TUTTI_DEFAULT_PTX="${PROJECT_BINARY_DIR}/ptx/${oldest}")
+target_compile_definitions(tutti_ptx PRIVATE TUTTI_DEFAULT_PTX="ptx/${oldest}")
 target_include_directories(tutti_ptx SYSTEM PRIVATE ${CUDAToolkit_INCLUDE_DIRS})
-target_link_libraries(tutti_ptx PUBLIC tutti_fakes PRIVATE tutti_warnings)
+target_link_libraries(tutti_ptx PUBLIC tutti_fakes tutti_test_paths PRIVATE tutti_warnings)
 tutti_precompiled(tutti_ptx)
 
 # tutti_stand_in(name version) builds NAME.cpp as libNAME.so.VERSION, which tutti loads at run time.

@@ -12,6 +12,7 @@
 #include "base/error.hpp"
 #include "base/options.hpp"
 #include "gpu/ptx/parser.hpp"
+#include "support/paths.hpp"
 
 namespace tutti::ptx {
 
@@ -51,7 +52,7 @@ Program::Entry& Program::entry_of(const void* stub) {
 }
 
 const std::string& Program::source_of(const Entry& entry) {
-  const std::string folder = base::environment("TUTTI_TEST_PTX").value_or(TUTTI_DEFAULT_PTX);
+  const std::string folder = base::environment("TUTTI_TEST_PTX").value_or(build_path(TUTTI_DEFAULT_PTX));
   if (sources_.empty()) {
     for (const auto& file : std::filesystem::directory_iterator(folder)) {
       std::ostringstream module;

@@ -15,6 +15,7 @@
 #include "simd/simd.hpp"
 #include "support/approval.hpp"
 #include "support/catch.hpp"
+#include "support/paths.hpp"
 
 /// Helpers of the tests that compare the bits of results with recorded ones.
 namespace tutti::bits {
@@ -38,7 +39,7 @@ class Hash {
   std::uint64_t value_ = 0xcbf29ce484222325;
 };
 
-inline const std::string recorded_folder = TUTTI_SOURCE_DIR "/tests/unit/bits/recorded/";
+inline const std::string recorded_folder = source_path("tests/unit/bits/recorded/");
 
 /// Appends a line to a file of recorded_folder if scripts/record runs this test, and fails otherwise. Lines
 /// that exist are never rewritten.

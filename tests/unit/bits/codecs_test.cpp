@@ -26,18 +26,18 @@ namespace {
 
 constexpr std::uint64_t steps = 3;
 constexpr std::size_t rows = 20;  // rows of each parameter, for codecs that need a matrix
-constexpr std::array<std::size_t, 3> sizes{20, 1020, 5060};  // elements of each parameter
+constexpr std::array<std::size_t, 3> parameter_sizes{20, 1020, 5060};  // elements of each parameter
 
 /// Values of magnitudes from 2^-16 to 1, computed without library functions that may differ between machines.
 std::vector<float> gradient_of(std::size_t parameter, Rank rank, std::uint64_t step) {
-  base::Random random(step * sizes.size() + parameter, static_cast<std::uint64_t>(rank));
-  std::vector<float> values(sizes[parameter]);
+  base::Random random(step * parameter_sizes.size() + parameter, static_cast<std::uint64_t>(rank));
+  std::vector<float> values(parameter_sizes[parameter]);
   for (float& value : values)
     value = static_cast<float>(random.unit() - 0.5) / static_cast<float>(1U << random.below(16));
   return values;
 }
 
-struct Hashes {
+struct CodecHashes {
   bits::Hash encoded;
   bits::Hash decoded;
   bits::Hash state;
@@ -45,10 +45,10 @@ struct Hashes {
 };
 
 /// Encodes and decodes each parameter on one rank, for some steps.
-void add_one_rank(const std::string& variant, Hashes& hashes) {
+void add_one_rank(const std::string& variant, CodecHashes& hashes) {
   const auto codec = make_codec(variant);
-  for (std::size_t parameter = 0; parameter < sizes.size(); ++parameter) {
-    const std::size_t count = sizes[parameter];
+  for (std::size_t parameter = 0; parameter < parameter_sizes.size(); ++parameter) {
+    const std::size_t count = parameter_sizes[parameter];
     CodecState state(count);
     std::vector<float> sum(count);
     for (std::uint64_t step = 0; step < steps; ++step) {
@@ -72,25 +72,26 @@ void add_one_rank(const std::string& variant, Hashes& hashes) {
 }
 
 /// Averages encoded gradients over three ranks, for some steps.
-void add_three_ranks(const std::string& variant, Hashes& hashes) {
+void add_three_ranks(const std::string& variant, CodecHashes& hashes) {
   constexpr Rank ranks = 3;
   std::array<std::vector<float>, ranks> averages;
   LocalOptions local;
   local.core.timeout = Seconds(60);
   run_local(ranks, local, [&](Communicator& world) {
     std::vector<Reducer::Parameter> parameters;
-    for (const std::size_t size : sizes) parameters.push_back({.name = "", .count = size, .rows = rows});
+    for (const std::size_t size : parameter_sizes)
+      parameters.push_back({.name = "", .count = size, .rows = rows});
     ReducerOptions options;
     options.codec = variant;
     Reducer reducer(world, parameters, options);
     std::vector<float>& mine = averages[static_cast<std::size_t>(world.rank())];
     for (std::uint64_t step = 0; step < steps; ++step) {
-      for (std::size_t parameter = sizes.size(); parameter-- > 0;) {
+      for (std::size_t parameter = parameter_sizes.size(); parameter-- > 0;) {
         std::ranges::copy(gradient_of(parameter, world.rank(), step), reducer.gradient(parameter).begin());
         reducer.ready(parameter);
       }
       reducer.finish();
-      for (std::size_t parameter = 0; parameter < sizes.size(); ++parameter) {
+      for (std::size_t parameter = 0; parameter < parameter_sizes.size(); ++parameter) {
         const auto average = reducer.gradient(parameter);
         mine.insert(mine.end(), average.begin(), average.end());
       }
@@ -108,7 +109,7 @@ std::vector<std::string> split_at_commas(const std::string& list) {
 }
 
 std::string line_of(const std::vector<std::string>& specs) {
-  Hashes hashes;
+  CodecHashes hashes;
   for (const std::string& spec : specs) {
     add_one_rank(spec, hashes);
     add_three_ranks(spec, hashes);

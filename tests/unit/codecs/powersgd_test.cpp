@@ -26,7 +26,7 @@ std::vector<float> normal(std::size_t count, std::uint64_t seed) {
   return values;
 }
 
-bool same(std::span<const float> a, std::span<const float> b) {
+bool same_bits(std::span<const float> a, std::span<const float> b) {
   return std::ranges::equal(a, b, [](float x, float y) {
     return std::bit_cast<std::uint32_t>(x) == std::bit_cast<std::uint32_t>(y);
   });
@@ -68,7 +68,7 @@ struct Group {
     for (std::size_t r = 0; r < states.size(); ++r) {
       std::vector<float> values = in[r];
       linear.decode_sums(slice(r), before[r], states[r], values);
-      if (r > 0) CHECK(same(values, result));
+      if (r > 0) CHECK(same_bits(values, result));
       result = values;
     }
     return result;
@@ -133,7 +133,7 @@ TEST_CASE("low-rank products have the bits of their specification on every instr
                         subtract.data() + 1);
           std::vector<float> sum(m.size());
           for (std::size_t i = 0; i < sum.size(); ++i) sum[i] = i == 0 ? residual[i] : in[i] + residual[i];
-          bool right = same(m, sum);
+          bool right = same_bits(m, sum);
           for (std::size_t i = 0; i < rows; ++i) {
             for (std::size_t c = 0; c < rank; ++c)
               right = right && p[1 + i * rank + c] ==
@@ -199,7 +199,7 @@ TEST_CASE("sums and residuals add up to the gradients") {
     const auto residual = state.array(residual_name);
     kept_energy = std::max(kept_energy, energy(residual));
     for (std::size_t i = 0; i < 1500; ++i) balance[i] -= static_cast<double>(residual[i]);
-    CHECK(same(state.array("q", 200), group.states[0].array("q", 200)));
+    CHECK(same_bits(state.array("q", 200), group.states[0].array("q", 200)));
   }
   CHECK(std::ranges::all_of(balance, [](double x) { return std::abs(x) < 1e-3; }));
   // The sum of a hundred steps of independent noise has an energy of 150 000. Feedback sends a
@@ -247,11 +247,11 @@ TEST_CASE("encode() on one rank gives the same bytes as the rounds between ranks
     const auto used = std::span(out).subspan(1, bytes);
     std::vector<float> decoded(1500);
     codec->decode(slice, used, decoded);
-    CHECK(same(decoded, expected));
+    CHECK(same_bits(decoded, expected));
     std::vector<float> sum(1500, 1.0F);
     codec->decode_add(slice, used, sum);
     for (std::size_t i = 0; i < sum.size(); ++i) REQUIRE(sum[i] == 1.0F + decoded[i]);
-    CHECK(same(state.array(residual_name), group.states[0].array(residual_name)));
+    CHECK(same_bits(state.array(residual_name), group.states[0].array(residual_name)));
     CHECK_THROWS_AS(codec->decode(slice, used.first(bytes - 4), decoded), MismatchError);
   }
 }

@@ -39,14 +39,14 @@ std::vector<float> mixture(std::size_t count, std::uint64_t seed) {
   return values;
 }
 
-std::vector<float> numbers(std::size_t count, std::uint64_t seed) {
+std::vector<float> normal_values(std::size_t count, std::uint64_t seed) {
   base::Random random(seed, 6);
   std::vector<float> values(count);
   for (float& x : values) x = static_cast<float>(random.normal());
   return values;
 }
 
-bool same(const std::vector<float>& a, const std::vector<float>& b) {
+bool same_apart_from_nans(const std::vector<float>& a, const std::vector<float>& b) {
   return std::equal(a.begin(), a.end(), b.begin(), b.end(), [](float x, float y) {
     return std::bit_cast<std::uint32_t>(canonical(x)) == std::bit_cast<std::uint32_t>(canonical(y));
   });
@@ -103,7 +103,7 @@ TEST_CASE("find() equals the scalar rule at every length, address and instructio
           found.resize(loops::add_and_find(in.data(), sums.data() + shift, count, cut, found.data()));
           CHECK(found == passing(expected_sums, cut));
           sums.erase(sums.begin(), sums.begin() + static_cast<std::ptrdiff_t>(shift));
-          CHECK(same(sums, expected_sums));
+          CHECK(same_apart_from_nans(sums, expected_sums));
         }
       }
     }
@@ -114,8 +114,8 @@ TEST_CASE("momentum rounds both products and their sum on every instruction set"
   on_every_target([] {
     for (const std::size_t count : lengths) {
       const std::vector<float> in = mixture(count, 3);
-      std::vector<float> momentum = numbers(count, 4);
-      std::vector<float> values = numbers(count, 5);
+      std::vector<float> momentum = normal_values(count, 4);
+      std::vector<float> values = normal_values(count, 5);
       std::vector<float> expected_momentum = momentum;
       std::vector<float> expected = values;
       for (std::size_t i = 0; i < count; ++i) {
@@ -130,7 +130,7 @@ TEST_CASE("momentum rounds both products and their sum on every instruction set"
       // The comparison includes NaNs, which may remain in the momentum.
       CHECK(
           (count == 0 || std::memcmp(momentum.data(), expected_momentum.data(), count * sizeof(float)) == 0));
-      CHECK(same(values, expected));
+      CHECK(same_apart_from_nans(values, expected));
       CHECK(found == passing(expected, cut));
     }
   });
@@ -138,8 +138,8 @@ TEST_CASE("momentum rounds both products and their sum on every instruction set"
 
 TEST_CASE("sums, maxima and counts are the same on every instruction set") {
   for (const std::size_t count : lengths) {
-    const std::vector<float> in = numbers(count, 7);
-    const std::vector<float> before = numbers(count, 8);
+    const std::vector<float> in = normal_values(count, 7);
+    const std::vector<float> before = normal_values(count, 8);
     std::array<float, 16> sums{};
     Key largest = 0;
     for (std::size_t i = 0; i < count; ++i) {
@@ -185,7 +185,7 @@ TEST_CASE("squares are added in the same order on every instruction set") {
   };
   for (const std::size_t count : {0UL, 1UL, 10UL, 129UL, 2048UL, 5000UL, 512UL * 2048 + 2049}) {
     INFO(count);
-    std::vector<float> in = numbers(count, 6);
+    std::vector<float> in = normal_values(count, 6);
     for (std::size_t i = 0; i < count; i += 7) in[i] *= 1e6F;
     std::vector<double> totals(512);
     for (std::size_t chunk = 0; chunk * 2048 < count; ++chunk) {

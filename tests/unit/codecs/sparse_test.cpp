@@ -23,7 +23,7 @@ using namespace tutti::codecs;
 
 namespace {
 
-TensorSlice tensor_slice_of(std::size_t count, std::uint64_t step = 0) {
+TensorSlice slice_at_step(std::size_t count, std::uint64_t step = 0) {
   return {.parameter = 3, .size = count, .step = step, .seed = 11, .rank = 1, .ranks = 4};
 }
 
@@ -127,7 +127,7 @@ TEST_CASE("topk sends exactly the largest values, the lowest index first, and ke
         std::vector<float> sum(count);
         for (std::uint64_t step = 0; step < 2; ++step) {
           for (std::size_t i = 0; i < count; ++i) sum[i] = values[i] + sum[i];
-          const Sent sent = send(*codec, tensor_slice_of(count, step), values, state);
+          const Sent sent = send(*codec, slice_at_step(count, step), values, state);
           const auto expected = largest(sum, selected_count(density, count));
           REQUIRE(sent.index == expected);
           for (const std::uint32_t i : expected) {
@@ -152,8 +152,8 @@ TEST_CASE(
       for (std::size_t i = count / 2; i + 1 < count; ++i) in[i] = 0;  // so that some entries stay unused
       CodecState exact_state(count);
       CodecState state(count);
-      const std::vector<float> selected = send(*exact, tensor_slice_of(count), in, exact_state).decoded;
-      const std::vector<float> decoded = send(*coarse, tensor_slice_of(count), in, state).decoded;
+      const std::vector<float> selected = send(*exact, slice_at_step(count), in, exact_state).decoded;
+      const std::vector<float> decoded = send(*coarse, slice_at_step(count), in, state).decoded;
       std::map<float, std::pair<double, double>>
           classes;  // sum of magnitudes and count, by decoded magnitude
       std::size_t wrong = 0;
@@ -180,8 +180,8 @@ TEST_CASE("the residual of blocktopk decays before each use") {
   std::vector<float> in(32);
   in[3] = 8;
   in[9] = 4;
-  CHECK(send(*codec, tensor_slice_of(32), in, state).decoded[3] == 8);
-  CHECK(send(*codec, tensor_slice_of(32, 1), std::vector<float>(32), state).decoded[9] == 2);
+  CHECK(send(*codec, slice_at_step(32), in, state).decoded[3] == 8);
+  CHECK(send(*codec, slice_at_step(32, 1), std::vector<float>(32), state).decoded[9] == 2);
 }
 
 TEST_CASE("blocktopk sends exactly the largest values of each block, whatever the last threshold was") {
@@ -199,7 +199,7 @@ TEST_CASE("blocktopk sends exactly the largest values of each block, whatever th
           std::vector<float> in(values.begin(), values.end());
           for (float& x : in) x *= scale;
           for (std::size_t i = 0; i < count; ++i) sum[i] = in[i] + sum[i];
-          const Sent sent = send(*codec, tensor_slice_of(count, step), in, state);
+          const Sent sent = send(*codec, slice_at_step(count, step), in, state);
           std::vector<float> decoded(count);
           for (std::size_t at = 0; at < count; at += block) {
             const std::size_t size = std::min(block, count - at);
@@ -240,7 +240,7 @@ TEST_CASE("a reused threshold stays within its limits and follows the gradients"
     for (std::uint64_t step = 0; step < 60; ++step) {
       std::vector<float> in = values;
       if (name == "normal") in = numbers(count, 100 + step);
-      const Sent sent = send(*codec, tensor_slice_of(count, step), in, state);
+      const Sent sent = send(*codec, slice_at_step(count, step), in, state);
       CHECK(sent.index.size() <= 625);
       if (step % 9 == 0 && name == "normal") CHECK(sent.index.size() == 500);
       if (step >= 20 && sent.index.size() * 2 >= 500) ++steps_near;
@@ -269,7 +269,7 @@ TEST_CASE("dgc follows the recurrence of Deep Gradient Compression") {
         v[i] += u[i];
       }
       const std::size_t wanted = selected_count(dgc_density(0.01, step, warmup), count);
-      const Sent sent = send(*codec, tensor_slice_of(count, step), in, state);
+      const Sent sent = send(*codec, slice_at_step(count, step), in, state);
       REQUIRE(sent.index == largest(v, wanted));
       for (const std::uint32_t i : sent.index) {
         REQUIRE(sent.decoded[i] == v[i]);
@@ -288,12 +288,12 @@ TEST_CASE("redsync selects values by the size of the parameter") {
     INFO(name);
     CodecState trimmed_state(count);
     const auto trimmed = make_codec("redsync:density=0.01:small=0:quantized=off");
-    CHECK(send(*trimmed, tensor_slice_of(count), values, trimmed_state).index == largest(values, k));
+    CHECK(send(*trimmed, slice_at_step(count), values, trimmed_state).index == largest(values, k));
 
     CodecState state(count);
     const auto searched = make_codec("redsync:density=0.01:small=0:large=0:quantized=off");
     for (std::uint64_t step = 0; step < 8; ++step) {
-      const Sent sent = send(*searched, tensor_slice_of(count, step), values, state);
+      const Sent sent = send(*searched, slice_at_step(count, step), values, state);
       CHECK(sent.index.size() <= 2 * k);
       if (step == 0) CHECK(sent.index.size() >= std::min(k, largest(values, k).size()));
     }
@@ -303,7 +303,7 @@ TEST_CASE("redsync selects values by the size of the parameter") {
     const auto codec = make_codec(std::string("redsync:density=0.01:small=0:large=") + large);
     CodecState state(count);
     for (std::uint64_t step = 0; step < 4; ++step) {
-      const Sent sent = send(*codec, tensor_slice_of(count, step), values, state);
+      const Sent sent = send(*codec, slice_at_step(count, step), values, state);
       REQUIRE(!sent.index.empty());
       const float mean = sent.decoded[sent.index[0]];
       CHECK((mean > 0) == (step % 2 == 0));
@@ -313,7 +313,7 @@ TEST_CASE("redsync selects values by the size of the parameter") {
   }
   const auto small = make_codec("redsync");
   CodecState state(1000);
-  CHECK(send(*small, tensor_slice_of(1000), numbers(1000, 4), state).decoded == numbers(1000, 4));
+  CHECK(send(*small, slice_at_step(1000), numbers(1000, 4), state).decoded == numbers(1000, 4));
 }
 
 TEST_CASE("randomk selects the same elements on every rank, uniformly, so encodings can be added") {
@@ -322,7 +322,7 @@ TEST_CASE("randomk selects the same elements on every rank, uniformly, so encodi
   std::vector<int> drawn(count);
   for (std::uint64_t step = 0; step < 2000; ++step) {
     const std::vector<float> ones(count, 1.0F);
-    TensorSlice slice = tensor_slice_of(count, step);
+    TensorSlice slice = slice_at_step(count, step);
     CodecState state(count);
     const Sent sent = send(*codec, slice, ones, state);
     REQUIRE(sent.index.size() == 50);
@@ -339,7 +339,7 @@ TEST_CASE("randomk selects the same elements on every rank, uniformly, so encodi
   std::array<std::vector<std::byte>, 2> encodings;
   std::vector<float> both(count);
   for (std::size_t rank = 0; rank < 2; ++rank) {
-    TensorSlice slice = tensor_slice_of(count);
+    TensorSlice slice = slice_at_step(count);
     slice.rank = static_cast<Rank>(rank);
     CodecState state(count);
     encodings[rank].resize(codec->max_bytes(count));
@@ -353,12 +353,12 @@ TEST_CASE("randomk selects the same elements on every rank, uniformly, so encodi
     std::memcpy(encodings[0].data() + at, x.data(), 4);
   }
   std::vector<float> sum(count);
-  codec->decode(tensor_slice_of(count), encodings[0], sum);
+  codec->decode(slice_at_step(count), encodings[0], sum);
   CHECK(sum == both);
 
   CodecState state(count);
   const auto scaled = make_codec("randomk:density=0.05:feedback=off");
-  const Sent sent = send(*scaled, tensor_slice_of(count), std::vector<float>(count, 1.0F), state);
+  const Sent sent = send(*scaled, slice_at_step(count), std::vector<float>(count, 1.0F), state);
   for (const std::uint32_t i : sent.index) CHECK(sent.decoded[i] == 20.0F);
   CHECK(state.arrays().empty());
 }
@@ -375,14 +375,14 @@ TEST_CASE("NaN and infinity are sent once and do not remain in the residual") {
     std::vector<float> in = numbers(count, 1);
     in[17] = std::numeric_limits<float>::quiet_NaN();
     in[5500] = -std::numeric_limits<float>::infinity();
-    send(*codec, tensor_slice_of(count), in, state);
+    send(*codec, slice_at_step(count), in, state);
     const auto finite = [](float x) { return std::isfinite(x); };
     for (const auto& [array, values] : state.arrays()) {
       INFO(array);
       CHECK(std::ranges::all_of(values, finite));
     }
-    CHECK(std::ranges::all_of(send(*codec, tensor_slice_of(count, 1), numbers(count, 2), state).decoded,
-                              finite));
+    CHECK(
+        std::ranges::all_of(send(*codec, slice_at_step(count, 1), numbers(count, 2), state).decoded, finite));
   }
 }
 
@@ -446,7 +446,7 @@ TEST_CASE("decoding damaged messages throws or returns, and never accesses other
     const auto codec = make_codec(name);
     CodecState state(count);
     std::vector<std::byte> right(codec->max_bytes(count));
-    right.resize(codec->encode(tensor_slice_of(count), numbers(count, 6), state, right));
+    right.resize(codec->encode(slice_at_step(count), numbers(count, 6), state, right));
     std::vector<float> decoded(count);
     int refused = 0;
     for (int i = 0; i < 3000; ++i) {
@@ -456,7 +456,7 @@ TEST_CASE("decoding damaged messages throws or returns, and never accesses other
         bytes[random.below(bytes.size())] = static_cast<std::byte>(random.below(256));
       if (i % 3 == 0) bytes.resize(random.below(bytes.size() + 1));
       try {
-        codec->decode(tensor_slice_of(count), bytes, decoded);
+        codec->decode(slice_at_step(count), bytes, decoded);
       } catch (const MismatchError&) {
         ++refused;
       }

@@ -78,7 +78,7 @@ void same_bits_everywhere(Op op) {
 
 }  // namespace
 
-TEST_CASE("the bits of a sum do not depend on algorithm, segment size, message size or rank") {
+TEST_CASE("the bits of a sum do not depend on algorithm, segment size, message size or rank", "[slow]") {
   same_bits_everywhere<float>(Op::sum);
   same_bits_everywhere<double>(Op::average);
   same_bits_everywhere<bfloat16>(Op::sum);

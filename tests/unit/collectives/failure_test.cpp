@@ -10,18 +10,7 @@
 using namespace tutti;
 using namespace tutti::collectives;
 
-namespace {
-
-std::string text_of(const std::exception_ptr& error) {
-  if (!error) return "nothing";
-  try {
-    std::rethrow_exception(error);
-  } catch (const std::exception& e) {
-    return e.what();
-  }
-}
-
-}  // namespace
+namespace {}  // namespace
 
 TEST_CASE("if any call of the transport fails, no rank hangs, and errors name the lost rank") {
   for (const auto protocol : {Protocol::eager, Protocol::rendezvous}) {

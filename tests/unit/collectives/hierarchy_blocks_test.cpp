@@ -15,7 +15,7 @@
 using namespace tutti;
 using namespace tutti::collectives;
 
-TEST_CASE("reduce_scatter, allgather, broadcast and reduce have the same bits on any node layout") {
+TEST_CASE("reduce_scatter, allgather, broadcast and reduce have the same bits on any node layout", "[slow]") {
   const auto results_of = [](const std::vector<std::int32_t>& nodes, std::size_t count, DType type) {
     LocalOptions options;
     options.shared_memory = true;

@@ -122,7 +122,8 @@ TEST_CASE("allreduce is correct on nodes of different sizes, and if ranks altern
 
 TEST_CASE(
     "in canonical order, the bits of a sum depend neither on the node layout nor on the memory of the "
-    "buffers") {
+    "buffers",
+    "[slow]") {
   for (const std::size_t count : {5UL, 5000UL, 700'003UL}) {
     std::set<std::uint64_t> hashes;
     std::mutex mutex;
@@ -156,7 +157,8 @@ TEST_CASE(
   }
 }
 
-TEST_CASE("half types and integer averages are rounded once, and in canonical order alike on any nodes") {
+TEST_CASE("half types and integer averages are rounded once, and in canonical order alike on any nodes",
+          "[slow]") {
   const auto hash_of = [](const std::vector<std::int32_t>& nodes, DType type, Op op, std::size_t count,
                           double prescale) {
     LocalOptions options{.shared_memory = true, .nodes = nodes};

@@ -59,7 +59,7 @@ class Delayed final : public Operation {
   const std::vector<std::string>& warnings_;
 };
 
-TEST_CASE("a long wait is reported after a minute, then after twice the time, while it goes on") {
+TEST_CASE("a long wait is reported after a minute, then after twice the time, while it goes on", "[slow]") {
   for (const int way : {0, 1, 2}) {
     std::vector<std::string> warnings;
     const auto progress = std::make_shared<ProgressEngine>(

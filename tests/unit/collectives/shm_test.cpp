@@ -33,15 +33,6 @@ LocalOptions sharing(double timeout = 60) {
   return options;
 }
 
-std::string text_of(const std::exception_ptr& error) {
-  if (!error) return "nothing";
-  try {
-    std::rethrow_exception(error);
-  } catch (const std::exception& e) {
-    return e.what();
-  }
-}
-
 }  // namespace
 
 TEST_CASE("symmetric buffers are zeroed, visible to all ranks, and can be freed in any order") {
@@ -270,7 +261,8 @@ TEST_CASE("consecutive reductions are correct and keep their inputs, whatever bu
   }
 }
 
-TEST_CASE("operations after a failed one end too, and several operations can be cancelled at once") {
+TEST_CASE("operations after a failed one end too, and several operations can be cancelled at once",
+          "[slow]") {
   const auto errors = run_local_catching(2, sharing(20), [](Communicator& world) {
     if (world.rank() == 1) return;
     std::vector<float> data(10'000, 1.0F);
@@ -368,7 +360,7 @@ TEST_CASE("prescale is refused for collectives that do not add") {
   }
 }
 
-TEST_CASE("data read from a rank that has cancelled its operation are never returned") {
+TEST_CASE("data read from a rank that has cancelled its operation are never returned", "[slow]") {
   for (const bool symmetric : {false, true}) {
     std::atomic<bool> overwritten = false;
     const auto errors = run_local_catching(2, sharing(20), [&](Communicator& world) {

@@ -33,7 +33,8 @@ void run_in_place(Communicator& world, Collective collective, std::span<int> dat
 
 }  // namespace
 
-TEST_CASE("short calls are right if each rank blocks, starts the call asynchronously or is late, at random") {
+TEST_CASE("short calls are right if each rank blocks, starts the call asynchronously or is late, at random",
+          "[slow]") {
   // The counts are at both sides of the sizes of the flag's cache line, of the prefetch, and of a slot.
   constexpr std::array<std::size_t, 8> counts{0, 1, 12, 13, 512, 513, 2048, 2049};
   constexpr std::array kinds{Collective::allreduce, Collective::reduce, Collective::broadcast};

@@ -4,6 +4,7 @@
 #include "data/text.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
+#include "support/paths.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -33,9 +34,9 @@ TEST_CASE("the built-in digits are complete, scaled, and split depending on the 
 
 TEST_CASE("truncated and damaged compressed files are detected") {
   const Folder folder;
-  const std::string whole = read_file(TUTTI_SOURCE_DIR "/tools/data/digits.csv.gz");
+  const std::string whole = read_file(source_path("tools/data/digits.csv.gz"));
   CHECK(whole.size() == 264712);
-  std::ifstream file(TUTTI_SOURCE_DIR "/tools/data/digits.csv.gz", std::ios::binary);
+  std::ifstream file(source_path("tools/data/digits.csv.gz"), std::ios::binary);
   const std::string compressed((std::istreambuf_iterator<char>(file)), std::istreambuf_iterator<char>());
   CHECK_THROWS_WITH(read_file(folder.write("short.gz", compressed.substr(0, 5000))),
                     ContainsSubstring("short.gz") && ContainsSubstring("cut short"));

@@ -7,6 +7,7 @@
 #include "data/dataset.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
+#include "support/paths.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -134,7 +135,7 @@ TEST_CASE("new images are read from a table or an IDX file") {
   const Folder folder;
   const Split digits = load({});
   CHECK(digits.format.classes.size() == 10);
-  const Inputs inputs = read_inputs(TUTTI_SOURCE_DIR "/tools/data/digits.csv.gz", digits.format);
+  const Inputs inputs = read_inputs(source_path("tools/data/digits.csv.gz"), digits.format);
   CHECK(inputs.rows.size() == 1797);
   CHECK(*std::ranges::max_element(inputs.x) == 1);
   std::string images("\0\0\x08\x03\0\0\0\x02\0\0\0\x08\0\0\0\x08", 16);

@@ -196,7 +196,7 @@ TEST_CASE("a run goes on without rank 0, takes in a newcomer, and ends with the 
   check_death_and_arrival(folder.path("store"));
 }
 
-TEST_CASE("so it does with etcd, even if that is down when the rank dies") {
+TEST_CASE("so it does with etcd, even if that is down when the rank dies", "[slow]") {
   if (!Etcd::is_installed()) {
     WARN("etcd is not installed");
     return;
@@ -232,7 +232,7 @@ TEST_CASE("a rank that hangs is left behind, and joins again when it wakes") {
   CHECK(is_left_behind);
 }
 
-TEST_CASE("a process that takes steps each time may be left behind again and again") {
+TEST_CASE("a process that takes steps each time may be left behind again and again", "[slow]") {
   const Folder folder;
   std::atomic<int> hangs = 0;
   std::atomic<int> exclusions = 0;
@@ -390,7 +390,7 @@ TEST_CASE("values that a stranger writes, copies or alters change no member") {
   CHECK(run.finishers() == 3);
 }
 
-TEST_CASE("ranks write a store again that has lost keys, and a newcomer joins them") {
+TEST_CASE("ranks write a store again that has lost keys, and a newcomer joins them", "[slow]") {
   const std::string lost = GENERATE("", "root.0", ".1.decision");
   CAPTURE(lost);
   const Folder folder;
@@ -407,7 +407,7 @@ TEST_CASE("ranks write a store again that has lost keys, and a newcomer joins th
   CHECK(run.finishers() == 3);
 }
 
-TEST_CASE("the keys of an earlier run, written into a live one, do not end it") {
+TEST_CASE("the keys of an earlier run, written into a live one, do not end it", "[slow]") {
   namespace fs = std::filesystem;
   const bool was_restored = GENERATE(false, true);
   const bool shares_root = GENERATE(false, true);  // a writer has planted it before the run began
@@ -464,7 +464,7 @@ TEST_CASE("a process that has slept through several restarts learns that the run
   CHECK(sleeper.next(5) == nullptr);
 }
 
-TEST_CASE("a second run that has begun in an emptied store gives way to the first") {
+TEST_CASE("a second run that has begun in an emptied store gives way to the first", "[slow]") {
   /// Fails while it is switched off, as a store does for the ranks until they have a new connection.
   struct Switched final : Store {
     std::string propose(const std::string& key, const std::string& value) override {

@@ -72,7 +72,7 @@ TEST_CASE("a writer of a folder store cannot make a process read another file, w
   CHECK_THROWS_WITH(store->find("huge"), ContainsSubstring("has more than 16777216 bytes"));
 }
 
-TEST_CASE("etcd is a store, also after a restart and behind a server that is down") {
+TEST_CASE("etcd is a store, also after a restart and behind a server that is down", "[slow]") {
   if (!Etcd::is_installed()) {
     WARN("etcd is not installed");
     return;

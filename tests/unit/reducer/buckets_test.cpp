@@ -13,12 +13,12 @@ using namespace tutti::reducer;
 
 namespace {
 
-constexpr std::size_t count = 1000;
-const std::vector<Reducer::Parameter> parameters{{.name = "a", .count = count}};
+constexpr std::size_t bucket_elements = 1000;
+const std::vector<Reducer::Parameter> one_parameter{{.name = "a", .count = bucket_elements}};
 
 /// Returns values that are different on each rank, and whose sum over two ranks is exact in fp16.
 std::vector<float> values_of(Rank rank) {
-  std::vector<float> values(count);
+  std::vector<float> values(bucket_elements);
   std::iota(values.begin(), values.end(), static_cast<float>(rank));
   return values;
 }
@@ -30,14 +30,14 @@ TEST_CASE("a bucket has the same result with and without start(), step after ste
     const ReducerOptions options{.op = Op::sum};
     const auto buffer = make_gradient_buffer(world, 1, {});
     const BucketSettings settings{world, options, *buffer};
-    std::vector<float> expected(count);
-    for (std::size_t i = 0; i < count; ++i) expected[i] = static_cast<float>(2 * i + 1);
-    std::vector<float> values(count);
+    std::vector<float> expected(bucket_elements);
+    for (std::size_t i = 0; i < bucket_elements; ++i) expected[i] = static_cast<float>(2 * i + 1);
+    std::vector<float> values(bucket_elements);
     const std::unique_ptr<Codec> codec = codecs::make_codec("fp16");
-    CodecStates states(world, parameters, Op::sum);
+    CodecStates states(world, one_parameter, Op::sum);
     states.assign(0, codec.get(), "fp16");
     const std::uint64_t step = 0;
-    const compressed_allreduce::ParameterSlice whole{.count = count, .size = count};
+    const compressed_allreduce::ParameterSlice whole{.count = bucket_elements, .size = bucket_elements};
     DenseBucket dense(settings, values);
     CompressedBucket compressed(settings, values, std::span(&whole, 1), *codec, states, step);
     for (GradientBucket* const bucket :

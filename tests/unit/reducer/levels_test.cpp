@@ -188,7 +188,8 @@ class Remembering final : public Codec {
 
 }  // namespace
 
-TEST_CASE("the members of a job in levels compute what as many ranks compute from their sums, to the bit") {
+TEST_CASE("the members of a job in levels compute what as many ranks compute from their sums, to the bit",
+          "[slow]") {
   std::size_t turn = 0;
   for (const std::string& spec : some_codec_specs()) {
     const std::string codec = spec.substr(0, spec.find(":clip="));  // it applies to means; see the next test
@@ -232,7 +233,7 @@ TEST_CASE("in canonical order, codecs have the same bits on any nodes") {
   }
 }
 
-TEST_CASE("with the same members, a run in levels continues to the bit") {
+TEST_CASE("with the same members, a run in levels continues to the bit", "[slow]") {
   std::size_t turn = 0;
   for (const std::string& codec : some_codec_specs()) {
     const std::string_view text = small_shapes[turn++ % std::size(small_shapes)];
@@ -255,7 +256,8 @@ TEST_CASE("with the same members, a run in levels continues to the bit") {
   }
 }
 
-TEST_CASE("the state of a user's codec is saved whole, although several ranks of a member have parts of it") {
+TEST_CASE("the state of a user's codec is saved whole, although several ranks of a member have parts of it",
+          "[slow]") {
   register_codec({.name = "remembering", .make = [](OptionParser& options) -> std::unique_ptr<Codec> {
                     return std::make_unique<Remembering>(options.flag("counts", false));
                   }});
@@ -287,7 +289,7 @@ TEST_CASE("the state of a user's codec is saved whole, although several ranks of
   }
 }
 
-TEST_CASE("a saved state fits other owners of the same members") {
+TEST_CASE("a saved state fits other owners of the same members", "[slow]") {
   for (const std::string codec : {"int4", "dgc:density=0.1", "topk:density=0.1:reuse=3", "powersgd:rank=1"}) {
     INFO(codec);
     // These gradients add up exactly, so the order within a site does not matter.
@@ -301,7 +303,7 @@ TEST_CASE("a saved state fits other owners of the same members") {
   }
 }
 
-TEST_CASE("no gradient is lost when a run moves from placement to placement") {
+TEST_CASE("no gradient is lost when a run moves from placement to placement", "[slow]") {
   for (const std::string codec : {"int4", "topk:density=0.1", "randomk", "powersgd:rank=1"}) {
     for (const bool is_local : {false, true}) {
       Training training{.codec = codec, .op = Op::average, .shuffles = true};

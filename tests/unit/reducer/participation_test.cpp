@@ -16,7 +16,7 @@ namespace {
 
 constexpr std::size_t elements = 700;
 
-float value(std::size_t parameter, std::size_t element, Rank rank, int step) {
+float contribution(std::size_t parameter, std::size_t element, Rank rank, int step) {
   return static_cast<float>(1 + rank) * 0.37F + static_cast<float>(element % 13) * 0.11F +
          static_cast<float>(step * 5 + static_cast<int>(parameter));
 }
@@ -24,12 +24,12 @@ float value(std::size_t parameter, std::size_t element, Rank rank, int step) {
 void compute(Reducer& reducer, Rank rank, int step) {
   for (std::size_t parameter = 3; parameter-- > 0;) {
     const auto view = reducer.gradient(parameter);
-    for (std::size_t i = 0; i < view.size(); ++i) view[i] = value(parameter, i, rank, step);
+    for (std::size_t i = 0; i < view.size(); ++i) view[i] = contribution(parameter, i, rank, step);
     reducer.ready(parameter);
   }
 }
 
-std::vector<Reducer::Parameter> parameters() {
+std::vector<Reducer::Parameter> joining_parameters() {
   return {
       {.name = "a", .count = elements}, {.name = "b", .count = elements}, {.name = "c", .count = elements}};
 }
@@ -37,7 +37,7 @@ std::vector<Reducer::Parameter> parameters() {
 /// Returns all results that a rank sees if it has data for `steps` steps in each of two epochs.
 std::vector<std::vector<float>> results_of(Communicator& world, const ReducerOptions& options, int steps,
                                            std::vector<Rank>* active = nullptr) {
-  Reducer reducer(world, parameters(), options);
+  Reducer reducer(world, joining_parameters(), options);
   std::vector<std::vector<float>> results;
   const auto apply = [&] {
     results.emplace_back(reducer.buffer().begin(), reducer.buffer().end());
@@ -84,7 +84,7 @@ TEST_CASE("ranks with 5, 5, 4 and 0 steps take part in all steps, and averages a
           for (const std::size_t i : {std::size_t{0}, elements - 1}) {
             double sum = 0;
             for (Rank r = 0; r < 3; ++r) {
-              if (step < steps_of_ranks[static_cast<std::size_t>(r)]) sum += value(0, i, r, step);
+              if (step < steps_of_ranks[static_cast<std::size_t>(r)]) sum += contribution(0, i, r, step);
             }
             const double expected = op == Op::sum ? sum : sum / active[s];
             base::require(std::abs(results[s][i] - expected) < 1e-5 * std::abs(expected),
@@ -108,7 +108,7 @@ TEST_CASE("with a codec, all ranks have equal results, and averages are over ran
     });
     INFO(codec);
     for (Rank r = 1; r < 4; ++r) CHECK(all[r] == all[0]);
-    const float expected = (value(0, 3, 0, 4) + value(0, 3, 1, 4)) / 2;
+    const float expected = (contribution(0, 3, 0, 4) + contribution(0, 3, 1, 4)) / 2;
     if (codec != "powersgd:rank=2") CHECK(all[0][4][3] == Approx(expected).epsilon(0.02));
   }
 }
@@ -128,7 +128,7 @@ TEST_CASE("a rank without data does not count as a missing gradient") {
     for (const MissingGradient missing : {MissingGradient::error, MissingGradient::skip}) {
       ReducerOptions options = joining();
       options.missing_gradients = missing;
-      Reducer reducer(world, parameters(), options);
+      Reducer reducer(world, joining_parameters(), options);
       if (world.rank() == 0) {
         for (const std::size_t parameter : {2U, 1U, 0U}) {
           if (missing == MissingGradient::error || parameter != 1) reducer.ready(parameter);
@@ -148,10 +148,10 @@ TEST_CASE("a rank without data does not count as a missing gradient") {
 
 TEST_CASE("finish_without_data() is refused without uneven_inputs, and in the middle of a step") {
   run_local(1, {}, [](Communicator& world) {
-    Reducer plain(world, parameters());
+    Reducer plain(world, joining_parameters());
     CHECK_THROWS_AS(plain.finish_without_data(), InvalidArgument);
     CHECK(plain.active_ranks() == 1);
-    Reducer reducer(world, parameters(), joining());
+    Reducer reducer(world, joining_parameters(), joining());
     reducer.ready(0);
     CHECK_THROWS_AS(reducer.finish_without_data(), InvalidArgument);
     reducer.finish();

@@ -98,7 +98,7 @@ TEST_CASE("the bits do not depend on bucket size, order of readiness or backend"
   CHECK(results.size() == 1);
 }
 
-TEST_CASE("with a codec, the bits do not depend on bucket size, order of readiness or backend") {
+TEST_CASE("with a codec, the bits do not depend on bucket size, order of readiness or backend", "[slow]") {
   for (const std::string& codec : some_codec_specs()) {
     std::mutex mutex;
     // Two nodes compress their sums, and so have other bits than four ranks.

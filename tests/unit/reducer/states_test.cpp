@@ -19,11 +19,11 @@ using namespace tutti;
 
 namespace {
 
-const std::vector<Reducer::Parameter> parameters{{.name = "matrix", .count = 1200, .rows = 30},
-                                                 {.name = "bias", .count = 37},
-                                                 {.name = "tail/x", .count = 301}};
+const std::vector<Reducer::Parameter> model_parameters{{.name = "matrix", .count = 1200, .rows = 30},
+                                                       {.name = "bias", .count = 37},
+                                                       {.name = "tail/x", .count = 301}};
 
-float value(std::size_t parameter, std::size_t element, Rank rank, std::uint64_t step) {
+float gradient_element(std::size_t parameter, std::size_t element, Rank rank, std::uint64_t step) {
   const std::uint64_t bits =
       base::mix(base::mix(step * 64 + static_cast<std::uint64_t>(rank)) + parameter * 5000 + element);
   return static_cast<float>(static_cast<std::int64_t>(bits) >> 40) * 0x1p-23F;
@@ -32,13 +32,13 @@ float value(std::size_t parameter, std::size_t element, Rank rank, std::uint64_t
 /// Takes one step and calls `each` with every parameter, element and result.
 template <class Each>
 void take_step(Reducer& reducer, Rank rank, std::uint64_t step, const Each& each) {
-  for (std::size_t i = parameters.size(); i-- > 0;) {
+  for (std::size_t i = model_parameters.size(); i-- > 0;) {
     const auto view = reducer.gradient(i);
-    for (std::size_t k = 0; k < view.size(); ++k) view[k] = value(i, k, rank, step);
+    for (std::size_t k = 0; k < view.size(); ++k) view[k] = gradient_element(i, k, rank, step);
     reducer.ready(i);
   }
   reducer.finish();
-  for (std::size_t i = 0; i < parameters.size(); ++i) {
+  for (std::size_t i = 0; i < model_parameters.size(); ++i) {
     const auto view = reducer.gradient(i);
     for (std::size_t k = 0; k < view.size(); ++k) each(i, k, view[k]);
   }
@@ -48,7 +48,7 @@ using Table = std::vector<std::vector<double>>;
 
 Table zeros() {
   Table table;
-  for (const auto& parameter : parameters) table.emplace_back(parameter.count);
+  for (const auto& parameter : model_parameters) table.emplace_back(parameter.count);
   return table;
 }
 
@@ -59,10 +59,10 @@ Table unsent(const State& state, Op op) {
     const bool owner = name.find("/owner/") != std::string::npos;
     const double factor =
         op == Op::average && !owner ? 1.0 / static_cast<double>(state.integer("ranks")) : 1.0;
-    for (std::size_t i = 0; i < parameters.size(); ++i) {
-      if (!name.ends_with("/residual/" + parameters[i].name)) continue;
+    for (std::size_t i = 0; i < model_parameters.size(); ++i) {
+      if (!name.ends_with("/residual/" + model_parameters[i].name)) continue;
       const auto values = state.array<float>(name);
-      for (std::size_t k = 0; k < parameters[i].count; ++k)
+      for (std::size_t k = 0; k < model_parameters[i].count; ++k)
         table[i][k] += factor * static_cast<double>(values[k]);
     }
   }
@@ -86,7 +86,7 @@ double lost(const std::string& codec, Op op, const std::vector<Phase>& phases) {
   for (const Phase& phase : phases) {
     State next;
     run_local(phase.ranks, {}, [&](Communicator& world) {
-      Reducer reducer(world, parameters,
+      Reducer reducer(world, model_parameters,
                       {.bucket_bytes = phase.bucket_bytes,
                        .first_bucket_bytes = 100,
                        .op = op,
@@ -97,7 +97,7 @@ double lost(const std::string& codec, Op op, const std::vector<Phase>& phases) {
           if (world.rank() != 0) return;
           came_out[i][k] += static_cast<double>(result);
           double sum = 0;
-          for (Rank r = 0; r < phase.ranks; ++r) sum += static_cast<double>(value(i, k, r, step));
+          for (Rank r = 0; r < phase.ranks; ++r) sum += static_cast<double>(gradient_element(i, k, r, step));
           put_in[i][k] += op == Op::average ? sum / phase.ranks : sum;
         });
       }
@@ -124,7 +124,7 @@ std::vector<float> results(const std::string& codec, Rank ranks, std::uint64_t b
   const auto run = [&](std::uint64_t first, std::uint64_t last, std::size_t bucket_bytes) {
     State next;
     run_local(ranks, {}, [&](Communicator& world) {
-      Reducer reducer(world, parameters, {.bucket_bytes = bucket_bytes, .codec = codec, .seed = 5});
+      Reducer reducer(world, model_parameters, {.bucket_bytes = bucket_bytes, .codec = codec, .seed = 5});
       if (!state.empty()) reducer.restore(state);
       for (std::uint64_t step = first; step < last; ++step)
         take_step(reducer, world.rank(), step, [&](std::size_t, std::size_t, float result) {
@@ -142,7 +142,8 @@ std::vector<float> results(const std::string& codec, Rank ranks, std::uint64_t b
 
 }  // namespace
 
-TEST_CASE("gradients are conserved over 1000 steps, through restarts and changes of buckets and rank count") {
+TEST_CASE("gradients are conserved over 1000 steps, through restarts and changes of buckets and rank count",
+          "[slow]") {
   for (const std::string& codec : some_codec_specs(&Codec::has_feedback)) {
     for (const Op op : {Op::sum, Op::average}) {
       // Short tests use each operation with every other codec.
@@ -154,7 +155,8 @@ TEST_CASE("gradients are conserved over 1000 steps, through restarts and changes
   }
 }
 
-TEST_CASE("gradients are conserved when the codec changes, with the residuals of all ranks and owners") {
+TEST_CASE("gradients are conserved when the codec changes, with the residuals of all ranks and owners",
+          "[slow]") {
   for (const std::string codec : {"int4", "blocktopk:density=0.02:block=64", "topk:density=0.02"}) {
     for (const Op op : {Op::sum, Op::average}) {
       INFO(codec << " " << name_of(op));
@@ -198,7 +200,7 @@ TEST_CASE("the residual of one codec is sent with the next gradients, after a ch
     State saved;
     Table expected = zeros();
     run_local(2, {}, [&](Communicator& world) {
-      Reducer reducer(world, parameters, {.op = Op::sum, .codec = "int4:block=64"});
+      Reducer reducer(world, model_parameters, {.op = Op::sum, .codec = "int4:block=64"});
       for (std::uint64_t step = 0; step < 3; ++step)
         take_step(reducer, world.rank(), step, [](std::size_t, std::size_t, float) {});
       State state = reducer.save();
@@ -207,7 +209,7 @@ TEST_CASE("the residual of one codec is sent with the next gradients, after a ch
     expected = unsent(saved, Op::sum);
     State half_way;
     run_local(2, {}, [&](Communicator& world) {
-      Reducer reducer(world, parameters, {.op = Op::sum, .codec = next});
+      Reducer reducer(world, model_parameters, {.op = Op::sum, .codec = next});
       reducer.restore(saved);
       Table result = zeros();
       Table put_in = zeros();
@@ -215,8 +217,8 @@ TEST_CASE("the residual of one codec is sent with the next gradients, after a ch
       for (std::uint64_t step = 3; step < last; ++step) {
         take_step(reducer, world.rank(), step, [&](std::size_t i, std::size_t k, float x) {
           result[i][k] += static_cast<double>(x);
-          const double sum =
-              static_cast<double>(value(i, k, 0, step)) + static_cast<double>(value(i, k, 1, step));
+          const double sum = static_cast<double>(gradient_element(i, k, 0, step)) +
+                             static_cast<double>(gradient_element(i, k, 1, step));
           put_in[i][k] += sum;
           // Each step sends only a part of the residual.
           const double burst = std::abs(static_cast<double>(x) - sum);
@@ -235,8 +237,8 @@ TEST_CASE("the residual of one codec is sent with the next gradients, after a ch
       if (world.rank() != 0) return;
       const Table kept = unsent(state, Op::sum);
       const bool rounds = next == "bf16";
-      for (std::size_t i = 0; i < parameters.size(); ++i) {
-        for (std::size_t k = 0; k < parameters[i].count; ++k) {
+      for (std::size_t i = 0; i < model_parameters.size(); ++i) {
+        for (std::size_t k = 0; k < model_parameters[i].count; ++k) {
           const double wanted = expected[i][k] + put_in[i][k];
           base::require(std::abs(result[i][k] + kept[i][k] - wanted) < (rounds ? 0.5 : 1e-3),
                         "'{}', element {} of {}: {} and {} kept, expected {}", next, k, i, result[i][k],
@@ -284,7 +286,7 @@ TEST_CASE("a parameter without a gradient is still reduced while it has a residu
 
 TEST_CASE("the state of another Reducer is refused and changes nothing") {
   run_local(2, {}, [](Communicator& world) {
-    Reducer reducer(world, parameters, {.codec = "int4"});
+    Reducer reducer(world, model_parameters, {.codec = "int4"});
     take_step(reducer, world.rank(), 0, [](std::size_t, std::size_t, float) {});
     const State before = reducer.save();
     const auto refused = [&](std::string name, std::size_t count, Rank ranks, std::string_view why) {
@@ -323,8 +325,8 @@ TEST_CASE("the state of another Reducer is refused and changes nothing") {
 TEST_CASE("each rank can restore what save() has returned to it") {
   for (const std::string codec : {"topk:density=0.03", "int4", "powersgd"}) {
     run_local(3, {}, [&](Communicator& world) {
-      Reducer whole(world, parameters, {.codec = codec});
-      Reducer resumed(world, parameters, {.codec = codec});
+      Reducer whole(world, model_parameters, {.codec = codec});
+      Reducer resumed(world, model_parameters, {.codec = codec});
       take_step(whole, world.rank(), 0, [](std::size_t, std::size_t, float) {});
       resumed.restore(whole.save());
       take_step(whole, world.rank(), 1, [](std::size_t, std::size_t, float) {});
@@ -338,7 +340,7 @@ TEST_CASE("each rank can restore what save() has returned to it") {
 TEST_CASE(
     "a state that is incomplete or differs between ranks is refused on every rank, and changes nothing") {
   run_local(2, {}, [](Communicator& world) {
-    Reducer reducer(world, parameters, {.codec = "topk:density=0.1"});
+    Reducer reducer(world, model_parameters, {.codec = "topk:density=0.1"});
     take_step(reducer, world.rank(), 0, [](std::size_t, std::size_t, float) {});
     const State saved = reducer.save();
     take_step(reducer, world.rank(), 1, [](std::size_t, std::size_t, float) {});
@@ -369,7 +371,7 @@ TEST_CASE(
       state.set("spec/bias", "int4");
       state.set_array("rank/0/owner/short/bias", std::vector<float>());
     });
-    std::vector<Reducer::Parameter> more = parameters;
+    std::vector<Reducer::Parameter> more = model_parameters;
     more.push_back({.name = "added", .count = 5});
     Reducer larger(world, more, {.codec = "topk:density=0.1"});
     refused(larger, 0, "other parameters", [](State&) {});

@@ -94,7 +94,8 @@ TEST_CASE("a listener between client and registry reads nothing of the model") {
 
 TEST_CASE(
     "messages that were altered, repeated, left out or inserted are refused, and the client repeats its "
-    "push") {
+    "push",
+    "[slow]") {
   if (!PreSharedKey::available()) return;
   const Secrets secrets;
   const std::vector<float> parameters(3, 1);

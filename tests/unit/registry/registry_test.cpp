@@ -20,7 +20,7 @@ using registry::Registry;
 namespace {
 
 constexpr std::size_t count = 1003;
-const registry::Identity identity{{"model", "64-128-10"}, {"loss", "cross_entropy"}};
+const registry::Identity digits_identity{{"model", "64-128-10"}, {"loss", "cross_entropy"}};
 const ClientInfo ann{"ann", "1"};
 const ClientInfo bob{"bob", "2"};
 
@@ -70,7 +70,7 @@ const std::vector<Push> pushes{{0, 10, 1}, {0, 500, 2}, {1, 30, 3}, {0, 1, 4}, {
 TEST_CASE("merges are those of a scalar reference") {
   for (const std::size_t buffer : {1U, 2U, 3U}) {
     Registry registry({.alpha = 0.6, .staleness = "polynomial:0.5", .buffer = buffer});
-    registry.initialize(ann, identity, values(0));
+    registry.initialize(ann, digits_identity, values(0));
     std::uint64_t sequence = 0;
     for (const Push& push : pushes)
       registry.push(ann, values(push.seed), push.version, push.samples, ++sequence);
@@ -82,7 +82,7 @@ TEST_CASE("merges are those of a scalar reference") {
 
 TEST_CASE("alpha 1 without staleness installs the bits that were pushed") {
   Registry registry({.alpha = 1, .staleness = "none"});
-  registry.initialize(ann, identity, values(0));
+  registry.initialize(ann, digits_identity, values(0));
   registry.push(bob, values(2), 0, 1, 1);
   std::vector<float> mine = values(1);
   mine[0] = -0.0F;
@@ -97,7 +97,7 @@ TEST_CASE("alpha 1 without staleness installs the bits that were pushed") {
 
 TEST_CASE("a repeated push counts once") {
   Registry registry({});
-  registry.initialize(ann, identity, values(0));
+  registry.initialize(ann, digits_identity, values(0));
   const registry::PushResult first = registry.push(ann, values(1), 0, 5, 1);
   const auto before = registry.pull(ann).parameters;
   const registry::PushResult again = registry.push(ann, values(1), 0, 5, 1);
@@ -111,9 +111,9 @@ TEST_CASE("a repeated push counts once") {
 TEST_CASE("a push that cannot be merged is refused and changes nothing") {
   std::string log;
   Registry registry({}, [&](const std::string& line) { log += line + "\n"; });
-  CHECK_FALSE(registry.join(ann, identity));
+  CHECK_FALSE(registry.join(ann, digits_identity));
   CHECK_THROWS_AS(registry.pull(ann), InvalidArgument);
-  registry.initialize(ann, identity, values(0));
+  registry.initialize(ann, digits_identity, values(0));
   const auto before = registry.pull(ann).parameters;
   std::vector<float> diverged = values(1);
   diverged[17] = std::nanf("");
@@ -132,7 +132,7 @@ TEST_CASE("a push that cannot be merged is refused and changes nothing") {
   CHECK_THROWS_AS(registry.initialize(bob, other, values(1)), MismatchError);
   CHECK_THAT(log, ContainsSubstring(R"({"event":"refused","client":"bob","reason":"it has data x)"));
   // The parameters of a slower client are ignored.
-  CHECK(registry.initialize(bob, identity, values(1)) == 0);
+  CHECK(registry.initialize(bob, digits_identity, values(1)) == 0);
   CHECK(registry.pull(bob).parameters == before);
 }
 
@@ -172,8 +172,8 @@ TEST_CASE("a registry that was saved and resumed continues with the same bits") 
     const registry::MergeOptions options{.buffer = buffer};
     Registry whole(options);
     auto first = std::make_unique<Registry>(options);
-    whole.initialize(ann, identity, values(0));
-    first->initialize(ann, identity, values(0));
+    whole.initialize(ann, digits_identity, values(0));
+    first->initialize(ann, digits_identity, values(0));
     for (std::size_t i = 0; i < pushes.size(); ++i) {
       const Push& push = pushes[i];
       whole.push(ann, values(push.seed), push.version, push.samples, i + 1);
@@ -193,7 +193,7 @@ TEST_CASE("a registry that was saved and resumed continues with the same bits") 
 
 TEST_CASE("a state that lacks an entry, or has one of another size, is refused") {
   Registry registry({.buffer = 2});
-  registry.initialize(ann, identity, values(0));
+  registry.initialize(ann, digits_identity, values(0));
   registry.push(ann, values(1), 0, 1, 1);
   const State whole = State::decode(registry.state().encode(), "'file'");
   for (const auto& [name, value] : whole.entries()) {

@@ -63,7 +63,7 @@ void train(const net::Address& address, const std::string& secret, std::uint64_t
 
 }  // namespace
 
-TEST_CASE("clients join, leave and crash, and no client waits for another") {
+TEST_CASE("clients join, leave and crash, and no client waits for another", "[slow]") {
   const Secrets secrets;
   constexpr std::size_t parameters = 100'000;  // several records
   constexpr int rounds = 8;
@@ -130,7 +130,7 @@ TEST_CASE("a client with another model or secret is told the reason") {
   }
 }
 
-TEST_CASE("other data on the port does not disturb clients") {
+TEST_CASE("other data on the port does not disturb clients", "[slow]") {
   const Secrets secrets;
   const std::vector<float> parameters(3, 1);
   const std::string padding(100, ' ');  // completes the hello that the server expects

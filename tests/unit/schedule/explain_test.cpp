@@ -7,6 +7,7 @@
 #include <string>
 
 #include "support/catch.hpp"
+#include "support/paths.hpp"
 
 using namespace tutti;
 using namespace tutti::schedule;
@@ -14,7 +15,7 @@ using namespace tutti::schedule;
 namespace {
 
 std::string worked_table(const std::string& file, const std::string& marker) {
-  std::ifstream stream(std::string(TUTTI_SOURCE_DIR) + "/src/core/schedule/algorithms/" + file);
+  std::ifstream stream(source_path("src/core/schedule/algorithms/" + file));
   std::string table;
   std::string line;
   bool inside = false;
@@ -63,7 +64,7 @@ TEST_CASE("the example in the file of each algorithm equals the output of explai
 }
 
 TEST_CASE("docs/algorithms.md shows the steps of every algorithm") {
-  std::ifstream file(TUTTI_SOURCE_DIR "/docs/algorithms.md");
+  std::ifstream file(source_path("docs/algorithms.md"));
   const std::string page(std::istreambuf_iterator<char>(file), {});
   for (const Algorithm& algorithm : algorithms()) {
     const std::string options =

@@ -189,7 +189,7 @@ TEST_CASE("an elastic run ends with equal replicas whichever step a rank dies in
         (options.reducer.shards > 0 ? 0 : 0.2F));
 }
 
-TEST_CASE("failures at random moments change no bit with shards, and local SGD still converges") {
+TEST_CASE("failures at random moments change no bit with shards, and local SGD still converges", "[slow]") {
   const SyncOptions options =
       GENERATE(SyncOptions(with_shards), SyncOptions{.method = "local:period=3"},
                SyncOptions{.method = streaming, .reducer = {.codec = "topk:density=0.5"}},
@@ -413,7 +413,7 @@ TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {
   CHECK_THROWS_WITH(other.sync.restore(state), ContainsSubstring("incomplete"));
 }
 
-TEST_CASE("own pace and auto go on through a death and an arrival") {
+TEST_CASE("own pace and auto go on through a death and an arrival", "[slow]") {
   const std::string method =
       GENERATE("local:period=4:fragments=2:delay=1:outer-momentum=auto:pace=1,0.5,1,0.25+int4",
                "local:period=4:delay=1:pace=auto+int4", "auto", "auto:overhead=0.001");

@@ -148,7 +148,7 @@ TEST_CASE("slow ranks that go on alone take their own steps at full length") {
   CHECK(largest_difference(models[0], alone) < 2e-6F);
 }
 
-TEST_CASE("what a codec has not sent stays in the replicas, in every shape") {
+TEST_CASE("what a codec has not sent stays in the replicas, in every shape", "[slow]") {
   const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3", "a1:2 b1:3 a2:3 a3:2");
   const Shape placed(shape);
   const Values mean = mean_of_first_step(placed.ranks());
@@ -212,7 +212,8 @@ TEST_CASE("the common model is the mean of the replicas, and changes no later re
   }
 }
 
-TEST_CASE("parameters that skip the codec are averaged exactly, in the fragments that the program chooses") {
+TEST_CASE("parameters that skip the codec are averaged exactly, in the fragments that the program chooses",
+          "[slow]") {
   const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3", "a1:2 b1:3 a2:3");
   const Values mean = mean_of_first_step(Shape(shape).ranks());
   for (const std::string& codec : some_codec_specs()) {
@@ -323,7 +324,7 @@ TEST_CASE("a deferred broadcast takes place in restore(), and equal replicas are
   CHECK(found == std::vector<std::pair<float, int>>{{0, 1}, {1, 1}, {2, 1}});
 }
 
-TEST_CASE("with int4 and four fragments, two ranks need at most 11 bytes for each parameter") {
+TEST_CASE("with int4 and four fragments, two ranks need at most 11 bytes for each parameter", "[slow]") {
   constexpr std::size_t count = std::size_t{8} << 20U;
   std::vector<Values> models(2, Values(count, 1));
   std::atomic<std::size_t> before = 0;
@@ -345,7 +346,7 @@ TEST_CASE("with int4 and four fragments, two ranks need at most 11 bytes for eac
   CHECK(bytes <= 11);
 }
 
-TEST_CASE("one bad value costs one drop, whenever it occurs") {
+TEST_CASE("one bad value costs one drop, whenever it occurs", "[slow]") {
   const std::string_view shape = GENERATE("a1:2", "a1:2 a2:3");
   const float value = GENERATE(NAN, 1e30F);
   constexpr std::uint64_t steps = 60;
@@ -652,7 +653,7 @@ TEST_CASE("a mean of second moments in flight is part of the saved state") {
 }
 
 // A step changes them by less than bf16 resolves, and with a long delay all steps are taken during one.
-TEST_CASE("second moments follow the gradients, with any period and delay") {
+TEST_CASE("second moments follow the gradients, with any period and delay", "[slow]") {
   constexpr float beta = 0.999F;
   constexpr int steps = 1000;
   const float square = GENERATE(0.0F, 2.0F);  // the mean of the squared gradients
@@ -730,7 +731,8 @@ TEST_CASE("the second moments of a dropped replica do not count") {
   CHECK(moments == std::vector{Values(8, 1), Values(8, 3), Values(8, 0)});
 }
 
-TEST_CASE("second moments add half to three quarters of the bytes of fp32 changes, in every shape") {
+TEST_CASE("second moments add half to three quarters of the bytes of fp32 changes, in every shape",
+          "[slow]") {
   const auto bytes_with = [shape = GENERATE("a1 a2", "a1 a2 a3 a4", "a1:2 a2:3", "a1:2 a2:2 b1:2 b2:2")](
                               const std::string& method) {
     const std::vector<double> sent = on_shape(shape, [&](Communicator& world) {

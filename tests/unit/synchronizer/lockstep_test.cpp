@@ -32,7 +32,7 @@ struct Streaming {
 };
 
 /// Computes the replicas of `local` on two ranks, element by element.
-std::vector<Values> expected_replicas(const Streaming& how, std::uint64_t steps) {
+std::vector<Values> streamed_replicas(const Streaming& how, std::uint64_t steps) {
   std::vector<Values> w(2, Values(model_size));
   std::vector<Values> sent = w;
   Values center(model_size);
@@ -125,7 +125,7 @@ TEST_CASE("local follows its formulas, with fragments, delay and an outer optimi
     for (const std::uint64_t steps : {3, 17, 41}) {
       INFO(method << " after " << steps);
       const auto models = replicas_after(2, {.method = method}, steps);
-      const auto expected = expected_replicas(how, steps);
+      const auto expected = streamed_replicas(how, steps);
       CHECK(largest_difference(models[0], expected[0]) < few_roundings);
       CHECK(largest_difference(models[1], expected[1]) < few_roundings);
     }
@@ -287,7 +287,7 @@ TEST_CASE("the rounding of the model's type does not count as a change") {
   }
 }
 
-TEST_CASE("a delayed exchange does not wait for the other ranks before it is due") {
+TEST_CASE("a delayed exchange does not wait for the other ranks before it is due", "[slow]") {
   std::atomic<bool> is_ahead = false;
   run_local(2, local_options(), [&](Communicator& world) {
     Values w(std::size_t{70} << 18U);  // more chunks of the usual size than operations may be in flight

@@ -52,7 +52,7 @@ TEST_CASE("every method learns, stops where it is told to, and goes on beyond th
   }
 }
 
-TEST_CASE("ranks may run out of data in different steps, with every method, again and again") {
+TEST_CASE("ranks may run out of data in different steps, with every method, again and again", "[slow]") {
   for (const SyncOptions& options : all_settings(100)) {
     INFO(options.method << " " << options.reducer.codec);
     CHECK(has_learned(on_ranks(3, [&](Communicator& world) {
@@ -94,7 +94,7 @@ TEST_CASE("finish() is enough for uneven data if only parameters are exchanged")
   }
 }
 
-TEST_CASE("one rank stops a run without an end, with every method, and the run can go on") {
+TEST_CASE("one rank stops a run without an end, with every method, and the run can go on", "[slow]") {
   for (SyncOptions options : all_settings(1000)) {
     for (const bool uneven_data : {true, false}) {
       // Without announcements, gossip has no collective that could carry the request.

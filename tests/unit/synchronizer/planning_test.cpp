@@ -128,7 +128,7 @@ TEST_CASE("pace=auto follows a rank that slows down and recovers, also if anothe
   require_same_replay(scenario, outcome);
 }
 
-TEST_CASE("auto chooses a setting that keeps ranks computing, on any link") {
+TEST_CASE("auto chooses a setting that keeps ranks computing, on any link", "[slow]") {
   const auto [megabits, expected] =
       GENERATE(table<double, std::string>({{1e4, "^bsp$"},
                                            {100, R"(^bsp\+int[48]$)"},
@@ -150,7 +150,7 @@ TEST_CASE("auto chooses a setting that keeps ranks computing, on any link") {
   CHECK((simulate(pasted).models == outcome.models));
 }
 
-TEST_CASE("auto plans again within five periods if the link becomes ten times slower") {
+TEST_CASE("auto plans again within five periods if the link becomes ten times slower", "[slow]") {
   const double megabits = GENERATE(1000, 100, 3);
   CAPTURE(megabits);
   constexpr std::uint64_t change = 101;
@@ -168,7 +168,7 @@ TEST_CASE("auto plans again within five periods if the link becomes ten times sl
   require_same_replay(scenario, outcome);
 }
 
-TEST_CASE("auto sends more again once the link is faster, but keeps its optimizers apart") {
+TEST_CASE("auto sends more again once the link is faster, but keeps its optimizers apart", "[slow]") {
   const Outcome outcome =
       simulate({.options = {.method = "auto"}, .steps = 800, .megabits = [](std::uint64_t step) {
                   return step < 50 ? 2 : 1e4;
@@ -188,7 +188,7 @@ TEST_CASE("auto corrects the plan of a slow first step") {
   CHECK_THAT(outcome.plans[20], StartsWith("local"));
 }
 
-TEST_CASE("auto lets a slow rank go at its own pace, unless that is turned off") {
+TEST_CASE("auto lets a slow rank go at its own pace, unless that is turned off", "[slow]") {
   Scenario scenario{.options = {.method = "auto"}, .step_seconds = [](Rank rank, std::uint64_t) {
                       return usual_step * (rank == 2 ? 5 : 1);
                     }};
@@ -231,7 +231,7 @@ TEST_CASE("if the first step hides a slow rank, auto soon corrects its plan with
     CHECK(outcome.times[step + 1] - outcome.times[step] < first_review / 2 + 3 * usual_step);
 }
 
-TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor bsp") {
+TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor bsp", "[slow]") {
   const std::string method = GENERATE("auto", "local:period=4:fragments=4:delay=1:pace=auto");
   const auto [first, last] = GENERATE(std::pair<std::uint64_t, std::uint64_t>(0, 2),
                                       std::pair<std::uint64_t, std::uint64_t>(20, 40));

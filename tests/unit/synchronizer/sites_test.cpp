@@ -113,7 +113,7 @@ constexpr std::size_t large_model = (1 << 17) + 1000;
 
 }  // namespace
 
-TEST_CASE("sites of unequal size end with one model, although any of their ranks dies") {
+TEST_CASE("sites of unequal size end with one model, although any of their ranks dies", "[slow]") {
   const std::string method = GENERATE("bsp", "bsp+int8", "local:period=4",
                                       "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4");
   const Rank victim = GENERATE(0, 2);
@@ -150,7 +150,7 @@ TEST_CASE("sites of unequal size end with one model, although any of their ranks
   CHECK(largest_error(models.front()) < 0.02F);
 }
 
-TEST_CASE("a newcomer gets the center while the others train, and no tensor when it joins") {
+TEST_CASE("a newcomer gets the center while the others train, and no tensor when it joins", "[slow]") {
   const std::string method = GENERATE(
       "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4", "local:period=2:outer-momentum=0.3+int8",
       "local:period=2:outer-momentum=0.3", "local:period=2+topk:density=0.25");

@@ -73,7 +73,7 @@ TEST_CASE("a run that is saved and evaluated after every step keeps its bits, an
   }
 }
 
-TEST_CASE("in lockstep, a state can be saved before any gradient, and sends no array") {
+TEST_CASE("in lockstep, a state can be saved before any gradient, and sends no array", "[slow]") {
   for (SyncOptions options : repeatable_settings()) {
     if (!methods::why_no_replay(methods::make_phases(options.method, 0, 3, 14, 0))
              .starts_with("its results do not"))

@@ -15,6 +15,7 @@
 #include "registry/state.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
+#include "support/paths.hpp"
 
 using namespace tutti;
 
@@ -26,8 +27,8 @@ const registry::Identity identity{{"model", "m"}};
 class Program {
  public:
   explicit Program(const std::string& arguments)
-      : pipe_(
-            popen(fmt::format("echo $$; exec {} registry {} 2>&1", TUTTI_PROGRAM, arguments).c_str(), "r")) {
+      : pipe_(popen(fmt::format("echo $$; exec {} registry {} 2>&1", build_path("tutti"), arguments).c_str(),
+                    "r")) {
     REQUIRE(pipe_ != nullptr);
     process_ = std::stoi(line());
   }

@@ -55,7 +55,8 @@ TEST_CASE("all processes learn that one has ended, whichever it is") {
   }
 }
 
-TEST_CASE("all processes learn of several that end together, even of one whose only neighbor is among them") {
+TEST_CASE("all processes learn of several that end together, even of one whose only neighbor is among them",
+          "[slow]") {
   for (const std::set<Rank>& lost : {std::set<Rank>{0, 1}, {6, 7}, {0, 4, 5, 6}}) {
     INFO(fmt::format("ranks {}", fmt::join(lost, ", ")));
     Watches all = connect_watches(8);
@@ -82,7 +83,7 @@ TEST_CASE("a process that leaves is not reported, and the others stay connected 
   }
 }
 
-TEST_CASE("a process that cannot reach its parent says where it has tried") {
+TEST_CASE("a process that cannot reach its parent says where it has tried", "[slow]") {
   std::vector<net::AddressBook> books = transport::form_group(2);
   const std::string address = books[0].listener.local().text();
   const auto watch = watch_of(std::move(books[1]));

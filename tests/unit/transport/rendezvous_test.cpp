@@ -45,7 +45,7 @@ TEST_CASE("ranks on one host learn the same addresses, which are all on loopback
   }
 }
 
-TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 0 may come last") {
+TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 0 may come last", "[slow]") {
   MemoryStore store;
   const auto meet_again = [&store] {
     auto second = start_rendezvous(store, participant(1, 2));
@@ -69,7 +69,7 @@ TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 
   CHECK(first.credentials.token == second.get().credentials.token);
 }
 
-TEST_CASE("every rank that times out names the missing ones") {
+TEST_CASE("every rank that times out names the missing ones", "[slow]") {
   MemoryStore store;
   auto client = start_rendezvous(store, participant(2, 9));
   auto host = start_rendezvous(store, participant(0, 9, {}, Seconds(1.5)));
@@ -170,7 +170,7 @@ TEST_CASE("a contact publishes no loopback address, and takes its port from the 
                     ContainsSubstring("has no free port"));
 }
 
-TEST_CASE("of those who reserve a port at the same moment, one gets it") {
+TEST_CASE("of those who reserve a port at the same moment, one gets it", "[slow]") {
   const bool has_lingering_connection = GENERATE(false, true);
   net::Socket accepted;
   net::Socket client;

@@ -78,7 +78,8 @@ bool on_all_ranks(const Transports& all, const Body& body) {
 
 }  // namespace
 
-TEST_CASE("the collectives of the set-up are right for any number of ranks, and connect few pairs") {
+TEST_CASE("the collectives of the set-up are right for any number of ranks, and connect few pairs",
+          "[slow]") {
   for (const Rank size : {1, 2, 3, 6, 24}) {
     INFO(size << " ranks");
     const std::ptrdiff_t before = open_descriptors();
@@ -147,7 +148,7 @@ TEST_CASE("a failure reaches all members at once, and only members, although the
   for (const std::size_t other : {1, 2, 8, 14}) CHECK_FALSE(parts[other]->receive_control());
 }
 
-TEST_CASE("a rank that was never connected learns that another one has closed, or has left") {
+TEST_CASE("a rank that was never connected learns that another one has closed, or has left", "[slow]") {
   Transports all = connect_transports(3);
   all[1]->send_control({.kind = ControlMessage::Kind::closed, .sequence = 7});
   CHECK_FALSE(all[2]->has_left(1));

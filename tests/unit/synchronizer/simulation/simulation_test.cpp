@@ -9,6 +9,7 @@
 #include "base/named_options.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/paths.hpp"
 #include "unit/synchronizer/simulation/rules.hpp"
 
 using namespace tutti;
@@ -46,7 +47,8 @@ TEST_CASE("in any scenario, no rank starves, all end alike, and a replay is equa
       for (const auto& interval : record) journals += first == last ? interval.journal : "";
       FAIL_CHECK(
           fmt::format("seed {0}: {1}\n{2}{3}To repeat it, and see its journal:\nTUTTI_TEST_SEEDS={0} {4}",
-                      seed, error.what(), scenario.text(), journals, TUTTI_TEST_PROGRAM));
+                      seed, error.what(), scenario.text(), journals,
+                      build_path("tests/unit/synchronizer/test_simulated_rounds")));
     }
   }
 }
