@@ -35,8 +35,8 @@ fi
 [ -n "$werror" ] || exec "${command[@]}"
 status=0
 messages=$("${command[@]}" 2>&1) || status=$?
-[ -n "$messages" ] || exit $status
-echo "$messages" >&2
-if [ $status = 0 ]; then echo "error: TUTTI_WERROR treats these warnings as errors" >&2; fi
+[ -z "$messages" ] || echo "$messages" >&2
+[[ $status = 0 && $messages == *'warning: '* ]] || exit $status
+echo "error: TUTTI_WERROR treats these warnings as errors" >&2
 rm -f "$output"
 exit 1

@@ -28,6 +28,7 @@ add_link_options(-Wl,--disable-new-dtags)
 find_program(TUTTI_CCACHE ccache)
 mark_as_advanced(TUTTI_CCACHE)
 # compile.sh comes before each command of the C++ compiler. TUTTI_CACHE_LAUNCHER is its form for nvcc, or empty without ccache.
+# The script looks for warnings in English, and bash would complain about a missing locale once for each object.
 set(compile_script ${CMAKE_CURRENT_LIST_DIR}/compile.sh)
 set(launcher_arguments ${CMAKE_CXX_COMPILER_LAUNCHER})
 set(TUTTI_CACHE_LAUNCHER "")
@@ -37,10 +38,10 @@ if(TUTTI_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
     list(PREPEND launcher_arguments --relative ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR})
   endif()
   set(TUTTI_CACHE_LAUNCHER ${compile_script} ${launcher_arguments})
-  set(CMAKE_CXX_COMPILER_LAUNCHER ${TUTTI_CACHE_LAUNCHER})
+  set(CMAKE_CXX_COMPILER_LAUNCHER env LC_ALL=C ${TUTTI_CACHE_LAUNCHER})
 endif()
 if(TUTTI_WERROR)
-  set(CMAKE_CXX_COMPILER_LAUNCHER ${compile_script} --werror ${launcher_arguments})
+  set(CMAKE_CXX_COMPILER_LAUNCHER env LC_ALL=C ${compile_script} --werror ${launcher_arguments})
 endif()
 
 # Each unit instantiates the same templates of the standard library, which takes seconds. Still larger units would make edits slow.

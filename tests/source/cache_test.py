@@ -86,6 +86,12 @@ def test_a_cached_warning_is_an_error_each_time():
         assert "deprecated" in output and misses == 0
 
 
+def test_a_note_is_no_error():
+    clone("first")
+    Path("first/cxx").write_text('echo "value.cpp:1:1: note: the ABI has changed" >&2')
+    assert "the ABI has changed" in run("first/cmake/compile.sh", "--werror", "sh", "first/cxx", "-o", "value.o", "-c", "value.cpp")
+
+
 def test_only_two_small_sources_get_a_path_of_this_clone_in_a_macro():
     entries = json.loads((BUILD / "compile_commands.json").read_text())
     with_path = re.compile(rf"-D\w+=\S*({re.escape(str(ROOT))}|{re.escape(str(BUILD))})")
