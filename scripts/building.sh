@@ -4,7 +4,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 # The cores that this process may use. nproc would obey the variables of OpenMP, and ignore the CPU quota of a container.
 cores=$(env -u OMP_NUM_THREADS -u OMP_THREAD_LIMIT nproc)
-if read -r quota period 2>/dev/null </sys/fs/cgroup/cpu.max && [ "$quota" != max ] && ((quota < cores * period)); then
+read -r quota period < <(cat /sys/fs/cgroup/{cpu.max,cpu/cpu.cfs_{quota,period}_us} 2>/dev/null | xargs)  # versions 2 and 1
+if [[ $quota =~ ^[0-9]+$ ]] && ((quota < cores * period)); then
   cores=$(((quota + period - 1) / period))
 fi
 
@@ -69,6 +70,6 @@ build_briefly() {
 # show_help_if_asked ARGUMENT…: prints the comment at the top of the script, and exits.
 show_help_if_asked() {
   [[ "${1:-}" = --help || "${1:-}" = -h ]] || return 0
-  sed -n '1d; /^#/!q; s/^# \?//p' "$0"
+  sed -n '1d; /^#/!q; s/^# \?//p' "$root/scripts/${0##*/}"
   exit
 }

@@ -15,7 +15,8 @@ def clone(folder, monkeypatch):
     for program in ("scripts/setup", "bin/cmake", "bin/ninja", "bin/ctest"):
         write_program(program, "exit 0")
     monkeypatch.setenv("PATH", str(folder / "bin"), prepend=os.pathsep)
-    Path("build").mkdir()
+    Path("build/tests").mkdir(parents=True)
+    Path("build/tests/config.json").write_text('{"mpi": ""}')
     for file in (TUTTI, *BUILD.glob("libtutti-mpi-*.so")):
         Path("build", file.name).symlink_to(file)
 
@@ -34,7 +35,15 @@ def test_the_demo_fits_a_screen_and_its_advice_works(with_mpi):
         run("bash", "-c", command)
 
 
+@pytest.mark.mpi
+def test_the_demo_does_without_an_mpi_that_cannot_start():
+    Path("build/CMakeCache.txt").write_text(f"MPIEXEC_EXECUTABLE:FILEPATH={write_program('bin/mpiexec', 'exit 1')}\n")
+    assert_lines(run("scripts/demo"), once=["^MPI does not start", "bit-identical on 4 ranks", "tutti, ring"], never=["MPI_Allreduce"])
+
+
 def test_options_reach_the_training():
+    Path("build/CMakeCache.txt").write_text(f"MPIEXEC_EXECUTABLE:FILEPATH={CONFIG.mpiexec}\n")
+    assert "bit-identical" in run("scripts/demo", "--elastic", "--output-dir", "run", "--epochs", 1)
     assert_lines(run("scripts/demo", "--epochs", 2, "--ranks", 3), once=["^epoch +2/2", "bit-identical on 3 ranks"])
     assert_lines(run("scripts/demo", "--epocs", 2, status=2), once=["unknown option --epocs"], never=["Try next"])
 

@@ -12,19 +12,19 @@ from programs import SCRIPTS, run, write_program
 def system():
     """A user with sudo on a Debian that has none of the packages, but all programs and libraries from elsewhere."""
     fakes = {"id": "echo 1000", "dpkg-query": "exit 1", "python3": f'exec "{sys.executable}" "$@"',
-             "sudo": 'echo "$*" >>as-root; exec "$@"'}
+             "sudo": '[ "$1" != -n ] || exec env "${SUDO_WITHOUT_PASSWORD:-false}"; echo "$*" >>as-root; exec "$@"'}
     for name in ("apt-get", "c++", "cmake", "git", "ninja", "pgrep", "systemctl"):
         fakes[name] = "exit 0"
     for name, text in fakes.items():
         write_program(f"bin/{name}", text)
-    for name in ("basename", "bash", "dirname", "env", "grep", "head", "mktemp", "rm", "sed", "true"):
+    for name in ("basename", "bash", "dirname", "env", "false", "grep", "head", "mktemp", "rm", "sed", "true"):
         Path("bin", name).symlink_to(shutil.which(name))
     Path("as-root").touch()
 
 
 def set_up(*options, status=0):
     """Returns the output, and the words of the commands that were given to sudo."""
-    output = run(SCRIPTS / "setup", *options, env={"PATH": Path("bin").absolute(), "CXX": None}, status=status)
+    output = run(SCRIPTS / "setup", *options, env={"PATH": Path("bin").absolute(), "CXX": None, "CONDA_PREFIX": None}, status=status)
     return output, Path("as-root").read_text().split()
 
 
@@ -32,9 +32,17 @@ def remove_a_library():
     write_program("bin/cmake", '[ "$1" = --list-presets ]')
 
 
-@pytest.mark.parametrize("options", [[], ["--demo"], ["--quick"], ["--check"]])
+@pytest.mark.parametrize("options", [["--demo"], ["--quick"]])
 def test_a_complete_environment_needs_no_root(options):
     assert set_up(*options) == ("setup: everything is installed\n", [])
+
+
+def test_packages_that_only_some_tests_need_are_installed_or_named(monkeypatch):
+    for options in ([], ["--check"]):
+        output, words = set_up(*options)
+        assert "may be skipped" in output and "etcd-server" in output and words == []
+    monkeypatch.setenv("SUDO_WITHOUT_PASSWORD", "true")
+    assert "etcd-server" in set_up()[1]
 
 
 def test_the_demo_gets_nothing_that_only_the_tests_need():
