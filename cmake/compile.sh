@@ -28,7 +28,9 @@ if [ -n "$source" ]; then
     echo "${text//"\"$source/"/\"}" >"$copy"
     touch -r "$input" "$copy"  # ccache distrusts a file that has just been modified
     command[-1]=$copy
-    command+=("-I$source" "-I$build")
+    # Without the map, a failed assertion would name a file of the clone that has filled the cache.
+    command+=("-I$source" "-I$build" "-fmacro-prefix-map=$source/=")
+    export CCACHE_IGNOREOPTIONS='-fmacro-prefix-map=*'
   fi
 fi
 

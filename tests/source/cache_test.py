@@ -22,7 +22,7 @@ FILES = {
           tutti_cuda_sources(small kernel.cu)
           target_link_libraries(small PRIVATE CUDA::cudart_static)
         endif()""",
-    "src/main.cpp": 'int value();\nint main() { std::printf("%d", value()); }\n',
+    "src/main.cpp": 'int value();\nint main() { std::printf("%s %d", __FILE__, value()); }\n',
     "src/value.cpp": '#include "constant.hpp"\nint value() { return constant; }\n',
     "src/kernel.cu": '#include "constant.hpp"\n__global__ void fill(int* to) { *to = constant; }\n',
     "src/constant.hpp": "constexpr int constant = 11111;\n",
@@ -60,7 +60,7 @@ def test_a_second_clone_compiles_nothing_but_its_edits():
     objects = 3 if CONFIG.ptx else 2
 
     def assert_second_build_has(constant):
-        assert run("second clone/build-ci/src/small") == constant
+        assert run("second clone/build-ci/src/small") == f"src/main.cpp {constant}"
         assert not CONFIG.ptx or constant in Path("second clone/build-ci/ptx/80/kernel.ptx").read_text()
         assert not CONFIG.ptx or "registers" in Path("second clone/build-ci/src/kernel.cu.o.ptxas").read_text()
 
