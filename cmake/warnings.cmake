@@ -14,6 +14,10 @@ if(CMAKE_UNITY_BUILD)
   # GCC takes a source that a generated one includes for a header, and then rejects its anonymous namespace.
   target_compile_options(tutti_warnings INTERFACE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
 endif()
+if(CMAKE_SYSTEM_PROCESSOR STREQUAL "aarch64")
+  # These notes concern only code that is linked with objects of GCC 9 or older.
+  target_compile_options(tutti_warnings INTERFACE $<$<CXX_COMPILER_ID:GNU>:-Wno-psabi>)
+endif()
 # Contraction would round a*b+c once in some loops and twice in others, so that equal sums would differ in bits.
 target_compile_options(tutti_warnings INTERFACE -ffp-contract=off)
 
