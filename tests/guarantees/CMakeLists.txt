@@ -5,8 +5,8 @@ add_dependencies(unit_tests guarantees)
 add_dependencies(quick_tests guarantees)
 target_link_options(guarantees PRIVATE ${TUTTI_TEST_LINKER})
 
-# This path uses shared memory and TCP, so it reaches the most code.
-set(quick "hierarchical-short or test_every")
+# The first path uses shared memory and TCP, so it reaches the most code. The others add the C API and both ways to use MPI.
+set(quick "hierarchical-short or (openmpi-short and values) or (openmpi-collectives and test_random) or test_every")
 tutti_pytest(guarantees.quick ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR} -k "${quick}")
 tutti_pytest(guarantees ${TUTTI_PYTHON} ${CMAKE_CURRENT_SOURCE_DIR} -k "not (${quick})")
 set_tests_properties(guarantees.quick PROPERTIES LABELS "unit;quick")
