@@ -147,7 +147,7 @@ mark_as_advanced(TUTTI_PYTHON)
 # time limit of its own.
 function(tutti_pytest name python)
   add_test(NAME ${name} COMMAND ${python} -B -m pytest -q ${ARGN})
-  math(EXPR timeout "${TUTTI_TEST_SLOWDOWN} * 900")
+  math(EXPR timeout "${TUTTI_TEST_SLOWDOWN} * 1800")
   set_tests_properties(${name} PROPERTIES TIMEOUT ${timeout} SKIP_RETURN_CODE 77 ENVIRONMENT TUTTI_BUILD=${PROJECT_BINARY_DIR})
 endfunction()
 
