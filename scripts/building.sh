@@ -33,7 +33,7 @@ configure_briefly() {
 # duration SECONDS
 duration() { if [ "$1" -lt 90 ]; then echo "$1 s"; else echo "$((($1 + 30) / 60)) min"; fi; }
 
-# cost_of LINE: prints the relative compile time of a step that Ninja reports. The weights were fitted to build/.ninja_log.
+# cost_of LINE: prints the relative compile time of a step that Ninja reports. The weights are rough estimates.
 cost_of() {
   local object=${1##* }
   case $1 in

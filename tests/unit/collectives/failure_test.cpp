@@ -10,8 +10,6 @@
 using namespace tutti;
 using namespace tutti::collectives;
 
-namespace {}  // namespace
-
 TEST_CASE("if any call of the transport fails, no rank hangs, and errors name the lost rank") {
   for (const auto protocol : {Protocol::eager, Protocol::rendezvous}) {
     bool untouched = false;
