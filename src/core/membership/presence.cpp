@@ -259,7 +259,7 @@ void Presence::await_finding(Seen& seen, Seconds limit) {
 
 void Presence::await_news(Seen& seen, Seconds limit) {
   std::unique_lock lock(mutex_);
-  has_event_.wait_for(lock, limit, [&] { return seen.news != events_.news || is_closed_; });
+  has_event_.wait_for(lock, limit, [&] { return seen.news != events_.news; });
   seen = events_;
 }
 

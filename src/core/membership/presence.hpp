@@ -92,7 +92,7 @@ class Presence : private base::NonCopyable {
 
   /// Waits until a finding has changed, or at most for `limit`.
   void await_finding(Seen& seen, Seconds limit);
-  /// Waits for a probe with news, wake() or close(), or at most for `limit`.
+  /// Waits for a probe with news or for wake(), or at most for `limit`.
   void await_news(Seen& seen, Seconds limit);
   void wake();
 

@@ -620,3 +620,14 @@ TEST_CASE("descriptors and threads do not grow over many generations") {
   CHECK(counts.back().first <= counts[2].first + 12);
   CHECK(counts.back().second <= counts[2].second + 2);
 }
+
+TEST_CASE("the watcher of a process that has left the run does not spin") {
+  membership::Presence presence("", {}, base::Log(base::Level::error, "test"));
+  presence.close();
+  membership::Presence::Seen seen;
+  presence.await_news(seen, Seconds(0));
+  const base::SteadyClock clock;
+  const Seconds begin = clock.now();
+  presence.await_news(seen, Seconds(0.02));
+  CHECK(clock.now() - begin > Seconds(0.01));
+}
