@@ -570,10 +570,12 @@ typedef struct {
   double pace;          ///< the fraction of the run's steps that this rank now takes
   uint64_t drops;       ///< how often this rank's replica was found bad, and reset to the center
   const char* plan;     ///< what the method "auto" now runs, or ""; valid until the next call for statistics
+  uint64_t exchanges_due;      ///< how many exchanges the method has called for
+  uint64_t exchanges_dropped;  ///< how often one was broken off or spoiled
 } tutti_sync_statistics_t;
 
 #define TUTTI_SYNC_STATISTICS_INIT \
-  { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// How to change an optimizer that is tuned for uncompressed, synchronous steps; see tutti::Advice.
 typedef struct {
@@ -619,7 +621,8 @@ tutti_result_t tutti_sync_gradients(tutti_sync_t sync, float** values, size_t* c
 tutti_result_t tutti_sync_totals(tutti_sync_t sync, float** values);
 /// Marks a gradient as ready, to overlap its reduction with backward. Optional unless `shards` is set.
 tutti_result_t tutti_sync_ready(tutti_sync_t sync, size_t tensor);
-/// Sets the local and global batch size. The defaults are 1 and the number of ranks.
+/// Sets the local and global batch size, which weight this replica; see
+/// tutti::Synchronizer::set_batch_size().
 tutti_result_t tutti_sync_set_batch_size(tutti_sync_t sync, uint64_t own, uint64_t global);
 /// Sets the learning rate of this and later updates. Only the registry method with `proximal` needs it.
 tutti_result_t tutti_sync_set_learning_rate(tutti_sync_t sync, float rate);

@@ -224,6 +224,8 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("changes_momentum", &tutti::SyncTraits::changes_momentum);
   pybind11::class_<tutti::SyncStatistics>(module, "Statistics")
       .def_readonly("exchanges", &tutti::SyncStatistics::exchanges)
+      .def_readonly("exchanges_due", &tutti::SyncStatistics::exchanges_due)
+      .def_readonly("exchanges_dropped", &tutti::SyncStatistics::exchanges_dropped)
       .def_readonly("sent_bytes", &tutti::SyncStatistics::sent_bytes)
       .def_readonly("pace", &tutti::SyncStatistics::pace)
       .def_readonly("drops", &tutti::SyncStatistics::drops)
@@ -266,6 +268,7 @@ void define_synchronizer(pybind11::module& module) {
       .def("allgather", &ModelSynchronizer::allgather, Unlocked())
       .def("broadcast", &ModelSynchronizer::broadcast, Unlocked())
       .def("abort", &ModelSynchronizer::abort, Unlocked())
+      .def("set_batch_size", forward<std::uint64_t, std::uint64_t>(&Synchronizer::set_batch_size))
       .def("set_learning_rate", forward<float>(&Synchronizer::set_learning_rate))
       .def("step", forward(&Synchronizer::step))
       .def("depends_on_time", forward(&Synchronizer::depends_on_time))

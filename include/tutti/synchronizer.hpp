@@ -98,9 +98,16 @@ struct SyncOptions {
   bool measures_distance = false;
 };
 
-/// Measurements of one rank.
+/// Measurements of one rank. With a Membership, the three counts of exchanges are those of the whole run, and
+/// a newcomer inherits them. No count is part of a saved state.
 struct SyncStatistics {
   std::uint64_t exchanges = 0;  ///< how often gradients or parameters of other ranks were merged
+  /// How many exchanges the method has called for. After finish(), it exceeds `exchanges` only by those that
+  /// a bad replica has spoiled, whose changes went with a later exchange.
+  std::uint64_t exchanges_due = 0;
+  /// How often an exchange was spoiled, or broken off by a failure or a change of members; the next
+  /// generation repeats the latter. Each gives a warning with its cause.
+  std::uint64_t exchanges_dropped = 0;
   /// Payload of the messages that this rank has sent since construction, on the given communicator and on
   /// those of the Synchronizer. Shared memory needs no messages, and traffic to a registry is not counted.
   std::uint64_t sent_bytes = 0;
@@ -236,7 +243,8 @@ class TUTTI_API Synchronizer {
   ///
   /// - When a rank fails or a process joins, next() and finish() continue in the next generation. A gradient
   ///   may be dropped, giving two gradient requests in a row, and the step may jump. Select each batch by
-  ///   Request::batch, Membership::rank() and Membership::size(), and end the loop based on the step.
+  ///   Request::batch, Membership::rank() and Membership::size(), and end the loop based on the step. An
+  ///   exchange that has failed is repeated, and a replica counts only for the steps that it was there for.
   /// - With local steps and more than 2^17 parameters, a newcomer downloads the center and the outer momentum
   ///   while the others train. It begins at the center, and keeps its own optimizer state and
   ///   Request::update.
@@ -296,9 +304,12 @@ class TUTTI_API Synchronizer {
   /// the order of these calls.
   void ready(std::size_t tensor);
 
-  /// Sets the local and global batch size, in samples, for this and later gradients. The defaults are 1 and
-  /// the number of ranks. With Op::sum, they determine a gradient's weight when some ranks miss a step. A
-  /// registry uses them to weight its clients.
+  /// Sets the local and global batch size, in samples, for this and later gradients. By default, all ranks
+  /// have equal batches, so a site counts by its ranks. bsp, local and auto weight each replica by its part
+  /// of the samples, and so does a registry. Methods that do not wait for all ranks need Op::sum for that.
+  ///
+  /// `global` must be the same on all ranks. With a Membership it may be 0, which stands for the sum over the
+  /// members; then make the first call before the first next(). Throws InvalidArgument.
   void set_batch_size(std::uint64_t own, std::uint64_t global);
   /// Sets the learning rate of this and later optimizer steps. Only registry:proximal=… needs it.
   void set_learning_rate(float rate);

@@ -432,7 +432,9 @@ tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t*
                                      .distance = now.distance.value_or(unknown),
                                      .pace = now.pace,
                                      .drops = now.drops,
-                                     .plan = object->plan.c_str()};
+                                     .plan = object->plan.c_str(),
+                                     .exchanges_due = now.exchanges_due,
+                                     .exchanges_dropped = now.exchanges_dropped};
     });
   });
 }

@@ -640,3 +640,13 @@ def test_the_program_reports_on_its_own_output():
     output = tutti("report", "logged", "trace.json", "--output", "page.html", "--figures", "figures")
     assert re.search(r"trace.json: Rank 1 on \S+ is slow", output), output
     assert len(list(Path("figures").glob("*.svg"))) == Path("page.html").read_text().count("<img ") == 10
+
+
+@pytest.mark.parametrize(("dropped", "found"), [(1, []), (5, ["Many exchanges were dropped"])])
+def test_exchanges_are_counted_in_logs_and_traces(dropped, found):
+    log = epoch(1, exchanges=7, exchanges_due=8, exchanges_dropped=dropped) + '{"event":"summary","ranks":2}\n'
+    counts = {"step": 2, "method": "local", "due": 8, "made": 7, "dropped": dropped}
+    spans = [*lockstep(lambda rank, step: None), (0, "exchange", "exchange", 96, 97, counts)]
+    for path in written("metrics.jsonl", log), write_spans("trace.json", range(3), spans):
+        assert f"8 due, 7 made, {dropped} dropped" in " ".join(analyze([path]).sections[0].notes)
+        assert titles(path) == found

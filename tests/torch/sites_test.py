@@ -1,5 +1,6 @@
 """Jobs of several ranks as members of an elastic run."""
 import contextlib
+import copy
 import itertools
 import os
 import random
@@ -115,21 +116,57 @@ def undisturbed(steps):
     return job.values()
 
 
+def replayed(sizes, steps, period):
+    """Returns the model of local SGD on sites that have taken these sets of steps.
+
+    The last site begins as a copy of the one before. The sites that have taken a step share it by
+    their ranks.
+    """
+    jobs = [Job("plain") for _ in sizes]
+    center = jobs[0].values()
+    arrival, end = min(steps[-1]), max(steps[-1]) + 1
+    steps = [*steps[:-1], steps[-1] | set(range(arrival - arrival % period, arrival))]
+    for first in range(0, end, period):
+        shares = [[] for _ in sizes]
+        for step in range(first, min(first + period, end)):
+            if step == arrival:
+                jobs[-1].module.load_state_dict(jobs[-2].module.state_dict())
+                jobs[-1].optimizer.load_state_dict(copy.deepcopy(jobs[-2].optimizer.state_dict()))
+            present = [site for site in range(len(sizes)) if step in steps[site]]
+            for site in present:
+                jobs[site].optimizer.param_groups[0]["lr"] = 0.03 * 0.995**step
+                jobs[site].take_step(step)
+                shares[site].append(sizes[site] / sum(sizes[each] for each in present))
+        changes = [sum(own) / len(own) * (job.values() - center) for job, own in zip(jobs, shares) if own]
+        center = center + sum(changes)
+        for job in jobs:
+            nn.utils.vector_to_parameters(center.clone(), job.module.parameters())
+    return center
+
+
 @pytest.mark.parametrize(("method", "kinds"), [
     (STREAMING.replace("+", ":second-moment=2+"), ("fsdp", "ddp", "plain", "fsdp")), ("bsp", ("ddp", "fsdp", "plain", "fsdp")), ("local:period=3", ("plain", "plain", "plain", "tensor")),
     pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch"))])
 def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds):  # noqa: F811
     """Sites of 2, 3 and 1 ranks begin. The last rank of the second dies, and the site returns with 2 ranks and another seed."""
-    has_died, has_skipped, last_step = PROCESSES.Event(), PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
-    steps = [-1]  # each process has its own copy
+    has_died, last_step = PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
+    # For the replay, both changes find the site of 2 ranks behind that of 1, at these steps.
+    at_death, at_arrival = ({2: 6, 1: 8}, {2: 12, 1: 13}) if method == "local:period=3" else ({}, {})
+    positions = PROCESSES.RawArray("q", 4)  # by the size of the site
+
+    def wait_for_sites(steps):
+        wait_until(lambda: all(positions[size] == step for size, step in steps.items()))
 
     def disturb(job):
-        if job.sync.step > steps[-1] + 1:
-            has_skipped.set()
-        steps.append(job.sync.step)
+        if job.rank == 0:
+            positions[job.size] = job.sync.step
         if job.size == 3 and job.rank == 2 and job.sync.step >= 6:
+            wait_for_sites(at_death)
             has_died.set()
             die()
+        is_held = (job.size, job.sync.step) in [(2, at_death.get(2)), *at_arrival.items()]
+        if job.rank == 0 and is_held:
+            wait_until(job.members._engine.someone_waits)
         if job.size == 1 and job.sync.step >= 14 and last_step.value == 2**62:  # the others wait for this site
             wait_until(lambda: job.members.size == 3 or job.members._engine.someone_waits())
 
@@ -144,12 +181,89 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
         start_site(processes, tmp_path, size, lambda kind=kind: Job(kind).join(tmp_path / "store", method, expected_ranks=3, host_timeout=60)
                    .train(last_step, disturb).finish())
     assert has_died.wait(3 * PATIENCE)
+    wait_for_sites(at_arrival)
     start_site(processes, tmp_path, 2, arrive)
     first, *others = processes.results()
     assert len(others) == 4 and all(each["values"] == first["values"] and each["rate"] == first["rate"] for each in others) and first["loss"] < 0.1
-    if "+" not in method and method != "auto":  # all sites take the same steps, up to rounding
-        # With local, sites may be at different steps of a period when the members change. Those behind then skip to the latest.
-        assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=0.03 if method != "bsp" and has_skipped.is_set() else 2e-3)
+    if method == "bsp":
+        assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=2e-3)
+    if at_death:
+        steps = set(range(first["step"]))
+        taken = [steps - {7, 8, 13}, set(range(6)), steps, steps - set(range(14))]
+        assert (torch.tensor(first["values"]) - replayed([2, 3, 1, 2], taken, 3)).abs().max() < 1e-4
+
+
+class Ramp(nn.Module):
+    """With SGD at a rate of 1, a step adds 1 to the first weight, and `slope` to the second."""
+
+    def __init__(self, slope, size=2):
+        super().__init__()
+        self.slope = slope
+        self.weight = nn.Parameter(torch.zeros(size))
+        self.optimizer = torch.optim.SGD(self.parameters(), lr=1)
+
+    def forward(self):
+        return -self.weight[0] - self.slope * self.weight[1]
+
+    def train_until(self, sync, step):
+        while sync.step < step:
+            self.optimizer.zero_grad()
+            self().backward()
+            self.optimizer.step()
+
+
+def test_replicas_count_by_their_samples(processes, tmp_path):  # noqa: F811
+    """The slopes of four ranks are 0 to 3, and the first three are a site."""
+    def train():
+        is_site = distributed.is_initialized()
+        rank = distributed.get_rank() if is_site else 3
+        for number, method in enumerate(["bsp", "local:period=3", "local:period=2:delay=1+bf16"]):
+            settings = [
+                (1.5, {"across": Membership(tmp_path / f"ranks{number}", min_ranks=2)}),
+                (2.5, {"across": Membership(tmp_path / f"samples{number}", min_ranks=2),
+                       "batch_size": 6 if is_site else 18})]
+            if is_site:  # as a fixed job
+                settings.append((1.25, {"batch_size": (1, 1, 2)[rank]}))
+            for slope, options in settings:
+                model = Ramp(rank)
+                with synchronize(model, model.optimizer, method, **options) as sync:
+                    model.train_until(sync, 4)
+                assert model.weight.tolist() == pytest.approx([4, 4 * slope]), (method, options)
+                counts = sync.statistics()
+                assert counts["exchanges_due"] == counts["exchanges"] > counts["exchanges_dropped"] == 0
+        return True
+
+    for size in 3, 1:
+        start_site(processes, tmp_path, size, train)
+    assert processes.results() == [True] * 4
+
+
+@pytest.mark.parametrize("method", ["local:period=10", "local:period=8:delay=2"])
+def test_sites_resume_with_the_steps_of_their_period(processes, tmp_path, method):  # noqa: F811
+    """Two sites save after 9 steps, and resume together with a newcomer."""
+    have_saved = PROCESSES.Barrier(4)
+
+    def train(slope):
+        saved = ()
+        if slope != 2:
+            model = Ramp(slope, 140_000)
+            members = Membership(tmp_path / "first", min_ranks=2)
+            sync = synchronize(model, model.optimizer, method, across=members)
+            model.train_until(sync, 9)
+            saved = copy.deepcopy([model.state_dict(), sync.state_dict()])
+            have_saved.wait(3 * PATIENCE)
+            sync.finish()
+        model = Ramp(slope, 140_000)
+        members = Membership(tmp_path / "second", min_ranks=3)
+        with synchronize(model, model.optimizer, method, across=members) as sync:
+            for part, state in zip((model, sync), saved):
+                part.load_state_dict(state)
+            model.train_until(sync, 12)
+        return model.weight[:2].tolist()
+
+    for slope, size in (1, 2), (3, 2), (2, 1):
+        start_site(processes, tmp_path, size, lambda slope=slope: train(slope))
+    assert processes.results() == [pytest.approx([12, 24])] * 5
 
 
 def test_a_site_downloads_a_large_model_and_sends_each_value_once(processes, tmp_path, monkeypatch):  # noqa: F811

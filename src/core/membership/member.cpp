@@ -220,6 +220,11 @@ bool Member::someone_waits() {
   return someone_waits_.load(std::memory_order_relaxed);
 }
 
+bool Member::has_lost_rank() const {
+  const auto connections = connections_.lock();
+  return connections && connections->watch().has_losses();
+}
+
 bool Member::end(bool is_complete) {
   base::require(group_.has_value(), "Membership::end() outside of a generation; call next() first");
   group_->barrier();  // ensures that rank 0 has saved the result before the run is marked as ended

@@ -69,6 +69,9 @@ class Member : private base::NonCopyable {
   /// Makes someone_waits() true for the rest of this generation, so that all ranks leave it without a loss.
   void request_roll_call() { someone_waits_ = true; }
 
+  /// Whether a rank of the generation is known to be lost, so that the next collective would fail.
+  bool has_lost_rank() const;
+
   /// Aborts the generation, and tells the others that this process will not answer their roll call.
   void leave_for_good(std::string_view reason);
 

@@ -88,15 +88,34 @@ std::string name_in(std::size_t fragment, std::string_view array) {
   return fmt::format("{}{}/{}", fragments_prefix, fragment, array);
 }
 
+std::string completed_name() {
+  return fmt::format("{}completed_until", fragments_prefix);
+}
+
+/// The fragment of the exchange that a policy has after so many steps.
+std::size_t fragment_after(const methods::LockstepPolicy& policy, std::uint64_t steps) {
+  return policy.fragment ? policy.fragment(steps - 1) : 0;
+}
+
 }  // namespace
 
+std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t fragment,
+                             std::uint64_t step) {
+  for (; step > 0; --step) {
+    const bool has_exchange = !policy.exchanges || policy.exchanges({.step = step - 1});
+    if (has_exchange && fragment_after(policy, step) == fragment) break;
+  }
+  return step;
+}
+
 ChangeExchange::ChangeExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check,
-                               const std::uint64_t& last_step_with_data)
+                               const OwnSteps& own_steps)
     : run_(run),
       workspace_(run.workspace()),
       policy_(policy),
       check_(check),
-      last_step_with_data_(last_step_with_data),
+      own_steps_(own_steps),
+      completed_until_(run.step),
       residuals_(workspace_) {
   if (!run.codec.empty()) codec_ = codecs::make_codec(run.codec);
   const std::size_t fragments = policy.schedule.fragments;
@@ -150,17 +169,30 @@ std::span<float> ChangeExchange::read_change(const Fragment& fragment, Array<flo
 
 Report ChangeExchange::report(std::size_t fragment, std::span<const float> change) {
   const Fragment& part = fragments_[fragment];
-  return check_.report(
+  Report own = check_.report(
       fragment, [&] { return workspace_.norm(change); },
-      policy_.center.values().subspan(part.range.first, change.size()), last_step_with_data_ > part.sent_at);
+      policy_.center.values().subspan(part.range.first, change.size()),
+      own_steps_.last_with_data > part.sent_at);
+  set_weight(own, run_, own_steps_, part.sent_at);
+  return own;
+}
+
+void ChangeExchange::apply_factor(std::span<float> change, std::span<const Report> reports) const {
+  const float factor = reports[static_cast<std::size_t>(run_.world.rank())].factor;
+  if (factor != 1) workspace_.scale(change, factor);
+}
+
+std::uint64_t ChangeExchange::oldest_exchange() const {
+  return std::ranges::min_element(fragments_, {}, &Fragment::sent_at)->sent_at;
 }
 
 // ---- An exchange
 
-void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
+void ChangeExchange::start(std::uint64_t scheduled, std::uint64_t due) {
+  const std::size_t fragment = fragment_after(policy_, scheduled);
   check_.repair_buffers();
   // Each fragment is sent once in any `period` consecutive steps.
-  if (moments_ && (run_.step - 1) / policy_.schedule.period % policy_.second_moment_interval == 0)
+  if (moments_ && (scheduled - 1) / policy_.schedule.period % policy_.second_moment_interval == 0)
     moments_->start(fragment, sum_);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (i != fragment && check_.lacks_norm(i))
@@ -177,12 +209,14 @@ void ChangeExchange::start(std::size_t fragment, std::uint64_t due) {
     own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
   const bool withholds = own_report_.size == Report::Size::outlier;
   if (withholds) workspace_.zero(change);
+  if (own_report_.factor != 1) workspace_.scale(change, own_report_.factor);
   if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
     workspace_.copy(sent_.resize(change.size()), change);
   else
     sent_.resize(0);
 
   flight_ = Flight{.fragment = fragment,
+                   .scheduled = scheduled,
                    .sent_at = run_.step,
                    .due = due,
                    .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
@@ -208,7 +242,10 @@ void ChangeExchange::await() {
   flight_->stage = Flight::Stage::in_transit;  // after an error below, receive() refuses to go on
   FragmentSum& sum = *fragments_[flight_->fragment].sum;
   const std::vector<bool> has_sent = senders_in(flight_->reports);
-  sum.share_unsent(has_sent);
+  std::vector<float> factors;
+  for (std::size_t rank = 0; rank < has_sent.size(); ++rank)
+    factors.push_back(has_sent[rank] ? flight_->reports[rank].factor : 0);
+  sum.share_unsent(factors);
   const std::vector<bool> is_sound = judge(flight_->reports);
   check_.require_recoverable(flight_->reports, is_sound);
   if (is_spoiled(has_sent, is_sound))
@@ -225,8 +262,15 @@ void ChangeExchange::merge() {
   Fragment& part = fragments_[flight.fragment];
   const std::vector<bool> has_sent = senders_in(flight.reports);
   const std::vector<bool> is_sound = judge(flight.reports);
-  std::optional<double> distance;
-  if (!is_spoiled(has_sent, is_sound)) {
+  const auto own = static_cast<std::size_t>(run_.world.rank());
+  if (is_spoiled(has_sent, is_sound)) {
+    ++run_.exchanges.spoiled;
+    if (own == 0)
+      collectives::log_of(run_.world)(base::Level::warning,
+                                      "the exchange after step {} was dropped, since a bad replica has "
+                                      "spoiled its sum; the next one sends its changes too",
+                                      flight.sent_at);
+  } else {
     const Weights weights = weights_of(flight.reports, has_sent);
     if (weights.ranks > 0) part.divisor = weights.divisor;
     const methods::Center::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
@@ -234,21 +278,23 @@ void ChangeExchange::merge() {
     const std::span<float> sum = sum_.span();
     upload_changes(run_, policy_.center, *part.sum, sum, part.divisor, exchange);
     workspace_.divide(sum, part.divisor);
+    if (const float factor = flight.reports[own].factor; factor != 1 && !sent_.empty())
+      workspace_.divide(sent_.span(), static_cast<double>(factor));
     keep_unsent(part.range);
     policy_.center.move_by(part.range.first, sum, exchange);
-    distance =
+    const std::optional<double> distance =
         run_.distance_to(policy_.center.values().subspan(part.range.first, sum.size()), part.range.first);
     move_replica(part.range);
     part.sent_at = flight.sent_at;
+    run_.count_exchange({}, distance, ExchangeStart{flight.sent_at, flight.began.value_or(run_.call_began)});
   }
   // The moments of a dropped replica are in the mean, and cannot be trusted either.
   if (moments_ && std::ranges::count(is_sound, false) > 0) moments_->discard();
   if (moments_) moments_->merge(sum_);
   ++part.exchanges;
-  run_.count_exchange({}, distance, ExchangeStart{flight.sent_at, flight.began.value_or(run_.call_began)});
+  completed_until_ = flight.scheduled;
   check_.record(flight.fragment, flight.reports, is_sound);
   check_.warn_of_bad(flight.reports, is_sound, flight.sent_at);
-  const auto own = static_cast<std::size_t>(run_.world.rank());
   if (!is_sound[own] && std::isfinite(flight.reports[own].norm)) restart_replica();
   if (policy_.pace.follows_speed) adapt_pace(flight);
 }
@@ -327,7 +373,6 @@ void ChangeExchange::adapt_first_steps() {
 // ---- The mean of all replicas
 
 ChangeExchange::Survey ChangeExchange::survey(Array<float>& buffer) {
-  check_.repair_all_buffers();
   const auto ranks = static_cast<std::size_t>(run_.world.size());
   std::vector<Report> own;
   for (std::size_t i = 0; i < fragments_.size(); ++i)
@@ -365,6 +410,7 @@ void ChangeExchange::finish() {
   merge();
   // Ranks that have restored one model, and have taken no step since, have nothing to average.
   if (run_.replicas == Replicas::identical && run_.world.size() > 1) return;
+  check_.repair_all_buffers();
   const Survey found = survey(sum_);
   const bool is_sound = found.is_sound[static_cast<std::size_t>(run_.world.rank())];
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
@@ -372,11 +418,13 @@ void ChangeExchange::finish() {
     Fragment& part = fragments_[i];
     const std::span<float> change = read_change(part, sum_);
     if (!is_sound) workspace_.zero(change);
+    apply_factor(change, found.reports[i]);
     part.sum->flush_residuals(change);
     average(i, found, change, "int8:feedback=off");
     workspace_.add(policy_.center.values().subspan(part.range.first), change);
     write_center(part.range);
     part.sent_at = run_.step;
+    ++run_.exchanges.due;
     run_.count_exchange({}, {});
   }
   is_flushed_ = true;
@@ -389,7 +437,8 @@ CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writi
   await();
   Array<float> buffer(workspace_);  // `sum_` may hold a fragment that is not due yet
   const Survey found = survey(buffer);
-  const CommonModel common = common_model_of(run_, found.is_sound, true);
+  // Bad buffers are left out, since a repair at this step would change the run.
+  const CommonModel common = common_model_of(run_, check_.with_sound_buffers(found.is_sound), true);
   // Identical replicas, as after loading a checkpoint, need no allreduce. It would only add quantization
   // error.
   if (found.are_equally_changed() && differing_ranges(run_.world, run_.parameters).empty()) return common;
@@ -398,7 +447,8 @@ CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writi
     if (found.is_unchanged(i)) continue;
     const Fragment& part = fragments_[i];
     const std::span<float> change = read_change(part, buffer);
-    if (!common.includes_this_rank) workspace_.zero(change);
+    if (!found.is_sound[static_cast<std::size_t>(run_.world.rank())]) workspace_.zero(change);
+    apply_factor(change, found.reports[i]);
     average(i, found, change, "int4:feedback=off");
     workspace_.add(change, policy_.center.values().subspan(part.range.first, change.size()));
     if (!std::exchange(has_written, true)) before_writing();
@@ -437,6 +487,7 @@ void ChangeExchange::save_progress(State& own, std::optional<std::size_t> in_fli
 
 void ChangeExchange::save_portable(State& own) const {
   save_progress(own, flight_ ? std::optional(flight_->fragment) : std::nullopt);
+  own.set_integer(completed_name(), completed_until_);
 }
 
 void ChangeExchange::save(State& own) {
@@ -461,12 +512,15 @@ void ChangeExchange::restore(const State& state) {
   // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its changes.
   if (growth != 1 && !run_.is_elastic) return;
   fastest_seconds_ = state.find_real("fastest_seconds").value_or(0);
+  completed_until_ = state.find_integer(completed_name()).value_or(run_.step);
   const State codecs = state.part(method_codecs_prefix);
   if (policy_.pace.follows_speed) run_.statistics.pace = state.find_real(pace_name).value_or(1);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     Fragment& part = fragments_[i];
     const std::optional<std::uint64_t> sent_at = state.find_integer(name_in(i, "sent_at"));
-    part.sent_at = sent_at.value_or(run_.step);
+    part.sent_at = std::min(sent_at.value_or(run_.step), run_.step);
+    if (!sent_at && run_.is_elastic && state.contains(methods::center_name))
+      part.sent_at = last_scheduled(policy_, i, run_.step);
     part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
     // The divisor must match on all ranks. In an elastic job they may restore different states, so skip it.
     if (!run_.is_elastic) part.divisor = state.find_real(name_in(i, "divisor")).value_or(part.divisor);
@@ -479,6 +533,7 @@ void ChangeExchange::restore(const State& state) {
                      .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
                      .stage = state.integer(name_in(i, "is_checked")) != 0 ? Flight::Stage::checked
                                                                            : Flight::Stage::received};
+    run_.exchanges.add_due(flight_->sent_at);
     std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
     load_array<std::uint8_t>(state, name_in(i, "reports"), reports);
     std::memcpy(flight_->reports.data(), reports.data(), reports.size());

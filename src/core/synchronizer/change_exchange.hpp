@@ -14,11 +14,17 @@
 #include "synchronizer/moment_exchange.hpp"
 #include "synchronizer/replica_check.hpp"
 #include "synchronizer/stepper.hpp"
+#include "synchronizer/weights.hpp"
 
 namespace tutti::synchronizer {
 
 /// The entry of a saved state that has a measured pace. A newcomer does not inherit it.
 inline constexpr const char* pace_name = "pace";
+
+/// The step after which a policy has last had an exchange of a fragment, up to `step`; 0 if never. The state
+/// of a fixed job or of another plan does not say which steps its center lacks, and so which a newcomer has
+/// missed.
+std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t fragment, std::uint64_t step);
 
 /// Averages replicas by exchanging their changes since the last common model, the center. Changes are small
 /// and add up, so a codec can compress them, which it cannot do with parameters.
@@ -27,13 +33,13 @@ inline constexpr const char* pace_name = "pace";
 /// c for the center, and R for the rounding of the program's tensors:
 /// 1. start() sends q, which is x - R(c) as the codec encodes it, and a Report. It leaves x alone.
 /// 2. The program goes on training for `delay` steps.
-/// 3. merge() divides the sum of all q by Weights::divisor, and passes that to the outer optimizer, which
+/// 3. merge() passes the weighted mean of all q (weights.hpp) to the outer optimizer, which
 ///    gives c'. Then x becomes x - q + R(c') - R(c).
 ///
 /// So the steps since start() stay in the replica, and so does all that the codec has not sent. That takes
 /// the place of error feedback, as in CSER (Xie et al., 2020). It saves an array, and later steps correct an
 /// outdated change instead of repeating it. On several nodes, the changes of each node or site are summed
-/// before compression, and the compression error is split evenly among its ranks.
+/// before compression, and the compression error is split among its ranks.
 ///
 /// start() must not block on the other ranks' reports, so it decides what to send from its own Report::size:
 ///
@@ -51,13 +57,19 @@ inline constexpr const char* pace_name = "pace";
 /// the replica instead of keeping the steps.
 class ChangeExchange : private base::NonCopyable {
  public:
-  /// The center of `policy` must have been started with its own copy of the parameters. `last_step_with_data`
-  /// is a counter of the caller, which tells whether this rank has changed a fragment. Collective.
-  ChangeExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check,
-                 const std::uint64_t& last_step_with_data);
+  /// The center of `policy` must have been started with its own copy of the parameters. The caller keeps
+  /// `own_steps` up to date. Collective.
+  ChangeExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check, const OwnSteps& own_steps);
 
-  /// Starts exchanging a fragment, which is to be merged after the step `due`. Collective.
-  void start(std::size_t fragment, std::uint64_t due);
+  /// Starts the exchange that the schedule has after `scheduled` steps, which is now unless it is overdue. It
+  /// is to be merged after the step `due`. Collective.
+  void start(std::uint64_t scheduled, std::uint64_t due);
+
+  /// All exchanges that the schedule has up to this step are complete.
+  std::uint64_t completed_until() const { return completed_until_; }
+
+  /// The center has all steps up to this one, in every fragment.
+  std::uint64_t oldest_exchange() const;
 
   /// The step after which the fragment in flight is to be merged. Empty if there is none.
   std::optional<std::uint64_t> due() const { return flight_ ? std::optional(flight_->due) : std::nullopt; }
@@ -102,6 +114,7 @@ class ChangeExchange : private base::NonCopyable {
     };
 
     std::size_t fragment = 0;
+    std::uint64_t scheduled = 0;
     std::uint64_t sent_at = 0;
     std::uint64_t due = 0;
     std::vector<Report> reports = {};
@@ -136,6 +149,8 @@ class ChangeExchange : private base::NonCopyable {
   /// Returns x - R(c) in `buffer`.
   std::span<float> read_change(const Fragment& fragment, Array<float>& buffer) const;
   Report report(std::size_t fragment, std::span<const float> change);
+  /// Multiplies this rank's change by its factor in `reports`.
+  void apply_factor(std::span<float> change, std::span<const Report> reports) const;
   /// Replaces q in `sent_` by x - R(c) - q, before the center moves.
   void keep_unsent(base::Range range);
   /// Sets the replica to the new center plus the remainder that keep_unsent() has left in `sent_`.
@@ -146,8 +161,8 @@ class ChangeExchange : private base::NonCopyable {
   void adapt_pace(const Flight& flight);
 
   Survey survey(Array<float>& buffer);
-  /// Replaces this rank's change by the mean of all, which travels through `codec` if the run has a coarse
-  /// one.
+  /// Replaces this rank's weighted change by the mean of all, which travels through `codec` if the run has a
+  /// coarse one.
   void average(std::size_t fragment, const Survey& survey, std::span<float> change, std::string_view codec);
 
   void save_progress(State& own, std::optional<std::size_t> in_flight) const;
@@ -156,7 +171,8 @@ class ChangeExchange : private base::NonCopyable {
   Workspace& workspace_;
   methods::LockstepPolicy& policy_;
   ReplicaCheck& check_;
-  const std::uint64_t& last_step_with_data_;
+  const OwnSteps& own_steps_;
+  std::uint64_t completed_until_;
   std::vector<Rounding> roundings_;  ///< they cover all parameters, in order
   std::unique_ptr<Codec> codec_;
   Array<float> sum_;  ///< of the fragment in flight; scratch space between exchanges

@@ -127,12 +127,15 @@ void Driver::ready(std::size_t tensor) {
 }
 
 void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
-  base::require(global > 0 && own <= global,
+  const bool sums_members = run_.is_elastic && global == 0;
+  base::require(sums_members || (global > 0 && own <= global),
                 "invalid batch size: {} samples on this rank, {} in all; expected a positive global size, "
                 "and no more on one rank",
                 own, global);
   run_.own_samples = own;
   run_.global_samples = global;
+  if (!sums_members) return;
+  for (const Attendance& member : run_.attendance) run_.global_samples += member.samples;
 }
 
 bool Driver::is_late(double wait_seconds) {
@@ -153,6 +156,9 @@ void Driver::request_stop() {
 SyncStatistics Driver::statistics() const {
   process_.require_owner("Synchronizer::statistics");
   SyncStatistics statistics = run_.statistics;
+  statistics.exchanges = run_.exchanges.made;
+  statistics.exchanges_due = run_.exchanges.due;
+  statistics.exchanges_dropped = run_.exchanges.dropped();
   statistics.sent_bytes += run_.world.traffic().bytes - sent_before_;
   return statistics;
 }
@@ -294,6 +300,11 @@ void Driver::restore(const State& saved) {
     run_.rounds = 0;
     run_.replay.reset();
     has_begun_ = false;
+    may_be_overdue_ = run_.is_elastic;
+    if (!run_.is_elastic) {  // the run may go back, and an exchange in flight belongs to the replaced model
+      run_.exchanges.due = run_.exchanges.made + run_.exchanges.spoiled;
+      run_.exchanges.last_due_step = 0;
+    }
     run_.replicas = state.integer("ranks_differ") != 0 ? Replicas::parameters_differ : Replicas::identical;
     run_.has_codec_state = !run_.options.reducer.codec.empty() || !gathered.empty() || !local.empty();
     const State method = state.part(method_prefix);
@@ -392,6 +403,7 @@ std::size_t Driver::parameter_of(std::size_t tensor) const {
 }
 
 std::optional<Request> Driver::advance(bool has_data) {
+  if (std::exchange(may_be_overdue_, false)) stepper_->make_overdue_exchanges();
   // First complete the open request. A rank that has run out of data withdraws a gradient request instead.
   const bool is_computed = !std::exchange(is_given_up_, false);
   if (request_ && !request_->wants_gradient) {

@@ -66,6 +66,12 @@ class Driver {
 
   void set_uploads(membership::Uploads& uploads) { run_.uploads = &uploads; }
 
+  /// Takes over what the ranks of a generation have agreed on. Call it before restore().
+  void set_attendance(std::vector<Attendance> attendance) { run_.attendance = std::move(attendance); }
+
+  /// Continues the counts of an earlier generation.
+  void set_exchanges(const ExchangeCounts& counts) { run_.exchanges = counts; }
+
   bool depends_on_time() const { return std::ranges::any_of(phases_, &methods::Phase::depends_on_time); }
 
   bool is_lockstep() const { return std::ranges::all_of(phases_, &methods::Phase::is_lockstep); }
@@ -174,7 +180,8 @@ class Driver {
   bool had_data_ = true;                         ///< false if that call was next_without_data()
   bool is_given_up_ = false;                     ///< whether is_late() has returned true for the open request
   bool has_begun_ = false;
-  bool has_met_ = false;  ///< whether next() last returned nothing
+  bool may_be_overdue_ = false;  ///< from restore() in an elastic run until the first next()
+  bool has_met_ = false;         ///< whether next() last returned nothing
   bool has_failed_ = false;
   bool is_finished_ = false;
   std::optional<OwnModel> own_model_;  ///< set while the tensors hold the common model

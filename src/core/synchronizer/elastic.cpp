@@ -8,10 +8,11 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "base/settings.hpp"
+#include "collectives/communicator/internal.hpp"
+#include "collectives/communicator/state.hpp"
 #include "session/world.hpp"
 #include "synchronizer/checks.hpp"
 #include "synchronizer/diverged_alone.hpp"
-#include "synchronizer/state_transfer.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -38,11 +39,13 @@ std::string identity_of(const Run& run) {
 
 }  // namespace
 
-Elastic::Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors, SyncOptions options)
+Elastic::Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors, SyncOptions options,
+                 Rank ranks)
     : members_(members),
       member_(membership::Member::of(members)),
       tensors_(std::move(tensors)),
-      options_(std::move(options)) {
+      options_(std::move(options)),
+      ranks_(static_cast<std::uint64_t>(ranks)) {
   create_solo_driver();
   members_.add_identity(identity_of(driver_->run()));
   if (methods::is_bsp(driver_->phases()) || !is_worth_downloading(driver_->run())) return;
@@ -74,6 +77,7 @@ bool Elastic::survives(const Body& body) {
     if (!membership::is_failure_of_peer(error, members_.rank())) throw;
     member_.note_error(error);
     has_failed_ = true;
+    has_timed_out_ = dynamic_cast<const TimeoutError*>(&error) != nullptr;
   }
   members_.abort(reason_to_abort);
   return false;
@@ -129,9 +133,9 @@ bool Elastic::leaves_before(const Request& request) {
   // keep the others from their steps, and a program that withdraws a request to save could see its model
   // change.
   const bool follows_step = request.step > std::exchange(last_requested_, request.step);
-  if (!members_.someone_waits()) return false;
-  if (!request.shares_gradient) return follows_step;
-  driver_->request_stop();  // all ranks leave together after this step
+  const bool someone_waits = members_.someone_waits();
+  if (!request.shares_gradient) return follows_step && (someone_waits || member_.has_lost_rank());
+  if (someone_waits) driver_->request_stop();  // all ranks leave together after this step
   return false;
 }
 
@@ -168,7 +172,6 @@ void Elastic::request_stop() {
 
 SyncStatistics Elastic::statistics() {
   SyncStatistics statistics = driver().statistics();
-  statistics.exchanges += past_statistics_.exchanges;
   statistics.drops += past_statistics_.drops;
   statistics.sent_bytes += past_statistics_.sent_bytes;
   return statistics;
@@ -220,6 +223,12 @@ bool Elastic::try_to_finish(bool is_complete) {
 void Elastic::regroup() {
   driver_->require_own_model("next()");
   if (!has_failed_) survives([&] { driver_->drain(); });
+  if (member_.has_lost_rank()) members_.abort(reason_to_abort);
+  if (!solo_comm_) {
+    exchanges_ = driver_->run().exchanges;
+    has_dropped_exchange_ = exchanges_.has_pending();
+    if (has_dropped_exchange_) ++exchanges_.interrupted;
+  }
   State own = driver_->save_portable();
   LastMerge last_merge = driver_->run().last_merge;
   // The record must outlive the Driver.
@@ -257,11 +266,23 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
   const State downloaded = catch_up_ ? catch_up_->take_center() : State();
   create_driver(group);
   driver_->set_uploads(member_.uploads());
+  // If the program states the global batch, its own part is that of the last generation, or not known yet.
+  const auto [own_samples, global_samples] = batch_size_;
+  const std::uint64_t samples = global_samples == 0 ? std::max<std::uint64_t>(own_samples, 1) : ranks_;
   const Transfer transfer = transfer_state(driver_->run(), own,
                                            {.counts = member_.state_counts(),
                                             .is_ending = is_ending_,
                                             .downloaded = downloaded,
-                                            .last_merge = last_merge});
+                                            .last_merge = last_merge,
+                                            .samples = samples,
+                                            .exchanges = exchanges_});
+  // An exchange that has failed here may have completed on other ranks.
+  if (std::exchange(has_dropped_exchange_, false) && transfer.exchanges.made == exchanges_.made)
+    warn_of_dropped_exchange(group, transfer);
+  exchanges_ = transfer.exchanges;
+  driver_->set_exchanges(exchanges_);
+  driver_->set_attendance(transfer.attendance);
+  driver_->set_batch_size(own_samples, global_samples);
   driver_->place_steppers(transfer.all_may_use_gpu);
   own.set_integer(run_id_name, member_.run_id());
   member_.resume_run(member_.run_id());
@@ -270,6 +291,18 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
   is_ending_ = transfer.is_ending;
   last_requested_ = own.integer("step");
   continue_from(own);
+}
+
+void Elastic::warn_of_dropped_exchange(Communicator& group, const Transfer& transfer) const {
+  std::string cause = members_.change();
+  if (has_timed_out_ && transfer.lag > 0)
+    cause = fmt::format(
+        "{} was still {} steps behind at the timeout, and skips them. With pace=auto, nobody waits for a "
+        "slow member; to wait longer, raise TUTTI_TIMEOUT",
+        collectives::state_of(group).detector().transport().describe(transfer.straggler), transfer.lag);
+  collectives::log_of(group)(base::Level::warning,
+                             "the exchange after step {} was dropped, and is repeated: {}",
+                             exchanges_.last_due_step, cause);
 }
 
 void Elastic::drop_driver() {
@@ -281,7 +314,7 @@ void Elastic::drop_driver() {
 
 void Elastic::create_driver(Communicator& group) {
   driver_ = std::make_unique<Driver>(group, tensors_, options_, true);
-  if (batch_size_) driver_->set_batch_size(batch_size_->first, batch_size_->second);
+  driver_->set_exchanges(exchanges_);
 }
 
 void Elastic::create_solo_driver() {

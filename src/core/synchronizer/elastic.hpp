@@ -12,6 +12,7 @@
 #include "membership/member.hpp"
 #include "synchronizer/catch_up.hpp"
 #include "synchronizer/driver.hpp"
+#include "synchronizer/state_transfer.hpp"
 #include "tutti/membership.hpp"
 
 namespace tutti::synchronizer {
@@ -28,14 +29,18 @@ namespace tutti::synchronizer {
 /// generation. If ranks add up gradients, the request travels as a request to
 /// stop, so all leave after the same step, and none loses its gradient or its residuals. If they take steps
 /// of their own, the newcomer could time out before the next exchange. Each rank then leaves by itself after
-/// its current step, and keeps its replica.
+/// its current step, and keeps its replica. It does the same as soon as it knows that a rank is lost, so that
+/// the next exchange need not fail first.
 ///
 /// **Regrouping** is the same in both cases: save that state, drop the Driver, wait for the next
 /// generation, agree on a state with transfer_state(), and restore it into a new Driver. Invariant: the saved
-/// state stays valid until that has succeeded, so another failure only restarts the wait.
+/// state stays valid until that has succeeded, so another failure only restarts the wait. The new generation
+/// begins with the exchanges that are overdue.
 class Elastic : private base::NonCopyable {
  public:
-  Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors, SyncOptions options);
+  /// `ranks` is the size of the site that this member stands for.
+  Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors, SyncOptions options,
+          Rank ranks = 1);
   ~Elastic();
 
   /// Synchronizer calls this Driver directly for the functions that are not listed here.
@@ -72,6 +77,7 @@ class Elastic : private base::NonCopyable {
   /// Leaves the generation, if there is one, and continues in the next.
   void regroup();
   void enter(Communicator& group, State& own, const LastMerge& last_merge);
+  void warn_of_dropped_exchange(Communicator& group, const Transfer& transfer) const;
   /// Replaces the Driver by one without a state.
   void create_driver(Communicator& group);
   void drop_driver();
@@ -92,8 +98,10 @@ class Elastic : private base::NonCopyable {
   std::shared_ptr<CatchUp> catch_up_;
   const std::vector<Synchronizer::Tensor> tensors_;
   const SyncOptions options_;
-  std::optional<std::pair<std::uint64_t, std::uint64_t>> batch_size_;
-  SyncStatistics past_statistics_;  ///< exchanges, drops and bytes of earlier generations
+  const std::uint64_t ranks_;
+  std::pair<std::uint64_t, std::uint64_t> batch_size_{ranks_, 0};  ///< the arguments of set_batch_size()
+  SyncStatistics past_statistics_;                                 ///< drops and bytes of earlier generations
+  ExchangeCounts exchanges_;  ///< when this rank last left or entered a generation
 
   std::optional<Communicator> solo_comm_;  ///< empty inside a generation
   std::unique_ptr<Driver> driver_;
@@ -102,8 +110,10 @@ class Elastic : private base::NonCopyable {
   const State* waiting_state_ = nullptr;
   /// The last step whose gradient was requested, or the generation's first step.
   std::uint64_t last_requested_ = 0;
-  bool has_failed_ = false;  ///< whether a rank of the generation has failed
-  bool has_joined_ = false;  ///< whether this process has ever been in a generation
+  bool has_failed_ = false;            ///< whether a rank of the generation has failed
+  bool has_timed_out_ = false;         ///< whether the last failure was a timeout of this rank
+  bool has_dropped_exchange_ = false;  ///< whether the last generation has ended with one pending
+  bool has_joined_ = false;            ///< whether this process has ever been in a generation
 
   bool wants_stop_ = false;  ///< whether the program has asked for a stop that has not come yet
   bool is_stopped_ = false;

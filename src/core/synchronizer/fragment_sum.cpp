@@ -264,24 +264,23 @@ std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Ch
   return unsent;
 }
 
-void FragmentSum::share_unsent(const std::vector<bool>& has_contributed) {
+void FragmentSum::share_unsent(std::span<const float> weights) {
   const std::span<float> sent = std::exchange(sent_, {});
   if (sent.empty()) return;
   const collectives::Topology& topology = collectives::state_of(run_.world).topology();
   const Rank own = run_.world.rank();
-  float sharers = 0;
+  const float own_weight = weights[static_cast<std::size_t>(own)];
+  float weight_of_member = 0;
   for (Rank rank = 0; rank < topology.ranks(); ++rank) {
-    if (has_contributed[static_cast<std::size_t>(rank)] &&
-        topology.member_of(rank) == topology.member_of(own))
-      ++sharers;
+    if (topology.member_of(rank) == topology.member_of(own))
+      weight_of_member += weights[static_cast<std::size_t>(rank)];
   }
   for (const compressed_allreduce::Chunk& chunk : chunks_) {
     const base::Range range = chunk.range();
     const std::span<float> buffer =
         is_on_gpu() ? residuals_.span().subspan(lent_) : residuals_.resize(range.size());
     const std::span<const float> unsent = gather_unsent(chunk, buffer);
-    if (has_contributed[static_cast<std::size_t>(own)])
-      workspace_.add(sent.subspan(range.first), unsent, -1 / sharers);
+    if (own_weight > 0) workspace_.add(sent.subspan(range.first), unsent, -own_weight / weight_of_member);
   }
   await_gpu_collectives(run_.world, workspace_);
 }

@@ -41,9 +41,9 @@ class FragmentSum : private base::NonCopyable {
   /// Takes the place of start() and wait() for a sum that was saved after wait(). Call it after restore().
   void resume(std::span<float> sent, std::uint64_t number);
 
-  /// In levels, the codec has encoded the sum of a node or site. This divides what it has not sent evenly
-  /// among the ranks there that have contributed. Collective, after wait().
-  void share_unsent(const std::vector<bool>& has_contributed);
+  /// In levels, the codec has encoded the sum of a node or site. This divides what it has not sent among
+  /// the ranks there, in proportion to their `weights`. Collective, after wait().
+  void share_unsent(std::span<const float> weights);
 
   /// The fragment's elements among the parameters.
   base::Range range() const { return range_; }

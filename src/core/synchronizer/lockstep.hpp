@@ -77,6 +77,9 @@ class LockstepStepper : public Stepper {
   /// Reads the announcements that are due after a step. At `until`, that is all of them.
   void close_step(bool is_last);
 
+  /// Whether the step that follows `step` completed ones ends with an exchange.
+  bool exchanges_in(std::uint64_t step, bool vote = false) const;
+
   Control own_control() const;
   Announcement& announce(bool vote = false);
   /// Waits for the latest announcement, and returns its sum.
@@ -95,7 +98,6 @@ class LockstepStepper : public Stepper {
   bool is_announced_ = false;
 
  private:
-  bool exchanges_in(std::uint64_t step, bool vote) const;
   /// Returns the first step from the current one on that has an exchange or ends at `until`.
   std::uint64_t next_announced_step(std::uint64_t until) const;
   std::size_t lag() const;

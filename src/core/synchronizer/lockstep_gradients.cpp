@@ -86,13 +86,22 @@ class GradientStepper final : public LockstepStepper {
   Reducer* gradient_reducer() override { return reducer_.get(); }
 
  private:
-  float weight() const override { return has_data_ ? run_.batch_fraction() : 0; }
+  /// Whether a gradient is the mean over its rank's batch, and so must be weighted by the size of that.
+  bool has_batch_means() const {
+    return run_.options.reducer.op == Op::average && run_.options.reducer.shards == 0;
+  }
+
+  float weight() const override {
+    if (!has_data_) return 0;
+    return has_batch_means() ? run_.relative_batch() : run_.batch_fraction();
+  }
 
   void send(std::size_t parameter) {
     base::require(!order_.is_ready(parameter),
                   "the gradient of '{}' is ready for the second time in this step",
                   run_.parameters.entries()[parameter].tensor.name);
     if (order_.is_between_passes()) {
+      run_.exchanges.add_due(run_.step + 1);
       // The host cannot write the Control into a payload on a GPU, so it is announced instead.
       if (!is_announced_ && (may_run_out_ || run_.options.reducer.stream)) announce();
       Payload(run_, payload()).seal(own_control());
@@ -100,7 +109,9 @@ class GradientStepper final : public LockstepStepper {
       ++passes_;
     }
     const Tensors::Entry& entry = run_.parameters.entries()[parameter];
-    finite_.add(payload().subspan(entry.first, entry.tensor.count), static_cast<std::uint32_t>(parameter));
+    const std::span<float> gradient = payload().subspan(entry.first, entry.tensor.count);
+    if (has_batch_means() && has_data_ && weight() != 1) run_.workspace().scale(gradient, weight());
+    finite_.add(gradient, static_cast<std::uint32_t>(parameter));
     order_.ready(parameter, *reducer_);
   }
 
@@ -133,8 +144,12 @@ class GradientStepper final : public LockstepStepper {
     reducer_->finish();
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
-    const bool some_lack_data = is_announced_ && all.has_data < static_cast<float>(run_.world.size());
-    if (some_lack_data) sum.scale_for_fraction(all.weight);
+    const auto ranks = static_cast<float>(run_.world.size());
+    if (has_batch_means()) {
+      if (all.weight != ranks) sum.scale_for_fraction(all.weight / ranks);
+    } else if (is_announced_ && all.has_data < ranks) {
+      sum.scale_for_fraction(all.weight);
+    }
     if (!is_announced_ && all.vote > 0) run_.is_review_due = true;
     payload_asks_to_stop_ = !is_announced_ && all.stop > 0;
     run_.count_exchange({}, {});

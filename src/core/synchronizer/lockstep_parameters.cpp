@@ -11,6 +11,7 @@
 #include "synchronizer/diverged_alone.hpp"
 #include "synchronizer/lockstep.hpp"
 #include "synchronizer/rounds/neighbor_exchange.hpp"
+#include "synchronizer/weights.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -25,30 +26,31 @@ class ParameterStepper final : public LockstepStepper {
         workspace_(run.workspace()),
         payload_(workspace_),
         mean_(workspace_),
-        last_own_step_(run.step),
+        own_steps_{.last_with_data = run.step},
         last_exchange_(run.step),
         check_(run, policy.schedule.fragments, policy.drops_bad_replicas) {
     run.statistics.pace = policy.pace.own;
     const bool sends_changes = policy.sends_changes(!run.codec.empty());
     const bool keeps_center = sends_changes || check_.drops();
     run.parameters.read(0, policy.center.start(run.parameters.size(), keeps_center, workspace_), workspace_);
-    if (sends_changes) changes_.emplace(run, policy, check_, last_own_step_);
+    if (sends_changes) changes_.emplace(run, policy, check_, own_steps_);
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!open_step(until, has_data)) return {};
     if (has_data && methods::takes_step(run_.statistics.pace, run_.step))
       return gradient_request(policy_.vote != nullptr);
-    if (has_data) last_own_step_ = run_.step + 1;
+    if (has_data) own_steps_.last_with_data = run_.step + 1;
     after_update(until);
     return {};
   }
 
   std::optional<Request> after_gradient(std::uint64_t until, bool /*is_computed*/) override {
     vote();
-    last_own_step_ = run_.step + 1;
+    own_steps_.last_with_data = run_.step + 1;
     has_stepped_ = true;
     check_.count_step();
+    record_batch();
     const bool skips_next = !methods::takes_step(run_.statistics.pace, run_.step + 1);
     return local_update(has_exchange_ || is_merge_due() || run_.step + 1 == until || skips_next);
   }
@@ -57,18 +59,41 @@ class ParameterStepper final : public LockstepStepper {
     const bool is_last = run_.step + 1 == until;
     mark_replicas_different();
     if (std::exchange(has_stepped_, false) && changes_) changes_->adapt_first_steps();
-    if (is_merge_due()) changes_->merge();
+    // Count the step before any collective. After a failure, the next generation would otherwise repeat a
+    // step that the replica already has.
+    const bool merges = is_merge_due();
+    run_.batch = ++run_.step;
+    if (has_exchange_) run_.exchanges.add_due(run_.step);
+    if (merges) changes_->merge();
 
     // A mean over all ranks may take its divisor from the announcement; gossip needs one only for ranks
     // without data. At `until`, ranks must agree on stop requests.
     const bool announces_exchange = has_exchange_ && (may_run_out_ || !policy_.graph);
     if (!is_announced_ && (announces_exchange || is_last)) announce();
-    const std::size_t fragment = policy_.fragment ? policy_.fragment(run_.step) : 0;
-    run_.batch = ++run_.step;
-
-    if (has_exchange_) exchange_replicas(fragment);
+    if (has_exchange_) exchange_replicas(run_.step, run_.step + policy_.schedule.delay);
     if (run_.step == run_.options.steps) finish();
     close_step(is_last);
+  }
+
+  // An overdue exchange gets its delay again, so that a slow link stops nobody, but only once. After that, no
+  // rank takes a step until the exchange has succeeded. So a run that cannot exchange ends at the
+  // membership's limit on generations without a step.
+  void make_overdue_exchanges() override {
+    const std::uint64_t delay = policy_.schedule.delay;
+    const std::uint64_t completed = changes_ ? changes_->completed_until() : last_exchange_;
+    const std::uint64_t oldest = std::max(completed + 1, run_.step - std::min(run_.step, 2 * delay));
+    for (std::uint64_t scheduled = oldest; scheduled <= run_.step; ++scheduled) {
+      if (!exchanges_in(scheduled - 1)) continue;
+      const std::uint64_t latest = std::min(run_.step, scheduled + delay) + delay;
+      std::uint64_t due = std::min(scheduled + 1, latest);
+      while (due < latest && !exchanges_in(due - 1)) ++due;  // only one fragment can be in flight
+      run_.exchanges.add_due(scheduled);
+      has_data_ = has_changed();
+      announce();  // stop requests and votes were lost with the exchange
+      exchange_replicas(scheduled, due);
+      close_step(true);
+    }
+    if (run_.step > 0 && run_.step == run_.options.steps) finish();
   }
 
   std::span<float> payload() override {
@@ -78,9 +103,13 @@ class ParameterStepper final : public LockstepStepper {
   CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
     if (changes_) return changes_->write_mean(before_writing);
     if (!check_.drops()) return {};
-    const std::vector<bool> is_sound = judge(gather_reports());
+    const std::vector<Report> reports = gather_reports();
+    const std::vector<bool> is_sound = judge(reports);
     check_.require_any_sound(is_sound);
-    return common_model_of(run_, is_sound, false);
+    if (!needs_weights(reports)) return common_model_of(run_, is_sound, false);
+    before_writing();
+    run_.parameters.write(0, mean_of(reports, contributors(reports, is_sound)), workspace_);
+    return common_model_of(run_, is_sound, true);
   }
 
   void finish() override {
@@ -88,10 +117,11 @@ class ParameterStepper final : public LockstepStepper {
     if (check_.drops()) return leave_out_bad_replicas();
     if (!may_run_out_ || policy_.graph) return;
     // The final model is the mean of the replicas. Those without data since the last exchange are left out.
-    Announcement changed(run_.world, Control{.weight = has_changed() ? 1.0F : 0.0F});
-    const auto count = static_cast<Rank>(changed.wait().weight);
-    if (count > 0 && count < run_.world.size())
-      run_.parameters.write(0, mean_of(has_changed(), count), workspace_);
+    Announcement changed(run_.world, Control{.has_data = has_changed() ? 1.0F : 0.0F,
+                                             .weight = has_changed() ? own_steps_.weight(run_) : 0});
+    const Control& all = changed.wait();
+    if (all.has_data > 0 && all.has_data < static_cast<float>(run_.world.size()))
+      run_.parameters.write(0, mean_of_changed(all.weight), workspace_);
   }
 
   void save(State& common, State& own) override {
@@ -107,12 +137,23 @@ class ParameterStepper final : public LockstepStepper {
   void save_portable(State& common, State& own) override {
     save_progress(common, own);
     if (changes_) changes_->save_portable(own);
+    if (run_.is_elastic)
+      save_absences(own, own_absences(), changes_ ? changes_->oldest_exchange() : last_exchange_);
   }
 
   void restore(const State& state) override {
     LockstepStepper::restore(state);
-    last_own_step_ = state.find_integer(last_own_step_name).value_or(run_.step);
+    own_steps_.last_with_data = state.find_integer(last_own_step_name).value_or(run_.step);
+    // The mean batch of other members means nothing in a new generation.
+    if (!run_.is_elastic)
+      own_steps_.batch = static_cast<float>(state.find_real("relative_batch").value_or(0));
     last_exchange_ = state.find_integer("last_exchange").value_or(0);
+    if (run_.is_elastic) {
+      own_absences() = absences_in(state);
+      if (!state.contains("last_exchange"))
+        last_exchange_ =
+            state.contains(methods::center_name) ? last_scheduled(policy_, 0, run_.step) : run_.step;
+    }
     run_.check([&] {
       check_.restore(state);
       if (changes_) changes_->restore(state);
@@ -123,12 +164,23 @@ class ParameterStepper final : public LockstepStepper {
   /// Saves all but the state of `changes_`.
   void save_progress(State& common, State& own) {
     save_policy(common, own);
-    own.set_integer(last_own_step_name, last_own_step_);
+    own.set_integer(last_own_step_name, own_steps_.last_with_data);
     own.set_integer("last_exchange", last_exchange_);
-    if (check_.drops()) check_.save(own);
+    own.set_real("relative_batch", static_cast<double>(own_steps_.batch));
+    if (check_.drops()) check_.save(common, own);
   }
 
-  float weight() const override { return has_data_ || has_changed() ? 1 : 0; }
+  float weight() const override { return has_data_ || has_changed() ? own_steps_.weight(run_) : 0; }
+
+  std::vector<base::Range>& own_absences() {
+    return run_.attendance[static_cast<std::size_t>(run_.world.rank())].absences;
+  }
+
+  void record_batch() {
+    if (run_.own_samples == 0) return;
+    const auto memory = static_cast<float>(own_steps_.batch > 0 ? policy_.schedule.period : 1);
+    own_steps_.batch += (run_.relative_batch() - own_steps_.batch) / memory;
+  }
 
   void await_exchange() override {
     if (changes_) changes_->await();
@@ -143,18 +195,19 @@ class ParameterStepper final : public LockstepStepper {
   bool is_merge_due() const { return changes_ && changes_->due() == run_.step + 1; }
 
   /// Whether this rank has had data since the last exchange.
-  bool has_changed() const { return last_own_step_ > last_exchange_; }
+  bool has_changed() const { return own_steps_.last_with_data > last_exchange_; }
 
-  void exchange_replicas(std::size_t fragment) {
+  /// The arguments are those of ChangeExchange::start().
+  void exchange_replicas(std::uint64_t scheduled, std::uint64_t due) {
     if (changes_) {
-      changes_->start(fragment, run_.step + policy_.schedule.delay);
-      if (policy_.schedule.delay == 0) changes_->merge();
+      changes_->start(scheduled, due);
+      if (due <= run_.step) changes_->merge();
     } else if (policy_.graph) {
       merge(mean_with_peers());
     } else if (check_.drops()) {
       exchange_sound_replicas();
     } else {
-      merge(mean_of(has_changed(), {}));
+      merge(mean_of_changed());
     }
     last_exchange_ = run_.step;
     if (policy_.momentum == methods::MomentumPolicy::reset) scale_momentum(run_, 0);
@@ -172,27 +225,34 @@ class ParameterStepper final : public LockstepStepper {
     run_.parameters.update(run_.parameters.all(), merge_part, workspace_);
   }
 
-  /// Returns the mean of the `count` replicas that are included. Those that have not changed would only hold
-  /// it back. By default, `count` is read from the latest announcement, which travels beside the replicas.
-  std::span<const float> mean_of(bool is_included, std::optional<Rank> count) {
-    const std::span<float> mean = mean_.resize(run_.parameters.size());
-    if (is_included)
-      run_.parameters.read(0, mean, workspace_);
+  /// Returns the sum of the replicas, each multiplied by the factor that its rank passes.
+  std::span<float> sum_of(float factor) {
+    const std::span<float> sum = mean_.resize(run_.parameters.size());
+    if (factor > 0)
+      run_.parameters.read(0, sum, workspace_);
     else
-      workspace_.zero(mean);
-    run_.add_up(mean, "parameters");
-    if (!workspace_.all_finite(mean)) throw_divergence(run_);
-    workspace_.divide(mean, count ? *count : static_cast<Rank>(latest_announcement().weight));
+      workspace_.zero(sum);
+    if (factor > 0 && factor != 1) workspace_.scale(sum, factor);
+    run_.add_up(sum, "parameters");
+    if (!workspace_.all_finite(sum)) throw_divergence(run_);
+    return sum;
+  }
+
+  /// Returns the mean of the replicas that have changed; the others would only hold it back. By default, the
+  /// sum of their weights is read from the latest announcement, which travels beside the replicas.
+  std::span<const float> mean_of_changed(std::optional<float> weights = {}) {
+    const std::span<float> mean = sum_of(has_changed() ? own_steps_.weight(run_) : 0);
+    workspace_.divide(mean, static_cast<double>(weights ? *weights : latest_announcement().weight));
     return mean;
   }
 
   // ---- Blocking average of whole replicas, with the check for bad ones before it
 
   std::vector<Report> gather_reports() {
-    check_.repair_buffers();
     const std::span<const float> center = policy_.center.values();
-    const Report own = check_.report(
+    Report own = check_.report(
         0, [&] { return distance(run_.parameters, 0, center, mean_); }, center, has_changed());
+    set_weight(own, run_, own_steps_, last_exchange_);
     return run_.world.allgather_value(own, {.name = "sizes of changes"});
   }
 
@@ -204,22 +264,42 @@ class ParameterStepper final : public LockstepStepper {
     return is_sound;
   }
 
-  std::span<const float> mean_of(const std::vector<bool>& is_included) {
-    return mean_of(is_included[static_cast<std::size_t>(run_.world.rank())],
-                   static_cast<Rank>(std::ranges::count(is_included, true)));
+  /// Whether the plain mean of the replicas would be wrong.
+  static bool needs_weights(std::span<const Report> reports) {
+    return std::ranges::any_of(reports, [](const Report& each) {
+      return each.has_data && (each.factor != 1 || each.presence != 1);
+    });
+  }
+
+  std::span<const float> mean_of(std::vector<Report> reports, const std::vector<bool>& is_included) {
+    double factors = 0;
+    for (std::size_t rank = 0; rank < reports.size(); ++rank) {
+      reports[rank].has_data = true;  // a whole replica counts even if it has not changed
+      if (is_included[rank]) factors += static_cast<double>(reports[rank].factor);
+    }
+    const Weights weights = weights_of(reports, is_included);
+    const double divisor = weights.ranks > 0 ? weights.divisor : factors;
+    const auto own = static_cast<std::size_t>(run_.world.rank());
+    const std::span<float> mean = sum_of(is_included[own] ? reports[own].factor : 0);
+    // The weights are those of changes. Each replica also contains the center, which must count once.
+    if (divisor != factors)
+      workspace_.add(mean, policy_.center.values(), static_cast<float>(divisor - factors));
+    workspace_.divide(mean, divisor);
+    return mean;
   }
 
   /// The bad replicas have the mean already.
   void drop_bad(std::span<const Report> reports, const std::vector<bool>& is_sound) {
     check_.warn_of_bad(reports, is_sound, run_.step);
     if (!is_sound[static_cast<std::size_t>(run_.world.rank())]) check_.restart();
+    check_.repair_buffers();
   }
 
   void exchange_sound_replicas() {
     const std::vector<Report> reports = gather_reports();
     const std::vector<bool> is_sound = judge(reports);
     check_.require_recoverable(reports, is_sound);
-    merge(mean_of(contributors(reports, is_sound)));
+    merge(mean_of(reports, contributors(reports, is_sound)));
     check_.record(0, reports, is_sound);
     drop_bad(reports, is_sound);
   }
@@ -230,10 +310,17 @@ class ParameterStepper final : public LockstepStepper {
     const std::vector<bool> is_sound = judge(reports);
     check_.require_any_sound(is_sound);
     const std::vector<bool> is_included = contributors(reports, is_sound);
-    if (std::ranges::count(is_included, false) == 0) return;
-    run_.parameters.write(0, mean_of(is_included), workspace_);
+    if (std::ranges::count(is_included, false) == 0 && !needs_weights(reports)) return;
+    const std::span<const float> mean = mean_of(reports, is_included);
+    run_.parameters.write(0, mean, workspace_);
+    if (needs_weights(reports)) {
+      // The mean has all steps, so it must not be weighted again, also not after a failure.
+      workspace_.copy(policy_.center.values(), mean);
+      last_exchange_ = run_.step;
+      ++run_.exchanges.due;
+      run_.count_exchange({}, {});
+    }
     drop_bad(reports, is_sound);
-    check_.repair_buffers();
   }
 
   /// Returns the mean of this replica and those of its peers. They are added in rank order, so both ranks of
@@ -259,7 +346,7 @@ class ParameterStepper final : public LockstepStepper {
   Workspace& workspace_;  ///< the host if there is a graph
   Array<float> payload_;  ///< allocated only if the program asks for it
   Array<float> mean_;
-  std::uint64_t last_own_step_;  ///< the last step in which this rank had data, even if it skipped it
+  OwnSteps own_steps_;
   std::uint64_t last_exchange_;  ///< the last step after which replicas were exchanged
   bool has_stepped_ = false;     ///< whether this rank has taken the current step
   ReplicaCheck check_;

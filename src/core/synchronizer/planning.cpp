@@ -204,6 +204,10 @@ class PlanningStepper final : public Stepper {
 
   Reducer* gradient_reducer() override { return stepper_ ? stepper_->gradient_reducer() : nullptr; }
 
+  void make_overdue_exchanges() override {
+    if (stepper_) stepper_->make_overdue_exchanges();
+  }
+
   void drain() override {
     if (stepper_) stepper_->drain();
   }

@@ -38,7 +38,8 @@ double median_of(std::vector<double> values, bool is_upper) {
 
 /// Whether a report tells how large the changes of a healthy rank are.
 bool is_reference(const Report& report) {
-  return report.steps > 0 && report.largest_norm > 0 && std::isfinite(report.largest_norm);
+  return report.steps > 0 && report.presence > 0 && report.largest_norm > 0 &&
+         std::isfinite(report.largest_norm);
 }
 
 /// Returns the norm that the other ranks lead one to expect of a change. Empty if none has taken a step.
@@ -48,7 +49,9 @@ std::optional<double> expected_norm(const Report& own, std::span<const Report> r
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
     const Report& other = reports[rank];
     if (&other == &own || !is_sound[rank] || !is_reference(other)) continue;
-    others.push_back(static_cast<double>(other.largest_norm) * std::max(1.0, 1.0 * own.steps / other.steps));
+    const double more_steps =
+        std::max({1.0, 1.0 * own.steps / other.steps, static_cast<double>(own.presence / other.presence)});
+    others.push_back(static_cast<double>(other.largest_norm) * more_steps);
   }
   return others.empty() ? std::nullopt : std::optional(median_of(std::move(others), true));
 }
@@ -70,29 +73,6 @@ std::string reason_to_drop(const Report& own, std::span<const Report> reports,
 }
 
 }  // namespace
-
-Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts) {
-  std::vector<double> norms;
-  double highest = 0;
-  for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-    if (!counts[rank] || !reports[rank].has_data) continue;
-    norms.push_back(static_cast<double>(reports[rank].norm));
-    highest = std::max(highest, static_cast<double>(reports[rank].pace));
-  }
-  if (norms.empty()) return {};
-  Weights weights{.ranks = static_cast<Rank>(norms.size())};
-  const double full_norm = median_of(std::move(norms), true) / 2;
-  for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-    if (!counts[rank]) continue;
-    const double pace = std::min(1.0, static_cast<double>(reports[rank].pace) / highest);
-    const auto norm = static_cast<double>(reports[rank].norm);
-    if (reports[rank].has_data) weights.replicas += pace;
-    if (reports[rank].has_data || norm > 0)
-      weights.divisor +=
-          std::sqrt(pace) * (reports[rank].has_data || norm >= full_norm ? 1 : norm / full_norm);
-  }
-  return weights;
-}
 
 std::vector<bool> judge(std::span<const Report> reports) {
   std::vector<bool> is_sound(reports.size(), true);
@@ -173,8 +153,9 @@ Report ReplicaCheck::report(std::size_t fragment, const std::function<double()>&
     own.size = Report::Size::outlier;
   } else if (drops_ && run_.world.size() > 1 && norm > max_ratio * usual) {
     const double model = run_.workspace().norm(center);
-    const bool is_comparable = usual > 0 || (model > 0 && norm > max_ratio * model);
-    if (norm > negligible * model) own.size = is_comparable ? Report::Size::outlier : Report::Size::unknown;
+    const double reference = usual > 0 ? static_cast<double>(peak_norm_) : model;
+    const bool is_outlier = reference > 0 && norm > max_ratio * reference;
+    if (norm > negligible * model) own.size = is_outlier ? Report::Size::outlier : Report::Size::unknown;
   }
   return own;
 }
@@ -220,6 +201,9 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
                    ? 0
                    : std::max(0.0F, part.steps - static_cast<float>(own.steps));
   if (is_sound[rank] && own.steps > 0 && ++sound_exchanges_ >= 2 * exchanges_per_period) recent_drops_ = 0;
+  for (std::size_t i = 0; i < reports.size(); ++i) {
+    if (is_sound[i]) peak_norm_ = std::max(peak_norm_, reports[i].norm);
+  }
 
   // With no other rank's update to compare with, a large norm may just mean a higher learning rate. Raise the
   // outlier threshold, so that this does not end the run.
@@ -284,8 +268,16 @@ void ReplicaCheck::repair_all_buffers() {
   repair_buffers();
 }
 
+std::vector<bool> ReplicaCheck::with_sound_buffers(const std::vector<bool>& is_sound) const {
+  if (run_.buffers.size() == 0) return is_sound;
+  const bool own = is_sound[static_cast<std::size_t>(run_.world.rank())] && !has_bad_buffers_;
+  const std::vector<int> all = run_.world.allgather_value(own ? 1 : 0, {.name = "health of buffers"});
+  return std::ranges::max(all) == 0 ? is_sound : std::vector<bool>(all.begin(), all.end());
+}
+
 // Integers must be equal on all ranks of an elastic run, so the counts of a rank are floats.
-void ReplicaCheck::save(State& own) const {
+void ReplicaCheck::save(State& common, State& own) const {
+  common.set_real("peak_norm", static_cast<double>(peak_norm_));
   for (std::size_t i = 0; i < fragments_.size(); ++i)
     own.set_array(fmt::format("{}{}/change", fragments_prefix, i),
                   std::vector{fragments_[i].steps, fragments_[i].norm});
@@ -305,6 +297,7 @@ void ReplicaCheck::restore(const State& state) {
     load(fmt::format("{}{}/change", fragments_prefix, i), fragments_[i].steps, fragments_[i].norm);
   load(drops_name, recent_drops_, sound_exchanges_);
   usual_norm_ = static_cast<float>(state.find_real("usual_norm").value_or(0));
+  peak_norm_ = static_cast<float>(state.find_real("peak_norm").value_or(0));
   has_bad_buffers_ = state.find_real("has_bad_buffers").value_or(0) != 0;
   needs_repair_ = state.find_integer("needs_repair").value_or(0) != 0;
 }

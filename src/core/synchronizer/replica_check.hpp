@@ -15,7 +15,7 @@ struct Report {
   /// How the change compares with those of earlier exchanges.
   enum class Size : std::uint8_t {
     usual,
-    unknown,  ///< there is no earlier exchange to compare it with
+    unknown,  ///< there is no earlier exchange, or it is far larger than recent ones but not than old ones
     outlier   ///< far larger, or not finite; it is bad unless the other ranks have changed as much
   };
 
@@ -23,25 +23,14 @@ struct Report {
   /// The largest norm among this rank's fragments, as last measured. Its data may not touch this one.
   float largest_norm = 0;
   float pace = 1;
+  float factor = 1;  ///< by which the change is multiplied in the sum; see weights.hpp
+  float presence = 1;
   float step_seconds = 0;  ///< 0 unless the pace follows it, and there is a new measurement
   std::uint8_t steps = 0;  ///< own steps since the fragment's last exchange; it saturates
   bool has_data = false;   ///< whether the rank has had data since then, even if it has skipped the steps
   std::uint8_t drops = 0;  ///< how often the replica has recently been dropped
   Size size = Size::usual;
 };
-
-/// The weight of some ranks in an exchange. Paces count relative to the highest of them.
-struct Weights {
-  Rank ranks = 0;       ///< those of them that have had data
-  double replicas = 0;  ///< the sum of their paces
-  /// Divides the sum of the changes: the sum of the square roots of the paces. With the number of ranks, slow
-  /// ones would dilute the steps of the others. With the sum of the paces, the noise of many short changes
-  /// would be amplified. A rank without data counts as long as its codec has left something to send.
-  double divisor = 0;
-};
-
-/// `counts` says for each rank whether it is included. All is 0 if none of these has had data.
-Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts);
 
 /// Returns for each rank whether its change is sound; see ReplicaCheck.
 std::vector<bool> judge(std::span<const Report> reports);
@@ -61,7 +50,9 @@ inline constexpr const char* drops_name = "drops";
 ///
 /// Both refer to the fragment that changes most, since the data of some ranks may not touch an embedding or
 /// an expert. Healthy runs reach a factor of about 13, with very uneven paces and data. A change that is tiny
-/// beside the model is never bad. All ranks judge the same Reports, so they agree without another message.
+/// beside the model is never bad. Without another rank to compare with, neither is one of a size that the run
+/// has had before, as at a warm restart of the learning rate. All ranks judge the same Reports, so they agree
+/// without another message.
 ///
 /// A bad replica restarts from the center, with a cleared optimizer. This stops accidents, but neither a slow
 /// divergence nor an adversary.
@@ -103,8 +94,11 @@ class ReplicaCheck {
   void repair_buffers();
   /// The same, also for a restart that the other ranks have not learned of yet.
   void repair_all_buffers();
+  /// Returns for each rank whether it is sound, and has no buffers that await a repair. If no rank is like
+  /// that, it returns `is_sound`. Collective.
+  std::vector<bool> with_sound_buffers(const std::vector<bool>& is_sound) const;
 
-  void save(State& own) const;
+  void save(State& common, State& own) const;
   void restore(const State& state);
 
  private:
@@ -124,6 +118,7 @@ class ReplicaCheck {
   Array<float> sample_;
   workspace::FiniteCheck sample_check_;
   float usual_norm_ = 0;  ///< of recent exchanges; 0 if there was none
+  float peak_norm_ = 0;   ///< of all exchanges so far; the same on all ranks
   float recent_drops_ = 0;
   float sound_exchanges_ = 0;     ///< with own steps, since the last drop
   bool has_bad_buffers_ = false;  ///< on this rank

@@ -33,7 +33,7 @@ Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Te
                {Tensors::Role::parameter, Tensors::Role::buffer, Tensors::Role::momentum,
                 Tensors::Role::second_moment},
                options_, steps_, gpu_.get()),
-      elastic_(members, tensors_for_leader(), options_for_leader()),
+      elastic_(members, tensors_for_leader(), options_for_leader(), site.size()),
       payload_(workspace_) {
   payload_.assign_zeros(Payload::size_for(driver().run()));
   outcomes_.set_timeout(0);
@@ -121,8 +121,8 @@ void Site::set_batch_size(std::uint64_t own, std::uint64_t global) {
   batch_size_ = {own, global};
 }
 
-Rank Site::meet(bool has_data, bool finishes) {
-  std::array<std::uint64_t, 4> sums{has_data ? 1U : 0U, has_data && batch_size_ ? batch_size_->first : 0,
+Site::WithData Site::meet(bool has_data, bool finishes) {
+  std::array<std::uint64_t, 4> sums{has_data ? 1U : 0U, has_data ? batch_size_.first : 0,
                                     std::exchange(wants_stop_, false) ? 1U : 0U, finishes ? 1U : 0U};
   steps_.allreduce(sums, Op::sum, {.name = "call of a site"});
   const auto [with_data, samples, stops, finishing] = sums;
@@ -131,16 +131,20 @@ Rank Site::meet(bool has_data, bool finishes) {
         "{} of the {} ranks of this site have called finish(), and the others next(); call it on all ranks "
         "when next() or next_without_data() has returned nothing",
         finishing, steps_.size());
-  if (is_leader() && batch_size_ && with_data > 0) elastic_.set_batch_size(samples, batch_size_->second);
+  if (is_leader() && with_data > 0) elastic_.set_batch_size(samples, batch_size_.second);
   if (is_leader() && stops > 0) elastic_.request_stop();
-  return static_cast<Rank>(with_data);
+  return {with_data, samples};
 }
 
-void Site::reduce_gradient(bool has_data, Rank ranks_with_data) {
-  if (!has_data) workspace_.zero(payload_.span());
+void Site::reduce_gradient(bool has_data, WithData all) {
+  const bool averages = options_.reducer.op == Op::average;
+  if (!has_data)
+    workspace_.zero(payload_.span());
+  else if (const std::uint64_t scaled = batch_size_.first * all.ranks; averages && scaled != all.samples)
+    workspace_.scale(payload().gradients(), static_cast<float>(scaled) / static_cast<float>(all.samples));
   steps_.allreduce(payload_.span(), Op::sum, driver().run().sum_of("gradients of a site", workspace_));
   await_gpu_collectives(steps_, workspace_);
-  if (options_.reducer.op == Op::average) workspace_.divide(payload().gradients(), ranks_with_data);
+  if (averages) workspace_.divide(payload().gradients(), static_cast<double>(all.ranks));
   if (is_leader()) copy(driver().payload(), payload());
 }
 
@@ -155,9 +159,9 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
   guarded([&] {
     // A rank without data adds zeros to the gradients of the others, and takes the optimizer steps with them.
     do {
-      const Rank with_data = meet(has_data, false);
-      if (with_data > 0 && wants_gradient()) reduce_gradient(has_data, with_data);
-      share(is_leader() ? elastic_.next(until, with_data > 0) : std::nullopt);
+      const WithData with_data = meet(has_data, false);
+      if (with_data.ranks > 0 && wants_gradient()) reduce_gradient(has_data, with_data);
+      share(is_leader() ? elastic_.next(until, with_data.ranks > 0) : std::nullopt);
     } while (!has_data && wants_gradient());
   });
   return outcome_.has_request ? std::optional(outcome_.request) : std::nullopt;
@@ -193,6 +197,8 @@ void Site::share(const std::optional<Request>& request) {
                 status.generation,
                 step(),
                 statistics.exchanges,
+                statistics.exchanges_due,
+                statistics.exchanges_dropped,
                 statistics.drops,
                 statistics.pace};
   }
@@ -237,7 +243,12 @@ void Site::share_news() {
 
 SyncStatistics Site::statistics() {
   if (is_leader()) return elastic_.statistics();
-  return {.exchanges = outcome_.exchanges, .pace = outcome_.pace, .drops = outcome_.drops, .plan = plan_};
+  return {.exchanges = outcome_.exchanges,
+          .exchanges_due = outcome_.exchanges_due,
+          .exchanges_dropped = outcome_.exchanges_dropped,
+          .pace = outcome_.pace,
+          .drops = outcome_.drops,
+          .plan = plan_};
 }
 
 State Site::save() {

@@ -70,6 +70,8 @@ class Site : private base::NonCopyable {
     std::uint64_t generation = 0;
     std::uint64_t step = 0;
     std::uint64_t exchanges = 0;
+    std::uint64_t exchanges_due = 0;
+    std::uint64_t exchanges_dropped = 0;
     std::uint64_t drops = 0;
     double pace = 1;
   };
@@ -81,9 +83,16 @@ class Site : private base::NonCopyable {
   /// Runs `body`, and ends the site's part in the run if it throws.
   template <class Body>
   void guarded(const Body& body);
-  /// Agrees on the call with an allreduce within the site, and returns how many of its ranks have data.
-  Rank meet(bool has_data, bool finishes);
-  void reduce_gradient(bool has_data, Rank ranks_with_data);
+
+  /// The ranks of the site that have data in a call.
+  struct WithData {
+    std::uint64_t ranks = 0;
+    std::uint64_t samples = 0;
+  };
+
+  /// Agrees on the call with an allreduce within the site.
+  WithData meet(bool has_data, bool finishes);
+  void reduce_gradient(bool has_data, WithData all);
   /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
   void share(const std::optional<Request>& request);
   /// Broadcasts the tensors and the application state that the site leader's last call has modified to the
@@ -105,7 +114,7 @@ class Site : private base::NonCopyable {
   Array<float> payload_;
   Outcome outcome_;
   std::string plan_;
-  std::optional<std::pair<std::uint64_t, std::uint64_t>> batch_size_;
+  std::pair<std::uint64_t, std::uint64_t> batch_size_{1, 0};  ///< the arguments of set_batch_size()
   bool wants_stop_ = false;
   bool has_failed_ = false;
   bool is_finished_ = false;

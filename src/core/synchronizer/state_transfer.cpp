@@ -30,6 +30,9 @@ struct Summary {
   std::uint64_t counters = 0;     ///< hash of counters_of()
   std::uint64_t center = 0;       ///< hash of its center and outer momentum; 0 without a center
   std::uint64_t downloaded = 0;   ///< the same for those that it has downloaded
+  std::uint64_t samples = 1;
+  std::uint64_t absences = 0;  ///< how many it has from earlier generations
+  ExchangeCounts exchanges = {};
   std::uint32_t is_ending = 0;
   std::uint32_t may_use_gpu = 0;
 };
@@ -62,7 +65,8 @@ Summary summary_of(const Run& run, const State& state) {
       summary.distance = distance(run.parameters, 0, center, unused);
   }
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
-  if (summary.ranks_differ == 0) {
+  // Around a center, replicas may differ whatever a checkpoint says, since each member saves its own.
+  if (summary.ranks_differ == 0 && summary.center == 0) {
     hash = base::mix(hash + summary.step);
     for (const std::uint64_t tensor : run.parameters.hashes()) hash = base::mix(hash ^ tensor);
   }
@@ -84,6 +88,34 @@ const Summary& choose_source(std::span<const Summary> all) {
   return *std::ranges::max_element(all, {}, [&](const Summary& each) {
     return std::tuple(each.version, each.step > 0, is_near(each), each.step);
   });
+}
+
+/// Returns the counts of the rank that has seen most of the run. The source may have come from a checkpoint.
+ExchangeCounts exchanges_of(std::span<const Summary> all) {
+  const auto progress = [](const Summary& each) { return each.exchanges.made + each.exchanges.spoiled; };
+  const Summary newest = std::ranges::max(
+      all, {}, [&](const Summary& each) { return std::pair(progress(each), each.exchanges.due); });
+  ExchangeCounts counts = newest.exchanges;
+  for (const Summary& each : all) {
+    if (progress(each) == progress(newest))
+      counts.interrupted = std::max(counts.interrupted, each.exchanges.interrupted);
+  }
+  return counts;
+}
+
+/// Returns the attendance of all ranks if they keep their replicas, and continue at `step`. Collective.
+std::vector<Attendance> gather_attendance(Communicator& world, std::span<const Summary> all,
+                                          std::vector<base::Range> own_absences, std::uint64_t step) {
+  own_absences.resize(std::ranges::max(all, {}, &Summary::absences).absences);
+  std::vector<base::Range> gathered(own_absences.size() * all.size());
+  if (!gathered.empty()) world.allgather(own_absences, gathered, {.name = "state: absences"});
+  std::vector<Attendance> attendance;
+  for (std::size_t rank = 0; rank < all.size(); ++rank) {
+    const auto earlier = std::span(gathered).subspan(rank * own_absences.size(), all[rank].absences);
+    attendance.push_back({all[rank].samples, {earlier.begin(), earlier.end()}});
+    if (all[rank].step < step) attendance.back().absences.push_back({all[rank].step, step});
+  }
+  return attendance;
 }
 
 /// Returns the state of the method that another rank can take over.
@@ -140,6 +172,9 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   Summary own_summary = arrival.counts ? summary_of(run, own) : Summary{};
   own_summary.counters = base::hash_of(own_counters);
   own_summary.downloaded = hash_of_center(arrival.downloaded);
+  own_summary.samples = arrival.samples;
+  own_summary.absences = absences_in(method).size();
+  own_summary.exchanges = arrival.exchanges;
   own_summary.is_ending = arrival.is_ending ? 1 : 0;
   own_summary.may_use_gpu = run.may_use_gpu ? 1 : 0;
   if (arrival.last_merge.record) own_summary.version_of_record = arrival.last_merge.from_version;
@@ -182,8 +217,22 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   const State counters =
       counters_differ ? collectives::broadcast_state(world, own_counters, source) : own_counters;
 
+  const std::uint64_t step = std::ranges::max(all, {}, &Summary::step).step;
   Transfer transfer{.is_ending = any([](const Summary& each) { return each.is_ending != 0; }),
-                    .all_may_use_gpu = std::ranges::all_of(all, &Summary::may_use_gpu)};
+                    .all_may_use_gpu = std::ranges::all_of(all, &Summary::may_use_gpu),
+                    .attendance = gather_attendance(world, all, absences_in(method), step),
+                    .exchanges = exchanges_of(all)};
+  const std::vector<base::Range> absences_of_receivers =
+      with_replica ? transfer.attendance[static_cast<std::size_t>(source)].absences
+                   : std::vector{base::Range{0, step}};
+  for (std::size_t rank = 0; rank < all.size(); ++rank) {
+    if (needs_state(all[rank])) {
+      transfer.attendance[rank].absences = absences_of_receivers;
+    } else if (step - all[rank].step > transfer.lag) {
+      transfer.straggler = static_cast<Rank>(rank);
+      transfer.lag = step - all[rank].step;
+    }
+  }
   Received received;
   if (any(needs_state)) {
     for (const auto& [name, value] : own_center.entries()) {
@@ -217,9 +266,11 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     for (const auto& [name, value] : own_counters.entries()) own.erase(std::string(method_prefix) + name);
     own.add(method_prefix, counters);
   }
-  for (const char* const name : {"step", "batch"})
-    own.set_integer(name, std::ranges::max(all, {}, &Summary::step).step);
-  own.set_integer("ranks_differ", !with_replica && any(needs_state) ? 1 : newest.ranks_differ);
+  for (const char* const name : {"step", "batch"}) own.set_integer(name, step);
+  own.set_integer("ranks_differ", newest.center != 0 && world.size() > 1 ? 1 : newest.ranks_differ);
+  State absences;
+  save_absences(absences, transfer.attendance[static_cast<std::size_t>(world.rank())].absences);
+  own.add(method_prefix, absences);
   return transfer;
 }
 

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <vector>
 
 #include "synchronizer/stepper.hpp"
 
@@ -12,24 +13,31 @@ struct Arrival {
   bool is_ending = false;  ///< whether it is in Synchronizer::finish(), or knows of a rank that is
   State downloaded = {};   ///< see CatchUp::take_center()
   LastMerge last_merge = {};
+  std::uint64_t samples = 1;  ///< see Attendance
+  ExchangeCounts exchanges = {};
 };
 
 struct Transfer {
   std::uint64_t sent_bytes = 0;  ///< by this rank, on communicators other than Run::world
   bool is_ending = false;        ///< on any rank
   bool all_may_use_gpu = false;
+  std::vector<Attendance> attendance = {};
+  ExchangeCounts exchanges = {};  ///< of the run
+  Rank straggler = 0;             ///< of the ranks that keep their replicas, the one with the lowest step
+  std::uint64_t lag = 0;          ///< the steps that the straggler skips
 };
 
 /// Brings the ranks of a new generation to one state of the run. `own`, from Driver::save_portable(), and
 /// the tensors of `run` are this rank's state from before. They change only after the last message, so if it
-/// throws, they are still complete. Collective; if no rank needs a state, it takes one round trip.
+/// throws, they are still complete. Collective. If no rank needs a state, it takes one round trip, and a
+/// second one if the members have already changed in this period.
 ///
 /// The *source* is the rank with the highest Run::version, and among those the one with the highest
 /// step whose replica looks sound. Ranks can differ in that, because a collective that fails on some of them
 /// may complete on others. A rank keeps its own replica, optimizer and residuals if it has merged what the
 /// source has merged. In bsp, that means the same parameters. All other ranks, such as newcomers, receive the
 /// state of the source. The run continues at the highest step of any rank, so the step of a program never
-/// goes back.
+/// goes back. Steps that a replica lacks after all this are its absences, and it gets no weight for them.
 ///
 /// If the source has a center and the model is large, they get neither its replica nor its optimizer state,
 /// which are three quarters of the bytes with Adam. They begin at the center, which they may have downloaded,

@@ -41,7 +41,8 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
       last_sum(gpu ? *gpu : workspace::host()),
       codec(options.reducer.codec),
       has_codec_state(!codec.empty()),
-      global_samples(static_cast<std::uint64_t>(communicator.size())) {}
+      global_samples(static_cast<std::uint64_t>(communicator.size())),
+      attendance(elastic ? static_cast<std::size_t>(communicator.size()) : 0) {}
 
 void Run::journal(std::string_view line) const {
   if (world.rank() == 0 && options.on_journal) options.on_journal(line);
@@ -80,13 +81,28 @@ float Run::batch_fraction() const {
   return static_cast<float>(static_cast<double>(own_samples) / static_cast<double>(global_samples));
 }
 
+float Run::relative_batch() const {
+  return static_cast<float>(static_cast<double>(own_samples) * world.size() /
+                            static_cast<double>(global_samples));
+}
+
+bool Run::has_weighted_steps() const {
+  const auto is_like_first = [this](const Attendance& each) {
+    return each.samples == attendance.front().samples;
+  };
+  return options.reducer.op == Op::sum && std::ranges::all_of(attendance, is_like_first);
+}
+
 void Run::count_exchange(std::optional<double> staleness, std::optional<double> distance,
                          std::optional<ExchangeStart> delayed) {
+  ++exchanges.made;
+  exchanges.due = std::max(exchanges.due, exchanges.made);  // methods that do not wait have no schedule
   if (trace != nullptr)
-    trace->add({base::TraceCategory::exchange, "exchange", delayed ? delayed->time : call_began, clock.now(),
-                fmt::format(R"("step":{},"method":{})", step, base::json_string(options.method))});
+    trace->add(
+        {base::TraceCategory::exchange, "exchange", delayed ? delayed->time : call_began, clock.now(),
+         fmt::format(R"("step":{},"method":{},"due":{},"made":{},"dropped":{})", step,
+                     base::json_string(options.method), exchanges.due, exchanges.made, exchanges.dropped())});
   version = std::max(version + 1, delayed ? delayed->step : step);
-  ++statistics.exchanges;
   statistics.staleness = staleness;
   statistics.distance = distance;
 }
@@ -118,7 +134,8 @@ void Payload::clear() const {
 
 void Payload::scale_for_own_step() const {
   if (run_.options.reducer.op != Op::sum) return;
-  run_.workspace().scale(gradients(), static_cast<float>(run_.world.size()));
+  const float batch = run_.has_weighted_steps() || run_.own_samples == 0 ? 1 : run_.relative_batch();
+  run_.workspace().scale(gradients(), static_cast<float>(run_.world.size()) / batch);
 }
 
 void Payload::scale_for_fraction(float fraction) const {
@@ -162,6 +179,22 @@ void load_arrays(const Run& run, const State& state, std::span<const methods::St
       if (state.contains(array.name)) load_array(state, array.name, array.values);
     }
   });
+}
+
+void save_absences(State& method, std::span<const base::Range> absences, std::uint64_t after_step) {
+  std::vector<std::uint64_t> bounds;
+  for (const base::Range& absence : absences) {
+    if (absence.last > after_step) bounds.insert(bounds.end(), {absence.first, absence.last});
+  }
+  if (!bounds.empty()) method.set_array(absences_name, std::move(bounds));
+}
+
+std::vector<base::Range> absences_in(const State& method) {
+  std::vector<base::Range> absences;
+  if (!method.contains(absences_name)) return absences;
+  const std::span<const std::uint64_t> bounds = method.array<std::uint64_t>(absences_name);
+  for (std::size_t i = 0; i + 1 < bounds.size(); i += 2) absences.push_back({bounds[i], bounds[i + 1]});
+  return absences;
 }
 
 void save_center(State& state, methods::Center& center) {

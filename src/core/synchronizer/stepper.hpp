@@ -42,6 +42,33 @@ struct LastMerge {
   std::function<std::string()> record = {};  ///< null if none was kept
 };
 
+/// See SyncStatistics. `due` is counted from the schedule and `made` at the merges, so they check each other.
+struct ExchangeCounts {
+  std::uint64_t due = 0;
+  std::uint64_t made = 0;
+  std::uint64_t interrupted = 0;  ///< attempts that the end of a generation has broken off
+  std::uint64_t spoiled = 0;      ///< sums that were discarded, since a bad replica was in them
+  std::uint64_t last_due_step = 0;
+
+  /// Counts the exchange after this many steps as due, unless an earlier generation has done so.
+  void add_due(std::uint64_t step) {
+    if (step <= last_due_step) return;
+    last_due_step = step;
+    ++due;
+  }
+
+  bool has_pending() const { return due > made + spoiled; }
+
+  std::uint64_t dropped() const { return interrupted + spoiled; }
+};
+
+/// What all ranks of a generation know about the part that one replica has had in the run; see weights.hpp.
+struct Attendance {
+  std::uint64_t samples = 1;  ///< in a step
+  std::vector<base::Range> absences =
+      {};  ///< steps that it lacks; those before its last exchanges may be omitted
+};
+
 /// What the steppers of one Synchronizer share, and hand on from phase to phase.
 struct Run : private base::NonCopyable {
   Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, const SyncOptions& given,
@@ -54,6 +81,11 @@ struct Run : private base::NonCopyable {
   void journal(std::string_view line) const;
   /// Returns the fraction of a global batch that this rank's gradient stands for.
   float batch_fraction() const;
+  /// Returns this rank's samples in a step, relative to the mean over the ranks.
+  float relative_batch() const;
+  /// Whether the steps of a replica grow with its batch, so that its change needs no further weight. That is
+  /// so with Op::sum, except between unequal sites, whose steps would differ too much in length.
+  bool has_weighted_steps() const;
 
   /// ReducerOptions::algorithm, unless only GPUs have it and the exchanges have fallen back to the host.
   std::string_view algorithm() const;
@@ -133,14 +165,16 @@ struct Run : private base::NonCopyable {
 
   std::uint64_t own_samples = 1;
   std::uint64_t global_samples;
+  std::vector<Attendance> attendance;  ///< for each rank of an elastic run; otherwise empty
   std::optional<float> learning_rate;
-  SyncStatistics statistics;  ///< `sent_bytes` excludes the traffic on `world`
+  ExchangeCounts exchanges;
+  SyncStatistics statistics;  ///< without the counts of `exchanges`, and without the traffic on `world`
 };
 
 /// The values that the Synchronizer itself sends along with an exchange. They are summed over the ranks.
 struct Control {
   float has_data = 0;  ///< 1 unless the rank has run out of data
-  /// For a gradient, its fraction of the global batch. For parameters, 1 if they have changed.
+  /// How much the rank's gradient or replica counts; 0 if it has nothing new.
   float weight = 0;
   float stop = 0;  ///< 1 if the rank was asked to stop
   float vote = 0;  ///< 1 if the rank votes for an exchange, or with `auto` for a review
@@ -175,7 +209,8 @@ class Payload {
 
   /// Turns this rank's gradients into a local step. With Op::sum they are divided by the global
   /// batch, so they are multiplied by the number of ranks: the mean of all such steps is then a step of bsp,
-  /// whatever the sizes of the batches.
+  /// whatever the sizes of the batches. Unless Run::has_weighted_steps(), they become the mean over this
+  /// rank's batch instead.
   void scale_for_own_step() const;
   /// Turns the result of a reduction in which only this fraction of the global batch took part into the mean
   /// over that part.
@@ -202,6 +237,8 @@ inline constexpr const char* version_name = "model_version";
 /// The name of the last step in which a rank has used only its own gradient. Of the integers in the state of
 /// a lockstep method, only this one differs between ranks.
 inline constexpr const char* last_own_step_name = "last_own_step";
+/// The name of a rank's own Attendance::absences, an array with the first and the last of each.
+inline constexpr const char* absences_name = "absences";
 /// The name of the plan that the method `auto` follows.
 inline constexpr const char* plan_name = "plan";
 /// Key prefix for the codec state of a method, such as the residuals of local SGD.
@@ -229,6 +266,10 @@ void load_array(const State& state, std::string_view name, std::span<T> to,
 /// Loads those of `arrays` that the state has; that of another method may lack them. Collective: all ranks
 /// throw if an array has another size on any.
 void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays);
+
+/// Adds the absences that reach beyond a step to the state of a method.
+void save_absences(State& method, std::span<const base::Range> absences, std::uint64_t after_step = 0);
+std::vector<base::Range> absences_in(const State& method);
 
 /// Adds copies of the arrays of a center and its outer momentum to a state.
 void save_center(State& state, methods::Center& center);
@@ -303,6 +344,10 @@ class Stepper : private base::NonCopyable {
 
   /// Waits for the exchange in flight, and merges it before it is due. Only for lockstep methods.
   virtual void drain() {}
+
+  /// Makes the exchanges that were due in an earlier generation of an elastic run, but were not completed.
+  /// Collective, after restore().
+  virtual void make_overdue_exchanges() {}
 
   /// Like save(), but it waits for nobody, so it also works after a failure. An exchange in flight counts as
   /// not sent. Only for lockstep methods.

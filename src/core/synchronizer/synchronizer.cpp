@@ -42,6 +42,9 @@ class Synchronizer::Impl {
     return site_ ? call(*site_) : elastic_ ? call(*elastic_) : call(*fixed_);
   }
 
+  /// Whether set_batch_size() was called before the first next(); empty before either.
+  std::optional<bool> began_with_batch_size;
+
  private:
   base::OwningProcess process_;
   std::optional<Driver> fixed_;  ///< one of the three is set
@@ -74,6 +77,7 @@ Synchronizer::~Synchronizer() {
 }
 
 std::optional<Synchronizer::Request> Synchronizer::next(std::uint64_t until) {
+  impl_->began_with_batch_size = impl_->began_with_batch_size.value_or(false);
   return impl_->visit([&](auto& self) { return self.usable("Synchronizer::next").next(until, true); });
 }
 
@@ -101,6 +105,11 @@ void Synchronizer::ready(std::size_t tensor) {
 }
 
 void Synchronizer::set_batch_size(std::uint64_t own, std::uint64_t global) {
+  const bool is_early = impl_->began_with_batch_size.value_or(true);
+  base::require(global > 0 || is_early,
+                "invalid batch size: a global size of 0 needs a membership, and a first call of "
+                "set_batch_size() before the first next(), where the members compare their batches");
+  impl_->began_with_batch_size = is_early;
   impl_->visit([&](auto& self) { self.set_batch_size(own, global); });
 }
 

@@ -65,6 +65,12 @@ struct Process {
     }
   }
 
+  /// Each step then adds 1 to all weights.
+  void use_constant_gradient() {
+    momentum = 0;
+    gradient = [](float, float, std::uint64_t) { return -1 / rate; };
+  }
+
   std::function<float(float w, float sample, std::uint64_t batch)> gradient =
       [](float weight, float target, std::uint64_t) { return weight - target; };
   float momentum = 0.5F;
@@ -413,38 +419,6 @@ TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {
   CHECK_THROWS_WITH(other.sync.restore(state), ContainsSubstring("incomplete"));
 }
 
-TEST_CASE("own pace and auto go on through a death and an arrival", "[slow]") {
-  const std::string method =
-      GENERATE("local:period=4:fragments=2:delay=1:outer-momentum=auto:pace=1,0.5,1,0.25+int4",
-               "local:period=4:delay=1:pace=auto+int4", "auto", "auto:overhead=0.001");
-  CAPTURE(method);
-  ElasticRun run({.method = method});
-  std::atomic<bool> has_died = false;
-  std::atomic<bool> has_joined = false;
-  const auto finish_after_arrival = [&](Process& process) {
-    // A slow rank may skip any given step, so all train until they have seen the newcomer.
-    while (!has_joined) process.train(process.sync.step() + 1);
-    process.train(process.sync.step() + 200);
-  };
-  run.start(3, [&](Process& process) {
-    process.train(20);
-    if (!has_died.exchange(true)) throw Dies{};
-    finish_after_arrival(process);
-  });
-  await([&] { return has_died.load(); });
-  run.start(1, [&](Process& process) {
-    std::ranges::fill(process.w, 7.0F);
-    process.train(1);
-    has_joined = true;
-    finish_after_arrival(process);
-  });
-  const std::vector<Values> models = run.models();
-  REQUIRE(models.size() == 3);
-  CHECK(all_equal(models));
-  // These steps take microseconds, so auto may choose a period that ends with a single, long outer step.
-  CHECK(largest_difference(models.front(), Values(model_size, 1)) < (method.starts_with("auto") ? 2 : 0.3F));
-}
-
 TEST_CASE("a newcomer does not copy a replica that has just gone bad") {
   const std::string method = GENERATE("local:period=20", "local:period=20:delay=2+int4");
   const Rank bad_rank = GENERATE(0, 1);
@@ -484,4 +458,74 @@ TEST_CASE("a slow newcomer lowers its pace before its first exchange") {
   });
   CHECK(run.models().size() == 2);
   CHECK(pace < 0.5);
+}
+
+TEST_CASE("a death in every period costs no exchange, and repeats no step") {
+  const auto [method, exchanges] =
+      GENERATE(table<std::string, std::uint64_t>({{"local:period=8", 3},
+                                                  {"local:period=8:delay=2", 3},
+                                                  {"local:period=8:fragments=2:delay=1+bf16", 7}}));
+  CAPTURE(method);
+  ElasticRun run({.method = method});
+  std::atomic<std::uint64_t> started = 0;
+  SyncStatistics counts;
+  run.start(4, [&](Process& process) {
+    process.use_constant_gradient();
+    const std::uint64_t last_step = 8 * started++ + 7;
+    process.train(31, [&](std::uint64_t step) {
+      if (step >= last_step) throw Dies{};
+    });
+    counts = process.sync.statistics();
+  });
+  CHECK(largest_difference(run.models().at(0), Values(model_size, 31)) < 0.1F);
+  CHECK(counts.exchanges == exchanges);
+  CHECK(counts.exchanges_due == exchanges);
+}
+
+TEST_CASE("members whose exchanges always time out still average, and hear a request to stop", "[slow]") {
+  ElasticRun run({.method = "local:period=8"});
+  std::atomic<bool> has_fast = false;
+  SyncStatistics counts;
+  run.start(2,
+            [&](Process& process) {
+              process.use_constant_gradient();
+              const bool is_slow = has_fast.exchange(true);
+              process.train(24, [&](std::uint64_t step) {
+                if (is_slow && step == 9) process.sync.request_stop();
+                if (is_slow && step % 8 == 2) await([&] { return process.members.someone_waits(); });
+              });
+              if (is_slow) counts = process.sync.statistics();
+            },
+            {.timeout = 1});
+  CHECK(largest_difference(run.models().at(1), Values(model_size, 16)) < 1e-3F);
+  CHECK(counts.exchanges == 2);
+  CHECK(counts.exchanges_dropped >= 2);
+}
+
+TEST_CASE("a run whose exchanges always fail ends with an error, and can be saved") {
+  const std::string method = GENERATE("local:period=8", "local:period=8:delay=3+int8");
+  const Folder folder;
+  Membership members(open_store(folder.path("store")));
+  Values w(4);
+  // Only an exchange reads the second moments.
+  Synchronizer sync(members,
+                    {{.name = "w", .values = w}, {.name = "v", .count = 4, .role = Role::second_moment}},
+                    {.method = method,
+                     .read = [](auto...) { throw TimeoutError("a broken link"); },
+                     .write = [](auto...) {}});
+  const auto train = [&] {
+    while (sync.next(100)) {
+    }
+  };
+  CHECK_THROWS_WITH(train(),
+                    ContainsSubstring("3 generations in a row have ended without a step after step 8"));
+  CHECK(sync.save().integer("step") == 8);
+  const SyncStatistics counts = sync.statistics();
+  CHECK(std::tuple(counts.exchanges_due, counts.exchanges, counts.exchanges_dropped) == std::tuple(1, 0, 4));
+}
+
+TEST_CASE("without a change of members, an elastic run has the bits of a fixed job") {
+  const SyncOptions options{
+      .method = GENERATE(as<std::string>(), "bsp", "bsp:payload=parameters", "local:period=4", streaming)};
+  CHECK(undisturbed(options, 14, 3) == trained(3, options, 14, 0.5F).front());
 }

@@ -769,3 +769,40 @@ TEST_CASE("a bad replica is dropped also without a witness, or with a bad one") 
   });
   CHECK(has_learned(models));
 }
+
+TEST_CASE("a warm restart of the learning rate is no fault, even if no other rank has data") {
+  const std::string method = GENERATE("local:period=1", "local:period=2:fragments=2:delay=1");
+  const auto found = on_ranks(2, [&](Communicator& world) {
+    Values w(8);
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = method});
+    while (const auto request = world.rank() == 0 ? sync.next(40) : sync.next_without_data(40)) {
+      for (float& value : w) value += request->wants_gradient ? 0 : request->step % 30 < 4 ? 1 : 0x1p-12F;
+    }
+    sync.finish();
+    return std::pair(std::round(w[0]), sync.statistics().drops);
+  });
+  CHECK(found.front() == std::pair(8.0F, std::uint64_t{0}));
+}
+
+TEST_CASE("an evaluation after a drop changes no later buffer") {
+  const std::string method = GENERATE("local:period=4", "local:period=4:delay=1");
+  const auto final_buffers = [&](std::uint64_t interval) {
+    return on_ranks(2, [&](Communicator& world) {
+      Values w(8, 1);
+      Values sum(1);
+      Synchronizer sync(world,
+                        {{.name = "w", .values = w}, {.name = "sum", .values = sum, .role = Role::buffer}},
+                        {.method = method});
+      for (std::uint64_t until = interval; until <= 16; until += interval) {
+        while (const auto request = sync.next(until)) {
+          sum[0] += static_cast<float>(world.rank());
+          if (world.rank() == 1 && request->step == 5) w[0] = NAN;
+        }
+        sync.use_common_model();
+        sync.use_own_model();
+      }
+      return sum;
+    });
+  };
+  CHECK(final_buffers(1) == final_buffers(16));
+}

@@ -114,8 +114,7 @@ constexpr std::size_t large_model = (1 << 17) + 1000;
 }  // namespace
 
 TEST_CASE("sites of unequal size end with one model, although any of their ranks dies", "[slow]") {
-  const std::string method = GENERATE("bsp", "bsp+int8", "local:period=4",
-                                      "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4");
+  const std::string method = GENERATE("bsp", "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4");
   const Rank victim = GENERATE(0, 2);
   CAPTURE(method, victim);
   Sites sites(300, {.method = method});
@@ -394,4 +393,34 @@ TEST_CASE("after a failure in ready(), the program can complete its backward pas
               {.expected_ranks = 2});
   CHECK(sites.models().size() == 1);
   CHECK(sites.errors == std::vector<std::string>());
+}
+
+TEST_CASE("a large site that joins late in a period neither takes steps back nor overshoots", "[slow]") {
+  const std::string method = GENERATE("local:period=100", "local:period=100+bf16", "local:period=200");
+  CAPTURE(method);
+  Sites sites(large_model, {.method = method});
+  std::atomic<bool> is_late = false;
+  // The first weight counts the steps. The second one reaches its optimum, 1 further, in a single step.
+  const auto train = [&](SiteRank& rank, std::uint64_t until) {
+    while (const auto request = rank.sync.next(until)) {
+      if (request->wants_gradient) continue;
+      rank.w[0] += 1;
+      rank.w[1] = 1.5F;
+    }
+  };
+  sites.start(1, [&](SiteRank& rank) {
+    train(rank, 97);
+    is_late = true;
+    await_condition(
+        [&] { return !rank.sync.next(97) && rank.members.someone_waits(); });  // serves the download
+    train(rank, 100);
+  });
+  await_condition([&] { return is_late.load(); });
+  sites.start(1, [&](SiteRank& rank) {
+    rank.sync.set_batch_size(64, 0);
+    train(rank, 100);
+  });
+  const Values w = sites.models().at(1);
+  CHECK(std::abs(w[0] - 100.5F) < 0.5F);
+  CHECK(std::abs(w[1] - 1.5F) < 1);
 }

@@ -6,6 +6,7 @@ from statistics import fmean
 
 from .content import (COMPUTE, FAILURE, NOTABLE_OVERHEAD, WAITING, Bars, Curve, Finding, Lines, Section, Table, duration, percent,
                       rounded, size)
+from .exchanges import Exchanges
 from .files import json_lines, number, reading
 
 METRICS = "metrics.jsonl"
@@ -32,6 +33,7 @@ class Run:
     epochs: list
     losses: list  # (step, loss)
     ranks: float | None  # None until the run has ended
+    exchanges: Exchanges | None = None
 
     @property
     def steps(self):
@@ -66,6 +68,9 @@ def read(path, name):
     run = Run(name, [], [], None)
     for line_number, record in json_lines(metrics):
         with reading(f"{metrics}:{line_number}"):
+            if "exchanges" in record:
+                keys = "exchanges", "exchanges_due", "exchanges_dropped"
+                run.exchanges = Exchanges(*(int(number(record, key)) for key in keys))
             if record["event"] == "summary":
                 run.ranks = number(record, "ranks")
             elif record["event"] == "epoch":
@@ -93,6 +98,8 @@ def findings_of(run, is_traced):
                       f"{METRICS} has no summary. " + (f"Its last epoch ends at step {last.step:.0f}." if last else "No epoch has ended."),
                       "If it no longer runs, see its output for the reason. After a crash, continue it with `--resume`. If the loss has diverged, "
                       "try a smaller `--lr`.")
+    if run.exchanges and not is_traced and (finding := run.exchanges.finding(run.name)):
+        yield finding
     if run.waiting >= NOTABLE_OVERHEAD and run.ranks != 1 and not is_traced:
         sent = sum(epoch.sent_bytes for epoch in run.epochs) / max(1, run.steps)
         yield Finding(run.name, f"Rank 0 waits for communication or for other ranks in {percent(run.waiting)} of a step", run.waiting,
@@ -135,6 +142,7 @@ def section_of(runs):
     section = Section("Training")
     header = ["run", "ranks", "steps", "seconds", "ms per step", "rank 0 waits", "sent by rank 0", "test loss", "test accuracy"]
     section.tables.append(Table("Results", header, [row_of(run) for run in runs]))
+    section.notes += [f"Exchanges of {run.name}: {run.exchanges}." for run in runs if run.exchanges]
     section.charts = [loss_chart(runs, "Loss against steps", "step", lambda epochs: (epoch.step for epoch in epochs)),
                       loss_chart(runs, "Loss against seconds", "seconds of training, without tests and checkpoints",
                                  lambda epochs: accumulate(epoch.seconds for epoch in epochs))]

@@ -483,6 +483,7 @@ def with_options_of_programs(finding):
 
 def findings_of(trace):
     findings = [failure(trace) or failed_exit(trace) or early_end(trace) or unfinished(trace)]
+    findings.append(trace.exchange_counts and trace.exchange_counts.finding(trace.name))
     if len(trace.ranks) > 1:
         causes = [slow_link(trace), costly_codec(trace)]
 

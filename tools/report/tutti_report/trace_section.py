@@ -136,6 +136,8 @@ def section_of(trace):
         section.charts.append(Bars("Time inside and outside of collectives", "ms", [trace.label(pid) for pid in pids],
                                    {COMPUTE: [trace.total / 1e3 - time for time in inside], WAITING: inside},
                                    "Computation may go on while a collective is open." + remark))
+    if trace.exchange_counts:
+        section.notes.append(f"Exchanges: {trace.exchange_counts}.")
     if recovered := set(trace.failures) - set(trace.fatal_failures):
         section.notes.append(f"The job has continued in a new group after this error: {min(recovered).error}")
     if trace.links:

@@ -10,6 +10,7 @@ from functools import cached_property
 from itertools import accumulate, groupby, pairwise
 from statistics import median_low, quantiles
 
+from .exchanges import Exchanges
 from .files import InputError, json_lines, malformed
 
 Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until the program has its result
@@ -189,6 +190,7 @@ class Trace:
         self.freezes = defaultdict(list)  # pid: [(start, end)] in which the whole process stood still
         self.checkpoints = defaultdict(list)  # pid: when it began to save its state
         self.exchanges = {}  # step: when a rank began the exchange after it
+        self.exchange_counts = None  # at the last one
         self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
         self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
         self.failures = []
@@ -240,6 +242,9 @@ class Trace:
         elif category == "exchange":
             self.methods.add(str(args["method"]))
             self.exchanges.setdefault(int(args["step"]), start)
+            if "made" in args:
+                counts = Exchanges(int(args["made"]), int(args["due"]), int(args["dropped"]))
+                self.exchange_counts = max(counts, self.exchange_counts or counts)
         elif category == "pause" and name == "frozen":
             insort(self.freezes[pid], (start, end))
         elif category == "pause":

@@ -24,11 +24,12 @@ from .replica import flat
 from .values import broadcast_value
 
 _Request = collections.namedtuple("_Request", ["wants_gradient", "shares_gradient", "step", "rate_factor"])
-_Statistics = collections.namedtuple("_Statistics", ["exchanges", "sent_bytes", "pace", "drops", "plan"])
+_COUNTS = ("exchanges", "exchanges_due", "exchanges_dropped", "sent_bytes", "drops")
+_Statistics = collections.namedtuple("_Statistics", [*_COUNTS, "pace", "plan"])
 _CALLS = ("next", "next_without_data", "finish", "restore", "backward", "batches")
 _PATIENCE = 10  # seconds after which a rank that begins alone says so
 _Command = enum.IntEnum("_Command", ["GATHER", "SCATTER", "PACK", "UNPACK", "RETURN", "RAISE"])
-_NUMBERS = 16  # in a command
+_NUMBERS = 12 + len(_COUNTS)  # in a command
 
 
 def whole(tensor):
@@ -60,7 +61,7 @@ class Site:
         self._engine = self._newcomers = self._traits = self._depends_on_time = None
         self._open = None  # the number and the whole values of the sharded tensor that the engine is using
         self._written = set()  # the numbers of tensors that the other ranks have yet to get
-        self._step, self._totals, self._statistics, self._texts = 0, None, _Statistics(0, 0, 1.0, 0, ""), ("", "")
+        self._step, self._totals, self._statistics, self._texts = 0, None, _Statistics(*[0] * len(_COUNTS), 1.0, ""), ("", "")
         self._has_begun = False
 
     def attach(self, engine, newcomers, total_count):
@@ -209,8 +210,8 @@ class Site:
         self._flush()
         now, (generation, rank, size, change) = self._engine.statistics(), self._membership._engine.generation()
         fields = (request.wants_gradient, request.shares_gradient, request.step, request.rate_factor) if request else (0, 0, 0, 0)
-        numbers = self._command(_Command.RETURN, request is not None, *fields, self._engine.step(), generation, rank, size, now.exchanges,
-                                now.sent_bytes, now.pace, now.drops, (change, now.plan) != self._texts)
+        numbers = self._command(_Command.RETURN, request is not None, *fields, self._engine.step(), generation, rank, size, now.pace,
+                                (change, now.plan) != self._texts, *(getattr(now, name) for name in _COUNTS))
         return self._return(numbers[1:], (change, now.plan))
 
     def access(self, number, offset, view, writes):
@@ -298,10 +299,10 @@ class Site:
 
     def _return(self, numbers, texts=None):
         has_request, wants_gradient, shares_gradient, step_of_request, rate_factor, step, *status = numbers[:9]
-        exchanges, sent_bytes, pace, drops, has_new_texts = numbers[9:14]
+        pace, has_new_texts, *counts = numbers[9:]
         if has_new_texts:
             self._texts = tuple(broadcast_value(texts, 0, self._group))
-        self._step, self._statistics = int(step), _Statistics(int(exchanges), int(sent_bytes), pace, int(drops), self._texts[1])
+        self._step, self._statistics = int(step), _Statistics(*map(int, counts), pace, self._texts[1])
         if not self.is_leader:
             self._membership._follow(*map(int, status), self._texts[0])
         if shares_gradient and not wants_gradient:

@@ -34,7 +34,7 @@ from .values import short_hash
 
 _log = logging.getLogger("tutti")
 _CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronizer::save()
-_OF_ELASTIC_RUN = ("run_id", "method/model_version")  # which run it is, and which exchanges its model includes
+_ABSENCES = "method/absences"
 # A program may resume with other settings. The remaining numbers in a parameter group are state, as in Prodigy.
 _SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
 # What a rank tells the others about its pending state. `step` is -1 if it has none.
@@ -43,6 +43,18 @@ _Offer = collections.namedtuple("_Offer", ["step", "header", "has_own_part", "ha
 
 def _copied(value):
     return tree_map_only(torch.Tensor, copy_to_host, value)
+
+
+def _progress_of_member(entries):
+    """Returns which run an engine's state is of, and which exchanges and steps its replica has."""
+    progress = {"run_id": entries.get("run_id", 0)}
+    for key, value in entries.items():
+        name = key.removeprefix("rank/0/")
+        if name == _ABSENCES:
+            progress[name] = value.tolist()
+        elif name.startswith("method/") and isinstance(value, int):
+            progress[name] = value
+    return progress
 
 
 def _placed_like(template, values):
@@ -105,7 +117,7 @@ class State:
                   if torch.is_tensor(values) and not name.startswith("rank/")}
         names = {key: (name, str(values.dtype).removeprefix("torch.")) for key, (name, values) in arrays.items()}
         has_all_keys = with_replica or self._run.site
-        elastic = {"elastic": {name: entries.get(name, entries.get(f"rank/0/{name}", 0)) for name in _OF_ELASTIC_RUN}} if self._run.membership else {}
+        elastic = {"elastic": _progress_of_member(entries)} if self._run.membership else {}
         state = {"step": self._run.step(), "run": self._header(names, entries.get(_PLAN), **elastic), "scheduler": (scheduler and scheduler.state_dict(),),
                  "outer optimizer": {key: self._by_parameter(arrays[key][1] if key in arrays else None)
                                      for key in ("center", "momentum") if key in arrays or (has_all_keys and key in self._expected_arrays())}}
@@ -301,6 +313,10 @@ class State:
     def _start_from_first_replica(self, step, arrays, is_one_state):
         header = json.loads(self.pending["run"]) if is_one_state else {}
         plan, elastic = header.get("plan"), header.get("elastic", {}) if self._run.membership else {}
+        if not arrays:  # without its center, the method begins anew
+            elastic = {name: elastic[name] for name in ("run_id", "method/model_version") if name in elastic}
+        if _ABSENCES in elastic:
+            elastic[_ABSENCES] = torch.tensor(elastic[_ABSENCES], dtype=torch.uint64, device="cpu")
         self._restore({"step": step, "ranks_differ": 0, **arrays, **elastic, **({_PLAN: plan} if plan else {})})
         self._run.extra_exchanges = 0
         self._run.share_integer_buffers()

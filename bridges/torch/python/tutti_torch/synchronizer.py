@@ -32,6 +32,16 @@ from .steps import Phase, Steps
 _Batch = TypeVar("_Batch")
 
 
+def _check_batch_size(batch_size, method):
+    if batch_size is None:
+        return
+    if operator.index(batch_size) < 1:
+        raise ValueError(f"synchronize: batch_size={batch_size}; expected at least one sample")
+    if not method.startswith(("bsp", "local", "auto")):
+        raise ValueError(f"synchronize: {method!r} does not weight replicas by batch_size=; "
+                         "use bsp, local or auto, or leave it out")
+
+
 class Synchronizer:
     """Keeps a model's replicas in sync. Created by `synchronize()`, which describes the arguments.
 
@@ -41,9 +51,10 @@ class Synchronizer:
     different numbers of steps. With a membership, only `finish()` meets the others.
     """
 
-    def __init__(self, model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay, offload):
+    def __init__(self, model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay, offload, batch_size):
         membership = across if isinstance(across, Membership) else None
         strings = strings_of(method, codec)
+        _check_batch_size(batch_size, strings[0])
         replica = Replica(Parallelism("synchronize", model, across), optimizer, method, codec, offload)
         self._run = run = Run(replica, *strings, membership, scheduler, scaler)
         checks = Checks(run)
@@ -61,6 +72,11 @@ class Synchronizer:
                                       replay=pathlib.Path(replay).read_text() if replay else "", **callbacks)
         if membership:
             membership._engine.add_identity(run.newcomers.identity())
+            membership._engine.add_identity(f"batch_size= {'set' if batch_size else 'not set'}")
+            ranks = distributed.get_world_size() if run.site else 1
+            created.set_batch_size(batch_size or ranks, 0)
+        elif batch_size:
+            created.set_batch_size(batch_size, sum(created.allgather([batch_size])))
         if run.site:
             run.site.attach(created, run.newcomers, gradients.total_count)
         run.attach(run.site or created)
@@ -142,9 +158,14 @@ class Synchronizer:
         """Returns this rank's totals: `exchanges`, `sent_bytes`, and the `seconds` spent in tutti instead of computing.
 
         `drops` counts how often its replica was found bad and reset, and `pace` is the fraction of the run's steps that it now takes.
+
+        `exchanges_due` is how many exchanges the method has called for. `exchanges_dropped` counts
+        those that a failure has broken off, which are repeated, and those that a bad replica has
+        spoiled. With a membership, all counts of exchanges are those of the whole run.
         """
         now = self._run.engine.statistics()
-        return {"exchanges": now.exchanges, "sent_bytes": now.sent_bytes, "seconds": self._run.seconds, "drops": now.drops, "pace": now.pace}
+        names = ("exchanges", "exchanges_due", "exchanges_dropped", "sent_bytes", "drops", "pace")
+        return {name: getattr(now, name) for name in names} | {"seconds": self._run.seconds}
 
     def batches(self, loader: Iterable[_Batch], until: int | None = None) -> Iterator[_Batch]:
         """Yields batches until the run has completed `until` steps or all ranks are out of data, then meets the other ranks.
@@ -213,7 +234,7 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
                 codec: Codec | str | None = None, *, across: DeviceMesh | distributed.ProcessGroup | Membership | None = None,
                 steps: int = 0, scheduler: torch.optim.lr_scheduler.LRScheduler | None = None, scaler: torch.amp.GradScaler | None = None,
                 seed: int = 0, journal: str | os.PathLike | None = None, replay: str | os.PathLike | None = None,
-                offload: bool = False) -> Synchronizer:
+                offload: bool = False, batch_size: int | None = None) -> Synchronizer:
     """Trains a model across ranks with a synchronization method. From now on, `optimizer.step()` exchanges what the method needs.
 
     Collective. It changes no weight: the run starts at the first forward pass in training, or else at the first step. Ranks wait
@@ -247,9 +268,12 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         offload: For a model on a GPU, keeps the method's state in host memory, and encodes there. That frees 9 to 15 bytes of the GPU for each
             parameter, but an exchange stalls it for 2 to 7 s per billion of them. If only some ranks pass it, the others also exchange
             through host memory, with a warning.
+        batch_size: The samples of this replica in a step, over all its ranks. Replicas count in
+            proportion to it, so bsp takes the mean over all samples. Pass it on all ranks or on
+            none. By default, each rank has the same number, so a site counts by its ranks.
 
     Raises:
         ValueError: If an argument is invalid, or cannot act on this model or optimizer.
         DistBackendError: If ranks disagree or fail.
     """
-    return Synchronizer(model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay, offload)
+    return Synchronizer(model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay, offload, batch_size)

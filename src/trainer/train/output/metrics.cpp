@@ -76,6 +76,7 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   metrics.seconds = seconds;
   metrics.steps = static_cast<std::size_t>(timed_steps);
   metrics.sent_bytes = sent_bytes;
+  metrics.exchanges = stepper.exchanges();
   step_seconds_.clear();
 
   metrics.test_loss = tested.loss;

@@ -34,6 +34,13 @@ int append_to(const std::string& path, std::string& text) {
   return 0;
 }
 
+void add_exchanges(base::Json& json, const std::optional<Exchanges>& exchanges) {
+  if (!exchanges) return;
+  json["exchanges"] = exchanges->made;
+  json["exchanges_due"] = exchanges->due;
+  json["exchanges_dropped"] = exchanges->dropped;
+}
+
 }  // namespace
 
 std::string codec_decision(std::string_view line) {
@@ -78,6 +85,9 @@ std::string table_of(const Summary& summary) {
                     *summary.sent_in_step == 0 ? ", since the ranks share memory" : ""));
   if (summary.largest_error)
     row("error of activations", fmt::format("at most {:.1e} of their norm", *summary.largest_error));
+  if (const std::optional<Exchanges>& exchanges = summary.last_epoch.exchanges)
+    row("exchanges",
+        fmt::format("{} due, {} made, {} dropped", exchanges->due, exchanges->made, exchanges->dropped));
   row("replicas", fmt::format("{}bit-identical on {} rank{}, hash {:016x}",
                               summary.sent_in_step ? "copies of each part " : "", summary.ranks,
                               summary.ranks == 1 ? "" : "s", summary.replica_hash));
@@ -105,6 +115,7 @@ std::string json_of(const EpochMetrics& metrics, bool classification) {
   json["seconds"] = metrics.seconds;
   json["steps"] = metrics.steps;
   json["sent_bytes"] = metrics.sent_bytes;
+  add_exchanges(json, metrics.exchanges);
   if (!metrics.advice.empty()) json["advice"] = metrics.advice;
   return json.dump();
 }
@@ -119,6 +130,7 @@ std::string json_of(const Summary& summary) {
                   {"test_loss", summary.last_epoch.test_loss}};
   if (summary.classification) json["test_accuracy"] = summary.last_epoch.test_accuracy;
   if (!summary.classification) json["test_rmse"] = summary.last_epoch.test_rmse;
+  add_exchanges(json, summary.last_epoch.exchanges);
   json["replica_hash"] = fmt::format("{:016x}", summary.replica_hash);
   json["stopped"] = summary.stopped;
   json["checkpoint"] = summary.checkpoint;

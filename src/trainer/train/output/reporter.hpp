@@ -11,6 +11,13 @@
 
 namespace tutti::train {
 
+/// Exchanges since the run was started or resumed; see SyncStatistics.
+struct Exchanges {
+  std::uint64_t due = 0;
+  std::uint64_t made = 0;
+  std::uint64_t dropped = 0;
+};
+
 /// Results of one epoch, over all ranks.
 struct EpochMetrics {
   std::size_t epoch = 0;      ///< from 1
@@ -29,7 +36,8 @@ struct EpochMetrics {
   double seconds = 0;            ///< sum over the steps of the epoch, without tests and checkpoints
   std::size_t steps = 0;         ///< number of steps included in `seconds`
   std::uint64_t sent_bytes = 0;  ///< payload that rank 0 sent as messages since the epoch before
-  std::string advice = {};       ///< advice if the model does not learn; empty if it does
+  std::optional<Exchanges> exchanges = {};  ///< up to the end of the epoch
+  std::string advice = {};                  ///< advice if the model does not learn; empty if it does
 };
 
 /// Seconds in which rank 0 did not compute.

@@ -59,6 +59,9 @@ class TrainingStepper : private base::NonCopyable {
   /// Returns the bytes that this rank has sent so far, without those of StepResult::sent_bytes.
   virtual std::uint64_t sent_bytes(const StepContext& context) const;
 
+  /// Empty unless a Synchronizer makes the exchanges.
+  virtual std::optional<Exchanges> exchanges() const { return {}; }
+
   /// Whether all ranks have the same parameters after step `until`.
   virtual bool replicas_equal() const = 0;
 

@@ -124,6 +124,11 @@ class SynchronizedStepper final : public TrainingStepper {
     return sync_.statistics().sent_bytes;
   }
 
+  std::optional<Exchanges> exchanges() const override {
+    const SyncStatistics now = sync_.statistics();
+    return Exchanges{.due = now.exchanges_due, .made = now.exchanges, .dropped = now.exchanges_dropped};
+  }
+
   bool replicas_equal() const override {
     return elastic_ || sync_.replicas() != Synchronizer::Replicas::parameters_differ;  // it tests alone
   }

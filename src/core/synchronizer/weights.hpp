@@ -1,0 +1,57 @@
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "synchronizer/replica_check.hpp"
+
+/// How much a replica counts in an exchange. The mean of the changes is
+///
+///     Σ factor · change  /  Σ factor · presence · √pace
+///
+/// - The *factor* is the replica's part of the samples in the steps that it was present for, times the number
+///   of ranks. So it is 1 in a fixed job with equal batches. A rank multiplies its change by it before
+///   sending.
+/// - The *presence* is the fraction of the steps since the last exchange that the replica was there for. A
+///   newcomer that begins at the center lacks the earlier steps, and a straggler those that a new generation
+///   has jumped over.
+/// - The *pace* is relative to the fastest rank. Without it, slow ranks would dilute the steps of the others.
+///   Without the root, the noise of many short changes would be amplified.
+///
+/// So each step of the run counts once, and the replicas that were present share it by their samples, as in
+/// bsp. Dividing by the presences alone would give the same distance. But it would multiply the first few
+/// steps of n newcomers by up to n, and those steps are the longest.
+namespace tutti::synchronizer {
+
+/// What a rank knows about its own recent steps.
+struct OwnSteps {
+  std::uint64_t last_with_data = 0;  ///< even if the rank has skipped that step
+  float batch =
+      0;  ///< a moving average of Run::relative_batch() over about a period; 0 before the first step
+
+  /// The weight that the replica has for its samples. It is positive.
+  float weight(const Run& run) const {
+    if (run.has_weighted_steps()) return 1;
+    if (batch > 0) return batch;
+    return run.own_samples > 0 ? run.relative_batch() : 1;
+  }
+};
+
+/// Sets the factor and the presence in this rank's report on the steps after `since`. Steps that no replica
+/// has, since their members have left, do not count.
+void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since);
+
+/// The weight of some ranks in an exchange.
+struct Weights {
+  Rank ranks = 0;       ///< those of them that have had data
+  double replicas = 0;  ///< how many of them have taken an average step
+  /// The denominator of the formula. A rank without data counts as long as its codec has left something to
+  /// send.
+  double divisor = 0;
+};
+
+/// `counts` says for each rank whether it is included. All is 0 if none of these has had data.
+Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts);
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,27 @@
+"""The counts of exchanges, which both the logs of `tutti train` and traces have."""
+from dataclasses import dataclass
+
+from .content import FAILURE, Finding
+
+# Single failures are routine in an elastic run, and their exchanges are repeated.
+MIN_DROPPED, NOTABLE_SHARE = 3, 0.25
+
+
+@dataclass(order=True)
+class Exchanges:
+    made: int
+    due: int
+    dropped: int
+
+    def __str__(self):
+        return f"{self.due} due, {self.made} made, {self.dropped} dropped"
+
+    def finding(self, source):
+        if self.dropped < max(MIN_DROPPED, NOTABLE_SHARE * self.due):
+            return None
+        return Finding(
+            source, "Many exchanges were dropped", FAILURE,
+            f"Exchanges: {self}. Those that were broken off have been repeated, but members that "
+            "were behind have skipped steps.",
+            "The output of the job has a warning with the cause of each. If a slow member is the "
+            "cause, add `pace=auto` to the method.")
