@@ -21,20 +21,21 @@ struct ProcessDevices {
 
 /// Returns the simulated device of a test program, for system.cpp and for the CUDA runtime of tests/gpu/ptx.
 /// TUTTI_TEST_DEVICES selects it: `nccl` (default) is one device for each rank, with NCCL; `shared` is one
-/// device for all; `late:SEED` is like `nccl`, with slower streams; `pytorch` is for
-/// tests/gpu/ptx/pytorch.cpp.
-/// If CUDA_VISIBLE_DEVICES names one device, all ranks have that one.
+/// device for all; `late:SEED` is like `nccl`, with slower streams; `open` does not protect its memory, which
+/// is faster; `pytorch` is for tests/gpu/ptx/pytorch.cpp. If CUDA_VISIBLE_DEVICES names one device, all ranks
+/// have that one.
 inline const ProcessDevices& process_devices() {
   // It is never destroyed, since PyTorch frees memory while the process exits.
   static const ProcessDevices* const devices = [] {
     const std::string kind = base::environment("TUTTI_TEST_DEVICES").value_or("nccl");
-    FakeOptions options{.seed = static_cast<std::uint64_t>(getpid()), .open = kind == "pytorch"};
+    FakeOptions options{.seed = static_cast<std::uint64_t>(getpid()),
+                        .open = kind == "pytorch" || kind == "open"};
     const std::string visible = base::environment("CUDA_VISIBLE_DEVICES").value_or("");
     const bool one = kind == "shared" || (!visible.empty() && visible.find(',') == std::string::npos);
     if (!one) options.bus = fmt::format("fake {}", getpid());
     if (kind.starts_with("late:")) std::from_chars(kind.data() + 5, kind.data() + kind.size(), options.seed);
     const auto device = std::make_shared<FakeDevice>(options);
-    return new ProcessDevices{device, std::make_shared<FakeNccl>(device), options.open};
+    return new ProcessDevices{device, std::make_shared<FakeNccl>(device), kind == "pytorch"};
   }();
   return *devices;
 }

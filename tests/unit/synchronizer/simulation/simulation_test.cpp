@@ -7,32 +7,15 @@
 
 #include "base/error.hpp"
 #include "base/named_options.hpp"
-#include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "support/paths.hpp"
+#include "support/seeds.hpp"
 #include "unit/synchronizer/simulation/rules.hpp"
 
 using namespace tutti;
 
-namespace {
-
-/// Returns the first and the last seed. TUTTI_TEST_SEEDS=17 or 17-99 selects others.
-std::pair<std::uint64_t, std::uint64_t> selected_seeds() {
-  const std::string text = base::environment("TUTTI_TEST_SEEDS").value_or(amount("1-200", "1-10000"));
-  const std::size_t dash = text.find('-');
-  std::uint64_t first = 0;
-  std::uint64_t last = 0;
-  base::require(base::read_number(text.substr(0, dash), first) &&
-                    base::read_number(dash == std::string::npos ? text : text.substr(dash + 1), last) &&
-                    first <= last,
-                "TUTTI_TEST_SEEDS={}: expected a seed, or a range such as 17-99", text);
-  return {first, last};
-}
-
-}  // namespace
-
 TEST_CASE("in any scenario, no rank starves, all end alike, and a replay is equal") {
-  const auto [first, last] = selected_seeds();
+  const auto [first, last] = selected_seeds(200, 10000);
   for (std::uint64_t seed = first; seed <= last; ++seed) {
     const simulation::Scenario scenario(seed);
     simulation::Record record;

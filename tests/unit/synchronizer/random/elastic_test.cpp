@@ -1,0 +1,290 @@
+// Members of an elastic run die, freeze, join and resume. Their ranks are threads. The seed chooses the
+// events, but the steps at which the members notice them depend on timing, so the oracle gets a log of those.
+#include <deque>
+#include <future>
+#include <mutex>
+#include <thread>
+
+#include "gpu/fakes/process_devices.hpp"
+#include "support/catch.hpp"
+#include "support/folder.hpp"
+#include "support/variable.hpp"
+#include "unit/synchronizer/random/oracle.hpp"
+#include "unit/synchronizer/random/trainee.hpp"
+
+namespace tutti::random_runs {
+namespace {
+
+enum class Event : std::uint8_t { none, kill, join, failure, freeze };
+
+struct Member {
+  std::size_t id = 0;
+  std::vector<Data> ranks = {};
+  std::vector<Trainee::Checkpoint> checkpoints = {};  ///< of each rank
+  Event fate = Event::none;                           ///< happens before its next gradient
+  bool is_alive = true;
+  bool is_outside = true;        ///< whether it waits to be admitted
+  std::uint64_t generation = 0;  ///< in which next() has last returned
+  Stint* stint = nullptr;        ///< null between generations
+  Stint arrival = {};            ///< the start of the next one
+};
+
+class ElasticTrial {
+ public:
+  ElasticTrial(Trial& trial, Dice& dice) : trial_(trial), dice_(dice), next_event_at_(1 + dice.below(35)) {
+    for (std::uint64_t count = 1 + dice.below(3); count > 0; --count) add_member();
+    for (std::uint64_t count = 1 + dice.below(4); count > 0; --count)
+      events_.push_back(dice.any_of({Event::kill, Event::join, Event::join, Event::failure}));
+    if (dice.one_in(16)) {  // they are rare, since each takes two timeouts
+      events_.back() = Event::freeze;
+      timeout_ = 3;
+    }
+    slow_member_ = dice.below(4);
+  }
+
+  void run() {
+    if (dice_.one_in(4)) {
+      trial_.notes += fmt::format(", resume at {}", next_event_at_);
+      train_all(next_event_at_);
+      earlier_exchanges_ = history_.rbegin()->second.begin()->second.exchanges;
+      if (members_.size() > 1 && dice_.one_in(3)) members_.front().is_alive = false;
+      if (dice_.one_in(2)) add_member();
+    }
+    train_all(trial_.steps);
+    base::require(!models_.empty(), "no member has finished");
+    base::require(std::ranges::count(models_, models_.front()) == std::ssize(models_),
+                  "the final models differ");
+    // Of a generation that has begun inside finish(), the programs have seen nothing.
+    if (has_unseen_generation_) return check_progress(trial_, models_.front(), false);
+    check_against_replay(trial_, models_.front(), history_);
+  }
+
+ private:
+  Member& add_member() {
+    Member& member = members_.emplace_back(Member{.id = members_.size()});
+    for (int count = dice_.any_of({1, 1, 1, 1, 2, 3}); count > 0; --count)
+      member.ranks.push_back(
+          {.id = ranks_++, .samples = trial_.has_unequal_batches ? 1 + dice_.below(12) : 1});
+    if (trial_.method == "bsp" && !trial_.sums && member.ranks.size() > 1 && dice_.one_in(2))
+      member.ranks.back().end = dice_.below(trial_.steps);
+    member.checkpoints.resize(member.ranks.size());
+    trial_.notes += fmt::format(", +{}", member.ranks.size());
+    return member;
+  }
+
+  Rank living() const { return static_cast<Rank>(std::ranges::count(members_, true, &Member::is_alive)); }
+
+  /// Before the last step, the members then save checkpoints and end.
+  void train_all(std::uint64_t until) {
+    until_ = until;
+    std::unique_lock lock(mutex_);
+    for (Member& member : members_) {
+      if (member.is_alive) start(member, living());
+    }
+    while (!threads_.empty()) {
+      const std::future<void> thread = std::move(threads_.front());
+      threads_.pop_front();
+      lock.unlock();
+      thread.wait();
+      lock.lock();
+    }
+    base::require(error_.empty(), "{}", error_);
+  }
+
+  void start(Member& member, Rank expected) {
+    member.is_outside = true;
+    member.stint = nullptr;
+    threads_.push_back(std::async(std::launch::async, [this, &member, expected] {
+      LocalOptions options;
+      options.core.log_level = "error";
+      if (trial_.is_on_gpu)
+        options.devices = [](Rank) {
+          return cuda::make_devices(fakes::process_devices().device, nullptr, "not in this test");
+        };
+      const std::vector<std::string> errors =
+          local_errors(static_cast<Rank>(member.ranks.size()), options,
+                       [&](Communicator& site) { run_rank(member, site, expected); });
+      const std::scoped_lock lock(mutex_);
+      const bool is_too_late =
+          errors.front().find("ended without this process") != std::string::npos && member.is_outside;
+      if (member.is_alive && !is_too_late && error_.empty())
+        error_ = fmt::format("{}", fmt::join(errors, ""));
+    }));
+  }
+
+  void run_rank(Member& member, Communicator& site, Rank expected) {
+    const auto rank = static_cast<std::size_t>(site.rank());
+    Trainee trainee(trial_, member.ranks[rank], fakes::process_devices().device);
+    Synchronizer* created = nullptr;
+    Membership members(open_store(folder_.path("store")),
+                       {.expected_ranks = expected,
+                        .timeout = timeout_,
+                        .host_timeout = timeout_ < 4 ? timeout_ : 0,
+                        .on_wait = [&](bool) { end_stint(member, *created); }});
+    Synchronizer sync(members, site, trainee.tensors(),
+                      with_log_of_transfers(trainee.options(), member, rank == 0));
+    created = &sync;
+    if (trial_.has_unequal_batches) sync.set_batch_size(member.ranks[rank].samples, 0);
+    if (!member.checkpoints[rank].state.empty()) trainee.resume(sync, member.checkpoints[rank]);
+    for (;;) {
+      const std::optional<Synchronizer::Request> request = trainee.next(sync, until_);
+      if (rank == 0) record(member, members, sync, request);
+      if (!request) break;
+      if (rank == 0 && request->wants_gradient) disturb(member, members, request->step);
+      if (trial_.sums)
+        sync.set_batch_size(6 / member.ranks.size(), 6 * static_cast<std::uint64_t>(members.size()));
+      trainee.answer(sync, *request, members.size() * site.size());
+    }
+    if (until_ < trial_.steps) {
+      member.checkpoints[rank] = trainee.checkpoint(sync.save());
+      ++saved_;
+      return await([this] { return saved_ == ranks_; });
+    }
+    const std::uint64_t last_generation = members.generation();
+    sync.finish();
+    base::require(sync.step() == trial_.steps, "the run has ended at step {}", sync.step());
+    check_statistics(trial_, sync.statistics());
+    if (rank == 0) end_stint(member, sync);
+    const Vector model = trainee.model();
+    const std::scoped_lock lock(mutex_);
+    models_.push_back(model);
+    if (members.generation() != last_generation + 1) has_unseen_generation_ = true;
+  }
+
+  // ---- The log
+
+  /// The callbacks would take the place of Adam's tensors, and its runs are not replayed anyway.
+  SyncOptions with_log_of_transfers(SyncOptions options, Member& member, bool is_leader) const {
+    if (trial_.task == Trial::Task::adam) return options;
+    options.pack_state = [&member](bool with_replica) {
+      return fmt::format("{} {}", member.id, with_replica);
+    };
+    options.unpack_state = [&member, is_leader](std::string_view bytes) {
+      if (!is_leader) return;
+      member.arrival.source = std::stoul(std::string(bytes));
+      member.arrival.begins_at_center = bytes.ends_with("false");
+    };
+    return options;
+  }
+
+  SyncStatistics statistics_of(const Synchronizer& sync) const {
+    SyncStatistics now = sync.statistics();
+    now.exchanges += earlier_exchanges_;
+    now.exchanges_due += earlier_exchanges_;
+    return now;
+  }
+
+  void record(Member& member, const Membership& members, const Synchronizer& sync,
+              const std::optional<Synchronizer::Request>& request) {
+    const SyncStatistics now = statistics_of(sync);
+    if (request && request->wants_gradient) check_exchanges(trial_, request->step, now);
+    const std::scoped_lock lock(mutex_);
+    if (member.stint == nullptr) {
+      if (!member.is_outside && members.generation() != member.generation + 1) has_unseen_generation_ = true;
+      member.generation = members.generation();
+      member.is_outside = false;
+      member.stint = &(history_[member.generation][member.id] = std::exchange(member.arrival, {}));
+      member.stint->ranks = member.ranks;
+      member.stint->pace = now.pace;
+    }
+    member.stint->record(request, sync.step(), now);
+    furthest_step_ = std::max(furthest_step_, sync.step());
+  }
+
+  void end_stint(Member& member, const Synchronizer& sync) const {
+    if (member.stint != nullptr)
+      std::exchange(member.stint, nullptr)->record({}, sync.step(), statistics_of(sync));
+  }
+
+  // ---- Events
+
+  /// Whether all members train in one generation, which has begun after the last event.
+  bool is_settled(const Membership& members) const {
+    return members.generation() > event_generation_ && members.size() == living() &&
+           std::ranges::all_of(members_, [&](const Member& each) {
+             return !each.is_alive || each.generation == members.generation();
+           });
+  }
+
+  void begin_event(const Membership& members) {
+    Event event = events_.front();
+    events_.pop_front();
+    if (living() == 1) event = Event::join;
+    event_generation_ = members.generation();
+    next_event_at_ = furthest_step_ + 2 + dice_.below(12);
+    trial_.notes += fmt::format(
+        ", {} at {}", std::array{"", "kill", "join", "failure", "freeze"}[static_cast<std::size_t>(event)],
+        furthest_step_);
+    if (event == Event::join) return start(add_member(), 1);
+    std::size_t victim = dice_.below(members_.size());
+    while (!members_[victim].is_alive) victim = (victim + 1) % members_.size();
+    members_[victim].fate = event;
+    trial_.notes += fmt::format(" of {}", victim);
+  }
+
+  void disturb(Member& member, Membership& members, std::uint64_t step) {
+    std::unique_lock lock(mutex_);
+    const bool has_time = until_ == trial_.steps && furthest_step_ + 2 * trial_.period + 15 < trial_.steps;
+    // The run would end after three generations without a step.
+    if (!events_.empty() && has_time && step >= next_event_at_ && !member.stint->steps.empty() &&
+        is_settled(members))
+      begin_event(members);
+    const Event fate = std::exchange(member.fate, Event::none);
+    if (fate == Event::kill) {
+      member.is_alive = false;
+      throw Error("killed");
+    }
+    const bool expects_newcomer = std::ranges::any_of(members_, &Member::is_outside);
+    lock.unlock();
+    if (fate == Event::failure) members.abort("a test");
+    if (fate == Event::freeze) {
+      await([&] { return history_.rbegin()->first > member.generation || !models_.empty(); });
+      lock.lock();
+      member.is_outside = true;
+      return;
+    }
+    // No verdict depends on these pauses. They let newcomers arrive in time, and members drift apart.
+    for (int i = 0; i < 40 && expects_newcomer && !members.someone_waits(); ++i)
+      std::this_thread::sleep_for(Seconds(1e-3));
+    if (member.id == slow_member_) std::this_thread::sleep_for(Seconds(5e-4));
+  }
+
+  void await(const std::function<bool()>& condition) {
+    for (;; std::this_thread::sleep_for(Seconds(1e-3))) {
+      const std::scoped_lock lock(mutex_);
+      if (condition() || !error_.empty()) return;
+    }
+  }
+
+  Trial& trial_;
+  Dice& dice_;
+  const Folder folder_;
+  double timeout_ = 60;
+  std::size_t slow_member_ = 0;
+  std::uint64_t until_ = 0;
+  std::uint64_t earlier_exchanges_ = 0;  ///< before the resume, at which the counts begin anew
+  std::atomic<std::uint64_t> saved_ = 0;
+
+  std::mutex mutex_;  ///< guards all below
+  std::deque<Member> members_;
+  std::uint64_t ranks_ = 0;
+  std::deque<Event> events_;
+  std::uint64_t next_event_at_;
+  std::uint64_t event_generation_ = 0;
+  std::uint64_t furthest_step_ = 0;
+  History history_;
+  bool has_unseen_generation_ = false;
+  std::vector<Vector> models_;
+  std::string error_;
+  std::deque<std::future<void>> threads_;
+};
+
+}  // namespace
+
+TEST_CASE("random elastic runs learn what their method says") {
+  const Variable quiet("TUTTI_LOG_LEVEL", "error");
+  const Variable devices("TUTTI_TEST_DEVICES", "open");
+  for_each_seed(true, [](Trial& trial, Dice& dice) { ElasticTrial(trial, dice).run(); });
+}
+
+}  // namespace tutti::random_runs

@@ -1,0 +1,278 @@
+#include "unit/synchronizer/random/oracle.hpp"
+
+#include <algorithm>
+#include <cmath>
+#include <set>
+
+#include "base/error.hpp"
+
+namespace tutti::random_runs {
+namespace {
+
+double samples_of(const std::vector<Data>& ranks, std::uint64_t step) {
+  double samples = 0;
+  for (const Data& data : ranks) samples += step < data.end ? static_cast<double>(data.samples) : 0;
+  return samples;
+}
+
+/// One process takes a step with all samples of these ranks.
+void descend(const Trial& trial, Vector& weights, const std::vector<Data>& ranks, std::uint64_t step) {
+  const double rate = trial.rate(step) / samples_of(ranks, step);
+  for (std::size_t i = 0; i < trained_weights; ++i) {
+    double sum = 0;
+    for (const Data& data : ranks) {
+      if (step < data.end)
+        sum += static_cast<double>(data.samples) * trial.gradient(data, step, i, weights[i]);
+    }
+    weights[i] -= rate * sum;
+  }
+}
+
+/// Returns the model after the steps of bsp. If a step was repeated, the later generation counts.
+Vector replay_bsp(const Trial& trial, const History& history) {
+  Vector weights(trained_weights);
+  for (std::uint64_t step = 0; step < trial.warmup; ++step) {
+    std::vector<Data> ranks;
+    for (const auto& [number, generation] : history) {
+      if (std::ranges::none_of(generation,
+                               [&](const auto& each) { return each.second.steps.contains(step); }))
+        continue;
+      ranks.clear();
+      for (const auto& [id, stint] : generation)
+        ranks.insert(ranks.end(), stint.ranks.begin(), stint.ranks.end());
+    }
+    base::require(!ranks.empty(), "no rank has taken step {}", step);
+    descend(trial, weights, ranks, step);
+  }
+  return weights;
+}
+
+/// Local SGD with fragments, delay, pace and Nesterov momentum, as docs/methods.md describes it.
+class LocalSgd {
+ public:
+  LocalSgd(const Trial& trial, const Vector& start)
+      : trial_(trial),
+        fresh_{.weights = start,
+               .center = start,
+               .sent_at = std::vector(trial.fragments, trial.warmup),
+               .step = trial.warmup,
+               .merged = trial.warmup} {}
+
+  void replay(const Generation& generation) {
+    std::uint64_t step = 0;
+    std::uint64_t started = 0;
+    std::uint64_t completed = 0;  // an exchange that nobody has merged has no effect
+    for (const auto& [id, stint] : generation)
+      step = std::max(step, replicas_.try_emplace(id, fresh_).first->second.step);
+    for (const auto& [id, stint] : generation) {
+      Replica& replica = replicas_[id];
+      if (stint.source) replica = replicas_.at(*stint.source);
+      if (stint.begins_at_center) {
+        replica.weights = replica.center;
+        replica.present.clear();
+      }
+      started = replica.merged;
+      completed = std::max(completed, stint.exchanges);
+    }
+    for (; step <= trial_.steps; ++step) {
+      for (; started < std::min(completed, trial_.exchanges_until(step)); ++started)
+        start(generation, (started - trial_.warmup) % trial_.fragments, step);
+      for (const auto& [id, stint] : generation) {
+        Replica& replica = replicas_[id];
+        if (step < stint.last_step) replica.present.insert(step);
+        if (!stint.steps.contains(step)) continue;
+        if (replica.merged < stint.steps.at(step)) merge(replica);
+        descend(trial_, replica.weights, stint.ranks, step);
+      }
+    }
+    for (const auto& [id, stint] : generation) {
+      Replica& replica = replicas_[id];
+      if (replica.merged < stint.exchanges) merge(replica);
+      replica.sent.clear();
+      replica.step = std::max(replica.step, stint.last_step);
+    }
+  }
+
+  Vector finish(const Generation& last) {
+    Vector model = replicas_[last.begin()->first].center;
+    for (std::size_t fragment = 0; fragment < trial_.fragments; ++fragment) {
+      start(last, fragment, trial_.steps);
+      for (std::size_t i = 0; i < trained_weights; ++i) model[i] += is_in_flight(i) ? mean_[i] : 0;
+      for (auto& [id, replica] : replicas_) replica.sent.clear();
+    }
+    return model;
+  }
+
+  bool has_lost_steps = false;  ///< whether the only replicas with some step have left before its exchange
+  bool has_absences = false;
+
+ private:
+  struct Replica {
+    Vector weights;
+    Vector center;
+    Vector velocity = Vector(trained_weights);
+    Vector sent = {};  ///< empty unless an exchange awaits its merge
+    std::vector<std::uint64_t> sent_at;
+    std::set<std::uint64_t> present = {};
+    std::uint64_t step = 0;
+    std::uint64_t merged = 0;
+  };
+
+  bool is_in_flight(std::size_t index) const {
+    return index * trial_.fragments / trained_weights == fragment_;
+  }
+
+  /// The replicas that were present for a step share it by their samples.
+  void start(const Generation& generation, std::size_t fragment, std::uint64_t now) {
+    for (const auto& [id, stint] : generation) merge(replicas_[id]);
+    fragment_ = fragment;
+    started_at_ = now;
+    const std::uint64_t since = replicas_[generation.begin()->first].sent_at[fragment];
+    std::map<std::size_t, Vector> shares;  // of each replica, for each of its steps
+    double steps = 0;
+    double fastest = 0;
+    for (std::uint64_t step = since; step < now; ++step) {
+      double samples = 0;
+      for (const auto& [id, stint] : generation)
+        samples += replicas_[id].present.contains(step) ? samples_of(stint.ranks, since) : 0;
+      for (const auto& [id, stint] : generation) {
+        has_absences = has_absences || !replicas_[id].present.contains(step);
+        if (!replicas_[id].present.contains(step) || samples_of(stint.ranks, since) == 0) continue;
+        shares[id].push_back(samples_of(stint.ranks, since) / samples);
+        fastest = std::max(fastest, stint.pace);
+      }
+      steps += samples > 0 ? 1 : 0;
+      has_lost_steps = has_lost_steps || samples == 0;
+    }
+    double divisor = 0;
+    mean_.assign(trained_weights, 0);
+    for (const auto& [id, stint] : generation) {
+      Replica& replica = replicas_[id];
+      for (std::size_t i = 0; i < trained_weights; ++i)
+        replica.sent.push_back(replica.weights[i] - replica.center[i]);
+      for (const double share : shares[id]) {
+        divisor += share / steps * std::sqrt(stint.pace / fastest);
+        const double factor = share / static_cast<double>(shares[id].size());
+        for (std::size_t i = 0; i < trained_weights; ++i) mean_[i] += factor * replica.sent[i];
+      }
+    }
+    for (double& value : mean_) value /= divisor > 0 ? divisor : 1;
+  }
+
+  void merge(Replica& replica) const {
+    if (replica.sent.empty()) return;
+    const auto [rate, momentum] = trial_.has("nesterov") ? std::pair(0.7, 0.3) : std::pair(1.0, 0.0);
+    for (std::size_t i = 0; i < trained_weights; ++i) {
+      if (!is_in_flight(i)) continue;
+      replica.velocity[i] = momentum * replica.velocity[i] + mean_[i];
+      const double move = rate * (momentum * replica.velocity[i] + mean_[i]);
+      replica.center[i] += move;
+      replica.weights[i] += move - replica.sent[i];
+    }
+    replica.sent.clear();
+    replica.sent_at[fragment_] = started_at_;
+    ++replica.merged;
+  }
+
+  const Trial& trial_;
+  const Replica fresh_;
+  std::map<std::size_t, Replica> replicas_;
+  // The latest exchange.
+  std::size_t fragment_ = 0;
+  std::uint64_t started_at_ = 0;
+  Vector mean_;
+};
+
+/// How far a model has moved along the constant gradient, as a fraction of the sum of the rates.
+double distance_of(const Trial& trial, const Vector& model) {
+  double along = 0;
+  double length = 0;
+  double path = 0;
+  for (std::size_t i = 0; i < trained_weights; ++i) {
+    along += model[i] * Trial::target(i);
+    length += Trial::target(i) * Trial::target(i);
+  }
+  for (std::uint64_t step = 0; step < trial.steps; ++step) path += trial.rate(step);
+  return along / length / path;
+}
+
+/// A member that leaves takes along what its codec has not sent, and a newcomer lacks that of the others.
+double slack_of(const Trial& trial) {
+  return trial.codec.empty() ? 1e-4 : 0.05;
+}
+
+}  // namespace
+
+void Stint::record(const std::optional<Synchronizer::Request>& request, std::uint64_t step,
+                   const SyncStatistics& now) {
+  last_step = step;
+  exchanges = now.exchanges;
+  if (request) pace = now.pace;
+  if (request && !request->wants_gradient) steps[request->step] = now.exchanges;
+}
+
+void check_exchanges(const Trial& trial, std::uint64_t step, const SyncStatistics& now) {
+  if (!trial.has_schedule()) return;
+  const std::uint64_t delay =
+      (trial.is_elastic ? 2 : 1) * trial.delay;  // a repeated exchange is delayed again
+  const std::uint64_t due = trial.exchanges_until(step);
+  const std::uint64_t fewest = trial.exchanges_until(step - std::min(step, delay));
+  const std::uint64_t made = now.exchanges + (trial.bad_step < step ? now.exchanges_dropped : 0);
+  base::require(fewest <= made && made <= due, "{} exchanges before step {}; expected {} to {}", made, step,
+                fewest, due);
+  const bool may_repeat_step = trial.is_elastic && step < trial.warmup;
+  base::require(now.exchanges_due == due || (may_repeat_step && now.exchanges_due == due + 1),
+                "{} exchanges count as due before step {}; expected {}", now.exchanges_due, step, due);
+}
+
+void check_statistics(const Trial& trial, const SyncStatistics& last) {
+  const bool has_bad_step = trial.bad_step < trial.steps;
+  base::require(has_bad_step || last.drops == 0, "a healthy replica was dropped");
+  base::require(has_bad_step || trial.is_elastic || last.exchanges_dropped == 0, "an exchange was dropped");
+  base::require(last.exchanges + (has_bad_step ? last.exchanges_dropped : 0) == last.exchanges_due,
+                "{} exchanges were due, and {} made", last.exchanges_due, last.exchanges);
+}
+
+void check_progress(const Trial& trial, const Vector& model, bool has_all_steps) {
+  if (trial.task != Trial::Task::constant) {
+    double error = 0;
+    double at_start = 0;
+    for (std::size_t i = 0; i < trained_weights; i += 2) {
+      error = std::hypot(error, model[i] - Trial::target(i));
+      at_start = std::hypot(at_start, Trial::target(i));
+    }
+    return base::require(error < 0.25 * at_start, "the model has {:.3f} of its first error",
+                         error / at_start);
+  }
+  // Outer optimizers, paces and stale gradients change the distance on purpose.
+  const bool is_plain = has_all_steps && trial.has_schedule() && !trial.has("outer") && !trial.has("pace");
+  const double distance = distance_of(trial, model);
+  base::require(is_plain ? std::abs(distance - 1) < slack_of(trial) : distance > 0.2 && distance < 3,
+                "a constant gradient has moved the model by {:.5f} of its steps", distance);
+}
+
+void check_against_replay(const Trial& trial, const Vector& model, const History& history) {
+  if (!trial.has_schedule() || trial.has("auto") || trial.task == Trial::Task::adam || trial.is_bf16 ||
+      trial.bad_step < trial.steps)
+    return check_progress(trial, model, false);
+  LocalSgd reference(trial, replay_bsp(trial, history));
+  for (const auto& [number, generation] : history) reference.replay(generation);
+  const Generation& last = history.rbegin()->second;
+  const Vector expected = reference.finish(last);
+
+  // Weights count steps, so they are exact only if the steps of a period are equally long.
+  const bool has_uneven_steps = reference.has_absences && trial.rates != Trial::Rates::flat;
+  const bool runs_out = trial.method != "bsp" && std::ranges::any_of(last, [&](const auto& each) {
+                          return samples_of(each.second.ranks, trial.steps) == 0;
+                        });
+  check_progress(trial, model, !reference.has_lost_steps && !has_uneven_steps && !runs_out);
+  if (trial.task == Trial::Task::constant)
+    base::require(std::abs(distance_of(trial, model) - distance_of(trial, expected)) < slack_of(trial),
+                  "the model has moved by {:.5f} of its steps, and the replay by {:.5f}",
+                  distance_of(trial, model), distance_of(trial, expected));
+  for (std::size_t i = 0; i < trained_weights && trial.codec.empty(); ++i)
+    base::require(std::abs(model[i] - expected[i]) < 2e-5, "weight {} is {:.6f}, and {:.6f} in the replay", i,
+                  model[i], expected[i]);
+}
+
+}  // namespace tutti::random_runs
