@@ -5,6 +5,7 @@ import ctypes
 import functools
 import io
 import itertools
+import json
 import logging
 import runpy
 import sys
@@ -20,7 +21,7 @@ from torch import distributed, nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
-from tutti_torch import synchronize
+from tutti_torch import Membership, synchronize
 
 STREAMING = "local:period=8:fragments=2:delay=3:outer-momentum=0.5:second-moment=1"
 SAVED, END = 13, 24  # an exchange is in flight after the first
@@ -294,6 +295,8 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
                 load(model)
                 with sync.common_model() if before == 5 else contextlib.nullcontext():
                     assert torch.equal(whole(model), whole(other))
+                if before and after:
+                    sync.restart()
                 optimizer.param_groups[0]["lr"] = 0.0
                 train(model, optimizer, range(after))
             assert torch.equal(whole(model), whole(other)), (before, after)
@@ -329,6 +332,75 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
     run_ranks(2, body)
 
 
+def load_far_and_then_near(model, _=None):
+    own = copy.deepcopy(model.state_dict())
+    for factor in (5, 1.001):
+        model.load_state_dict({name: factor * values for name, values in own.items()})
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "hsdp"])
+def test_a_step_after_a_load_is_refused_until_the_restart(wrapper):
+    def body(_):
+        program = Program(mesh_of(2, 2), wrapper).train(0, SAVED)
+        load_far_and_then_near(program.model)
+        distributed.broadcast(expected := whole(program.model), 0)
+        with pytest.raises(RuntimeError, match=rf"after step {SAVED}.*sync\.restart\(\)"):
+            program.train(SAVED, END)
+        with pytest.raises(RuntimeError, match=r"sync\.restart\(\)"):
+            next(program.sync.batches([0]))
+        program.sync.restart()
+        program.optimizer.param_groups[0]["lr"] = 0.0
+        assert torch.equal(program.train(SAVED, END).result(), expected)
+        assert program.sync.step == END
+    run_ranks(4, body)
+
+
+def test_the_last_checkpoint_of_replica_0_is_the_result():
+    def body(_):
+        with synchronize(model := create(), optimizer := adam(model), STREAMING, "int4"):
+            train(model, optimizer, range(SAVED))
+            distributed.broadcast_object_list(states := [model.state_dict()])
+            model.load_state_dict(states[0])
+            expected = whole(model)
+        assert torch.equal(whole(model), expected)
+    run_ranks(2, body)
+
+
+def test_auto_keeps_its_local_steps_after_a_restart():
+    def body(_):
+        with synchronize(model := create(), optimizer := adam(model), "auto:overhead=1e12") as sync:
+            state = sync.state_dict()
+            state["run"] = json.dumps(json.loads(state["run"]) | {"plan": "local:period=4"})
+            sync.load_state_dict(state)
+            train(model, optimizer, range(2))
+            assert sync.plan.startswith("local")
+            sync.restart()
+            train(model, optimizer, range(2))
+            assert sync.plan.startswith("local")
+    run_ranks(2, body)
+
+
+@pytest.mark.parametrize("method", ["bsp", STREAMING])
+def test_a_member_may_swap_weights_but_not_restart(method, tmp_path):
+    def body(_):
+        model = create()
+        optimizer = adam(model)
+        with synchronize(model, optimizer, method, across=Membership(tmp_path)) as sync:
+            sync.restart()  # the process has not joined yet
+            train(model, optimizer, range(3))
+            own = copy.deepcopy(model.state_dict())
+            load_far_and_then_near(model)
+            for call in (optimizer.step, sync.finish):
+                with pytest.raises(RuntimeError, match="load weights before the first step"):
+                    call()
+            with pytest.raises(RuntimeError, match="with a new store"):
+                sync.restart()
+            model.load_state_dict(own)
+            train(model, optimizer, range(3))
+        assert sync.step == 6
+    run_ranks(1, body)
+
+
 @pytest.mark.filterwarnings("ignore:synchronize. the program communicates")
 def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
     def reload_own_checkpoint(model, _):  # replica 0 gets the weights that it has
@@ -357,9 +429,8 @@ def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
     def load_one_layer(model, _):
         model[1].load_state_dict({"weight": torch.full([33], 3.0), "bias": torch.ones(33)})
 
-    def write_in_place_and_say_so(model, _):
+    def write_in_place(model, _):
         torch._foreach_mul_([each.data for each in model.parameters()], -1)
-        model.load_state_dict(model.state_dict())
 
     def load_state_and_then_other_weights(model, sync):
         sync.load_state_dict(sync.state_dict())
@@ -367,13 +438,16 @@ def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
         assert torch.equal(whole(model), whole(create(seed=1)))  # a program may evaluate them now
 
     def body(rank):
-        loads = (reload_own_checkpoint, reload_first_replica_layer_by_layer, swap_and_then_roll_back, load_and_save, load_one_layer,
-                 write_in_place_and_say_so, load_state_and_then_other_weights, load_state_and_then_one_layer)
-        for load, pace in itertools.product(loads, ("1", "1,0.1")):
+        loads = (reload_own_checkpoint, reload_first_replica_layer_by_layer, swap_and_then_roll_back, load_one_layer,
+                 write_in_place, load_far_and_then_near)
+        with_state = (load_and_save, load_state_and_then_other_weights, load_state_and_then_one_layer)
+        for load, pace in itertools.product(loads + with_state, ("1", "1,0.1")):
             with synchronize(model := create(), optimizer := adam(model), f"diloco:period=4:delay=1:pace={pace}") as sync:
                 train(model, optimizer, sync.batches(itertools.count(), until=6))
                 load(model, sync)
                 distributed.broadcast(expected := whole(model), 0)
+                if load not in with_state:
+                    sync.restart()
                 optimizer.param_groups[0]["lr"] = 0.0
                 train(model, optimizer, sync.batches(itertools.count(), until=15) if sync.steps_differ else range(9))
                 distributed.barrier()  # a rank that waited for a restart alone would never come here
@@ -393,7 +467,7 @@ def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
                 optimizer.param_groups[0]["lr"] /= 10
                 train(model, optimizer, [9])
             torch._foreach_mul_([each.data for each in model.parameters()], -1)
-            with pytest.raises(RuntimeError, match="would repeat that jump"):
+            with pytest.raises(RuntimeError, match="would repeat that jump.*restart"):
                 train(model, optimizer, [9])
     run_ranks(2, body)
 

@@ -1,5 +1,6 @@
 """synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
 import contextlib
+import copy
 import os
 import signal
 import socket
@@ -301,6 +302,30 @@ def test_lightning_with_weight_averaging_in_any_order():
             results = [fit_lightning(*[tutti_torch.lightning_callback(METHOD, "int4"), EachEpoch()][::order], validates=each) for each in (False, True)]
             require_equal_replicas(results[0])
             assert torch.equal(*map(values, results))
+    run_ranks(2, body)
+
+
+def test_callbacks_of_lightning_swap_weights_and_roll_back():
+    class Loads(lightning.Callback):
+        def on_validation_start(self, trainer, module):
+            self.trained = copy.deepcopy(module.state_dict())
+            module.load_state_dict(Module().state_dict())
+
+        def on_validation_end(self, trainer, module):
+            module.load_state_dict(self.trained)
+
+        def on_train_epoch_start(self, trainer, module):
+            if trainer.current_epoch == 2:
+                module.load_state_dict(Module().state_dict())
+                callback.sync.restart()
+                trainer.optimizers[0].param_groups[0]["lr"] = 0.0
+
+    def body(rank):
+        set_variables(rank)
+        module = fit_lightning(callback, Loads(), validates=True)
+        assert all(map(torch.equal, module.parameters(), Module().parameters()))
+
+    callback = tutti_torch.lightning_callback("diloco:period=3:delay=2", "int4")
     run_ranks(2, body)
 
 

@@ -90,6 +90,21 @@ def start(group, width, resumes):
     require_mean(-model.weight.detach(), width)
 
 
+def restart(group, width):
+    model = create(width)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    sync = tutti_torch.synchronize(model, optimizer, "local:period=9", across=group)
+    backward(model, width)
+    optimizer.step()
+    nn.init.constant_(model.weight, group.rank())
+    yield
+    sync.restart()
+    yield
+    optimizer.step()
+    sync.finish()
+    require_mean(-model.weight.detach(), width)
+
+
 def skip_codec(group, width):
     model = nn.ModuleList([create(width), create(width)])
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
@@ -154,6 +169,7 @@ ROWS = {
     "state_dict that meets": functools.partial(synchronize, method="local:period=9:pace=auto", call=tutti_torch.Synchronizer.state_dict),
     "first forward pass": functools.partial(start, resumes=False),
     "first forward pass after load_state_dict": functools.partial(start, resumes=True),
+    "restart": restart,
     "backward with HSDP": functools.partial(hsdp, compresses=False),
     "backward with compress() and HSDP": functools.partial(hsdp, compresses=True),
     "finish": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.finish),

@@ -78,23 +78,9 @@ class Lifecycle:
         if self._steps.phase is Phase.WAITING or self._state.pending:
             self._start(has_computed)
 
-    def _needs_restart(self):
-        has_loaded = not self._state.pending and self._loads.has_loaded()
-        if has_loaded and self._run.membership:
-            self._loads.remember()
-            raise RuntimeError("synchronize: weights were loaded after this process had joined the run, and the others do not have them; "
-                               "load them before the first step, or after finish()")
-        return has_loaded
-
-    def _meet_with_loaded_weights(self, reason, has_loaded):
-        """Meets the others, and starts again if a load has changed the weights of any replica."""
-        is_changed = has_loaded and not self._loads.has_weights_of_last_step()
-        self._steps.meet(reason)
-        flags = [[flag for flag, in replica] for replica in self._run.gather_from_job([is_changed])]
-        # Before finish(), only the host of replica 0 may have had the best checkpoint.
-        if any(map(any, flags[:1] if reason is Meeting.FINISH else flags)):
-            self._start(has_computed=False)
-        self._loads.remember()
+    def _require_no_load(self):
+        if not self._state.pending:
+            self._loads.require_no_load()
 
     def _start(self, has_computed):
         self._run.parallelism.reshard()
@@ -107,16 +93,15 @@ class Lifecycle:
     def open_request(self, has_computed=False):
         """Asks for the next gradient if that has not been done. Steps for other ranks must not touch what backward has added up."""
         self._stop_watching_forward()
-        has_loaded = self._needs_restart()
-        if self._steps.request and not has_loaded and not self._state.pending:
+        self._loads.forget_swap()
+        if has_computed or not self._steps.request:  # a forward pass alone may be an evaluation
+            self._require_no_load()
+        if self._steps.request and not self._state.pending:
             return
-        starts = has_loaded or self._state.pending or self._steps.phase is Phase.WAITING
+        starts = self._state.pending or self._steps.phase is Phase.WAITING
         gradients, before = [parameter.grad for parameter in self._replica.parameters], self._replica.sample()
         self._replica.clear_gradients()
-        if has_loaded:
-            self._meet_with_loaded_weights(Meeting.RESTART, has_loaded=True)
-        else:
-            self._start_if_due(has_computed)
+        self._start_if_due(has_computed)
         if starts and has_computed and not self._run.membership and not self._replica.has_weights(before):
             warnings.warn("synchronize: no hook has seen the first forward pass, so its gradient belongs to weights that the start of the run "
                           "has replaced, and is left out; call model.train(), and torch.compile() before synchronize(), or else use the same "
@@ -147,8 +132,7 @@ class Lifecycle:
             self.watch_forward()
 
     def batches(self, loader, until):
-        if self._needs_restart():  # a rank that skips steps may have no forward pass before the next exchange
-            self._meet_with_loaded_weights(Meeting.RESTART, has_loaded=True)
+        self._require_no_load()  # a slow rank may reach the next exchange without a step
         if self._steps.request and (self._run.steps_differ or self._run.step() >= until):
             self._meet(Meeting.BATCHES)
         self._start_if_due()
@@ -175,7 +159,8 @@ class Lifecycle:
         self._meet(Meeting.COMMON_MODEL)
         self._common, phase, self._steps.phase = CommonModel(self._run), self._steps.phase, Phase.COMMON
         try:
-            yield
+            with self._loads.paused():
+                yield
         finally:
             common, self._common, self._steps.phase = self._common, None, phase
             is_intact = common.leave(self._loads)
@@ -205,14 +190,44 @@ class Lifecycle:
         has_method_state = self._steps.phase not in (Phase.WAITING, Phase.FINISHED) and not self._loads.has_loaded()
         return self._state.save(has_method_state, with_replica)
 
+    def restart(self):
+        if self._run.membership:
+            if self._steps.phase is Phase.WAITING:
+                return
+            raise RuntimeError(
+                "synchronize: restart() after this process has joined an elastic run, whose other "
+                "members keep training; to roll the run back, end all members, and start them "
+                "from the checkpoint with a new store")
+        with self._replica.keeping_weights():  # the meeting may merge steps of other ranks
+            self._meet(Meeting.RESTART)
+        self._start(has_computed=False)
+        self._resume()
+
+    def _meet_for_result(self):
+        """Loaded weights, such as the best ones of early stopping, are the result as they are.
+
+        Only the host of replica 0 may have the checkpoint. And a checkpoint of the last step may
+        change all replicas but replica 0, which has written it.
+        """
+        has_seen_load = self._loads.has_seen_load
+        has_loaded = self._loads.has_loaded()
+        self._run.parallelism.reshard()
+        weights = self._replica.snapshot() if has_seen_load else {}
+        self._steps.meet(Meeting.FINISH)
+        replicas = self._run.gather_from_job([has_seen_load, has_loaded])
+        is_any_changed = any(changed for ranks in replicas for _, changed in ranks)
+        if is_any_changed and any(seen for seen, _ in replicas[0]):
+            self._replica.write(weights)
+            self._start(has_computed=False)
+
     def finish(self):
         run = self._run
         self._start_if_due()
-        has_loaded = self._needs_restart()
         if run.membership or run.traits.is_bulk_synchronous:
+            self._require_no_load()
             self._steps.meet(Meeting.FINISH)
-        else:  # loaded weights, such as the best ones of early stopping, are the result as they are
-            self._meet_with_loaded_weights(Meeting.FINISH, has_loaded)
+        else:
+            self._meet_for_result()
         run.merge_buffers_in_replica()
         run.change_model(run.engine.finish)
         run.share_integer_buffers()

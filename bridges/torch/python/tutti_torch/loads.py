@@ -1,12 +1,10 @@
 """Notices that a program has put other weights into its model, as when it rolls back after a loss spike.
 
-The run must then start again, since the method would take the jump for progress, and its outer momentum would repeat it. That needs all
-ranks, and each decides alone whether to meet the others. So the decision follows what the program *does*, which is the same on all ranks,
-and not whether the weights have changed, which they have not on the replica that wrote the checkpoint.
+The method would take the jump for progress, and its outer momentum would repeat the jump. Only the
+program knows what a load means, so the next step raises an error unless restart() has been called.
 
-Programs also load an EMA for an evaluation, on any rank, and then put the weights back. Such a *swap* is no load: the weights have been
-away, and are now those from before the load again. Or they have come back at least half of the way to those of the last step, since the
-program may have swapped them out in place, or may put back those of replica 0.
+Programs also load an EMA for an evaluation, on any rank, and then put the weights back exactly.
+Such a *swap* needs no restart.
 """
 import contextlib
 import weakref
@@ -48,8 +46,10 @@ class LoadWatch:
         self._run, self.replica = run, run.replica
         self._before_load = self._after_load = None
         self._last_call = None  # of load_state_dict()
-        self._farthest = None  # the largest distance from `_after_step` at a load; None if there has been none since
-        self._first_sample, self._has_been_away = None, False  # before the first load; whether a load has changed it
+        self.has_seen_load = False  # since the last step, even if the load has changed nothing
+        self._replaced = None  # a sample from before the first load that has not been undone
+        self._has_been_away = False  # whether the weights have differed from that sample
+        self._is_paused = False
         # Samples and scalars on the device of the model.
         self._after_step = self._before_step = self._movement = self._has_jumped = None
         self._has_jumped_on_host = self.replica.gpu and torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
@@ -67,15 +67,17 @@ class LoadWatch:
         self._hooks += [each.register_load_state_dict_post_hook(_load_post_hook) for each in modules if each is root]
 
     def remove(self):
-        self._after_step = self._farthest = None
+        self._after_step = self._replaced = None
         for hook in self._hooks:
             hook.remove()
 
     def remember(self):
-        """Call it when a step or the engine has changed the weights. bsp keeps no model, so it needs no restart."""
-        if self._run.traits.is_bulk_synchronous:
-            return
-        self._after_step, self._farthest = self.replica.sample(), None
+        """Call it when a step or the engine has changed the weights."""
+        if self._run.traits.is_bulk_synchronous and not self._run.membership:
+            return  # bsp keeps no model, so a load means what it means in DDP
+        self._after_step = self.replica.sample()
+        self._replaced = None
+        self.has_seen_load = False
         if self._before_step is not None:
             self._movement, self._before_step = (self._after_step - self._before_step).norm(), None
             self._steps += 1
@@ -94,38 +96,61 @@ class LoadWatch:
             if not self.replica.has_weights(before):
                 self.remember()
 
-    def _distance(self):
-        return float((self.replica.sample().cpu() - self._after_step.cpu()).nan_to_num().norm())
+    @contextlib.contextmanager
+    def paused(self):
+        """A context for common_model(), which checks the loads inside its block itself."""
+        self._is_paused = True
+        try:
+            yield
+        finally:
+            self._is_paused = False
 
     def note_load(self, call):
         if call is not None and call is self._last_call:
             return
         self._last_call = call
         self._before_load()
-        if self._after_step is not None:
-            distance = self._distance()
-            if self._farthest is None or distance < 0.1 * self._farthest or self._is_back():  # an earlier swap has ended
-                self._farthest, self._first_sample, self._has_been_away = distance, self.replica.sample(), False
-            self._note_weights()
-
-    def _note_weights(self):
-        self._farthest = max(self._farthest, self._distance())
-        self._has_been_away |= not self.replica.has_weights(self._first_sample)
-
-    def _is_back(self):
-        return self._has_been_away and self.replica.has_weights(self._first_sample)
+        if self._after_step is None or self._is_paused:
+            return
+        self.has_seen_load = True
+        self.forget_swap()
+        if self._replaced is None:
+            self._replaced = self.replica.sample()
+            self._has_been_away = False
 
     def note_end_of_load(self):
         self._after_load()
-        if self._farthest is not None:
-            self._note_weights()
+        self.forget_swap()
+
+    def forget_swap(self):
+        """Forgets the loads so far if the program has put its weights back."""
+        if self._replaced is None or self._is_paused:
+            return
+        self._has_been_away |= not self.replica.has_weights(self._replaced)
+        if not self.has_loaded():
+            self._replaced = None
 
     def has_weights_of_last_step(self):
         return self._after_step is not None and self.replica.has_weights(self._after_step)
 
     def has_loaded(self):
         """Whether the program has loaded weights since the last step, and not only swapped them."""
-        return self._farthest is not None and not self._is_back() and not self._distance() < 0.5 * self._farthest
+        if self._replaced is None or self.has_weights_of_last_step():
+            return False
+        # The program may have clamped its weights between the step and a swap.
+        return not (self._has_been_away and self.replica.has_weights(self._replaced))
+
+    def require_no_load(self):
+        if self.has_loaded():
+            raise RuntimeError(
+                f"synchronize: other weights were loaded after step {self._run.step()}, and "
+                f"{self._run.method!r} would take that jump for progress; {self._remedy()}. After "
+                "an evaluation of other weights, put this rank's own weights back exactly")
+
+    def _remedy(self):
+        if self._run.membership:
+            return "with a membership, load weights before the first step or after finish()"
+        return "to continue from the new weights, call sync.restart() on all ranks"
 
     # ---- Writes in place, which no hook announces. Ranks cannot agree on those, so they are an error where they would do harm.
 
@@ -150,5 +175,4 @@ class LoadWatch:
         if self._has_jumped is not None and (self._has_jumped_on_host if self.replica.gpu else self._has_jumped):
             self._before_step = self._has_jumped = None
             raise RuntimeError(f"synchronize: the program has overwritten the weights between two steps, and the outer momentum of "
-                               f"{self._run.method!r} would repeat that jump; load them with model.load_state_dict() on all ranks, or call "
-                               "model.load_state_dict(model.state_dict()) after writing them")
+                               f"{self._run.method!r} would repeat that jump; {self._remedy()}")

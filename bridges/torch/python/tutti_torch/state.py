@@ -312,6 +312,8 @@ class State:
 
     def _start_from_first_replica(self, step, arrays, is_one_state):
         header = json.loads(self.pending["run"]) if is_one_state else {}
+        # After restart(), "auto" must not return to bsp, since the optimizers may differ.
+        header.setdefault("plan", self._run.engine.statistics().plan)
         plan, elastic = header.get("plan"), header.get("elastic", {}) if self._run.membership else {}
         if not arrays:  # without its center, the method begins anew
             elastic = {name: elastic[name] for name in ("run_id", "method/model_version") if name in elastic}

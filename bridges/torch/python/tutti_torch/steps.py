@@ -42,7 +42,7 @@ class Meeting(enum.Enum):
     COMMON_MODEL = "common_model()"
     STATE = "state_dict()"
     FINISH = "finish()"
-    RESTART = "a restart from loaded weights"
+    RESTART = "restart(), or the first step after load_state_dict()"
 
 
 class Steps:

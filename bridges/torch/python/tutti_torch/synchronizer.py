@@ -189,6 +189,22 @@ class Synchronizer:
         """
         return self._lifecycle.common_model()
 
+    def restart(self) -> None:
+        """Continues training from the weights that are now in the model. Meets the other ranks.
+
+        Call it after loading or overwriting weights in the middle of a run, as after a loss spike.
+        All replicas get the model of replica 0. The outer momentum, residuals and an exchange in
+        flight are discarded; the step, the optimizer and the scheduler stay as they are.
+
+        Loads before the first step, just before `finish()`, or together with `load_state_dict()`
+        need no restart.
+
+        Raises:
+            RuntimeError: If this process has joined an elastic run.
+        """
+        self._steps.require_training("restart()")
+        self._lifecycle.restart()
+
     def finish(self) -> None:
         """Ends training: meets the other ranks, leaves the mean of the replicas on all of them, and removes the hooks."""
         if self._steps.phase is not Phase.FINISHED:
@@ -238,8 +254,8 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
     """Trains a model across ranks with a synchronization method. From now on, `optimizer.step()` exchanges what the method needs.
 
     Collective. It changes no weight: the run starts at the first forward pass in training, or else at the first step. Ranks wait
-    for each other there, and all replicas receive the model of replica 0. So a checkpoint may be loaded before or after this call. If all ranks
-    load other weights later, the run starts again from those. After the last step, call `Synchronizer.finish()` on every rank, or use the
+    for each other there, and all replicas receive the model of replica 0. So a checkpoint may be loaded before or after this call. A later
+    load needs `Synchronizer.restart()`. After the last step, call `Synchronizer.finish()` on every rank, or use the
     result in a `with` statement.
 
     Args:
