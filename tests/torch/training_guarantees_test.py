@@ -105,6 +105,19 @@ def restart(group, width):
     require_mean(-model.weight.detach(), width)
 
 
+def first_step_of_epoch(group, width):
+    model = create(width)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    sync = tutti_torch.synchronize(model, optimizer, "local:period=9:pace=auto", across=group)
+    for _ in sync.batches([0]):
+        backward(model, width)
+        yield
+        optimizer.step()
+        yield
+    sync.finish()
+    require_mean(-model.weight.detach(), width)
+
+
 def skip_codec(group, width):
     model = nn.ModuleList([create(width), create(width)])
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
@@ -169,6 +182,7 @@ ROWS = {
     "state_dict that meets": functools.partial(synchronize, method="local:period=9:pace=auto", call=tutti_torch.Synchronizer.state_dict),
     "first forward pass": functools.partial(start, resumes=False),
     "first forward pass after load_state_dict": functools.partial(start, resumes=True),
+    "step that agrees on the end of an epoch": first_step_of_epoch,
     "restart": restart,
     "backward with HSDP": functools.partial(hsdp, compresses=False),
     "backward with compress() and HSDP": functools.partial(hsdp, compresses=True),

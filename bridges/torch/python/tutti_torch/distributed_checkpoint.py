@@ -14,7 +14,7 @@ import weakref
 
 from .loads import note_load_in_place
 
-_OPTIONAL = re.compile(r"(^|\.)(replica \d+|outer optimizer)\.")  # the keys of state.py that a checkpoint may lack
+_OPTIONAL = re.compile(r"(^|\.)(replica \d+|outer optimizer)\.|(^|\.)loader positions$")  # the keys of state.py that a checkpoint may lack
 _differing = weakref.WeakSet()  # optimizers whose state differs between replicas; it still does after finish()
 
 

@@ -34,6 +34,7 @@ class Lifecycle:
         # Rounds, skipped steps and measurements must not begin while the program evaluates or saves, so they wait for a forward pass.
         self._is_lazy = run.steps_differ or run.depends_on_time
         self._forward_hooks, self._common = [], None
+        self._has_left_loop = False  # whether the program has left batches() before its end
         loads.attach(self._before_load, state.after_load_of_model)
         self.watch_forward()
 
@@ -46,6 +47,7 @@ class Lifecycle:
         with contextlib.suppress(RuntimeError):  # a closed group has ended the engine
             self._run.last_step = self._run.step()
         self._stop_watching_forward()
+        self._state.positions.load({})  # ends the workers of a loader
         self._checks.remove()
         self._loads.remove()
 
@@ -89,6 +91,8 @@ class Lifecycle:
         self._steps.request, self._steps.phase = None, Phase.JOINING if self._run.membership else Phase.MET
         self._checks.after_start()
         self._loads.remember()
+        if self._run.membership and self._run.traits.skips_steps:
+            self._steps.join()
 
     def open_request(self, has_computed=False):
         """Asks for the next gradient if that has not been done. Steps for other ranks must not touch what backward has added up."""
@@ -123,6 +127,7 @@ class Lifecycle:
             return
         self._start_if_due()
         self._steps.meet(reason)
+        self._has_left_loop = False
 
     def _resume(self):
         """Goes on after the ranks have met."""
@@ -133,23 +138,47 @@ class Lifecycle:
 
     def batches(self, loader, until):
         self._require_no_load()  # a slow rank may reach the next exchange without a step
-        if self._steps.request and (self._run.steps_differ or self._run.step() >= until):
+        run = self._run
+        steps = self._steps
+        must_meet = steps.request and (run.steps_differ or run.step() >= until)
+        if must_meet or self._has_left_loop:
             self._meet(Meeting.BATCHES)
         self._start_if_due()
-        iterator, end = iter(loader), object()
-        self._steps.until, self._steps.is_in_batches = until, True
+        iterator = self._state.positions.one_pass(loader) if run.steps_differ else iter(loader)
+        steps.begin_epoch(loader, until)
         try:
-            while self._steps.request or self._steps.advance():
-                batch = next(iterator, end)
-                if not (self._run.site.has_batch(batch is not end) if self._run.site else batch is not end):
-                    self._meet(Meeting.BATCHES)
-                    break
-                yield batch
+            yield from self._take_batches(iterator, until)
+            steps.epoch.close()
         finally:
-            self._steps.is_in_batches = False
-            if not self._steps.request or self._run.traits.is_lockstep:  # rounds that have begun keep their end
-                self._steps.until = FOREVER
+            steps.is_in_batches = False
+            # At the end of an epoch no request is open, but other ranks may have left earlier.
+            self._has_left_loop = steps.epoch.is_over and run.step() < until
+            if not steps.request or run.traits.is_lockstep:  # rounds that have begun keep their end
+                steps.until = FOREVER
         self._resume()
+
+    def _take_batches(self, iterator, until):
+        run = self._run
+        steps = self._steps
+        epoch = steps.epoch
+        end = object()
+        while True:
+            # After the end of an epoch, a request could skip steps. So a batch must come first.
+            if not steps.request and not epoch.is_over:
+                steps.advance()
+            if not steps.request and (not epoch.is_over or run.step() >= until):
+                return
+            batch = next(iterator, end) if epoch.wants_batch() else end
+            if not (run.site.has_batch(batch is not end) if run.site else batch is not end):
+                self._meet(Meeting.BATCHES)
+                return
+            if not steps.request and not steps.advance():
+                return
+            step = run.step()
+            epoch.count_batch()
+            yield batch
+            if run.step() != step:
+                epoch.count_step()
 
     @contextlib.contextmanager
     def common_model(self):

@@ -16,6 +16,7 @@ A run resumes *exactly* if every rank has its part, from the same layout and ste
 program has loaded it, and from the outer optimizer.
 
 A site is a single replica, so the program's own checkpoint has its weights. Only its leader has "run" and "outer optimizer", as whole tensors.
+If steps differ, all its ranks have "loader positions", which other replicas keep under "rank R".
 """
 import collections
 import contextlib
@@ -28,6 +29,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from . import distributed_checkpoint, engine, optimizers
+from .epochs import Positions
 from .groups import assign, is_dtensor, local
 from .replica import copy_to_host, flat
 from .values import short_hash
@@ -72,6 +74,7 @@ class State:
     def __init__(self, run):
         self._run, self._replica, self._parallelism = run, run.replica, run.parallelism
         self.pending = None
+        self.positions = Positions()
         self._is_follower = bool(run.site) and not run.site.is_leader
         self._is_model_newer = False  # whether the program has loaded weights after it
         self._loaded_common_model = {}  # if this rank's weights have replaced that
@@ -101,7 +104,11 @@ class State:
         state = self._save(has_method_state and not self._is_follower, with_replica and not self._run.site)
         if self._run.site:
             state.pop(self._own_key, None)
-        return {key: state[key] for key in ("step", "scheduler")} if self._is_follower else state
+        if self._is_follower:
+            state = {key: state[key] for key in ("step", "scheduler")}
+        if self._run.site and self._run.steps_differ:
+            state["loader positions"] = (self.positions.save(),)
+        return state
 
     def _save(self, has_method_state, with_replica):
         if self.pending:
@@ -168,6 +175,7 @@ class State:
         samples = [replica.sample(), *(sample for step, sample in filter(None, [self._run.evaluated]) if step == state["step"])]
         rest = {"step": state["step"], "run": state["run"], "engine": entries, "samples": _copied(samples), "optimizers": None,
                 "buffers": replica.snapshot([name for name in replica.changed_names() if name not in replica.trained])}
+        rest["loader positions"] = self.positions.save()
         own[self._rank_key] = (rest,)
         if self._run.engine.are_replicas_identical() and self._run.traits.is_lockstep and not self._run.traits.averages_parameters:
             return own  # the program's own checkpoint has the weights and the optimizer of all
@@ -205,6 +213,9 @@ class State:
                              "without it")
         self.pending = {"outer optimizer": {}, **state, "step": int(state["step"])}
         self._is_model_newer, self._loaded_common_model = False, {}
+        own = self._own_part()
+        [positions_of_site] = state.get("loader positions", [{}])
+        self.positions.load(own["loader positions"] if own else positions_of_site)
         self._write_weights()
 
     def before_load_of_model(self):

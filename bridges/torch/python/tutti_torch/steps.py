@@ -11,6 +11,7 @@ import enum
 import torch
 
 from . import optimizers
+from .epochs import Epoch
 from .run import FOREVER
 
 
@@ -52,6 +53,8 @@ class Steps:
         self._run, self._replica, self._gradients, self._checks, self._loads = run, run.replica, gradients, checks, loads
         self.phase, self.request = Phase.WAITING, None
         self.until, self.is_in_batches = FOREVER, False  # the step at which the ranks meet, and whether batches() has set it
+        self.epoch = Epoch(run)
+        self._joined_at = None  # the step of an elastic run, until the first step or epoch
         self.stepped = set()  # the optimizers that have taken the current step
         self.takes_own_step = False  # whether advance() is calling the optimizers
         self._steps_without_data = self._drops = self._exchanges = 0
@@ -61,10 +64,19 @@ class Steps:
             raise RuntimeError(f"synchronize: {call} {'inside common_model()' if self.phase is Phase.COMMON else 'after the run has ended'}")
 
     def _next(self, has_data=True):
+        """Gets the next request. Of the pauses of an epoch, the program notices only the last."""
+        while not self._next_before_pause(has_data) and self._run.step() >= self.epoch.pause:
+            self.epoch.pass_pause()
+            ends_loop = self.epoch.is_over and self.is_in_batches and has_data
+            if ends_loop or self._run.step() >= self.until:
+                break
+        return self.request
+
+    def _next_before_pause(self, has_data):
         run = self._run
         if run.membership:  # if the call raises an error, the process is in no generation
             self.request, self.phase = None, Phase.JOINING
-        until = min(self.until + run.extra_exchanges, FOREVER)
+        until = min(min(self.until, self.epoch.pause) + run.extra_exchanges, FOREVER)
         self.request = run.change_model(run.engine.next if has_data else run.engine.next_without_data, until)
         self._follow_request()
         if run.membership:
@@ -74,6 +86,7 @@ class Steps:
         return self.request
 
     def _follow_statistics(self, now):
+        self.epoch.note_pace(now.pace)
         if now.drops != self._drops:
             for optimizer in self._replica.optimizers:
                 optimizers.clear(optimizer, self._run.parallelism.sharers)
@@ -87,8 +100,23 @@ class Steps:
     def _follow_schedule(self):
         self._run.schedule.follow(self.request.step - self._run.extra_exchanges if self.request else self._run.step())
 
+    def join(self):
+        """Joins an elastic run without a request, for which a slow member would skip steps."""
+        self.until = self._run.step()
+        self.advance()
+        self.phase = Phase.JOINING
+        self._joined_at = self._run.step()
+
+    def begin_epoch(self, loader, until):
+        self.until = until
+        self.is_in_batches = True
+        first_step = self._run.step() if self._joined_at is None else self._joined_at
+        self._joined_at = None
+        self.epoch.begin(loader, first_step, until)
+
     def submit_gradient(self):
         """Completes the request for a gradient. Returns whether an optimizer step with a common gradient follows."""
+        self._joined_at = None
         self._next()
         self._checks.after_exchange_of_gradients()
         if self._run.membership and self.phase is not Phase.UPDATING:

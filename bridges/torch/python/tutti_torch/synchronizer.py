@@ -168,9 +168,16 @@ class Synchronizer:
         return {name: getattr(now, name) for name in names} | {"seconds": self._run.seconds}
 
     def batches(self, loader: Iterable[_Batch], until: int | None = None) -> Iterator[_Batch]:
-        """Yields batches until the run has completed `until` steps or all ranks are out of data, then meets the other ranks.
+        """Yields the batches of one epoch, at most until the run has completed `until` steps. Then
+        it meets the other ranks.
 
-        Fast ranks take more batches than slow ones if the method allows it. Pass an iterator to pick up where the last call stopped.
+        An epoch has as many steps as with DDP: those of the longest loader, or with a membership
+        of this member's loader. A rank that skips steps gets fewer batches. If a loader has no
+        length, the epoch lasts until all ranks are out of data.
+
+        If `steps_differ`, the next call goes on where this rank has stopped, and wraps around at
+        the loader's end. That also holds for a new loader of the same length, and `state_dict()`
+        has the position. With other methods, pass an iterator to go on after `until`.
         """
         self._steps.require_training("batches()")
         until = FOREVER if until is None else operator.index(until)
