@@ -408,6 +408,26 @@ def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path,
     assert survivor == newcomer
 
 
+def test_the_epochs_of_a_slow_trainer_end_with_the_schedule(tmp_path):
+    def body(rank):
+        class Watch(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, optimizer=None, **_):
+                rates[callback.sync.step] = optimizer.param_groups[0]["lr"]
+
+        rates = {}
+        members = tutti_torch.Membership(tmp_path / "store", min_ranks=2)
+        callback = tutti_torch.trainer_callback("local:period=4:pace=1,0.34", across=members)
+        settings = transformers.TrainingArguments(
+            tmp_path / str(rank), num_train_epochs=3, learning_rate=0.012, save_strategy="no",
+            use_cpu=True, disable_tqdm=True, report_to=[])
+        samples = [{"input_ids": row, "labels": row} for row in ROWS[:32]]
+        Trainer(gpt(), settings, train_dataset=samples, callbacks=[callback, Watch()]).train()
+        assert rates == pytest.approx({step: 0.001 * (12 - step) for step in rates})
+        assert callback.sync.step == 12
+        return sorted(rates)
+    assert sorted(run_ranks(2, body, join=lambda *_: None)) == [list(range(12)), [2, 5, 8, 11]]
+
+
 def test_a_scheduler_of_lightning_does_not_count_the_steps_that_a_scaler_skips(tmp_path):
     class Module(lightning.LightningModule):
         def __init__(self):

@@ -34,6 +34,8 @@ class _Training:
             self.sync._leave()
             raise ValueError(f"{framework} has collectives of its own between steps, so it needs a method whose ranks take the same steps: "
                              f"bsp, local without pace, auto:pace=off, selsync, easgd or gossip:wait=on, but not {self._run.method!r}")
+        if self.sync.steps_differ:
+            self.sync._steps.skip_no_further_than(last_step)
         if first_step > 0 and not saved and not self.is_bulk_synchronous:
             warnings.warn("tutti: the checkpoint has no state of tutti, so all replicas go on from its model, and the method's state begins "
                           "anew", stacklevel=2)

@@ -178,7 +178,9 @@ class Positions:
 
     def _remember(self, stream: _Stream, length: int) -> None:
         # A loader with a state, such as torchdata's, restores its own position.
-        if length == _NO_LENGTH or hasattr(stream.loader, "load_state_dict"):
+        has_state = hasattr(stream.loader, "load_state_dict")
+        has_state = getattr(stream.loader, "use_stateful_dataloader", has_state)  # of Accelerate
+        if length == _NO_LENGTH or has_state:
             return
         self._by_length[length] = stream.position % length
         if hasattr(stream.loader, "__weakref__"):

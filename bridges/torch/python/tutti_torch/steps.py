@@ -102,10 +102,16 @@ class Steps:
 
     def join(self):
         """Joins an elastic run without a request, for which a slow member would skip steps."""
+        until = self.until
         self.until = self._run.step()
         self.advance()
+        self.until = until
         self.phase = Phase.JOINING
         self._joined_at = self._run.step()
+
+    def skip_no_further_than(self, step):
+        """For a loop without batches(), whose slow rank would skip steps beyond the schedule."""
+        self.until = step
 
     def begin_epoch(self, loader, until):
         self.until = until
