@@ -218,6 +218,7 @@ class Program:
             self.record.present -= set(range(self.sync.step, until))
 
         self.record.present |= set(range(self.sync.step, until))
+        list(self.sync.batches([], self.sync.step))  # a loaded state takes effect here
         before = self.sync.statistics()["exchanges"]
         for _ in self.sync.batches(loader(), until):
             self.take_step()
