@@ -144,8 +144,8 @@ struct SyncTraits {
 ///
 /// **Steps.** A step of the run is one batch for each rank. In methods that do not wait for slow ranks, fast
 /// ranks take more of these batches, so Request::step can repeat or jump. A rank with a pace below 1 gets no
-/// request for the steps that it skips, so Request::step and Request::batch jump, and it leaves those batches
-/// out. Evaluate and save at the steps that you pass to next(), not at those with `step % n == 0`.
+/// request for the steps that it skips, so Request::step jumps, while Request::batch goes through all of its
+/// data. Evaluate and save at the steps that you pass to next(), not at those with `step % n == 0`.
 ///
 /// **Center.** Methods with local steps keep the last model that all ranks had in common, the *center*. A
 /// replica's *change* is its difference from the center: the negative of DiLoCo's pseudo-gradient.

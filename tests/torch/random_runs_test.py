@@ -226,6 +226,8 @@ class Program:
 
     def finish(self):
         self.sync.finish()
+        counts = self.sync.statistics()
+        assert counts["exchanges"] == counts["exchanges_due"]
         self.record.values = values_of(self.model).tolist()
         return self.record
 

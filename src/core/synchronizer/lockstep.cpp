@@ -81,7 +81,8 @@ std::uint64_t LockstepStepper::next_announced_step(std::uint64_t until) const {
 
 void LockstepStepper::skip_to(std::uint64_t step) {
   if (step > run_.step) mark_replicas_different();
-  run_.batch = run_.step = step;
+  run_.batch += step - run_.step;
+  run_.step = step;
 }
 
 void LockstepStepper::meet() {

@@ -38,8 +38,11 @@ class ParameterStepper final : public LockstepStepper {
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!open_step(until, has_data)) return {};
-    if (has_data && methods::takes_step(run_.statistics.pace, run_.step))
-      return gradient_request(policy_.vote != nullptr);
+    if (has_data && methods::takes_step(run_.statistics.pace, run_.step)) {
+      Request request = gradient_request(policy_.vote != nullptr);
+      request.batch = run_.batch;
+      return request;
+    }
     if (has_data) own_steps_.last_with_data = run_.step + 1;
     after_update(until);
     return {};
@@ -58,11 +61,13 @@ class ParameterStepper final : public LockstepStepper {
   void after_update(std::uint64_t until) override {
     const bool is_last = run_.step + 1 == until;
     mark_replicas_different();
+    // A slow rank keeps the batch of a step that it skips, or it might skip the same ones in every epoch.
+    if (has_stepped_ || !has_data_) ++run_.batch;
     if (std::exchange(has_stepped_, false) && changes_) changes_->adapt_first_steps();
     // Count the step before any collective. After a failure, the next generation would otherwise repeat a
     // step that the replica already has.
     const bool merges = is_merge_due();
-    run_.batch = ++run_.step;
+    ++run_.step;
     if (has_exchange_) run_.exchanges.add_due(run_.step);
     if (merges) changes_->merge();
 
@@ -147,13 +152,13 @@ class ParameterStepper final : public LockstepStepper {
     // The mean batch of other members means nothing in a new generation.
     if (!run_.is_elastic)
       own_steps_.batch = static_cast<float>(state.find_real("relative_batch").value_or(0));
-    last_exchange_ = state.find_integer("last_exchange").value_or(0);
-    if (run_.is_elastic) {
-      own_absences() = absences_in(state);
-      if (!state.contains("last_exchange"))
-        last_exchange_ =
-            state.contains(methods::center_name) ? last_scheduled(policy_, 0, run_.step) : run_.step;
-    }
+    if (const std::optional<std::uint64_t> saved = state.find_integer("last_exchange"))
+      last_exchange_ = *saved;
+    else if (run_.is_elastic && state.contains(methods::center_name))
+      last_exchange_ = last_scheduled(policy_, 0, run_.step);
+    else if (!run_.is_elastic && run_.replicas == Replicas::parameters_differ)
+      last_exchange_ = 0;  // each replica has steps of its own, even if it takes no more
+    if (run_.is_elastic) own_absences() = absences_in(state);
     run_.check([&] {
       check_.restore(state);
       if (changes_) changes_->restore(state);

@@ -41,7 +41,7 @@ std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, s
   Values velocity(model_size);
   for (std::uint64_t step = 1; step <= steps; ++step) {
     for (std::size_t r = 0; r < w.size(); ++r) {
-      if (step % every[r] == 0) descend(w[r], static_cast<Rank>(r), step - 1);
+      if (step % every[r] == 0) descend(w[r], static_cast<Rank>(r), step / every[r] - 1);
     }
     if (step % period == 0) sent = w;
     if (step < period + delay || (step - delay) % period != 0) continue;
@@ -138,7 +138,7 @@ TEST_CASE("automatic outer momentum and own pace follow their formulas") {
 
 TEST_CASE("slow ranks that go on alone take their own steps at full length") {
   Values alone(model_size);
-  for (std::uint64_t step = 3; step < 40; step += 4) descend(alone, 1, step);
+  for (std::uint64_t batch = 0; batch < 10; ++batch) descend(alone, 1, batch);
   const auto models = on_ranks(2, [](Communicator& world) {
     Program program(world, {.method = "local:period=8:pace=1,0.25"});
     program.train_batches(world.rank() == 0 ? 0 : 1000, 40);

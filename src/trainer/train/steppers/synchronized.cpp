@@ -228,14 +228,16 @@ class SynchronizedStepper final : public TrainingStepper {
 
   void compute_gradient(const Synchronizer::Request& request) {
     Replica& replica = context_.replica;
+    // A slow rank stays in the epoch of the others. Epochs are shuffled, so it skips other samples in each.
+    const std::uint64_t number = skips_steps_ ? request.step : request.batch;
     if (elastic_) replica.set_rank(elastic_->members.rank(), elastic_->members.size());
     const ModelExecutor::Batch batch =
-        replica.batch(request.batch, [this](Seconds time) { return sync_.is_late(time.count()); });
+        replica.batch(number, [this](Seconds time) { return sync_.is_late(time.count()); });
     if (elastic_) replica.set_rank(0, 1);  // a test uses all of its data
     if (sync_.is_late()) return;
     // Gradients are divided by the number of samples of all ranks. So parts of unequal size add up to the
     // mean.
-    const std::size_t samples = replica.samples_in_batch(request.batch);
+    const std::size_t samples = replica.samples_in_batch(number);
     sync_.set_batch_size(batch.samples, samples);
     try {
       replica.executor().forward_backward(batch, 1.0F / static_cast<float>(samples), sync_.gradients(),
@@ -282,6 +284,7 @@ class SynchronizedStepper final : public TrainingStepper {
   StepContext context_;
   std::optional<ElasticClient> elastic_;
   Synchronizer sync_;
+  bool skips_steps_ = sync_.traits().skips_steps;
   std::uint64_t generation_ = 0;
   std::optional<State> final_state_;  ///< after finish(), which ends the Synchronizer
   std::optional<Synchronizer::Request> request_;

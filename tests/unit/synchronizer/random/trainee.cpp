@@ -52,7 +52,7 @@ SyncOptions Trainee::options() const {
 std::optional<Synchronizer::Request> Trainee::next(Synchronizer& sync, std::uint64_t until) {
   if (has_data_) {
     const std::optional<Synchronizer::Request> request = sync.next(until);
-    has_data_ = !request || !request->wants_gradient || request->batch < data_.end;
+    has_data_ = !request || !request->wants_gradient || request->step < data_.end;
     if (has_data_) return request;
   }
   return sync.next_without_data(until);
@@ -64,7 +64,7 @@ void Trainee::answer(Synchronizer& sync, const Synchronizer::Request& request, R
     std::memset(gradient_.data(), 0, gradient_.size() * sizeof(float));
     for (std::size_t i = 0; i < trained_weights; ++i)
       gradient_[i * stride_] =
-          static_cast<float>(trial_.gradient(data_, request.batch, i, static_cast<double>(weight(i))) /
+          static_cast<float>(trial_.gradient(data_, request.step, i, static_cast<double>(weight(i))) /
                              (trial_.sums ? ranks : 1));
     copy(sync.gradients().data(), gradient_);
     host_.back() = 0.99F * host_.back() + gradient_[stride_];
