@@ -469,8 +469,8 @@ def test_a_slow_member_is_named_and_the_summary_counts_the_exchanges(tmp_path):
     """Rank 1 would need 10 s for a period, and the other waits for only 1 s."""
     with Run(tmp_path, variables={"TUTTI_TIMEOUT": "1"}) as run:
         run.command = train("--elastic", "--output-dir", "run", "--steps", 300, "--min-ranks", 2,
-                            "--sync", "local:period=100", "--stragglers", "0.5ms:persistent=1x200")
-        assert run.add().add().wait() == [0, 0], run.log
+                            "--sync", "local:period=100")
+        assert run.add().add("--stragglers", "100ms").wait() == [0, 0], run.log
         warning = r"after step (\d+) was dropped, and is repeated: rank 1 \(.*pid.* steps behind .* pace=auto"
         assert re.findall(warning, run.log) == ["100", "200", "300"], run.log
         assert re.search(r"exchanges +3 due, 3 made, [3-9] dropped", run.log), run.log

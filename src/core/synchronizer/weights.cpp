@@ -70,7 +70,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
   // replace those.
   const float full_presence = lacks_steps ? longest_presence : 1;
   std::ranges::sort(norms);
-  const double full_norm = static_cast<double>(norms[norms.size() / 2]) / 2;
+  const auto full_norm = static_cast<double>(norms[norms.size() / 2]);
   Weights weights{.ranks = static_cast<Rank>(norms.size())};
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
     const Report& report = reports[rank];

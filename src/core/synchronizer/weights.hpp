@@ -46,8 +46,8 @@ void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::
 struct Weights {
   Rank ranks = 0;       ///< those of them that have had data
   double replicas = 0;  ///< how many of them have taken an average step
-  /// The denominator of the formula. A rank without data counts as long as its codec has left something to
-  /// send.
+  /// The denominator of the formula. A rank without data counts by the size of what its codec has left to
+  /// send, relative to the median change.
   double divisor = 0;
 };
 

@@ -246,8 +246,9 @@ void check_progress(const Trial& trial, const Vector& model, bool has_all_steps)
   }
   // Outer optimizers, paces and stale gradients change the distance on purpose.
   const bool is_plain = has_all_steps && trial.has_schedule() && !trial.has("outer") && !trial.has("pace");
+  const double longest = trial.has("bmuf") ? 6 : 3;  // its momentum of 0.5 doubles the steps
   const double distance = distance_of(trial, model);
-  base::require(is_plain ? std::abs(distance - 1) < slack_of(trial) : distance > 0.2 && distance < 3,
+  base::require(is_plain ? std::abs(distance - 1) < slack_of(trial) : distance > 0.2 && distance < longest,
                 "a constant gradient has moved the model by {:.5f} of its steps", distance);
 }
 
