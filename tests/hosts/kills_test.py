@@ -114,8 +114,10 @@ class Run:
             # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may hang after all ranks have exited.
             wait_until(lambda: not ranks_in(self.folder), self.log, 30)
             self.kill_all()
-            for session_folder in self.folder.glob("*/ompi.*"):  # which mpirun would have removed
-                shutil.rmtree(session_folder, ignore_errors=True)
+            # mpirun would have removed the empty files that mark the use of MPI (launcher.cpp).
+            for mark in self.folder.glob("*/ompi.*/**/tutti-[0-9]*-[0-9]*"):
+                assert mark.stat().st_size == 0
+                mark.unlink()
             return
         # With recovery, the status of mpirun is always 0.
         assert self.job.status(30) != 0 or self.recovery or self.has_summary(), self.log()

@@ -80,7 +80,8 @@ def test_a_rank_can_run_several_programs(library):
     output = run(*mpirun(2, library), "sh", "-c", '"$0" info && "$0" info', TUTTI)
     # Open MPI 5 lets a second process of the same rank call MPI_Init. With other libraries, that process falls back to TCP.
     found = re.findall(r"^(?:ranks|transport) +(\w+)", output, re.MULTILINE)
-    assert found == ["2", "MPI", "2", "TCP"] or (library == "openmpi" and found == ["2", "MPI", "2", "MPI"])
+    version = re.search(r"\(Open MPI\) (\d+)", run(mpirun(2, library)[0], "--version"))
+    assert found == ["2", "MPI", "2", "MPI" if version and int(version[1]) >= 5 else "TCP"]
 
 
 def test_a_command_in_the_terminal_of_a_step_is_a_single_process():
