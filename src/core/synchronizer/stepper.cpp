@@ -56,6 +56,9 @@ void Run::check(const std::function<void()>& body) const {
 void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
   world.allreduce(values, op, sum_of(name, workspace()));
   await_gpu_collectives(world, workspace());
+  // On a slow link, the last bytes stay in the socket for seconds. If this member exited meanwhile, the
+  // others would lose the whole sum.
+  if (is_elastic && values.size_bytes() >= collectives::large_call_bytes) world.barrier();
 }
 
 std::string_view Run::algorithm() const {
