@@ -4,6 +4,7 @@
 #include <exception>
 #include <map>
 #include <optional>
+#include <span>
 #include <thread>
 #include <utility>
 #include <vector>
@@ -56,7 +57,8 @@ class NcclTask final : public Task {
   NcclTask(Gpu& gpu, BackendContext& communicator, NcclGroup* group, const Call& call, CommandList commands,
            std::shared_ptr<Events> events)
       : gpu_(gpu),
-        detector_(communicator.detector()),
+        communicator_(communicator),
+        bytes_(call.bytes()),
         group_(group),
         kind_(kind_of(call)),
         commands_(std::move(commands)),
@@ -83,7 +85,7 @@ class NcclTask final : public Task {
     if (!uses_stream_) {
       // An earlier call may have failed before its launch on this rank only. NCCL would then match this call
       // with the peers' earlier one.
-      if (detector_.has_failed() || !slot_.try_begin()) return status;
+      if (communicator_.detector().has_failed() || !slot_.try_begin()) return status;
       uses_stream_ = true;
       api.wait(stream, events_->inputs_ready.get());
     }
@@ -109,7 +111,9 @@ class NcclTask final : public Task {
   bool has_checked_peers() const override { return false; }
 
   void check(Seconds /*idle*/) override {
-    if (uses_stream_ && group_ != nullptr) group_->is_ready();
+    if (!uses_stream_ || group_ == nullptr) return;
+    group_->is_ready();
+    communicator_.presume_progress(bytes_);
   }
 
   void cancel(const std::string& reason) noexcept override {
@@ -132,7 +136,8 @@ class NcclTask final : public Task {
   }
 
   Gpu& gpu_;
-  const collectives::FailureDetector& detector_;
+  BackendContext& communicator_;
+  std::size_t bytes_;
   NcclGroup* group_;
   std::uint64_t kind_;
   std::thread::id caller_ = std::this_thread::get_id();
@@ -221,6 +226,15 @@ class MessageTask final : public Task {
     api.record(events_->finished.get(), stream());
     events_->is_enqueued = true;
     return Status::progressed;
+  }
+
+  double fraction_done() const override {
+    const auto& all = commands_.commands();
+    const auto is_round = [](const Command& command) { return std::holds_alternative<Round>(command); };
+    const auto rounds = static_cast<double>(std::ranges::count_if(all, is_round));
+    if (rounds == 0) return Task::fraction_done();
+    const auto completed = static_cast<double>(std::ranges::count_if(std::span(all).first(next_), is_round));
+    return (completed + (messages_ ? messages_->fraction_done() : 0)) / rounds;
   }
 
   std::string waiting_for() const override {
@@ -354,6 +368,8 @@ class DeviceTask final : public Task {
     const Status status = work_->advance();
     return was_in_barrier && status == Status::waiting ? Status::progressed : status;
   }
+
+  double fraction_done() const override { return arrival_ ? 0 : work_->fraction_done(); }
 
   std::string waiting_for() const override { return work_ ? work_->waiting_for() : "has failed"; }
 

@@ -6,6 +6,8 @@
 #include <cmath>
 #include <utility>
 
+#include "base/transfer_report.hpp"
+
 namespace tutti::tools {
 namespace {
 
@@ -99,7 +101,7 @@ std::string ProgressMeter::bar(std::size_t columns) const {
     text = fmt::format("[{}{}] ", std::string(full, '#'), std::string(cells - full, '.'));
   }
   text += figures;
-  const std::string time = left ? fmt::format("  {} to go", duration_text(*left)) : "";
+  const std::string time = left ? fmt::format("  {} to go", base::duration_text(*left)) : "";
   if (text.size() + time.size() <= columns) text += time;
   text.resize(columns, ' ');
   return text;
@@ -109,22 +111,8 @@ std::string ProgressMeter::log_line() const {
   std::string text = fmt::format("{}progress {} %", prefix_, percent(latest_.done, total_));
   if (!unit_.empty()) text += fmt::format(", {} of {} {}", latest_.done, total_, unit_);
   if (const std::optional<Seconds> left = time_to_go())
-    text += fmt::format(", {} to go", duration_text(*left));
+    text += fmt::format(", {} to go", base::duration_text(*left));
   return text + "\n";
-}
-
-std::string duration_text(Seconds duration) {
-  const double seconds = std::ceil(duration.count());
-  const double minutes = std::ceil(seconds / 60);
-  const double hours = std::ceil(minutes / 60);
-  const auto in_two_units = [](double count, double ratio, std::string_view large, std::string_view small) {
-    return fmt::format("{:.0f} {} {:.0f} {}", std::floor(count / ratio), large, std::fmod(count, ratio),
-                       small);
-  };
-  if (seconds < 60) return fmt::format("{:.0f} s", seconds);
-  if (seconds < 3600) return in_two_units(seconds, 60, "min", "s");
-  if (minutes < 24 * 60) return in_two_units(minutes, 60, "h", "min");
-  return in_two_units(hours, 24, "d", "h");
 }
 
 }  // namespace tutti::tools

@@ -73,7 +73,4 @@ class ProgressMeter : private base::NonCopyable {
   bool has_bar_ = false;  ///< whether the bar is on the terminal now
 };
 
-/// Rounds up and formats, as in "45 s", "3 min 20 s", "2 h 5 min" or "3 d 4 h".
-std::string duration_text(Seconds duration);
-
 }  // namespace tutti::tools

@@ -518,6 +518,24 @@ def test_the_time_limit_of_the_group_applies(method):
     assert run_ranks(2, body)[1]
 
 
+def test_an_exchange_may_take_longer_than_the_time_limit():
+    def body(rank):
+        model = torch.nn.Linear(1024, 1024, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 1)
+        sync = synchronize(model, optimizer, "local:period=2")
+        for _ in range(2):
+            optimizer.zero_grad()
+            model(torch.full([1024], rank + 1.0)).sum().backward()
+            optimizer.step()
+            set_timeout(distributed.group.WORLD, 2)
+        sync.finish()
+        return model.weight.unique().tolist()
+
+    slow_link = {"TUTTI_EMULATE_LINK": "10mbit,1ms"}  # 3.5 s for the model
+    assert run_ranks(2, body, slow_link) == [[-3], [-3]]
+
+
 def test_the_example_of_the_readme():
     example = ROOT / "examples/pytorch/synchronize.py"
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", example]

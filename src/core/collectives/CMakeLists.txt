@@ -2,7 +2,7 @@
 tutti_layer(collectives SOURCES
   call.cpp communicator/communicator.cpp communicator/state.cpp selector.cpp signature.cpp shm/backend.cpp shm/group.cpp shm/short_call.cpp
   agreement.cpp backend_context.cpp choice.cpp failure_detector.cpp mailbox.cpp messages.cpp progress_engine.cpp task_operation.cpp topology.cpp
-  traced_call.cpp tuning_profile.cpp unseen_failure.cpp
+  progress_monitor.cpp traced_call.cpp tuning_profile.cpp unseen_failure.cpp
   communicator/blocks.cpp communicator/broadcast_state.cpp communicator/common_errors.cpp communicator/layout.cpp communicator/send_receive.cpp
   hierarchical/backend.cpp hierarchical/blocks.cpp hierarchical/pipeline.cpp hierarchical/segments.cpp hierarchical/task.cpp
   mpi/backend.cpp

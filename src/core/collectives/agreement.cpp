@@ -27,6 +27,8 @@ class AgreedTask final : public Task {
     return progressed ? Status::progressed : Status::waiting;
   }
 
+  double fraction_done() const override { return task_ ? task_->fraction_done() : 1; }
+
   std::string waiting_for() const override {
     if (task_) return task_->waiting_for();
     return "waits until all ranks have made this call, and now for " + round_.awaited_peer();

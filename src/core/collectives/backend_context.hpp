@@ -1,6 +1,5 @@
 #pragma once
 
-#include <atomic>
 #include <cstdint>
 #include <memory>
 #include <string>
@@ -11,6 +10,7 @@
 #include "base/non_copyable.hpp"
 #include "collectives/backend.hpp"
 #include "collectives/failure_detector.hpp"
+#include "collectives/progress_monitor.hpp"
 #include "collectives/runtime.hpp"
 #include "collectives/selector.hpp"
 #include "collectives/signature.hpp"
@@ -38,7 +38,12 @@ class BackendContext : private base::NonCopyable {
   const Topology& topology() const { return topology_; }
 
   /// The timeout of operations that start now; 0 means none.
-  Seconds timeout() const { return *timeout_; }
+  Seconds timeout() const { return monitor_->timeout(); }
+
+  const std::shared_ptr<ProgressMonitor>& monitor() const { return monitor_; }
+
+  /// For Task::check() while another library transfers this many bytes, without showing its progress.
+  void presume_progress(std::size_t bytes);
 
   virtual const Selector& selector() const = 0;
 
@@ -64,12 +69,12 @@ class BackendContext : private base::NonCopyable {
       : runtime_(std::move(runtime)), transport_(std::move(transport)), detector_(*transport_, calls_) {}
 
   std::shared_ptr<const Runtime> runtime_;
-  /// Shared with the internal parts of this communicator. Any thread may read it.
-  std::shared_ptr<std::atomic<Seconds>> timeout_ =
-      std::make_shared<std::atomic<Seconds>>(runtime_->options.timeout);
   std::unique_ptr<transport::Transport> transport_;
   CallLog calls_;
   FailureDetector detector_;
+  /// Shared with the internal parts of this communicator.
+  std::shared_ptr<ProgressMonitor> monitor_ = std::make_shared<ProgressMonitor>(
+      runtime_->options.timeout, detector_, runtime_->progress->scheduler().now());
   Topology topology_ = topology_of(std::vector<std::int32_t>(static_cast<std::size_t>(size())));
 };
 

@@ -81,6 +81,9 @@ struct Call {
 
   std::size_t element_bytes() const { return size_of(type); }
 
+  /// The size of the values that the call carries, before any compression.
+  std::size_t bytes() const { return chunk_count.value_or(count) * element_bytes(); }
+
   /// The elements of a rank's block.
   std::size_t block_count(Rank rank) const {
     return counts.empty() ? count : counts[static_cast<std::size_t>(rank)];
@@ -135,6 +138,9 @@ class Operation : private base::NonCopyable {
   /// Describes the call and what it waits for, for error messages. Example: "operation #12, allreduce sum of
   /// 1024 f32 'w', on rank 0 (host, pid 4711): waits in round 2 of 4 for a message from rank 3".
   virtual std::string describe() const = 0;
+
+  /// Estimates how much of the data has been transferred, from 0 to 1.
+  virtual double fraction_done() const { return 0; }
 
   /// Continues the operation with a blocking call of MPI. Must be called without the progress lock if MPI
   /// accepts calls from several threads at the same time. advance() then completes the operation.

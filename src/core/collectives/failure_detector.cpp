@@ -21,6 +21,8 @@ constexpr Seconds time_to_answer{0.4};
 /// that it sent before its end may still arrive.
 constexpr Seconds time_for_last_messages{0.1};
 
+constexpr std::size_t max_unread_messages = 1000;
+
 /// Encodes a failure as the payload of a `closed` message. Format: ControlMessage::Kind as one decimal digit,
 /// followed by the error message.
 std::string encode_failure(const ControlMessage& failure) {
@@ -49,6 +51,7 @@ void throw_failure(ControlMessage::Kind kind, const std::string& text) {
     case ControlMessage::Kind::peer_lost:
     case ControlMessage::Kind::inquiry:
     case ControlMessage::Kind::answer:
+    case ControlMessage::Kind::heartbeat:
     case ControlMessage::Kind::closed: break;
   }
   throw NamedFailure<PeerLostError>(text);
@@ -58,20 +61,51 @@ void FailureDetector::throw_if_failed(const std::function<std::string()>& descri
   if (failure_) throw_failure(failure_->kind, fmt::format("{}; meanwhile {}", failure_->text, describe()));
 }
 
+void FailureDetector::send_heartbeat(Heartbeat heartbeat) noexcept {
+  for (Rank distance = 1; distance < transport_.size(); distance *= 2) {
+    transport_.send_control({.kind = ControlMessage::Kind::heartbeat,
+                             .sequence = heartbeat.number,
+                             .text = heartbeat.is_relayed ? "relayed" : "",
+                             .to = (transport_.rank() + distance) % transport_.size()});
+  }
+}
+
+std::vector<Heartbeat> FailureDetector::take_heartbeats() {
+  fetch_messages();
+  std::vector<Heartbeat> all;
+  for (const auto& [sender, heartbeat] : std::exchange(heartbeats_, {})) all.push_back(heartbeat);
+  return all;
+}
+
+void FailureDetector::fetch_messages() {
+  while (auto message = transport_.receive_control()) {
+    if (message->kind == ControlMessage::Kind::heartbeat) {
+      heartbeats_[message->from] = {.number = message->sequence, .is_relayed = !message->text.empty()};
+      continue;
+    }
+    // The slowest rank never waits, so its unread inquiries would pile up.
+    if (unread_.size() >= max_unread_messages)
+      std::erase_if(unread_, [](const auto& old) { return old.kind == ControlMessage::Kind::inquiry; });
+    unread_.push_back(std::move(*message));
+  }
+}
+
 void FailureDetector::receive_messages() {
-  while (const auto message = transport_.receive_control()) {
-    if (message->kind == ControlMessage::Kind::inquiry) {
-      note_absence(*message);
-      answer_inquiry(*message);
-    } else if (message->kind == ControlMessage::Kind::answer) {
-      note_absence(*message);
-    } else if (message->kind == ControlMessage::Kind::closed) {
-      closed_.emplace_back(message->from, message->sequence);
-      if (const auto failure = decode_failure(message->text)) note_failure(*failure);
+  fetch_messages();
+  while (!unread_.empty()) {
+    const ControlMessage message = std::move(unread_.front());
+    unread_.pop_front();
+    if (message.kind == ControlMessage::Kind::inquiry) {
+      note_absence(message);
+      answer_inquiry(message);
+    } else if (message.kind == ControlMessage::Kind::answer) {
+      note_absence(message);
+    } else if (message.kind == ControlMessage::Kind::closed) {
+      closed_.emplace_back(message.from, message.sequence);
+      if (const auto failure = decode_failure(message.text)) note_failure(*failure);
     } else {
-      note_failure(
-          {.kind = message->kind,
-           .text = fmt::format("{} reports: {}", transport_.describe(message->from), message->text)});
+      note_failure({.kind = message.kind,
+                    .text = fmt::format("{} reports: {}", transport_.describe(message.from), message.text)});
     }
   }
 }

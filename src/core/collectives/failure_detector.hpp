@@ -2,6 +2,7 @@
 
 #include <atomic>
 #include <cstdint>
+#include <deque>
 #include <functional>
 #include <map>
 #include <optional>
@@ -30,6 +31,12 @@ class FailureBoard : private base::NonCopyable {
       std::uint32_t sequence, const transport::Signature& signature) const = 0;
   /// Whether a rank has destroyed its communicator.
   virtual bool is_closed(Rank rank) const = 0;
+};
+
+/// See ProgressMonitor.
+struct Heartbeat {
+  std::uint32_t number = 0;
+  bool is_relayed = false;  ///< false if the sender itself has made progress
 };
 
 /// Turns a collective that would hang into an error on every rank. It costs nothing while operations make
@@ -81,6 +88,12 @@ class FailureDetector {
   void check_operation(std::uint32_t sequence, Seconds idle, Seconds& next_inquiry,
                        const std::function<std::string()>& describe);
 
+  /// Sends a heartbeat to the ranks that also get inquiries.
+  void send_heartbeat(Heartbeat heartbeat) noexcept;
+  /// Returns the newest heartbeat of each sender since the last call. Other control messages wait for the
+  /// next check.
+  std::vector<Heartbeat> take_heartbeats();
+
   /// Names the rank that the present wait is probably due to, as a clause that begins with "; ". Empty if
   /// none is known.
   std::string describe_absent() const;
@@ -126,6 +139,7 @@ class FailureDetector {
     Seconds observed;  ///< when that was last found, on this rank's clock
   };
 
+  void fetch_messages();
   void receive_messages();
   void note_failure(const transport::ControlMessage& failure) noexcept;
   void inquire(std::uint32_t sequence);
@@ -141,6 +155,8 @@ class FailureDetector {
   const CallLog& calls_;
   FailureBoard* board_ = nullptr;
   std::vector<FailureBoard*> node_boards_;
+  std::deque<transport::ControlMessage> unread_;
+  std::map<Rank, Heartbeat> heartbeats_;
   std::atomic<bool> is_aborted_ = false;
   std::optional<transport::ControlMessage>
       failure_;  ///< the first failure; its text names the rank that found it

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <memory>
+#include <type_traits>
 
 namespace tutti::collectives {
 
@@ -26,18 +27,24 @@ PeerMessages::~PeerMessages() {
 /// transport, and the first one in each lane carries the signature. For a device, that one has no bytes.
 template <class Byte, class Post>
 void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post) {
+  constexpr bool is_receive = !std::is_const_v<Byte>;
+  const std::size_t before = open_.size();
   const std::uint32_t lanes = on_device_ ? 1 : transport_.lanes();
   // A large buffer is often sent as many single-message calls, so the starting lane rotates with the sequence
   // number. Small messages always use lane 0, which avoids opening more connections.
   const std::uint32_t first_lane = bytes.size() > longest_ / 4 ? tag_.sequence : 0;
-  if (on_device_ || bytes.empty()) open_.push_back({peer, post(tag_, &signature_, bytes.first(0))});
+  if (on_device_ || bytes.empty())
+    open_.push_back({peer, post(tag_, &signature_, bytes.first(0)), is_receive});
   for (std::size_t at = 0, part = 0; at < bytes.size(); at += longest_, ++part) {
     const transport::Tag tag{tag_.sequence, static_cast<std::uint32_t>((first_lane + part) % lanes),
                              tag_.channel};
     const bool opens = part < lanes && !on_device_;
-    open_.push_back({peer, post(tag, opens ? &signature_ : nullptr,
-                                bytes.subspan(at, std::min(longest_, bytes.size() - at)))});
+    open_.push_back(
+        {peer,
+         post(tag, opens ? &signature_ : nullptr, bytes.subspan(at, std::min(longest_, bytes.size() - at))),
+         is_receive});
   }
+  (is_receive ? receives_ : sends_) += open_.size() - before;
 }
 
 void PeerMessages::send(Rank peer, std::span<const std::byte> bytes) {
@@ -52,6 +59,12 @@ void PeerMessages::receive(Rank peer, std::span<std::byte> bytes) {
              [&](transport::Tag tag, const transport::Signature* opening, std::span<std::byte> part) {
                return transport_.receive(peer, tag, opening, part.data(), part.size());
              });
+}
+
+double PeerMessages::fraction_done() const {
+  if (complete()) return 1;
+  const auto open = std::ranges::count(open_, receives_ > 0, &Open::is_receive);
+  return 1 - static_cast<double>(open) / static_cast<double>(receives_ > 0 ? receives_ : sends_);
 }
 
 bool PeerMessages::advance() {

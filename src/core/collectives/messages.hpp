@@ -39,6 +39,9 @@ class PeerMessages : private base::NonCopyable {
 
   bool complete() const { return open_.empty(); }
 
+  /// Counts only receives if there are any, since a send is complete as soon as a socket has buffered it.
+  double fraction_done() const;
+
   /// Describes the peer of the oldest open message, for errors.
   std::string awaited_peer() const {
     return complete() ? "no rank" : transport_.describe(open_.front().peer);
@@ -48,6 +51,7 @@ class PeerMessages : private base::NonCopyable {
   struct Open {
     Rank peer;
     transport::RequestId request;
+    bool is_receive;
   };
 
   template <class Byte, class Post>
@@ -59,6 +63,8 @@ class PeerMessages : private base::NonCopyable {
   std::size_t longest_;
   bool on_device_;
   std::vector<Open> open_;
+  std::size_t sends_ = 0;  ///< all that were posted
+  std::size_t receives_ = 0;
   std::vector<std::shared_ptr<const void>> memory_;
 };
 

@@ -46,15 +46,22 @@ constexpr std::uint32_t sleeps_before_check = 2;
 /// How long the background thread sleeps when another thread has advanced the operations.
 constexpr Seconds pause_beside_caller{100e-6};
 
-/// The advice that ends all messages about timeouts.
-constexpr std::string_view timeout_advice = "if the network is this slow, increase TUTTI_TIMEOUT";
-
-/// Cancels a blocking operation that did not complete within the timeout.
-[[noreturn]] void time_out(Operation& operation, Seconds timeout) {
+/// Cancels an operation that has exceeded its limit, and returns the error.
+TimeoutError time_out(Operation& operation, const TimeLimit& limit) {
+  const std::string_view advice = limit.monitor != nullptr
+                                      ? "no rank has made progress in that time; if the network, a step or "
+                                        "an evaluation is this slow, increase TUTTI_TIMEOUT"
+                                      : "if the network is this slow, increase TUTTI_TIMEOUT";
   const std::string text =
-      fmt::format("timeout after {} s: {}; {}", timeout.count(), operation.describe(), timeout_advice);
+      fmt::format("timeout after {} s: {}; {}", limit.timeout.count(), operation.describe(), advice);
   operation.cancel(text);
-  throw TimeoutError(text);
+  return TimeoutError(text);
+}
+
+/// The caller must hold the progress lock.
+void destroy_operation(std::unique_ptr<Operation>& operation, const TimeLimit& limit) {
+  if (limit.is_of_transfer()) limit.monitor->end_call(operation.get());
+  operation.reset();
 }
 
 /// The loop in which every thread of the program waits. `pass()` does what work it can and returns a Status.
@@ -102,25 +109,65 @@ bool ProgressEngine::has_expired(Seconds deadline) const {
   return deadline != Seconds(0) && scheduler_->now() > deadline;
 }
 
+bool ProgressEngine::has_expired(Seconds deadline, const TimeLimit& limit) const {
+  if (!has_expired(deadline)) return false;
+  const Seconds now = scheduler_->now();
+  return limit.monitor == nullptr || now > limit.monitor->last_progress(now) + limit.timeout;
+}
+
+void ProgressEngine::begin_call(const Operation& operation, const TimeLimit& limit) {
+  if (limit.is_of_transfer())
+    limit.monitor->begin_call(operation, limit.bytes, limit.name, scheduler_->now());
+}
+
+void ProgressEngine::note_status(Status status, const TimeLimit& limit, bool is_awaited) {
+  if (limit.monitor == nullptr) return;
+  if (is_awaited) limit.monitor->note_wait();
+  if (status != Status::waiting) limit.monitor->note_advance();
+  if (status != Status::complete) update_with_lock(*limit.monitor);
+}
+
+void ProgressEngine::update(ProgressMonitor& monitor) {
+  if (!monitor.is_update_due(scheduler_->now())) return;
+  const base::Lock lock(mutex_);
+  update_with_lock(monitor);
+}
+
+void ProgressEngine::update_with_lock(ProgressMonitor& monitor) {
+  const Seconds now = scheduler_->now();
+  if (!monitor.is_update_due(now)) return;
+  const std::string report = monitor.update(now);
+  if (warn_ && !report.empty()) warn_(report);
+}
+
 /// Checks for failures of other ranks if the operation has made no progress for many passes.
-void ProgressEngine::check_if_idle(Operation& operation, Status status, IdleTime& idle) {
+void ProgressEngine::check_if_idle(Operation& operation, Status status, const TimeLimit& limit,
+                                   IdleTime& idle) {
   if (status != Status::waiting) {
     idle.passes = 0;
   } else if (++idle.passes % passes_between_checks == 0) {
     const Seconds now = scheduler_->now();
     if (idle.passes == passes_between_checks) idle.since = now;
     operation.check_peers(now - idle.since);
-    warn_if_late(operation, now - idle.since, idle);
+    warn_if_late(operation, now - idle.since, limit, idle);
   }
 }
 
-void ProgressEngine::warn_if_late(const Operation& operation, Seconds waited, IdleTime& idle) const {
+void ProgressEngine::warn_if_late(const Operation& operation, Seconds waited, const TimeLimit& limit,
+                                  IdleTime& idle) const {
   if (waited < idle.next_warning) return;
+  std::string_view advice = "set TUTTI_TIMEOUT to a number of seconds to make this an error";
+  if (limit.monitor != nullptr) {
+    // The operation may be queued behind a transfer, or run beside the training.
+    const Seconds now = scheduler_->now();
+    waited = std::min(waited, now - limit.monitor->last_own_progress(now));
+    if (waited < idle.next_warning) return;
+    if (now - limit.monitor->last_progress(now) < waited / 2)
+      advice = "other ranks are still training or transferring data";
+  }
   idle.next_warning = 2 * waited;
   if (warn_ && operation.speaks_for_waiting_ranks())
-    warn_(fmt::format(
-        "no progress for {:.0f} s: {}; set TUTTI_TIMEOUT to a number of seconds to make this an error",
-        waited.count(), operation.describe()));
+    warn_(fmt::format("no progress for {:.0f} s: {}; {}", waited.count(), operation.describe(), advice));
 }
 
 /// Counts a pass. Only the thread that holds the progress lock calls it, so separate loads and stores lose no
@@ -139,14 +186,13 @@ bool ProgressEngine::advance(AsyncOperation& pending) {
   count_pass();
   try {
     const Status status = pending.operation_->advance();
-    check_if_idle(*pending.operation_, status, pending.idle_);
+    note_status(status, pending.limit_, pending.is_awaited_);
+    check_if_idle(*pending.operation_, status, pending.limit_, pending.idle_);
     const bool awaits_enqueue = pending.order_stream_ && !pending.enqueued_;
     if (awaits_enqueue && pending.operation_->is_enqueued()) announce(pending.enqueued_);
     if (status == Status::complete) finish(pending, nullptr);
-    if (status != Status::complete && has_expired(pending.deadline_)) {
-      const std::string text = fmt::format("timeout: {}; {}", pending.operation_->describe(), timeout_advice);
-      pending.operation_->cancel(text);
-      finish(pending, std::make_exception_ptr(TimeoutError(text)));
+    if (status != Status::complete && has_expired(pending.deadline_, pending.limit_)) {
+      finish(pending, std::make_exception_ptr(time_out(*pending.operation_, pending.limit_)));
       return true;
     }
     return status != Status::waiting;
@@ -165,7 +211,7 @@ std::exception_ptr ProgressEngine::with_cause(const PeerLostError& error) const 
 }
 
 void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
-  pending.operation_.reset();
+  destroy_operation(pending.operation_, pending.limit_);
   pending.failed_.store(error != nullptr, std::memory_order_relaxed);
   if (error) pending.reason_ = message_of(error);
   // A cancelled or timed-out receive does not affect the exit status, but a size mismatch does.
@@ -226,9 +272,9 @@ void ProgressEngine::advance_until(const std::function<bool()>& condition) {
 }
 
 // The operation is destroyed under the progress lock: it cancels messages, and returns memory to its backend.
-void ProgressEngine::run(std::unique_ptr<Operation> operation, Seconds timeout) {
+void ProgressEngine::run(std::unique_ptr<Operation> operation, const TimeLimit& limit) {
   try {
-    run_with_lock(operation, timeout);
+    run_with_lock(operation, limit);
     if (!operation) return;
     // If MPI accepts calls from one thread at a time, the lock keeps other threads out. Otherwise they may
     // have to call MPI meanwhile, for an operation of another communicator that a peer waits in.
@@ -236,26 +282,28 @@ void ProgressEngine::run(std::unique_ptr<Operation> operation, Seconds timeout) 
     const base::Lock lock(mutex_);
     if (!concurrent_mpi_calls_) operation->run_in_caller();
     operation->advance();
-    operation.reset();
+    destroy_operation(operation, limit);
   } catch (...) {
     const base::Lock lock(mutex_);
-    operation.reset();
+    destroy_operation(operation, limit);
     throw;
   }
 }
 
-void ProgressEngine::run_without_lock(Operation& operation, Seconds timeout, bool has_spun) {
+void ProgressEngine::run_without_lock(Operation& operation, const TimeLimit& limit, bool has_spun) {
   IdleTime idle;  // counts only the passes after spinning
   std::optional<Seconds> deadline;
   const auto pass = [&] {
     const Status status = operation.advance();
     if (status == Status::progressed) idle.passes = 0;
+    if (status != Status::waiting && limit.monitor != nullptr) limit.monitor->note_advance();
+    if (status == Status::progressed && limit.bytes >= large_call_bytes) update(*limit.monitor);
     return status;
   };
   const auto pause = [&](base::Backoff& backoff) {
     // Most calls complete while spinning, and touch neither the clock nor the lock.
     if (!backoff.will_spin()) {
-      if (!deadline) deadline = deadline_after(timeout);
+      if (!deadline) deadline = deadline_after(limit.timeout);
       advance_others(idle.passes++ >= std::min(passes_before_poll, limits_.yields));
     }
     if (!backoff.will_sleep()) {
@@ -266,10 +314,11 @@ void ProgressEngine::run_without_lock(Operation& operation, Seconds timeout, boo
     const std::uint32_t sleeps = idle.passes - limits_.yields;
     const Seconds now = scheduler_->now();
     if (sleeps == 1) idle.since = now;
-    if (has_expired(*deadline)) time_out(operation, timeout);
+    if (limit.monitor != nullptr) update(*limit.monitor);
+    if (has_expired(*deadline, limit)) throw time_out(operation, limit);
     if (sleeps <= sleeps_before_check) return;
     operation.check_peers(now - idle.since);
-    warn_if_late(operation, now - idle.since, idle);
+    warn_if_late(operation, now - idle.since, limit, idle);
   };
   try {
     wait_loop({.spins = has_spun ? 0 : limits_.spins, .yields = limits_.yields}, pass, pause);
@@ -288,20 +337,23 @@ void ProgressEngine::advance_others(bool polls) {
   if (polls) poll();
 }
 
-void ProgressEngine::run_with_lock(std::unique_ptr<Operation>& operation, Seconds timeout) {
-  const Seconds deadline = deadline_after(timeout);
+void ProgressEngine::run_with_lock(std::unique_ptr<Operation>& operation, const TimeLimit& limit) {
+  const Seconds deadline = deadline_after(limit.timeout);
   IdleTime idle;
+  bool has_begun = false;
   const auto pass = [&] {
     const base::Lock lock(mutex_);
     count_pass();
+    if (!std::exchange(has_begun, true)) begin_call(*operation, limit);
     const Status status = operation->advance();
-    if (status == Status::complete) operation.reset();
+    note_status(status, limit, /*is_awaited=*/true);
+    if (status == Status::complete) destroy_operation(operation, limit);
     if (status == Status::complete || status == Status::run_in_caller) return Status::complete;
-    check_if_idle(*operation, status, idle);
+    check_if_idle(*operation, status, limit, idle);
     // A peer may need one of our pending operations to finish before it can join this one.
     const bool others_progressed = advance_pending();
     const bool reads_clock = idle.passes % passes_between_checks == 1;
-    if (reads_clock && has_expired(deadline)) time_out(*operation, timeout);
+    if (reads_clock && has_expired(deadline, limit)) throw time_out(*operation, limit);
     if (status == Status::progressed || others_progressed) return Status::progressed;
     if (idle.passes % passes_before_poll == 0) poll();
     return Status::waiting;
@@ -313,13 +365,15 @@ void ProgressEngine::run_with_lock(std::unique_ptr<Operation>& operation, Second
   }
 }
 
-std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> operation, Seconds timeout,
+std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> operation,
+                                                    const TimeLimit& limit,
                                                     std::shared_ptr<UnseenFailure> unseen) {
-  auto pending = std::make_shared<AsyncOperation>(std::move(operation), deadline_after(timeout));
+  auto pending = std::make_shared<AsyncOperation>(std::move(operation), limit, deadline_after(limit.timeout));
   pending->progress_ = shared_from_this();
   pending->unseen_ = std::move(unseen);
   {
     const base::Lock lock(mutex_);
+    begin_call(*pending->operation_, limit);
     advance(*pending);
     if (pending->finished()) return pending;
     pending_.push_back(pending);
@@ -406,6 +460,7 @@ void ProgressEngine::cancel(AsyncOperation& pending) {
 
 bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds timeout, Until until) {
   const Seconds deadline = deadline_after(timeout);
+  pending.is_awaited_.store(true, std::memory_order_relaxed);
   const auto is_ready = [&] { return pending.finished() || (until == Until::usable && pending.enqueued_); };
   const auto pass = [&] {
     return is_ready() || has_expired(deadline) ? Status::complete : progressed_if(try_advance_all());

@@ -18,6 +18,7 @@
 #include "base/scheduler.hpp"
 #include "base/wait.hpp"
 #include "collectives/call.hpp"
+#include "collectives/progress_monitor.hpp"
 #include "collectives/unseen_failure.hpp"
 #include "tutti/error.hpp"
 
@@ -34,13 +35,28 @@ struct IdleTime {
   Seconds next_warning{60.0};  ///< time without progress after which the next warning is due
 };
 
+/// How long an operation may wait.
+struct TimeLimit {
+  // NOLINTNEXTLINE(google-explicit-constructor): most limits are only a duration
+  TimeLimit(Seconds seconds) : timeout(seconds) {}
+
+  bool is_of_transfer() const { return bytes >= ProgressMonitor::min_transfer_bytes; }
+
+  Seconds timeout;  ///< 0 means none
+  /// If set, the timeout counts a lack of progress. The monitor must outlive the operation.
+  ProgressMonitor* monitor = nullptr;
+  std::uint64_t bytes = 0;  ///< of the call, if there is a monitor
+  std::string_view name;    ///< of the call; valid only while the operation is being started
+};
+
 /// A started operation that the program waits for later. Work, in the public API, holds one.
 class AsyncOperation {
  public:
-  AsyncOperation(std::unique_ptr<Operation> operation, Seconds deadline)
+  AsyncOperation(std::unique_ptr<Operation> operation, const TimeLimit& limit, Seconds deadline)
       : operation_(std::move(operation)),
         order_stream_(operation_->stream_order()),
         withdraw_(operation_->withdrawal()),
+        limit_(limit),
         deadline_(deadline) {}
 
   /// Whether the operation has completed or failed. Thread-safe.
@@ -67,10 +83,12 @@ class AsyncOperation {
   std::unique_ptr<Operation> operation_;
   std::function<void()> order_stream_;  ///< see Operation::stream_order()
   std::function<void()> withdraw_;      ///< see Operation::withdrawal()
-  Seconds deadline_;                    ///< time on the clock of ProgressEngine; 0 if there is no timeout
+  TimeLimit limit_;
+  Seconds deadline_;  ///< time on the clock of ProgressEngine; 0 if there is no timeout
   IdleTime idle_;
   std::exception_ptr error_;
   std::string reason_;
+  std::atomic<bool> is_awaited_{false};
   std::atomic<bool> failed_{false};
   std::atomic<bool> finished_{false};
   std::atomic<bool> enqueued_{false};      ///< whether `order_stream_` may be called before it has finished
@@ -113,7 +131,8 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   void set_sleep(std::function<void(Seconds)> sleep) { sleep_ = std::move(sleep); }
 
   /// Sets a function that receives a warning if an operation has waited for a minute, and then after twice
-  /// that time, and so on. Must be called before the first operation starts.
+  /// that time, and so on. It also receives the reports of long transfers. Must be called before the first
+  /// operation starts.
   void set_warning(std::function<void(const std::string&)> warn) { warn_ = std::move(warn); }
 
   /// Sets a thread-safe callback that looks for the root cause of a PeerLostError. It receives the error
@@ -141,15 +160,16 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// Declares that several threads may call MPI at the same time.
   void allow_concurrent_mpi_calls() { concurrent_mpi_calls_ = true; }
 
-  /// Executes an operation and returns when it is complete. Also advances all pending operations. If
-  /// `timeout` is 0, it waits without limit. Throws TimeoutError, or the exception of the operation.
-  void run(std::unique_ptr<Operation> operation, Seconds timeout) TUTTI_EXCLUDES(mutex_);
+  /// Executes an operation and returns when it is complete. Also advances all pending operations.
+  /// Throws TimeoutError, or the exception of the operation.
+  void run(std::unique_ptr<Operation> operation, const TimeLimit& limit) TUTTI_EXCLUDES(mutex_);
   /// Like run(), but without the progress lock. The operation must not use a transport, and nothing else may
   /// be pending on its communicator. If the caller `has_spun` in vain already, the thread starts by yielding.
-  void run_without_lock(Operation& operation, Seconds timeout, bool has_spun = false) TUTTI_EXCLUDES(mutex_);
+  void run_without_lock(Operation& operation, const TimeLimit& limit, bool has_spun = false)
+      TUTTI_EXCLUDES(mutex_);
   /// Starts an operation and returns at once. It makes its first progress inside this call. If it fails,
   /// `unseen` is told.
-  std::shared_ptr<AsyncOperation> add(std::unique_ptr<Operation> operation, Seconds timeout,
+  std::shared_ptr<AsyncOperation> add(std::unique_ptr<Operation> operation, const TimeLimit& limit,
                                       std::shared_ptr<UnseenFailure> unseen = {}) TUTTI_EXCLUDES(mutex_);
   /// Waits until the operation is complete. Throws the exception of a failed operation, in every call.
   /// Several threads may wait for the same operation, or test it.
@@ -166,6 +186,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// all ranks. Returns false if it was cancelled.
   static bool cancel_after(AsyncOperation& pending, Seconds timeout);
 
+  /// Updates a monitor if that is due. Operations do so themselves.
+  void update(ProgressMonitor& monitor) TUTTI_EXCLUDES(mutex_);
+
   /// Returns how often operations were advanced, if another thread is doing that at this moment. If the count
   /// is the same in later calls, that thread is blocked, probably inside an MPI function.
   std::optional<std::uint64_t> pass_of_other_thread() TUTTI_EXCLUDES(mutex_);
@@ -179,14 +202,19 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
 
   Seconds deadline_after(Seconds timeout) const;
   bool has_expired(Seconds deadline) const;
+  bool has_expired(Seconds deadline, const TimeLimit& limit) const;
+  void begin_call(const Operation& operation, const TimeLimit& limit) TUTTI_REQUIRES(mutex_);
+  void note_status(Status status, const TimeLimit& limit, bool is_awaited) TUTTI_REQUIRES(mutex_);
+  void update_with_lock(ProgressMonitor& monitor) TUTTI_REQUIRES(mutex_);
   void announce(std::atomic<bool>& flag);
-  void check_if_idle(Operation& operation, Status status, IdleTime& idle) TUTTI_REQUIRES(mutex_);
-  void warn_if_late(const Operation& operation, Seconds waited, IdleTime& idle) const;
+  void check_if_idle(Operation& operation, Status status, const TimeLimit& limit, IdleTime& idle)
+      TUTTI_REQUIRES(mutex_);
+  void warn_if_late(const Operation& operation, Seconds waited, const TimeLimit& limit, IdleTime& idle) const;
   void count_pass() TUTTI_REQUIRES(mutex_);
   void advance_others(bool polls) TUTTI_EXCLUDES(mutex_);
   /// Advances the operation until it is complete, and destroys it then. Returns earlier if it asks for
   /// Status::run_in_caller.
-  void run_with_lock(std::unique_ptr<Operation>& operation, Seconds timeout) TUTTI_EXCLUDES(mutex_);
+  void run_with_lock(std::unique_ptr<Operation>& operation, const TimeLimit& limit) TUTTI_EXCLUDES(mutex_);
   bool try_advance_all() TUTTI_EXCLUDES(mutex_);
   void cancel(AsyncOperation& pending) TUTTI_REQUIRES(mutex_);
   bool advance_pending() TUTTI_REQUIRES(mutex_);

@@ -31,6 +31,12 @@ class Task : private base::NonCopyable {
   /// The unfinished operations that the task consists of. The first one is the one that it waits for.
   virtual std::vector<Operation*> children() const { return {}; }
 
+  /// See Operation::fraction_done().
+  virtual double fraction_done() const {
+    const std::vector<Operation*> parts = children();
+    return parts.empty() ? 0 : parts.front()->fraction_done();
+  }
+
   /// Whether the next call of the CallQueue may start, although this one is not complete.
   virtual bool next_may_start() const { return false; }
 
@@ -89,6 +95,8 @@ class TaskOperation final : public Operation {
   void run_in_caller() noexcept override;
 
   std::function<void()> stream_order() override { return task_->stream_order(); }
+
+  double fraction_done() const override { return task_->fraction_done(); }
 
   bool is_enqueued() const override { return task_->is_enqueued(); }
 

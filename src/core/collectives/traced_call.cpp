@@ -41,6 +41,8 @@ class ObservedOperation final : public Operation {
 
   std::string describe() const override { return below_->describe(); }
 
+  double fraction_done() const override { return below_->fraction_done(); }
+
   void run_in_caller() noexcept override { below_->run_in_caller(); }
 
   bool speaks_for_waiting_ranks() const override { return below_->speaks_for_waiting_ranks(); }

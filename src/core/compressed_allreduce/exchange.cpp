@@ -40,6 +40,13 @@ class ExchangeTask final : public collectives::Task {
     return exchange_ ? Status::progressed : Status::complete;
   }
 
+  double fraction_done() const override {
+    if (!messages_) return 0;
+    const double of_round = messages_->fraction_done();
+    if (!exchange_->has_owners()) return of_round;
+    return (step_ == Step::reduce ? of_round : 1 + of_round) / 2;
+  }
+
   std::string waiting_for() const override {
     return "waits for " + (messages_ ? messages_->awaited_peer() : "its next round");
   }

@@ -25,6 +25,7 @@ constexpr std::uint64_t acknowledgement_interval = 128 << 10;  // bytes
 constexpr std::size_t max_bytes_at_once = 4 << 20;             // keeps probes and timeouts going
 constexpr Seconds upload_keep_alive{5};
 constexpr Seconds min_measured_time{0.5};
+constexpr int patiences_before_report = 3;
 
 std::optional<Acknowledgement> acknowledgement_in(const std::string& frame) {
   Acknowledgement found;
@@ -169,11 +170,12 @@ void Uploads::append(std::string record) {
 // ---- The reader
 
 Download::Download(std::vector<net::Address> addresses, net::Credentials credentials, Receiver receive,
-                   Seconds patience)
+                   Seconds patience, std::function<void(const std::string&)> report)
     : addresses_(std::move(addresses)),
       credentials_(std::move(credentials)),
       receive_(std::move(receive)),
-      patience_(patience) {}
+      patience_(patience),
+      report_(std::move(report)) {}
 
 Download::~Download() {
   if (stream_) stream_->send_frame({});
@@ -184,13 +186,20 @@ void Download::advance(Seconds limit) {
   net::Poller poller;
   for (const Seconds deadline = poller.now() + limit; !has_failed_; poller.wait()) {
     if (!stream_) connect(poller);
-    if (stream_) read(poller.now());
+    if (stream_) read();
+    report_progress(poller.now());
     // A source that is up to date has nothing to send, which is no stall.
     if (has_snapshot_ && marks_received_ == marks_wanted_) last_progress_ = poller.now();
     const bool is_stalled = poller.now() > last_progress_ + patience_;
     if (is_stalled || (stream_ && stream_->is_broken())) {
       constexpr int max_stalls = 6;
-      has_failed_ = has_failed_ || ++stalls_ >= max_stalls;
+      // A source that answers is alive, but serves newcomers only between two steps.
+      const bool is_source_busy = is_stalled && stream_ && is_confirmed_ && !length_;
+      if (is_source_busy && ++idle_connections_ == patiences_before_report)
+        report_(
+            "waiting to join the run: the rank that provides the model is busy, perhaps with a long step, an "
+            "evaluation or a checkpoint");
+      has_failed_ = has_failed_ || ++stalls_ - idle_connections_ >= max_stalls;
       last_progress_ = poller.now();
       dial_.reset();
       stream_.reset();
@@ -203,14 +212,24 @@ void Download::advance(Seconds limit) {
   }
 }
 
-void Download::complete() {
+void Download::report_progress(Seconds now) {
+  if (!length_ || !message_report_->is_due(now)) return;
+  report_(message_report_->next_line(now, has_snapshot_ ? "download of an exchange" : "download of the model",
+                                     static_cast<double>(partial_.size()), static_cast<double>(*length_)));
+}
+
+void Download::complete(const std::function<void()>& on_progress) {
   if (!has_snapshot_) return;
   const std::uint64_t mark = ++marks_wanted_;
   last_progress_ = base::SteadyClock().now();
-  stalls_ = 0;
+  stalls_ = idle_connections_ = 0;
   if (stream_) acknowledge();
   // The other ranks are waiting now, so one new connection is all that it tries.
-  while (!has_failed_ && marks_received_ < mark && stalls_ < 2) advance(patience_);
+  while (!has_failed_ && marks_received_ < mark && stalls_ < 2) {
+    const std::uint64_t before = received_;
+    advance(Seconds(0.1));
+    if (received_ != before) on_progress();
+  }
 }
 
 void Download::connect(net::Poller& poller) {
@@ -233,7 +252,7 @@ void Download::acknowledge() {
   acknowledged_ = received_;
 }
 
-void Download::read(Seconds now) {
+void Download::read() {
   stream_->flush();
   if (!is_confirmed_) {
     const std::optional<std::string> answer = stream_->take(1);
@@ -242,7 +261,8 @@ void Download::read(Seconds now) {
     has_failed_ = answer->front() != has_session;
   }
   std::array<char, 64 << 10> buffer;  // NOLINT(cppcoreguidelines-pro-type-member-init)
-  for (const std::uint64_t limit = received_ + max_bytes_at_once; !has_failed_ && received_ < limit;) {
+  const std::uint64_t before = received_;
+  while (!has_failed_ && received_ < before + max_bytes_at_once) {
     const std::uint64_t size = length_.value_or(sizeof(std::uint64_t));
     if (partial_.size() == size) {
       deliver();
@@ -253,10 +273,11 @@ void Download::read(Seconds now) {
     if (count == 0) break;
     partial_.append(buffer.data(), count);
     received_ += count;
-    last_progress_ = now;
-    stalls_ = 0;
   }
   while (!has_failed_ && partial_.size() == length_.value_or(sizeof(std::uint64_t))) deliver();
+  if (received_ == before) return;
+  last_progress_ = base::SteadyClock().now();  // only now, since decoding a large model takes minutes
+  stalls_ = idle_connections_ = 0;
   if (received_ >= acknowledged_ + acknowledgement_interval) acknowledge();
 }
 
@@ -264,6 +285,9 @@ void Download::deliver() {
   std::string bytes = std::exchange(partial_, {});
   if (!length_) {
     std::memcpy(&length_.emplace(), bytes.data(), sizeof *length_);
+    message_report_.emplace(
+        base::SteadyClock().now(), 0,
+        std::min(patiences_before_report * patience_, base::TransferReport::default_delay));
     return;
   }
   length_.reset();

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
+#include "base/transfer_report.hpp"
 #include "net/handshake.hpp"
 
 /// Lets a newcomer follow a rank that goes on training: it gets a *snapshot*, and then a *record* of each
@@ -97,19 +98,20 @@ class Download : private base::NonCopyable {
   using Receiver = std::function<void(std::string message)>;
 
   /// `credentials` have the name of the source as their token. After `patience` without a byte, it connects
-  /// again.
+  /// again. `report` gets lines for the user about a wait of more than three times `patience`.
   Download(std::vector<net::Address> addresses, net::Credentials credentials, Receiver receive,
-           Seconds patience);
+           Seconds patience, std::function<void(const std::string&)> report);
   ~Download();
 
   const std::string& source() const { return credentials_.token; }
 
   /// Receives for at most this long, or until the state below changes.
   void advance(Seconds limit);
-  /// Receives all that the source has now. It gives up if that makes no progress.
-  void complete();
+  /// Receives all that the source has now. It gives up if that makes no progress, and otherwise calls
+  /// `on_progress` now and then.
+  void complete(const std::function<void()>& on_progress);
 
-  /// Whether the source has lost the session, refuses connections, or has sent nothing for a long time.
+  /// Whether the source has lost the session, refuses connections, or has not answered for a long time.
   bool has_failed() const { return has_failed_; }
 
   /// Whether at most one record is missing, or more waiting would not get closer.
@@ -117,26 +119,30 @@ class Download : private base::NonCopyable {
 
  private:
   void connect(net::Poller& poller);
-  void read(Seconds now);
+  void read();
   void deliver();
   void acknowledge();
+  void report_progress(Seconds now);
 
   const std::vector<net::Address> addresses_;
   const net::Credentials credentials_;
   const Receiver receive_;
   const Seconds patience_;
+  const std::function<void(const std::string&)> report_;
   const std::string id_ = net::make_token();
   std::optional<net::Dial> dial_;
   std::unique_ptr<net::Stream> stream_;
   bool is_confirmed_ = false;  ///< whether the source has said on this connection that it has the session
   Seconds last_progress_ = base::SteadyClock().now();
-  int stalls_ = 0;  ///< connections in a row that have brought no byte
+  int stalls_ = 0;            ///< connections in a row that have brought no byte
+  int idle_connections_ = 0;  ///< how many of them the source has confirmed
 
   std::uint64_t received_ = 0;  ///< bytes of the stream
   std::uint64_t acknowledged_ = 0;
   std::optional<std::uint64_t> length_;  ///< of the message that is arriving
   std::string partial_;                  ///< what has arrived of that length or message
   bool has_snapshot_ = false;
+  std::optional<base::TransferReport> message_report_;  ///< set together with `length_`
 
   std::uint64_t marks_wanted_ = 0;
   std::uint64_t marks_received_ = 0;

@@ -180,7 +180,14 @@ void Member::call_on_wait(bool has_too_few) const {
 // ---- Decisions
 
 Communicator* Member::next(std::uint64_t step) {
-  grace_ = last_step_at_ ? std::max(Seconds(0), *last_step_at_ + timeout_ - clock_.now()) : Seconds(0);
+  grace_ = Seconds(0);
+  if (group_ && last_step_at_) {
+    // An exchange after the last step may have taken longer than the timeout.
+    const Seconds now = clock_.now();
+    const Seconds last_progress =
+        std::max(*last_step_at_, collectives::monitor_of(*group_)->last_progress(now));
+    grace_ = std::max(grace_, last_progress + timeout_ - now);
+  }
   leave();
   if (step != step_) {
     failures_ = repeated_failures_ = exclusions_ = 0;
@@ -369,7 +376,8 @@ bool Member::has_downloaded(const Admission& admission) {
     net::Credentials credentials = presence_.credentials();
     credentials.token = source.name;
     download_.emplace(presence_.addresses_of(source), std::move(credentials), receive_,
-                      network_.host_timeout / 2);
+                      network_.host_timeout / 2,
+                      [this](const std::string& line) { log_(base::Level::warning, "{}", line); });
     return false;
   }
   return true;
@@ -377,7 +385,7 @@ bool Member::has_downloaded(const Admission& admission) {
 
 void Member::complete_download() {
   if (download_ && download_->has_caught_up() && decision().rank_of(download_->source()))
-    download_->complete();
+    download_->complete([this] { collectives::note_work(*group_); });
   download_.reset();
   failed_sources_.clear();
 }
@@ -668,6 +676,7 @@ bool Member::join(Rank rank) {
     }
     watcher_.set_forming(true);
     Communicator group = make_world(*job, {.timeout = timeout_, .is_session = false, .is_generation = true});
+    progress_timeouts_.emplace(collectives::monitor_of(group));
     last_step_at_ = clock_.now();
     status_.rank = group.rank();
     status_.size = group.size();

@@ -13,6 +13,7 @@
 
 #include "base/fork.hpp"
 #include "base/non_copyable.hpp"
+#include "collectives/progress_monitor.hpp"
 #include "membership/download.hpp"
 #include "membership/ledger.hpp"
 #include "membership/presence.hpp"
@@ -161,6 +162,8 @@ class Member : private base::NonCopyable {
   std::optional<Seconds> last_step_at_;  ///< or else the start of the generation; empty outside of one
   Seconds grace_{0};                     ///< see Entry::grace
   std::set<std::string> silent_ranks_;   ///< see RollCall::silent
+
+  std::optional<collectives::ProgressTimeouts> progress_timeouts_;  ///< of the generation
 
   Download::Receiver receive_;
   std::optional<Download> download_;

@@ -18,7 +18,8 @@ namespace tutti::synchronizer {
 
 Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
                const SyncOptions& options, bool is_elastic)
-    : run_(communicator, tensors, options, is_elastic),
+    : progress_timeouts_(collectives::monitor_of(communicator)),
+      run_(communicator, tensors, options, is_elastic),
       phases_(checked_phases(run_)),
       parameter_of_(tensors.size(), none),
       has_gpu_gradients_(options.reducer.stream.has_value()),
@@ -68,6 +69,7 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   had_data_ = has_data;
   const std::optional<Request> previous_request = request_;
   guarded([&] {
+    if (request_) collectives::note_work(run_.world);
     if (times_calls_ && request_ && (has_data || !request_->wants_gradient)) {
       run_.timer.add_computing(run_.call_began - returned_at_, !request_->wants_gradient);
       time_gpu();

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "base/fork.hpp"
+#include "collectives/progress_monitor.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -163,6 +164,7 @@ class Driver {
   void broadcast_model();
 
   base::OwningProcess process_;
+  collectives::ProgressTimeouts progress_timeouts_;
   Run run_;
   std::vector<methods::Phase> phases_;
   std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`

@@ -195,6 +195,7 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
     works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
     return;
   }
+  collectives::monitor_of(run_.world)->expect(values.size_bytes(), "changes");
   for (const base::Range& range : exact_)
     works_.push_back(run_.world.allreduce_async(values.subspan(range.first, range.size()), Op::sum, options));
   if (codec_->has_feedback()) sent_ = sent;
@@ -215,6 +216,7 @@ void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uin
                                             .nccl = nccl_,
                                             .after_encoding = is_early ? &after_encoding_ : nullptr,
                                             .takes_residuals = is_early ? sent_ : std::span<float>()}));
+  collectives::monitor_of(run_.world)->expect(0);
 }
 
 void FragmentSum::wait() {

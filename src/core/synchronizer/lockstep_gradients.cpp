@@ -105,6 +105,7 @@ class GradientStepper final : public LockstepStepper {
       // The host cannot write the Control into a payload on a GPU, so it is announced instead.
       if (!is_announced_ && (may_run_out_ || run_.options.reducer.stream)) announce();
       Payload(run_, payload()).seal(own_control());
+      collectives::monitor_of(run_.world)->expect(payload().size_bytes(), "gradients");
       reducer_->ready(run_.parameters.entries().size());  // the extra parameter with totals and Control
       ++passes_;
     }
@@ -142,6 +143,7 @@ class GradientStepper final : public LockstepStepper {
     }
     report_if_not_finite();
     reducer_->finish();
+    collectives::monitor_of(run_.world)->expect(0);
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
     const auto ranks = static_cast<float>(run_.world.size());

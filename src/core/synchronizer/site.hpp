@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
+#include "collectives/communicator/internal.hpp"
 #include "synchronizer/elastic.hpp"
 
 namespace tutti::synchronizer {
@@ -103,8 +104,9 @@ class Site : private base::NonCopyable {
 
   membership::Member& member_;
   const SyncOptions options_;
-  Communicator steps_;                    ///< has the timeout of the site
-  Communicator outcomes_;                 ///< has none
+  Communicator steps_;     ///< has the timeout of the site
+  Communicator outcomes_;  ///< has none
+  collectives::ProgressTimeouts progress_timeouts_{collectives::monitor_of(steps_)};
   const std::unique_ptr<Workspace> gpu_;  ///< see gpu_of_program()
   Workspace& workspace_;              ///< of the gradients, and of the spans of SyncOptions::read and write
   const Tensors tensors_;             ///< all of them, in the order of the program

@@ -134,8 +134,7 @@ struct Received {
 
 constexpr const char* packed_name = "program";
 
-/// Sends the state of rank 0 of `group`, of which `method` is a part. Only tensors that differ are sent. All
-/// travels in chunks, so the timeout limits a lack of progress, and not the whole transfer.
+/// Sends the state of rank 0 of `group`, of which `method` is a part. Only tensors that differ are sent.
 Received send_state(Communicator& group, const Run& run, const State& method, bool with_replica) {
   const auto& pack_state = run.options.pack_state;
   Received received;
@@ -151,16 +150,6 @@ Received send_state(Communicator& group, const Run& run, const State& method, bo
                      std::span(reinterpret_cast<const std::uint8_t*>(packed.data()), packed.size()));
   received.state = collectives::broadcast_state(group, state, 0, group.rank() != 0);
   return received;
-}
-
-/// Lets the ranks that need nothing wait for a transfer of any length. Those that take part time out if it
-/// stalls, which ends this wait too.
-void await_transfer(Communicator& world, bool takes_part) {
-  collectives::CommunicatorState& state = collectives::state_of(world);
-  const Seconds timeout = state.timeout();
-  if (!takes_part) state.set_timeout(Seconds(0));
-  world.barrier();
-  state.set_timeout(timeout);
 }
 
 }  // namespace
@@ -243,10 +232,10 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
       received = send_state(world, run, method, with_replica);
     } else {
       // The link to a rank may be slow, so those that need nothing get nothing.
-      Communicator group = world.split(takes_part ? 0 : 1, world.rank() == source ? 0 : 1);
+      Communicator group = collectives::split_internally(world, takes_part ? 0 : 1, source);
       if (takes_part) received = send_state(group, run, method, with_replica);
       transfer.sent_bytes = group.traffic().bytes;
-      await_transfer(world, takes_part);
+      world.barrier();
     }
   }
 

@@ -25,11 +25,15 @@ constexpr std::size_t sent_elements = std::size_t{1} << 24U;
 
 /// Calls visit(chunk) for the part of the ranges that each collective sends.
 template <class Visit>
-void for_each_chunk(std::span<const base::Range> ranges, const Visit& visit) {
+void for_each_chunk(Communicator& world, std::span<const base::Range> ranges, const Visit& visit) {
+  std::size_t elements = 0;
+  for (const base::Range& range : ranges) elements += range.size();
+  collectives::monitor_of(world)->expect(elements * sizeof(float));
   for (const base::Range& range : ranges) {
     for (std::size_t at = range.first; at < range.last; at += sent_elements)
       visit(base::Range{at, std::min(at + sent_elements, range.last)});
   }
+  collectives::monitor_of(world)->expect(0);
 }
 
 /// Runs a collective in place on the ranges, in chunks.
@@ -37,7 +41,7 @@ template <class Collective>
 void exchange_ranges(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                      Workspace& where, const Collective& collective) {
   Array<float> chunk(where);
-  for_each_chunk(ranges, [&](base::Range range) {
+  for_each_chunk(world, ranges, [&](base::Range range) {
     tensors.read(range.first, chunk.resize(range.size()), where);
     collective(chunk.span());
     await_gpu_collectives(world, where);
@@ -248,7 +252,7 @@ void broadcast(Communicator& world, const Tensors& tensors, std::span<const base
 
 void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                          std::vector<TensorValues>& received, Rank root) {
-  for_each_chunk(ranges, [&](base::Range range) {
+  for_each_chunk(world, ranges, [&](base::Range range) {
     TensorValues chunk{&tensors, range.first, std::vector<float>(range.size())};
     if (world.rank() == root) tensors.read(range.first, chunk.values);
     world.broadcast(chunk.values, root, {.name = "state: tensors"});

@@ -27,6 +27,8 @@ class Decorator : public Transport {
 
   bool is_message_arriving(Rank from) const override { return below_->is_message_arriving(from); }
 
+  std::uint64_t arriving_bytes() const override { return below_->arriving_bytes(); }
+
   void send_control(const ControlMessage& message) noexcept override { below_->send_control(message); }
 
   std::optional<ControlMessage> receive_control() override { return below_->receive_control(); }

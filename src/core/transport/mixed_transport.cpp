@@ -51,6 +51,8 @@ class MixedTransport final : public Transport {
 
   bool is_message_arriving(Rank from) const override { return within_->is_message_arriving(from); }
 
+  std::uint64_t arriving_bytes() const override { return between_->arriving_bytes(); }
+
   bool test(RequestId id) override { return owner(id).test(id >> 1U); }
 
   bool cancel(RequestId id) noexcept override { return owner(id).cancel(id >> 1U); }

@@ -66,6 +66,7 @@ class WrongOperationError : public MismatchError {
 /// - `closed` is broadcast when a rank destroys its communicator. `sequence` is the rank's first unused
 ///   sequence number. `text` carries the communicator's error, if any.
 /// - `inquiry` and `answer` are the point-to-point request and reply of the FailureDetector.
+/// - `heartbeat` tells a neighbor that some rank makes progress; see collectives::ProgressMonitor.
 struct ControlMessage {
   enum class Kind : std::uint8_t {
     mismatch,
@@ -73,7 +74,8 @@ struct ControlMessage {
     timeout,
     inquiry,
     closed,
-    answer
+    answer,
+    heartbeat
   } kind = Kind::mismatch;
   Rank from = -1;               ///< the sender; set by the transport
   std::uint32_t sequence = 0;   ///< number of the operation
@@ -144,6 +146,10 @@ class Transport : private base::NonCopyable {
   /// Whether a point-to-point message from this rank has begun to arrive. Only transports in which control
   /// messages can overtake it need to tell.
   virtual bool is_message_arriving(Rank /*from*/) const { return false; }
+
+  /// The payload that has arrived without completing a receive: parts of messages, and messages whose receive
+  /// is not posted yet. 0 if the transport cannot tell.
+  virtual std::uint64_t arriving_bytes() const { return 0; }
 
   /// Returns whether the message was sent or received completely. If so, the handle becomes invalid. Throws
   /// PeerLostError or MismatchError.

@@ -3,12 +3,14 @@
 #include <optional>
 #include <utility>
 
+#include "collectives/communicator/internal.hpp"
 #include "train/agreement.hpp"
 #include "train/training_loop.hpp"
 
 namespace tutti::train {
 
 Summary train(Communicator& world, const TrainOptions& options, const TrainerEnvironment& environment) {
+  const collectives::ProgressTimeouts progress_timeouts(collectives::monitor_of(world));
   require_same_options(world, options);
   TrainOptions inherited = options;
   std::optional<Resumed> resumed = read_resumed(world, inherited, environment);

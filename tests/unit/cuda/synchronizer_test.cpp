@@ -531,3 +531,37 @@ TEST_CASE("a Synchronizer never asks for a step with the sums of a failed call")
     }
   });
 }
+
+TEST_CASE("an exchange of messages between GPUs may take longer than the timeout") {
+  constexpr std::size_t size = 1 << 17;
+  fakes::Setup setup(2, false, 1);
+  setup.options.nodes = {0, 1};
+  setup.options.link = {.bytes_per_second = size * sizeof(float) / 3.0};
+  run_local(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> model(setup, world, Floats(size));
+    Synchronizer sync(world, {{.name = "w", .values = model.span()}},
+                      {.reducer = {.stream = model.stream()}});
+    while (sync.next(1)) world.set_timeout(2);
+  });
+}
+
+TEST_CASE("NCCL gets the time that the link needs before the timeout begins") {
+  constexpr Seconds transfer{0.2};
+  fakes::Setup setup(2, true, 1, {.hang_at = 3});
+  setup.options.core.link = {.bytes_per_second = model_size * sizeof(float) / transfer.count()};
+  run_local(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> model(setup, world, Floats(model_size));
+    Synchronizer sync(world, {{.name = "w", .values = model.span()}},
+                      {.reducer = {.stream = model.stream()}});
+    while (sync.next(1)) continue;
+    world.set_timeout(1);
+    const base::SteadyClock clock;
+    const Seconds begin = clock.now();
+    try {
+      while (sync.next(2)) continue;
+      expect(false, "no timeout");
+    } catch (const TimeoutError&) {
+      expect(clock.now() - begin > Seconds(1) + 4 * transfer, "the timeout came too early");
+    }
+  });
+}

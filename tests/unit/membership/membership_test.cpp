@@ -541,7 +541,7 @@ TEST_CASE("a download goes on where a broken connection has left it") {
   std::vector<std::string> received;
   membership::Download download(
       {address}, source.credentials(), [&](std::string message) { received.push_back(std::move(message)); },
-      Seconds(60));
+      Seconds(60), [](const std::string&) {});
   while (!source.uploads().has_new_reader()) download.advance(Seconds(0.01));
   source.uploads().begin(sent.front(), 1 << 20);
   int cuts = 0;
@@ -557,9 +557,53 @@ TEST_CASE("a download goes on where a broken connection has left it") {
         cuts += shutdown(descriptor, SHUT_RDWR) == 0 ? 1 : 0;
     }
   }
-  download.complete();
+  download.complete([] {});
   CHECK((cuts > 0 && !download.has_failed()));
   CHECK((received == sent));
+}
+
+TEST_CASE("a download waits for a busy source, and reports its progress", "[slow]") {
+  const bool is_source_busy = GENERATE(true, false);
+  const Seconds patience(is_source_busy ? 0.25 : 0.75);
+  const base::Log log(base::Level::error, "");
+  membership::Presence source("", {}, log);
+  const std::string model(20 << 20, 'a');
+  std::string received;
+  std::string lines;
+  membership::Download download(
+      source.addresses_of(source.entry()), source.credentials(),
+      [&](std::string message) { received = std::move(message); }, patience,
+      [&](const std::string& line) { lines += line; });
+  while (!source.uploads().has_new_reader() && !download.has_failed()) download.advance(Seconds(0.01));
+  for (int turn = 0; is_source_busy && !download.has_failed() && (turn < 16 || lines.empty()); ++turn)
+    download.advance(patience / 2);
+  source.uploads().begin(model, 1 << 20);
+  while (received.empty() && !download.has_failed()) {
+    if (lines.empty()) std::this_thread::sleep_for(patience);
+    download.advance(Seconds(0));  // reads 4 MiB at most
+  }
+  CHECK((received == model));
+  CHECK_THAT(lines, ContainsSubstring(is_source_busy ? "is busy" : "of 20.0 MiB"));
+}
+
+TEST_CASE("after an exchange that outlasts the timeout, the roll call still waits for a busy rank",
+          "[slow]") {
+  const Folder folder;
+  const auto size_after_regrouping = [&] {
+    Membership members(open_store(folder.path("store")),
+                       {.expected_ranks = 2, .timeout = 4, .host_timeout = 2});
+    Communicator* group = members.next(0);
+    while (group->size() < 2) group = members.next(0);
+    for (int part = 0; part < 8; ++part) {
+      std::this_thread::sleep_for(Seconds(0.5));
+      group->barrier();
+    }
+    if (group->rank() == 1) std::this_thread::sleep_for(Seconds(1.5));  // a roll call takes 1 s
+    return members.next(1)->size();
+  };
+  auto other = std::async(std::launch::async, size_after_regrouping);
+  CHECK(size_after_regrouping() == 2);
+  CHECK(other.get() == 2);
 }
 
 TEST_CASE("a run that was stopped, or whose processes have all died, can be continued") {

@@ -3,6 +3,7 @@
 #include <string>
 #include <vector>
 
+#include "base/transfer_report.hpp"
 #include "support/catch.hpp"
 
 using namespace tutti;
@@ -157,10 +158,10 @@ TEST_CASE("the estimate follows a change of speed") {
 }
 
 TEST_CASE("durations are rounded up to two units") {
-  CHECK(duration_text(Seconds(0.1)) == "1 s");
-  CHECK(duration_text(Seconds(59.5)) == "1 min 0 s");
-  CHECK(duration_text(Seconds(3599)) == "59 min 59 s");
-  CHECK(duration_text(Seconds(3601)) == "1 h 1 min");
-  CHECK(duration_text(Seconds(86'399)) == "1 d 0 h");
-  CHECK(duration_text(Seconds(4e7)) == "463 d 0 h");
+  CHECK(base::duration_text(Seconds(0.1)) == "1 s");
+  CHECK(base::duration_text(Seconds(59.5)) == "1 min 0 s");
+  CHECK(base::duration_text(Seconds(3599)) == "59 min 59 s");
+  CHECK(base::duration_text(Seconds(3601)) == "1 h 1 min");
+  CHECK(base::duration_text(Seconds(86'399)) == "1 d 0 h");
+  CHECK(base::duration_text(Seconds(4e7)) == "463 d 0 h");
 }

@@ -97,7 +97,9 @@ def _copy_first_replica(parallelism):
         sharers = parallelism.sharers(tensor) if parallelism.ddp or isinstance(tensor, nn.Parameter) else None
         rows = sharers.rows(local(tensor)) if sharers else local(tensor).detach()
         on_cpu = rows.cpu().contiguous()  # the group may have another backend for GPUs, which need not reach other sites
-        distributed.broadcast(on_cpu, distributed.get_global_rank(parallelism.across, 0), parallelism.across)
+        source = distributed.get_global_rank(parallelism.across, 0)
+        for chunk in on_cpu.view(-1).split(1 << 22):  # the timeout limits each broadcast
+            distributed.broadcast(chunk, source, parallelism.across)
         assign(rows, on_cpu)
         if sharers:
             sharers.all_gather(local(tensor))

@@ -63,8 +63,8 @@ class Membership:
         expected_ranks: The number of processes launched together. The first step waits for them, for up to half of `host_timeout`.
         identity: Lines that describe the run, such as its data. A process is rejected with ValueError if its identity, method, codec,
             tensors, optimizers or `TUTTI_*` variables differ from the run's.
-        timeout: Seconds after which a hung rank is dropped. 0 means TUTTI_TIMEOUT, or 300. It must exceed the longest time that ranks
-            wait for each other, for example during an evaluation.
+        timeout: Seconds after which a hung rank is dropped. 0 means TUTTI_TIMEOUT, or 300. It must exceed the longest step,
+            evaluation and checkpoint. Transfers may take any time.
         host_timeout: Seconds of silence after which a host is considered dead. 0 means TUTTI_HOST_TIMEOUT, or 20.
     """
 

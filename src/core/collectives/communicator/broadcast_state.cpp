@@ -10,6 +10,7 @@
 
 #include "base/error.hpp"
 #include "base/state.hpp"
+#include "collectives/communicator/internal.hpp"
 
 namespace tutti::collectives {
 namespace {
@@ -27,10 +28,11 @@ void broadcast_bytes(Communicator& world, Rank root, std::uint64_t bytes,
     world.broadcast({chunk.data(), count, DType::u8}, root, {.name = "state: bytes"});
     write(std::span(chunk).first(count));
   };
+  monitor_of(world)->expect(bytes, "training state");
   if (world.rank() != root) {
     for (std::uint64_t left = bytes; left > 0; left -= std::min<std::uint64_t>(left, chunk.size()))
       pass(std::min<std::uint64_t>(left, chunk.size()));
-    return;
+    return monitor_of(world)->expect(0);
   }
   std::size_t filled = 0;
   read([&](std::span<const std::byte> from) {
@@ -43,6 +45,7 @@ void broadcast_bytes(Communicator& world, Rank root, std::uint64_t bytes,
     }
   });
   if (filled > 0) pass(filled);
+  monitor_of(world)->expect(0);
 }
 
 State broadcast_state(Communicator& world, const State& state, Rank root, bool is_wanted) {

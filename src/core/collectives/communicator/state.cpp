@@ -173,9 +173,13 @@ void CommunicatorState::check(const Call& call) const {
                               transport_->describe(rank()), what);
 }
 
+bool CommunicatorState::is_thread_allowed() const {
+  return runtime_->only_thread == std::thread::id() || runtime_->only_thread == std::this_thread::get_id();
+}
+
 void CommunicatorState::check_open(std::string_view call) const {
   process_.require_owner(call);
-  if (runtime_->only_thread != std::thread::id() && runtime_->only_thread != std::this_thread::get_id()) {
+  if (!is_thread_allowed()) {
     base::fail<InvalidArgument>(
         "{} on {}: called from another thread than the one that initialized MPI, which was not asked for "
         "more threads; initialize it with MPI_THREAD_SERIALIZED or MPI_THREAD_MULTIPLE",
@@ -230,6 +234,7 @@ CommunicatorState::~CommunicatorState() {
   for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, grace_period);
   mailbox_->wait_for_all(grace_period);
   const std::scoped_lock lock(runtime_->progress->lock());
+  monitor_->remove(detector_);
   transport_.reset();
 }
 
@@ -305,6 +310,21 @@ void CommunicatorState::run_traced(const Call& call) {
   span.end({});
 }
 
+TimeLimit CommunicatorState::limit_of(const Call& call, Seconds timeout) const {
+  TimeLimit limit(timeout);
+  if (!monitor_->is_active()) return limit;
+  limit.monitor = monitor_.get();
+  limit.bytes = call.bytes();
+  limit.name = call.name.empty() ? call.operation() : call.name;
+  return limit;
+}
+
+void CommunicatorState::note_work() {
+  monitor_->note_work(runtime_->progress->scheduler().now());
+  const bool may_send = !ended_ && is_thread_allowed();
+  if (may_send && timeout() > Seconds(0)) runtime_->progress->update(*monitor_);
+}
+
 void CommunicatorState::execute(const Call& call) {
   check_alive(schedule::name_of(call.collective));
   check(call);
@@ -322,11 +342,11 @@ void CommunicatorState::execute(const Call& call) {
       if (is_short && shm::try_short_call(*group, call, signature, runtime_->progress->spins())) return;
       shm::SharedMemoryOperation operation(*group, runtime_->thresholds, call, sequence, signature);
       if (is_short) operation.skip_announcement();
-      runtime_->progress->run_without_lock(operation, timeout(), /*has_spun=*/is_short);
+      runtime_->progress->run_without_lock(operation, limit_of(call, timeout()), /*has_spun=*/is_short);
     } else {
       runtime_->progress->run(
           operation_for({.call = call, .sequence = sequence, .signature = signature, .blocking = true}),
-          timeout());
+          limit_of(call, timeout()));
     }
   });
 }
@@ -389,7 +409,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool
                        ? std::make_unique<TaskOperation>(call, sequence, detector_, make(detector_, sequence))
                        : operation_for({.call = call, .sequence = sequence, .signature = signature});
   if (traced_) operation = traced(std::move(operation), TracedCall(*traced_, call, sequence));
-  auto pending = runtime_->progress->add(std::move(operation), timeout, unseen_);
+  auto pending = runtime_->progress->add(std::move(operation), limit_of(call, timeout), unseen_);
   unfinished_.emplace_back(sequence, pending);
   if (on_device) devices_->launch();
   return pending;
@@ -464,7 +484,8 @@ std::shared_ptr<CommunicatorState> CommunicatorState::create_internal_part(const
   for (const Rank member : members) shown_ranks.push_back(transport_->shown_rank(member));
   const std::scoped_lock lock(runtime_->progress->lock());
   part->transport().show_ranks_as(std::move(shown_ranks));
-  part->timeout_ = timeout_;
+  monitor_->add(part->detector_);
+  part->monitor_ = monitor_;
   return part;
 }
 
@@ -475,8 +496,10 @@ std::shared_ptr<CommunicatorState> CommunicatorState::split(int color, int key) 
   return part;
 }
 
-std::shared_ptr<CommunicatorState> CommunicatorState::split_internally(int color) {
-  auto part = create_internal_part(ranks_with(gather_colors(color), color), *this);
+std::shared_ptr<CommunicatorState> CommunicatorState::split_internally(int color, Rank first) {
+  std::vector<Rank> members = ranks_with(gather_colors(color), color);
+  std::ranges::stable_partition(members, [first](Rank member) { return member == first; });
+  auto part = create_internal_part(members, *this);
   if (laid_out_) part->lay_out(memory_factory_, node_index_, site_index_);
   return part;
 }

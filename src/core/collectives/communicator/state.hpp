@@ -66,7 +66,10 @@ class CommunicatorState final : public BackendContext {
   /// The trace label of this communicator's transfers: intra-node or inter-node.
   std::string_view transfer_phase() const { return laid_out_ && topology_.nodes() == 1 ? "node" : "network"; }
 
-  void set_timeout(Seconds timeout) { *timeout_ = timeout; }
+  void set_timeout(Seconds timeout) { monitor_->set_timeout(timeout); }
+
+  /// See collectives::note_work().
+  void note_work();
 
   /// Copies `options` into `call`, and uses the session's defaults for those that are not set. Returns a
   /// reference to `call`, which is valid only as long as that argument.
@@ -99,7 +102,7 @@ class CommunicatorState final : public BackendContext {
   /// Creates a communicator for the ranks with the same color; see Communicator::split().
   std::shared_ptr<CommunicatorState> split(int color, int key);
   /// See collectives::split_internally().
-  std::shared_ptr<CommunicatorState> split_internally(int color);
+  std::shared_ptr<CommunicatorState> split_internally(int color, Rank first);
 
   /// Sets the node and the site that this rank is on. Each is identified by one of its ranks in the job.
   /// Collective, and must be the first call.
@@ -147,6 +150,7 @@ class CommunicatorState final : public BackendContext {
   shm::Group* shm_group() const { return backends_.get<shm::SharedMemoryBackend>().group().get(); }
 
  private:
+  TimeLimit limit_of(const Call& call, Seconds timeout) const;
   void execute(const Call& call);
   void run_traced(const Call& call);
   std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> members, int key,
@@ -159,6 +163,7 @@ class CommunicatorState final : public BackendContext {
   std::vector<Rank> ranks_with(const std::vector<std::int32_t>& colors, std::int32_t color) const;
   std::string problem(const Call& call) const;
   bool is_trivially_valid(const Call& call) const;
+  bool is_thread_allowed() const;
   void check_alive(std::string_view call);
   transport::LocalRank place();
   std::unique_ptr<Operation> operation_for(const NumberedCall& numbered);

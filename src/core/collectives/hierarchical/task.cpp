@@ -107,6 +107,16 @@ std::vector<Operation*> HierarchicalTask::children() const {
   return operations;
 }
 
+// Only the rail counts, since it has the slowest links.
+double HierarchicalTask::fraction_done() const {
+  auto done = static_cast<double>(begun_ - in_flight_.size());
+  for (const Part& part : in_flight_) {
+    if (part.stage > top()) done += 1;
+    if (part.stage == top() && part.operation) done += part.operation->fraction_done();
+  }
+  return done / static_cast<double>(parts_);
+}
+
 base::Range HierarchicalTask::range_on(const Part& part, std::size_t level) const {
   const std::size_t first = topology().first_share(rank(), level);
   return {part.bounds[first] - part.bounds.front(),

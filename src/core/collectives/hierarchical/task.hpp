@@ -24,6 +24,7 @@ class HierarchicalTask : public Task {
 
   Status advance() final;
   std::vector<Operation*> children() const final;
+  double fraction_done() const final;
 
   std::string waiting_for() const final { return "waits for the operation before it"; }
 

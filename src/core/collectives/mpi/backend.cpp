@@ -113,8 +113,8 @@ struct ArrivalFlags {
 class MpiTask final : public Task {
  public:
   MpiTask(transport::MpiCollectives& mpi, const NumberedCall& numbered, BackendContext& communicator)
-      : mpi_(mpi), call_(numbered.call), rank_(communicator.rank()), ranks_(communicator.size()) {
-    const bool in_place = call_.in_place(rank_);
+      : mpi_(mpi), communicator_(communicator), call_(numbered.call) {
+    const bool in_place = call_.in_place(communicator.rank());
     // Nothing can interrupt a blocking call of MPI, so it could not keep a timeout.
     const bool may_block = numbered.blocking && communicator.timeout() == Seconds(0);
     here_ = {.asynchronous = may_block ? std::uint8_t{0} : std::uint8_t{1},
@@ -156,6 +156,10 @@ class MpiTask final : public Task {
 
   bool next_may_start() const override { return request_ != nullptr; }
 
+  void check(Seconds /*idle*/) override {
+    if (request_) communicator_.presume_progress(call_.bytes());
+  }
+
   void run_in_caller() override {
     mpi_.run(arguments_->mpi_call());
     arguments_->finish();
@@ -165,16 +169,15 @@ class MpiTask final : public Task {
   Status start() {
     if (call_.count == 0) return Status::complete;
     const bool mixed = all_.in_place != 0 && all_.out_of_place != 0;
-    arguments_ = std::make_unique<MpiArguments>(call_, rank_, ranks_, mixed);
+    arguments_ = std::make_unique<MpiArguments>(call_, communicator_.rank(), communicator_.size(), mixed);
     if (all_.asynchronous == 0) return Status::run_in_caller;
     request_ = mpi_.start(arguments_->mpi_call());
     return Status::progressed;
   }
 
   transport::MpiCollectives& mpi_;
+  BackendContext& communicator_;
   Call call_;
-  Rank rank_;
-  Rank ranks_;
   ArrivalFlags here_;
   ArrivalFlags all_;
   std::unique_ptr<Operation> arrival_;

@@ -66,6 +66,21 @@ class ScheduleTask final : public Task {
     return progressed ? Status::progressed : Status::waiting;
   }
 
+  double fraction_done() const override {
+    auto done = static_cast<double>(next_segment_);
+    for (const Segment& segment : segments_) {
+      if (segment.index == none || !segment.workspace) continue;
+      std::size_t rounds = 0;
+      std::size_t completed_rounds = 0;
+      for (std::size_t s = 0; s < plan_->channels().size(); ++s) {
+        rounds += plan_->channels()[s].rounds.size();
+        completed_rounds += segment.workspace->channels[s].round;
+      }
+      done -= static_cast<double>(rounds - completed_rounds) / static_cast<double>(rounds);
+    }
+    return done / static_cast<double>(plan_->geometry().segments());
+  }
+
   std::string waiting_for() const override {
     for (const Segment& segment : segments_) {
       if (segment.index == none) continue;

@@ -20,6 +20,8 @@ class NeighborExchangeTask final : public collectives::Task {
         models_(std::move(models)),
         messages_(detector, sequence, std::uint8_t{0}, longest) {}
 
+  double fraction_done() const override { return started_ ? messages_.fraction_done() : 0; }
+
   std::string waiting_for() const override {
     return fmt::format("waits for rank {}", fmt::join(peers_.from, ", "));
   }

@@ -84,10 +84,18 @@ Round QuorumRounds::take() {
   std::unique_lock lock(mutex_);
   const auto has_result = [this] { return !results_.empty() || error_; };
   const Seconds begin = scheduler_.now();
-  for (Seconds warning = first_warning; !has_result(); warning *= 2) {
+  const auto time_without_progress = [&] {
+    const Seconds now = scheduler_.now();
+    return now - std::max(begin, collectives::monitor_of(communicator_)->last_progress(now));
+  };
+  for (Seconds warning = first_warning; !has_result();) {
     const bool is_last_wait = timeout != Seconds(0) && timeout <= warning;
-    const Seconds remaining = (is_last_wait ? timeout : warning) - (scheduler_.now() - begin);
-    if (scheduler_.wait_until(changed_, lock, remaining, has_result)) break;
+    const Seconds remaining = (is_last_wait ? timeout : warning) - time_without_progress();
+    if (remaining > Seconds(0)) {
+      constexpr Seconds shortest_wait{1e-3};  // a rounding error must not keep the clock from advancing
+      scheduler_.wait_until(changed_, lock, std::max(remaining, shortest_wait), has_result);
+      continue;
+    }
     if (is_last_wait) {
       has_timed_out_ = true;
       base::fail<TimeoutError>(
@@ -98,6 +106,7 @@ Round QuorumRounds::take() {
     collectives::log_of(communicator_)(base::Level::warning,
                                        "round {} has waited for enough ranks for {} s. {}",
                                        last_decided() + 1, warning.count(), usual_deadlock);
+    warning *= 2;
   }
   if (results_.empty()) std::rethrow_exception(error_);
   Round round = std::move(results_.front());

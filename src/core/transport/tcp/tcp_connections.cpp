@@ -519,6 +519,25 @@ bool TcpConnections::test(const Handle& message) {
   return true;
 }
 
+std::uint64_t TcpConnections::arriving_bytes(std::uint64_t first_key, std::uint64_t last_key) const {
+  const auto counts = [&](const Handle& message) {
+    const Header& header = message->header;
+    const bool is_of_collective = header.kind == Kind::payload || header.kind == Kind::opening;
+    return is_of_collective && header.key >= first_key && header.key < last_key;
+  };
+  const std::scoped_lock lock(connector_.mutex());
+  std::uint64_t bytes = 0;
+  for (const Lane* const lane : connected_) {
+    if (lane->arriving && counts(lane->arriving)) bytes += lane->received;
+  }
+  for (const Peer& peer : peers_) {
+    for (const Handle& message : peer.unexpected) {
+      if (message->is_complete && counts(message)) bytes += message->header.bytes;
+    }
+  }
+  return bytes;
+}
+
 void TcpConnections::cancel(const Handle& message) {
   const std::scoped_lock lock(connector_.mutex());
   Peer& peer = at(message->peer);

@@ -117,6 +117,9 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// Sends and receives what is possible without waiting.
   void advance();
 
+  /// See Transport::arriving_bytes(). Counts the messages whose keys are in [first_key, last_key).
+  std::uint64_t arriving_bytes(std::uint64_t first_key, std::uint64_t last_key) const;
+
   /// Cancels a message. Its buffer is not used afterwards.
   void cancel(const Handle& message);
 

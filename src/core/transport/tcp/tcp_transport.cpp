@@ -64,6 +64,10 @@ class TcpTransport final : public Transport {
     return UserMessage{rank_of(found->peer), found->header.sequence, found->header.bytes, found->own};
   }
 
+  std::uint64_t arriving_bytes() const override {
+    return connections_->arriving_bytes(number_ << tag_bits, (number_ + 1) << tag_bits);
+  }
+
   bool test(RequestId id) override {
     const TcpConnections::Handle message = messages_[id];
     if (!connections_->test(message)) return false;
