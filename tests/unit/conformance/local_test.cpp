@@ -128,9 +128,7 @@ TEST_CASE("collectives in every shape give the bits of the reference, with and w
   std::size_t jobs = 0;
   for (const std::string_view text : shapes) {
     const Shape shape(text);
-    // Each rank checks the blocks of all ranks, so large shapes cost much more.
-    const std::uint64_t groups = shape.ranks() > 16 ? 2 : amount(2U, 6U);
-    for (std::uint64_t group = 1; group <= groups; ++group) {
+    for (std::uint64_t group = 1; group <= amount(2U, 6U); ++group) {
       base::Random random(++jobs, 13);
       auto options = options_of(random);
       options.shared_memory = group % 2 == 1;
