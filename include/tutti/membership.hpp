@@ -82,8 +82,8 @@ struct MembershipOptions {
   /// A multi-line description of the run, such as its options and data. A process whose identity differs is
   /// rejected before it can disturb the others.
   std::string identity = {};
-  /// Timeout of collectives in seconds, after which a hung rank is dropped. 0 means TUTTI_TIMEOUT, or 300 if
-  /// that is not set.
+  /// Seconds without progress on any rank, after which a hung rank is dropped. 0 means TUTTI_TIMEOUT, or 300
+  /// if that is not set.
   double timeout = 0;
   /// Seconds of silence after which a host is considered dead. 0 means TUTTI_HOST_TIMEOUT, or 20 if that is
   /// not set. A roll call waits half this long for an unreachable process; for a rank that is merely busy, it

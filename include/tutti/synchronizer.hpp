@@ -159,6 +159,10 @@ struct SyncTraits {
 /// the destructor may be used. Gradients are passed on as they are, so that the program can skip a step. A
 /// rank logs a warning if its own gradient contains NaN or Inf.
 ///
+/// **Timeouts.** While a Synchronizer exists, the timeout of its communicator counts only the time in which
+/// no rank takes a step or transfers data. The timeout must exceed the longest step, evaluation and
+/// checkpoint.
+///
 /// **Bad replicas.** The method local drops a replica from an exchange if it is not finite, or has moved far
 /// more than the others. It warns, resets the replica to the center, clears the tensors with an optimizer
 /// role, and restarts Request::update. The third drop within a few periods throws InvalidArgument on every
