@@ -465,13 +465,19 @@ def test_a_hundred_generations_leave_nothing_behind(tmp_path):
         assert after[:2] == before[:2] and after[2] < before[2] + 1024
 
 
-def test_a_slow_member_is_named_and_the_summary_counts_the_exchanges(tmp_path):
-    """Rank 1 would need 10 s for a period, and the other waits for only 1 s."""
-    with Run(tmp_path, variables={"TUTTI_TIMEOUT": "1"}) as run:
-        run.command = train("--elastic", "--output-dir", "run", "--steps", 300, "--min-ranks", 2,
-                            "--sync", "local:period=100")
-        assert run.add().add("--stragglers", "100ms").wait() == [0, 0], run.log
-        warning = r"after step (\d+) was dropped, and is repeated: rank 1 \(.*pid.* steps behind .* pace=auto"
-        assert re.findall(warning, run.log) == ["100", "200", "300"], run.log
-        assert re.search(r"exchanges +3 due, 3 made, [3-9] dropped", run.log), run.log
-    assert last_line(tmp_path / "run/metrics.jsonl", "summary")["test_accuracy"] > 0.9
+def test_a_stalled_member_is_named_and_the_summary_counts_the_exchanges(tmp_path):
+    limits = {"TUTTI_TIMEOUT": "1", "TUTTI_HOST_TIMEOUT": "60"}
+    with Run(tmp_path, "--sync", "local:period=100", "--min-ranks", 2, variables=limits) as run:
+        run.grow_to(2)
+        run.train_an_epoch()
+        keys = set((tmp_path / "run/members").rglob("*"))
+        stalled = run.processes[run.other_rank()]
+        with run.change_to(2):
+            stalled.send_signal(signal.SIGSTOP)
+            run.wait_until(lambda: set((tmp_path / "run/members").rglob("*")) - keys, "roll call")
+            stalled.send_signal(signal.SIGCONT)
+        stalled.send_signal(signal.SIGUSR1)
+        run.wait()
+        assert re.search(f"was dropped, and is repeated: .*pid {stalled.pid}", run.log), run.log
+        due = last_line(tmp_path / "run/metrics.jsonl", "summary")["steps"] // 100
+        assert re.search(f"exchanges +{due} due, {due} made, [1-9] dropped", run.log), run.log

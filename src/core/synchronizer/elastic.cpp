@@ -297,8 +297,8 @@ void Elastic::warn_of_dropped_exchange(Communicator& group, const Transfer& tran
   std::string cause = members_.change();
   if (has_timed_out_ && transfer.lag > 0)
     cause = fmt::format(
-        "{} was still {} steps behind at the timeout, and skips them. With pace=auto, nobody waits for a "
-        "slow member; to wait longer, raise TUTTI_TIMEOUT",
+        "{} has stalled for longer than the timeout, and skips {} steps. If it was evaluating or saving, "
+        "raise TUTTI_TIMEOUT",
         collectives::state_of(group).detector().transport().describe(transfer.straggler), transfer.lag);
   collectives::log_of(group)(base::Level::warning,
                              "the exchange after step {} was dropped, and is repeated: {}",

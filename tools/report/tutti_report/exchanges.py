@@ -23,5 +23,5 @@ class Exchanges:
             source, "Many exchanges were dropped", FAILURE,
             f"Exchanges: {self}. Those that were broken off have been repeated, but members that "
             "were behind have skipped steps.",
-            "The output of the job has a warning with the cause of each. If a slow member is the "
-            "cause, add `pace=auto` to the method.")
+            "The output of the job has a warning with the cause of each. If a member stalls while it "
+            "evaluates or saves, raise `TUTTI_TIMEOUT`.")
