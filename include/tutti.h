@@ -483,8 +483,15 @@ tutti_result_t tutti_membership_change(tutti_membership_t membership, const char
 //
 // Evaluate, save and call collectives only after TUTTI_DONE. Until then, ranks may be at different steps.
 
-/// Roles of tensors. A buffer, such as a running variance, has no gradient. The last two are the optimizer's.
-enum { TUTTI_PARAMETER = 0, TUTTI_BUFFER = 1, TUTTI_MOMENTUM = 2, TUTTI_SECOND_MOMENT = 3 };
+/// Roles of tensors. All ranks take a buffer, such as a codebook, from one rank. A statistic, such as a
+/// running variance, is averaged for the common model only. See tutti::Synchronizer::Role.
+enum {
+  TUTTI_PARAMETER = 0,
+  TUTTI_BUFFER = 1,
+  TUTTI_MOMENTUM = 2,
+  TUTTI_SECOND_MOMENT = 3,
+  TUTTI_STATISTIC = 4
+};
 
 /// One of the program's tensors; see tutti::Synchronizer::Tensor.
 typedef struct {

@@ -44,7 +44,7 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     const std::string& codec, std::uint64_t steps, std::uint64_t seed, std::size_t totals, bool uneven_data,
     ModelSynchronizer::Access access, std::optional<c10::Device> gpu,
     std::function<std::string(bool)> pack_state, std::function<void(const pybind11::bytes&)> unpack_state,
-    const std::string& journal, const std::string& replay) {
+    const std::string& journal, const std::string& replay, std::function<bool(std::size_t)> is_constant) {
   const pybind11::gil_scoped_release unlocked;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
@@ -52,6 +52,7 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
                              .uneven_data = uneven_data,
                              .totals = totals,
                              .defers_broadcast = true,
+                             .is_constant = std::move(is_constant),
                              .pack_state = std::move(pack_state),
                              .replay = replay};
   // This holds no Python object, since the group may destroy it after the interpreter has ended.
@@ -210,6 +211,7 @@ void define_synchronizer(pybind11::module& module) {
   pybind11::enum_<Synchronizer::Role>(module, "Role")
       .value("parameter", Synchronizer::Role::parameter)
       .value("buffer", Synchronizer::Role::buffer)
+      .value("statistic", Synchronizer::Role::statistic)
       .value("momentum", Synchronizer::Role::momentum)
       .value("second_moment", Synchronizer::Role::second_moment);
   pybind11::class_<tutti::SyncTraits>(module, "Traits")
@@ -256,7 +258,7 @@ void define_synchronizer(pybind11::module& module) {
     synchronizer.def(pybind11::init(create_with_ranks), arg("ranks"), arg("tensors"), arg("method"),
                      arg("codec"), arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"),
                      arg("access"), arg("gpu"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr,
-                     arg("journal") = "", arg("replay") = "");
+                     arg("journal") = "", arg("replay") = "", arg("is_constant") = nullptr);
   };
   define_constructor(&create_synchronizer<c10::intrusive_ptr<Backend>>);
   define_constructor(&create_synchronizer<std::shared_ptr<ElasticRun>>);

@@ -126,6 +126,8 @@ std::vector<Synchronizer::Tensor> ModelSynchronizer::connect(const std::vector<T
   options.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
     access_(tensor, offset, view_of(from), true);
   };
+  is_constant_ = std::move(options.is_constant);
+  options.is_constant = [this](std::size_t tensor) { return is_constant_ && is_constant_(tensor); };
   return all;
 }
 

@@ -71,6 +71,9 @@ struct SyncOptions {
   std::function<void(std::size_t tensor, std::size_t offset, std::span<float> to)> read = {};
   /// The counterpart of `read`. It may round the values to bf16 or fp16.
   std::function<void(std::size_t tensor, std::size_t offset, std::span<const float> from)> write = {};
+  /// Returns true if a tensor with Role::buffer has not changed since the run began. Without this function,
+  /// each exchange reads all buffers to find that out. Called on the same terms as `read`.
+  std::function<bool(std::size_t tensor)> is_constant = {};
 
   /// With a Membership: serializes program state that is not in the tensors, such as counters and the
   /// learning-rate schedule. The bytes go to a joining process, and from rank 0 to all in finish(). If
@@ -181,15 +184,19 @@ class TUTTI_API Synchronizer {
   /// What a tensor holds, which determines how it is synchronized.
   enum class Role : std::uint8_t {
     parameter,  ///< has a gradient
-    /// Has no gradient, such as the running variance of batch normalization. It is averaged for the common
-    /// model only, and never passes through a codec or an outer optimizer. It may be infinite.
+    /// Has no gradient, but acts on training, such as a codebook. As in PyTorch's DDP, all ranks take the
+    /// values of one rank: after the first step, in each step of bsp or once in a period, and for the common
+    /// model. See "Buffers" in docs/methods.md. It never passes through a codec, and may be infinite.
     buffer,
     /// Optimizer state: SGD's momentum buffer, or Adam's `exp_avg`. A method's `momentum=` option says how it
     /// is synchronized. It is also sent to ranks that join an elastic run.
     momentum,
     /// Optimizer state: Adam's `exp_avg_sq`. The method options `momentum=average` and `second-moment=N`
     /// average it across ranks. It is also sent to ranks that join an elastic run.
-    second_moment
+    second_moment,
+    /// A buffer that does not act on training, such as the running variance of batch normalization, or that
+    /// is constant. Exchanges neither read nor send it, and the common model has the mean of all ranks.
+    statistic
   };
 
   /// The memory of a tensor: a container or span of fp32, bf16 or fp16 values, {pointer, count}, or {address,

@@ -89,7 +89,7 @@ std::vector<Synchronizer::Tensor> tensors_from(const tutti_tensor_t* tensors, st
                               enumerator(given.type, DType::u64, "type")},
                    .count = given.count,
                    .rows = given.rows,
-                   .role = enumerator(given.role, Synchronizer::Role::second_moment, "role"),
+                   .role = enumerator(given.role, Synchronizer::Role::statistic, "role"),
                    .compress = given.uncompressed == 0,
                    .fragment = given.fragment});
   }

@@ -218,10 +218,10 @@ def test_unusual_buffers_and_layers_that_change_their_own_weights_raise_no_alarm
                 for tokens in torch.arange(48).view(16, 3):
                     model(tokens).sum().backward()
                 optimizer.step()
-                model.slice += rank
+                model.slice += 1 + rank
                 with sync.common_model():
                     sync.state_dict()
-        assert model.slice.eq(1.5).all()
+        assert model.slice.eq(3).all()
     run_ranks(2, body)
 
 

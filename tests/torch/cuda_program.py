@@ -50,6 +50,22 @@ def count(setup, period):
             counts[-1].pageable_bytes - counts[0].pageable_bytes)
 
 
+def check_buffers():
+    for method in ("bsp", "local:period=2:delay=1+int4"):
+        model = nn.Linear(4, 1)
+        model.register_buffer("real", torch.zeros(6))
+        model.register_buffer("whole", torch.zeros(6, dtype=torch.int64))
+        optimizer = torch.optim.SGD(model.to(GPU).parameters(), 0.1, foreach=False)
+        with tutti_torch.synchronize(model, optimizer, method) as sync:
+            for step in range(6):
+                model(torch.ones(2, 4).to(GPU)).sum().backward()
+                model.real[step].fill_(1 + sync.replica)
+                model.whole[step].fill_(2**40 + 1 + sync.replica)
+                optimizer.step()
+            assert model.real.tolist()[:4] == [1] * 4, method
+            assert model.whole.tolist()[:4] == [2**40 + 1] * 4, method
+
+
 def check_counts():
     for setup, most_waits in [(Setup("module", method="local:period=4:outer-momentum=auto", codec="int4", dtype=torch.bfloat16), [0, 0, 2, 0]),
                               (Setup("module", method="local:period=4:fragments=2:delay=1", codec="int4"), [1, 1, 1, 1]),
@@ -90,6 +106,7 @@ def check_without_kernels():
 def pair():
     distributed.init_process_group("cpu:tutti,cuda:nccl")
     check_counts()
+    check_buffers()
     for offload in (False, True):
         check_resume(offload)
     check_without_kernels()

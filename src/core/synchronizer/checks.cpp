@@ -39,6 +39,7 @@ void require_same_settings(const Run& run) {
   };
   add("parameter", run.parameters);
   add("buffer", run.buffers);
+  add("statistic", run.averaged_buffers);
   add("optimizer tensor", run.optimizer);
   const std::string difference = collectives::difference_between_ranks(run.world, settings);
   if (difference.empty()) return;

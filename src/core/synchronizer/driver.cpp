@@ -226,6 +226,8 @@ std::pair<State, State> Driver::save_run() {
   if (run_.is_elastic) own_method.set_integer(version_name, run_.version);
   if (stepper_ && run_.is_elastic) stepper_->save_portable(common_method, own_method);
   if (stepper_ && !run_.is_elastic) stepper_->save(common_method, own_method);
+  // Each phase begins its rounds of buffers anew.
+  if (phase_ != &methods::phase_at(phases_, run_.step)) own_method.erase(buffers_prefix);
   State common;
   common.set_integer("step", run_.step);
   common.set_integer("ranks_differ", run_.replicas == Replicas::identical ? 0 : 1);
@@ -234,6 +236,7 @@ std::pair<State, State> Driver::save_run() {
   State own;
   own.set_integer("updates", run_.updates);
   own.set_integer("batch", run_.batch);
+  if (run_.copied_buffers.size() > 0) own.set_integer("last_gradient_step", run_.last_gradient_step);
   own.add(method_prefix, own_method);
   return {std::move(common), std::move(own)};
 }
@@ -300,6 +303,7 @@ void Driver::restore(const State& saved) {
     run_.batch = state.find_integer("batch").value_or(run_.step);
     run_.id = run_.is_elastic ? state.find_integer(run_id_name).value_or(0) : 0;
     run_.rounds = 0;
+    run_.last_gradient_step = state.find_integer("last_gradient_step").value_or(0);
     run_.replay.reset();
     has_begun_ = false;
     may_be_overdue_ = run_.is_elastic;
@@ -411,6 +415,8 @@ std::optional<Request> Driver::advance(bool has_data) {
   if (request_ && !request_->wants_gradient) {
     stepper_->after_update(limit());
   } else if (request_ && has_data) {
+    run_.last_gradient_step = run_.step + 1;
+    if (buffer_drift_) buffer_drift_->after_gradient();
     if (auto request = stepper_->after_gradient(limit(), is_computed)) return request;
   }
   // A step may need nothing from the program, for example on a rank without data.
@@ -449,6 +455,10 @@ void Driver::create_stepper(bool may_begin_phase) {
     if (phase_->momentum == methods::MomentumPolicy::rescale)
       scale_momentum(run_, 1.0F / static_cast<float>(run_.world.size()));
   }
+  const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase_->policy);
+  const bool lets_buffers_drift = !phase_->is_lockstep() || (lockstep != nullptr && lockstep->graph);
+  buffer_drift_.reset();
+  if (lets_buffers_drift && run_.world.rank() == 0 && run_.world.size() > 1) buffer_drift_.emplace(run_);
   std::visit(
       [this](auto& policy) {
         // checked_phases() has refused the policies that have no stepper here.
@@ -489,7 +499,12 @@ void Driver::make_model_common(OwnModel* own) {
   };
   if (!common.has_parameters) average_differing(run_.parameters);
   if (!is_finite(run_.parameters)) throw_divergence(run_);
-  if (!run_.buffers.entries().empty()) average_differing(run_.buffers);
+  if (!run_.averaged_buffers.entries().empty()) average_differing(run_.averaged_buffers);
+  BufferHashes hashes(run_.copied_buffers, run_.options);
+  const BufferPlan plan = compare_buffers(run_.world, hashes, candidate_of(run_, common.includes_this_rank));
+  const std::vector<base::Range> ranges = plan.ranges_in(run_.copied_buffers);
+  keep(run_.copied_buffers, ranges);
+  broadcast(run_.world, run_.copied_buffers, ranges, "common model", plan.source);
 }
 
 }  // namespace tutti::synchronizer

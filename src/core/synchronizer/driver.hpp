@@ -14,6 +14,7 @@
 
 #include "base/fork.hpp"
 #include "collectives/progress_monitor.hpp"
+#include "synchronizer/buffer_exchange.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -176,6 +177,7 @@ class Driver {
   bool times_calls_;                  ///< for the trace or for Run::timer
   methods::Phase* phase_ = nullptr;   ///< the phase that `stepper_` runs
   std::unique_ptr<Stepper> stepper_;
+  std::optional<BufferDriftCheck> buffer_drift_;
   Seconds returned_at_{0};                       ///< if calls are timed, when next() last returned
   std::optional<Request> request_;               ///< the open one
   std::uint64_t until_ = Synchronizer::forever;  ///< argument of the last next()

@@ -7,7 +7,10 @@
 namespace tutti::synchronizer {
 
 LockstepStepper::LockstepStepper(Run& run, methods::LockstepPolicy& policy)
-    : run_(run), policy_(policy), may_run_out_(run.options.uneven_data && run.options.reducer.shards == 0) {}
+    : run_(run),
+      policy_(policy),
+      may_run_out_(run.options.uneven_data && run.options.reducer.shards == 0),
+      buffers_(run) {}
 
 // ---- The course of a step
 
@@ -51,7 +54,7 @@ void LockstepStepper::vote() {
 Request LockstepStepper::local_update(bool blocks) {
   // Check the op first, since payload() may allocate a buffer that the program never uses.
   if (run_.options.reducer.op == Op::sum) Payload(run_, payload()).scale_for_own_step();
-  return {.blocks = blocks, .step = run_.step, .update = ++run_.updates};
+  return {.blocks = blocks || buffers_.is_first_step(run_.step), .step = run_.step, .update = ++run_.updates};
 }
 
 void LockstepStepper::close_step(bool is_last) {
@@ -75,7 +78,7 @@ void LockstepStepper::mark_replicas_different() {
 
 std::uint64_t LockstepStepper::next_announced_step(std::uint64_t until) const {
   std::uint64_t step = run_.step;
-  while (step + 1 < until && !exchanges_in(step, false)) ++step;
+  while (step + 1 < until && !exchanges_in(step, false) && !buffers_.is_first_step(step)) ++step;
   return step;
 }
 
@@ -104,10 +107,12 @@ Control LockstepStepper::own_control() const {
 
 Announcement& LockstepStepper::announce(bool vote) {
   await_exchange();
+  receive_buffers();
   Control control = own_control();
   if (vote) control.vote = 1;
   is_announced_ = true;
-  return unread_.emplace_back(run_.world, control);
+  return unread_.emplace_back(
+      run_.world, control, buffers_.is_enabled() ? std::optional(buffers_.reports_change()) : std::nullopt);
 }
 
 const Control& LockstepStepper::latest_announcement() {
@@ -123,12 +128,25 @@ std::size_t LockstepStepper::lag() const {
 bool LockstepStepper::read_announcements(std::size_t kept) {
   bool has_vote = false;
   while (unread_.size() > (run_.stopped ? 0 : kept)) {
+    if (unread_.size() == 1) receive_buffers();
     last_read_ = unread_.front().wait();
     unread_.pop_front();
     if (last_read_.stop > 0) run_.stopped = true;
     has_vote = has_vote || last_read_.vote > 0;
   }
   return has_vote;
+}
+
+// ---- Buffers
+
+void LockstepStepper::receive_buffers() {
+  if (buffers_.is_in_transit()) buffers_.receive(unread_.back().reports_changed_buffers());
+}
+
+void LockstepStepper::merge_buffers(std::uint64_t step, bool is_healthy, bool are_all_healthy) {
+  if (!buffers_.is_due(step)) return;
+  receive_buffers();
+  buffers_.merge(is_healthy, are_all_healthy);
 }
 
 // ---- Saved state
@@ -146,6 +164,7 @@ void LockstepStepper::restore(const State& state) {
     run_.add_up(policy_.center.values(), "center", Op::average);
   }
   load_arrays(run_, state, policy_.vote_state);
+  buffers_.restore(state);
 }
 
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::LockstepPolicy& policy) {

@@ -3,7 +3,10 @@
 #include <cstdint>
 #include <deque>
 #include <memory>
+#include <optional>
+#include <span>
 
+#include "synchronizer/buffer_exchange.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -11,17 +14,29 @@ namespace tutti::synchronizer {
 /// An asynchronous allreduce of all ranks' Controls.
 class Announcement : private base::NonCopyable {
  public:
-  Announcement(Communicator& world, const Control& own)
-      : sum_(own),
-        work_(world.allreduce_async(sum_.values(), Op::sum, {.name = "announcement of an exchange"})) {}
+  /// Either all ranks or none pass `changed_buffers`; see BufferExchange.
+  Announcement(Communicator& world, const Control& own, std::optional<bool> changed_buffers = {})
+      : sum_{own, changed_buffers.value_or(false) ? 1.0F : 0.0F},
+        work_(world.allreduce_async(
+            std::span(sum_.control.values().data(), Control::size + (changed_buffers ? 1 : 0)), Op::sum,
+            {.name = "announcement of an exchange"})) {}
 
   const Control& wait() {
     work_.wait();
-    return sum_;
+    return sum_.control;
+  }
+
+  bool reports_changed_buffers() {
+    work_.wait();
+    return sum_.changed_buffers > 0;
   }
 
  private:
-  Control sum_;
+  struct {
+    Control control;
+    float changed_buffers;
+  } sum_;
+
   Work work_;
 };
 
@@ -31,7 +46,7 @@ class Announcement : private base::NonCopyable {
 /// **Announcements.** Before an exchange, each rank starts an allreduce of its Control. Ranks with data
 /// continue at once. A rank without data waits for the sum. If any rank still has data, it skips ahead to
 /// that exchange and takes part; otherwise all ranks meet. A policy's vote travels in an announcement, and a
-/// step that ends at `until` has one too.
+/// step that ends at `until` has one too, as has the first step of a model with buffers.
 ///
 /// Invariant: all ranks call the same collectives in the same order, with or without data.
 ///
@@ -47,7 +62,10 @@ class LockstepStepper : public Stepper {
 
   void drain() override { await(); }
 
-  void save(State& common, State& own) override { save_policy(common, own); }
+  void save(State& common, State& own) override {
+    save_policy(common, own);
+    buffers_.save(own);
+  }
 
   void save_portable(State& common, State& own) override { save_policy(common, own); }
 
@@ -85,12 +103,18 @@ class LockstepStepper : public Stepper {
   /// Waits for the latest announcement, and returns its sum.
   const Control& latest_announcement();
 
+  /// Waits for the round of buffers in transit, if there is one. It belongs to the latest announcement.
+  void receive_buffers();
+  /// Merges the round of buffers if it is due after `step` steps; see BufferExchange::merge().
+  void merge_buffers(std::uint64_t step, bool is_healthy = true, bool are_all_healthy = true);
+
   void mark_replicas_different();
   void save_policy(State& common, State& own);
 
   Run& run_;
   methods::LockstepPolicy& policy_;
   const bool may_run_out_;  ///< whether ranks may run out of data in different steps
+  BufferExchange buffers_;
 
   // The current step.
   bool has_data_ = true;
@@ -98,7 +122,8 @@ class LockstepStepper : public Stepper {
   bool is_announced_ = false;
 
  private:
-  /// Returns the first step from the current one on that has an exchange or ends at `until`.
+  /// Returns the first step from the current one on that has an exchange, ends at `until`, or equalizes
+  /// buffers.
   std::uint64_t next_announced_step(std::uint64_t until) const;
   std::size_t lag() const;
   /// Reads all announcements but the last `kept`. A stop request stops the run, and then all are read.

@@ -74,7 +74,8 @@ class GradientStepper final : public LockstepStepper {
     if (!has_exchange_) {
       mark_replicas_different();
       // At `until`, ranks must agree on stop requests, and no gradient has carried them.
-      if (is_last && !is_announced_) announce();
+      if ((is_last || buffers_.is_first_step(run_.step)) && !is_announced_) announce();
+      if (buffers_.is_first_step(run_.step)) buffers_.equalize(true);
     }
     run_.batch = ++run_.step;
     if (std::exchange(payload_asks_to_stop_, false)) run_.stopped = true;
@@ -82,6 +83,12 @@ class GradientStepper final : public LockstepStepper {
   }
 
   std::span<float> payload() override { return reducer_->buffer(); }
+
+  void restore(const State& state) override {
+    LockstepStepper::restore(state);
+    // The ranks may have changed their buffers in a step that a failure has cancelled.
+    if (run_.is_elastic) buffers_.equalize(true);
+  }
 
   Reducer* gradient_reducer() override { return reducer_.get(); }
 
@@ -103,7 +110,8 @@ class GradientStepper final : public LockstepStepper {
     if (order_.is_between_passes()) {
       run_.exchanges.add_due(run_.step + 1);
       // The host cannot write the Control into a payload on a GPU, so it is announced instead.
-      if (!is_announced_ && (may_run_out_ || run_.options.reducer.stream)) announce();
+      if (!is_announced_ && (may_run_out_ || run_.options.reducer.stream || buffers_.is_enabled()))
+        announce();
       Payload(run_, payload()).seal(own_control());
       collectives::monitor_of(run_.world)->expect(payload().size_bytes(), "gradients");
       reducer_->ready(run_.parameters.entries().size());  // the extra parameter with totals and Control
@@ -135,6 +143,11 @@ class GradientStepper final : public LockstepStepper {
       if (!is_complete && !order_.is_ready(i)) send(i);
     }
     passes_ = 0;
+    const bool equalizes_buffers = buffers_.is_first_step(run_.step);
+    if (buffers_.is_enabled() && !equalizes_buffers) {
+      reducer_->start_all();  // so that all ranks start their collectives in the same order
+      buffers_.start(0, true);
+    }
     if (run_.options.reducer.stream) {
       // finish() does not wait for the GPU. If a rank died now, the program would apply wrong sums to its
       // model.
@@ -144,6 +157,8 @@ class GradientStepper final : public LockstepStepper {
     report_if_not_finite();
     reducer_->finish();
     collectives::monitor_of(run_.world)->expect(0);
+    if (equalizes_buffers) buffers_.equalize(true);
+    merge_buffers(run_.step);
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
     const auto ranks = static_cast<float>(run_.world.size());

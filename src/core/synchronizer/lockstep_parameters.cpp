@@ -70,12 +70,20 @@ class ParameterStepper final : public LockstepStepper {
     ++run_.step;
     if (has_exchange_) run_.exchanges.add_due(run_.step);
     if (merges) changes_->merge();
+    merge_buffers_after(run_.step);
+    const bool equalizes_buffers = buffers_.is_first_step(run_.step - 1);
 
     // A mean over all ranks may take its divisor from the announcement; gossip needs one only for ranks
     // without data. At `until`, ranks must agree on stop requests.
     const bool announces_exchange = has_exchange_ && (may_run_out_ || !policy_.graph);
-    if (!is_announced_ && (announces_exchange || is_last)) announce();
+    if (!is_announced_ && (announces_exchange || is_last || equalizes_buffers)) announce();
+    const bool is_first_fragment = !policy_.fragment || policy_.fragment(run_.step - 1) == 0;
+    if (equalizes_buffers)
+      buffers_.equalize(!check_.has_bad_buffers());
+    else if (has_exchange_ && is_first_fragment && !policy_.graph)
+      start_buffers();
     if (has_exchange_) exchange_replicas(run_.step, run_.step + policy_.schedule.delay);
+    merge_buffers_after(run_.step);
     if (run_.step == run_.options.steps) finish();
     close_step(is_last);
   }
@@ -131,6 +139,8 @@ class ParameterStepper final : public LockstepStepper {
 
   void save(State& common, State& own) override {
     if (changes_) changes_->save(own);
+    if (policy_.schedule.delay > 0) receive_buffers();
+    buffers_.save(own);
     save_progress(common, own);
   }
 
@@ -163,6 +173,8 @@ class ParameterStepper final : public LockstepStepper {
       check_.restore(state);
       if (changes_) changes_->restore(state);
     });
+    // The change of members may have cancelled a round of buffers.
+    if (run_.is_elastic) buffers_.equalize(!check_.has_bad_buffers());
   }
 
  private:
@@ -193,7 +205,17 @@ class ParameterStepper final : public LockstepStepper {
 
   void skip_to(std::uint64_t step) override {
     if (changes_ && changes_->due() && *changes_->due() <= step) changes_->merge();
+    merge_buffers_after(step);
     LockstepStepper::skip_to(step);
+  }
+
+  void start_buffers() {
+    drops_before_buffers_ = check_.seen_drops();
+    buffers_.start(policy_.schedule.delay, !check_.has_bad_buffers());
+  }
+
+  void merge_buffers_after(std::uint64_t step) {
+    merge_buffers(step, !check_.has_bad_buffers(), check_.seen_drops() == drops_before_buffers_);
   }
 
   /// Whether a delayed exchange is merged at the end of the current step.
@@ -355,6 +377,7 @@ class ParameterStepper final : public LockstepStepper {
   std::uint64_t last_exchange_;  ///< the last step after which replicas were exchanged
   bool has_stepped_ = false;     ///< whether this rank has taken the current step
   ReplicaCheck check_;
+  std::uint64_t drops_before_buffers_ = 0;  ///< when their last round started
   std::optional<ChangeExchange> changes_;
 };
 

@@ -230,6 +230,7 @@ void ReplicaCheck::warn_of_bad(std::span<const Report> reports, const std::vecto
   const Rank own = run_.world.rank();
   for (Rank rank = 0; rank < run_.world.size(); ++rank) {
     if (is_sound[static_cast<std::size_t>(rank)]) continue;
+    ++seen_drops_;
     needs_repair_ = run_.buffers.size() > 0;
     if (own != rank && own != 0) continue;
     collectives::log_of(run_.world)(

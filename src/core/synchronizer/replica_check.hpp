@@ -98,6 +98,11 @@ class ReplicaCheck {
   /// that, it returns `is_sound`. Collective.
   std::vector<bool> with_sound_buffers(const std::vector<bool>& is_sound) const;
 
+  bool has_bad_buffers() const { return has_bad_buffers_; }
+
+  /// How often this object has seen the replica of any rank dropped.
+  std::uint64_t seen_drops() const { return seen_drops_; }
+
   void save(State& common, State& own) const;
   void restore(const State& state);
 
@@ -119,6 +124,7 @@ class ReplicaCheck {
   workspace::FiniteCheck sample_check_;
   float usual_norm_ = 0;  ///< of recent exchanges; 0 if there was none
   float peak_norm_ = 0;   ///< of all exchanges so far; the same on all ranks
+  std::uint64_t seen_drops_ = 0;
   float recent_drops_ = 0;
   float sound_exchanges_ = 0;     ///< with own steps, since the last drop
   bool has_bad_buffers_ = false;  ///< on this rank

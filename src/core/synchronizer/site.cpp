@@ -31,8 +31,10 @@ Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Te
       workspace_(gpu_ && options_.reducer.stream ? *gpu_ : workspace::host()),
       tensors_(tensors,
                {Tensors::Role::parameter, Tensors::Role::buffer, Tensors::Role::momentum,
-                Tensors::Role::second_moment},
+                Tensors::Role::second_moment, Tensors::Role::statistic},
                options_, steps_, gpu_.get()),
+      buffers_(tensors, {Tensors::Role::buffer}, options_, steps_, gpu_.get()),
+      buffer_hashes_(buffers_, options_),
       elastic_(members, tensors_for_leader(), options_for_leader(), site.size()),
       payload_(workspace_) {
   payload_.assign_zeros(Payload::size_for(driver().run()));
@@ -122,15 +124,22 @@ void Site::set_batch_size(std::uint64_t own, std::uint64_t global) {
 }
 
 Site::WithData Site::meet(bool has_data, bool finishes) {
-  std::array<std::uint64_t, 4> sums{has_data ? 1U : 0U, has_data ? batch_size_.first : 0,
-                                    std::exchange(wants_stop_, false) ? 1U : 0U, finishes ? 1U : 0U};
+  std::array<std::uint64_t, 5> sums{has_data ? 1U : 0U, has_data ? batch_size_.first : 0,
+                                    std::exchange(wants_stop_, false) ? 1U : 0U, finishes ? 1U : 0U,
+                                    buffer_hashes_.update() ? 1U : 0U};
   steps_.allreduce(sums, Op::sum, {.name = "call of a site"});
-  const auto [with_data, samples, stops, finishing] = sums;
+  const auto [with_data, samples, stops, finishing, changed_buffers] = sums;
   if (finishing > 0 && std::cmp_less(finishing, steps_.size()))
     base::fail<MismatchError>(
         "{} of the {} ranks of this site have called finish(), and the others next(); call it on all ranks "
         "when next() or next_without_data() has returned nothing",
         finishing, steps_.size());
+  if (changed_buffers > 0) {
+    // The first call gives all ranks the tensors of the leader, whether it has data or not.
+    const bool has_trained = has_data && outcome_.has_request;
+    equalize_buffers(steps_, buffer_hashes_, {.last_gradient_step = has_trained ? 1U : 0U});
+    buffer_hashes_.update();
+  }
   if (is_leader() && with_data > 0) elastic_.set_batch_size(samples, batch_size_.second);
   if (is_leader() && stops > 0) elastic_.request_stop();
   return {with_data, samples};
@@ -172,8 +181,9 @@ void Site::finish() {
   guarded([&] {
     meet(false, true);
     const Run& run = driver().run();
-    if (run.buffers.size() > 0)
-      average(steps_, run.buffers, differing_ranges(steps_, run.buffers), run.sum_of("buffers of a site"));
+    if (run.averaged_buffers.size() > 0)
+      average(steps_, run.averaged_buffers, differing_ranges(steps_, run.averaged_buffers),
+              run.sum_of("buffers of a site"));
     if (is_leader()) elastic_.finish();
     share({});
   });

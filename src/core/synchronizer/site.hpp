@@ -25,7 +25,7 @@ namespace tutti::synchronizer {
 /// 3. The leader broadcasts the result, the new values, and the gradient if the call has changed it.
 ///
 /// Invariant: between calls, all ranks have the same tensors, as long as they take the same optimizer steps.
-/// Only buffers may differ, until finish() averages them.
+/// Only statistics may differ, until finish() averages them. Buffers are those of the first rank with data.
 ///
 /// Nothing is repaired inside a site. After any error, the leader leaves the run for good, and aborts the
 /// site. The other ranks have an Elastic too, but it never joins, and only answers questions about options.
@@ -92,6 +92,7 @@ class Site : private base::NonCopyable {
   };
 
   /// Agrees on the call with an allreduce within the site.
+  /// If any rank has changed a buffer, it also makes the buffers equal.
   WithData meet(bool has_data, bool finishes);
   void reduce_gradient(bool has_data, WithData all);
   /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
@@ -108,8 +109,10 @@ class Site : private base::NonCopyable {
   Communicator outcomes_;  ///< has none
   collectives::ProgressTimeouts progress_timeouts_{collectives::monitor_of(steps_)};
   const std::unique_ptr<Workspace> gpu_;  ///< see gpu_of_program()
-  Workspace& workspace_;              ///< of the gradients, and of the spans of SyncOptions::read and write
-  const Tensors tensors_;             ///< all of them, in the order of the program
+  Workspace& workspace_;   ///< of the gradients, and of the spans of SyncOptions::read and write
+  const Tensors tensors_;  ///< all of them, in the order of the program
+  const Tensors buffers_;
+  BufferHashes buffer_hashes_;
   std::vector<base::Range> written_;  ///< for each tensor, on the leader
   std::optional<std::string> unpacked_;
   Elastic elastic_;

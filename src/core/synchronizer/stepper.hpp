@@ -128,8 +128,10 @@ struct Run : private base::NonCopyable {
   /// Whether all ranks can compute on their GPUs, if the codec has kernels.
   bool may_use_gpu = false;
   const Tensors parameters;
-  const Tensors buffers;
-  const Tensors optimizer;  ///< momentum and second moments
+  const Tensors buffers;           ///< both of the following
+  const Tensors copied_buffers;    ///< Role::buffer
+  const Tensors averaged_buffers;  ///< Role::statistic
+  const Tensors optimizer;         ///< momentum and second moments
   const Tensors second_moments;
   /// Whether `world` is a generation of an elastic run. Ranks then communicate only in steps and to finish.
   const bool is_elastic;
@@ -149,6 +151,7 @@ struct Run : private base::NonCopyable {
   /// has had several. So it is equal on ranks that have merged the same exchanges, and also orders
   /// checkpoints with different histories.
   std::uint64_t version = 0;
+  std::uint64_t last_gradient_step = 0;  ///< the last step, from 1, in which this rank computed a gradient
   LastMerge last_merge;
   Array<float> last_sum;  ///< on a GPU, the last sum, kept until `last_merge` needs it for a newcomer
   /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.

@@ -210,6 +210,13 @@ std::vector<std::uint64_t> Tensors::hashes() const {
   return hashes;
 }
 
+void append_range(std::vector<base::Range>& ranges, base::Range range) {
+  if (!ranges.empty() && ranges.back().last == range.first)
+    ranges.back().last = range.last;
+  else
+    ranges.push_back(range);
+}
+
 std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& tensors) {
   // The maxima of the hashes and of their complements give the largest and the smallest hash in one call.
   std::vector<std::uint64_t> extremes = tensors.hashes();
@@ -218,12 +225,7 @@ std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& te
   world.allreduce(extremes, Op::max, {.name = "hashes of tensors"});
   std::vector<base::Range> ranges;
   for (std::size_t i = 0; i < count; ++i) {
-    if (extremes[i] == ~extremes[count + i]) continue;
-    const base::Range range = tensors.entries()[i].range();
-    if (!ranges.empty() && ranges.back().last == range.first)
-      ranges.back().last = range.last;
-    else
-      ranges.push_back(range);
+    if (extremes[i] != ~extremes[count + i]) append_range(ranges, tensors.entries()[i].range());
   }
   return ranges;
 }

@@ -104,6 +104,9 @@ struct TensorValues {
   void write() const { tensors->write(first, values); }
 };
 
+/// Appends a range, or extends the last one if they are adjacent.
+void append_range(std::vector<base::Range>& ranges, base::Range range);
+
 /// Returns the ranges of the tensors whose values differ between ranks. Only hashes are sent. Collective.
 std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& tensors);
 

@@ -452,12 +452,13 @@ TEST_CASE("a replica that stays bad is named in an error, and one that recovers 
 TEST_CASE("the buffers of a bad replica do not reach the common model") {
   const std::string method = GENERATE("local:period=4", "local:period=4:delay=2+int8");
   const std::uint64_t steps = GENERATE(6U, 9U, 10U, 20U);
+  const Role role = GENERATE(Role::buffer, Role::statistic);
   const auto found = on_ranks(3, [&](Communicator& world) {
     Values w(8, 1);
     Values running_mean{2, INFINITY};
-    Synchronizer sync(
-        world, {{.name = "w", .values = w}, {.name = "mean", .values = running_mean, .role = Role::buffer}},
-        {.method = method});
+    Synchronizer sync(world,
+                      {{.name = "w", .values = w}, {.name = "mean", .values = running_mean, .role = role}},
+                      {.method = method});
     while (const auto request = sync.next(steps)) {
       if (world.rank() == 0 && request->step == 5 && request->wants_gradient) w[0] = running_mean[0] = NAN;
     }
@@ -791,7 +792,7 @@ TEST_CASE("an evaluation after a drop changes no later buffer") {
       Values w(8, 1);
       Values sum(1);
       Synchronizer sync(world,
-                        {{.name = "w", .values = w}, {.name = "sum", .values = sum, .role = Role::buffer}},
+                        {{.name = "w", .values = w}, {.name = "sum", .values = sum, .role = Role::statistic}},
                         {.method = method});
       for (std::uint64_t until = interval; until <= 16; until += interval) {
         while (const auto request = sync.next(until)) {

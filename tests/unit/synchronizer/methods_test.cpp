@@ -197,12 +197,12 @@ TEST_CASE("all ranks begin with the model of rank 0, and equal tensors are not s
   });
 }
 
-TEST_CASE("buffers are averaged for the common model only, without codec and outer step") {
+TEST_CASE("statistics are averaged for the common model only, without codec and outer step") {
   run_local(2, local_options(), [](Communicator& world) {
     Values w(8);
     Values buffer{1, -INFINITY};
     Synchronizer sync(
-        world, {{.name = "buffer", .values = buffer, .role = Role::buffer}, {.name = "w", .values = w}},
+        world, {{.name = "buffer", .values = buffer, .role = Role::statistic}, {.name = "w", .values = w}},
         {.method = "local:period=2:outer-momentum=0.9", .reducer = {.codec = "onebit"}});
     buffer[0] = world.rank() == 0 ? 0.125F : 0.25F;
     const Values own = buffer;

@@ -340,7 +340,7 @@ TEST_CASE("the ranks of a site may have unequal data and buffers") {
     Membership members(open_store(folder.path("store")), {});
     Synchronizer sync(
         members, site,
-        {{.name = "w", .values = w}, {.name = "statistic", .values = statistic, .role = Role::buffer}},
+        {{.name = "w", .values = w}, {.name = "statistic", .values = statistic, .role = Role::statistic}},
         {.method = method, .uneven_data = true});
     int batches = site.rank() == short_rank ? 5 : 8;
     while (const auto request = batches > 0 ? sync.next() : sync.next_without_data()) {

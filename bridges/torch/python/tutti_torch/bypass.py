@@ -20,16 +20,57 @@ from .parallelism import groups_of_unit, replicate_group_of
 _bypasses = weakref.WeakKeyDictionary()  # by model, so that a copy of a model has none
 
 
+def refuse_lost_features(parallelism):
+    """Raises an error for options of DDP that would silently stop working."""
+    ddp = parallelism.ddp
+    if not ddp:
+        return
+    # DDP lists such parameters as ignored, so they would never leave their replica.
+    features = {"delay_all_reduce_named_params=": ddp._delay_all_reduce_params}
+    features["optimizers in backward"] = any(
+        hasattr(each, "_in_backward_optimizers") for each in ddp.parameters())
+    if parallelism.across and parallelism.crosses(ddp.process_group):
+        features["mixed_precision= (use torch.autocast)"] = ddp.mixed_precision
+        features["the Python reducer of torch.compile"] = getattr(ddp, "_use_python_reducer", False)
+        features["manual finalization of backward"] = getattr(
+            ddp, "require_manual_backward_finalization", False)
+    for feature, is_used in features.items():
+        if is_used:
+            raise ValueError("synchronize: tutti takes over DDP's communication, and cannot keep "
+                             f"{feature}; create DistributedDataParallel without that")
+
+
+def _warn_of_hooks(ddp):
+    if ddp._comm_hooks or ddp._get_ddp_logging_data().get("comm_hook"):
+        warnings.warn("synchronize: DDP's communication hook is not called any more, since tutti "
+                      "averages the gradients; to compress them, pass codec=", stacklevel=1)
+    if hasattr(ddp, "buffer_hook"):
+        warnings.warn("synchronize: DDP's hook for buffers is not called any more, and all ranks "
+                      "take the buffers of one; combine them in the module instead", stacklevel=1)
+
+
 class _BypassedForward:
-    def forward(self, *inputs, **keywords):
-        bypass = _bypass_of(self)
-        if bypass is None:
-            return super().forward(*inputs, **keywords)
+    """Leaves forward() itself alone, which subclasses override, and torch.compile looks for."""
+
+    def _pre_forward(self, *inputs, **keywords):
+        if _bypass_of(self) is None:
+            return super()._pre_forward(*inputs, **keywords)
         if self.device_ids:
             (inputs,), (keywords,) = _to_kwargs(inputs, keywords, torch.device(self.device_type, self.device_ids[0]), False)
-        output = self.module(*inputs, **keywords)
+        return inputs, keywords
+
+    def _post_forward(self, output):
+        bypass = _bypass_of(self)
+        if bypass is None:
+            return super()._post_forward(output)
         bypass.after_forward(output)
         return output
+
+    def register_comm_hook(self, state, hook):
+        if _bypass_of(self):
+            raise RuntimeError("synchronize: DDP's communication hook would not be called, since "
+                               "tutti averages the gradients; to compress them, pass codec=")
+        return super().register_comm_hook(state, hook)
 
     def join_hook(self, **keywords):
         if _bypass_of(self):
@@ -86,9 +127,7 @@ class _Bypass:
         self._model, self._type, self._hooks = model, type(model), hooks
         self._state, self._expected_in = _Backward.IDLE, None  # the step in which each further gradient begins an exchange
         self._is_end_queued = False
-        if any(getattr(model, "_comm_hooks", ())):
-            warnings.warn("synchronize: DDP's communication hook is not called any more, since tutti averages the gradients; to compress "
-                          "them, pass codec=", stacklevel=1)
+        _warn_of_hooks(model)
         is_plain = type(model) is DistributedDataParallel
         model.__class__ = BypassedDataParallel if is_plain else type(type(model).__name__, (_BypassedForward, type(model)), {})
         _bypasses[model] = weakref.ref(self)

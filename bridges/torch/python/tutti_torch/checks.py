@@ -13,9 +13,11 @@ import torch
 from torch import distributed
 
 from . import optimizers
+from .bypass import refuse_lost_features
 from .groups import all_gather_numbers, local
 from .replica import sample_of
 from .settings import parse_method
+from .values import short_hash
 
 _CHECKED_STEPS = 8
 _REPEATS = 3  # an event in this many consecutive steps is assumed to occur in every step
@@ -25,6 +27,11 @@ _MAX_LONE_STEPS = 32  # of one optimizer, while another takes none
 def _spread(items, count):
     items = [each for each in items if local(each).numel() > 0]
     return items[::-(-len(items) // count)] if items else []
+
+
+def _memory_format_of(parameter):
+    values = local(parameter)
+    return [(size, stride) for size, stride in zip(values.shape, values.stride()) if size > 1]
 
 
 # ---- Collectives of the program
@@ -78,6 +85,7 @@ class Checks:
         self._last_values, self._unseen_steps = {}, collections.Counter()  # by parameter, since the last step that a hook has seen
         self._has_new_gradient = set()  # the optimizers whose gradients backward has changed since they were exchanged
         self._lone_steps = 0
+        self._gradient_versions = {}  # by parameter, at the end of backward
 
     def before_run(self):
         """Refuses what the method cannot act on, and begins to watch backward."""
@@ -85,6 +93,8 @@ class Checks:
         if run.parallelism.inside and (run.depends_on_time or (traits.depends_on_gradients and run.parallelism.has_sharers())):
             raise ValueError(f"synchronize: with the method {run.method!r}, the ranks of a replica would exchange in different steps, since it "
                              f"depends on {'time' if run.depends_on_time else 'their gradients'}; use bsp, local, easgd or gossip:wait=on")
+        refuse_lost_features(run.parallelism)
+        self._require_same_memory_formats()
         _, options = parse_method(run.method)  # the engine has validated them
         averages_second_moments = int(options.get("second-moment", 0)) > 0
         for optimizer in self._replica.optimizers:
@@ -98,6 +108,18 @@ class Checks:
         for optimizer in self._replica.optimizers:
             for parameter in _spread([each for each in optimizers.parameters_of(optimizer) if each.requires_grad], 4):
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(self._after_gradient))
+
+    def _require_same_memory_formats(self):
+        """The engine has values in the order of their memory. A membership compares that itself."""
+        trained = self._replica.trained
+        own = [int(short_hash(_memory_format_of(each)), 16) for each in trained.values()]
+        rows = all_gather_numbers(own, self._run.parallelism.across)
+        for name, *formats in zip(trained, *rows):
+            if len(set(formats)) > 1:
+                values = local(trained[name])
+                raise ValueError(f"synchronize: {name} has the shape {list(values.shape)} and the "
+                                 f"strides {list(values.stride())} here, but not in all replicas; "
+                                 "give all the same model and memory format")
 
     def _refuse_momentum(self, optimizer):
         raise ValueError(f"synchronize: {type(optimizer).__name__} has no momentum that tutti can find, so momentum= in {self._run.method!r} "
@@ -141,6 +163,7 @@ class Checks:
         self._has_new_gradient.add(optimizer)
         if self._steps >= _CHECKED_STEPS:
             return
+        self._gradient_versions[parameter] = getattr(parameter.grad, "_version", None)
         # A version counter would miss fused optimizers. One change may be the perturbation of sharpness-aware minimization.
         values, last = sample_of(parameter, 32).cpu().float().nan_to_num(), self._last_values.get(parameter)
         self._last_values[parameter] = values
@@ -150,6 +173,21 @@ class Checks:
             raise RuntimeError(f"synchronize: the weights keep changing, but {type(optimizer).__name__}.step() has not run its hooks, so "
                                "nothing is exchanged; pass the optimizer that updates the weights, and call its step(). If it wraps "
                                "another one, pass the inner one")
+
+    def before_exchange_in_step(self, optimizer):
+        """DDP would have averaged the gradients in backward, and so before any clipping."""
+        run = self._run
+        replaces_ddp = run.traits.is_bulk_synchronous and run.parallelism.is_plain()
+        is_unscaled = run.scaler or hasattr(optimizer, "found_inf")
+        if self._steps > 0 or not replaces_ddp or run.membership or is_unscaled:
+            return
+        is_changed = any(each.grad is not None and each.grad._version != version
+                         for each, version in self._gradient_versions.items())
+        if is_changed and run.parallelism.across.size() > 1:
+            warnings.warn("synchronize: the program changes the gradients after backward, as by "
+                          "clipping, but they are averaged only in optimizer.step(); to work on "
+                          "their mean, wrap the model in DistributedDataParallel, and pass a "
+                          "GradScaler as scaler=", stacklevel=1)
 
     def after_exchange_of_gradients(self):
         self._has_new_gradient.clear()
@@ -181,6 +219,8 @@ class Checks:
 
     def after_step(self):
         self._steps, self._lone_steps = self._steps + 1, 0
+        if self._steps.bit_count() == 1:
+            self._replica.buffer_kinds.warn_of_new_shapes()
         if self._steps > _CHECKED_STEPS:
             return
         if self._steps <= 2:

@@ -2,7 +2,7 @@
 import contextlib
 
 from . import optimizers
-from .replica import FLOATS
+from .buffers import FLOATS
 
 
 class CommonModel:

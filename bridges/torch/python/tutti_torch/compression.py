@@ -9,11 +9,12 @@ from torch import distributed, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from . import advice, engine
+from .buffers import FLOATS
 from .bypass import NarrowedDdp, narrow_hsdp
 from .groups import assign, group_of_tutti, local, ranks_of, tutti_backend
 from .membership import Membership
 from .parallelism import Parallelism, groups_of_unit
-from .replica import FLOATS, describe, gpu_for
+from .replica import describe, gpu_for
 from .run import FOREVER
 from .settings import Codec, codec_string, skipped_parameters
 from .values import all_gather_values, broadcast_value

@@ -88,6 +88,7 @@ class Hooks:
             self._steps.drop_step()
         elif self._steps.phase is Phase.COMPUTING:
             if self._steps.request.shares_gradient:
+                self._checks.before_exchange_in_step(optimizer)
                 self._gradients.unscale(optimizer)
                 self._gradients.write_all()
             if self._steps.submit_gradient():
@@ -146,6 +147,8 @@ class Hooks:
         if getattr(optimizer, "found_inf", None) is not None and not self._run.traits.is_lockstep:
             optimizer.grad_scale, optimizer.found_inf = None, None  # for the steps with gradients of other ranks
         self.steps_of_program += 1
+        if not self._run.parallelism.ddp:  # DDP does this in its next forward pass
+            self._run.timed(self._replica.buffer_kinds.copy_inside_replica)
         self._checks.after_step()
         self._steps.end_step()
 

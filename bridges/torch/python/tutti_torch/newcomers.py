@@ -7,8 +7,8 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from . import optimizers
-from .groups import is_dtensor
-from .replica import FLOATS
+from .buffers import FLOATS
+from .groups import assign, is_dtensor, local
 from .site import placed_like, whole
 from .values import pack, short_hash, unpack
 
@@ -69,7 +69,7 @@ class Newcomers:
     def state(self, with_optimizer):
         """Returns what pack() sends. In a site it is collective, since it gathers the shards of the optimizer's state."""
         states = [tree_map_only(torch.Tensor, whole, each.state_dict()) for each in self._replica.optimizers if with_optimizer]
-        return {"buffers": self._replica.integer_buffers(), "settings": self._settings(), "optimizers": states,
+        return {"buffers": self._replica.buffers_outside_engine(), "settings": self._settings(), "optimizers": states,
                 "parts": [part.state_dict() for part in self._other_parts()], "scheduled_steps": self._run.schedule.steps,
                 "followed": self._followed}
 
@@ -80,8 +80,8 @@ class Newcomers:
     @torch.no_grad()
     def unpack(self, packed):
         state = unpack(packed)
-        for buffer, values in zip(self._replica.integer_buffers(), state["buffers"]):
-            buffer.copy_(values)
+        for buffer, values in zip(self._replica.buffers_outside_engine(), state["buffers"]):
+            assign(buffer, local(values))
         for optimizer, saved in zip(self._replica.optimizers, state["optimizers"]):
             parameters = optimizers.parameters_of(optimizer)
             saved["state"] = {number: {key: placed_like(parameters[number], each) if torch.is_tensor(each) and each.dim() > 0 else each

@@ -112,7 +112,7 @@ class Parallelism:
         self._refuse_other_wrappers()
         self.units = {name: each for name, each in self.module.named_modules() if hasattr(each, "reshard") and hasattr(each, "unshard")}
         self.reshard()
-        self.ignored = getattr(self.ddp, "parameters_to_ignore", ())
+        self.ignored = self._ignored_names()
         self._layouts = list(dict.fromkeys(map(_layout_of, self.module.parameters())))
         self.meshes = list(dict.fromkeys(layout[0] for layout in self._layouts if layout))
         self.shard = "/".join(str(_shard_number(layout)) for layout in self._layouts)
@@ -135,6 +135,13 @@ class Parallelism:
         self.inside = self._group_of(self._find_replica())
         self._require_matching_rails()
         self._find_sharers()
+
+    def _ignored_names(self):
+        """Returns the tensors that stay with each rank. FSDP2 reduces all of its parameters."""
+        if self.ddp:
+            return self.ddp.parameters_to_ignore
+        names = set(getattr(self.module, "_ddp_params_and_buffers_to_ignore", ()))
+        return names - dict(self.module.named_parameters()).keys() if self.units else names
 
     def reshard(self):
         """Makes FSDP2 drop the whole parameters that a forward pass without backward has left, so that it uses the shards again."""

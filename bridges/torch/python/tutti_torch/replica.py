@@ -7,10 +7,9 @@ import warnings
 import torch
 
 from . import engine, optimizers
+from .buffers import FLOATS, Buffers, dense_buffers
 from .groups import assign, is_dtensor, local
 from .settings import fragments_of, skipped_parameters
-
-FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 
 
 def flat(tensor):
@@ -70,8 +69,10 @@ class Replica:
 
     Attributes:
         trained: The trained parameters by name, in the order in which the engine has them.
-        frozen: The other floating-point parameters. To the engine they are buffers, since a program may change them, as an EMA teacher.
+        frozen: The other floating-point parameters. To the engine they are statistics, since a program may change them, as an EMA teacher.
         treatment: For each trained parameter, its fragment, and whether it skips the codec.
+        buffer_kinds: Which buffers are copied from one rank, averaged, or left alone.
+        buffer_at: The copied buffers, by their numbers in the engine.
         tensors: The descriptions for the engine.
         gpu: See gpu_for().
     """
@@ -97,11 +98,10 @@ class Replica:
             self._add(name, engine.Role.parameter, parameter, compress=parameter not in skipped, fragment=fragment_of[parameter],
                       is_direct=not is_dtensor(parameter) and not parallelism.sharers(parameter) and not parallelism.is_site)
         for name, parameter in self.frozen.items():
-            self._add(name, engine.Role.buffer, parameter)
-        for name, get in self.buffers().items():
-            if get().dtype in FLOATS:
-                self.tensors.append(describe(name, get() if parallelism.is_site else local(get()), engine.Role.buffer))
-                self._sources.append((get, None))
+            self._add(name, engine.Role.statistic, parameter)
+        self.buffer_kinds = Buffers(parallelism)
+        self.buffer_at = {}
+        self._add_buffers()
         for name, parameter in self.trained.items():
             optimizer = self.optimizer_of[parameter]
             for key, role in zip(optimizers.state_keys(optimizer), (engine.Role.momentum, engine.Role.second_moment)):
@@ -143,6 +143,20 @@ class Replica:
         self.tensors.append(describe(name, parameter if self.parallelism.is_site else rows, role, **options))
         self._sources.append((get or (lambda: parameter), sharers))
 
+    def _add_buffers(self):
+        kinds = self.buffer_kinds
+        for name, buffer in kinds.copied.items():
+            self.buffer_at[len(self._sources)] = buffer
+            words = torch.empty(buffer.count, device="meta")
+            self.tensors.append(describe(name, words, engine.Role.buffer))
+            self._sources.append((buffer.get, None))
+        for name, get in self.buffers().items():
+            if get().dtype in FLOATS and name not in kinds.copied and name not in kinds.private:
+                role = engine.Role.statistic if name in kinds.statistics else engine.Role.buffer
+                values = get() if self.parallelism.is_site else local(get())
+                self.tensors.append(describe(name, values, role))
+                self._sources.append((get, None))
+
     def clear_gradients(self):
         for parameter in self.parameters:
             parameter.grad = None
@@ -153,8 +167,14 @@ class Replica:
         """Returns the tensor that has this number in the engine, or None for an optimizer state that does not exist yet."""
         return self._sources[number][0]()
 
+    def is_constant(self, number):
+        return number in self.buffer_at and self.buffer_kinds.is_constant(self.buffer_at[number])
+
     def access(self, tensor, offset, view, writes):
         """Copies between the engine and a tensor that it cannot access directly. It waits only if they are on different devices."""
+        if buffer := self.buffer_at.get(tensor):
+            (buffer.write if writes else buffer.read)(offset, view)
+            return
         get, sharers = self._sources[tensor]
         values = get()
         if values is None:
@@ -192,17 +212,21 @@ class Replica:
 
     def buffers(self):
         """Returns a function for each dense buffer that a checkpoint has, by name. Modules may replace their buffers."""
-        found = {}
-        for prefix, module in self.parallelism.module.named_modules():
-            for key, buffer in module.named_buffers(recurse=False):
-                name = f"{prefix}.{key}".lstrip(".")
-                if key not in module._non_persistent_buffers_set and name not in self.parallelism.ignored and buffer.layout == torch.strided:
-                    found[name] = functools.partial(getattr, module, key)
-        return found
+        return {name: functools.partial(getattr, module, key)
+                for name, module, key in dense_buffers(self.parallelism)
+                if key not in module._non_persistent_buffers_set}
 
     def integer_buffers(self):
-        """Returns the buffers that are not averaged, such as counters. The common model has those of rank 0."""
-        return [get() for get in self.buffers().values() if get().dtype not in FLOATS]
+        """Returns the counters that the engine lacks, such as that of BatchNorm."""
+        kinds = self.buffer_kinds
+        return [get() for name, get in self.buffers().items()
+                if get().dtype not in FLOATS and name not in kinds.copied
+                and name not in kinds.private]
+
+    def buffers_outside_engine(self):
+        private = self.buffer_kinds.private
+        own = [get() for name, get in self.buffers().items() if name in private]
+        return self.integer_buffers() + own
 
     # ---- Copies of the weights
 
@@ -238,6 +262,7 @@ class Replica:
     def note_constants(self, changed=()):
         """From now on, changed_names() leaves out the buffers and frozen parameters that keep their values, unless they are `changed`."""
         self._first_fingerprints = {name: number for name, number in self.fingerprints().items() if name not in changed}
+        self.buffer_kinds.assume_constant()
 
     def changed_names(self):
         return [*self.trained, *(name for name, now in self.fingerprints().items() if now != self._first_fingerprints.get(name))]

@@ -5,8 +5,9 @@ import time
 import torch
 
 from . import optimizers
+from .buffers import FLOATS, checksum_of
 from .groups import all_gather_numbers, assign, is_dtensor, local
-from .replica import FLOATS
+from .replica import sample_of
 
 FOREVER = 2**64 - 1
 
@@ -77,10 +78,22 @@ class Run:
     def share_integer_buffers(self):
         self.copy_from(0, self.replica.integer_buffers())
 
+    def share_other_parameters(self):
+        """Copies frozen parameters of types that the engine lacks, if their samples differ."""
+        found = [each for name, each in self.parallelism.module.named_parameters()
+                 if each.dtype not in FLOATS and name not in self.parallelism.ignored]
+        if found:
+            rows = self.gather_from_rail([checksum_of(sample_of(each, 1024)) for each in found])
+            self.copy_from(0, [each for each, *sums in zip(found, *rows) if len(set(sums)) > 1])
+
     def merge_buffers_in_replica(self):
         """The engine merges buffers only along each rail, but with data parallelism inside a replica, each rank has its own statistics."""
         inside = self.parallelism.inside
-        buffers = {name: get() for name, get in self.replica.buffers().items() if not is_dtensor(get())}
+        kinds = self.replica.buffer_kinds
+        if inside:
+            kinds.copy_inside_replica()
+        buffers = {name: get() for name, get in self.replica.buffers().items()
+                   if not is_dtensor(get()) and name in kinds.statistics}
         if not inside or not buffers or not self.parallelism.has_only_data_parallelism():
             return
         changed = set(self.replica.changed_names())

@@ -123,6 +123,7 @@ class Site:
 
     def finish(self):
         self._call("finish")
+        self._replica.buffer_kinds.copy_inside_replica()
         self._share(get() for get in self._replica.buffers().values())
 
     def restore(self, state):
@@ -244,7 +245,7 @@ class Site:
         while self._written:
             number = self._written.pop()
             self._command(_Command.SCATTER, number)
-            self._scatter(self._replica.tensor(number), values if number == gathered else self._replica.tensor(number))
+            self._scatter_written(number, values if number == gathered else self._replica.tensor(number))
 
     def pack(self, with_optimizer):
         self._flush()
@@ -265,7 +266,7 @@ class Site:
             if command == _Command.GATHER:
                 whole(self._replica.tensor(int(numbers[0])))
             elif command == _Command.SCATTER:
-                self._scatter(self._replica.tensor(int(numbers[0])))
+                self._scatter_written(int(numbers[0]))
             elif command == _Command.PACK:
                 self._newcomers.state(bool(numbers[0]))
             elif command == _Command.UNPACK:
@@ -291,6 +292,12 @@ class Site:
         """Gives each rank its part of the leader's whole `values`."""
         values = values.detach().to(self._device).contiguous() if self.is_leader else torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
         assign(tensor, local(placed_like(tensor, self._broadcast(values))))
+
+    def _scatter_written(self, number, values=None):
+        if buffer := self._replica.buffer_at.get(number):
+            buffer.broadcast(self._group)
+        else:
+            self._scatter(self._replica.tensor(number), values)
 
     def _share(self, tensors):
         for tensor in tensors:

@@ -333,6 +333,7 @@ class State:
         self._restore({"step": step, "ranks_differ": 0, **arrays, **elastic, **({_PLAN: plan} if plan else {})})
         self._run.extra_exchanges = 0
         self._run.share_integer_buffers()
+        self._run.share_other_parameters()
         self._replica.note_constants()
 
     def _is_first_rank(self):
@@ -373,9 +374,11 @@ class State:
     def _share_constants(self, changed):
         """What training does not change is in no state of tutti, and perhaps in no checkpoint. All get that of replica 0, as at first."""
         numbers, weights = self._replica.fingerprints(), self._replica.weights()
+        own = {*changed, *self._replica.buffer_kinds.private}
         if numbers:
-            columns = zip(*self._run.gather_from_rail([-1 if name in changed else number for name, number in numbers.items()]))
+            columns = zip(*self._run.gather_from_rail([-1 if name in own else number for name, number in numbers.items()]))
             self._run.copy_from(0, [weights[name] for name, column in zip(numbers, columns) if -1 not in column and len(set(column)) > 1])
+        self._run.share_other_parameters()
         self._replica.note_constants(changed)
 
     def _load_optimizer(self, optimizer, saved):

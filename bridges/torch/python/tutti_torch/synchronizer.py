@@ -60,7 +60,7 @@ class Synchronizer:
         checks = Checks(run)
         gradients = Gradients(run, checks)
         # The garbage collector cannot see references of the engine, so those that lead back to it are weak.
-        callbacks = {"access": replica.access}
+        callbacks = {"access": replica.access, "is_constant": replica.is_constant}
         if membership:
             run.newcomers, run.site = Newcomers(run), Site(replica, membership) if replica.parallelism.is_site else None
             owner = run.site or run.newcomers

@@ -36,7 +36,9 @@ std::vector<Synchronizer::Tensor> Trainee::tensors() {
       {.name = "m", .values = moments.first(trained_weights), .role = Synchronizer::Role::momentum});
   all.push_back(
       {.name = "v", .values = moments.last(trained_weights), .role = Synchronizer::Role::second_moment});
-  all.push_back({.name = "mean", .values = memory.last(1), .role = Synchronizer::Role::buffer});
+  all.push_back({.name = "mean",
+                 .values = memory.last(1),
+                 .role = trial_.steps % 3 == 0 ? Synchronizer::Role::buffer : Synchronizer::Role::statistic});
   return all;
 }
 
