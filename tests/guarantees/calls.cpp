@@ -312,6 +312,7 @@ class SynchronizerSubject final : public Subject {
     replicas,
     changes,
     delayed,
+    buffers,
     without_data,
     common,
     finish,
@@ -363,6 +364,7 @@ class SynchronizerSubject final : public Subject {
     }
     if (kind_ == Kind::save) sync_->restore(state_);
     if (kind_ == Kind::save || kind_ == Kind::restore) sync_->finish();
+    if (kind_ == Kind::buffers && code_[0] != 1) return "the buffer is not that of rank 0";
     if (device_) copy(model_.as<float>(), values_.data());
     Case mean = test_;
     mean.op = Op::average;
@@ -393,12 +395,16 @@ class SynchronizerSubject final : public Subject {
     if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
     if (kind_ == Kind::construct)
       options.steps = static_cast<std::uint64_t>(test_.op) + 2;  // for a disagreement
-    sync_.emplace(group_, std::vector<Synchronizer::Tensor>{{std::string(test_.name), values_}}, options);
+    std::vector<Synchronizer::Tensor> tensors{{std::string(test_.name), values_}};
+    if (kind_ == Kind::buffers)
+      tensors.push_back({.name = "code", .values = code_, .role = Synchronizer::Role::buffer});
+    sync_.emplace(group_, tensors, options);
   }
 
   void begin_step() {
     sync_->next(1);
     if (is_idle()) return;
+    code_[0] = static_cast<float>(group_.rank() + 1);
     Case mean = test_;
     mean.op = Op::average;
     const auto own = conformance::contribution(mean, group_.rank(), test_.count);
@@ -423,6 +429,7 @@ class SynchronizerSubject final : public Subject {
   std::span<float> values_;                  ///< those of `model_`, or their copy on the GPU
   std::shared_ptr<cuda::DeviceApi> device_;  ///< null if the path has no GPU
   cuda::Memory on_gpu_;
+  std::vector<float> code_{0};
   State state_;
   std::optional<Synchronizer> sync_;
 };
@@ -510,6 +517,7 @@ std::vector<Call> list_calls() {
   add_step("next+replicas", Step::replicas, true);
   add_step("next+changes", Step::changes, false);
   add_step("next+delay", Step::delayed, true);
+  add_step("next+buffers", Step::buffers, true);
   add_step("next_without_data", Step::without_data, false);
   add_step("use_common_model", Step::common, true);
   add_step("finish", Step::finish, true);

@@ -99,8 +99,10 @@ def test_loaders_that_take_turns_have_their_own_positions():
         program = Program("local:period=4:pace=1,0.5")
         for loader in [DataLoader(range(8)), DataLoader(range(8, 16)), [], range(16, 20)] * 2:
             program.epoch(loader)
+        for shard in [list(torch.arange(20, 28)), list(torch.arange(28, 36))] * 2:
+            program.epoch(DataLoader(shard))
         program.sync.finish()
-        assert set(program.seen) == set(range(20))
+        assert set(program.seen) == set(range(36))
     run_ranks(2, body)
 
 
@@ -111,6 +113,7 @@ def test_accumulated_batches_are_one_step():
                 (13, lambda number: number % 3 == 0, [4, 8, 12, 16]),
                 (13, lambda number: number % 3 == 0 or number == 13, [5, 10, 15, 20]),
                 (13, lambda _: next(counter) % 3 == 0, [4, 8, 13, 17]),
+                (48, lambda number: number % 4 == 1, [12, 24, 36, 48]),
                 ([6, 24][rank], lambda number: number % [1, 4][rank] == 0, [6, 12, 18, 24])):
             program = Program("local:period=4:pace=1,0.5")
             assert [program.epoch(range(length), None, ends_step) for _ in range(4)] == expected
@@ -163,6 +166,52 @@ def test_a_slow_rank_without_a_length_is_warned():
             program.epoch(iter(DataLoader(range(5))))
         assert sum("pass until=" in str(each.message) for each in caught) == rank
         program.finish_in_order(5)
+    run_ranks(2, body)
+
+
+def test_other_loops_that_fail_a_slow_rank_are_warned_of():
+    def body(rank):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            program = Program()
+            for _ in range(3):
+                program.model(torch.ones(1)).sum().backward()
+                program.optimizer.step()
+            program.sync.finish()
+            program = Program()
+            for until in 8, 16:
+                program.epoch(iter(torch.arange(8)), until)
+            program.sync.finish()
+        for text in "loop over all of its batches", "never reaches the end":
+            assert sum(text in str(each.message) for each in caught) == rank
+    run_ranks(2, body)
+
+
+def test_a_loader_whose_passes_begin_with_a_collective():
+    class LikeAccelerate(DataLoader):
+        rng_types = ("generator",)
+
+        def __iter__(self):
+            torch.distributed.barrier()
+            yield from super().__iter__()
+
+    def body(_):
+        program = Program()
+        loader = LikeAccelerate(range(11))
+        assert [program.epoch(loader) for _ in range(5)] == [11, 22, 33, 44, 55]
+        program.finish_in_order(11)
+    run_ranks(2, body)
+
+
+def test_weights_that_are_overwritten_after_the_last_epoch_are_the_result():
+    def body(_):
+        for method in PACED, "local:period=4:delay=3:outer-momentum=0.9":
+            program = Program(method)
+            program.epoch(range(14))
+            for parameter in program.model.parameters():
+                nn.init.constant_(parameter, 10)
+            program.sync.finish()
+            assert program.model.bias.tolist() == [10, 10]
     run_ranks(2, body)
 
 

@@ -309,3 +309,22 @@ def test_other_features_of_ddp_are_kept_or_reported():
             with pytest.warns(UserWarning, match="as by clipping"):
                 optimizer.step()
     run_ranks(2, body)
+
+
+def test_what_stays_with_each_rank_is_warned_of():
+    def body(_):
+        module = nn.BatchNorm1d(2)
+        module.codebook = nn.Parameter(torch.zeros(5), requires_grad=False)
+        model = DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters())
+        with synchronize(model, optimizer) as sync:
+            with pytest.warns(UserWarning, match="frozen parameter codebook changes"):
+                for _ in range(2):
+                    model(torch.randn(4, 2)).sum().backward()
+                    module.codebook += 1
+                    optimizer.step()
+            with torch.no_grad(), pytest.warns(UserWarning, match="its own statistics"):
+                model.eval()(torch.ones(4, 2))
+            with torch.no_grad(), no_warning(), sync.common_model():
+                model(torch.ones(4, 2))
+    run_ranks(2, body)

@@ -105,6 +105,20 @@ def restart(group, width):
     require_mean(-model.weight.detach(), width)
 
 
+def buffers(group, width):
+    model = create(width)
+    model.register_buffer("codes", torch.zeros(width).to(tensor_device()))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    sync = tutti_torch.synchronize(model, optimizer, "local:period=9", across=group)
+    backward(model, width)
+    model.codes.copy_(inputs_of(group.rank(), width))
+    yield
+    optimizer.step()
+    yield
+    assert torch.equal(model.codes.cpu(), inputs_of(0, width))
+    sync.finish()
+
+
 def first_step_of_epoch(group, width):
     model = create(width)
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
@@ -184,6 +198,7 @@ ROWS = {
     "first forward pass after load_state_dict": functools.partial(start, resumes=True),
     "step that agrees on the end of an epoch": first_step_of_epoch,
     "restart": restart,
+    "step that copies buffers": buffers,
     "backward with HSDP": functools.partial(hsdp, compresses=False),
     "backward with compress() and HSDP": functools.partial(hsdp, compresses=True),
     "finish": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.finish),

@@ -153,6 +153,8 @@ class _Bypass:
     def after_forward(self, output):
         if torch.is_grad_enabled():
             self._expect_backward(self._model.require_backward_grad_sync, _tensors_in(output))
+        elif not self._model.module.training:
+            self._hooks.after_evaluation()
 
     def _queue_end(self, _=None):
         if not self._is_end_queued:

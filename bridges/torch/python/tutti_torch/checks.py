@@ -217,10 +217,24 @@ class Checks:
                                f"in {self._lone_steps} steps of the others, so nothing is exchanged; call synchronize() once for each "
                                "optimizer, with its part of the model")
 
+    def _warn_of_changing_frozen_parameters(self):
+        """The mean suits an EMA teacher, whose tensors have the shapes of trained ones."""
+        replica = self._replica
+        shapes = {each.shape for each in replica.parameters}
+        for name in replica.changed_names() if replica.frozen else ():
+            if name in replica.frozen and replica.frozen[name].shape not in shapes:
+                warnings.warn(f"synchronize: the frozen parameter {name} changes in training, and "
+                              "the final model has the mean of all replicas; if it is a codebook "
+                              "or the like, make it a buffer, which all ranks take from one",
+                              stacklevel=1)
+                return
+
     def after_step(self):
         self._steps, self._lone_steps = self._steps + 1, 0
         if self._steps.bit_count() == 1:
             self._replica.buffer_kinds.warn_of_new_shapes()
+        if self._steps == 2:
+            self._warn_of_changing_frozen_parameters()
         if self._steps > _CHECKED_STEPS:
             return
         if self._steps <= 2:

@@ -3,10 +3,11 @@
 The engine skips steps without returning to Python, so it must know the end of an epoch in advance:
 
 1. After the first step, the ranks pause. They share the lengths of their loaders, and how many
-   batches the program accumulates in a step. While a rank has never taken a step, they pause after
-   the next one too.
+   batches the program accumulates in a step. In the first epoch, they correct that after 2, 4,
+   8, … steps.
 2. They pause again after the whole steps of the longest loader. There the epoch is over for ranks
-   that have skipped steps. The others finish their loaders, so they get the batches of DDP.
+   that have skipped steps. The others finish their loaders, so they get the batches of DDP. If
+   steps differ in their batches, the pause comes early rather than late, and is repeated.
 3. In the next call, a rank goes on at the position in its loader where it has stopped.
 
 Steps makes the pauses, so a rank also takes part if it is out of data or has left its loop.
@@ -17,10 +18,14 @@ import dataclasses
 import itertools
 import warnings
 from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
+import torch
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.weak import WeakIdKeyDictionary
 
+from .buffers import checksum_of
 from .run import FOREVER
 
 _NO_LENGTH = -1
@@ -33,6 +38,17 @@ def _length_of(loader: Iterable) -> int:
         return _NO_LENGTH
 
 
+class _Progress(NamedTuple):
+    """What a rank tells the others at a pause."""
+
+    length: int
+    batches_left: int
+    steps: int  # of the run, from the start of the epoch to this rank's last step
+    most_batches: int  # in any step so far; 0 before the first
+    is_irregular: int  # whether its steps have differed in their batches
+    has_skipped: int
+
+
 class Epoch:
     """The end of the current call of batches(). The engine must pause at the step `pause`."""
 
@@ -40,68 +56,118 @@ class Epoch:
         self._run = run
         self._length = _NO_LENGTH
         self._first_step = 0
+        self._last_step = 0
+        self._epochs = 0
         self._batches = 0  # that the program has got since its last step
-        self._batches_of_last_step = 0
+        self._batches_left = 0
+        self._step_sizes = set()  # numbers of batches
         self._has_skipped = False
-        self._must_warn = False
+        self._has_limit = False
+        self._first_batch = None  # checksums, from the last call with a loader without a length
+        self._is_first_batch = False
+        self._warnings = set()
+        self._is_step_known = False  # whether the program has ever asked for the step of the run
         self.close()
 
     def begin(self, loader: Iterable, first_step: int, until: int) -> None:
         self.close()
-        self._length = _length_of(loader)
-        self._first_step = first_step
+        self._length = self._batches_left = _length_of(loader)
+        self._first_step = self._last_step = first_step
+        self._epochs += 1
         self._batches = 0
+        self._is_first_batch = True
         self._has_skipped = False
-        self._must_warn = self._length == _NO_LENGTH and until == FOREVER
+        self._has_limit = until != FOREVER
         if self._run.traits.skips_steps:
             self.pause = self._run.step() + 1
 
+    def end(self) -> None:
+        """Call it when the loop has ended by itself."""
+        self.close()
+        steps = self._run.step() - self._first_step
+        has_no_end = not self._run.traits.is_lockstep and not self._has_limit
+        if has_no_end and self._run.schedule.scheduler and 0 < self._length < 0.8 * steps:
+            self._warn(f"under {self._run.method!r}, an epoch has advanced the scheduler by more "
+                       "steps than this rank has batches, as happens with a slow rank; pass the "
+                       "last step of each epoch to batches() as until=")
+
     def close(self) -> None:
         self.pause = FOREVER
-        self._end = FOREVER
         self.is_over = False
 
-    def count_batch(self) -> None:
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            warnings.warn(f"synchronize: {text}", stacklevel=1)
+
+    def count_batch(self, batch) -> None:
         self._batches += 1
+        self._batches_left -= 1
+        if self._is_first_batch and self._length == _NO_LENGTH and self._has_skipped:
+            tensors = [each for each in tree_leaves(batch) if type(each) is torch.Tensor]
+            checksums = [checksum_of(each) for each in tensors if each.layout == torch.strided]
+            if checksums and checksums == self._first_batch and self._has_limit:
+                self._warn("this rank skips steps, and each call of batches() begins with the "
+                           "same batch, so the rank never reaches the end of its data; pass the "
+                           "loader itself, as in enumerate(sync.batches(loader)), or shuffle it")
+            self._first_batch = checksums
+        self._is_first_batch = False
 
     def count_step(self) -> None:
-        self._batches_of_last_step = self._batches
+        if self._batches > 0:
+            self._step_sizes.add(self._batches)
+            self._last_step = self._run.step()
         self._batches = 0
 
     def note_pace(self, pace: float) -> None:
         self._has_skipped |= pace < 1
 
+    def note_limit_by_step(self) -> None:
+        self._is_step_known = True
+
+    def note_step_outside(self) -> None:
+        """Call it for each step that is not in a loop over batches()."""
+        if self._has_skipped and not self._is_step_known:
+            self._warn("this rank skips steps to keep its pace, so in a loop over all of its "
+                       "batches it will go on alone while the schedule runs out; write "
+                       "`for batch in sync.batches(loader)`, or end the loop by sync.step")
+
     def wants_batch(self) -> bool:
-        if self._has_skipped and self._must_warn:
-            self._must_warn = False
-            warnings.warn(
-                "synchronize: this rank skips steps to keep its pace, and the loader of batches() "
-                "has no length, so the rank will finish its data alone while the schedule runs "
-                "on; pass until=, or the loader itself, as in enumerate(sync.batches(loader))",
-                stacklevel=4)
+        if self._has_skipped and self._length == _NO_LENGTH and not self._has_limit:
+            self._warn("this rank skips steps to keep its pace, and the loader of batches() has "
+                       "no length, so the rank will finish its data alone while the schedule "
+                       "runs on; pass until=, or the loader itself, as in "
+                       "enumerate(sync.batches(loader))")
         return not (self.is_over and self._has_skipped)
 
     def pass_pause(self) -> None:
         """Call it when the run has reached `pause`. Collective."""
-        step = self._run.step()
-        if step < self._end:
-            steps, is_certain = self._agree_on_steps()
-            self._end = min(self._first_step + steps, FOREVER)
-            self.pause = self._end if is_certain else step + 1
-        if step >= self._end:
-            self.pause = FOREVER
-            self.is_over = True
-
-    def _agree_on_steps(self) -> tuple[int, bool]:
-        """Returns the whole steps of the longest loader, and whether all ranks know their own."""
-        # The first or the last step of an epoch may have fewer batches than the others.
-        own = max(self._batches, self._batches_of_last_step)
+        self.count_step()
+        done = self._run.step() - self._first_step
+        own = _Progress(self._length, self._batches_left, self._last_step - self._first_step,
+                        max(self._step_sizes, default=0), len(self._step_sizes) > 1,
+                        self._has_skipped)
         # A replica of several ranks ends with its shortest loader.
-        replicas = [min(ranks) for ranks in self._run.gather_from_job([self._length, own])]
-        if any(length == _NO_LENGTH for length, _ in replicas):
-            return FOREVER, True
-        steps = max(length // max(batches, 1) for length, batches in replicas)
-        return steps, all(batches > 0 for length, batches in replicas if length > 0)
+        replicas = [_Progress(*min(ranks)) for ranks in self._run.gather_from_job(own)]
+        if any(each.length == _NO_LENGTH for each in replicas):
+            self.pause = FOREVER
+            return
+        steps = _steps_of_epoch(replicas)
+        if any(each.most_batches == 0 and each.length > 0 for each in replicas):
+            steps = min(steps, done + 1)
+        elif self._epochs == 1:
+            steps = min(steps, 2 * done)
+        self.is_over = steps <= done
+        self.pause = FOREVER if self.is_over else self._first_step + steps
+
+
+def _steps_of_epoch(replicas: list[_Progress]) -> int:
+    """Returns the whole steps of the longest loader, as far as they are certain."""
+    # A slow rank may not have come to a long step yet.
+    longest_step = max(each.most_batches * each.is_irregular for each in replicas)
+    return max(each.length // max(each.most_batches, longest_step, 1) if each.has_skipped
+               else each.steps + each.batches_left // max(each.most_batches, 1)
+               for each in replicas)
 
 
 def _has_random_access(loader: Iterable) -> bool:
@@ -133,8 +199,8 @@ class _Stream:
 class Positions:
     """Where this rank has stopped in its loaders.
 
-    A program may create its loader anew for each epoch, or in the next job. So a loader that is
-    not known takes the position of the last one with the same length.
+    A program may create its loader anew for each epoch, or in the next job. So a loader whose data
+    are not known takes the position of the last one with the same length.
     """
 
     def __init__(self):
@@ -145,8 +211,18 @@ class Positions:
 
     def load(self, saved: dict[int, int]) -> None:
         self._by_length = dict(saved)
-        self._by_loader = WeakIdKeyDictionary()
+        self._by_data = WeakIdKeyDictionary()
+        self._by_first_value = {}
         self._stream = None  # kept if its loader would have to read the skipped batches again
+
+    def _positions_in(self, loader: Iterable) -> dict[int, int]:
+        """Returns the positions by length in a loader's data, without keeping the data alive."""
+        data = getattr(loader, "dataset", loader)
+        if isinstance(data, (list, tuple, range)):  # weakref refuses these
+            data = next(iter(tree_leaves(list(data[:1]))), None)
+        if isinstance(data, (int, float, str)):
+            return self._by_first_value.setdefault(data, {})
+        return self._by_data.setdefault(data, {}) if hasattr(data, "__weakref__") else {}
 
     def one_pass(self, loader: Iterable) -> Iterator:
         """Yields the batches from the loader's position to its end, and then those before."""
@@ -156,9 +232,15 @@ class Positions:
         if self._stream and self._stream.loader is loader:
             return self._wrap_around(self._stream, length)
         position = self._by_length.get(length, 0)
-        if loader in self._by_loader:
-            position = self._by_loader[loader]
-        return self._wrap_around(_Stream(loader, _iterate_from(loader, position), position), length)
+        position = self._positions_in(loader).get(length, position)
+        stream = _Stream(loader, _iterate_from(loader, position), position)
+        if getattr(loader, "rng_types", None):
+            # A loader of Accelerate broadcasts its seed before the first batch. So all ranks must
+            # fetch that batch now, and none may begin a second pass alone.
+            first = list(itertools.islice(stream.iterator, 1))
+            stream.iterator = itertools.chain(first, stream.iterator)
+            return self._take(stream, length, None)
+        return self._wrap_around(stream, length)
 
     def _wrap_around(self, stream: _Stream, length: int) -> Iterator:
         first = stream.position
@@ -183,5 +265,4 @@ class Positions:
         if length == _NO_LENGTH or has_state:
             return
         self._by_length[length] = stream.position % length
-        if hasattr(stream.loader, "__weakref__"):
-            self._by_loader[stream.loader] = stream.position % length
+        self._positions_in(stream.loader)[length] = stream.position % length

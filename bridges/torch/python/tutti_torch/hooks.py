@@ -48,6 +48,15 @@ class Hooks:
     # ---- Backward, if DDP or HSDP would have averaged the gradients in it; see bypass.py. In rounds it stays local, so that clipping sees
     # one gradient, as it does in a plain module.
 
+    def after_evaluation(self):
+        """DDP would have given all ranks the statistics of rank 0."""
+        is_like_ddp = self._run.traits.is_bulk_synchronous and self._run.parallelism.ddp.broadcast_buffers
+        has_own = self.steps_of_program > 0 and self._steps.phase is not Phase.COMMON
+        if is_like_ddp and has_own and self._replica.buffer_kinds.statistics:
+            warnings.warn("synchronize: unlike with DDP, each rank evaluates with its own "
+                          "statistics of batch normalization, so decisions such as early stopping "
+                          "may differ; evaluate in `with sync.common_model():`", stacklevel=1)
+
     def wants_backward(self):
         if not self._run.traits.is_lockstep or self._steps.phase is Phase.COMMON:
             return False

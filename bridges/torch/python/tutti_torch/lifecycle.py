@@ -148,7 +148,7 @@ class Lifecycle:
         steps.begin_epoch(loader, until)
         try:
             yield from self._take_batches(iterator, until)
-            steps.epoch.close()
+            steps.epoch.end()
         finally:
             steps.is_in_batches = False
             # At the end of an epoch no request is open, but other ranks may have left earlier.
@@ -175,7 +175,7 @@ class Lifecycle:
             if not steps.request and not steps.advance():
                 return
             step = run.step()
-            epoch.count_batch()
+            epoch.count_batch(batch)
             yield batch
             if run.step() != step:
                 epoch.count_step()
@@ -252,6 +252,7 @@ class Lifecycle:
     def finish(self):
         run = self._run
         self._start_if_due()
+        self._loads.before_finish()
         if run.membership or run.traits.is_bulk_synchronous:
             self._require_no_load()
             self._steps.meet(Meeting.FINISH)

@@ -11,6 +11,7 @@ import weakref
 
 import torch
 
+from . import optimizers
 from .groups import local
 
 _watches = weakref.WeakKeyDictionary()  # by module, so that a copy of a model, which has the hooks too, has no watch
@@ -154,18 +155,33 @@ class LoadWatch:
 
     # ---- Writes in place, which no hook announces. Ranks cannot agree on those, so they are an error where they would do harm.
 
-    def before_step(self):
-        if not self._run.traits.has_outer_momentum or self._after_step is None or self._before_step is not None:
-            return
-        self._before_step = self.replica.sample()
-        jump = self._before_step - self._after_step
+    def _is_watching_writes(self):
+        """Plain averaging takes a jump as it is, but these methods multiply changes."""
+        traits = self._run.traits
+        return (traits.has_outer_momentum or traits.skips_steps) and self._after_step is not None
+
+    def _is_jump(self, sample):
+        jump = sample - self._after_step
         limit = max(0.001, self.replica.rounding()) * self._after_step.norm() + (0 if self._movement is None else 20 * self._movement)
         # Clamping and sparse updates change few values, and a projection changes them about as much as a step does. But the first one may
         # be large: in the first forward pass for an embedding with max_norm, and otherwise after the first step.
         fraction = {0: 0.9, 1: 1}.get(self._steps, 0.25)
-        has_jumped = (jump.norm() > limit) & (jump.count_nonzero() > fraction * len(jump))
+        return (jump.norm() > limit) & (jump.count_nonzero() > fraction * len(jump))
+
+    def before_finish(self):
+        """Weights that were overwritten after the last step, as by an EMA, count as loaded."""
+        switches_mode = optimizers.modes_of(self.replica.optimizers)  # which writes in place too
+        if self._is_watching_writes() and not switches_mode and self._is_jump(self.replica.sample()):
+            self.has_seen_load = True
+            self._replaced = self._after_step
+
+    def before_step(self):
+        if not self._is_watching_writes() or self._before_step is not None:
+            return
+        self._before_step = self.replica.sample()
+        has_jumped = self._is_jump(self._before_step)
         self._has_jumped = has_jumped if self._has_jumped is None else self._has_jumped | has_jumped
-        if jump.is_cpu:
+        if has_jumped.is_cpu:
             self.require_no_jump()
         elif self.replica.gpu:  # the engine waits for the GPU in each exchange, so this copy needs no wait of its own
             self._has_jumped_on_host.copy_(self._has_jumped, non_blocking=True)
@@ -174,5 +190,5 @@ class LoadWatch:
         """On a GPU, call it only after an exchange."""
         if self._has_jumped is not None and (self._has_jumped_on_host if self.replica.gpu else self._has_jumped):
             self._before_step = self._has_jumped = None
-            raise RuntimeError(f"synchronize: the program has overwritten the weights between two steps, and the outer momentum of "
+            raise RuntimeError("synchronize: the program has overwritten the weights between two steps, and "
                                f"{self._run.method!r} would repeat that jump; {self._remedy()}")

@@ -55,6 +55,7 @@ class Steps:
         self.until, self.is_in_batches = FOREVER, False  # the step at which the ranks meet, and whether batches() has set it
         self.epoch = Epoch(run)
         self._joined_at = None  # the step of an elastic run, until the first step or epoch
+        self._has_submitted = False
         self.stepped = set()  # the optimizers that have taken the current step
         self.takes_own_step = False  # whether advance() is calling the optimizers
         self._steps_without_data = self._drops = self._exchanges = 0
@@ -112,6 +113,7 @@ class Steps:
     def skip_no_further_than(self, step):
         """For a loop without batches(), whose slow rank would skip steps beyond the schedule."""
         self.until = step
+        self.epoch.note_limit_by_step()
 
     def begin_epoch(self, loader, until):
         self.until = until
@@ -122,6 +124,9 @@ class Steps:
 
     def submit_gradient(self):
         """Completes the request for a gradient. Returns whether an optimizer step with a common gradient follows."""
+        if not self.is_in_batches and self._has_submitted:  # a loop may read the step at its end
+            self.epoch.note_step_outside()
+        self._has_submitted = True
         self._joined_at = None
         self._next()
         self._checks.after_exchange_of_gradients()

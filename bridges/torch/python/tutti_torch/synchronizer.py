@@ -120,6 +120,7 @@ class Synchronizer:
 
         With a membership, reading it joins the run if this process has not joined yet. In a site, all ranks must make that first read.
         """
+        self._steps.epoch.note_limit_by_step()
         self._join()
         return self._state.pending["step"] if self._state.pending else self._run.step()
 
