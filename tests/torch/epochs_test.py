@@ -8,7 +8,7 @@ import warnings
 import pytest
 import torch
 from parallelism_test import mesh_of
-from ranks import run_ranks
+from ranks import run_ranks, wait_until
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
@@ -269,3 +269,34 @@ def test_other_shapes(shape, tmp_path):
 
     options = {} if shape == "hsdp" else {"join": join_site}
     assert set(run_ranks(2 if shape == "members" else 4, body, **options)) == {13, 44}
+
+
+def test_a_member_that_has_jumped_ends_its_epoch_with_the_others(tmp_path):
+    def body(rank):
+        members = Membership(tmp_path / "store", min_ranks=2, timeout=1)
+        program = Program("local:period=8", members)
+
+        def stall(number):
+            wait_until(lambda: (rank, number) != (1, 2) or members._engine.someone_waits())
+            return True
+
+        assert program.epoch(range(12), ends_step=stall) == 12
+        program.sync.finish()
+        return len(program.seen)
+    assert run_ranks(2, body, join=lambda *_: None) == [12, 6]
+
+
+def test_a_load_before_the_end_is_the_result_even_if_other_ranks_go_on():
+    def body(rank):
+        for method in "bsp", "local:period=4":
+            program = Program(method, wrap=lambda model: model.register_buffer("count", torch.zeros(1)) or model)
+            saved = copy.deepcopy(program.model.state_dict())
+            for _ in range([3, 9][rank]):
+                program.model.count += 1
+                program.model(torch.ones(1)).sum().backward()
+                program.optimizer.step()
+            if rank == 0:
+                program.model.load_state_dict(saved)
+            program.sync.finish()
+            torch.testing.assert_close(program.model.state_dict(), saved)
+    run_ranks(2, body)

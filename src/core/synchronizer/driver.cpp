@@ -15,6 +15,22 @@
 #include "synchronizer/checks.hpp"
 
 namespace tutti::synchronizer {
+namespace {
+
+/// Also leaves out ranks that have not trained lately, since their statistics are those of older parameters.
+/// Collective.
+CommonModel without_idle_ranks(const Run& run, const CommonModel& common) {
+  constexpr std::int64_t max_age = 8;  // steps; about the memory of batch normalization
+  const std::int64_t own = common.includes_this_rank ? static_cast<std::int64_t>(run.last_gradient_step) : -1;
+  const std::vector<std::int64_t> all = run.world.allgather_value(own, {.name = "last steps"});
+  const std::int64_t newest = std::ranges::max(all);
+  const std::int64_t oldest = newest == 0 ? 0 : std::max<std::int64_t>(1, newest - max_age);
+  return {.includes_this_rank = own >= oldest,
+          .left_out = static_cast<Rank>(
+              std::ranges::count_if(all, [&](std::int64_t step) { return step < oldest; }))};
+}
+
+}  // namespace
 
 Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
                const SyncOptions& options, bool is_elastic)
@@ -236,7 +252,7 @@ std::pair<State, State> Driver::save_run() {
   State own;
   own.set_integer("updates", run_.updates);
   own.set_integer("batch", run_.batch);
-  if (run_.copied_buffers.size() > 0) own.set_integer("last_gradient_step", run_.last_gradient_step);
+  if (run_.buffers.size() > 0) own.set_integer("last_gradient_step", run_.last_gradient_step);
   own.add(method_prefix, own_method);
   return {std::move(common), std::move(own)};
 }
@@ -490,16 +506,17 @@ void Driver::make_model_common(OwnModel* own) {
   const bool replicas_differ = stepper_ && run_.replicas == Replicas::parameters_differ;
   const CommonModel common =
       replicas_differ ? stepper_->write_common_parameters(keep_parameters) : CommonModel();
-  const auto average_differing = [&](const Tensors& tensors) {
+  const auto average_differing = [&](const Tensors& tensors, const CommonModel& of) {
     const std::vector<base::Range> ranges = differing_ranges(run_.world, tensors);
     keep(tensors, ranges);
-    if (common.left_out == 0) return average(run_.world, tensors, ranges, run_.sum_of("common model"));
-    average_of_some(run_.world, tensors, ranges, run_.sum_of("common model"), common.includes_this_rank,
-                    run_.world.size() - common.left_out);
+    if (of.left_out == 0) return average(run_.world, tensors, ranges, run_.sum_of("common model"));
+    average_of_some(run_.world, tensors, ranges, run_.sum_of("common model"), of.includes_this_rank,
+                    run_.world.size() - of.left_out);
   };
-  if (!common.has_parameters) average_differing(run_.parameters);
+  if (!common.has_parameters) average_differing(run_.parameters, common);
   if (!is_finite(run_.parameters)) throw_divergence(run_);
-  if (!run_.averaged_buffers.entries().empty()) average_differing(run_.averaged_buffers);
+  if (!run_.averaged_buffers.entries().empty())
+    average_differing(run_.averaged_buffers, without_idle_ranks(run_, common));
   BufferHashes hashes(run_.copied_buffers, run_.options);
   const BufferPlan plan = compare_buffers(run_.world, hashes, candidate_of(run_, common.includes_this_rank));
   const std::vector<base::Range> ranges = plan.ranges_in(run_.copied_buffers);

@@ -78,8 +78,8 @@ bool Elastic::survives(const Body& body) {
     member_.note_error(error);
     has_failed_ = true;
     has_timed_out_ = dynamic_cast<const TimeoutError*>(&error) != nullptr;
+    members_.abort(fmt::format("{} after this error: {}", reason_to_abort, error.what()));
   }
-  members_.abort(reason_to_abort);
   return false;
 }
 
@@ -114,7 +114,7 @@ std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
     }
     std::optional<Request> request;
     const bool has_survived = survives([&] {
-      request = driver_->next(until, has_data);
+      request = has_data ? driver_->next(until, true) : follow(until);
       const bool meets = !request && (driver_->run().stopped || driver_->run().out_of_data);
       meeting_ = meets ? std::optional(meet()) : std::nullopt;
     });
@@ -124,6 +124,13 @@ std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
     is_stopped_ = meeting_ == Meeting::stop;
     if (is_stopped_) wants_stop_ = false;
     return request;
+  }
+}
+
+std::optional<Request> Elastic::follow(std::uint64_t until) {
+  for (const Run& run = driver_->run();; serve_newcomers()) {
+    const std::optional<Request> request = driver_->next(std::min(until, run.step + 1), false);
+    if (request || run.step >= until || run.stopped || run.out_of_data) return request;
   }
 }
 

@@ -84,6 +84,9 @@ class Elastic : private base::NonCopyable {
   void continue_from(const State& own);
   /// Creates the Driver for the time outside of a generation.
   void create_solo_driver();
+  /// Driver::next() for a rank without data, which may stay there for the rest of the run. So it serves
+  /// newcomers between the exchanges.
+  std::optional<Request> follow(std::uint64_t until);
   /// Whether this rank should leave the generation now, before it computes the gradient of this request.
   bool leaves_before(const Request& request);
   Meeting meet();

@@ -75,9 +75,15 @@ class GradientStepper final : public LockstepStepper {
       mark_replicas_different();
       // At `until`, ranks must agree on stop requests, and no gradient has carried them.
       if ((is_last || buffers_.is_first_step(run_.step)) && !is_announced_) announce();
-      if (buffers_.is_first_step(run_.step)) buffers_.equalize(true);
     }
     run_.batch = ++run_.step;
+    // Until its optimizer step, a program may still use what it has counted in a buffer.
+    if (buffers_.is_first_step(run_.step - 1)) {
+      buffers_.equalize(true);
+    } else if (has_exchange_) {
+      buffers_.start(0, true);
+      merge_buffers(run_.step);
+    }
     if (std::exchange(payload_asks_to_stop_, false)) run_.stopped = true;
     close_step(is_last);
   }
@@ -143,11 +149,6 @@ class GradientStepper final : public LockstepStepper {
       if (!is_complete && !order_.is_ready(i)) send(i);
     }
     passes_ = 0;
-    const bool equalizes_buffers = buffers_.is_first_step(run_.step);
-    if (buffers_.is_enabled() && !equalizes_buffers) {
-      reducer_->start_all();  // so that all ranks start their collectives in the same order
-      buffers_.start(0, true);
-    }
     if (run_.options.reducer.stream) {
       // finish() does not wait for the GPU. If a rank died now, the program would apply wrong sums to its
       // model.
@@ -157,8 +158,6 @@ class GradientStepper final : public LockstepStepper {
     report_if_not_finite();
     reducer_->finish();
     collectives::monitor_of(run_.world)->expect(0);
-    if (equalizes_buffers) buffers_.equalize(true);
-    merge_buffers(run_.step);
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
     const auto ranks = static_cast<float>(run_.world.size());
@@ -170,7 +169,10 @@ class GradientStepper final : public LockstepStepper {
     if (!is_announced_ && all.vote > 0) run_.is_review_due = true;
     payload_asks_to_stop_ = !is_announced_ && all.stop > 0;
     run_.count_exchange({}, {});
-    return {.shares_gradient = true, .step = run_.step, .update = ++run_.updates};
+    return {.shares_gradient = true,
+            .blocks = buffers_.is_enabled(),
+            .step = run_.step,
+            .update = ++run_.updates};
   }
 
   std::unique_ptr<Reducer> reducer_;

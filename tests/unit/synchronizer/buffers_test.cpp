@@ -237,3 +237,29 @@ TEST_CASE("a change of members makes buffers equal, since it may have cancelled 
   });
   CHECK((found == Values{1, 1} || found == Values{2, 2}));
 }
+
+TEST_CASE("a rank keeps its own buffers until its optimizer step, and old statistics do not count") {
+  const std::string method = GENERATE("bsp", "local:period=1");
+  run_local(2, local_options(), [&](Communicator& world) {
+    Values w(1);
+    Values tokens(1);
+    Values mean(1);
+    Synchronizer sync(world,
+                      {{.name = "w", .values = w},
+                       {.name = "tokens", .values = tokens, .role = Role::buffer},
+                       {.name = "mean", .values = mean, .role = Role::statistic}},
+                      {.method = method});
+    const auto own = static_cast<float>(world.rank() + 1);
+    for (int step = 1; step <= (world.rank() == 0 ? 5 : 30); ++step) {
+      sync.next();
+      tokens[0] = own;
+      mean[0] = static_cast<float>(step);
+      sync.next();
+      require_of_diary(tokens[0] == own, "the rank's own count");
+    }
+    while (sync.next_without_data()) {
+    }
+    sync.finish();
+    require_of_diary(mean[0] == 30, "the statistics of the last step");
+  });
+}

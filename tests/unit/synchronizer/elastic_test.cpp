@@ -518,7 +518,8 @@ TEST_CASE("a run whose exchanges always fail ends with an error, and can be save
     }
   };
   CHECK_THROWS_WITH(train(),
-                    ContainsSubstring("3 generations in a row have ended without a step after step 8"));
+                    ContainsSubstring("3 generations in a row have ended without a step after step 8") &&
+                        ContainsSubstring("a broken link"));
   CHECK(sync.save().integer("step") == 8);
   const SyncStatistics counts = sync.statistics();
   CHECK(std::tuple(counts.exchanges_due, counts.exchanges, counts.exchanges_dropped) == std::tuple(1, 0, 4));

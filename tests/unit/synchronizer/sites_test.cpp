@@ -424,3 +424,29 @@ TEST_CASE("a large site that joins late in a period neither takes steps back nor
   CHECK(std::abs(w[0] - 100.5F) < 0.5F);
   CHECK(std::abs(w[1] - 1.5F) < 1);
 }
+
+TEST_CASE("a member without data serves a newcomer", "[slow]") {
+  // Timing decides which member is the source, so most of them have no data.
+  Sites sites(large_model, {.method = "local:period=4"});
+  std::atomic<bool> has_begun = false;
+  std::atomic<int> allowed_steps = 8;
+  for (int i = 0; i < 4; ++i) {
+    sites.start(1,
+                [&](SiteRank& rank) {
+                  rank.train(4);
+                  if (rank.members.rank() != 3) return;
+                  while (rank.members.size() < 5 && rank.sync.step() < 400) {
+                    await_condition([&] {
+                      return std::cmp_less(rank.sync.step(), allowed_steps.load()) ||
+                             rank.members.someone_waits();
+                    });
+                    rank.train(rank.sync.step() + 1);
+                    has_begun = rank.sync.step() >= 8;
+                  }
+                },
+                {.min_ranks = 4});
+  }
+  await_condition([&] { return has_begun.load(); });
+  sites.start(1, [](SiteRank& rank) { rank.train(1); }, {.on_wait = [&](bool) { ++allowed_steps; }});
+  CHECK(sites.models().size() == 5);
+}

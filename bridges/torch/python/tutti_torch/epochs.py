@@ -13,6 +13,7 @@ The engine skips steps without returning to Python, so it must know the end of a
 Steps makes the pauses, so a rank also takes part if it is out of data or has left its loop.
 In an elastic run nothing is shared, and each member counts by its own loader.
 """
+import collections
 import copy
 import dataclasses
 import itertools
@@ -44,7 +45,7 @@ class _Progress(NamedTuple):
     length: int
     batches_left: int
     steps: int  # of the run, from the start of the epoch to this rank's last step
-    most_batches: int  # in any step so far; 0 before the first
+    most_batches: int  # in a recent step; 0 before the first
     is_irregular: int  # whether its steps have differed in their batches
     has_skipped: int
 
@@ -60,8 +61,9 @@ class Epoch:
         self._epochs = 0
         self._batches = 0  # that the program has got since its last step
         self._batches_left = 0
-        self._step_sizes = set()  # numbers of batches
+        self._step_sizes = collections.deque(maxlen=64)  # numbers of batches
         self._has_skipped = False
+        self._has_jumped = False
         self._has_limit = False
         self._first_batch = None  # checksums, from the last call with a loader without a length
         self._is_first_batch = False
@@ -77,6 +79,7 @@ class Epoch:
         self._batches = 0
         self._is_first_batch = True
         self._has_skipped = False
+        self._has_jumped = False
         self._has_limit = until != FOREVER
         if self._run.traits.skips_steps:
             self.pause = self._run.step() + 1
@@ -113,9 +116,13 @@ class Epoch:
             self._first_batch = checksums
         self._is_first_batch = False
 
-    def count_step(self) -> None:
+    def count_step(self, steps_of_run: int = 1) -> None:
+        if steps_of_run > 1 and self._run.membership and not self._has_skipped:
+            # A new generation has jumped over these steps, and the epoch must not make up for them.
+            self._batches_left -= (steps_of_run - 1) * self._batches
+            self._has_jumped = True
         if self._batches > 0:
-            self._step_sizes.add(self._batches)
+            self._step_sizes.append(self._batches)
             self._last_step = self._run.step()
         self._batches = 0
 
@@ -138,6 +145,8 @@ class Epoch:
                        "no length, so the rank will finish its data alone while the schedule "
                        "runs on; pass until=, or the loader itself, as in "
                        "enumerate(sync.batches(loader))")
+        if self._has_jumped and self._length != _NO_LENGTH and self._batches_left <= 0:
+            return False
         return not (self.is_over and self._has_skipped)
 
     def pass_pause(self) -> None:
@@ -145,7 +154,7 @@ class Epoch:
         self.count_step()
         done = self._run.step() - self._first_step
         own = _Progress(self._length, self._batches_left, self._last_step - self._first_step,
-                        max(self._step_sizes, default=0), len(self._step_sizes) > 1,
+                        max(self._step_sizes, default=0), len(set(self._step_sizes)) > 1,
                         self._has_skipped)
         # A replica of several ranks ends with its shortest loader.
         replicas = [_Progress(*min(ranks)) for ranks in self._run.gather_from_job(own)]
@@ -163,11 +172,17 @@ class Epoch:
 
 def _steps_of_epoch(replicas: list[_Progress]) -> int:
     """Returns the whole steps of the longest loader, as far as they are certain."""
-    # A slow rank may not have come to a long step yet.
-    longest_step = max(each.most_batches * each.is_irregular for each in replicas)
-    return max(each.length // max(each.most_batches, longest_step, 1) if each.has_skipped
-               else each.steps + each.batches_left // max(each.most_batches, 1)
-               for each in replicas)
+    longest_step = max(1, *(each.most_batches for each in replicas))
+    is_irregular = any(each.is_irregular for each in replicas)
+
+    def steps_of(replica):
+        batches = replica.most_batches or longest_step
+        if not replica.has_skipped:
+            return replica.steps + replica.batches_left // batches
+        # A slow rank may not have come to a long step yet.
+        return replica.length // (longest_step if is_irregular else batches)
+
+    return max(map(steps_of, replicas))
 
 
 def _has_random_access(loader: Iterable) -> bool:

@@ -178,7 +178,7 @@ class Lifecycle:
             epoch.count_batch(batch)
             yield batch
             if run.step() != step:
-                epoch.count_step()
+                epoch.count_step(run.step() - step)
 
     @contextlib.contextmanager
     def common_model(self):
@@ -239,9 +239,9 @@ class Lifecycle:
         change all replicas but replica 0, which has written it.
         """
         has_seen_load = self._loads.has_seen_load
-        has_loaded = self._loads.has_loaded()
+        has_loaded = self._loads.has_other_weights()
         self._run.parallelism.reshard()
-        weights = self._replica.snapshot() if has_seen_load else {}
+        weights = self._replica.snapshot_after_load() if has_seen_load else {}
         self._steps.meet(Meeting.FINISH)
         replicas = self._run.gather_from_job([has_seen_load, has_loaded])
         is_any_changed = any(changed for ranks in replicas for _, changed in ranks)
@@ -253,7 +253,7 @@ class Lifecycle:
         run = self._run
         self._start_if_due()
         self._loads.before_finish()
-        if run.membership or run.traits.is_bulk_synchronous:
+        if run.membership:
             self._require_no_load()
             self._steps.meet(Meeting.FINISH)
         else:

@@ -51,6 +51,7 @@ class LoadWatch:
         self._replaced = None  # a sample from before the first load that has not been undone
         self._has_been_away = False  # whether the weights have differed from that sample
         self._is_paused = False
+        self._has_begun = False
         # Samples and scalars on the device of the model.
         self._after_step = self._before_step = self._movement = self._has_jumped = None
         self._has_jumped_on_host = self.replica.gpu and torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
@@ -69,16 +70,18 @@ class LoadWatch:
 
     def remove(self):
         self._after_step = self._replaced = None
+        self._has_begun = False
         for hook in self._hooks:
             hook.remove()
 
     def remember(self):
         """Call it when a step or the engine has changed the weights."""
-        if self._run.traits.is_bulk_synchronous and not self._run.membership:
-            return  # bsp keeps no model, so a load means what it means in DDP
-        self._after_step = self.replica.sample()
+        self._has_begun = True
         self._replaced = None
         self.has_seen_load = False
+        if self._run.traits.is_bulk_synchronous and not self._run.membership:
+            return  # bsp keeps no model, so a load between steps means what it means in DDP
+        self._after_step = self.replica.sample()
         if self._before_step is not None:
             self._movement, self._before_step = (self._after_step - self._before_step).norm(), None
             self._steps += 1
@@ -111,7 +114,7 @@ class LoadWatch:
             return
         self._last_call = call
         self._before_load()
-        if self._after_step is None or self._is_paused:
+        if not self._has_begun or self._is_paused:
             return
         self.has_seen_load = True
         self.forget_swap()
@@ -128,13 +131,17 @@ class LoadWatch:
         if self._replaced is None or self._is_paused:
             return
         self._has_been_away |= not self.replica.has_weights(self._replaced)
-        if not self.has_loaded():
+        if not self.has_other_weights():
             self._replaced = None
 
     def has_weights_of_last_step(self):
         return self._after_step is not None and self.replica.has_weights(self._after_step)
 
     def has_loaded(self):
+        """Whether the next step needs a restart."""
+        return self._after_step is not None and self.has_other_weights()
+
+    def has_other_weights(self):
         """Whether the program has loaded weights since the last step, and not only swapped them."""
         if self._replaced is None or self.has_weights_of_last_step():
             return False

@@ -272,6 +272,10 @@ class Replica:
         weights = self.weights()
         return {name: copy_to_host(weights[name]) for name in (self.changed_names() if names is None else names)}
 
+    def snapshot_after_load(self):
+        """A load may have given a buffer its first values again, so that it seems constant."""
+        return self.snapshot({*self.changed_names(), *self.buffers()})
+
     def write(self, snapshot):
         weights = self.weights()
         for name, values in snapshot.items():
@@ -281,7 +285,7 @@ class Replica:
     def keeping_weights(self):
         """A context after which the model has the weights from before."""
         self.parallelism.reshard()
-        before = self.snapshot()
+        before = self.snapshot_after_load()
         yield
         self.write(before)
 

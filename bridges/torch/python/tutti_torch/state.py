@@ -215,7 +215,7 @@ class State:
         self._is_model_newer, self._loaded_common_model = False, {}
         own = self._own_part()
         [positions_of_site] = state.get("loader positions", [{}])
-        self.positions.load(own["loader positions"] if own else positions_of_site)
+        self.positions.load(own.get("loader positions", {}) if own else positions_of_site)
         self._write_weights()
 
     def before_load_of_model(self):
