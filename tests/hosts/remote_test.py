@@ -99,6 +99,8 @@ def test_restarts_on_the_same_ports_an_emptied_store_and_the_end_of_all(hosts):
 
     # Each host has checkpoints. One without any comes back first, and needs seconds to get that far.
     run.wait_until(lambda: all(saved_step(hosts.folder / f"run{host}") > max(before["step"], 400) for host in processes))
+    for process in processes.values():  # or the survivors of the first kill could begin a generation
+        process.signal(signal.SIGSTOP)
     for process in processes.values():
         process.signal(signal.SIGKILL)
         process.status()

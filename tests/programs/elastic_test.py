@@ -481,3 +481,11 @@ def test_a_stalled_member_is_named_and_the_summary_counts_the_exchanges(tmp_path
         assert re.search(f"was dropped, and is repeated: .*pid {stalled.pid}", run.log), run.log
         due = last_line(tmp_path / "run/metrics.jsonl", "summary")["steps"] // 100
         assert re.search(f"exchanges +{due} due, {due} made, [1-9] dropped", run.log), run.log
+
+
+def test_survivors_regroup_before_their_next_exchange(tmp_path):
+    with Run(tmp_path, "--sync", f"local:period={ENDLESS}") as run:
+        run.grow_to(2)
+        run.train_an_epoch()
+        with run.change_to(1):
+            run.processes[run.other_rank()].kill()

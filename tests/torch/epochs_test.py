@@ -281,6 +281,11 @@ def test_a_member_that_has_jumped_ends_its_epoch_with_the_others(tmp_path):
             return True
 
         assert program.epoch(range(12), ends_step=stall) == 12
+        for _ in program.sync.batches(range(3)):  # several steps on one batch are no jump
+            for _ in range(2):
+                program.model(torch.ones(1)).sum().backward()
+                program.optimizer.step()
+        assert program.sync.step == 18
         program.sync.finish()
         return len(program.seen)
     assert run_ranks(2, body, join=lambda *_: None) == [12, 6]

@@ -323,8 +323,24 @@ def test_what_stays_with_each_rank_is_warned_of():
                     model(torch.randn(4, 2)).sum().backward()
                     module.codebook += 1
                     optimizer.step()
+            with torch.no_grad(), no_warning(), sync.common_model():
+                model.eval()(torch.ones(4, 2))
             with torch.no_grad(), pytest.warns(UserWarning, match="its own statistics"):
                 model.eval()(torch.ones(4, 2))
-            with torch.no_grad(), no_warning(), sync.common_model():
-                model(torch.ones(4, 2))
+    run_ranks(2, body)
+
+
+def test_no_buffer_changes_during_backward():
+    def body(rank):
+        module = nn.Linear(1, 1)
+        module.register_buffer("seen", torch.zeros(1))
+        model = DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters())
+        with synchronize(model, optimizer), pytest.warns(UserWarning, match="no_sync"):
+            for _ in range(3):
+                module.seen.fill_(rank)
+                model(torch.ones(1)).sum().backward()
+                assert module.seen == rank
+            optimizer.step()
+            assert module.seen == 0
     run_ranks(2, body)

@@ -358,7 +358,8 @@ def replay(trial, jobs):
 def seeds():
     text = os.environ.get("TUTTI_TEST_SEEDS", "1-300" if is_long() else "1-12")
     first, _, last = text.partition("-")
-    return range(int(first), int(last or first) + 1)
+    with_past_faults = [97, 198] if text == "1-12" else []
+    return [*range(int(first), int(last or first) + 1), *with_past_faults]
 
 
 @pytest.mark.scales("torch-random")

@@ -73,6 +73,16 @@ Candidate candidate_of(const Run& run, bool is_healthy) {
   return {is_healthy, run.last_gradient_step, run.statistics.pace};
 }
 
+CommonModel recent_trainers(Communicator& world, const Candidate& own) {
+  constexpr std::int64_t max_age = 8;  // steps; about the memory of batch normalization
+  const std::int64_t last_step = own.is_healthy ? static_cast<std::int64_t>(own.last_gradient_step) : -1;
+  const std::vector<std::int64_t> all = world.allgather_value(last_step, {.name = "last steps"});
+  const std::int64_t newest = std::ranges::max(all);
+  const std::int64_t oldest = newest == 0 ? 0 : std::max<std::int64_t>(1, newest - max_age);
+  const auto stale = std::ranges::count_if(all, [&](std::int64_t step) { return step < oldest; });
+  return {.includes_this_rank = last_step >= oldest, .left_out = static_cast<Rank>(stale)};
+}
+
 std::vector<base::Range> BufferPlan::ranges_in(const Tensors& tensors) const {
   std::vector<base::Range> ranges;
   for (const std::uint64_t buffer : buffers) append_range(ranges, tensors.entries()[buffer].range());

@@ -15,22 +15,6 @@
 #include "synchronizer/checks.hpp"
 
 namespace tutti::synchronizer {
-namespace {
-
-/// Also leaves out ranks that have not trained lately, since their statistics are those of older parameters.
-/// Collective.
-CommonModel without_idle_ranks(const Run& run, const CommonModel& common) {
-  constexpr std::int64_t max_age = 8;  // steps; about the memory of batch normalization
-  const std::int64_t own = common.includes_this_rank ? static_cast<std::int64_t>(run.last_gradient_step) : -1;
-  const std::vector<std::int64_t> all = run.world.allgather_value(own, {.name = "last steps"});
-  const std::int64_t newest = std::ranges::max(all);
-  const std::int64_t oldest = newest == 0 ? 0 : std::max<std::int64_t>(1, newest - max_age);
-  return {.includes_this_rank = own >= oldest,
-          .left_out = static_cast<Rank>(
-              std::ranges::count_if(all, [&](std::int64_t step) { return step < oldest; }))};
-}
-
-}  // namespace
 
 Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
                const SyncOptions& options, bool is_elastic)
@@ -516,7 +500,8 @@ void Driver::make_model_common(OwnModel* own) {
   if (!common.has_parameters) average_differing(run_.parameters, common);
   if (!is_finite(run_.parameters)) throw_divergence(run_);
   if (!run_.averaged_buffers.entries().empty())
-    average_differing(run_.averaged_buffers, without_idle_ranks(run_, common));
+    average_differing(run_.averaged_buffers,
+                      recent_trainers(run_.world, candidate_of(run_, common.includes_this_rank)));
   BufferHashes hashes(run_.copied_buffers, run_.options);
   const BufferPlan plan = compare_buffers(run_.world, hashes, candidate_of(run_, common.includes_this_rank));
   const std::vector<base::Range> ranges = plan.ranges_in(run_.copied_buffers);

@@ -105,6 +105,7 @@ Elastic& Elastic::usable(std::string_view call) {
 }
 
 std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
+  has_data_ = has_data;
   for (bool regroups = solo_comm_ || has_failed_;; regroups = true) {
     if (regroups) regroup();
     if (is_ending_ && !is_finishing_) {  // another rank is in finish(), so this program must stop too
@@ -282,7 +283,8 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
                                             .downloaded = downloaded,
                                             .last_merge = last_merge,
                                             .samples = samples,
-                                            .exchanges = exchanges_});
+                                            .exchanges = exchanges_,
+                                            .has_data = has_data_});
   // An exchange that has failed here may have completed on other ranks.
   if (std::exchange(has_dropped_exchange_, false) && transfer.exchanges.made == exchanges_.made)
     warn_of_dropped_exchange(group, transfer);

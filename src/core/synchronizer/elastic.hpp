@@ -113,6 +113,7 @@ class Elastic : private base::NonCopyable {
   const State* waiting_state_ = nullptr;
   /// The last step whose gradient was requested, or the generation's first step.
   std::uint64_t last_requested_ = 0;
+  bool has_data_ = true;               ///< in the last next()
   bool has_failed_ = false;            ///< whether a rank of the generation has failed
   bool has_timed_out_ = false;         ///< whether the last failure was a timeout of this rank
   bool has_dropped_exchange_ = false;  ///< whether the last generation has ended with one pending

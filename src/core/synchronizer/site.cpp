@@ -124,9 +124,12 @@ void Site::set_batch_size(std::uint64_t own, std::uint64_t global) {
 }
 
 Site::WithData Site::meet(bool has_data, bool finishes) {
+  // Until its optimizer step, a program may still use what it has counted in a buffer.
+  const bool is_before_update = !finishes && outcome_.has_request && outcome_.request.wants_gradient;
+  if (is_before_update && has_data) last_gradient_step_ = outcome_.request.step + 1;
   std::array<std::uint64_t, 5> sums{has_data ? 1U : 0U, has_data ? batch_size_.first : 0,
                                     std::exchange(wants_stop_, false) ? 1U : 0U, finishes ? 1U : 0U,
-                                    buffer_hashes_.update() ? 1U : 0U};
+                                    !is_before_update && buffer_hashes_.update() ? 1U : 0U};
   steps_.allreduce(sums, Op::sum, {.name = "call of a site"});
   const auto [with_data, samples, stops, finishing, changed_buffers] = sums;
   if (finishing > 0 && std::cmp_less(finishing, steps_.size()))
@@ -135,9 +138,7 @@ Site::WithData Site::meet(bool has_data, bool finishes) {
         "when next() or next_without_data() has returned nothing",
         finishing, steps_.size());
   if (changed_buffers > 0) {
-    // The first call gives all ranks the tensors of the leader, whether it has data or not.
-    const bool has_trained = has_data && outcome_.has_request;
-    equalize_buffers(steps_, buffer_hashes_, {.last_gradient_step = has_trained ? 1U : 0U});
+    equalize_buffers(steps_, buffer_hashes_, {.last_gradient_step = last_gradient_step_});
     buffer_hashes_.update();
   }
   if (is_leader() && with_data > 0) elastic_.set_batch_size(samples, batch_size_.second);
@@ -181,9 +182,12 @@ void Site::finish() {
   guarded([&] {
     meet(false, true);
     const Run& run = driver().run();
-    if (run.averaged_buffers.size() > 0)
-      average(steps_, run.averaged_buffers, differing_ranges(steps_, run.averaged_buffers),
-              run.sum_of("buffers of a site"));
+    if (run.averaged_buffers.size() > 0) {
+      const CommonModel recent = recent_trainers(steps_, {.last_gradient_step = last_gradient_step_});
+      average_of_some(steps_, run.averaged_buffers, differing_ranges(steps_, run.averaged_buffers),
+                      run.sum_of("buffers of a site"), recent.includes_this_rank,
+                      steps_.size() - recent.left_out);
+    }
     if (is_leader()) elastic_.finish();
     share({});
   });

@@ -33,6 +33,7 @@ struct Summary {
   std::uint64_t samples = 1;
   std::uint64_t absences = 0;  ///< how many it has from earlier generations
   ExchangeCounts exchanges = {};
+  std::uint64_t has_data = 0;
   std::uint32_t is_ending = 0;
   std::uint32_t may_use_gpu = 0;
 };
@@ -164,6 +165,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   own_summary.samples = arrival.samples;
   own_summary.absences = absences_in(method).size();
   own_summary.exchanges = arrival.exchanges;
+  own_summary.has_data = arrival.has_data ? 1 : 0;
   own_summary.is_ending = arrival.is_ending ? 1 : 0;
   own_summary.may_use_gpu = run.may_use_gpu ? 1 : 0;
   if (arrival.last_merge.record) own_summary.version_of_record = arrival.last_merge.from_version;
@@ -217,7 +219,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
     if (needs_state(all[rank])) {
       transfer.attendance[rank].absences = absences_of_receivers;
-    } else if (step - all[rank].step > transfer.lag) {
+    } else if (all[rank].has_data != 0 && step - all[rank].step > transfer.lag) {
       transfer.straggler = static_cast<Rank>(rank);
       transfer.lag = step - all[rank].step;
     }

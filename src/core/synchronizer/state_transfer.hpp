@@ -15,6 +15,7 @@ struct Arrival {
   LastMerge last_merge = {};
   std::uint64_t samples = 1;  ///< see Attendance
   ExchangeCounts exchanges = {};
+  bool has_data = true;
 };
 
 struct Transfer {
@@ -23,8 +24,8 @@ struct Transfer {
   bool all_may_use_gpu = false;
   std::vector<Attendance> attendance = {};
   ExchangeCounts exchanges = {};  ///< of the run
-  Rank straggler = 0;             ///< of the ranks that keep their replicas, the one with the lowest step
-  std::uint64_t lag = 0;          ///< the steps that the straggler skips
+  Rank straggler = 0;  ///< of the ranks that have data and keep their replicas, the one with the lowest step
+  std::uint64_t lag = 0;  ///< the steps that the straggler skips
 };
 
 /// Brings the ranks of a new generation to one state of the run. `own`, from Driver::save_portable(), and

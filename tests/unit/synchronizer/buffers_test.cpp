@@ -240,15 +240,19 @@ TEST_CASE("a change of members makes buffers equal, since it may have cancelled 
 
 TEST_CASE("a rank keeps its own buffers until its optimizer step, and old statistics do not count") {
   const std::string method = GENERATE("bsp", "local:period=1");
+  const bool is_site = GENERATE(false, true);
+  const Folder folder;
   run_local(2, local_options(), [&](Communicator& world) {
     Values w(1);
     Values tokens(1);
     Values mean(1);
-    Synchronizer sync(world,
-                      {{.name = "w", .values = w},
-                       {.name = "tokens", .values = tokens, .role = Role::buffer},
-                       {.name = "mean", .values = mean, .role = Role::statistic}},
-                      {.method = method});
+    const std::vector<Synchronizer::Tensor> tensors{
+        {.name = "w", .values = w},
+        {.name = "tokens", .values = tokens, .role = Role::buffer},
+        {.name = "mean", .values = mean, .role = Role::statistic}};
+    Membership members(open_store(folder.path("store")));
+    Synchronizer sync = is_site ? Synchronizer(members, world, tensors, {.method = method})
+                                : Synchronizer(world, tensors, {.method = method});
     const auto own = static_cast<float>(world.rank() + 1);
     for (int step = 1; step <= (world.rank() == 0 ? 5 : 30); ++step) {
       sync.next();

@@ -435,7 +435,7 @@ TEST_CASE("a member without data serves a newcomer", "[slow]") {
                 [&](SiteRank& rank) {
                   rank.train(4);
                   if (rank.members.rank() != 3) return;
-                  while (rank.members.size() < 5 && rank.sync.step() < 400) {
+                  while (rank.members.size() < 7 && rank.sync.step() < 4000) {
                     await_condition([&] {
                       return std::cmp_less(rank.sync.step(), allowed_steps.load()) ||
                              rank.members.someone_waits();
@@ -447,6 +447,7 @@ TEST_CASE("a member without data serves a newcomer", "[slow]") {
                 {.min_ranks = 4});
   }
   await_condition([&] { return has_begun.load(); });
-  sites.start(1, [](SiteRank& rank) { rank.train(1); }, {.on_wait = [&](bool) { ++allowed_steps; }});
-  CHECK(sites.models().size() == 5);
+  for (int i = 0; i < 3; ++i)
+    sites.start(1, [](SiteRank& rank) { rank.train(1); }, {.on_wait = [&](bool) { ++allowed_steps; }});
+  CHECK(sites.models().size() == 7);
 }

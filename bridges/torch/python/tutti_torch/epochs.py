@@ -116,11 +116,13 @@ class Epoch:
             self._first_batch = checksums
         self._is_first_batch = False
 
-    def count_step(self, steps_of_run: int = 1) -> None:
-        if steps_of_run > 1 and self._run.membership and not self._has_skipped:
-            # A new generation has jumped over these steps, and the epoch must not make up for them.
-            self._batches_left -= (steps_of_run - 1) * self._batches
+    def note_jump(self, steps: int) -> None:
+        """A new generation has jumped over these steps, and the epoch must not make up for them."""
+        if steps > 0 and self._batches > 0 and not self._has_skipped:
+            self._batches_left -= steps * self._batches
             self._has_jumped = True
+
+    def count_step(self) -> None:
         if self._batches > 0:
             self._step_sizes.append(self._batches)
             self._last_step = self._run.step()

@@ -24,6 +24,7 @@ class Hooks:
     """Everything that happens within a step."""
 
     def __init__(self, run, steps, lifecycle, gradients, checks, loads):
+        self._has_evaluated = False
         self._run, self._replica, self._steps, self._lifecycle = run, run.replica, steps, lifecycle
         self._gradients, self._checks, self._loads = gradients, checks, loads
         self._depth = 0  # of calls of step(), which a subclass of an optimizer may nest
@@ -50,9 +51,15 @@ class Hooks:
 
     def after_evaluation(self):
         """DDP would have given all ranks the statistics of rank 0."""
-        is_like_ddp = self._run.traits.is_bulk_synchronous and self._run.parallelism.ddp.broadcast_buffers
-        has_own = self.steps_of_program > 0 and self._steps.phase is not Phase.COMMON
-        if is_like_ddp and has_own and self._replica.buffer_kinds.statistics:
+        run = self._run
+        if self._has_evaluated or self.steps_of_program == 0 or self._steps.phase is Phase.COMMON:
+            return
+        self._has_evaluated = True
+        if not run.traits.is_bulk_synchronous or not run.parallelism.ddp.broadcast_buffers:
+            return
+        changed = self._replica.buffer_kinds.statistics.intersection(self._replica.changed_names())
+        layers = [run.parallelism.module.get_submodule(name.rpartition(".")[0]) for name in changed]
+        if not all(isinstance(each, torch.nn.SyncBatchNorm) for each in layers):
             warnings.warn("synchronize: unlike with DDP, each rank evaluates with its own "
                           "statistics of batch normalization, so decisions such as early stopping "
                           "may differ; evaluate in `with sync.common_model():`", stacklevel=1)
@@ -67,7 +74,8 @@ class Hooks:
         if self._steps.phase is Phase.UPDATING and not self._steps.stepped and not self._run.scaler and self.steps_of_program < 2:
             warnings.warn("synchronize: each backward pass exchanges the gradients, and this step has several; run all but the last under DDP's "
                           "no_sync(), or with set_requires_gradient_sync(False) of FSDP2", stacklevel=1)
-        self._steps.complete_update(counts=self._has_failed_step())
+        with self._replica.keeping_buffers():
+            self._steps.complete_update(counts=self._has_failed_step())
         self._lifecycle.open_request(has_computed=True)
         if self._steps.request.shares_gradient and overlaps:
             self._gradients.begin_backward()

@@ -178,7 +178,7 @@ class Lifecycle:
             epoch.count_batch(batch)
             yield batch
             if run.step() != step:
-                epoch.count_step(run.step() - step)
+                epoch.count_step()
 
     @contextlib.contextmanager
     def common_model(self):

@@ -131,7 +131,8 @@ class LoadWatch:
         if self._replaced is None or self._is_paused:
             return
         self._has_been_away |= not self.replica.has_weights(self._replaced)
-        if not self.has_other_weights():
+        is_certain = self._has_been_away or self._after_step is not None
+        if is_certain and not self.has_other_weights():
             self._replaced = None
 
     def has_weights_of_last_step(self):
@@ -145,6 +146,8 @@ class LoadWatch:
         """Whether the program has loaded weights since the last step, and not only swapped them."""
         if self._replaced is None or self.has_weights_of_last_step():
             return False
+        if self._after_step is None:
+            return not self.replica.has_weights(self._replaced)
         # The program may have clamped its weights between the step and a swap.
         return not (self._has_been_away and self.replica.has_weights(self._replaced))
 
@@ -168,7 +171,7 @@ class LoadWatch:
         return (traits.has_outer_momentum or traits.skips_steps) and self._after_step is not None
 
     def _is_jump(self, sample):
-        jump = sample - self._after_step
+        jump = sample.to(self._after_step.device) - self._after_step
         limit = max(0.001, self.replica.rounding()) * self._after_step.norm() + (0 if self._movement is None else 20 * self._movement)
         # Clamping and sparse updates change few values, and a projection changes them about as much as a step does. But the first one may
         # be large: in the first forward pass for an embedding with max_norm, and otherwise after the first step.

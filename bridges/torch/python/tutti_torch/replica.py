@@ -101,6 +101,7 @@ class Replica:
             self._add(name, engine.Role.statistic, parameter)
         self.buffer_kinds = Buffers(parallelism)
         self.buffer_at = {}
+        self._keeps_buffers = False
         self._add_buffers()
         for name, parameter in self.trained.items():
             optimizer = self.optimizer_of[parameter]
@@ -167,13 +168,28 @@ class Replica:
         """Returns the tensor that has this number in the engine, or None for an optimizer state that does not exist yet."""
         return self._sources[number][0]()
 
+    @contextlib.contextmanager
+    def keeping_buffers(self):
+        """A context for backward, which needs the buffers of its forward pass.
+
+        The buffers that the engine writes meanwhile are ignored; the next exchange copies them.
+        """
+        self._keeps_buffers = True
+        try:
+            yield
+        finally:
+            self._keeps_buffers = False
+
     def is_constant(self, number):
         return number in self.buffer_at and self.buffer_kinds.is_constant(self.buffer_at[number])
 
     def access(self, tensor, offset, view, writes):
         """Copies between the engine and a tensor that it cannot access directly. It waits only if they are on different devices."""
         if buffer := self.buffer_at.get(tensor):
-            (buffer.write if writes else buffer.read)(offset, view)
+            if not writes:
+                buffer.read(offset, view)
+            elif not self._keeps_buffers:
+                buffer.write(offset, view)
             return
         get, sharers = self._sources[tensor]
         values = get()

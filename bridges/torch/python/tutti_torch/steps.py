@@ -146,7 +146,10 @@ class Steps:
             self.stepped.clear()
             self._follow_request()
         else:
+            step = self._run.step()
             self._advance(has_data=True)
+            if self._run.membership:
+                self.epoch.note_jump(self._run.step() - step - 1)
         self._loads.remember()
 
     def advance(self, has_data=True):
