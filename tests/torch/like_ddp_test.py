@@ -338,8 +338,9 @@ def test_no_buffer_changes_during_backward():
         optimizer = torch.optim.SGD(model.parameters())
         with synchronize(model, optimizer), pytest.warns(UserWarning, match="no_sync"):
             for _ in range(3):
+                loss = model(torch.ones(1)).sum()
                 module.seen.fill_(rank)
-                model(torch.ones(1)).sum().backward()
+                loss.backward()
                 assert module.seen == rank
             optimizer.step()
             assert module.seen == 0
