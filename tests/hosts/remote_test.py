@@ -79,6 +79,31 @@ def test_a_host_that_cannot_be_reached_is_refused_and_one_that_cannot_reach_wait
     assert run.await_ranks(2)["step"] > step
 
 
+@long
+def test_a_newcomer_is_not_refused_while_its_download_advances(hosts):
+    """On a full link, new connections time out although the download advances. Firewalls bring that about without relying on chance."""
+    run = Run(hosts, *LOCAL, "--model", "800,800").start_etcd()
+    run.add(2)
+    run.await_ranks(1)
+    hosts.run("switch", "tc qdisc replace dev port0-3 root tbf rate 500kbit burst 8kb latency 50ms")
+    newcomer = run.add(3)
+
+    def await_bytes(count):
+        goal = hosts.sent_bytes("switch", "port0-3") + count
+        run.wait_until(lambda: hosts.sent_bytes("switch", "port0-3") > goal or not newcomer.is_running)
+        assert newcomer.is_running, newcomer.output
+
+    await_bytes(300_000)
+    for host in (2, 3):
+        hosts.filter_input(host, "tcp flags == syn drop")
+    await_bytes(400_000)  # The newcomer's probe fails, so it asks the member to connect again.
+    hosts.run(2, "nft flush ruleset")
+    await_bytes(1_000_000)  # The member fails to connect several times.
+    hosts.run(3, "nft flush ruleset")
+    hosts.run("switch", "tc qdisc del dev port0-3 root")
+    run.await_ranks(2)
+
+
 def test_restarts_on_the_same_ports_an_emptied_store_and_the_end_of_all(hosts):
     # Waiting for a successor on the same port would outlast this test.
     run = Run(hosts, *LOCAL, "--checkpoint-interval", 8, TUTTI_PORTS="29601-29602", TUTTI_TIMEOUT=1000).start_etcd()

@@ -340,7 +340,9 @@ Member::Opening Member::await_admission() {
     if (verdict == Admission::Verdict::vacant) return Opening::without_ranks;
     if (is_spare && admission.has_roll_call()) return Opening::beside_ranks;
     const std::string problem = admission.problem();
-    base::require(verdict != Admission::Verdict::unreachable || has_been_rank_,
+    // A download fills the link, so probes may time out although they have succeeded before it.
+    const bool is_downloading = download_ && !download_->has_failed() && !download_->has_caught_up();
+    base::require(verdict != Admission::Verdict::unreachable || has_been_rank_ || download_,
                   "this process cannot join the run: {}", problem);
     if (verdict == Admission::Verdict::welcome) {
       give_up_at = Seconds::max();
@@ -350,7 +352,7 @@ Member::Opening Member::await_admission() {
       const bool has_room = !is_full || admission.has_roll_call();
       if (is_needed || (has_room && clock_.now() >= not_before && has_downloaded(admission)))
         return Opening::beside_ranks;
-    } else if (!problem.empty()) {
+    } else if (!problem.empty() && !is_downloading) {
       if (warnings.insert(problem).second) log_(base::Level::warning, "waiting to join the run: {}", problem);
       // A former rank waits for the end of a partition, however long it takes.
       give_up_at = std::min(give_up_at, clock_.now() + rules_.max_wait);
