@@ -7,13 +7,13 @@ import random
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import urllib.request
 from pathlib import Path
 
 import pytest
 from jobs import Job, hash_in, saved_step, train, wait_for
+from launchers import free_port
 
 SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
@@ -150,11 +150,6 @@ class Run(Job):
         for line, until in zip(generations, [line["step"] for line in generations[1:]] + [last], strict=True):
             by_hand = plain(self.folder, until, *options, "--ranks", line["ranks"], "--resume", "plain", "--output-dir", "plain")
         assert hash_in(self.log) == hash_in(by_hand)
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def etcd_command(clients, peers):

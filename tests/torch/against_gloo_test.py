@@ -5,13 +5,13 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 
 import pytest
 import torch
+from launchers import free_port
 from programs import ROOT
 from ranks import run_ranks, seconds
 from torch import distributed
@@ -81,11 +81,6 @@ def compare(name, folder, launch):
     assert len({*losses["tutti"], *losses["gloo"]}) == 1, losses
 
 
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
 def test_trainer(tmp_path):
     require("transformers")
     compare("with_trainer.py", tmp_path, lambda program, folder: run([*TWO_RANKS, program], folder=folder))
@@ -123,7 +118,7 @@ def test_torchft(tmp_path):
 
     def launch(program, folder):
         lighthouse = LighthouseServer(bind="[::]:0", min_replicas=2)
-        replicas = [[*TORCHRUN, f"--master-port={port}", program, str(replica)] for replica, port in enumerate(free_ports(2))]
+        replicas = [[*TORCHRUN, f"--master-port={free_port()}", program, str(replica)] for replica in range(2)]
         try:
             return run(*replicas, folder=folder, TORCHFT_LIGHTHOUSE=lighthouse.address())
         finally:

@@ -5,12 +5,11 @@ import json
 import os
 import re
 import signal
-import socket
 import sys
 
 import pytest
 import torch
-from launchers import slurm_variables
+from launchers import free_port, slurm_variables
 from network import Hosts
 from programs import ANY_FAILURE, BUILD, NO_GRACE_PERIOD, ROOT, assert_lines, mpirun, run
 from ranks import PATIENCE, PROCESSES, in_forked_child, over_mpi, run_ranks, seconds, wait_until
@@ -87,11 +86,6 @@ def test_jobs_on_one_node_do_not_mix(launcher):
     job(1)
     other.join()
     assert other.exitcode == 0
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 @pytest.mark.parametrize("scheme", ["env", "tcp", "file"])
