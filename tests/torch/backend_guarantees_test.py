@@ -184,7 +184,7 @@ def check_time_limit(rank, calls, barrier, prepare):
         assert fail_without_last_rank(rank, call, set_timeout(group, 0.3), "timeout|timed out|in 300 ms") < PATIENCE / 2
     if rank != LAST:
         side_by_side(check, calls, groups)
-    barrier.wait(PATIENCE)
+    barrier.wait()  # rank 0 needs seconds to prepare its HUGE message; run_ranks() limits the wait
     if rank == LAST:
         distributed.destroy_process_group()
     barrier.wait(PATIENCE)
