@@ -47,7 +47,10 @@ class ElasticTrial {
       trial_.notes += fmt::format(", resume at {}", next_event_at_);
       train_all(next_event_at_);
       earlier_exchanges_ = history_.rbegin()->second.begin()->second.exchanges;
-      if (members_.size() > 1 && dice_.one_in(3)) members_.front().is_alive = false;
+      if (members_.size() > 1 && dice_.one_in(3)) {
+        members_.front().is_alive = false;
+        trial_.notes += " without 0";
+      }
       if (dice_.one_in(2)) add_member();
     }
     train_all(trial_.steps);
