@@ -1,18 +1,74 @@
 """Own pace, bad replicas and "auto" through PyTorch. tests/unit/synchronizer checks their arithmetic."""
+import copy
 import itertools
 import json
 import math
 import time
+import warnings
 
 import pytest
 import torch
 from ranks import run_ranks
-from synchronize_test import adam, create, loss_of, require_equal_replicas, train, values
+from synchronize_test import WRAPPERS, adam, create, loss_of, require_equal_replicas, train, values
 from torch import distributed, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from tutti_torch import Membership, synchronize
+
+PACED = "local:period=8:fragments=2:delay=2:outer-momentum=auto:pace=1,1,0.2+int4"
+
+
+def test_a_slow_rank_skips_steps_follows_the_schedule_and_resumes_to_the_bit():
+    def start(wrap):
+        model = wrap(create())
+        optimizer, scheduler = adam(model)
+        return model, optimizer, synchronize(model, optimizer, PACED, scheduler=scheduler)
+
+    def run(model, optimizer, sync, until):
+        steps = []
+        for _ in sync.batches(itertools.count(), until=until):
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(0.02 * 0.99**sync.step)
+            steps.append(sync.step)
+            train(model, optimizer, [sync.step])
+        return steps
+
+    def body(rank):
+        warnings.simplefilter("error")
+        for wrap in WRAPPERS:
+            model, optimizer, sync = start(wrap)
+            assert sync.steps_differ and not sync.depends_on_time and sync.statistics()["drops"] == 0
+            assert run(model, optimizer, sync, 21) == ([4, 9, 14, 19] if rank == 2 else list(range(21)))
+            with sync.common_model():
+                require_equal_replicas(model)
+            assert sync.step == 21
+            saved = copy.deepcopy((sync.state_dict(), model.state_dict(), optimizer.state_dict()))
+            run(model, optimizer, sync, 60)
+            sync.finish()
+            require_equal_replicas(model)
+            assert loss_of(model, 0) < 0.3
+            resumed, optimizer, sync = start(wrap)
+            resumed.load_state_dict(saved[1])
+            optimizer.load_state_dict(saved[2])
+            sync.load_state_dict(saved[0])
+            run(resumed, optimizer, sync, 60)
+            sync.finish()
+            assert torch.equal(values(resumed), values(model))
+    run_ranks(3, body)
+
+
+def test_all_shards_of_a_slow_replica_skip_the_same_steps():
+    def body(rank):
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+        model = fully_shard(create(), mesh=mesh["shard"])
+        optimizer, _ = adam(model)
+        sync = synchronize(model, optimizer, "local:period=4:pace=1,0.5", across=mesh["replicate"].get_group())
+        taken = []
+        train(model, optimizer, (taken.append(batch) or batch for batch in sync.batches(itertools.count(), until=12)))
+        sync.finish()
+        assert len(taken) == (12 if rank < 2 else 6)
+        require_equal_replicas(model, group=mesh["replicate"].get_group())
+    run_ranks(4, body)
 
 
 @pytest.mark.parametrize("method", ["local:period=8:delay=2:pace=auto+int4", "auto"])

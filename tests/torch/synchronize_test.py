@@ -232,6 +232,29 @@ def test_methods_that_depend_on_time_are_saved_and_resumed():
     run_ranks(2, body)
 
 
+def test_a_resumed_run_continues_the_schedule_of_its_learning_rate():
+    def start(method):
+        model = create()
+        optimizer, scheduler = adam(model)
+        return model, optimizer, scheduler, synchronize(model, optimizer, method, scheduler=scheduler)
+
+    def body(_):
+        for method in ("bsp", "local:period=4"):
+            model, optimizer, _, sync = start(method)
+            train(model, optimizer, range(6))
+            saved = copy.deepcopy([part.state_dict() for part in (sync, model, optimizer)])
+            train(model, optimizer, range(6, 12))
+            sync.finish()
+
+            resumed, optimizer, scheduler, sync = start(method)
+            for part, state in zip((resumed, optimizer, sync), (*saved[1:], saved[0])):
+                part.load_state_dict(state)
+            train(resumed, optimizer, range(6, 12))
+            sync.finish()
+            assert scheduler.last_epoch == 12 and torch.equal(values(resumed), values(model)), method
+    run_ranks(2, body)
+
+
 def test_accumulation_and_closures_change_nothing():
     def body(_):
         for method, wrap in itertools.product(("bsp", STREAMING), WRAPPERS):
@@ -400,13 +423,13 @@ def test_unusual_tensors():
     run_ranks(2, body)
 
 
-def test_fsdp2_needs_a_group_with_the_same_shard_and_a_lockstep_method():
+def test_fsdp2_exchanges_each_shard_within_its_group():
     def body(_):
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
         group = mesh["replicate"].get_group()
 
         def sharded():
-            model = torch.distributed.fsdp.fully_shard(create(), mesh=mesh["shard"])
+            model = torch.distributed.fsdp.fully_shard(create(), mesh=mesh["shard"])  # the last layer leaves one rank empty shards
             return model, torch.optim.AdamW(model.parameters(), 0.02)
 
         with pytest.raises(ValueError, match="pass across="):
@@ -415,6 +438,22 @@ def test_fsdp2_needs_a_group_with_the_same_shard_and_a_lockstep_method():
             synchronize(*sharded(), "local", across=distributed.group.WORLD)
         with pytest.raises(ValueError, match="depends on time"):
             synchronize(*sharded(), "shadow", across=group)
+        for method, codec in (("bsp", None), (STREAMING, "int4")):
+            results = []
+            for evaluates in (False, True):
+                model, optimizer = sharded()
+                sync = synchronize(model, optimizer, method, codec, across=group)
+                train(model, optimizer, range(20))
+                if evaluates:
+                    with sync.common_model(), torch.no_grad():
+                        output = model(torch.ones(8))
+                        distributed.broadcast(first := output.clone(), 0)
+                        assert first == output
+                train(model, optimizer, range(20, 40))
+                sync.finish()
+                require_equal_replicas(model, method, group)
+                results.append(values(model))
+            assert torch.equal(*results) and loss_of(model, 999) < 0.3
     run_ranks(4, body)
 
 
