@@ -387,7 +387,11 @@ TEST_CASE("a process can save while it waits for a generation, but cannot train"
   run.start(2,
             [&](Process& process) {
               process.train(9);
-              if (process.members.rank() == 1) throw Dies{};
+              if (process.members.rank() == 1) {
+                // The other rank regroups as soon as it notices the death, even before its ninth step.
+                await([&] { return survivor != nullptr; });
+                throw Dies{};
+              }
               survivor = &process;
               process.train(30);
             },
