@@ -35,8 +35,9 @@ class Settings:
 class Reference:
     """Replays the steps that the replicas of a run have taken."""
 
-    def __init__(self, settings, model, optimizer, replicas):
+    def __init__(self, settings, model, optimizer, replicas, shards=1):
         self.settings = settings
+        self.shards = shards  # into which FSDP2 cuts the rows of each parameter
         self.step = self.exchanges = 0
         self.replicas = [copy.deepcopy((model, optimizer)) for _ in range(replicas)]
         self.restart()
@@ -89,8 +90,23 @@ class Reference:
         """Returns the change of each replica, and their weighted mean."""
         everyone = range(len(self.replicas))
         changes = [self._read(replica, fragment) - self.centers[fragment] for replica in everyone]
-        paces = [self.settings.pace_of(replica) for replica in self.present[fragment] or everyone]
-        return changes, sum(changes) / sum(math.sqrt(pace / max(paces)) for pace in paces)
+        present = sorted(self.present[fragment]) or everyone
+        paces = torch.tensor([float(self.settings.pace_of(replica)) for replica in present])
+        roots = (paces / paces.max()).sqrt()
+        mean = sum(changes)
+        for shard in self._shards(fragment):
+            squares = torch.stack([changes[replica][shard].square().sum() for replica in present])
+            lengths = (squares / squares.max()).nan_to_num()
+            mean[shard] /= torch.maximum(roots, lengths / roots).clamp(max=1).sum()
+        return changes, mean
+
+    def _shards(self, fragment):
+        """Returns a mask of the fragment's elements for each shard."""
+        owners = []
+        for parameter in self._parameters(0, fragment):
+            for shard, rows in enumerate(parameter.chunk(self.shards)):
+                owners += [shard] * rows.numel()
+        return [torch.tensor(owners) == shard for shard in range(self.shards)]
 
     def merge(self, step=math.inf):
         if not self.in_flight or self.in_flight[0] > step:

@@ -53,6 +53,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
   std::vector<float> norms;
   float highest_pace = 0;
   float longest_presence = 0;
+  float most_own_steps = 0;
   bool lacks_steps = false;
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
     const Report& report = reports[rank];
@@ -64,6 +65,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
     norms.push_back(report.norm);
     highest_pace = std::max(highest_pace, report.pace);
     longest_presence = std::max(longest_presence, report.presence);
+    most_own_steps = std::max(most_own_steps, report.presence * report.pace);
   }
   if (norms.empty()) return {};
   // A replica that is left out may be the only one with some steps. The others must not be stretched to
@@ -71,16 +73,24 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
   const float full_presence = lacks_steps ? longest_presence : 1;
   std::ranges::sort(norms);
   const auto full_norm = static_cast<double>(norms[norms.size() / 2]);
+  const auto longest_norm = static_cast<double>(norms.back());
+  const auto most_steps = static_cast<double>(most_own_steps / highest_pace / full_presence);
   Weights weights{.ranks = static_cast<Rank>(norms.size())};
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
     const Report& report = reports[rank];
     if (!counts[rank] || (!report.has_data && report.norm == 0)) continue;
     const double pace = std::min(1.0, static_cast<double>(report.pace) / static_cast<double>(highest_pace));
     const auto presence = static_cast<double>(std::min(1.0F, report.presence / full_presence));
-    const double weight = static_cast<double>(report.factor) * presence * std::sqrt(pace);
     const auto norm = static_cast<double>(report.norm);
-    if (report.has_data) weights.replicas += presence * pace;
-    weights.divisor += weight * (report.has_data || norm >= full_norm ? 1 : norm / full_norm);
+    double progress = presence * std::sqrt(pace);
+    if (report.has_data) {
+      weights.replicas += presence * pace;
+      const double length = presence > 0 && longest_norm > 0 ? norm / longest_norm : 0;
+      progress = std::clamp(most_steps * length * length / std::sqrt(pace), progress, 1.0);
+    } else if (norm < full_norm) {
+      progress *= norm / full_norm;
+    }
+    weights.divisor += static_cast<double>(report.factor) * progress;
   }
   return weights;
 }

@@ -22,6 +22,16 @@
 /// So each step of the run counts once, and the replicas that were present share it by their samples, as in
 /// bsp. Dividing by the presences alone would give the same distance. But it would multiply the first few
 /// steps of n newcomers by up to n, and those steps are the longest.
+///
+/// The denominator assumes that fewer steps make a shorter change. That is false along directions of high
+/// curvature, where every replica reaches the minimum within a few steps. The mean would overshoot there, and
+/// with many slow ranks the run would diverge. The squared norm of a random walk grows with its steps, so a
+/// change counts as at least the steps that its norm implies:
+///
+///     presence · pace  ≥  (norm / largest norm)² · the largest presence · pace of any replica
+///
+/// The presence is raised to meet this bound, but presence · √pace stays at most 1. Equally long changes thus
+/// get their plain weighted mean.
 namespace tutti::synchronizer {
 
 /// What a rank knows about its own recent steps.

@@ -464,6 +464,26 @@ TEST_CASE("a slow newcomer lowers its pace before its first exchange") {
   CHECK(pace < 0.5);
 }
 
+TEST_CASE("the mean does not overshoot if a straggler has reached the minimum too") {
+  ElasticRun run({.method = GENERATE(as<std::string>(), "local:period=400", "local:period=400+int8")});
+  std::atomic<bool> is_ahead = false;
+  run.start(2, [&](Process& process) {
+    process.gradient = [](float w, float, std::uint64_t) { return w - 1; };
+    process.train(40);
+    if (process.members.rank() == 0) {
+      process.train(399);
+      is_ahead = true;
+    }
+    await([&] { return is_ahead.load(); });
+    if (process.sync.step() == 399)
+      process.members.abort("a test");
+    else
+      await([&] { return process.members.someone_waits(); });
+    process.train(400);
+  });
+  CHECK(largest_difference(run.models().at(1), Values(model_size, 1)) < 0.02F);
+}
+
 TEST_CASE("a death in every period costs no exchange, and repeats no step") {
   const auto [method, exchanges] =
       GENERATE(table<std::string, std::uint64_t>({{"local:period=8", 3},

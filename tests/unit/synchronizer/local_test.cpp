@@ -24,17 +24,29 @@ auto on_shape(std::string_view text, const Body& body) {
   return results;
 }
 
+/// The denominator of the mean change, for replicas at paces of 1 / `every`.
+double divisor_of(const std::vector<Values>& replicas, const Values& center,
+                  const std::vector<std::uint64_t>& every) {
+  std::vector<double> squares(replicas.size());
+  for (std::size_t r = 0; r < replicas.size(); ++r) {
+    for (std::size_t i = 0; i < model_size; ++i)
+      squares[r] += std::pow(static_cast<double>(replicas[r][i] - center[i]), 2);
+  }
+  double divisor = 0;
+  for (std::size_t r = 0; r < replicas.size(); ++r) {
+    const double root = std::sqrt(1.0 / static_cast<double>(every[r]));
+    divisor += std::clamp(squares[r] / std::ranges::max(squares) / root, root, 1.0);
+  }
+  return divisor;
+}
+
 /// Computes the replicas of local:period=10:delay=D:outer-momentum=auto, at paces of 1 / `every`.
 std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, std::uint64_t delay,
                                       std::uint64_t steps) {
   constexpr std::uint64_t period = 10;
   constexpr double h = period / (period + 32.0);
   double replicas = 0;
-  double divisor = 0;
-  for (const std::uint64_t each : every) {
-    replicas += 1.0 / static_cast<double>(each);
-    divisor += std::sqrt(1.0 / static_cast<double>(each));
-  }
+  for (const std::uint64_t each : every) replicas += 1.0 / static_cast<double>(each);
   std::vector<Values> w(every.size(), Values(model_size));
   std::vector<Values> sent = w;
   Values center(model_size);
@@ -45,6 +57,7 @@ std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, s
     }
     if (step % period == 0) sent = w;
     if (step < period + delay || (step - delay) % period != 0) continue;
+    const double divisor = divisor_of(sent, center, every);
     for (std::size_t i = 0; i < model_size; ++i) {
       double mean = 0;
       for (const Values& replica : sent) mean += static_cast<double>(replica[i] - center[i]) / divisor;
@@ -134,6 +147,14 @@ TEST_CASE("automatic outer momentum and own pace follow their formulas") {
             2e-4F);  // a velocity may round the other way
     }
   }
+}
+
+TEST_CASE("the mean does not overshoot if slow ranks reach the minimum too") {
+  const std::string options = GENERATE("", ":outer-momentum=auto", ":fragments=2:delay=9+int8");
+  const std::uint64_t steps =
+      GENERATE(399U, 2000U);  // the only whole exchange of the first is that of finish()
+  CAPTURE(options, steps);
+  CHECK(has_learned(trained(5, {.method = "local:period=400:pace=1,0.1,0.1,0.1,0.1" + options}, steps)));
 }
 
 TEST_CASE("slow ranks that go on alone take their own steps at full length") {

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <numeric>
 #include <set>
 
 #include "base/error.hpp"
@@ -144,17 +145,29 @@ class LocalSgd {
       steps += samples > 0 ? 1 : 0;
       has_lost_steps = has_lost_steps || samples == 0;
     }
-    double divisor = 0;
-    mean_.assign(trained_weights, 0);
+    std::map<std::size_t, double> squares;  // of the norms of the changes
+    double largest_square = 1e-300;
+    double most_steps = 0;
     for (const auto& [id, stint] : generation) {
       Replica& replica = replicas_[id];
-      for (std::size_t i = 0; i < trained_weights; ++i)
+      for (std::size_t i = 0; i < trained_weights; ++i) {
         replica.sent.push_back(replica.weights[i] - replica.center[i]);
-      for (const double share : shares[id]) {
-        divisor += share / steps * std::sqrt(stint.pace / fastest);
-        const double factor = share / static_cast<double>(shares[id].size());
-        for (std::size_t i = 0; i < trained_weights; ++i) mean_[i] += factor * replica.sent[i];
+        squares[id] += is_in_flight(i) ? replica.sent[i] * replica.sent[i] : 0;
       }
+      if (!shares.contains(id)) continue;
+      largest_square = std::max(largest_square, squares[id]);
+      most_steps =
+          std::max(most_steps, static_cast<double>(shares[id].size()) / steps * stint.pace / fastest);
+    }
+    double divisor = 0;
+    mean_.assign(trained_weights, 0);
+    for (const auto& [id, own] : shares) {
+      const auto present = static_cast<double>(own.size());
+      const double factor = std::accumulate(own.begin(), own.end(), 0.0) / present;
+      const double root = std::sqrt(generation.at(id).pace / fastest);
+      divisor +=
+          factor * std::clamp(squares[id] / largest_square * most_steps / root, present / steps * root, 1.0);
+      for (std::size_t i = 0; i < trained_weights; ++i) mean_[i] += factor * replicas_[id].sent[i];
     }
     for (double& value : mean_) value /= divisor > 0 ? divisor : 1;
   }
@@ -183,22 +196,52 @@ class LocalSgd {
   Vector mean_;
 };
 
+/// The sum of the rates of the first steps.
+double path_until(const Trial& trial, std::uint64_t steps) {
+  double path = 0;
+  for (std::uint64_t step = 0; step < steps; ++step) path += trial.rate(step);
+  return path;
+}
+
 /// How far a model has moved along the constant gradient, as a fraction of the sum of the rates.
 double distance_of(const Trial& trial, const Vector& model) {
   double along = 0;
   double length = 0;
-  double path = 0;
   for (std::size_t i = 0; i < trained_weights; ++i) {
     along += model[i] * Trial::target(i);
     length += Trial::target(i) * Trial::target(i);
   }
-  for (std::uint64_t step = 0; step < trial.steps; ++step) path += trial.rate(step);
-  return along / length / path;
+  return along / length / path_until(trial, trial.steps);
 }
 
-/// A member that leaves takes along what its codec has not sent, and a newcomer lacks that of the others.
-double slack_of(const Trial& trial) {
-  return trial.codec.empty() ? 1e-4 : 0.05;
+/// Returns how much of the distance a run may lose with the residuals of its codec, in the two cases in which
+/// those are large; see docs/elastic.md.
+double lost_residuals(const Trial& trial, const History& history) {
+  double lost = 0;
+  for (const auto& [number, generation] : history) {
+    std::uint64_t first = trial.steps;
+    double samples = 0;
+    double samples_at_center = 0;
+    for (const auto& [id, stint] : generation) {
+      if (!stint.steps.empty()) first = std::min(first, stint.steps.begin()->first);
+      samples += samples_of(stint.ranks, 0);
+      samples_at_center += stint.begins_at_center ? samples_of(stint.ranks, 0) : 0;
+    }
+    // With bsp, a failed step or a resume loses the residuals. At a density of 0.15, a value is sent in every
+    // seventh step, so they hold three steps on average.
+    if (trial.method == "bsp" && trial.codec.starts_with("blocktopk"))
+      lost += path_until(trial, first) - path_until(trial, first - std::min<std::uint64_t>(first, 3));
+    // A newcomer that begins at the center lacks what the others have not sent. With onebit that is nearly
+    // all, since the gradient of the large model is mostly 0.
+    if (trial.codec.starts_with("onebit")) lost += path_until(trial, first) * samples_at_center / samples;
+  }
+  return lost / path_until(trial, trial.steps);
+}
+
+/// Whether a distance is right. A codec has not sent everything when the run ends, or when a member leaves.
+bool is_near(const Trial& trial, const History& history, double distance, double expected) {
+  const double slack = trial.codec.empty() ? 1e-4 : 0.05;
+  return expected - slack - lost_residuals(trial, history) < distance && distance < expected + slack;
 }
 
 }  // namespace
@@ -233,7 +276,7 @@ void check_statistics(const Trial& trial, const SyncStatistics& last) {
                 "{} exchanges were due, and {} made", last.exchanges_due, last.exchanges);
 }
 
-void check_progress(const Trial& trial, const Vector& model, bool has_all_steps) {
+void check_progress(const Trial& trial, const Vector& model, bool has_all_steps, const History& history) {
   if (trial.task != Trial::Task::constant) {
     double error = 0;
     double at_start = 0;
@@ -248,7 +291,7 @@ void check_progress(const Trial& trial, const Vector& model, bool has_all_steps)
   const bool is_plain = has_all_steps && trial.has_schedule() && !trial.has("outer") && !trial.has("pace");
   const double longest = trial.has("bmuf") ? 6 : 3;  // its momentum of 0.5 doubles the steps
   const double distance = distance_of(trial, model);
-  base::require(is_plain ? std::abs(distance - 1) < slack_of(trial) : distance > 0.2 && distance < longest,
+  base::require(is_plain ? is_near(trial, history, distance, 1) : distance > 0.2 && distance < longest,
                 "a constant gradient has moved the model by {:.5f} of its steps", distance);
 }
 
@@ -266,9 +309,9 @@ void check_against_replay(const Trial& trial, const Vector& model, const History
   const bool runs_out = trial.method != "bsp" && std::ranges::any_of(last, [&](const auto& each) {
                           return samples_of(each.second.ranks, trial.steps) == 0;
                         });
-  check_progress(trial, model, !reference.has_lost_steps && !has_uneven_steps && !runs_out);
+  check_progress(trial, model, !reference.has_lost_steps && !has_uneven_steps && !runs_out, history);
   if (trial.task == Trial::Task::constant)
-    base::require(std::abs(distance_of(trial, model) - distance_of(trial, expected)) < slack_of(trial),
+    base::require(is_near(trial, history, distance_of(trial, model), distance_of(trial, expected)),
                   "the model has moved by {:.5f} of its steps, and the replay by {:.5f}",
                   distance_of(trial, model), distance_of(trial, expected));
   for (std::size_t i = 0; i < trained_weights && trial.codec.empty(); ++i)
