@@ -177,9 +177,8 @@ Report ChangeExchange::report(std::size_t fragment, std::span<const float> chang
   return own;
 }
 
-void ChangeExchange::apply_factor(std::span<float> change, std::span<const Report> reports) const {
-  const float factor = reports[static_cast<std::size_t>(run_.world.rank())].factor;
-  if (factor != 1) workspace_.scale(change, factor);
+void ChangeExchange::apply_factor(std::span<float> change, const Report& own) const {
+  if (own.factor != 1) workspace_.scale(change, own.factor);
 }
 
 std::uint64_t ChangeExchange::oldest_exchange() const {
@@ -209,7 +208,7 @@ void ChangeExchange::start(std::uint64_t scheduled, std::uint64_t due) {
     own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
   const bool withholds = own_report_.size == Report::Size::outlier;
   if (withholds) workspace_.zero(change);
-  if (own_report_.factor != 1) workspace_.scale(change, own_report_.factor);
+  apply_factor(change, own_report_);
   if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
     workspace_.copy(sent_.resize(change.size()), change);
   else
@@ -362,10 +361,11 @@ void ChangeExchange::adapt_pace(const Flight& flight) {
 }
 
 // A slow rank that has just joined would stall the others until its step time is exchanged. Elastic runs are
-// never replayed, so it can lower its pace without a journal entry.
+// never replayed, so it can lower its pace without a journal entry. The fastest rank keeps its pace even if
+// its first steps are slow, so that every step is taken by some rank.
 void ChangeExchange::adapt_first_steps() {
   const bool is_new = run_.is_elastic && run_.timer.steps() <= min_timed_steps;
-  if (!is_new || !policy_.pace.follows_speed || fastest_seconds_ == 0) return;
+  if (!is_new || was_fastest_ || !policy_.pace.follows_speed || fastest_seconds_ == 0) return;
   run_.statistics.pace = methods::pace_for(run_.timer.step_time().count() / fastest_seconds_,
                                            policy_.schedule, run_.statistics.pace);
 }
@@ -412,13 +412,14 @@ void ChangeExchange::finish() {
   if (run_.replicas == Replicas::identical && run_.world.size() > 1) return;
   check_.repair_all_buffers();
   const Survey found = survey(sum_);
-  const bool is_sound = found.is_sound[static_cast<std::size_t>(run_.world.rank())];
+  const auto own = static_cast<std::size_t>(run_.world.rank());
+  const bool is_sound = found.is_sound[own];
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (found.is_unchanged(i) && (!codec_ || is_flushed_)) continue;
     Fragment& part = fragments_[i];
     const std::span<float> change = read_change(part, sum_);
     if (!is_sound) workspace_.zero(change);
-    apply_factor(change, found.reports[i]);
+    apply_factor(change, found.reports[i][own]);
     part.sum->flush_residuals(change);
     average(i, found, change, "int8:feedback=off");
     workspace_.add(policy_.center.values().subspan(part.range.first), change);
@@ -442,13 +443,14 @@ CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writi
   // Identical replicas, as after loading a checkpoint, need no allreduce. It would only add quantization
   // error.
   if (found.are_equally_changed() && differing_ranges(run_.world, run_.parameters).empty()) return common;
+  const auto own = static_cast<std::size_t>(run_.world.rank());
   bool has_written = false;
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (found.is_unchanged(i)) continue;
     const Fragment& part = fragments_[i];
     const std::span<float> change = read_change(part, buffer);
-    if (!found.is_sound[static_cast<std::size_t>(run_.world.rank())]) workspace_.zero(change);
-    apply_factor(change, found.reports[i]);
+    if (!found.is_sound[own]) workspace_.zero(change);
+    apply_factor(change, found.reports[i][own]);
     average(i, found, change, "int4:feedback=off");
     workspace_.add(change, policy_.center.values().subspan(part.range.first, change.size()));
     if (!std::exchange(has_written, true)) before_writing();
@@ -480,7 +482,7 @@ void ChangeExchange::save_progress(State& own, std::optional<std::size_t> in_fli
     if (i != in_flight) fragments_[i].sum->save(codecs);
   }
   own.add(method_codecs_prefix, codecs);
-  own.set_real("fastest_seconds", fastest_seconds_);
+  own.set_real(fastest_seconds_name, fastest_seconds_);
   own.set_real("ranks", run_.world.size());
   if (policy_.pace.follows_speed) own.set_real(pace_name, run_.statistics.pace);
 }
@@ -511,10 +513,11 @@ void ChangeExchange::restore(const State& state) {
   const double growth = run_.world.size() / state.find_real("ranks").value_or(run_.world.size());
   // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its changes.
   if (growth != 1 && !run_.is_elastic) return;
-  fastest_seconds_ = state.find_real("fastest_seconds").value_or(0);
+  fastest_seconds_ = state.find_real(fastest_seconds_name).value_or(0);
   completed_until_ = state.find_integer(completed_name()).value_or(run_.step);
   const State codecs = state.part(method_codecs_prefix);
   if (policy_.pace.follows_speed) run_.statistics.pace = state.find_real(pace_name).value_or(1);
+  was_fastest_ = state.find_real(pace_name) == 1.0;
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     Fragment& part = fragments_[i];
     const std::optional<std::uint64_t> sent_at = state.find_integer(name_in(i, "sent_at"));

@@ -20,6 +20,8 @@ namespace tutti::synchronizer {
 
 /// The entry of a saved state that has a measured pace. A newcomer does not inherit it.
 inline constexpr const char* pace_name = "pace";
+/// The entry that has the step time of the fastest rank.
+inline constexpr const char* fastest_seconds_name = "fastest_seconds";
 
 /// The step after which a policy has last had an exchange of a fragment, up to `step`; 0 if never. The state
 /// of a fixed job or of another plan does not say which steps its center lacks, and so which a newcomer has
@@ -149,8 +151,8 @@ class ChangeExchange : private base::NonCopyable {
   /// Returns x - R(c) in `buffer`.
   std::span<float> read_change(const Fragment& fragment, Array<float>& buffer) const;
   Report report(std::size_t fragment, std::span<const float> change);
-  /// Multiplies this rank's change by its factor in `reports`.
-  void apply_factor(std::span<float> change, std::span<const Report> reports) const;
+  /// Multiplies this rank's change by the factor in its report.
+  void apply_factor(std::span<float> change, const Report& own) const;
   /// Replaces q in `sent_` by x - R(c) - q, before the center moves.
   void keep_unsent(base::Range range);
   /// Sets the replica to the new center plus the remainder that keep_unsent() has left in `sent_`.
@@ -181,6 +183,7 @@ class ChangeExchange : private base::NonCopyable {
   Array<float> residuals_;  ///< see FragmentSum
   Report own_report_;
   double fastest_seconds_ = 0;             ///< the shortest step time in the last reports; 0 if unknown
+  bool was_fastest_ = false;               ///< whether the restored state had a pace of 1
   std::uint64_t timed_steps_ = 0;          ///< of Run::timer, at the last report
   bool is_flushed_ = false;                ///< true from finish() until the next exchange starts
   std::vector<Fragment> fragments_;        ///< destroyed before the buffers that its calls use

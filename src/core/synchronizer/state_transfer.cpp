@@ -31,6 +31,7 @@ struct Summary {
   std::uint64_t center = 0;       ///< hash of its center and outer momentum; 0 without a center
   std::uint64_t downloaded = 0;   ///< the same for those that it has downloaded
   std::uint64_t samples = 1;
+  double pace = 0;             ///< 0 unless the pace follows the speed
   std::uint64_t absences = 0;  ///< how many it has from earlier generations
   ExchangeCounts exchanges = {};
   std::uint64_t has_data = 0;
@@ -57,6 +58,7 @@ Summary summary_of(const Run& run, const State& state) {
                   .step = state.integer("step"),
                   .updates = state.integer("updates"),
                   .ranks_differ = state.integer("ranks_differ")};
+  summary.pace = method.find_real(pace_name).value_or(0);
   summary.center = hash_of_center(method);
   std::uint64_t hash = base::mix(summary.version) ^ summary.center;
   if (summary.center != 0) {
@@ -125,6 +127,15 @@ State transferable_method(State state) {
   State method = state.part(method_prefix);
   for (const char* const name : {drops_name, pace_name}) method.erase(name);
   return method;
+}
+
+/// Makes the pace in a rank's state relative to the fastest rank that remains. If a faster one has left, all
+/// ranks would otherwise skip most steps of the run.
+void rescale_pace(State& own, double highest_pace) {
+  for (const char* const name : {pace_name, fastest_seconds_name}) {
+    const std::string key = std::string(method_prefix) + name;
+    if (const std::optional<double> value = own.find_real(key)) own.set_real(key, *value / highest_pace);
+  }
 }
 
 /// The state of the source, on a rank that has received it.
@@ -216,7 +227,9 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   const std::vector<base::Range> absences_of_receivers =
       with_replica ? transfer.attendance[static_cast<std::size_t>(source)].absences
                    : std::vector{base::Range{0, step}};
+  double highest_pace = 0;
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
+    if (!needs_state(all[rank])) highest_pace = std::max(highest_pace, all[rank].pace);
     if (needs_state(all[rank])) {
       transfer.attendance[rank].absences = absences_of_receivers;
     } else if (all[rank].has_data != 0 && step - all[rank].step > transfer.lag) {
@@ -259,6 +272,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   }
   for (const char* const name : {"step", "batch"}) own.set_integer(name, step);
   own.set_integer("ranks_differ", newest.center != 0 && world.size() > 1 ? 1 : newest.ranks_differ);
+  if (highest_pace > 0) rescale_pace(own, highest_pace);
   State absences;
   save_absences(absences, transfer.attendance[static_cast<std::size_t>(world.rank())].absences);
   own.add(method_prefix, absences);

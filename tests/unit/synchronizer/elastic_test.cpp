@@ -464,6 +464,37 @@ TEST_CASE("a slow newcomer lowers its pace before its first exchange") {
   CHECK(pace < 0.5);
 }
 
+TEST_CASE("when the fastest member has died, a slow one takes every step") {
+  const std::string method =
+      GENERATE("local:period=32:pace=auto", "local:period=32:fragments=2:delay=4:pace=auto+int4");
+  CAPTURE(method);
+  ElasticRun run({.method = method});
+  std::atomic<bool> has_fast = false;
+  std::atomic<bool> has_slowed = false;
+  std::uint64_t taken = 0;
+  run.start(2, [&](Process& process) {
+    if (!has_fast.exchange(true))
+      process.train(Synchronizer::forever, [&](std::uint64_t) {
+        if (has_slowed) throw Dies{};
+      });
+    const auto slow_step = [&](std::uint64_t) {
+      std::this_thread::sleep_for(std::chrono::milliseconds(3));
+      ++taken;
+    };
+    while (process.members.generation() < 2) {
+      const Request request = process.sync.next().value();
+      if (request.wants_gradient) slow_step(request.step);
+      process.answer(request);
+      if (process.sync.statistics().pace < 0.2) has_slowed = true;
+    }
+    process.train(process.sync.step() + 1);
+    taken = 0;
+    process.train(process.sync.step() + 20, slow_step);
+  });
+  CHECK(run.models().size() == 1);
+  CHECK(taken == 20);
+}
+
 TEST_CASE("the mean does not overshoot if a straggler has reached the minimum too") {
   ElasticRun run({.method = GENERATE(as<std::string>(), "local:period=400", "local:period=400+int8")});
   std::atomic<bool> is_ahead = false;
