@@ -526,3 +526,17 @@ def test_messages_use_many_connections_on_a_long_link(places, options):
             return sum(int(sent) > 200_000 for sent in re.findall(r"bytes_acked:(\d+)", hosts.run(2, "ss -Htin")))
 
         wait_until(lambda: busy_connections() >= 8, lambda: ranks[0].output)
+
+
+@pytest.mark.long("networks")
+@needs_tls
+def test_ranks_wait_for_a_visit_to_a_registry_while_its_transfers_advance(hosts):
+    """Each of the four transfers of the model takes about twice the timeout."""
+    secret = hosts.folder / "secret"
+    secret.write_text("a secret of more than sixteen bytes")
+    secret.chmod(0o600)
+    hosts.limit_links("3mbit")
+    hosts.start(1, TUTTI, "registry", "--listen", "*", "--port", 17110, "--secret-file", secret).wait_for("listening on")
+    method = f"registry:address=10.94.0.1:17110:secret={secret}"
+    job = hosts.start(2, TUTTI, "train", "--ranks", 2, "--model", "800,800", "--steps", 2, "--sync", method, TUTTI_TIMEOUT=4)
+    assert job.status(200) == 0, job.output

@@ -96,12 +96,16 @@ class Client::Link {
 
   std::uint64_t next_sequence() { return ++pushes_; }
 
+  void send_model(net::Stream& connection, std::span<const float> parameters) const {
+    send_parameters(connection, parameters, options_.on_progress);
+  }
+
   /// Callers replace their parameters with the registry's, so the number must be the same.
   std::vector<float> receive_model(net::Stream& connection, std::size_t count) const {
     if (count != model_size_)
       base::fail<MismatchError>("the registry at {} has a model of {} parameters, but this client has {}",
                                 options_.address.text(), count, model_size_);
-    return receive_parameters(connection, count);
+    return receive_parameters(connection, count, options_.on_progress);
   }
 
   [[noreturn]] void reject_answer(const Message::Error& error) {
@@ -158,7 +162,7 @@ class Client::Link {
           "the registry at {} has lost the shared model: it was restarted without --resume",
           options_.address.text());
     send(connection, {{"request", "initialize"}, {"count", initial_.size()}});
-    send_parameters(connection, initial_);
+    send_model(connection, initial_);
     joined_ = receive(connection);
     throw_if_error(joined_);
   }
@@ -223,7 +227,7 @@ PushResult Client::push(std::span<const float> parameters, std::uint64_t version
                           {"count", parameters.size()}};
     const Message answer = link_->with_registry([&](net::Stream& connection) {
       send(connection, request);
-      send_parameters(connection, parameters);
+      link_->send_model(connection, parameters);
       return receive(connection);
     });
     return {

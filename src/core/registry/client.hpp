@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <span>
 #include <string>
@@ -23,6 +24,8 @@ struct ClientOptions {
   /// the registry also closes idle ones.
   bool awaits_restart = true;
   std::string token = {};  ///< see ServerOptions
+  /// Called on the calling thread whenever a part of a model has been sent or received.
+  std::function<void()> on_progress = {};
 };
 
 /// One version of the shared model.

@@ -65,16 +65,21 @@ Message receive(net::Stream& stream) {
   base::fail<PeerLostError>("{} sent data that is not a message", stream.socket().peer());
 }
 
-void send_parameters(net::Stream& stream, std::span<const float> parameters) {
+void send_parameters(net::Stream& stream, std::span<const float> parameters,
+                     const std::function<void()>& on_progress) {
   for (auto rest = std::as_bytes(parameters); !rest.empty();) {
     const std::size_t count = stream.write({}, rest);
-    if (count == 0) wait_for(stream, POLLOUT);
+    if (count == 0)
+      wait_for(stream, POLLOUT);
+    else if (on_progress)
+      on_progress();
     rest = rest.subspan(count);
   }
   flush(stream);
 }
 
-std::vector<float> receive_parameters(net::Stream& stream, std::size_t count) {
+std::vector<float> receive_parameters(net::Stream& stream, std::size_t count,
+                                      const std::function<void()>& on_progress) {
   constexpr std::size_t chunk = 256 << 10;
   std::vector<float> values;
   values.reserve(count);
@@ -83,7 +88,10 @@ std::vector<float> receive_parameters(net::Stream& stream, std::size_t count) {
     values.resize(std::min(count, start + chunk));
     for (auto rest = std::as_writable_bytes(std::span(values).subspan(start)); !rest.empty();) {
       const std::size_t received = stream.read(rest);
-      if (received == 0) wait_for(stream, POLLIN);
+      if (received == 0)
+        wait_for(stream, POLLIN);
+      else if (on_progress)
+        on_progress();
       rest = rest.subspan(received);
     }
   }

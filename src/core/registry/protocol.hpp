@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <span>
 #include <string>
 #include <vector>
@@ -38,8 +39,11 @@ void send(net::Stream& stream, const Message& message);
 /// Throws PeerLostError if the received bytes are not a message.
 Message receive(net::Stream& stream);
 
-void send_parameters(net::Stream& stream, std::span<const float> parameters);
+/// Calls `on_progress`, if given, whenever some bytes have been transferred; so does receive_parameters().
+void send_parameters(net::Stream& stream, std::span<const float> parameters,
+                     const std::function<void()>& on_progress = {});
 /// Allocates memory as the parameters arrive, so a false `count` cannot exhaust it.
-std::vector<float> receive_parameters(net::Stream& stream, std::size_t count);
+std::vector<float> receive_parameters(net::Stream& stream, std::size_t count,
+                                      const std::function<void()>& on_progress = {});
 
 }  // namespace tutti::registry

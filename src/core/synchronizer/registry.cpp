@@ -10,6 +10,7 @@
 
 #include "base/error.hpp"
 #include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
 #include "net/handshake.hpp"
 #include "registry/client.hpp"
@@ -60,6 +61,7 @@ class RegistryLink {
       if (!policy.ranks_are_clients && run.world.rank() != 0) return;
       if (!policy.registry.empty())
         options = {.address = net::Address::parse(policy.registry), .secret_file = policy.secret_file};
+      options.on_progress = [&run] { collectives::note_work(run.world); };
       client_.emplace(std::move(options));
       registry::Identity identity = run.options.registry_identity;
       if (identity.empty())
