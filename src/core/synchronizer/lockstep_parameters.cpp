@@ -33,6 +33,7 @@ class ParameterStepper final : public LockstepStepper {
     const bool sends_changes = policy.sends_changes(!run.codec.empty());
     const bool keeps_center = sends_changes || check_.drops();
     run.parameters.read(0, policy.center.start(run.parameters.size(), keeps_center, workspace_), workspace_);
+    if (run.step > 0) check_.assume_earlier_changes(policy.center.values());
     if (sends_changes) changes_.emplace(run, policy, check_, own_steps_);
   }
 

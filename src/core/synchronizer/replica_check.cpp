@@ -51,6 +51,7 @@ std::optional<double> expected_norm(const Report& own, std::span<const Report> r
     if (&other == &own || !is_sound[rank] || !is_reference(other)) continue;
     const double more_steps =
         std::max({1.0, 1.0 * own.steps / other.steps, static_cast<double>(own.presence / other.presence)});
+    if (own.size == Report::Size::familiar && more_steps > 1) continue;
     others.push_back(static_cast<double>(other.largest_norm) * more_steps);
   }
   return others.empty() ? std::nullopt : std::optional(median_of(std::move(others), true));
@@ -84,7 +85,7 @@ std::vector<bool> judge(std::span<const Report> reports) {
       if (own.size == Report::Size::usual || !is_sound[rank]) continue;
       const std::optional<double> expected = expected_norm(own, reports, witnesses);
       is_sound[rank] = expected ? static_cast<double>(own.norm) <= max_ratio * *expected
-                                : own.size == Report::Size::unknown;
+                                : own.size != Report::Size::outlier;
     }
   }
   return is_sound;
@@ -102,6 +103,11 @@ ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
       fragments_(fragments),
       sample_(run.optimizer.home().stream() ? run.workspace() : workspace::host(), max_sample),
       sample_check_(sample_.workspace()) {}
+
+void ReplicaCheck::assume_earlier_changes(std::span<const float> center) {
+  constexpr double fraction_of_model = 1.0 / 8;  // early in training, a period may change this much
+  if (drops_) peak_norm_ = to_float(fraction_of_model * run_.workspace().norm(center));
+}
 
 void ReplicaCheck::count_step() {
   for (Fragment& fragment : fragments_) ++fragment.steps;
@@ -155,7 +161,9 @@ Report ReplicaCheck::report(std::size_t fragment, const std::function<double()>&
     const double model = run_.workspace().norm(center);
     const double reference = usual > 0 ? static_cast<double>(peak_norm_) : model;
     const bool is_outlier = reference > 0 && norm > max_ratio * reference;
-    if (norm > negligible * model) own.size = is_outlier ? Report::Size::outlier : Report::Size::unknown;
+    if (norm <= negligible * model) return own;
+    own.size = own.norm <= peak_norm_ ? Report::Size::familiar : Report::Size::unknown;
+    if (is_outlier) own.size = Report::Size::outlier;
   }
   return own;
 }
@@ -298,7 +306,7 @@ void ReplicaCheck::restore(const State& state) {
     load(fmt::format("{}{}/change", fragments_prefix, i), fragments_[i].steps, fragments_[i].norm);
   load(drops_name, recent_drops_, sound_exchanges_);
   usual_norm_ = static_cast<float>(state.find_real("usual_norm").value_or(0));
-  peak_norm_ = static_cast<float>(state.find_real("peak_norm").value_or(0));
+  peak_norm_ = static_cast<float>(state.find_real("peak_norm").value_or(peak_norm_));
   has_bad_buffers_ = state.find_real("has_bad_buffers").value_or(0) != 0;
   needs_repair_ = state.find_integer("needs_repair").value_or(0) != 0;
 }

@@ -15,8 +15,9 @@ struct Report {
   /// How the change compares with those of earlier exchanges.
   enum class Size : std::uint8_t {
     usual,
-    unknown,  ///< there is no earlier exchange, or it is far larger than recent ones but not than old ones
-    outlier   ///< far larger, or not finite; it is bad unless the other ranks have changed as much
+    unknown,  ///< there is no earlier exchange, or it is larger than all, but not far larger than old ones
+    outlier,  ///< far larger, or not finite; it is bad unless the other ranks have changed as much
+    familiar  ///< far larger than recent ones, but no larger than an old one
   };
 
   float norm = 0;
@@ -51,8 +52,9 @@ inline constexpr const char* drops_name = "drops";
 /// Both refer to the fragment that changes most, since the data of some ranks may not touch an embedding or
 /// an expert. Healthy runs reach a factor of about 13, with very uneven paces and data. A change that is tiny
 /// beside the model is never bad. Without another rank to compare with, neither is one of a size that the run
-/// has had before, as at a warm restart of the learning rate. All ranks judge the same Reports, so they agree
-/// without another message.
+/// has had before, as at a warm restart of the learning rate. A rank with fewer steps may not have felt such
+/// a restart yet, so it is no witness against a familiar change. All ranks judge the same Reports, so they
+/// agree without another message.
 ///
 /// A bad replica restarts from the center, with a cleared optimizer. This stops accidents, but neither a slow
 /// divergence nor an adversary.
@@ -62,6 +64,9 @@ class ReplicaCheck {
   ReplicaCheck(Run& run, std::size_t fragments, bool drops);
 
   bool drops() const { return drops_; }
+
+  /// The run has taken steps of another method, whose changes were not measured. `center` has all parameters.
+  void assume_earlier_changes(std::span<const float> center);
 
   /// This rank has taken an optimizer step.
   void count_step();

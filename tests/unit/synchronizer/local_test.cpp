@@ -806,6 +806,22 @@ TEST_CASE("a warm restart of the learning rate is no fault, even if no other ran
   CHECK(found.front() == std::pair(8.0F, std::uint64_t{0}));
 }
 
+TEST_CASE("a warm restart is no fault after steps of bsp, or if a slow rank has not felt it yet") {
+  // The rate rises in step 42. Of the steps 40 to 43, the slow rank takes only 41, or none.
+  const std::string method =
+      fmt::format("local:period=4:warmup={}:pace=1,{}", GENERATE(0, 36, 40), GENERATE(0.167, 0.01));
+  CAPTURE(method);
+  const auto drops = on_ranks(2, [&](Communicator& world) {
+    Values w(8, 30);
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = method});
+    while (const auto request = sync.next(44)) {
+      for (float& value : w) value += request->wants_gradient ? 0 : request->step % 42 < 4 ? 1 : 0x1p-12F;
+    }
+    return sync.statistics().drops;
+  });
+  CHECK(drops.front() == 0);
+}
+
 TEST_CASE("an evaluation after a drop changes no later buffer") {
   const std::string method = GENERATE("local:period=4", "local:period=4:delay=1");
   const auto final_buffers = [&](std::uint64_t interval) {
