@@ -291,6 +291,26 @@ def test_a_member_that_has_jumped_ends_its_epoch_with_the_others(tmp_path):
     assert run_ranks(2, body, join=lambda *_: None) == [12, 6]
 
 
+def test_a_member_that_returns_in_a_dropped_step_ends_its_epoch_with_the_others(tmp_path):
+    def body(rank):
+        members = Membership(tmp_path / "store", expected_ranks=2, timeout=2, host_timeout=4)
+        program = Program("bsp", members)
+
+        def stall(number):
+            if rank == 1 and number == 2:
+                wait_until((tmp_path / "far ahead").exists)
+            elif rank == 0 and program.sync.step >= 6 and members.size == 1:
+                (tmp_path / "far ahead").touch()
+                wait_until(members._engine.someone_waits)
+            return True
+
+        program.epoch(range(12), ends_step=stall)
+        program.sync.finish()
+        return program.sync.step
+    # The dropped step has used up one batch.
+    assert set(run_ranks(2, body, join=lambda *_: None)) <= {11, 12}
+
+
 def test_a_load_before_the_end_is_the_result_even_if_other_ranks_go_on():
     def body(rank):
         for method in "bsp", "local:period=4":

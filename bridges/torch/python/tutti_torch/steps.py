@@ -128,9 +128,11 @@ class Steps:
             self.epoch.note_step_outside()
         self._has_submitted = True
         self._joined_at = None
+        step = self._run.step()
         self._next()
         self._checks.after_exchange_of_gradients()
         if self._run.membership and self.phase is not Phase.UPDATING:
+            self.epoch.note_jump(self._run.step() - step - 1)
             self.drop_step()
         return self.phase is Phase.UPDATING and self.request.shares_gradient
 
