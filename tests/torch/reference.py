@@ -18,7 +18,7 @@ class Settings:
     outer_lr: float = 1
     outer_momentum: float = 0
     nesterov: bool = False
-    pace: tuple = (1,)
+    pace: tuple = (1,)  # each at least 0.2
 
     def pace_of(self, replica):
         return self.pace[replica] if replica < len(self.pace) else 1
@@ -97,7 +97,8 @@ class Reference:
         for shard in self._shards(fragment):
             squares = torch.stack([changes[replica][shard].square().sum() for replica in present])
             lengths = (squares / squares.max()).nan_to_num()
-            mean[shard] /= torch.maximum(roots, lengths / roots).clamp(max=1).sum()
+            divisor = torch.maximum(roots, lengths / roots).clamp(max=1).sum()
+            mean[shard] /= divisor.clamp(min=0.75 * len(present))
         return changes, mean
 
     def _shards(self, fragment):

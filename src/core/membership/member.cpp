@@ -344,8 +344,8 @@ Member::Opening Member::await_admission() {
     const bool is_downloading = download_ && !download_->has_failed() && !download_->has_caught_up();
     base::require(verdict != Admission::Verdict::unreachable || has_been_rank_ || download_,
                   "this process cannot join the run: {}", problem);
+    if (verdict == Admission::Verdict::welcome || is_downloading) give_up_at = Seconds::max();
     if (verdict == Admission::Verdict::welcome) {
-      give_up_at = Seconds::max();
       // If too few ranks are left, nobody trains, so there is nothing to interrupt or to follow.
       const bool is_needed = std::ssize(admission.reachable_ranks()) <
                              std::min<std::ptrdiff_t>(rules_.min_ranks, std::ssize(decision().ranks));

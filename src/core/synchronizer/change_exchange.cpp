@@ -68,6 +68,20 @@ bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_s
   return !std::ranges::equal(has_sent, is_sound, [](bool sent, bool sound) { return !sent || sound; });
 }
 
+/// Between exchanges, a slow rank cannot know that the faster ones have run out of data.
+void warn_of_untaken_steps(const Run& run, std::span<const Report> reports) {
+  float highest_pace = 0;
+  for (const Report& report : reports) {
+    if (report.idle_steps == 0) highest_pace = std::max(highest_pace, report.pace);
+  }
+  if (highest_pace == 0 || highest_pace == std::ranges::max(reports, {}, &Report::pace).pace) return;
+  collectives::log_of(run.world).once(base::Level::warning,
+                                      "the fastest ranks have run out of data while the others were skipping "
+                                      "steps to keep up with them, so no "
+                                      "rank has taken those steps; give the fast ranks at least as many "
+                                      "batches as the slow ones, or train without a pace");
+}
+
 /// All changes were finite, but their sum is not. Collective.
 [[noreturn]] void throw_overflow(const Run& run, const Codec* codec) {
   if (codec == nullptr || !codecs::has_small_range(*codec)) throw_divergence(run);
@@ -204,7 +218,12 @@ void ChangeExchange::start(std::uint64_t scheduled, std::uint64_t due) {
   if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
   const std::span<float> change = sum_.resize(part.range.size());
   const bool has_new_time = std::exchange(timed_steps_, run_.timer.steps()) != run_.timer.steps();
-  if (policy_.pace.follows_speed && has_new_time && timed_steps_ >= min_timed_steps)
+  // A straggler that a new generation has moved ahead has not run out of data.
+  if (own_report_.presence == 1)
+    own_report_.idle_steps =
+        static_cast<std::uint32_t>(scheduled - std::min(scheduled, own_steps_.last_with_data));
+  if (policy_.pace.follows_speed && own_report_.idle_steps == 0 && has_new_time &&
+      timed_steps_ >= min_timed_steps)
     own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
   const bool withholds = own_report_.size == Report::Size::outlier;
   if (withholds) workspace_.zero(change);
@@ -295,6 +314,7 @@ void ChangeExchange::merge() {
   check_.record(flight.fragment, flight.reports, is_sound);
   check_.warn_of_bad(flight.reports, is_sound, flight.sent_at);
   if (!is_sound[own] && std::isfinite(flight.reports[own].norm)) restart_replica();
+  if (own == 0) warn_of_untaken_steps(run_, flight.reports);
   if (policy_.pace.follows_speed) adapt_pace(flight);
 }
 
@@ -482,9 +502,10 @@ void ChangeExchange::save_progress(State& own, std::optional<std::size_t> in_fli
     if (i != in_flight) fragments_[i].sum->save(codecs);
   }
   own.add(method_codecs_prefix, codecs);
-  own.set_real(fastest_seconds_name, fastest_seconds_);
   own.set_real("ranks", run_.world.size());
-  if (policy_.pace.follows_speed) own.set_real(pace_name, run_.statistics.pace);
+  if (!policy_.pace.follows_speed) return;
+  own.set_real(pace_name, run_.statistics.pace);
+  own.set_real(fastest_seconds_name, fastest_seconds_);
 }
 
 void ChangeExchange::save_portable(State& own) const {

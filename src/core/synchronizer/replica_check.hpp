@@ -26,8 +26,9 @@ struct Report {
   float pace = 1;
   float factor = 1;  ///< by which the change is multiplied in the sum; see weights.hpp
   float presence = 1;
-  float step_seconds = 0;  ///< 0 unless the pace follows it, and there is a new measurement
-  std::uint8_t steps = 0;  ///< own steps since the fragment's last exchange; it saturates
+  float step_seconds = 0;        ///< 0 unless the pace follows it, and there is a new measurement
+  std::uint32_t idle_steps = 0;  ///< of the run, since the rank has run out of data
+  std::uint8_t steps = 0;        ///< own steps since the fragment's last exchange; it saturates
   bool has_data = false;   ///< whether the rank has had data since then, even if it has skipped the steps
   std::uint8_t drops = 0;  ///< how often the replica has recently been dropped
   Size size = Size::usual;

@@ -129,13 +129,16 @@ State transferable_method(State state) {
   return method;
 }
 
-/// Makes the pace in a rank's state relative to the fastest rank that remains. If a faster one has left, all
-/// ranks would otherwise skip most steps of the run.
+/// Makes the pace in a rank's state relative to the fastest rank that still trains. If a faster one has left,
+/// all ranks would otherwise skip most steps of the run.
 void rescale_pace(State& own, double highest_pace) {
-  for (const char* const name : {pace_name, fastest_seconds_name}) {
+  const auto rescale = [&](const char* name, double limit) {
     const std::string key = std::string(method_prefix) + name;
-    if (const std::optional<double> value = own.find_real(key)) own.set_real(key, *value / highest_pace);
-  }
+    if (const std::optional<double> value = own.find_real(key))
+      own.set_real(key, std::min(*value / highest_pace, limit));
+  };
+  rescale(pace_name, 1);  // a rank without data may be faster still
+  rescale(fastest_seconds_name, HUGE_VAL);
 }
 
 /// The state of the source, on a rank that has received it.
@@ -229,7 +232,8 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
                    : std::vector{base::Range{0, step}};
   double highest_pace = 0;
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
-    if (!needs_state(all[rank])) highest_pace = std::max(highest_pace, all[rank].pace);
+    if (!needs_state(all[rank]) && all[rank].has_data != 0)
+      highest_pace = std::max(highest_pace, all[rank].pace);
     if (needs_state(all[rank])) {
       transfer.attendance[rank].absences = absences_of_receivers;
     } else if (all[rank].has_data != 0 && step - all[rank].step > transfer.lag) {

@@ -7,6 +7,9 @@
 namespace tutti::synchronizer {
 namespace {
 
+constexpr double max_gain = 4.0 / 3;
+constexpr double lowest_full_pace = 0.2;  ///< below it, the factor falls with the pace
+
 bool has_step(const Attendance& replica, std::size_t step) {
   return std::ranges::none_of(
       replica.absences, [&](base::Range absence) { return absence.first <= step && step < absence.last; });
@@ -15,7 +18,8 @@ bool has_step(const Attendance& replica, std::size_t step) {
 }  // namespace
 
 void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since) {
-  report.factor = own_steps.weight(run);
+  report.factor =
+      own_steps.weight(run) * static_cast<float>(std::min(1.0, run.statistics.pace / lowest_full_pace));
   if (!run.is_elastic || since >= run.step) return;
   const std::vector<Attendance>& all = run.attendance;
   const Attendance& own = all[static_cast<std::size_t>(run.world.rank())];
@@ -75,6 +79,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
   const auto full_norm = static_cast<double>(norms[norms.size() / 2]);
   const auto longest_norm = static_cast<double>(norms.back());
   const auto most_steps = static_cast<double>(most_own_steps / highest_pace / full_presence);
+  double at_full_pace = 0;
   Weights weights{.ranks = static_cast<Rank>(norms.size())};
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
     const Report& report = reports[rank];
@@ -85,6 +90,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
     double progress = presence * std::sqrt(pace);
     if (report.has_data) {
       weights.replicas += presence * pace;
+      at_full_pace += static_cast<double>(report.factor) * presence;
       const double length = presence > 0 && longest_norm > 0 ? norm / longest_norm : 0;
       progress = std::clamp(most_steps * length * length / std::sqrt(pace), progress, 1.0);
     } else if (norm < full_norm) {
@@ -92,6 +98,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
     }
     weights.divisor += static_cast<double>(report.factor) * progress;
   }
+  weights.divisor = std::max(weights.divisor, at_full_pace / max_gain);
   return weights;
 }
 

@@ -24,14 +24,18 @@
 /// steps of n newcomers by up to n, and those steps are the longest.
 ///
 /// The denominator assumes that fewer steps make a shorter change. That is false along directions of high
-/// curvature, where every replica reaches the minimum within a few steps. The mean would overshoot there, and
-/// with many slow ranks the run would diverge. The squared norm of a random walk grows with its steps, so a
-/// change counts as at least the steps that its norm implies:
+/// curvature, where every replica reaches the minimum within a few steps, and the mean overshoots. Two lower
+/// bounds on the denominator prevent that:
+/// 1. Paces lengthen the mean by at most 4/3, the largest gain that is stable with any Nesterov momentum.
+/// Many
+///    slow ranks would then dilute a fast one, so below a pace of 0.2, the factor falls in proportion.
+/// 2. The squared norm of a random walk grows with its steps, so a change counts as at least the steps that
+///    its norm implies. The presence is raised, up to 1 / √pace, until
 ///
-///     presence · pace  ≥  (norm / largest norm)² · the largest presence · pace of any replica
+///        presence · pace  ≥  (norm / largest norm)² · the largest presence · pace of any replica
 ///
-/// The presence is raised to meet this bound, but presence · √pace stays at most 1. Equally long changes thus
-/// get their plain weighted mean.
+///    Equally long changes thus get their plain weighted mean. That matters in the last exchange of a run,
+///    whose overshoot nothing corrects.
 namespace tutti::synchronizer {
 
 /// What a rank knows about its own recent steps.

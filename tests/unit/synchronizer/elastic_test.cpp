@@ -469,11 +469,18 @@ TEST_CASE("when the fastest member has died, a slow one takes every step") {
       GENERATE("local:period=32:pace=auto", "local:period=32:fragments=2:delay=4:pace=auto+int4");
   CAPTURE(method);
   ElasticRun run({.method = method});
-  std::atomic<bool> has_fast = false;
+  const Rank members = GENERATE(2, 3);  // the third has no data
+  std::atomic<int> started = 0;
   std::atomic<bool> has_slowed = false;
   std::uint64_t taken = 0;
-  run.start(2, [&](Process& process) {
-    if (!has_fast.exchange(true))
+  run.start(members, [&](Process& process) {
+    const int role = started++;
+    if (role == 2) {
+      process.train(1);
+      while (const auto request = process.sync.next_without_data()) process.answer(*request);
+      return;
+    }
+    if (role == 0)
       process.train(Synchronizer::forever, [&](std::uint64_t) {
         if (has_slowed) throw Dies{};
       });
@@ -491,7 +498,7 @@ TEST_CASE("when the fastest member has died, a slow one takes every step") {
     taken = 0;
     process.train(process.sync.step() + 20, slow_step);
   });
-  CHECK(run.models().size() == 1);
+  CHECK(std::ssize(run.models()) == members - 1);
   CHECK(taken == 20);
 }
 

@@ -24,6 +24,10 @@ auto on_shape(std::string_view text, const Body& body) {
   return results;
 }
 
+double factor_of(std::uint64_t every) {
+  return std::min(1.0, 5.0 / static_cast<double>(every));
+}
+
 /// The denominator of the mean change, for replicas at paces of 1 / `every`.
 double divisor_of(const std::vector<Values>& replicas, const Values& center,
                   const std::vector<std::uint64_t>& every) {
@@ -33,11 +37,13 @@ double divisor_of(const std::vector<Values>& replicas, const Values& center,
       squares[r] += std::pow(static_cast<double>(replicas[r][i] - center[i]), 2);
   }
   double divisor = 0;
+  double factors = 0;
   for (std::size_t r = 0; r < replicas.size(); ++r) {
     const double root = std::sqrt(1.0 / static_cast<double>(every[r]));
-    divisor += std::clamp(squares[r] / std::ranges::max(squares) / root, root, 1.0);
+    factors += factor_of(every[r]);
+    divisor += factor_of(every[r]) * std::clamp(squares[r] / std::ranges::max(squares) / root, root, 1.0);
   }
-  return divisor;
+  return std::max(divisor, 0.75 * factors);
 }
 
 /// Computes the replicas of local:period=10:delay=D:outer-momentum=auto, at paces of 1 / `every`.
@@ -60,7 +66,8 @@ std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, s
     const double divisor = divisor_of(sent, center, every);
     for (std::size_t i = 0; i < model_size; ++i) {
       double mean = 0;
-      for (const Values& replica : sent) mean += static_cast<double>(replica[i] - center[i]) / divisor;
+      for (std::size_t r = 0; r < w.size(); ++r)
+        mean += factor_of(every[r]) * static_cast<double>(sent[r][i] - center[i]) / divisor;
       const double u = (1 - h / std::sqrt(replicas)) * static_cast<double>(velocity[i]) +
                        h * (1 - 1 / replicas) * std::min(1.0, static_cast<double>(step - delay) / 500) * mean;
       velocity[i] = simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(u)));
@@ -155,6 +162,27 @@ TEST_CASE("the mean does not overshoot if slow ranks reach the minimum too") {
       GENERATE(399U, 2000U);  // the only whole exchange of the first is that of finish()
   CAPTURE(options, steps);
   CHECK(has_learned(trained(5, {.method = "local:period=400:pace=1,0.1,0.1,0.1,0.1" + options}, steps)));
+}
+
+TEST_CASE("with many slow ranks, a steep direction converges and a flat one advances") {
+  const std::string options =
+      GENERATE("", ":outer-momentum=auto", ":outer-lr=0.7:outer-momentum=0.9:nesterov=on");
+  const double pace = GENERATE(0.02, 0.1, 0.3);
+  const std::string method =
+      fmt::format("local:period=100{}:pace=1,{}", options, fmt::join(std::vector(7, pace), ","));
+  CAPTURE(method);
+  const auto models = on_ranks(8, [&](Communicator& world) {
+    Values w{1, 0};
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = method});
+    while (const auto request = sync.next(3000)) {
+      if (request->wants_gradient) continue;
+      w[0] *= 0.1F;
+      w[1] += 1;
+    }
+    return w;
+  });
+  CHECK(std::abs(models[0][0]) < 0.01F);
+  CHECK(models[0][1] > 3000 / 3);
 }
 
 TEST_CASE("slow ranks that go on alone take their own steps at full length") {

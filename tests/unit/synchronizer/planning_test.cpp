@@ -128,6 +128,17 @@ TEST_CASE("pace=auto follows a rank that slows down and recovers, also if anothe
   require_same_replay(scenario, outcome);
 }
 
+TEST_CASE("when the fastest rank runs out of data, the others take every step from the next exchange on") {
+  const Scenario scenario{
+      .options = {.method = "local:period=50:pace=auto"},
+      .step_seconds = [](Rank rank, std::uint64_t) { return usual_step * (rank == 1 ? 1 : 4); },
+      .batches_of_rank_1 = 160};
+  const Outcome outcome = simulate(scenario);
+  CHECK(std::count(outcome.times.begin() + 150, outcome.times.begin() + 200, 0) > 30);
+  CHECK(std::count(outcome.times.begin() + 200, outcome.times.end(), 0) == 0);
+  require_same_replay(scenario, outcome);
+}
+
 TEST_CASE("auto chooses a setting that keeps ranks computing, on any link", "[slow]") {
   const auto [megabits, expected] =
       GENERATE(table<double, std::string>({{1e4, "^bsp$"},

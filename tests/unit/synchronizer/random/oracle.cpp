@@ -48,7 +48,7 @@ Vector replay_bsp(const Trial& trial, const History& history) {
   return weights;
 }
 
-/// Local SGD with fragments, delay, pace and Nesterov momentum, as docs/methods.md describes it.
+/// Local SGD with fragments, delay, paces from 0.2 and Nesterov momentum, as docs/methods.md describes it.
 class LocalSgd {
  public:
   LocalSgd(const Trial& trial, const Vector& start)
@@ -160,16 +160,18 @@ class LocalSgd {
           std::max(most_steps, static_cast<double>(shares[id].size()) / steps * stint.pace / fastest);
     }
     double divisor = 0;
+    double least_divisor = 0;
     mean_.assign(trained_weights, 0);
     for (const auto& [id, own] : shares) {
       const auto present = static_cast<double>(own.size());
       const double factor = std::accumulate(own.begin(), own.end(), 0.0) / present;
+      least_divisor += 0.75 * factor * present / steps;
       const double root = std::sqrt(generation.at(id).pace / fastest);
       divisor +=
           factor * std::clamp(squares[id] / largest_square * most_steps / root, present / steps * root, 1.0);
       for (std::size_t i = 0; i < trained_weights; ++i) mean_[i] += factor * replicas_[id].sent[i];
     }
-    for (double& value : mean_) value /= divisor > 0 ? divisor : 1;
+    for (double& value : mean_) value /= divisor > 0 ? std::max(divisor, least_divisor) : 1;
   }
 
   void merge(Replica& replica) const {
@@ -233,7 +235,8 @@ double lost_residuals(const Trial& trial, const History& history) {
       lost += path_until(trial, first) - path_until(trial, first - std::min<std::uint64_t>(first, 3));
     // A newcomer that begins at the center lacks what the others have not sent. With onebit that is nearly
     // all, since the gradient of the large model is mostly 0.
-    if (trial.codec.starts_with("onebit")) lost += path_until(trial, first) * samples_at_center / samples;
+    if (trial.codec.starts_with("onebit"))
+      lost += (path_until(trial, first) - lost) * samples_at_center / samples;
   }
   return lost / path_until(trial, trial.steps);
 }
