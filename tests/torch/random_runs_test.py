@@ -341,8 +341,8 @@ def replay(trial, jobs):
 
     model = Model(trial)
     records = jobs[0][::trial.ranks_per_replica]
-    shards = trial.ranks_per_replica if trial.wrapper in ("fsdp", "hsdp") else 1
-    reference = Reference(trial.settings, model, optimizer_for(trial, model), len(records), shards)
+    reference = Reference(trial.settings, model, optimizer_for(trial, model), len(records),
+                          shards=trial.ranks_per_replica)
     for step in range(trial.steps):
         if trial.events.get(step) == "restart":
             scale(reference.replicas[0][0], 0.9)

@@ -37,7 +37,7 @@ class Reference:
 
     def __init__(self, settings, model, optimizer, replicas, shards=1):
         self.settings = settings
-        self.shards = shards  # into which FSDP2 cuts the rows of each parameter
+        self.shards = shards  # each rank of a replica exchanges a part of the rows
         self.step = self.exchanges = 0
         self.replicas = [copy.deepcopy((model, optimizer)) for _ in range(replicas)]
         self.restart()
