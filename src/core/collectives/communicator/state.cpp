@@ -498,7 +498,7 @@ std::shared_ptr<CommunicatorState> CommunicatorState::split(int color, int key) 
 
 std::shared_ptr<CommunicatorState> CommunicatorState::split_internally(int color, Rank first) {
   std::vector<Rank> members = ranks_with(gather_colors(color), color);
-  std::ranges::stable_partition(members, [first](Rank member) { return member == first; });
+  std::stable_partition(members.begin(), members.end(), [first](Rank member) { return member == first; });
   auto part = create_internal_part(members, *this);
   if (laid_out_) part->lay_out(memory_factory_, node_index_, site_index_);
   return part;
