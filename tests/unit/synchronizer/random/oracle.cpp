@@ -292,7 +292,9 @@ void check_progress(const Trial& trial, const Vector& model, bool has_all_steps,
   }
   // Outer optimizers, paces and stale gradients change the distance on purpose.
   const bool is_plain = has_all_steps && trial.has_schedule() && !trial.has("outer") && !trial.has("pace");
-  const double longest = trial.has("bmuf") ? 6 : 3;  // its momentum of 0.5 doubles the steps
+  // With background rounds, a rank may take the steps of all five ranks before it hears that they are taken.
+  const bool has_budget = trial.has("shadow") || trial.method == "gossip";
+  const double longest = (has_budget ? 5 : 3) * (trial.has("bmuf") ? 2 : 1);  // bmuf has a momentum of 0.5
   const double distance = distance_of(trial, model);
   base::require(is_plain ? is_near(trial, history, distance, 1) : distance > 0.2 && distance < longest,
                 "a constant gradient has moved the model by {:.5f} of its steps", distance);
