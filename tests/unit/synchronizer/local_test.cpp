@@ -9,6 +9,7 @@
 #include "simd/arithmetic/half.hpp"
 #include "support/codecs.hpp"
 #include "support/shapes.hpp"
+#include "synchronizer/weights.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
@@ -567,6 +568,13 @@ TEST_CASE("a fragment that only the data of one rank touch makes no replica bad"
     return sync.statistics().drops;
   });
   CHECK(drops == std::vector<std::uint64_t>{0, 0});
+}
+
+TEST_CASE("a rank without data counts by the size of its remainder") {
+  const auto [remainder, divisor] =
+      GENERATE(table<float, double>({{0.0F, 1}, {2.0F, 1.5}, {4.0F, 2}, {9.0F, 2}}));
+  const std::vector<synchronizer::Report> reports{{.norm = 4, .has_data = true}, {.norm = remainder}};
+  CHECK(synchronizer::weights_of(reports, {true, true}).divisor == divisor);
 }
 
 TEST_CASE("what ranks without data have not sent keeps its weight") {
