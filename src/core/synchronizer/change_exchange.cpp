@@ -75,11 +75,11 @@ void warn_of_untaken_steps(const Run& run, std::span<const Report> reports) {
     if (report.idle_steps == 0) highest_pace = std::max(highest_pace, report.pace);
   }
   if (highest_pace == 0 || highest_pace == std::ranges::max(reports, {}, &Report::pace).pace) return;
+  constexpr std::string_view advice = "give the fast ranks as many batches as the slow ones, or use no pace";
   collectives::log_of(run.world).once(base::Level::warning,
-                                      "the fastest ranks have run out of data while the others were skipping "
-                                      "steps to keep up with them, so no "
-                                      "rank has taken those steps; give the fast ranks at least as many "
-                                      "batches as the slow ones, or train without a pace");
+                                      "the fastest ranks have run out of data, so no rank has taken the "
+                                      "steps that the slow ones have skipped since; {}",
+                                      advice);
 }
 
 /// All changes were finite, but their sum is not. Collective.

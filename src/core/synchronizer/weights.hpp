@@ -27,8 +27,7 @@
 /// curvature, where every replica reaches the minimum within a few steps, and the mean overshoots. Two lower
 /// bounds on the denominator prevent that:
 /// 1. Paces lengthen the mean by at most 4/3, the largest gain that is stable with any Nesterov momentum.
-/// Many
-///    slow ranks would then dilute a fast one, so below a pace of 0.2, the factor falls in proportion.
+///    Many slow ranks would then dilute a fast one, so below a pace of 0.2, the factor falls in proportion.
 /// 2. The squared norm of a random walk grows with its steps, so a change counts as at least the steps that
 ///    its norm implies. The presence is raised, up to 1 / √pace, until
 ///
