@@ -6,6 +6,7 @@ A setting is a method with an optional +CODEC. `alone` is one rank without the o
 ranks. A step computes a real gradient, and then sleeps until its pace has passed, so that ranks need not have a core each. The table
 shows the batches of each rank, which fall behind the pace on a busy machine.
 """
+
 import functools
 import gzip
 import itertools
@@ -36,28 +37,43 @@ REGIME_SECONDS = 3
 class Block(nn.Module):
     def __init__(self, width):
         super().__init__()
-        self.norm, self.qkv, self.out = nn.LayerNorm(width), nn.Linear(width, 3 * width), nn.Linear(width, width)
-        self.mlp = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.ReLU(), nn.Linear(4 * width, width))
+        self.norm, self.qkv, self.out = (
+            nn.LayerNorm(width),
+            nn.Linear(width, 3 * width),
+            nn.Linear(width, width),
+        )
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.ReLU(), nn.Linear(4 * width, width)
+        )
 
     def forward(self, x):
         q, k, v = self.qkv(self.norm(x)).view(len(x), CONTEXT, 3, 4, -1).permute(2, 0, 3, 1, 4)
-        x = x + self.out(functional.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2))
+        x = x + self.out(
+            functional.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2)
+        )
         return x + self.mlp(x)
 
 
 class Transformer(nn.Module):
     def __init__(self, letters, width, layers):
         super().__init__()
-        self.letters, self.places = nn.Embedding(letters, width), nn.Parameter(0.02 * torch.randn(CONTEXT, width))
+        self.letters, self.places = (
+            nn.Embedding(letters, width),
+            nn.Parameter(0.02 * torch.randn(CONTEXT, width)),
+        )
         nn.init.normal_(self.letters.weight, std=0.02)
-        self.layers = nn.Sequential(*(Block(width) for _ in range(layers)), nn.LayerNorm(width), nn.Linear(width, letters))
+        self.layers = nn.Sequential(
+            *(Block(width) for _ in range(layers)), nn.LayerNorm(width), nn.Linear(width, letters)
+        )
 
     def forward(self, x):
         return self.layers(self.letters(x) + self.places).flatten(0, 1)
 
 
 def bytes_of(*paths):
-    content = b"".join(gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes() for path in paths)
+    content = b"".join(
+        gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes() for path in paths
+    )
     if not content:
         raise Failure(f"'{paths[0]}' is empty")
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)
@@ -71,7 +87,9 @@ class Text:
     def __init__(self, options):
         name = options.data.removeprefix("text:")
         is_package = name == "fortunes"
-        files = [path for path in installed(name).iterdir() if not path.suffix] if is_package else [Path(name)]
+        files = (
+            [path for path in installed(name).iterdir() if not path.suffix] if is_package else [Path(name)]
+        )
         text = bytes_of(*sorted(files)).unique(return_inverse=True)[1]
         if len(text) < 1000:
             raise Failure(f"'{name}' has {len(text)} characters; expected at least 1000")
@@ -80,11 +98,16 @@ class Text:
 
     def split(self, text):
         cut = len(text) * 9 // 10
-        self.text, held_out = text[:cut], text[cut:].unfold(0, CONTEXT + 1, max(CONTEXT, (len(text) - cut) // 512))[:512]
+        self.text, held_out = (
+            text[:cut],
+            text[cut:].unfold(0, CONTEXT + 1, max(CONTEXT, (len(text) - cut) // 512))[:512],
+        )
         self.test = held_out[:, :-1], held_out[:, 1:].flatten()
 
     def batch(self, size, random):
-        rows = self.text[torch.randint(len(self.text) - CONTEXT, (size, 1), generator=random) + torch.arange(CONTEXT + 1)]
+        rows = self.text[
+            torch.randint(len(self.text) - CONTEXT, (size, 1), generator=random) + torch.arange(CONTEXT + 1)
+        ]
         return rows[:, :-1], rows[:, 1:].flatten()
 
 
@@ -97,16 +120,28 @@ class Images:
         folder = installed("fashion-mnist")
 
         def read(part):
-            return bytes_of(folder / f"{part}-images-idx3-ubyte.gz")[16:].view(-1, 1, 28, 28), bytes_of(folder / f"{part}-labels-idx1-ubyte.gz")[8:].long()
+            return bytes_of(folder / f"{part}-images-idx3-ubyte.gz")[16:].view(-1, 1, 28, 28), bytes_of(
+                folder / f"{part}-labels-idx1-ubyte.gz"
+            )[8:].long()
 
         (self.images, self.labels), (images, labels) = read("train"), read("t10k")
         self.test = images[:4000] / 128 - 0.5, labels[:4000]
-        self.shares = (self.labels.argsort(stable=True) if options.by_label else torch.arange(len(self.labels))).tensor_split(options.ranks)
+        self.shares = (
+            self.labels.argsort(stable=True) if options.by_label else torch.arange(len(self.labels))
+        ).tensor_split(options.ranks)
 
     @staticmethod
     def create():
-        return nn.Sequential(nn.Conv2d(1, 8, 4, 2, 1), nn.ReLU(), nn.Conv2d(8, 16, 4, 2, 1), nn.ReLU(), nn.Flatten(), nn.Linear(784, 64), nn.ReLU(),
-                             nn.Linear(64, 10))
+        return nn.Sequential(
+            nn.Conv2d(1, 8, 4, 2, 1),
+            nn.ReLU(),
+            nn.Conv2d(8, 16, 4, 2, 1),
+            nn.ReLU(),
+            nn.Flatten(),
+            nn.Linear(784, 64),
+            nn.ReLU(),
+            nn.Linear(64, 10),
+        )
 
     def batch(self, size, random):
         share = self.shares[distributed.get_rank()]
@@ -121,11 +156,21 @@ class Training:
         self.options, self.task, self.begin, self.batches, self.points = options, task, None, 0, []
         torch.manual_seed(seed)
         self.model = task.create()
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), options.lr or task.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+        self.optimizer = torch.optim.AdamW(
+            self.model.parameters(), options.lr or task.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True
+        )
         schedule = torch.optim.lr_scheduler.LambdaLR(
-            self.optimizer, lambda step: min((step + 1) / WARMUP_STEPS, 0.5 + 0.5 * math.cos(math.pi * self.progress(step))))
-        self.sync = tutti_torch.synchronize(self.model, self.optimizer, "bsp" if setting == "alone" else setting, steps=options.steps or 0,
-                                            scheduler=schedule, seed=seed)
+            self.optimizer,
+            lambda step: min((step + 1) / WARMUP_STEPS, 0.5 + 0.5 * math.cos(math.pi * self.progress(step))),
+        )
+        self.sync = tutti_torch.synchronize(
+            self.model,
+            self.optimizer,
+            "bsp" if setting == "alone" else setting,
+            steps=options.steps or 0,
+            scheduler=schedule,
+            seed=seed,
+        )
         self.random = torch.Generator().manual_seed(1000 * seed + distributed.get_rank())
 
     def seconds(self):
@@ -133,11 +178,20 @@ class Training:
 
     def progress(self, step):
         """Returns the part of the run that is over. With --seconds it follows the clock, so that the schedule ends for every method."""
-        return min(1, max(step / (self.options.steps or math.inf), self.seconds() / (self.options.seconds or math.inf)))
+        return min(
+            1,
+            max(step / (self.options.steps or math.inf), self.seconds() / (self.options.seconds or math.inf)),
+        )
 
     def add_point(self, before):
         now = self.sync.statistics()
-        totals = [self.sync.step, self.batches, self.seconds(), now["sent_bytes"] - before["sent_bytes"], now["seconds"] - before["seconds"]]
+        totals = [
+            self.sync.step,
+            self.batches,
+            self.seconds(),
+            now["sent_bytes"] - before["sent_bytes"],
+            now["seconds"] - before["seconds"],
+        ]
         self.points.append((parameters_to_vector(self.model.parameters()).detach(), totals))
 
     def take_step(self):
@@ -155,9 +209,15 @@ class Training:
         distributed.barrier()
         self.begin, before = time.perf_counter(), self.sync.statistics()
         deadline = self.options.seconds or math.inf
-        for _ in self.sync.batches(itertools.takewhile(lambda _: self.seconds() < deadline, itertools.count()), until=self.options.steps):
+        for _ in self.sync.batches(
+            itertools.takewhile(lambda _: self.seconds() < deadline, itertools.count()),
+            until=self.options.steps,
+        ):
             self.take_step()
-            while len(self.points) + 1 < POINTS and self.progress(self.sync.step) >= (len(self.points) + 1) / POINTS:
+            while (
+                len(self.points) + 1 < POINTS
+                and self.progress(self.sync.step) >= (len(self.points) + 1) / POINTS
+            ):
                 self.add_point(before)
         self.sync.finish()
         while len(self.points) < POINTS:
@@ -168,7 +228,9 @@ class Training:
         rows, ranks = [], distributed.get_world_size()
         for parameters, own in self.points:
             distributed.all_reduce(parameters, distributed.ReduceOp.AVG)
-            distributed.all_gather_into_tensor(totals := torch.empty(ranks * len(own)).double(), torch.tensor(own, dtype=torch.float64))
+            distributed.all_gather_into_tensor(
+                totals := torch.empty(ranks * len(own)).double(), torch.tensor(own, dtype=torch.float64)
+            )
             if distributed.get_rank() != 0:
                 continue
             steps, batches, seconds, sent, waited = totals.view(ranks, -1).T
@@ -176,10 +238,19 @@ class Training:
             with torch.no_grad():
                 outputs, targets = self.model(self.task.test[0]), self.task.test[1]
             step, loss = max(1, int(steps.max())), functional.cross_entropy(outputs, targets).item()
-            rows.append(Row(*run, step=str(step), samples=str(int(batches.sum()) * (self.options.batch or self.task.batch_size)),
-                            seconds=f"{seconds.max():.2f}", sent_bytes=f"{sent.mean():.0f}", step_ms=f"{1e3 * seconds.max() / step:.2f}",
-                            exposed_ms=f"{1e3 * waited.mean() / step:.2f}", accuracy=f"{(outputs.argmax(1) == targets).float().mean():.4f}",
-                            loss=f"{loss:.4f}"))
+            rows.append(
+                Row(
+                    *run,
+                    step=str(step),
+                    samples=str(int(batches.sum()) * (self.options.batch or self.task.batch_size)),
+                    seconds=f"{seconds.max():.2f}",
+                    sent_bytes=f"{sent.mean():.0f}",
+                    step_ms=f"{1e3 * seconds.max() / step:.2f}",
+                    exposed_ms=f"{1e3 * waited.mean() / step:.2f}",
+                    accuracy=f"{(outputs.argmax(1) == targets).float().mean():.4f}",
+                    loss=f"{loss:.4f}",
+                )
+            )
             self.batches_of_ranks = batches.int().tolist()
         return rows if all(math.isfinite(float(row.loss)) for row in rows) else [Row(*run, accuracy=DIVERGED)]
 
@@ -193,16 +264,23 @@ def run_rank(options, task, run, store, rank, ranks):
         last = rows[-1]
         if options.csv:
             append_run(options.csv, rows)
-        print(f"| {run.method} | {run.seed} | {last.loss} | {last.accuracy} | {float(last.sent_bytes or 'nan') / 1e6:.3f} | {last.seconds} "
-              f"| {'/'.join(map(str, training.batches_of_ranks))} |", flush=True)
+        print(
+            f"| {run.method} | {run.seed} | {last.loss} | {last.accuracy} | {float(last.sent_bytes or 'nan') / 1e6:.3f} | {last.seconds} "
+            f"| {'/'.join(map(str, training.batches_of_ranks))} |",
+            flush=True,
+        )
     distributed.destroy_process_group()
 
 
 def run_ranks(options, task, run):
     ranks = 1 if run.method == "alone" else options.ranks
     with tempfile.TemporaryDirectory() as folder:
-        processes = [multiprocessing.get_context("fork").Process(target=run_rank, args=(options, task, run, f"{folder}/store", rank, ranks), daemon=True)
-                     for rank in range(ranks)]
+        processes = [
+            multiprocessing.get_context("fork").Process(
+                target=run_rank, args=(options, task, run, f"{folder}/store", rank, ranks), daemon=True
+            )
+            for rank in range(ranks)
+        ]
         for process in processes:
             process.start()
         for process in processes:
@@ -214,31 +292,60 @@ def run_ranks(options, task, run):
 def read_options():
     parser = Parser(__doc__, usage="python convergence.py [OPTIONS] SETTING...")
     add = parser.add_argument
-    add("--data", default="text:fortunes", help="text:FILE for a transformer, or fashion-mnist for a CNN [%(default)s]")
+    add(
+        "--data",
+        default="text:fortunes",
+        help="text:FILE for a transformer, or fashion-mnist for a CNN [%(default)s]",
+    )
     add("--by-label", action="store_true", help="gives each rank the images of only a few classes")
     add("--steps", type=positive, help="of the run")
     add("--seconds", type=positive, help="ends the run after this time, or after --steps if that is sooner")
     add("--lr", type=float, help=f"[{Text.lr} for text, {Images.lr} for images]")
-    add("--batch", type=positive, help=f"samples for each rank and step [{Text.batch_size} for text, {Images.batch_size} for images]")
+    add(
+        "--batch",
+        type=positive,
+        help=f"samples for each rank and step [{Text.batch_size} for text, {Images.batch_size} for images]",
+    )
     add("--width", type=positive, default=64, help="of the transformer [64]")
     add("--layers", type=positive, default=2, help="of the transformer [2]")
     task_options = list(parser.takes_value)
     add("--ranks", type=positive, default=4, help="[4]")
     add("--link", default="none", help="puts each rank behind an emulated link, such as 100mbit,1ms")
-    add("--pace", default="none", help="the shortest step of each rank in ms, such as 25,25,25,125. Several of these, separated by /, "
-                                       f"take turns every {REGIME_SECONDS} s")
+    add(
+        "--pace",
+        default="none",
+        help="the shortest step of each rank in ms, such as 25,25,25,125. Several of these, separated by /, "
+        f"take turns every {REGIME_SECONDS} s",
+    )
     add("--seeds", type=list_of(str), default="1", help="[1]")
-    add("--csv", type=Path, help="appends the curves to this file, in the format of benchmarks/compare, and skips the runs that it has")
+    add(
+        "--csv",
+        type=Path,
+        help="appends the curves to this file, in the format of benchmarks/compare, and skips the runs that it has",
+    )
     options, options.settings = parser.parse()
     if not options.settings or not (options.steps or options.seconds):
         parser.error("expected at least one setting, and --steps or --seconds")
-    if not re.fullmatch(r"text:.+|fashion-mnist", options.data) or (options.by_label and options.data != "fashion-mnist"):
+    if not re.fullmatch(r"text:.+|fashion-mnist", options.data) or (
+        options.by_label and options.data != "fashion-mnist"
+    ):
         parser.error(f"--data {options.data}: expected fashion-mnist, or without --by-label text:FILE")
     if not re.fullmatch(r"none|\d+([,/]\d+)*", options.pace):
         parser.error(f"--pace {options.pace}: expected milliseconds such as 25,25,25,125")
-    options.paces = [[int(each) for each in regime.split(",")] for regime in options.pace.replace("none", "0").split("/")]
-    given = [(word, following) for word, following in itertools.pairwise([*sys.argv, ""]) if word.partition("=")[0] in task_options]
-    options.label = " ".join(["convergence.py", *(f"{word} {value}" if parser.takes_value.get(word) else word for word, value in given)])
+    options.paces = [
+        [int(each) for each in regime.split(",")] for regime in options.pace.replace("none", "0").split("/")
+    ]
+    given = [
+        (word, following)
+        for word, following in itertools.pairwise([*sys.argv, ""])
+        if word.partition("=")[0] in task_options
+    ]
+    options.label = " ".join(
+        [
+            "convergence.py",
+            *(f"{word} {value}" if parser.takes_value.get(word) else word for word, value in given),
+        ]
+    )
     return options
 
 
@@ -251,9 +358,15 @@ def main():
     torch.optim.AdamW([torch.zeros(1)])  # the first optimizer imports much, which each rank would repeat
     task = Images(options) if options.data == "fashion-mnist" else Text(options)
     finished = finished_runs(options.csv) if options.csv else set()
-    print("| setting | seed | held-out loss | accuracy | MB sent by a rank | seconds | batches of the ranks |\n" + "|---" * 7 + "|")
+    print(
+        "| setting | seed | held-out loss | accuracy | MB sent by a rank | seconds | batches of the ranks |\n"
+        + "|---" * 7
+        + "|"
+    )
     for seed, setting in itertools.product(options.seeds, options.settings):
-        if (run := Run(options.label, str(options.ranks), options.link, options.pace, setting, seed)) not in finished:
+        if (
+            run := Run(options.label, str(options.ranks), options.link, options.pace, setting, seed)
+        ) not in finished:
             run_ranks(options, task, run)
 
 

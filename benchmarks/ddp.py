@@ -7,6 +7,7 @@ The model, its initial weights, learning rate, momentum and samples are those of
 test set has the same size, but other samples, if tutti chooses them at random. Results are written as tutti does.
 The exposed communication is the time that a step takes longer than one without communication.
 """
+
 import argparse
 import json
 import math
@@ -29,7 +30,13 @@ def read_options(arguments):
     parser.add_argument("--model", default="128")
     parser.add_argument("--output-dir", required=True)
     parser.add_argument("--weight-decay", type=float, default=5e-4)
-    for name, value in (("--global-batch-size", 64), ("--epochs", 60), ("--steps", 0), ("--seed", 1), ("--log-interval", 1)):
+    for name, value in (
+        ("--global-batch-size", 64),
+        ("--epochs", 60),
+        ("--steps", 0),
+        ("--seed", 1),
+        ("--log-interval", 1),
+    ):
         parser.add_argument(name, type=int, default=value)
     parser.add_argument("--lr")
     parser.add_argument("--momentum")
@@ -40,13 +47,39 @@ def read_options(arguments):
 def read_tutti(tutti, arguments, folder):
     """Returns the weights with which tutti begins, and its learning rate and momentum."""
     # Without these variables, tutti does not take part in the MPI job of this program.
-    alone = {name: value for name, value in os.environ.items() if not name.startswith(("OMPI_", "PMI", "PRTE", "PMIX"))}
+    alone = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("OMPI_", "PMI", "PRTE", "PMIX"))
+    }
     # With this warmup, the learning rate of the first step is too small to change anything.
-    run = subprocess.run([tutti, "train", *arguments, "--steps", "1", "--warmup-steps", "1000000000", "--eval-interval", "0",
-                          "--output-dir", f"{folder}/start"], env=alone, capture_output=True, text=True, check=False)
+    run = subprocess.run(
+        [
+            tutti,
+            "train",
+            *arguments,
+            "--steps",
+            "1",
+            "--warmup-steps",
+            "1000000000",
+            "--eval-interval",
+            "0",
+            "--output-dir",
+            f"{folder}/start",
+        ],
+        env=alone,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if run.returncode != 0:
         sys.exit(f"ddp.py: tutti refuses the options:\n{run.stderr}")
-    subprocess.run([tutti, "export", f"{folder}/start", f"{folder}/start.safetensors"], env=alone, capture_output=True, check=True)
+    subprocess.run(
+        [tutti, "export", f"{folder}/start", f"{folder}/start.safetensors"],
+        env=alone,
+        capture_output=True,
+        check=True,
+    )
     chosen = {name: float(value) for name, value in re.findall(r"--(lr|momentum) ([-+.0-9e]+)", run.stdout)}
     return read_weights(f"{folder}/start.safetensors"), chosen
 
@@ -67,8 +100,12 @@ def train(options, arguments, tutti, rank, ranks):
     rate = float(options.lr or chosen["lr"])
     (x, y), (test_x, test_y) = read_samples(options.data)
     model = DistributedDataParallel(load_model(weights))
-    optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=float(options.momentum or chosen["momentum"]),
-                                weight_decay=options.weight_decay)
+    optimizer = torch.optim.SGD(
+        model.parameters(),
+        lr=rate,
+        momentum=float(options.momentum or chosen["momentum"]),
+        weight_decay=options.weight_decay,
+    )
     batch = options.global_batch_size
     epoch_steps = math.ceil(len(x) / batch)
     steps = options.steps or options.epochs * epoch_steps
@@ -84,28 +121,49 @@ def train(options, arguments, tutti, rank, ranks):
             begin = time.perf_counter()
             forward_backward(torch.arange(rank, min(batch, len(x)), ranks))
             alone.append(1e3 * (time.perf_counter() - begin))
-    files = [open(f"{options.output_dir}/{name}.jsonl", "w", encoding="utf-8") for name in ("steps", "metrics")] if rank == 0 else []
+    files = (
+        [open(f"{options.output_dir}/{name}.jsonl", "w", encoding="utf-8") for name in ("steps", "metrics")]
+        if rank == 0
+        else []
+    )
     if rank == 0:
-        print(f"training {options.data} ({len(x)} samples, {len(test_x)} to test) with PyTorch on {ranks} ranks: global batch {batch}", flush=True)
+        print(
+            f"training {options.data} ({len(x)} samples, {len(test_x)} to test) with PyTorch on {ranks} ranks: global batch {batch}",
+            flush=True,
+        )
     for step in range(steps):
         if step % epoch_steps == 0:
-            order = torch.randperm(len(x), generator=torch.Generator().manual_seed(1000 * options.seed + step // epoch_steps))
+            order = torch.randperm(
+                len(x), generator=torch.Generator().manual_seed(1000 * options.seed + step // epoch_steps)
+            )
         for group in optimizer.param_groups:
             group["lr"] = rate * (1 + math.cos(math.pi * step / steps)) / 2
-        own = order[step % epoch_steps * batch:][:batch][rank::ranks]
+        own = order[step % epoch_steps * batch :][:batch][rank::ranks]
         begin, sent = time.perf_counter(), sent_bytes()
         forward_backward(own)
         optimizer.step()
         milliseconds = 1e3 * (time.perf_counter() - begin)
         last = step + 1 == steps
         if rank == 0:
-            json.dump({"step": step + 1, "step_ms": milliseconds, "sent_bytes": sent_bytes() - sent,
-                       "exposed_communication_ms": max(0, milliseconds - statistics.median(alone[1:]))}, files[0], separators=(",", ":"))
+            json.dump(
+                {
+                    "step": step + 1,
+                    "step_ms": milliseconds,
+                    "sent_bytes": sent_bytes() - sent,
+                    "exposed_communication_ms": max(0, milliseconds - statistics.median(alone[1:])),
+                },
+                files[0],
+                separators=(",", ":"),
+            )
             files[0].write("\n")
         if rank == 0 and (last or (step + 1) % epoch_steps == 0):
             with torch.no_grad():
                 accuracy = (model.module(test_x).argmax(1) == test_y).float().mean().item()
-            json.dump({"event": "epoch", "step": step + 1, "test_accuracy": round(accuracy, 6)}, files[1], separators=(",", ":"))
+            json.dump(
+                {"event": "epoch", "step": step + 1, "test_accuracy": round(accuracy, 6)},
+                files[1],
+                separators=(",", ":"),
+            )
             files[1].write("\n")
     for file in files:
         file.close()
@@ -120,7 +178,9 @@ def main():
     ranks = int(os.environ.get("OMPI_COMM_WORLD_SIZE", os.environ.get("PMI_SIZE", 1)))
     torch.set_num_threads(1)
     # All ranks see the folder of the output, so they find each other by a file in it.
-    distributed.init_process_group("gloo", init_method=f"file://{os.path.abspath(options.output_dir)}/ranks", rank=rank, world_size=ranks)
+    distributed.init_process_group(
+        "gloo", init_method=f"file://{os.path.abspath(options.output_dir)}/ranks", rank=rank, world_size=ranks
+    )
     train(options, arguments, tutti, rank, ranks)
     distributed.destroy_process_group()
 

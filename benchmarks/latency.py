@@ -5,6 +5,7 @@ Usage: torchrun --standalone --nproc-per-node 2 benchmarks/latency.py [collectiv
 Each time is the median of seven rounds, and each round has the mean time of a call on the slower rank. DeepSpeed is measured if it is
 installed (scripts/setup --frameworks); it compiles its operator at the first use. `llama` needs Transformers.
 """
+
 import functools
 import importlib.util
 import os
@@ -44,13 +45,17 @@ def medians(calls, repeats):
 
 def report(title, figures):
     if os.environ["RANK"] == "0":
-        print(f"{title:36}", "  ".join(f"{name} {value:.{2 if value < 10 else 1}f}" for name, value in figures.items()), flush=True)
+        print(
+            f"{title:36}",
+            "  ".join(f"{name} {value:.{2 if value < 10 else 1}f}" for name, value in figures.items()),
+            flush=True,
+        )
 
 
 def collectives_of(size, rank):
     x, y, both = torch.zeros(size // 4), torch.zeros(size // 4), torch.zeros(size // 2)
     pair, third = [torch.zeros_like(x) for _ in range(2)], len(x) // 3
-    parts = [third, len(x) - third][::1 - 2 * rank]
+    parts = [third, len(x) - third][:: 1 - 2 * rank]
 
     def ping_pong(group):
         for sender in range(2):
@@ -77,7 +82,10 @@ def collectives(groups):
     for size in (KIB, 64 * KIB, 4 * MIB):
         for title, collective in collectives_of(size, distributed.get_rank()).items():
             names = ["tutti", "gloo", "fake"] if title == "all_reduce" else ["tutti", "gloo"]
-            found = medians({name: functools.partial(collective, group=groups[name]) for name in names}, 100 if size < MIB else 8)
+            found = medians(
+                {name: functools.partial(collective, group=groups[name]) for name in names},
+                100 if size < MIB else 8,
+            )
             found["gloo/tutti"] = ratios[f"{title}, {size // KIB} KiB"] = found["gloo"] / found["tutti"]
             if "fake" in found:
                 found["tutti/fake"] = found["tutti"] / found["fake"]
@@ -91,32 +99,44 @@ def operators(groups):
     if importlib.util.find_spec("deepspeed"):
         os.environ["LOCAL_SIZE"] = "2"
         from deepspeed.ops.op_builder.cpu import ShareMemCommBuilder
+
         ShareMemCommBuilder().load(verbose=False).initialize(2, distributed.get_rank())
         others["deepspeed"] = torch.ops.deepspeed.inference_all_reduce_
     for dtype in (torch.float32, torch.bfloat16):
         for size in (KIB, 8 * KIB, 64 * KIB, 512 * KIB, 4 * MIB, 16 * MIB):
             x = torch.zeros(size // dtype.itemsize, dtype=dtype)
             symmetric = tutti_torch.symmetric_zeros(x.shape, dtype, groups["tutti"])
-            calls = {"tutti": functools.partial(torch.ops.tutti.all_reduce_, x),
-                     "symmetric": functools.partial(torch.ops.tutti.all_reduce_, symmetric),
-                     **{name: functools.partial(operator, x) for name, operator in others.items()}}
-            report(f"all_reduce_, {dtype}, {size // KIB} KiB", medians(calls, 1000 if size < 512 * KIB else 20))
+            calls = {
+                "tutti": functools.partial(torch.ops.tutti.all_reduce_, x),
+                "symmetric": functools.partial(torch.ops.tutti.all_reduce_, symmetric),
+                **{name: functools.partial(operator, x) for name, operator in others.items()},
+            }
+            report(
+                f"all_reduce_, {dtype}, {size // KIB} KiB", medians(calls, 1000 if size < 512 * KIB else 20)
+            )
 
 
 def llama():
     """Generates tokens with a small Llama whose layers are split over the ranks. Transformers always uses the default group."""
     import transformers
+
     transformers.logging.disable_progress_bar()
     store, rank, _ = next(distributed.rendezvous("env://"))
     torch.manual_seed(0)
-    config = transformers.LlamaConfig(hidden_size=512, intermediate_size=1536, num_hidden_layers=8, num_attention_heads=8, vocab_size=4096)
+    config = transformers.LlamaConfig(
+        hidden_size=512, intermediate_size=1536, num_hidden_layers=8, num_attention_heads=8, vocab_size=4096
+    )
     tokens, rates, outputs = 32, {"tutti": [], "gloo": []}, set()
     with tempfile.TemporaryDirectory() as folder:
         transformers.LlamaForCausalLM(config).save_pretrained(folder)
         for turn, name in enumerate([*rates] * 7):
-            distributed.init_process_group(name, store=distributed.PrefixStore(f"llama {turn}", store), rank=rank, world_size=2)
+            distributed.init_process_group(
+                name, store=distributed.PrefixStore(f"llama {turn}", store), rank=rank, world_size=2
+            )
             model = transformers.LlamaForCausalLM.from_pretrained(folder, tp_plan="auto")
-            generate = functools.partial(model.generate, torch.arange(3, 11)[None], do_sample=False, pad_token_id=0)
+            generate = functools.partial(
+                model.generate, torch.arange(3, 11)[None], do_sample=False, pad_token_id=0
+            )
             generate(max_new_tokens=2)
             start = time.perf_counter()
             outputs.add(tuple(generate(min_new_tokens=tokens, max_new_tokens=tokens)[0].tolist()))

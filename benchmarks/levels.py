@@ -10,6 +10,7 @@ The last variable selects Open MPI's hierarchical component `han`. With the code
 with compress(), for a model that computes almost nothing. Each figure is the median of the turns. Bytes are those that the busiest
 site, or else host, sends in a call, including the headers of TCP, as a multiple of the fp32 buffer.
 """
+
 import argparse
 import ctypes
 import functools
@@ -28,9 +29,14 @@ import tutti_torch
 def open_mpi_all_reduce(tensor):
     """Returns a function that calls MPI_Allreduce. tutti has initialized MPI."""
     mpi = ctypes.CDLL("libmpi.so.40")
-    handles = [ctypes.byref(ctypes.c_char.in_dll(mpi, f"ompi_mpi_{name}")) for name in ("float", "op_sum", "comm_world")]
+    handles = [
+        ctypes.byref(ctypes.c_char.in_dll(mpi, f"ompi_mpi_{name}"))
+        for name in ("float", "op_sum", "comm_world")
+    ]
     result = torch.empty_like(tensor)  # in place, han of Open MPI 4.1 crashes
-    return lambda: mpi.MPI_Allreduce(ctypes.c_void_p(tensor.data_ptr()), ctypes.c_void_p(result.data_ptr()), tensor.numel(), *handles)
+    return lambda: mpi.MPI_Allreduce(
+        ctypes.c_void_p(tensor.data_ptr()), ctypes.c_void_p(result.data_ptr()), tensor.numel(), *handles
+    )
 
 
 def compressed_step(count, codec):
@@ -48,6 +54,7 @@ def compressed_step(count, codec):
 
 def measure(function):
     """Returns the seconds of a call, and the bytes that the busiest link has carried."""
+
     def sent():
         distributed.barrier()
         return [int(Path(counter).read_text()) for counter in os.environ["LINK_COUNTERS"].split()]
@@ -71,7 +78,9 @@ def main():
     has_han = int(os.environ.get("OMPI_MCA_coll_han_priority", 0)) > 0
     contenders = {
         "Open MPI with han" if has_han else "Open MPI": open_mpi_all_reduce(tensor),
-        "Gloo": functools.partial(distributed.all_reduce, tensor, group=distributed.new_group(backend="gloo")),
+        "Gloo": functools.partial(
+            distributed.all_reduce, tensor, group=distributed.new_group(backend="gloo")
+        ),
         "tutti": functools.partial(distributed.all_reduce, tensor),
         f"tutti, {options.codec}": compressed_step(tensor.numel(), options.codec),
     }
@@ -82,9 +91,18 @@ def main():
     if distributed.get_rank() == 0:
         print(tutti_torch.network())
     peers = list(contenders)[:2]
-    print_table(["allreduce", "ms", "buffers sent", *(f"times as fast as {peer}" for peer in peers)],
-                ([name, f"{seconds * 1e3:.0f}", f"{sent / options.bytes:.2f}", *(f"{other / seconds:.2f}" for other, _ in medians[:2])]
-                 for name, (seconds, sent) in zip(contenders, medians)))
+    print_table(
+        ["allreduce", "ms", "buffers sent", *(f"times as fast as {peer}" for peer in peers)],
+        (
+            [
+                name,
+                f"{seconds * 1e3:.0f}",
+                f"{sent / options.bytes:.2f}",
+                *(f"{other / seconds:.2f}" for other, _ in medians[:2]),
+            ]
+            for name, (seconds, sent) in zip(contenders, medians)
+        ),
+    )
     distributed.destroy_process_group()
 
 

@@ -16,6 +16,7 @@ LocalSGD). The table has the median and the range of these times, and the ratio 
               have completed an exchange to which it contributes
     step      the mean time of a step of three processes without failures
 """
+
 import argparse
 import collections
 import contextlib
@@ -51,11 +52,14 @@ CONTENDERS = ["torchft-tuned", "torchft", "tutti-folder", "tutti-etcd", "tutti-f
 MEASURES = ["kill", "newcomer", "step"]
 # Seconds after which a recovery is no longer waited for. A survivor can hang in Gloo until torchft's timeout, which is 60 s by default.
 MAX_RECOVERY = 8
-TORCHFT_ASSERTION = "assert fut._fut"  # in torchft/ddp.py; it fails when the wait for an allreduce has raised an error
+TORCHFT_ASSERTION = (
+    "assert fut._fut"  # in torchft/ddp.py; it fails when the wait for an allreduce has raised an error
+)
 
 
 class Exchange(NamedTuple):
     """What a process reports after each exchange that it has completed."""
+
     time: float  # of time.monotonic(), which all hosts share
     step: int
     ranks: int  # those that have contributed
@@ -80,8 +84,10 @@ def take_step(model, optimizer):
 
 # Each of these generators trains forever, and yields the step and the number of contributing ranks after each exchange.
 
+
 def train_torchft(limits, model, optimizer, method, host):
     """Each host is a replica group."""
+
     def state_dict():
         return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
 
@@ -89,16 +95,33 @@ def train_torchft(limits, model, optimizer, method, host):
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
 
-    rank, size = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
+    rank, size = (
+        (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
+    )
     store = distributed.TCPStore("127.0.0.1", 29520, is_master=rank == 0, wait_for_workers=False)
     group = torchft.ProcessGroupGloo(**{name: limit for name, limit in limits.items() if name == "timeout"})
-    manager = torchft.Manager(group, load_state_dict, state_dict, min_replica_size=RANKS - 1, rank=rank, world_size=size, store_addr=f"h{host}",
-                              store_port=store.port, lighthouse_addr=f"http://{SERVER}:29510", replica_id=str(host), hostname=f"h{host}",
-                              **limits)
+    manager = torchft.Manager(
+        group,
+        load_state_dict,
+        state_dict,
+        min_replica_size=RANKS - 1,
+        rank=rank,
+        world_size=size,
+        store_addr=f"h{host}",
+        store_port=store.port,
+        lighthouse_addr=f"http://{SERVER}:29510",
+        replica_id=str(host),
+        hostname=f"h{host}",
+        **limits,
+    )
     wrapped = in_site(model), optimizer
     if method == "bsp":
         wrapped = torchft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, optimizer)
-    with LocalSGD(manager, model, optimizer, PERIODS[method]) if method == "local" else contextlib.nullcontext():
+    with (
+        LocalSGD(manager, model, optimizer, PERIODS[method])
+        if method == "local"
+        else contextlib.nullcontext()
+    ):
         while True:
             before = manager.current_step()
             take_step(*wrapped)
@@ -141,14 +164,19 @@ class Worker(Fork):
             model, optimizer = create_model()
             pipe.send("ready")
             if ranks > 1:
-                distributed.init_process_group("gloo", f"file://{hosts.folder}/site{host}", rank=rank, world_size=ranks)
+                distributed.init_process_group(
+                    "gloo", f"file://{hosts.folder}/site{host}", rank=rank, world_size=ranks
+                )
             pipe.recv()
             for step, members in train(model, optimizer, method, host):
                 if rank == 0:
                     pipe.send((time.monotonic(), step, members, model[-1].bias[0].item()))
 
         super().__init__(hosts, host, body)
-        self._forks = [self, *(Fork(hosts, host, functools.partial(body, rank=rank)) for rank in range(1, ranks))]
+        self._forks = [
+            self,
+            *(Fork(hosts, host, functools.partial(body, rank=rank)) for rank in range(1, ranks)),
+        ]
         self._exchanges = []
 
     def start(self):
@@ -167,8 +195,14 @@ class Worker(Fork):
 
 def find_exchange(workers, after=0.0, min_step=0):
     """Returns the first exchange of exactly these workers that ends after a time and step, as the slowest has reported it, or None."""
-    found = [{each.step: each for each in worker.exchanges() if each.ranks == len(workers) and each.time > after and each.step >= min_step}
-             for worker in workers]
+    found = [
+        {
+            each.step: each
+            for each in worker.exchanges()
+            if each.ranks == len(workers) and each.time > after and each.step >= min_step
+        }
+        for worker in workers
+    ]
     steps = set.intersection(*map(set, found))
     if not steps:
         return None
@@ -178,18 +212,27 @@ def find_exchange(workers, after=0.0, min_step=0):
 
 
 def wait_for_exchange(workers, **conditions):
-    return wait_until(lambda: find_exchange(workers, **conditions), lambda: "\n".join(worker.log.read_text() for worker in workers))
+    return wait_until(
+        lambda: find_exchange(workers, **conditions),
+        lambda: "\n".join(worker.log.read_text() for worker in workers),
+    )
 
 
 def prepare(contender, hosts, options):
     """Starts the server that the contender needs, and returns its training function."""
     if contender.startswith("torchft"):
         # The defaults of the program torchft_lighthouse; the class has others.
-        lighthouse, manager = {"join_timeout_ms": 60000, "heartbeat_timeout_ms": 5000, "quorum_tick_ms": 100}, {}
+        lighthouse, manager = (
+            {"join_timeout_ms": 60000, "heartbeat_timeout_ms": 5000, "quorum_tick_ms": 100},
+            {},
+        )
         if contender == "torchft-tuned":
             # The join timeout stays: it ends with the heartbeat of a dead replica, and a short one keeps excluding healthy ones.
             lighthouse.update(heartbeat_timeout_ms=options.heartbeat_timeout, quorum_tick_ms=5)
-            manager = {"heartbeat_interval": timedelta(seconds=options.heartbeat_timeout / 5000), "timeout": timedelta(seconds=options.timeout / 1000)}
+            manager = {
+                "heartbeat_interval": timedelta(seconds=options.heartbeat_timeout / 5000),
+                "timeout": timedelta(seconds=options.timeout / 1000),
+            }
 
         def serve(pipe):
             _server = LighthouseServer(bind="[::]:29510", min_replicas=RANKS - 1, **lighthouse)
@@ -200,10 +243,22 @@ def prepare(contender, hosts, options):
         return functools.partial(train_torchft, manager)
     if contender == "tutti-etcd":
         url = f"http://{SERVER}:2379"
-        hosts.start(SERVER_HOST, "etcd", "--listen-client-urls", url, "--advertise-client-urls", url, "--heartbeat-interval", 10,
-                    "--election-timeout", 100).wait_for("serving insecure client")  # it starts after an election timeout
+        hosts.start(
+            SERVER_HOST,
+            "etcd",
+            "--listen-client-urls",
+            url,
+            "--advertise-client-urls",
+            url,
+            "--heartbeat-interval",
+            10,
+            "--election-timeout",
+            100,
+        ).wait_for("serving insecure client")  # it starts after an election timeout
         return functools.partial(train_elastic, f"etcd://{SERVER}:2379/run")
-    return functools.partial(train_elastic if contender == "tutti-folder" else train_fixed, str(hosts.folder / "store"))
+    return functools.partial(
+        train_elastic if contender == "tutti-folder" else train_fixed, str(hosts.folder / "store")
+    )
 
 
 def time_newcomer(workers):
@@ -221,8 +276,13 @@ def time_newcomer(workers):
 def time_step(workers, steps):
     first = wait_for_exchange(workers, min_step=wait_for_exchange(workers).step + 16)
     last = wait_for_exchange(workers, min_step=first.step + steps)
-    if any(each.ranks != RANKS for worker in workers for each in worker.exchanges() if each.step > first.step):
-        print("a healthy process was excluded from an exchange; the time limits are too short for this machine", file=sys.stderr)
+    if any(
+        each.ranks != RANKS for worker in workers for each in worker.exchanges() if each.step > first.step
+    ):
+        print(
+            "a healthy process was excluded from an exchange; the time limits are too short for this machine",
+            file=sys.stderr,
+        )
     return (last.time - first.time) / (last.step - first.step)
 
 
@@ -233,12 +293,17 @@ def time_kill(workers, victim):
     start = time.monotonic()
     victim.kill()
     try:
-        while not (exchange := find_exchange(survivors, after=start)) and time.monotonic() < start + MAX_RECOVERY:
+        while (
+            not (exchange := find_exchange(survivors, after=start))
+            and time.monotonic() < start + MAX_RECOVERY
+        ):
             time.sleep(0.01)
     except EndedEarly as error:
         if TORCHFT_ASSERTION not in str(error):
             raise
-        print(f"recovery failed: a surviving rank crashed at `{TORCHFT_ASSERTION}` in torchft", file=sys.stderr)
+        print(
+            f"recovery failed: a surviving rank crashed at `{TORCHFT_ASSERTION}` in torchft", file=sys.stderr
+        )
         return math.inf
     return exchange.time - start if exchange else math.inf
 
@@ -252,8 +317,11 @@ def measure(contender, method, turn, options):
             for worker in workers:
                 worker.start()
             return {"step": time_step(workers, options.steps)}
-        return {"newcomer": time_newcomer(workers), "step": time_step(workers, options.steps),
-                "kill": time_kill(workers, victim=workers[turn % RANKS])}
+        return {
+            "newcomer": time_newcomer(workers),
+            "step": time_step(workers, options.steps),
+            "kill": time_kill(workers, victim=workers[turn % RANKS]),
+        }
 
 
 def milliseconds(duration):
@@ -267,22 +335,39 @@ def cells(times, reference):
         return " | "
     median = statistics.median(times)
     ratio = median / statistics.median(reference)
-    return (f"{milliseconds(median)} ({milliseconds(min(times))} to {milliseconds(max(times))}) | "
-            + (f"{ratio:.2f}" if 0 < ratio < math.inf else ""))
+    return f"{milliseconds(median)} ({milliseconds(min(times))} to {milliseconds(max(times))}) | " + (
+        f"{ratio:.2f}" if 0 < ratio < math.inf else ""
+    )
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--contenders", nargs="+", choices=CONTENDERS, default=CONTENDERS, help="tutti-fixed has no membership")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--contenders",
+        nargs="+",
+        choices=CONTENDERS,
+        default=CONTENDERS,
+        help="tutti-fixed has no membership",
+    )
     parser.add_argument("--methods", nargs="+", choices=PERIODS, default=list(PERIODS))
     parser.add_argument("--ranks", type=int, default=1, help="of each site")
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--steps", type=int, default=64, help="timed steps in each turn")
-    parser.add_argument("--heartbeat-timeout", type=int, default=25, help="of torchft-tuned, in ms; it sends five heartbeats in this time")
+    parser.add_argument(
+        "--heartbeat-timeout",
+        type=int,
+        default=25,
+        help="of torchft-tuned, in ms; it sends five heartbeats in this time",
+    )
     parser.add_argument("--timeout", type=int, default=500, help="of the operations of torchft-tuned, in ms")
     options = parser.parse_args()
     if options.ranks > 1:
-        options.methods, options.contenders = ["local"], [each for each in options.contenders if each != "tutti-fixed"]
+        options.methods, options.contenders = (
+            ["local"],
+            [each for each in options.contenders if each != "tutti-fixed"],
+        )
     os.environ.update(GLOO_SOCKET_IFNAME="net0", TUTTI_TUNING_FILE="off")
     torch.set_num_threads(1)
     create_model()  # the first optimizer imports much, which each process would repeat
@@ -290,11 +375,20 @@ def main():
     contenders, times = sorted(options.contenders, key=CONTENDERS.index), collections.defaultdict(list)
     for turn, method, contender in itertools.product(range(options.turns), options.methods, contenders):
         results = measure(contender, method, turn, options)
-        print(f"turn {turn + 1}, {method}, {contender}:", ", ".join(f"{name} {milliseconds(each)} ms" for name, each in results.items()),
-              file=sys.stderr)
+        print(
+            f"turn {turn + 1}, {method}, {contender}:",
+            ", ".join(f"{name} {milliseconds(each)} ms" for name, each in results.items()),
+            file=sys.stderr,
+        )
         for name, duration in results.items():
             times[method, contender, name].append(duration)
-    print("| method | contender | " + "".join(f"{name} (ms) | ratio | " for name in MEASURES).strip() + "\n" + "|---" * 8 + "|")
+    print(
+        "| method | contender | "
+        + "".join(f"{name} (ms) | ratio | " for name in MEASURES).strip()
+        + "\n"
+        + "|---" * 8
+        + "|"
+    )
     for method, contender in itertools.product(options.methods, contenders):
         row = (cells(times[method, contender, name], times[method, contenders[0], name]) for name in MEASURES)
         print(f"| {method} | {contender} | {' | '.join(row)} |")

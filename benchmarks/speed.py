@@ -13,6 +13,7 @@ Under mpirun, tutti uses MPI, and a further column has its groups without MPI. W
 compressed gradients. The loss of LeNet depends on the last bits of sums:
 after so few steps, it may differ by a fifth between results that are equally right.
 """
+
 import argparse
 import functools
 import statistics
@@ -79,10 +80,17 @@ def steps(ways, turns, losses):
     """
     images, labels = read_samples()[0]
     # Codecs pay where communication takes most of the time, as with this model on a network of 1 Gbit/s.
-    wide = {"hidden layers of 2048 and 2048": ((2048, 64), (2048, 2048), (10, 2048))} if any(way != "ddp" for way, _ in ways.values()) else {}
+    wide = (
+        {"hidden layers of 2048 and 2048": ((2048, 64), (2048, 2048), (10, 2048))}
+        if any(way != "ddp" for way, _ in ways.values())
+        else {}
+    )
     for name, shapes in (MODELS | wide).items():
         samples = (nn.functional.interpolate(images, 28) if name == "LeNet" else images, labels)
-        trainings = [Training(way, shapes, samples, 64 * distributed.get_world_size(), process_group=group) for way, group in ways.values()]
+        trainings = [
+            Training(way, shapes, samples, 64 * distributed.get_world_size(), process_group=group)
+            for way, group in ways.values()
+        ]
         times = measure([training.step for training in trainings], turns, STEPS // turns)
         losses.append([name, *(f"{training.loss():.4f}" for training in trainings)])
         yield [name, *cells(times, 1e3, 1)]
@@ -98,17 +106,29 @@ def main():
     gloo, tutti = distributed.group.WORLD, distributed.new_group(backend="tutti")
     groups = {"Gloo": gloo, "tutti": tutti}
     if tutti_torch.engine.Launcher().offers_mpi:
-        distributed.Backend.register_backend("tcp_only", functools.partial(tutti_torch._create_backend, name="tcp_only", is_elastic=True), devices="cpu")
+        distributed.Backend.register_backend(
+            "tcp_only",
+            functools.partial(tutti_torch._create_backend, name="tcp_only", is_elastic=True),
+            devices="cpu",
+        )
         groups["tutti without MPI"] = distributed.new_group(backend="tcp_only")
     if distributed.get_rank() == 0:
         print(tutti_torch.network(tutti))
-    head = ["all_reduce", *(f"{name} (µs)" for name in groups), *(f"{name}: times as fast" for name in list(groups)[1:])]
+    head = [
+        "all_reduce",
+        *(f"{name} (µs)" for name in groups),
+        *(f"{name}: times as fast" for name in list(groups)[1:]),
+    ]
     print_table(head, calls(groups.values(), options.turns))
     ways = {name: ("ddp", group) for name, group in groups.items()}
     if options.codec:
         ways[f"tutti, {options.codec}"] = (f"ddp:{options.codec}", tutti)
     losses = []
-    head = ["model", *(f"{way} (ms a step)" for way in ways), *(f"{way}: times as fast" for way in list(ways)[1:])]
+    head = [
+        "model",
+        *(f"{way} (ms a step)" for way in ways),
+        *(f"{way}: times as fast" for way in list(ways)[1:]),
+    ]
     print_table(head, steps(ways, options.turns, losses))
     print_table([f"loss after {STEPS} steps", *ways], losses)
     distributed.destroy_process_group()

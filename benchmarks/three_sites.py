@@ -18,6 +18,7 @@ The clock starts with the processes. The columns are medians over the seeds, and
     pause      the longest time from one step to the next, from the kill until the site has been back for as long as it was away
     gradient   the mean time of forward and backward. Except with DDP, whose allreduce it includes, it exceeds the pace only on a busy machine
 """
+
 import dataclasses
 import json
 import math
@@ -61,13 +62,24 @@ def site_sizes(text):
 
 
 def read_options():
-    parser = Parser(__doc__, usage="python three_sites.py --text FILE [OPTIONS] [SETTING...]", epilog="default settings:\n  " + "\n  ".join(SETTINGS))
+    parser = Parser(
+        __doc__,
+        usage="python three_sites.py --text FILE [OPTIONS] [SETTING...]",
+        epilog="default settings:\n  " + "\n  ".join(SETTINGS),
+    )
 
     def add(name, kind, default, text):
         parser.add_argument(name, type=kind, default=default, help=f"{text} [{default}]")
 
-    parser.add_argument("--text", type=Path, required=True, help="a file, which may be gzipped; its last tenth is held out")
-    add("--model", str, CHARACTERS, "the name of a pretrained model of Hugging Face, or a new transformer of 0.8 million parameters")
+    parser.add_argument(
+        "--text", type=Path, required=True, help="a file, which may be gzipped; its last tenth is held out"
+    )
+    add(
+        "--model",
+        str,
+        CHARACTERS,
+        "the name of a pretrained model of Hugging Face, or a new transformer of 0.8 million parameters",
+    )
     add("--ranks", site_sizes, "4/3/1", "of the sites")
     add("--mbit", positive, 50, "the Mbit/s that each site can send")
     add("--pace", positive, 200, "the milliseconds of a step at the fast sites")
@@ -77,13 +89,26 @@ def read_options():
     add("--downtime", positive_number, 15, "the seconds until it is restarted")
     add("--target", positive_number, 2.1, "the held-out loss at which a run ends")
     add("--limit", positive_number, 600, "the seconds after which it ends anyway")
-    add("--interval", positive_number, 3, "the least seconds between two snapshots, which are also the checkpoints")
+    add(
+        "--interval",
+        positive_number,
+        3,
+        "the least seconds between two snapshots, which are also the checkpoints",
+    )
     add("--held-out", positive, 256, "about this many sequences are evaluated")
     add("--seeds", list_of(positive), "1 2 3", "the first one chooses the settings")
-    add("--results", Path, "three-sites.jsonl", "has a line for each run; these runs are not repeated. The plot is written beside it")
+    add(
+        "--results",
+        Path,
+        "three-sites.jsonl",
+        "has a line for each run; these runs are not repeated. The plot is written beside it",
+    )
     options, settings = parser.parse()
     options.settings = list(dict.fromkeys(settings or SETTINGS))
-    if any([parse_setting(setting)[1].get("balanced") for setting in options.settings]) and options.batch % SLOWDOWN != 0:
+    if (
+        any([parse_setting(setting)[1].get("balanced") for setting in options.settings])
+        and options.batch % SLOWDOWN != 0
+    ):
         parser.error(f"--batch {options.batch}: `balanced` needs a multiple of {SLOWDOWN}")
     return options
 
@@ -98,13 +123,19 @@ def read_results(path, scenario):
         raise Failure(f"'{path}' is not a results file of this program") from None
     for name, value in dataclasses.asdict(scenario).items():
         if saved.get(name) != value:
-            raise Failure(f"'{path}' was measured with --{name.replace('_', '-')} {saved.get(name)}, not {value}; choose other --results")
+            raise Failure(
+                f"'{path}' was measured with --{name.replace('_', '-')} {saved.get(name)}, not {value}; choose other --results"
+            )
     return results
 
 
 def load_task(options, scenario):
     is_new = scenario.model == CHARACTERS
-    task = Text(Namespace(data=f"text:{options.text}", width=128, layers=4)) if is_new else Tokens(options.text, scenario.model)
+    task = (
+        Text(Namespace(data=f"text:{options.text}", width=128, layers=4))
+        if is_new
+        else Tokens(options.text, scenario.model)
+    )
     # The first step imports much, which each rank would repeat.
     model = task.create()
     model(task.batch(1, None)[0]).sum().backward()
@@ -114,8 +145,11 @@ def load_task(options, scenario):
 
 def measure_missing(options, scenario, task, runs):
     """Measures each pair of setting and seed that the file lacks. Returns the results of all pairs."""
+
     def saved():
-        return {(result["setting"], result["seed"]): result for result in read_results(options.results, scenario)}
+        return {
+            (result["setting"], result["seed"]): result for result in read_results(options.results, scenario)
+        }
 
     missing = [run for run in runs if run not in saved()]
     if missing and not (is_available() and shutil.which("etcd")):
@@ -136,7 +170,10 @@ def stop(*_):
 
 def main():
     options = read_options()
-    scenario = Scenario(**{field.name: getattr(options, field.name) for field in dataclasses.fields(Scenario)} | {"text": options.text.name})
+    scenario = Scenario(
+        **{field.name: getattr(options, field.name) for field in dataclasses.fields(Scenario)}
+        | {"text": options.text.name}
+    )
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, stop)
     torch.set_num_threads(1)
@@ -145,7 +182,9 @@ def main():
     tried = measure_missing(options, scenario, task, [(setting, first_seed) for setting in options.settings])
     report.print_table([[result] for result in tried], scenario)
     best = report.best_settings(tried, scenario.target)
-    results = measure_missing(options, scenario, task, [(setting, seed) for seed in options.seeds for setting in best])
+    results = measure_missing(
+        options, scenario, task, [(setting, seed) for seed in options.seeds for setting in best]
+    )
     groups = group_by(results, report.contender_of).values()
     if len(options.seeds) > 1:
         report.print_table(groups, scenario)

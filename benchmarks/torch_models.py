@@ -1,4 +1,5 @@
 """Models of tutti in PyTorch, with their weights and samples, for comparisons of the two."""
+
 import csv
 import gzip
 import json
@@ -16,8 +17,14 @@ def read_weights(path):
         header = json.loads(file.read(struct.unpack("<Q", file.read(8))[0]))
         values = torch.frombuffer(bytearray(file.read()), dtype=torch.float32)
     header.pop("__metadata__")
-    return {name: values[tensor["data_offsets"][0] // 4:tensor["data_offsets"][1] // 4].view(tensor["shape"]).clone()
-            for name, tensor in sorted(header.items(), key=lambda item: (int(item[0].split(".")[0]), item[0].endswith("bias")))}
+    return {
+        name: values[tensor["data_offsets"][0] // 4 : tensor["data_offsets"][1] // 4]
+        .view(tensor["shape"])
+        .clone()
+        for name, tensor in sorted(
+            header.items(), key=lambda item: (int(item[0].split(".")[0]), item[0].endswith("bias"))
+        )
+    }
 
 
 def read_samples(data="digits"):
@@ -50,7 +57,11 @@ def make_model(shapes):
     layers = [nn.Flatten()] if len(shapes[0]) == 2 else []
     for index, shape in enumerate(shapes):
         if len(shape) == 4:
-            layers += [nn.Conv2d(shape[1], shape[0], shape[2], padding=2 if index == 0 else 0), nn.ReLU(), nn.MaxPool2d(2)]
+            layers += [
+                nn.Conv2d(shape[1], shape[0], shape[2], padding=2 if index == 0 else 0),
+                nn.ReLU(),
+                nn.MaxPool2d(2),
+            ]
             if index == 1:
                 layers.append(nn.Flatten())
         else:
@@ -73,5 +84,7 @@ def average_of_ones(group=None):
     With Gloo, PyTorch 2.7 adds gradients where it should average them.
     """
     average = torch.empty(1)
-    distributed.reduce_scatter_tensor(average, torch.ones(distributed.get_world_size(group)), op=distributed.ReduceOp.AVG, group=group)
+    distributed.reduce_scatter_tensor(
+        average, torch.ones(distributed.get_world_size(group)), op=distributed.ReduceOp.AVG, group=group
+    )
     return average.item()

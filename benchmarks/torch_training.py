@@ -9,6 +9,7 @@ BACKEND is tutti or gloo. WAY is one of these:
                sends a value about every 100 steps, which is too seldom for so few steps
   dtensor      products of matrices that are divided over the ranks must be right, and other divisions must change nothing
 """
+
 import sys
 
 import torch
@@ -32,7 +33,11 @@ class Training:
     def __init__(self, way, shapes=((64, 64), (10, 64)), samples=None, batch=0, **options):
         torch.manual_seed(1)
         self.images, self.labels = samples or read_samples()[0]
-        self.part = slice(None) if way == "alone" else slice(distributed.get_rank(), None, distributed.get_world_size())
+        self.part = (
+            slice(None)
+            if way == "alone"
+            else slice(distributed.get_rank(), None, distributed.get_world_size())
+        )
         self.batch = batch or 32 * distributed.get_world_size()
         self.model, self.compression, self.steps, self.divisor = make_model(shapes), None, 0, 1
         name, _, codec = way.partition(":")
@@ -47,7 +52,9 @@ class Training:
 
     def step(self):
         """Takes a step with the part of this rank in the next batch."""
-        batch = torch.randint(len(self.labels), (self.batch,), generator=torch.Generator().manual_seed(self.steps))[self.part]
+        batch = torch.randint(
+            len(self.labels), (self.batch,), generator=torch.Generator().manual_seed(self.steps)
+        )[self.part]
         self.steps += 1
         self.optimizer.zero_grad()
         loss = nn.functional.cross_entropy(self.model(self.images[batch]), self.labels[batch])
@@ -56,7 +63,9 @@ class Training:
 
     def parameters(self):
         """Returns all parameters as one tensor."""
-        whole = [value.full_tensor() if isinstance(value, DTensor) else value for value in self.model.parameters()]
+        whole = [
+            value.full_tensor() if isinstance(value, DTensor) else value for value in self.model.parameters()
+        ]
         return nn.utils.parameters_to_vector(whole).detach()
 
     def loss(self):
@@ -96,7 +105,9 @@ def check_tensors():
     a, b = torch.randn(12, 24), torch.randn(24, 18)
     product = distribute_tensor(a, mesh, [Shard(1)]) @ distribute_tensor(b, mesh, [Shard(0)])
     difference = (product.full_tensor() - a @ b).abs().max().item()
-    exact = torch.equal(distribute_tensor(a, mesh, [Shard(0)]).redistribute(mesh, [Shard(1)]).full_tensor(), a)
+    exact = torch.equal(
+        distribute_tensor(a, mesh, [Shard(0)]).redistribute(mesh, [Shard(1)]).full_tensor(), a
+    )
     return difference, exact
 
 
@@ -104,13 +115,21 @@ def judge(way):
     """Returns whether the result is good enough, and a text about it."""
     if way == "dtensor":
         difference, exact = check_tensors()
-        return difference < 1e-4 and exact, f"products differ by {difference:.1e}, redistributions are {'exact' if exact else 'WRONG'}"
+        return (
+            difference < 1e-4 and exact,
+            f"products differ by {difference:.1e}, redistributions are {'exact' if exact else 'WRONG'}",
+        )
     if ":" in way:
         coded, exact, equal = compressed_losses(way)
-        return equal and coded < 1.02 * exact, (f"loss after 200 steps {coded:.4f}, without codec {exact:.4f} ({coded / exact - 1:+.1%}), "
-                                                f"{'equal' if equal else 'DIFFERENT'} parameters on all ranks")
+        return equal and coded < 1.02 * exact, (
+            f"loss after 200 steps {coded:.4f}, without codec {exact:.4f} ({coded / exact - 1:+.1%}), "
+            f"{'equal' if equal else 'DIFFERENT'} parameters on all ranks"
+        )
     difference = difference_from_one_process(way)
-    return difference < 1e-5, f"after 20 steps, parameters differ by {difference:.1e} from those of one process"
+    return (
+        difference < 1e-5,
+        f"after 20 steps, parameters differ by {difference:.1e} from those of one process",
+    )
 
 
 def main():
@@ -121,7 +140,10 @@ def main():
     distributed.init_process_group(backend)
     good, text = judge(way)
     if distributed.get_rank() == 0:
-        print(f"{'ok' if good else 'FAILED'}: {way} with {backend} on {distributed.get_world_size()} ranks: {text}", flush=True)
+        print(
+            f"{'ok' if good else 'FAILED'}: {way} with {backend} on {distributed.get_world_size()} ranks: {text}",
+            flush=True,
+        )
     distributed.destroy_process_group()
     sys.exit(0 if good else 1)
 

@@ -3,6 +3,7 @@
 The kernels are built if the installed PyTorch uses CUDA. The user's driver is known to run only that major version, so nvcc must have it too.
 If the one in PATH has not, NVIDIA's is installed from PyPI for the build; that exists from CUDA 13 on.
 """
+
 import os
 import re
 import shutil
@@ -11,7 +12,11 @@ import sys
 from pathlib import Path
 
 from scikit_build_core import build
-from scikit_build_core.build import build_sdist, get_requires_for_build_sdist, prepare_metadata_for_build_wheel  # noqa: F401
+from scikit_build_core.build import (  # noqa: F401
+    build_sdist,
+    get_requires_for_build_sdist,
+    prepare_metadata_for_build_wheel,
+)
 
 _NVCC_PACKAGES = ("nvidia-cuda-nvcc", "nvidia-nvvm", "nvidia-cuda-crt", "nvidia-cuda-runtime")
 
@@ -26,7 +31,11 @@ def _output_of(*command):
 def _cuda_of_pytorch():
     """Returns the major and the minor version, or None. It looks where cmake/FindLibtorch.cmake does, which explains why."""
     code = "import importlib.util as u; print(open(u.find_spec('torch').submodule_search_locations[0] + '/version.py').read())"
-    for python in ([sys.executable], [sys.executable, "-E"], [f"{os.environ.get('VIRTUAL_ENV')}/bin/python", "-E"]):
+    for python in (
+        [sys.executable],
+        [sys.executable, "-E"],
+        [f"{os.environ.get('VIRTUAL_ENV')}/bin/python", "-E"],
+    ):
         if text := _output_of(*python, "-c", code):
             found = re.search(r"^cuda\b.*'(\d+)\.(\d+)", text, re.MULTILINE)
             return found and (int(found[1]), int(found[2]))
@@ -35,12 +44,25 @@ def _cuda_of_pytorch():
 
 def _find_nvcc(major):
     from_pypi = (Path(folder, f"nvidia/cu{major}/bin/nvcc") for folder in sys.path)
-    candidates = [shutil.which("nvcc"), Path(os.environ.get("CUDA_HOME", "/usr/local/cuda"), "bin/nvcc"), *from_pypi]
-    return next((Path(each).resolve() for each in candidates if each and f"release {major}." in _output_of(each, "--version")), None)
+    candidates = [
+        shutil.which("nvcc"),
+        Path(os.environ.get("CUDA_HOME", "/usr/local/cuda"), "bin/nvcc"),
+        *from_pypi,
+    ]
+    return next(
+        (
+            Path(each).resolve()
+            for each in candidates
+            if each and f"release {major}." in _output_of(each, "--version")
+        ),
+        None,
+    )
 
 
 def _is_chosen(settings):
-    given = " ".join([*(settings or {}), *(os.environ.get(name, "") for name in ("CMAKE_ARGS", "SKBUILD_CMAKE_DEFINE"))])
+    given = " ".join(
+        [*(settings or {}), *(os.environ.get(name, "") for name in ("CMAKE_ARGS", "SKBUILD_CMAKE_DEFINE"))]
+    )
     return bool(re.search(r"(TUTTI_CUDA|CUDAToolkit_ROOT)\b", given))
 
 
@@ -48,12 +70,18 @@ def get_requires_for_build_wheel(config_settings=None):
     requirements, cuda = build.get_requires_for_build_wheel(config_settings), _cuda_of_pytorch()
     if not cuda or cuda[0] < 13 or _is_chosen(config_settings) or _find_nvcc(cuda[0]):
         return requirements
-    return [*requirements, *(f"{name}=={cuda[0]}.{cuda[1]}.*" for name in _NVCC_PACKAGES), f"nvidia-cuda-cccl=={cuda[0]}.*"]
+    return [
+        *requirements,
+        *(f"{name}=={cuda[0]}.{cuda[1]}.*" for name in _NVCC_PACKAGES),
+        f"nvidia-cuda-cccl=={cuda[0]}.*",
+    ]
 
 
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
     cuda, definitions = _cuda_of_pytorch(), {}
-    if _output_of("nvidia-smi", "--list-gpus").startswith("GPU"):  # otherwise this is a login node or an image, and any GPU may follow
+    if _output_of("nvidia-smi", "--list-gpus").startswith(
+        "GPU"
+    ):  # otherwise this is a login node or an image, and any GPU may follow
         definitions["TUTTI_CUDA_ARCHITECTURES"] = "native"
     if not _is_chosen(config_settings):
         nvcc = cuda and _find_nvcc(cuda[0])

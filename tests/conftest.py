@@ -34,7 +34,9 @@ def pytest_configure():
     os.environ.update(ENVIRONMENT)
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         del os.environ[name]
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # tests send it, but a job in the background of a shell ignores it
+    signal.signal(
+        signal.SIGINT, signal.default_int_handler
+    )  # tests send it, but a job in the background of a shell ignores it
     # pytest-timeout handles this signal, but forked ranks rely on it to end them.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL))
 
@@ -42,7 +44,9 @@ def pytest_configure():
 def pytest_ignore_collect(collection_path):
     """The tests of PyTorch need the module of the build, and the Python that it was built for."""
     if collection_path == ROOT / "tests/torch":
-        torch = importlib.util.find_spec("torch")  # without PyTorch, this finds the folder tests/torch, which has no origin
+        torch = importlib.util.find_spec(
+            "torch"
+        )  # without PyTorch, this finds the folder tests/torch, which has no origin
         return not (CONFIG.torch_python and torch and torch.origin) or None
     return None
 
@@ -100,8 +104,13 @@ def slurm(monkeypatch):
                 trap stop_slurm EXIT; start_slurm "$2" "$(hostname -s)" >&2 </dev/null && echo started && read -r"""
     with tempfile.TemporaryDirectory() as files:
         os.chmod(files, 0o755)  # for the user munge
-        with subprocess.Popen(["bash", "-c", script, "bash", ROOT / "tests/support/slurm.sh", files], cwd="/", stdin=subprocess.PIPE,
-                              stdout=subprocess.PIPE, text=True) as services:
+        with subprocess.Popen(
+            ["bash", "-c", script, "bash", ROOT / "tests/support/slurm.sh", files],
+            cwd="/",
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as services:
             assert services.stdout.readline() == "started\n"
             monkeypatch.setenv("SLURM_CONF", f"{files}/slurm.conf")
             yield

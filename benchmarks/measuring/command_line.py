@@ -45,7 +45,12 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, description, **more):
         self.takes_value = {}
-        super().__init__(description=description, allow_abbrev=False, formatter_class=argparse.RawDescriptionHelpFormatter, **more)
+        super().__init__(
+            description=description,
+            allow_abbrev=False,
+            formatter_class=argparse.RawDescriptionHelpFormatter,
+            **more,
+        )
 
     def add_argument(self, *names, **more):
         action = super().add_argument(*names, **more)

@@ -5,7 +5,10 @@ from pathlib import Path
 
 from .command_line import Failure
 
-PLACES = {"fortunes": ("/usr/share/games", "scripts/setup"), "fashion-mnist": ("/usr/share/datasets", "scripts/setup --data")}
+PLACES = {
+    "fortunes": ("/usr/share/games", "scripts/setup"),
+    "fashion-mnist": ("/usr/share/datasets", "scripts/setup --data"),
+}
 
 
 def installed(name):
@@ -13,5 +16,7 @@ def installed(name):
     default_parent, remedy = PLACES[name]
     folder = Path(os.environ.get("TUTTI_DATA_DIR") or default_parent, name)
     if not folder.is_dir():
-        raise Failure(f"there is no folder '{folder}'; run {remedy}, or set TUTTI_DATA_DIR to the folder that has {name}")
+        raise Failure(
+            f"there is no folder '{folder}'; run {remedy}, or set TUTTI_DATA_DIR to the folder that has {name}"
+        )
     return folder

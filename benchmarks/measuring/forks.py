@@ -28,7 +28,10 @@ class Fork:
 
     def __init__(self, hosts, host, body):
         def run():
-            os.dup2(os.open(hosts.folder / f"fork-{os.getpid()}.log", os.O_WRONLY | os.O_CREAT), sys.stderr.fileno())
+            os.dup2(
+                os.open(hosts.folder / f"fork-{os.getpid()}.log", os.O_WRONLY | os.O_CREAT),
+                sys.stderr.fileno(),
+            )
             libc = ctypes.CDLL(None, use_errno=True)
             for kind in ("net", "uts", "mnt"):
                 with open(f"/proc/{resident.pid}/ns/{kind}") as namespace:

@@ -9,7 +9,9 @@ sys.path += [str(ROOT / "tests/hosts"), str(ROOT / "tests/support")]
 from network import MASTER, Hosts, is_available, parse_shape, wait_until  # noqa: E402
 
 __all__ = ["MASTER", "SHAPE_HELP", "Hosts", "is_available", "shape", "wait_until"]
-SHAPE_HELP = "4 is four hosts with a rank each, 6+6 two hosts with six ranks each, and 1+1/2+3 two sites of two hosts"
+SHAPE_HELP = (
+    "4 is four hosts with a rank each, 6+6 two hosts with six ranks each, and 1+1/2+3 two sites of two hosts"
+)
 
 
 def shape(text):

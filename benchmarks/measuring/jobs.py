@@ -46,7 +46,9 @@ class Result(NamedTuple):
     interrupted: bool
 
     def failure(self, problem):
-        return Failure(f"this command {problem}:\n  {shlex.join(self.command)}\n---- what it printed:\n{self.output.rstrip()}")
+        return Failure(
+            f"this command {problem}:\n  {shlex.join(self.command)}\n---- what it printed:\n{self.output.rstrip()}"
+        )
 
     def require_success(self):
         if self.status != 0:
@@ -78,7 +80,9 @@ class Runner:
         self.prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
         self.inherited = children()  # such as the `tee` of `script > >(tee log)`
         # A signal that the caller ignores, as nohup does, stays ignored.
-        self.signals = {number for number in (*STOP_SIGNALS, signal.SIGTSTP) if signal.getsignal(number) != signal.SIG_IGN}
+        self.signals = {
+            number for number in (*STOP_SIGNALS, signal.SIGTSTP) if signal.getsignal(number) != signal.SIG_IGN
+        }
         self.signals.add(signal.SIGCHLD)
         self.original_mask = signal.pthread_sigmask(signal.SIG_BLOCK, self.signals)
 
@@ -101,7 +105,9 @@ class Runner:
     def run_to_end(self, command, *, env=None, saves_checkpoint=False):
         """Runs a command without input, and returns its Result. A signal that has arrived before does not stop it."""
         command = [str(word) for word in command]
-        first_stage = (signal.SIGUSR1, CHECKPOINT_SECONDS) if saves_checkpoint else (signal.SIGTERM, EXIT_SECONDS)
+        first_stage = (
+            (signal.SIGUSR1, CHECKPOINT_SECONDS) if saves_checkpoint else (signal.SIGTERM, EXIT_SECONDS)
+        )
 
         def prepare_child():
             self.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(first_stage[0]))
@@ -110,16 +116,27 @@ class Runner:
         with tempfile.TemporaryFile("w+", errors="replace") as output:
             begin = time.monotonic()
             try:
-                job = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                                       start_new_session=True, preexec_fn=prepare_child)
+                job = subprocess.Popen(
+                    command,
+                    env=env,
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    start_new_session=True,
+                    preexec_fn=prepare_child,
+                )
             except OSError as error:
                 raise Failure(f"cannot start '{command[0]}': {error.strerror}") from None
             try:
-                self.wait_for(job, [first_stage, (signal.SIGTERM, EXIT_SECONDS), (signal.SIGKILL, EXIT_SECONDS)])
+                self.wait_for(
+                    job, [first_stage, (signal.SIGTERM, EXIT_SECONDS), (signal.SIGKILL, EXIT_SECONDS)]
+                )
                 seconds = time.monotonic() - begin
             finally:
                 self.end_children()
-            while self.receive_signal(0):  # a signal that was sent to all processes may have ended the job first
+            while self.receive_signal(
+                0
+            ):  # a signal that was sent to all processes may have ended the job first
                 pass
             output.seek(0)
             status = job.returncode if job.returncode >= 0 else 128 - job.returncode
@@ -132,7 +149,9 @@ class Runner:
             if stages and (self.signals_received > handled or time.monotonic() > deadline):
                 number, seconds = stages.pop(0)
                 if number == signal.SIGUSR1:
-                    self.progress.print("All ranks are asked to save their state and stop. A second Ctrl-C or SIGTERM ends them at once.")
+                    self.progress.print(
+                        "All ranks are asked to save their state and stop. A second Ctrl-C or SIGTERM ends them at once."
+                    )
                 job.send_signal(number)
                 handled, deadline = self.signals_received, time.monotonic() + seconds
             self.progress.refresh()
@@ -147,7 +166,10 @@ class Runner:
             self.pause(job)
         elif received.si_signo in STOP_SIGNALS:
             # `timeout` sends the same signal twice in a row: to this process, and to its group.
-            is_repeated = received.si_signo in (signal.SIGINT, signal.SIGTERM) and time.monotonic() - self.last_signal_time > 0.2
+            is_repeated = (
+                received.si_signo in (signal.SIGINT, signal.SIGTERM)
+                and time.monotonic() - self.last_signal_time > 0.2
+            )
             if not self.signals_received or is_repeated:
                 self.signals_received += 1
             self.last_signal_time = time.monotonic()

@@ -61,18 +61,24 @@ class Progress:
         default = fmean(expected.values())
         key, _, begin = self.running
         rest_of_running = max(0.0, expected.get(key, default) - (self.clock() - begin))
-        return rest_of_running + sum(count * expected.get(key, default) for key, count in self.waiting.items())
+        return rest_of_running + sum(
+            count * expected.get(key, default) for key, count in self.waiting.items()
+        )
 
     def refresh(self):
         if not self.running:
             return
         done = sum(map(len, self.seconds.values()))
         to_go = self.seconds_to_go()
-        text = f"{done}/{self.total}" + (f", {duration(to_go)} to go" if to_go else "") + f"; now {self.running[1]}"
+        text = (
+            f"{done}/{self.total}"
+            + (f", {duration(to_go)} to go" if to_go else "")
+            + f"; now {self.running[1]}"
+        )
         if self.is_terminal and not self.is_in_background():
             filled = BAR_WIDTH * done // self.total
             line = f"[{'#' * filled:.<{BAR_WIDTH}}] {text}"
-            self.write(f"\r{line[:self.columns() - 1]}\x1b[K")  # a line that wraps could not be overwritten
+            self.write(f"\r{line[: self.columns() - 1]}\x1b[K")  # a line that wraps could not be overwritten
             self.has_bar = True
         elif self.clock() - self.last_line_time >= LOG_INTERVAL_SECONDS:
             self.write(f"progress: {text}\n")

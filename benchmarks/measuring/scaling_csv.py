@@ -38,7 +38,7 @@ def read_lines(path):
     except OSError as error:
         raise Failure(f"cannot read '{path}': {error.strerror}") from None
     header = next((number for number, line in enumerate(lines) if not line.startswith("#")), len(lines))
-    return lines[:header + 1], lines[header + 1:]
+    return lines[: header + 1], lines[header + 1 :]
 
 
 def read(path):
@@ -83,9 +83,15 @@ def bench_cells(repeats):
 
 def speedup_cells(repeats, baseline, rank_ratio):
     """Compares each repeat with the same repeat of `baseline`, which has the fewest ranks."""
-    speedups = [float(row["samples_per_s"]) / float(baseline[repeat]["samples_per_s"]) for repeat, row in repeats.items()
-                if repeat in baseline and row["samples_per_s"] and float(baseline[repeat]["samples_per_s"] or 0) > 0]
-    return {"speedup": format_range(speedups, 2), "efficiency %": format_range([100 * speedup / rank_ratio for speedup in speedups], 0)}
+    speedups = [
+        float(row["samples_per_s"]) / float(baseline[repeat]["samples_per_s"])
+        for repeat, row in repeats.items()
+        if repeat in baseline and row["samples_per_s"] and float(baseline[repeat]["samples_per_s"] or 0) > 0
+    ]
+    return {
+        "speedup": format_range(speedups, 2),
+        "efficiency %": format_range([100 * speedup / rank_ratio for speedup in speedups], 0),
+    }
 
 
 def train_cells(repeats, speedup):
@@ -101,7 +107,11 @@ def train_cells(repeats, speedup):
 
 def command_cells(repeats, speedup):
     rates = numbers(repeats, "samples_per_s")
-    return {"time ms": format_range(numbers(repeats, "step_ms"), 3), "work/s": f"{median(rates):.6g}" if rates else "-", **speedup}
+    return {
+        "time ms": format_range(numbers(repeats, "step_ms"), 3),
+        "work/s": f"{median(rates):.6g}" if rates else "-",
+        **speedup,
+    }
 
 
 def title(point):
@@ -113,8 +123,10 @@ def title(point):
 
 def table(points, rows):
     """Returns the table of these points, which have one kind and size."""
-    by_ranks = {ranks: {point.repeat: rows[point] for point in group}
-                for ranks, group in sorted(group_by(points, lambda point: point.ranks).items())}
+    by_ranks = {
+        ranks: {point.repeat: rows[point] for point in group}
+        for ranks, group in sorted(group_by(points, lambda point: point.ranks).items())
+    }
     fewest = min(by_ranks)
     lines = []
     for ranks, repeats in by_ranks.items():
@@ -122,7 +134,11 @@ def table(points, rows):
             cells = bench_cells(repeats)
         else:
             speedup = speedup_cells(repeats, by_ranks[fewest], ranks / fewest)
-            cells = train_cells(repeats, speedup) if points[0].program == "train" else command_cells(repeats, speedup)
+            cells = (
+                train_cells(repeats, speedup)
+                if points[0].program == "train"
+                else command_cells(repeats, speedup)
+            )
         lines.append([str(ranks), str(len(repeats)), *cells.values()])
     lines.insert(0, ["ranks", "rows", *cells])
     widths = [max(map(len, column)) + 2 for column in zip(*lines)]

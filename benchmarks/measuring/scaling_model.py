@@ -27,21 +27,28 @@ def obstacles(program, options):
     if program == "bench":
         names = given.keys() - NEUTRAL_BENCH_OPTIONS
     else:
-        names = given.keys() & UNPREDICTED_TRAIN_OPTIONS | ({"--codec auto"} if given.get("--codec", "").startswith("auto") else set())
+        names = given.keys() & UNPREDICTED_TRAIN_OPTIONS | (
+            {"--codec auto"} if given.get("--codec", "").startswith("auto") else set()
+        )
     return [f"the prediction does not cover {name}" for name in sorted(names)]
 
 
 def largest_node(hosts):
     """Returns the most ranks that a host has in a text such as "h1=0-2+5;h2=3-4". None for a name given by --hosts."""
-    sizes = [sum(int(last or first) - int(first) + 1 for first, last in re.findall(r"(\d+)(?:-(\d+))?", ranks))
-             for ranks in re.findall(r"=([\d+-]+)", hosts)]
+    sizes = [
+        sum(int(last or first) - int(first) + 1 for first, last in re.findall(r"(\d+)(?:-(\d+))?", ranks))
+        for ranks in re.findall(r"=([\d+-]+)", hosts)
+    ]
     return max(sizes, default=None)
 
 
 def fit_computation(rows):
     """Returns a function from the samples of a rank to its milliseconds without communication: a line through the measured rows."""
     # The mean step has fewer samples than `batch` if epochs end with a short batch.
-    samples = [round(float(row["samples_per_s"]) * float(row["step_ms"]) / 1000, 1) / point.ranks for point, row in rows]
+    samples = [
+        round(float(row["samples_per_s"]) * float(row["step_ms"]) / 1000, 1) / point.ranks
+        for point, row in rows
+    ]
     times = [float(row["step_ms"]) * (1 - float(row["communication_percent"]) / 100) for _, row in rows]
     slope, constant = linear_regression(samples, times) if len(set(samples)) > 1 else (0, -1)
     if slope < 0:
@@ -71,35 +78,66 @@ class Model:
         self.network = json_in(experiment.launch(ranks, [*self.explain, "--predict", 1, "--bytes", 4]))
 
     def comment(self):
-        return ("# model: latency {latency_us:.4g} us ({latency_source}), link {link_Gbps:.4g} Gbit/s ({link_source}), "
-                "adding {add_GBps:.4g} GB/s ({add_source}), {ranks_per_node} ranks in each further node").format(**self.network)
+        return (
+            "# model: latency {latency_us:.4g} us ({latency_source}), link {link_Gbps:.4g} Gbit/s ({link_source}), "
+            "adding {add_GBps:.4g} GB/s ({add_source}), {ranks_per_node} ranks in each further node"
+        ).format(**self.network)
 
     def predict(self, ranks, *more):
         network = self.network
-        result = self.experiment.runner.run([
-            *self.explain, "--predict", ranks, "--ranks-per-node", self.node_sizes.get(ranks) or network["ranks_per_node"],
-            "--latency", f"{network['latency_us']:.3f}us", "--link-rate", f"{network['link_Gbps']:.9f}gbit",
-            "--add-rate", round(1e9 * network["add_GBps"]), *more])
+        result = self.experiment.runner.run(
+            [
+                *self.explain,
+                "--predict",
+                ranks,
+                "--ranks-per-node",
+                self.node_sizes.get(ranks) or network["ranks_per_node"],
+                "--latency",
+                f"{network['latency_us']:.3f}us",
+                "--link-rate",
+                f"{network['link_Gbps']:.9f}gbit",
+                "--add-rate",
+                round(1e9 * network["add_GBps"]),
+                *more,
+            ]
+        )
         return json_in(result.require_success())["rows"][0]
 
     def allreduce(self, point):
         row = self.predict(point.ranks, "--bytes", max(4, point.total_size // 4 * 4))
-        return {"bytes": row["bytes"], "time_us": f"{row['time_us']:.3f}", "busbw_GBps": f"{row['busbw_GBps']:.4f}"}
+        return {
+            "bytes": row["bytes"],
+            "time_us": f"{row['time_us']:.3f}",
+            "busbw_GBps": f"{row['busbw_GBps']:.4f}",
+        }
 
     def step(self, point, measured):
         """The sizes of the tensors are unknown, so the gradient is one bucket, which backward cannot hide."""
         gradient, batch = measured[0][1]["bytes"], point.total_size
-        shared = [word for pair in options_in(self.experiment.options.train).items() if pair[0] in SHARED_TRAIN_OPTIONS for word in pair]
+        shared = [
+            word
+            for pair in options_in(self.experiment.options.train).items()
+            if pair[0] in SHARED_TRAIN_OPTIONS
+            for word in pair
+        ]
         compute = max(1e-3, fit_computation(measured)(batch / point.ranks))
         row = self.predict(point.ranks, "--bytes", gradient, "--compute", f"{compute:.6f}ms", *shared)
-        return {"bytes": gradient, "batch": batch, "step_ms": f"{row['step_ms']:.4f}", "samples_per_s": f"{1e3 * batch / row['step_ms']:.1f}",
-                "communication_percent": f"{100 * row['communication_ms'] / row['step_ms']:.1f}"}
+        return {
+            "bytes": gradient,
+            "batch": batch,
+            "step_ms": f"{row['step_ms']:.4f}",
+            "samples_per_s": f"{1e3 * batch / row['step_ms']:.1f}",
+            "communication_percent": f"{100 * row['communication_ms'] / row['step_ms']:.1f}",
+        }
 
 
 def write(experiment, rows, path):
     """Predicts each kind and size of the measured `rows`. Returns lines that tell the user what has no model, and why."""
     path.unlink(missing_ok=True)
-    reasons = {program: obstacles(program, experiment.options) for program in dict.fromkeys(point.program for point in rows)}
+    reasons = {
+        program: obstacles(program, experiment.options)
+        for program in dict.fromkeys(point.program for point in rows)
+    }
     notes = [f"no model for {program}: {'; '.join(found)}" for program, found in reasons.items() if found]
     predictable = [(point, row) for point, row in rows.items() if not reasons[point.program]]
     if not predictable:
@@ -112,7 +150,10 @@ def write(experiment, rows, path):
             point = Point(kind, ranks, size, 1)
             if point.program == "train" and point.total_size < ranks:
                 continue  # some ranks would have no sample
-            columns = {**point._asdict(), **(model.allreduce(point) if point.program == "bench" else model.step(point, measured))}
+            columns = {
+                **point._asdict(),
+                **(model.allreduce(point) if point.program == "bench" else model.step(point, measured)),
+            }
             lines.append(",".join(str(columns.get(name, "")) for name in COLUMNS))
     path.write_text("\n".join(lines) + "\n")
     return notes

@@ -37,7 +37,9 @@ def read_csv(path):
                 raise ValueError("the file ends within this line")
             rows.append(parsed_row(line))
         except ValueError as error:
-            raise Failure(f"'{path}' is damaged: line {number}: {error}; delete all lines of that run to measure it again") from None
+            raise Failure(
+                f"'{path}' is damaged: line {number}: {error}; delete all lines of that run to measure it again"
+            ) from None
     return rows
 
 

@@ -21,7 +21,11 @@ TUTTI = BUILD / "tutti"
 def python_with_torch():
     """Returns $PYTHON, or else the Python for which the build has made tutti_torch, or else python3."""
     cache = BUILD / "CMakeCache.txt"
-    built_for = re.search(r"^_?Python_EXECUTABLE:\w*=(.+)", cache.read_text(), re.MULTILINE) if (BUILD / "python/tutti_torch").exists() else None
+    built_for = (
+        re.search(r"^_?Python_EXECUTABLE:\w*=(.+)", cache.read_text(), re.MULTILINE)
+        if (BUILD / "python/tutti_torch").exists()
+        else None
+    )
     return os.environ.get("PYTHON") or (built_for and built_for[1]) or shutil.which("python3")
 
 
@@ -43,14 +47,18 @@ def require_complete(runs, csv):
     rows_of = group_by(read_csv(csv), lambda row: Run(*row[:6]))
     for run in runs:
         if run in rows_of and not is_complete(run, rows_of[run]):
-            raise Failure(f"'{csv}' is damaged: it does not have the expected lines for the run '{';'.join(run)}'; delete all lines of that run "
-                          "to measure it again")
+            raise Failure(
+                f"'{csv}' is damaged: it does not have the expected lines for the run '{';'.join(run)}'; delete all lines of that run "
+                "to measure it again"
+            )
 
 
 class Programs:
     def __init__(self, runner, csv):
         self.runner, self.csv = runner, csv
-        self.torch_environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(BUILD / "python")]))}
+        self.torch_environment = os.environ | {
+            "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(BUILD / "python")]))
+        }
 
     def require_all_for(self, runs):
         """Fails now, instead of after many minutes."""
@@ -60,9 +68,13 @@ class Programs:
         if any("fashion-mnist" in run.options for run in runs):
             installed("fashion-mnist")
         if "convergence.py" in programs:
-            result = self.runner.run([python_with_torch(), "-c", "import tutti_torch"], env=self.torch_environment)
+            result = self.runner.run(
+                [python_with_torch(), "-c", "import tutti_torch"], env=self.torch_environment
+            )
             if result.status != 0:
-                raise result.failure("has failed. Install tutti for PyTorch with `pip install .`, and set PYTHON if that is not for python3")
+                raise result.failure(
+                    "has failed. Install tutti for PyTorch with `pip install .`, and set PYTHON if that is not for python3"
+                )
 
     @staticmethod
     def batches_of(runs):
@@ -75,7 +87,12 @@ class Programs:
 
     def run(self, batch):
         program, *options = words(batch[0].options)
-        special = {"convergence.py": self.own_model, "narx": self.narx, "two-jobs": self.two_jobs, "four-jobs": self.four_jobs}
+        special = {
+            "convergence.py": self.own_model,
+            "narx": self.narx,
+            "two-jobs": self.two_jobs,
+            "four-jobs": self.four_jobs,
+        }
         if program in special:
             special[program](batch, options)
         else:
@@ -83,13 +100,47 @@ class Programs:
 
     def own_model(self, batch, options):
         run = batch[0]
-        self.runner.run([python_with_torch(), ROOT / "benchmarks/convergence.py", *options, "--ranks", run.ranks, "--link", run.link, "--pace", run.pace,
-                         "--seeds", run.seed, "--csv", self.csv, *(each.method for each in batch)], env=self.torch_environment).require_success()
+        self.runner.run(
+            [
+                python_with_torch(),
+                ROOT / "benchmarks/convergence.py",
+                *options,
+                "--ranks",
+                run.ranks,
+                "--link",
+                run.link,
+                "--pace",
+                run.pace,
+                "--seeds",
+                run.seed,
+                "--csv",
+                self.csv,
+                *(each.method for each in batch),
+            ],
+            env=self.torch_environment,
+        ).require_success()
 
     def built_in_model(self, run):
         with tempfile.NamedTemporaryFile() as own:  # compare would print tables of all runs in its file
-            self.runner.run([ROOT / "benchmarks/compare", "--ranks", run.ranks, "--links", run.link, "--paces", run.pace, "--method", run.method,
-                             "--seeds", run.seed, "--csv", own.name, "--", *words(run.options)]).require_success()
+            self.runner.run(
+                [
+                    ROOT / "benchmarks/compare",
+                    "--ranks",
+                    run.ranks,
+                    "--links",
+                    run.link,
+                    "--paces",
+                    run.pace,
+                    "--method",
+                    run.method,
+                    "--seeds",
+                    run.seed,
+                    "--csv",
+                    own.name,
+                    "--",
+                    *words(run.options),
+                ]
+            ).require_success()
             append_run(self.csv, read_csv(Path(own.name)))
 
     def narx(self, batch, options):
@@ -102,22 +153,65 @@ class Programs:
     def several_jobs(self, run, count, options, at_once=True, before=""):
         """Records the time until `count` jobs of `tutti train` have ended, and the model of the first. `before` begins the shell script."""
         with tempfile.TemporaryDirectory() as folder:
-            commands = [shlex.join(map(str, [TUTTI, "train", "--ranks", run.ranks, "--seed", run.seed, "--eval-interval", 0, "--output-dir", number, *options]))
-                        for number in range(count)]
-            in_background = "".join(f"{each} & jobs+=($!); " for each in commands) + 'for job in "${jobs[@]}"; do wait $job; done'
+            commands = [
+                shlex.join(
+                    map(
+                        str,
+                        [
+                            TUTTI,
+                            "train",
+                            "--ranks",
+                            run.ranks,
+                            "--seed",
+                            run.seed,
+                            "--eval-interval",
+                            0,
+                            "--output-dir",
+                            number,
+                            *options,
+                        ],
+                    )
+                )
+                for number in range(count)
+            ]
+            in_background = (
+                "".join(f"{each} & jobs+=($!); " for each in commands)
+                + 'for job in "${jobs[@]}"; do wait $job; done'
+            )
             script = in_background if at_once else "; ".join(commands)
-            result = self.runner.run(["bash", "-ec", f"cd {shlex.quote(folder)}; {before}{script}"]).require_success()
+            result = self.runner.run(
+                ["bash", "-ec", f"cd {shlex.quote(folder)}; {before}{script}"]
+            ).require_success()
             events = map(json.loads, Path(folder, "0/metrics.jsonl").read_text().splitlines())
             test = [event for event in events if event["event"] == "epoch"][-1]
-        append_run(self.csv, [Row(*run, step=str(test["step"]), seconds=f"{result.seconds:.2f}", accuracy=str(test["test_accuracy"]), loss=str(test["test_loss"]))])
+        append_run(
+            self.csv,
+            [
+                Row(
+                    *run,
+                    step=str(test["step"]),
+                    seconds=f"{result.seconds:.2f}",
+                    accuracy=str(test["test_accuracy"]),
+                    loss=str(test["test_loss"]),
+                )
+            ],
+        )
 
     def two_jobs(self, batch, options):
         (run,) = batch
         lock = ["--interleave", "jobs.lock"] if run.method == "interleaved" else []
-        self.several_jobs(run, 2, [*options, "--emulate-link", run.link, *lock], at_once=run.method != "one after the other")
+        self.several_jobs(
+            run, 2, [*options, "--emulate-link", run.link, *lock], at_once=run.method != "one after the other"
+        )
 
     def four_jobs(self, batch, data):
         """The runner ends the feed, as it does every process that a job leaves."""
         (run,), name = batch, f"reproduce-{os.getpid()}"
-        feed = shlex.join(map(str, [TUTTI, "feed", *data, "--name", name, "--seed", run.seed])) + " & " if run.method == "one feed" else ""
-        self.several_jobs(run, 4, [*(["--data", f"feed:{name}"] if feed else data), "--epochs", 2], before=feed)
+        feed = (
+            shlex.join(map(str, [TUTTI, "feed", *data, "--name", name, "--seed", run.seed])) + " & "
+            if run.method == "one feed"
+            else ""
+        )
+        self.several_jobs(
+            run, 4, [*(["--data", f"feed:{name}"] if feed else data), "--epochs", 2], before=feed
+        )

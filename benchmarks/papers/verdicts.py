@@ -16,9 +16,17 @@ class Column(NamedTuple):
     decimals: int | None = None  # by default, three significant digits
 
 
-COLUMNS = {"loss": Column("held-out loss", decimals=3), "accuracy": Column("accuracy, %", 100, 1), "samples": Column("samples", decimals=0),
-           "step": Column("steps", decimals=0), "seconds": Column("seconds"), "step_ms": Column("ms a step"), "sent_bytes": Column("MB sent by a rank", 1e-6),
-           "peak_MB": Column("peak memory, MB"), "speed": Column("samples a second")}
+COLUMNS = {
+    "loss": Column("held-out loss", decimals=3),
+    "accuracy": Column("accuracy, %", 100, 1),
+    "samples": Column("samples", decimals=0),
+    "step": Column("steps", decimals=0),
+    "seconds": Column("seconds"),
+    "step_ms": Column("ms a step"),
+    "sent_bytes": Column("MB sent by a rank", 1e-6),
+    "peak_MB": Column("peak memory, MB"),
+    "speed": Column("samples a second"),
+}
 OPERATIONS = {"-": operator.sub, "/": lambda left, right: left / right if right else math.inf}
 COMPARISONS = {">=": (operator.ge, "at least"), "<=": (operator.le, "at most")}
 NOT_TESTABLE = "not testable here"
@@ -36,7 +44,13 @@ def value_of(row, column):
 
 def with_range(values, decimals=None):
     def text(value):
-        return "diverged" if math.isinf(value) else rounded(value) if decimals is None else f"{value:,.{decimals}f}"
+        return (
+            "diverged"
+            if math.isinf(value)
+            else rounded(value)
+            if decimals is None
+            else f"{value:,.{decimals}f}"
+        )
 
     if any(map(math.isnan, values)):
         return "–"
@@ -51,7 +65,10 @@ class Outcome:
         self.experiment, self.seeds = experiment, seeds
         by_run = group_by(rows, lambda row: Run(*row[:6]))
         # For each label and seed, a row for each test of the model.
-        self.curves = {label: [by_run[run._replace(seed=seed)] for seed in seeds] for label, run in experiment.all_runs().items()}
+        self.curves = {
+            label: [by_run[run._replace(seed=seed)] for seed in seeds]
+            for label, run in experiment.all_runs().items()
+        }
 
     def final(self, operand, column):
         """Returns the value of an operand of a Check, for each seed."""
@@ -61,12 +78,20 @@ class Outcome:
         return [choose(values) for values in zip(*(self.final(label, column) for label in labels))]
 
     def figures(self, check):
-        return list(map(OPERATIONS[check.operation], self.final(check.left, check.column), self.final(check.right, check.column)))
+        return list(
+            map(
+                OPERATIONS[check.operation],
+                self.final(check.left, check.column),
+                self.final(check.right, check.column),
+            )
+        )
 
     def is_met(self, check):
         """A check fails if one of its runs has diverged with any seed. A baseline that diverges proves nothing about the method."""
         figures = self.figures(check)
-        return all(map(math.isfinite, figures)) and COMPARISONS[check.comparison][0](median(figures), check.bound)
+        return all(map(math.isfinite, figures)) and COMPARISONS[check.comparison][0](
+            median(figures), check.bound
+        )
 
     @property
     def verdict(self):
@@ -80,37 +105,72 @@ class Outcome:
         return " ".join(filter(None, [f"**The claim {verb}{self.verdict}.**", self.experiment.untested]))
 
     def table_of_checks(self):
-        lines = [[check.text + ("" if check.is_claim else " (not the paper's claim)"),
-                  with_range(self.figures(check), 3 if (check.column, check.operation) == ("loss", "-") else None),
-                  f"{COMPARISONS[check.comparison][1]} {check.bound:g}", "yes" if self.is_met(check) else "**no**"] for check in self.experiment.checks]
-        return markdown_table([f"check, median and range of {counted(len(self.seeds), 'seed')}", "measured", "wanted", "met"], lines)
+        lines = [
+            [
+                check.text + ("" if check.is_claim else " (not the paper's claim)"),
+                with_range(
+                    self.figures(check), 3 if (check.column, check.operation) == ("loss", "-") else None
+                ),
+                f"{COMPARISONS[check.comparison][1]} {check.bound:g}",
+                "yes" if self.is_met(check) else "**no**",
+            ]
+            for check in self.experiment.checks
+        ]
+        return markdown_table(
+            [f"check, median and range of {counted(len(self.seeds), 'seed')}", "measured", "wanted", "met"],
+            lines,
+        )
 
     def table_of_runs(self):
         columns = self.experiment.columns
-        lines = [[label, *(with_range(self.final(label, column), COLUMNS[column].decimals) for column in columns)] for label in self.curves]
+        lines = [
+            [label, *(with_range(self.final(label, column), COLUMNS[column].decimals) for column in columns)]
+            for label in self.curves
+        ]
         return markdown_table(["run", *(COLUMNS[column].heading for column in columns)], lines)
 
     def chart(self):
         experiment = self.experiment
         title = f"{experiment.name}: {self.verdict}"
         if experiment.bars:
-            values = {label: found for label in experiment.runs if all(map(math.isfinite, found := self.final(label, experiment.bars)))}
-            return Bars(title, COLUMNS[experiment.bars].heading, list(values),
-                        {f"median and range of {counted(len(self.seeds), 'seed')}": list(map(median, values.values()))},
-                        ranges=[(min(each), max(each)) for each in values.values()])
+            values = {
+                label: found
+                for label in experiment.runs
+                if all(map(math.isfinite, found := self.final(label, experiment.bars)))
+            }
+            return Bars(
+                title,
+                COLUMNS[experiment.bars].heading,
+                list(values),
+                {
+                    f"median and range of {counted(len(self.seeds), 'seed')}": list(
+                        map(median, values.values())
+                    )
+                },
+                ranges=[(min(each), max(each)) for each in values.values()],
+            )
         curves = list(filter(None, (self.curve(label, color) for color, label in enumerate(experiment.runs))))
         ends = [choose((x for curve in curves for x, _ in curve.points), default=1) for choose in (min, max)]
         for style, label in zip(("limit", "model"), experiment.references):
             loss = median(self.final(label, "loss"))
             curves.append(Curve(f"{label}, at its end", [(x, loss) for x in ends], -1, style))
-        return Lines(title, COLUMNS[experiment.axis].heading, COLUMNS["loss"].heading, curves, "log" if experiment.axis == "sent_bytes" else "linear")
+        return Lines(
+            title,
+            COLUMNS[experiment.axis].heading,
+            COLUMNS["loss"].heading,
+            curves,
+            "log" if experiment.axis == "sent_bytes" else "linear",
+        )
 
     def curve(self, label, color):
         """Returns the median of the seeds that have not diverged, with their range as a band."""
         tests = list(zip(*(curve for curve in self.curves[label] if curve[-1].accuracy != DIVERGED)))
         points, band = [], []
         for rows in tests[-1:] if len(self.experiment.runs) > MAX_CURVES else tests:
-            x, losses = median(value_of(row, self.experiment.axis) for row in rows), [value_of(row, "loss") for row in rows]
+            x, losses = (
+                median(value_of(row, self.experiment.axis) for row in rows),
+                [value_of(row, "loss") for row in rows],
+            )
             points.append((x, median(losses)))
             band.append((x, min(losses), max(losses)))
         return Curve(label, points, color, band=band) if points else None
@@ -118,13 +178,21 @@ class Outcome:
 
 def page(outcomes):
     """Returns the generated part of docs/papers.md."""
-    overview = [[f"[{each.experiment.title}](#{each.experiment.name})", each.experiment.use, each.verdict] for each in outcomes]
+    overview = [
+        [f"[{each.experiment.title}](#{each.experiment.name})", each.experiment.use, each.verdict]
+        for each in outcomes
+    ]
     parts = [markdown_table(["paper", "in tutti", "its claim"], overview)]
     for outcome in outcomes:
         each = outcome.experiment
-        parts += [f"## {each.name}\n*[{each.title.rstrip('.')}](https://arxiv.org/abs/{each.arxiv})*. {each.source}.",
-                  f"- **Claim**: {each.claim}\n- **In tutti**: {each.use}. {each.differences}\n- **For your own model**: {each.own_model}.\n"
-                  f"- **Task**: {each.task}",
-                  f"```sh long\nscripts/reproduce {each.name}\n```", " ".join(filter(None, [outcome.verdict_text(), each.remark])), outcome.table_of_checks(),
-                  f"![Results for {each.name}](papers/{each.name}.svg)", outcome.table_of_runs()]
+        parts += [
+            f"## {each.name}\n*[{each.title.rstrip('.')}](https://arxiv.org/abs/{each.arxiv})*. {each.source}.",
+            f"- **Claim**: {each.claim}\n- **In tutti**: {each.use}. {each.differences}\n- **For your own model**: {each.own_model}.\n"
+            f"- **Task**: {each.task}",
+            f"```sh long\nscripts/reproduce {each.name}\n```",
+            " ".join(filter(None, [outcome.verdict_text(), each.remark])),
+            outcome.table_of_checks(),
+            f"![Results for {each.name}](papers/{each.name}.svg)",
+            outcome.table_of_runs(),
+        ]
     return "\n\n".join(parts) + "\n"

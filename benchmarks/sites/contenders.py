@@ -6,7 +6,9 @@ import signal
 from datetime import timedelta
 from typing import NamedTuple
 
-os.environ["RUST_LOG"] = "error"  # read when torchft is imported; otherwise it logs six lines for each exchange
+os.environ["RUST_LOG"] = (
+    "error"  # read when torchft is imported; otherwise it logs six lines for each exchange
+)
 
 import torch
 import torchft
@@ -35,7 +37,9 @@ class Place(NamedTuple):
 class Contender:
     title: str
     defaults: dict  # of the options of a setting
-    is_elastic = False  # whether each site is a job of its own. Otherwise all are one job, which a failure ends
+    is_elastic = (
+        False  # whether each site is a job of its own. Otherwise all are one job, which a failure ends
+    )
     plan = ""  # what the library has chosen by itself
 
     @staticmethod
@@ -49,7 +53,9 @@ class Tutti(Contender):
 
     @classmethod
     def start_server(cls, hosts):
-        hosts.start(1, "etcd", "--listen-client-urls", cls.URL, "--advertise-client-urls", cls.URL).wait_for("ready to serve")
+        hosts.start(1, "etcd", "--listen-client-urls", cls.URL, "--advertise-client-urls", cls.URL).wait_for(
+            "ready to serve"
+        )
 
     def __init__(self, model, optimizer, _place, _options):
         self.model, self.step = DistributedDataParallel(model, init_sync=False), optimizer.step
@@ -72,7 +78,9 @@ class Ddp(Contender):
 
     def __init__(self, model, optimizer, _place, options):
         # PowerSGD starts allreduces in callbacks. With several buckets, Gloo's ranks would start them in different orders.
-        self.model = DistributedDataParallel(model, init_sync=False, bucket_cap_mb=2**12 if options["powersgd"] else None)
+        self.model = DistributedDataParallel(
+            model, init_sync=False, bucket_cap_mb=2**12 if options["powersgd"] else None
+        )
         self._optimizer, self.exchanges = optimizer, 0
         if options["powersgd"]:
             state = powerSGD_hook.PowerSGDState(None, options["powersgd"], start_powerSGD_iter=2)
@@ -117,8 +125,13 @@ class Torchft(Contender):
     def start_server(cls, hosts):
         def serve(pipe):
             # The default heartbeat timeout, 5 s, would be most of the pause at a failure.
-            _server = LighthouseServer(f"[::]:{cls.LIGHTHOUSE_PORT}", min_replicas=2, join_timeout_ms=60000, quorum_tick_ms=10,
-                                       heartbeat_timeout_ms=1000)
+            _server = LighthouseServer(
+                f"[::]:{cls.LIGHTHOUSE_PORT}",
+                min_replicas=2,
+                join_timeout_ms=60000,
+                quorum_tick_ms=10,
+                heartbeat_timeout_ms=1000,
+            )
             pipe.send("ready")
             signal.pause()
 
@@ -132,28 +145,56 @@ class Torchft(Contender):
     def _start_diloco(self, model, site, options):
         host = f"h{site}"
         self._store = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
-        manager = torchft.Manager(torchft.ProcessGroupGloo(self.PATIENCE), model.load_state_dict, model.state_dict, min_replica_size=2,
-                                  use_async_quorum=False, timeout=self.PATIENCE, quorum_timeout=self.PATIENCE, rank=0, world_size=1,
-                                  store_addr=host, store_port=self._store.port, hostname=host, replica_id=str(site), init_sync=False,
-                                  lighthouse_addr=f"http://{SERVER}:{self.LIGHTHOUSE_PORT}")
+        manager = torchft.Manager(
+            torchft.ProcessGroupGloo(self.PATIENCE),
+            model.load_state_dict,
+            model.state_dict,
+            min_replica_size=2,
+            use_async_quorum=False,
+            timeout=self.PATIENCE,
+            quorum_timeout=self.PATIENCE,
+            rank=0,
+            world_size=1,
+            store_addr=host,
+            store_port=self._store.port,
+            hostname=host,
+            replica_id=str(site),
+            init_sync=False,
+            lighthouse_addr=f"http://{SERVER}:{self.LIGHTHOUSE_PORT}",
+        )
         parameters = list(model.parameters())
         ends = torch.tensor([each.numel() for each in parameters]).cumsum(0)
         cut = int((ends - ends[-1] / 2).abs().argmin()) + 1
         fragments = [nn.ParameterList(parameters[:cut]), nn.ParameterList(parameters[cut:])]
         momentum = options["outer-momentum"]
-        outer = [torch.optim.SGD(each, options["outer-lr"], momentum, nesterov=momentum > 0) for each in fragments]
+        outer = [
+            torch.optim.SGD(each, options["outer-lr"], momentum, nesterov=momentum > 0) for each in fragments
+        ]
         # A merge keeps half of the steps that were taken during the delay, as in the paper.
-        DiLoCo(manager, fragments, self._optimizer, outer, options["period"], pin_memory=False, use_bucketization=True,
-               fragment_sync_delay=options["delay"], fragment_update_alpha=0.5 if options["delay"] else 0).__enter__()
+        DiLoCo(
+            manager,
+            fragments,
+            self._optimizer,
+            outer,
+            options["period"],
+            pin_memory=False,
+            use_bucketization=True,
+            fragment_sync_delay=options["delay"],
+            fragment_update_alpha=0.5 if options["delay"] else 0,
+        ).__enter__()
         return manager
 
     @torch.no_grad()
     def step(self):
         self._optimizer.step()
         self._steps += 1
-        distributed.broadcast(exchanges := torch.tensor(self._manager.current_step() if self._manager else 0), 0)
+        distributed.broadcast(
+            exchanges := torch.tensor(self._manager.current_step() if self._manager else 0), 0
+        )
         # The model changes at the end of each exchange, even of a failed one, and when a newcomer receives it.
-        if distributed.get_world_size() > 1 and (self._steps % self._interval == 0 or exchanges != self.exchanges):
+        if distributed.get_world_size() > 1 and (
+            self._steps % self._interval == 0 or exchanges != self.exchanges
+        ):
             parameters = list(self.model.parameters())
             distributed.broadcast(values := parameters_to_vector(parameters), 0)
             for parameter, part in zip(parameters, values.split([each.numel() for each in parameters])):
@@ -177,5 +218,7 @@ def parse_setting(setting):
         try:
             options[key] = {"": True}[value] if kind is bool else kind(value)
         except (KeyError, ValueError):
-            raise Failure(f"{setting}: {key} takes {'no value' if kind is bool else f'a number such as {options[key]}'}") from None
+            raise Failure(
+                f"{setting}: {key} takes {'no value' if kind is bool else f'a number such as {options[key]}'}"
+            ) from None
     return CONTENDERS[name], options

@@ -41,32 +41,69 @@ def format_seconds(seconds):
 
 def print_table(groups, scenario):
     """Prints a row of medians for each list of results."""
-    print("\n| setting | seeds | seconds to the target | MB sent | computing (%) | pause (s) | last loss | gradient (ms) |\n" + "|---" * 8 + "|")
+    print(
+        "\n| setting | seeds | seconds to the target | MB sent | computing (%) | pause (s) | last loss | gradient (ms) |\n"
+        + "|---" * 8
+        + "|"
+    )
     for results in groups:
         seconds, sent = zip(*(at_target(result, scenario.target) for result in results))
-        spread = f" ({format_seconds(min(seconds))} to {format_seconds(max(seconds))})" if len(results) > 1 else ""
+        spread = (
+            f" ({format_seconds(min(seconds))} to {format_seconds(max(seconds))})" if len(results) > 1 else ""
+        )
         megabytes = f"{median(sent):.1f}" if median(sent) < math.inf else "-"
-        computing, pause, gradient = (median(result[key] for result in results) for key in ("computing", "pause", "gradient_ms"))
-        print(f"| `{results[0]['setting']}` | {len(results)} | {format_seconds(median(seconds))}{spread} | {megabytes} | {100 * computing:.0f} "
-              f"| {pause:.1f} | {median(result['curve'][-1][1] for result in results):.3f} | {gradient:.0f} |")
+        computing, pause, gradient = (
+            median(result[key] for result in results) for key in ("computing", "pause", "gradient_ms")
+        )
+        print(
+            f"| `{results[0]['setting']}` | {len(results)} | {format_seconds(median(seconds))}{spread} | {megabytes} | {100 * computing:.0f} "
+            f"| {pause:.1f} | {median(result['curve'][-1][1] for result in results):.3f} | {gradient:.0f} |"
+        )
 
 
 def plot(groups, scenario, path):
     """Draws the run with the median time of each list of results. The legend has the medians."""
-    pyplot.rcParams.update({"axes.spines.top": False, "axes.spines.right": False, "svg.fonttype": "none", "svg.hashsalt": "tutti"})
+    pyplot.rcParams.update(
+        {
+            "axes.spines.top": False,
+            "axes.spines.right": False,
+            "svg.fonttype": "none",
+            "svg.hashsalt": "tutti",
+        }
+    )
     figure, axes = pyplot.subplots(figsize=(7.5, 3), layout="constrained")
     for results in groups:
         result = ranked(results, scenario.target)[len(results) // 2]
         name = contender_of(result)
         seconds, sent = map(median, zip(*(at_target(each, scenario.target) for each in results)))
-        outcome = f"{seconds:.0f} s, {sent:.0f} MB" if seconds < math.inf else f"not within {scenario.limit:.0f} s"
+        outcome = (
+            f"{seconds:.0f} s, {sent:.0f} MB" if seconds < math.inf else f"not within {scenario.limit:.0f} s"
+        )
         times, losses, _ = zip(*result["curve"])
-        axes.plot(times, losses, color=COLORS[name], linewidth=2.4 if name == "tutti" else 1.3, label=f"{CONTENDERS[name].title}: {outcome}")
+        axes.plot(
+            times,
+            losses,
+            color=COLORS[name],
+            linewidth=2.4 if name == "tutti" else 1.3,
+            label=f"{CONTENDERS[name].title}: {outcome}",
+        )
     axes.axhline(scenario.target, color="gray", linestyle=":", linewidth=1)
-    axes.axvspan(scenario.kill, scenario.kill + scenario.downtime, color="tab:red", alpha=0.12, linewidth=0, label="a site is down")
+    axes.axvspan(
+        scenario.kill,
+        scenario.kill + scenario.downtime,
+        color="tab:red",
+        alpha=0.12,
+        linewidth=0,
+        label="a site is down",
+    )
     axes.legend(frameon=False, title=f"To a loss of {scenario.target:g}", alignment="left")
     height = 0.4 * (losses[0] - scenario.target)  # the first steps would take most of the plot
     ranks = "{}, {} and {}".format(*scenario.ranks)
-    axes.set(title=f"Sites of {ranks} ranks, {scenario.mbit} Mbit/s and 50 ms apart; one is three times slower", xlabel="seconds",
-             ylabel="held-out loss", xlim=0, ylim=(scenario.target - height / 10, scenario.target + height))
+    axes.set(
+        title=f"Sites of {ranks} ranks, {scenario.mbit} Mbit/s and 50 ms apart; one is three times slower",
+        xlabel="seconds",
+        ylabel="held-out loss",
+        xlim=0,
+        ylim=(scenario.target - height / 10, scenario.target + height),
+    )
     figure.savefig(path, metadata={"Date": None})

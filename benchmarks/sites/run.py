@@ -64,8 +64,11 @@ class Tokens(Text):
 
     def __init__(self, path, name):
         import transformers
+
         text = bytes_of(Path(path)).numpy().tobytes().decode(errors="replace")
-        self.split(torch.tensor(transformers.AutoTokenizer.from_pretrained(name)(text, verbose=False).input_ids))
+        self.split(
+            torch.tensor(transformers.AutoTokenizer.from_pretrained(name)(text, verbose=False).input_ids)
+        )
         self.create = lambda: Pretrained(transformers.AutoModelForCausalLM.from_pretrained(name))
 
 
@@ -96,16 +99,22 @@ class Run:
         scenario, folder = self.scenario, self.hosts.folder
         os.environ["GLOO_SOCKET_IFNAME"] = f"far{place.site}"
         torch.manual_seed(hash((self.seed, self.jobs, rank_in_job)) % 2**32)
-        optimizer = torch.optim.AdamW(self.model.parameters(), scenario.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+        optimizer = torch.optim.AdamW(
+            self.model.parameters(), scenario.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True
+        )
         if not self.contender.is_elastic and self.snapshots():
             checkpoint = torch.load(self.snapshots()[-1])
             self.model.load_state_dict(checkpoint["model"])
             optimizer.load_state_dict(checkpoint["optimizer"])
-        distributed.init_process_group("gloo", f"file://{folder}/job{self.jobs}", rank=rank_in_job, world_size=sum(place.sizes))
+        distributed.init_process_group(
+            "gloo", f"file://{folder}/job{self.jobs}", rank=rank_in_job, world_size=sum(place.sizes)
+        )
         contender = self.contender(self.model, optimizer, place, self.options)
         batch, pace = scenario.batch, scenario.pace / 1000
         if place.site == SLOW:
-            batch, pace = (batch // SLOWDOWN, pace) if self.options.get("balanced") else (batch, pace * SLOWDOWN)
+            batch, pace = (
+                (batch // SLOWDOWN, pace) if self.options.get("balanced") else (batch, pace * SLOWDOWN)
+            )
         saved_at = self.seconds()
         while True:
             exchanges = contender.exchanges
@@ -114,9 +123,23 @@ class Run:
             contender.step()
             if place.rank == 0:
                 with open(folder / f"site{place.site}.jsonl", "a") as log:
-                    print(json.dumps({"end": self.seconds(), "pace": pace, "duration": duration, "plan": contender.plan}), file=log)
+                    print(
+                        json.dumps(
+                            {
+                                "end": self.seconds(),
+                                "pace": pace,
+                                "duration": duration,
+                                "plan": contender.plan,
+                            }
+                        ),
+                        file=log,
+                    )
             # A replica is at its best right after an exchange.
-            if (place.site, place.rank) == (OBSERVED, 0) and contender.exchanges != exchanges and self.seconds() >= saved_at + scenario.interval:
+            if (
+                (place.site, place.rank) == (OBSERVED, 0)
+                and contender.exchanges != exchanges
+                and self.seconds() >= saved_at + scenario.interval
+            ):
                 saved_at = self.seconds()
                 self.save(saved_at, optimizer)
 
@@ -124,7 +147,9 @@ class Run:
         """Sleeps so that forward takes a third of the pace and backward the rest, which DDP can overlap with its allreduce. Returns the time."""
         begin = time.monotonic()
         x, y = self.task.batch(batch, None)
-        loss = functional.cross_entropy(model(x), y) * (batch / self.scenario.batch)  # so DDP weights all samples equally
+        loss = functional.cross_entropy(model(x), y) * (
+            batch / self.scenario.batch
+        )  # so DDP weights all samples equally
         sleep_until(begin + pace / 3)
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)
@@ -133,7 +158,11 @@ class Run:
 
     def save(self, seconds, optimizer):
         sent = int(Path(f"/sys/class/net/far{OBSERVED}/statistics/tx_bytes").read_text())
-        state = {"model": self.model.state_dict(), "optimizer": None if self.contender.is_elastic else optimizer.state_dict(), "sent": sent}
+        state = {
+            "model": self.model.state_dict(),
+            "optimizer": None if self.contender.is_elastic else optimizer.state_dict(),
+            "sent": sent,
+        }
         torch.save(state, partial := self.hosts.folder / "partial")
         partial.rename(self.hosts.folder / f"{seconds:.3f}.pt")
 
@@ -146,7 +175,9 @@ class Run:
             sizes = [self.scenario.ranks[site - 1] for site in job]
             places = [Place(site, rank, sizes) for site, size in zip(job, sizes) for rank in range(size)]
             for rank_in_job, place in enumerate(places):
-                self.forks[place.site, place.rank] = Fork(self.hosts, place.site, functools.partial(self.train, place, rank_in_job))
+                self.forks[place.site, place.rank] = Fork(
+                    self.hosts, place.site, functools.partial(self.train, place, rank_in_job)
+                )
 
     def kill(self, sites):
         processes = [self.forks.pop(key).process for key in list(self.forks) if key[0] in sites]
@@ -159,7 +190,9 @@ class Run:
         while True:
             for fork in self.forks.values():
                 if not fork.process.is_alive():
-                    raise EndedEarly(f"a rank has failed after {self.seconds():.0f} s:\n{fork.log.read_text()}")
+                    raise EndedEarly(
+                        f"a rank has failed after {self.seconds():.0f} s:\n{fork.log.read_text()}"
+                    )
             if self.seconds() >= seconds:
                 return
             sleep_until(min(self.begin + seconds, time.monotonic() + 0.5))
@@ -184,7 +217,9 @@ class Run:
     def held_out_loss(self, model):
         inputs, targets = self.task.test
         every = max(1, len(inputs) // self.scenario.held_out)
-        return functional.cross_entropy(model(inputs[::every]), targets.view_as(inputs)[::every].flatten()).item()
+        return functional.cross_entropy(
+            model(inputs[::every]), targets.view_as(inputs)[::every].flatten()
+        ).item()
 
     def follow_loss(self, model, initial_loss):
         """Evaluates snapshots until one reaches the target, while the ranks go on. Returns the seconds, loss and megabytes of each."""
@@ -197,7 +232,13 @@ class Run:
                 snapshot = torch.load(path, mmap=True)
                 model.load_state_dict(snapshot["model"])
                 path.unlink()
-                curve.append([round(float(path.stem), 1), round(self.held_out_loss(model), 4), round(snapshot["sent"] / 1e6, 2)])
+                curve.append(
+                    [
+                        round(float(path.stem), 1),
+                        round(self.held_out_loss(model), 4),
+                        round(snapshot["sent"] / 1e6, 2),
+                    ]
+                )
                 if curve[-1][1] <= self.scenario.target:
                     return curve
             if is_over:
@@ -210,7 +251,9 @@ class Run:
         if (initial_loss := self.held_out_loss(evaluated)) <= self.scenario.target:
             raise Failure(f"the held-out loss is {initial_loss:.3f} before training; choose a lower --target")
         with self.hosts as hosts:
-            hosts.add_long_link(ROUND_TRIP, rate=self.scenario.mbit * 10**6, mtu=9000)  # long packets save processor time
+            hosts.add_long_link(
+                ROUND_TRIP, rate=self.scenario.mbit * 10**6, mtu=9000
+            )  # long packets save processor time
             for site in SITES:
                 hosts.cut_off(site)  # from the fast network
                 hosts.set_names(site, {f"h{other}": f"10.94.9.{other}" for other in SITES})
@@ -234,8 +277,21 @@ def summarize(scenario, steps, last_snapshot, end):
     counted = [[step for step in site if step["end"] <= last_snapshot] for site in steps]
     computing = sum(ranks * step["pace"] for ranks, site in zip(scenario.ranks, counted) for step in site)
     gaps = itertools.pairwise([0, *(step["end"] for step in observed), end])
-    return {"steps": [len(site) for site in counted],
-            "computing": round(computing / sum(scenario.ranks) / last_snapshot, 3),
-            "pause": round(max(after - before for before, after in gaps if after > scenario.kill and before < scenario.end_of_failure), 2),
-            "gradient_ms": round(1000 * sum(step["duration"] for step in observed) / max(1, len(observed))),
-            "plans": [[round(next(group)["end"], 1), plan] for plan, group in itertools.groupby(observed, lambda step: step["plan"]) if plan]}
+    return {
+        "steps": [len(site) for site in counted],
+        "computing": round(computing / sum(scenario.ranks) / last_snapshot, 3),
+        "pause": round(
+            max(
+                after - before
+                for before, after in gaps
+                if after > scenario.kill and before < scenario.end_of_failure
+            ),
+            2,
+        ),
+        "gradient_ms": round(1000 * sum(step["duration"] for step in observed) / max(1, len(observed))),
+        "plans": [
+            [round(next(group)["end"], 1), plan]
+            for plan, group in itertools.groupby(observed, lambda step: step["plan"])
+            if plan
+        ],
+    }

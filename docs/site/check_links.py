@@ -2,6 +2,7 @@
 
 Sphinx checks the links that it resolves itself; this also covers raw HTML and generated pages. Links to other sites are not followed.
 """
+
 import sys
 from html.parser import HTMLParser
 from pathlib import Path

@@ -1,4 +1,5 @@
 """Sphinx settings. scripts/site runs Sphinx on the folder that pages.py has filled."""
+
 import re
 from pathlib import Path
 
@@ -9,8 +10,17 @@ from sphinx.domains.cpp import CPPDomain
 ROOT = Path(__file__).resolve().parents[2]
 
 project = "tutti"
-release = ".".join(re.findall(r"#define TUTTI_VERSION_[A-Z]+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text()))
-extensions = ["myst_parser", "breathe", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "autoapi.extension", "sphinx_copybutton"]
+release = ".".join(
+    re.findall(r"#define TUTTI_VERSION_[A-Z]+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text())
+)
+extensions = [
+    "myst_parser",
+    "breathe",
+    "sphinx.ext.autodoc",
+    "sphinx.ext.napoleon",
+    "autoapi.extension",
+    "sphinx_copybutton",
+]
 
 myst_heading_anchors = 6  # the same anchors as on GitHub
 smartquotes_action = "D"  # quotes stay straight, since they often enclose string literals

@@ -3,6 +3,7 @@
 The Markdown files are written to be read in the repository, so they link to source files and folders. Each such target becomes a page
 of its own, which keeps the site self-contained.
 """
+
 import os
 import re
 import shutil
@@ -21,17 +22,34 @@ NAVIGATION = {
     "Guides": ["docs/pytorch", "docs/cpp", "docs/training", "docs/benchmarking"],
     "Advice and results": ["docs/choosing", "docs/troubleshooting", "docs/results", "docs/papers"],
     "Running jobs": ["docs/clusters", "docs/elastic", "docs/report", "docs/frameworks"],
-    "Reference": ["docs/methods", "docs/pytorch-reference", "docs/pytorch-backend", "docs/api", "docs/c-api", "docs/training-reference",
-                  "docs/layouts", "docs/benchmarking-reference", "docs/tracing", "docs/prediction", "docs/gpus", "docs/algorithms",
-                  "docs/guarantees", "SECURITY"],
+    "Reference": [
+        "docs/methods",
+        "docs/pytorch-reference",
+        "docs/pytorch-backend",
+        "docs/api",
+        "docs/c-api",
+        "docs/training-reference",
+        "docs/layouts",
+        "docs/benchmarking-reference",
+        "docs/tracing",
+        "docs/prediction",
+        "docs/gpus",
+        "docs/algorithms",
+        "docs/guarantees",
+        "SECURITY",
+    ],
     "API reference": ["reference/cpp/index", "reference/c/index", "reference/python"],
     "Project": ["Architecture <ARCHITECTURE>", "Contributing <CONTRIBUTING>", "Changelog <CHANGELOG>"],
 }
-MAIN_PAGES = [*(ROOT / f"{name}.md" for name in ("README", "ARCHITECTURE", "CONTRIBUTING", "CHANGELOG", "SECURITY")),
-              *sorted(ROOT.glob("docs/*.md"))]
+MAIN_PAGES = [
+    *(ROOT / f"{name}.md" for name in ("README", "ARCHITECTURE", "CONTRIBUTING", "CHANGELOG", "SECURITY")),
+    *sorted(ROOT.glob("docs/*.md")),
+]
 IMAGE_SUFFIXES = (".svg", ".png")
 # Code is matched first, so that a C++ lambda is not mistaken for a link.
-CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\[(?P<label>[^\[\]]*)\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)]*)?\)", re.M | re.S)
+CODE_OR_LINK = re.compile(
+    r"^```.*?^```|`[^`\n]*`|\[(?P<label>[^\[\]]*)\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)]*)?\)", re.M | re.S
+)
 UNLISTED = "---\norphan: true\nnosearch: true\n---\n"
 
 
@@ -42,19 +60,25 @@ def site_path(source):
         return Path("index.md")
     if path.suffix in (".md", *IMAGE_SUFFIXES):
         return path
-    return Path("source", *(part.lstrip(".") for part in Path(f"{path}.md").parts))  # web servers hide names such as .ci
+    return Path(
+        "source", *(part.lstrip(".") for part in Path(f"{path}.md").parts)
+    )  # web servers hide names such as .ci
 
 
 def markdown(source):
     """The page for a file or folder. Its links are relative to the parent folder of `source`."""
     if source == ROOT / "README.md":
-        sidebar = "".join(reference.toctree(pages, ":hidden:", f":caption: {group}") for group, pages in NAVIGATION.items())
+        sidebar = "".join(
+            reference.toctree(pages, ":hidden:", f":caption: {group}") for group, pages in NAVIGATION.items()
+        )
         return source.read_text() + sidebar
     if source.suffix == ".md":
         return ("" if source in MAIN_PAGES else UNLISTED) + source.read_text()
     heading = f"{UNLISTED}# `{source.relative_to(ROOT)}`\n"
     if source.is_dir():
-        names = sorted(child.name for child in source.iterdir() if not child.name.startswith((".", "__pycache__")))
+        names = sorted(
+            child.name for child in source.iterdir() if not child.name.startswith((".", "__pycache__"))
+        )
         return heading + "".join(f"- [`{name}`]({source.name}/{name})\n" for name in names)
     lexer = find_lexer_class_for_filename(source.name)
     return f"{heading}````{{code-block}} {lexer.aliases[0] if lexer else 'text'}\n:force:\n\n{source.read_text()}\n````\n"
@@ -78,7 +102,9 @@ def add(source, folder):
         if not target.exists() or not target.is_relative_to(ROOT):
             sys.exit(f"{source.relative_to(ROOT)}: dead link to {link['path']}")
         targets.append(target)
-        label = "" if re.fullmatch(r"\S+\.md", link["label"]) else link["label"]  # Sphinx fills in the title of the target
+        label = (
+            "" if re.fullmatch(r"\S+\.md", link["label"]) else link["label"]
+        )  # Sphinx fills in the title of the target
         return f"[{label}]({os.path.relpath(folder / site_path(target), page.parent)}{link['anchor'] or ''})"
 
     page.write_text(CODE_OR_LINK.sub(redirect, markdown(source)))

@@ -3,6 +3,7 @@
 The headers have plain comments without Doxygen commands. Doxygen therefore reads copies, in which the declarations of each page form a
 group. The comment before `namespace tutti`, or the one that starts with `// ----`, becomes the introduction of that page.
 """
+
 import re
 import shutil
 import subprocess
@@ -32,7 +33,9 @@ def as_markdown(comment, language):
     """Removes the slashes from a comment, links the pages that it names, and fences its indented examples."""
     text = re.sub(r"^///? ?", "", comment, flags=re.M)
     text = re.sub(r"docs/[\w-]+\.md", r"[\g<0>](../../\g<0>)", text)
-    return re.sub(r"(?<=\n\n)(\n?    .*\n)+", lambda example: f"```{language}\n{textwrap.dedent(example[0])}```\n", text)
+    return re.sub(
+        r"(?<=\n\n)(\n?    .*\n)+", lambda example: f"```{language}\n{textwrap.dedent(example[0])}```\n", text
+    )
 
 
 def grouped(group, declarations):
@@ -54,26 +57,49 @@ def cpp_files():
     names = MAIN_HEADERS + sorted(others)
     for name in names:
         header = (INCLUDE / f"tutti/{name}.hpp").read_text()
-        comment, body = re.search(r"((?:^///[^\n]*\n)*)^namespace tutti \{\n(.*)^\}", header, re.M | re.S).groups()
-        body = re.sub(r"^namespace (\w+) \{.*?^\}  // namespace \1\n", "", body, flags=re.M | re.S)  # nested namespaces are internal
-        body = re.sub(r"  // ---- (?P<title>[^.]+)\.(?P<text>.*?\n)(?P<members>\n.*?)(?=  // ----| private:)",
-                      member_group, body, flags=re.S)
+        comment, body = re.search(
+            r"((?:^///[^\n]*\n)*)^namespace tutti \{\n(.*)^\}", header, re.M | re.S
+        ).groups()
+        body = re.sub(
+            r"^namespace (\w+) \{.*?^\}  // namespace \1\n", "", body, flags=re.M | re.S
+        )  # nested namespaces are internal
+        body = re.sub(
+            r"  // ---- (?P<title>[^.]+)\.(?P<text>.*?\n)(?P<members>\n.*?)(?=  // ----| private:)",
+            member_group,
+            body,
+            flags=re.S,
+        )
         yield f"doxygen/{name}.hpp", f"namespace tutti {{\n{grouped(f'cpp_{name}', body)}}}\n"
-        yield f"reference/cpp/{name}.md", page(f"{name}.hpp", f"tutti/{name}.hpp", as_markdown(comment, "cpp"), f"cpp_{name}")
+        yield (
+            f"reference/cpp/{name}.md",
+            page(f"{name}.hpp", f"tutti/{name}.hpp", as_markdown(comment, "cpp"), f"cpp_{name}"),
+        )
     overview = as_markdown(first_comment((INCLUDE / "tutti/tutti.hpp").read_text()), "cpp")
-    yield "reference/cpp/index.md", ("# C++ reference\nAll names are in the namespace `tutti`. For a guide, see [](../../docs/cpp.md).\n\n"
-                                     f"`#include <tutti/tutti.hpp>`\n\n{overview}{toctree(names, ':maxdepth: 1')}")
+    yield (
+        "reference/cpp/index.md",
+        (
+            "# C++ reference\nAll names are in the namespace `tutti`. For a guide, see [](../../docs/cpp.md).\n\n"
+            f"`#include <tutti/tutti.hpp>`\n\n{overview}{toctree(names, ':maxdepth: 1')}"
+        ),
+    )
 
 
 def c_sections():
     """Yields the header, title, introductory comment and declarations of each page."""
-    for section in (INCLUDE / "tutti.h").read_text().split("#pragma GCC visibility pop")[0].split("// ---- ")[1:]:
+    for section in (
+        (INCLUDE / "tutti.h").read_text().split("#pragma GCC visibility pop")[0].split("// ---- ")[1:]
+    ):
         comment, declarations = section.split("\n\n", 1)
         title, summary, details = re.match(r"([^:.\n]+)[:. ]*([^\n]*)(.*)", comment, re.S).groups()
         sentence = f"{summary[0].upper()}{summary[1:].rstrip('.')}." if summary else ""
         yield "tutti.h", title, f"{sentence}{details}\n", declarations
     header = (INCLUDE / "tutti_mpi.h").read_text()
-    yield "tutti_mpi.h", "MPI programs", first_comment(header), header.split('#include "tutti.h"')[1].split("#endif")[0]
+    yield (
+        "tutti_mpi.h",
+        "MPI programs",
+        first_comment(header),
+        header.split('#include "tutti.h"')[1].split("#endif")[0],
+    )
 
 
 def c_files():
@@ -84,7 +110,10 @@ def c_files():
         yield f"doxygen/{name}.h", grouped(f"c_{name}", declarations)
         yield f"reference/c/{name}.md", page(title, header, as_markdown(comment, "c"), f"c_{name}")
     overview = as_markdown(first_comment((INCLUDE / "tutti.h").read_text()), "c")
-    yield "reference/c/index.md", f"# C reference\n{overview}\nFor a guide, see [](../../docs/c-api.md).\n{toctree(names, ':maxdepth: 1')}"
+    yield (
+        "reference/c/index.md",
+        f"# C reference\n{overview}\nFor a guide, see [](../../docs/c-api.md).\n{toctree(names, ':maxdepth: 1')}",
+    )
 
 
 def write(folder):

@@ -1,4 +1,5 @@
 """The model and the data that the programs of this folder share. docs/frameworks.md describes the programs."""
+
 import collections
 import contextlib
 import json

@@ -1,4 +1,5 @@
 """DeepSpeed's ZeRO on tutti: torchrun --standalone --nproc-per-node 2 with_deepspeed.py --stage 3"""
+
 import argparse
 
 import deepspeed
@@ -16,9 +17,17 @@ deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 deepspeed.init_distributed(dist_backend="tutti")
 model = task.Classifier()
 # The default buckets take gigabytes. Without the threshold of 0, stage 3 would not partition parameters as small as these.
-zero = {"stage": stage, "reduce_bucket_size": 1000, "allgather_bucket_size": 1000, "stage3_param_persistence_threshold": 0}
-engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(model.parameters(), 0.01),
-                                  config={"train_micro_batch_size_per_gpu": 8, "zero_optimization": zero})
+zero = {
+    "stage": stage,
+    "reduce_bucket_size": 1000,
+    "allgather_bucket_size": 1000,
+    "stage3_param_persistence_threshold": 0,
+}
+engine, *_ = deepspeed.initialize(
+    model=model,
+    optimizer=torch.optim.AdamW(model.parameters(), 0.01),
+    config={"train_micro_batch_size_per_gpu": 8, "zero_optimization": zero},
+)
 with task.report(engine):
     for batch in task.own_batches(engine.global_rank, engine.world_size):
         engine.backward(engine(**batch)["loss"])

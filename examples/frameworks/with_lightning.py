@@ -1,4 +1,5 @@
 """Lightning on tutti. It starts the second rank itself: python with_lightning.py"""
+
 import lightning
 import task
 import torch
@@ -20,7 +21,9 @@ class Module(lightning.LightningModule):
 
 
 strategy = DDPStrategy(process_group_backend="tutti")
-trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_epochs=1, logger=False, enable_checkpointing=False)
+trainer = lightning.Trainer(
+    accelerator="cpu", devices=2, strategy=strategy, max_epochs=1, logger=False, enable_checkpointing=False
+)
 module = Module()
 with task.report(module.model):
     trainer.fit(module, torch.utils.data.DataLoader(task.SAMPLES, batch_size=8))

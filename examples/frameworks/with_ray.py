@@ -1,4 +1,5 @@
 """Ray Train on tutti. It starts its workers itself: python with_ray.py"""
+
 import ray
 import task
 import torch

@@ -1,10 +1,11 @@
 """torchft's DiLoCo on tutti. Start a lighthouse, and then each replica with its number:
 
-    torchft_lighthouse --min_replicas 2 &
-    export TORCHFT_LIGHTHOUSE=http://localhost:29510
-    torchrun --master-port 29600 with_torchft.py 0 &
-    torchrun --master-port 29601 with_torchft.py 1
+torchft_lighthouse --min_replicas 2 &
+export TORCHFT_LIGHTHOUSE=http://localhost:29510
+torchrun --master-port 29600 with_torchft.py 0 &
+torchrun --master-port 29601 with_torchft.py 1
 """
+
 import sys
 
 import task
@@ -30,7 +31,9 @@ def load_state_dict(state):
 
 
 group = ProcessGroupTutti()
-manager = torchft.Manager(group, load_state_dict, state_dict, min_replica_size=2, use_async_quorum=False, replica_id=str(replica))
+manager = torchft.Manager(
+    group, load_state_dict, state_dict, min_replica_size=2, use_async_quorum=False, replica_id=str(replica)
+)
 with task.report(model), DiLoCo(manager, [model], optimizer, outer_optimizer, sync_every=2, pin_memory=False):
     for batch in task.own_batches(replica, 2):
         optimizer.zero_grad()

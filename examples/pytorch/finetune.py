@@ -11,6 +11,7 @@ If hosts may fail or join, start it without torchrun, and give all the same stor
 It needs the packages tutti_torch, transformers and accelerate. Each host needs the text; the model is loaded by name or from a folder.
 The same command continues a run that was interrupted. The result is in --output.
 """
+
 import argparse
 import os
 import random
@@ -34,7 +35,11 @@ parser.add_argument("--save-steps", type=int, default=500)
 parser.add_argument("--output", default="finetuned")
 parser.add_argument("--store", help="makes the run elastic; see docs/elastic.md")
 parser.add_argument("--hosts", type=int, default=1, help="with --store: the processes that start together")
-parser.add_argument("--seed", type=int, help="of the order of the data; with --store it must differ between hosts, and is random by default")
+parser.add_argument(
+    "--seed",
+    type=int,
+    help="of the order of the data; with --store it must differ between hosts, and is random by default",
+)
 options = parser.parse_args()
 if options.seed is None:
     options.seed = random.randrange(2**31) if options.store else 42
@@ -47,7 +52,9 @@ except (OSError, UnicodeDecodeError) as error:
 tokenizer = transformers.AutoTokenizer.from_pretrained(options.model)
 sequences = torch.tensor(tokenizer(text, verbose=False).input_ids).split(options.length)[:-1]
 if len(sequences) < 10:
-    parser.error(f"{options.text} has only {len(sequences)} sequences of {options.length} tokens; at least 10 are needed")
+    parser.error(
+        f"{options.text} has only {len(sequences)} sequences of {options.length} tokens; at least 10 are needed"
+    )
 samples = [{"input_ids": tokens, "labels": tokens} for tokens in sequences]
 held_out = min(len(samples) // 10, 16)
 
@@ -56,17 +63,33 @@ if "RANK" in os.environ and not members:
     torch.distributed.init_process_group("cpu:tutti,cuda:nccl" if torch.cuda.is_available() else "tutti")
 callback = tutti_torch.trainer_callback(options.method, options.codec, across=members)
 checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output) else None
-is_complete = checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps  # the Trainer would take one more step
+is_complete = (
+    checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps
+)  # the Trainer would take one more step
 model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint if is_complete else options.model)
 model.should_save_on_this_rank = bool  # otherwise only rank 0 writes weights, despite save_on_each_node
 trainer = transformers.Trainer(
     model,
     transformers.TrainingArguments(
-        options.output, max_steps=options.steps, per_device_train_batch_size=options.batch, per_device_eval_batch_size=options.batch,
-        learning_rate=options.lr, logging_steps=16, save_steps=options.save_steps, save_total_limit=2, save_on_each_node=True,
-        seed=options.seed, use_cpu=not torch.cuda.is_available(), report_to=[]),
-    train_dataset=samples[:-held_out], eval_dataset=samples[-held_out:], processing_class=tokenizer,
-    data_collator=transformers.default_data_collator, callbacks=[callback])
+        options.output,
+        max_steps=options.steps,
+        per_device_train_batch_size=options.batch,
+        per_device_eval_batch_size=options.batch,
+        learning_rate=options.lr,
+        logging_steps=16,
+        save_steps=options.save_steps,
+        save_total_limit=2,
+        save_on_each_node=True,
+        seed=options.seed,
+        use_cpu=not torch.cuda.is_available(),
+        report_to=[],
+    ),
+    train_dataset=samples[:-held_out],
+    eval_dataset=samples[-held_out:],
+    processing_class=tokenizer,
+    data_collator=transformers.default_data_collator,
+    callbacks=[callback],
+)
 
 before = trainer.evaluate()["eval_loss"]
 if not is_complete:

@@ -10,7 +10,9 @@ from torch.distributed.fsdp import fully_shard
 
 folder, steps = sys.argv[1], int(sys.argv[2])
 distributed.init_process_group("tutti")
-mesh = distributed.device_mesh.init_device_mesh("cpu", (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "shard"))
+mesh = distributed.device_mesh.init_device_mesh(
+    "cpu", (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "shard")
+)
 torch.manual_seed(0)
 layers = [nn.Linear(16, 64), nn.Linear(64, 64), nn.Linear(64, 2)]
 model = nn.Sequential(layers[0], norm := nn.LayerNorm(64), layers[1], nn.GELU(), layers[2])
@@ -29,10 +31,14 @@ def state():
 
 
 method = tutti_torch.Local(period=6, fragments=layers, delay=1, outer_momentum="auto")  # new
-with tutti_torch.synchronize(model, optimizer, method, tutti_torch.Int4(skip=[norm]), across=mesh["site"]) as sync:  # new
+with tutti_torch.synchronize(
+    model, optimizer, method, tutti_torch.Int4(skip=[norm]), across=mesh["site"]
+) as sync:  # new
     if os.path.exists(folder):
         dcp.load(loaded := state(), checkpoint_id=folder)
-        set_state_dict(model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"])
+        set_state_dict(
+            model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"]
+        )
     while sync.step < steps:
         optimizer.zero_grad()
         loss_of(1 + sync.step * distributed.get_world_size() + distributed.get_rank()).backward()

@@ -5,6 +5,7 @@ That saves its weights, gradients and optimizer state, and no activations are ex
 The branches all read the same input, and their outputs are added. So the whole model can be made the exact mean of the subnetworks. With
 blocks in sequence it could not: each block would get inputs that it has never seen in training, and the loss would be five times higher.
 """
+
 import torch
 import tutti_torch
 from torch import distributed, nn
@@ -21,7 +22,9 @@ def loss_of(ends, branches, seed, branch_weight=1):
     x = torch.randn(64, 4, generator=torch.Generator().manual_seed(seed))
     hidden = ends[0](x)
     hidden = hidden + branch_weight * sum(branches[number](hidden) for number in sorted(branches))
-    return (ends[1](hidden) - x[:, :2] * x[:, 2:]).square().mean()  # without the branches, it cannot fall below 1
+    return (
+        (ends[1](hidden) - x[:, :2] * x[:, 2:]).square().mean()
+    )  # without the branches, it cannot fall below 1
 
 
 torch.manual_seed(0)
@@ -32,7 +35,10 @@ owners = [distributed.new_group([each for each in range(ranks) if each != number
 # Each part is averaged among its owners. All ranks go through the parts in the same order, so the groups cannot deadlock.
 parts = [(ends, None), *((branch, owners[number]) for number, branch in branches.items())]
 optimizers = [torch.optim.AdamW(module.parameters(), lr=0.003) for module, _ in parts]
-syncs = [tutti_torch.synchronize(module, optimizer, across=group) for (module, group), optimizer in zip(parts, optimizers)]
+syncs = [
+    tutti_torch.synchronize(module, optimizer, across=group)
+    for (module, group), optimizer in zip(parts, optimizers)
+]
 for step in range(200):
     loss_of(ends, branches, 1 + step * ranks + rank).backward()
     for optimizer in optimizers:

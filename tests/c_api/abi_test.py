@@ -10,8 +10,15 @@ from programs import CONFIG, ROOT, run
 from public_api import codec_interface, public_functions
 
 RECORD = Path(__file__).with_name("abi.txt").read_text().splitlines()
-RENAMED = {"Session": "init", "world": "init", "allocate": "alloc", "receive": "recv", "receive_async": "irecv", "open_store": "membership_create",
-           "Reducer::bucket_times": "reducer_bucket_time"}
+RENAMED = {
+    "Session": "init",
+    "world": "init",
+    "allocate": "alloc",
+    "receive": "recv",
+    "receive_async": "irecv",
+    "open_store": "membership_create",
+    "Reducer::bucket_times": "reducer_bucket_time",
+}
 WITHOUT_C_FUNCTION = {
     "the error of a call with a stream has the reason too": "why_no_gpu_kernels",
     "they only construct handles": "Communicator Work",
@@ -29,8 +36,14 @@ WITHOUT_C_FUNCTION = {
 def abi_lines():
     yield from (f"constant TUTTI_{name} {value}" for name, value in CONSTANTS.items())
     for name, fields in FIELDS.items():
-        yield from (f"field tutti_{name}_t.{field} at {getattr(STRUCTS[name], field).offset}: {kind}" for field, kind in fields.items())
-    yield from (f"function tutti_{name} ({', '.join(parameters.values())}): {result}" for name, (result, parameters) in FUNCTIONS.items())
+        yield from (
+            f"field tutti_{name}_t.{field} at {getattr(STRUCTS[name], field).offset}: {kind}"
+            for field, kind in fields.items()
+        )
+    yield from (
+        f"function tutti_{name} ({', '.join(parameters.values())}): {result}"
+        for name, (result, parameters) in FUNCTIONS.items()
+    )
 
 
 def test_the_header_has_the_recorded_abi():
@@ -40,7 +53,9 @@ def test_the_header_has_the_recorded_abi():
 
 def test_the_library_exports_exactly_the_recorded_functions():
     exported = {line.split()[-1] for line in run("nm", "-D", "--defined-only", LIBRARY).splitlines()}
-    assert exported == {"TUTTI_1"} | {f"{line.split()[1]}@@TUTTI_1" for line in RECORD if line.startswith("function")}
+    assert exported == {"TUTTI_1"} | {
+        f"{line.split()[1]}@@TUTTI_1" for line in RECORD if line.startswith("function")
+    }
     assert "soname: [libtutti_c.so.1]" in run("readelf", "-d", LIBRARY)
 
 
@@ -49,15 +64,38 @@ def test_a_struct_has_no_padding(name):
     assert C.sizeof(STRUCTS[name]) == sum(C.sizeof(kind) for _, kind in STRUCTS[name]._fields_)
 
 
-@pytest.mark.parametrize(("compiler", "language", "standard"), [("cc", "c", "c99"), ("cxx", "c++", "c++11"), ("cxx", "c++", "c++20")])
+@pytest.mark.parametrize(
+    ("compiler", "language", "standard"),
+    [("cc", "c", "c99"), ("cxx", "c++", "c++11"), ("cxx", "c++", "c++20")],
+)
 def test_the_header_compiles_without_warnings(compiler, language, standard):
-    Path("source").write_text("#include <tutti.h>\n" * 2 + "".join(f"tutti_{name}_t {name} = TUTTI_{name.upper()}_INIT;\n" for name in STRUCTS))
-    run(getattr(CONFIG, compiler), f"-std={standard}", "-Wall", "-Wextra", "-pedantic", "-Werror", "-fsyntax-only", f"-I{ROOT}/include", "-x", language, "source")
+    Path("source").write_text(
+        "#include <tutti.h>\n" * 2
+        + "".join(f"tutti_{name}_t {name} = TUTTI_{name.upper()}_INIT;\n" for name in STRUCTS)
+    )
+    run(
+        getattr(CONFIG, compiler),
+        f"-std={standard}",
+        "-Wall",
+        "-Wextra",
+        "-pedantic",
+        "-Werror",
+        "-fsyntax-only",
+        f"-I{ROOT}/include",
+        "-x",
+        language,
+        "source",
+    )
 
 
-@pytest.mark.parametrize(("enum", "prefix"), [("DType", ""), ("Op", ""), ("MissingGradient", "MISSING_"), ("Role", ""), ("Replicas", "REPLICAS_")])
+@pytest.mark.parametrize(
+    ("enum", "prefix"),
+    [("DType", ""), ("Op", ""), ("MissingGradient", "MISSING_"), ("Role", ""), ("Replicas", "REPLICAS_")],
+)
 def test_constants_have_the_values_of_their_enumerators(enum, prefix):
-    code = re.sub(r"//.*", "", "".join(header.read_text() for header in (ROOT / "include/tutti").glob("*.hpp")))
+    code = re.sub(
+        r"//.*", "", "".join(header.read_text() for header in (ROOT / "include/tutti").glob("*.hpp"))
+    )
     names = re.findall(r"\w+", re.search(rf"enum class {enum} .*?\{{(.*?)\}}", code, re.S)[1].upper())
     assert [CONSTANTS.get(prefix + name, CONSTANTS.get(name)) for name in names] == list(range(len(names)))
 
@@ -68,4 +106,6 @@ def test_every_cpp_function_has_a_c_function_or_a_reason():
         name = re.sub(r"(\w+)_async", r"i\1", name).replace("Synchronizer", "sync").replace("::", "_").lower()
         return name in FUNCTIONS or f"comm_{name}" in FUNCTIONS
 
-    assert {name for name in public_functions() if not has_c_function(name)} == set(" ".join(WITHOUT_C_FUNCTION.values()).split())
+    assert {name for name in public_functions() if not has_c_function(name)} == set(
+        " ".join(WITHOUT_C_FUNCTION.values()).split()
+    )

@@ -12,7 +12,14 @@ from programs import BUILD, ROOT
 LIBRARY = BUILD / "libtutti_c.so.1"
 HEADER = " ".join(re.sub(r"//.*", "", (ROOT / "include/tutti.h").read_text()).split())
 HANDLES = re.findall(r"typedef struct \w+\* (\w+);", HEADER)
-SCALARS = {"size_t": C.c_size_t, "uint64_t": C.c_uint64, "uint32_t": C.c_uint32, "float": C.c_float, "double": C.c_double, "const char*": C.c_char_p}
+SCALARS = {
+    "size_t": C.c_size_t,
+    "uint64_t": C.c_uint64,
+    "uint32_t": C.c_uint32,
+    "float": C.c_float,
+    "double": C.c_double,
+    "const char*": C.c_char_p,
+}
 SCALARS |= dict.fromkeys(["int32_t", *re.findall(r"typedef int32_t (\w+);", HEADER)], C.c_int32)
 
 
@@ -36,9 +43,18 @@ def ctype(kind):
 
 
 CONSTANTS = {name: int(value) for name, value in re.findall(r"TUTTI_(\w+) = (-?\d+)", HEADER)}
-FIELDS = {name: declarations(body, ";") for body, name in re.findall(r"typedef struct \{(.*?)\} tutti_(\w+)_t;", HEADER)}
-STRUCTS = {name: type(name, (C.Structure,), {"_fields_": [(field, ctype(kind)) for field, kind in fields.items()]}) for name, fields in FIELDS.items()}
-FUNCTIONS = {name: (result, declarations(text)) for result, name, text in re.findall(r"(tutti_result_t|const char\*) tutti_(\w+)\((.*?)\);", HEADER)}
+FIELDS = {
+    name: declarations(body, ";")
+    for body, name in re.findall(r"typedef struct \{(.*?)\} tutti_(\w+)_t;", HEADER)
+}
+STRUCTS = {
+    name: type(name, (C.Structure,), {"_fields_": [(field, ctype(kind)) for field, kind in fields.items()]})
+    for name, fields in FIELDS.items()
+}
+FUNCTIONS = {
+    name: (result, declarations(text))
+    for result, name, text in re.findall(r"(tutti_result_t|const char\*) tutti_(\w+)\((.*?)\);", HEADER)
+}
 K = SimpleNamespace(**CONSTANTS)
 library = C.CDLL(str(LIBRARY), os.RTLD_LOCAL)
 
@@ -58,12 +74,17 @@ def raw(name, *arguments):
     result, parameters = FUNCTIONS[name]
     function = C.CFUNCTYPE(ctype(result), *map(ctype, parameters.values()))((f"tutti_{name}", library))
     is_plain = (int, float, bytes, type(None))
-    return function(*[x if isinstance(x, is_plain) else x.ctypes.data if isinstance(x, np.ndarray) else C.byref(x) for x in arguments])
+    return function(
+        *[
+            x if isinstance(x, is_plain) else x.ctypes.data if isinstance(x, np.ndarray) else C.byref(x)
+            for x in arguments
+        ]
+    )
 
 
 def call(name, *arguments):
     """Raises Failure unless the function succeeds. Parameters that are left out are outputs, and their values are returned."""
-    outputs = [ctype(kind[:-1])() for kind in list(FUNCTIONS[name][1].values())[len(arguments):]]
+    outputs = [ctype(kind[:-1])() for kind in list(FUNCTIONS[name][1].values())[len(arguments) :]]
     if result := raw(name, *arguments, *outputs):
         raise Failure(f"{raw('result_string', result).decode()}: {raw('last_error').decode()}")
     values = [output.value for output in outputs]

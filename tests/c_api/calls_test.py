@@ -24,7 +24,11 @@ def test_waiting_ends_handles_and_reports_the_first_failure():
         call("send", np.int32([7, 8]), 2, K.I32, 0, 5, comm, None)
         wait_until(lambda: call("test", work), lambda: "no message")
         assert (work.value, source.value, count.value, list(data)) == (None, 0, 2, [7, 8, 0])
-        works = (C.c_void_p * 3)(call("irecv", data, 3, K.I32, 0, 0, comm, struct("message", timeout=0.001)), None, call("ibarrier", comm))
+        works = (C.c_void_p * 3)(
+            call("irecv", data, 3, K.I32, 0, 0, comm, struct("message", timeout=0.001)),
+            None,
+            call("ibarrier", comm),
+        )
         assert raw("waitall", 3, works) == K.TIMEOUT and not any(works)
 
     on_ranks(1, body)
@@ -32,8 +36,18 @@ def test_waiting_ends_handles_and_reports_the_first_failure():
 
 def test_a_reducer_with_packed_sparse_and_missing_gradients():
     def body(comm, rank):
-        parameters = (STRUCTS["parameter"] * 3)(struct("parameter", count=2), struct("parameter", count=20, rows=10, sparse=1), struct("parameter", count=1))
-        reducer = call("reducer_create", comm, parameters, 3, struct("reducer_config", sum=1, missing_gradients=K.MISSING_SKIP))
+        parameters = (STRUCTS["parameter"] * 3)(
+            struct("parameter", count=2),
+            struct("parameter", count=20, rows=10, sparse=1),
+            struct("parameter", count=1),
+        )
+        reducer = call(
+            "reducer_create",
+            comm,
+            parameters,
+            3,
+            struct("reducer_config", sum=1, missing_gradients=K.MISSING_SKIP),
+        )
         own = np.float32([1, rank])
         call("reducer_pack", reducer, C.c_size_t(0), C.c_void_p(own.ctypes.data), 1, 2)
         call("reducer_add_rows", reducer, 1, np.uint32([7 - rank]), 1, own, 2)
@@ -41,7 +55,12 @@ def test_a_reducer_with_packed_sparse_and_missing_gradients():
         call("reducer_finish", reducer)
         call("reducer_unpack", reducer, C.c_size_t(0), C.c_void_p(own.ctypes.data), 1, 10)
         rows, count, values = call("reducer_rows", reducer, 1)
-        return list(own), list((C.c_uint32 * count).from_address(rows)), list(floats(values, 4)), call("reducer_has_gradient", reducer, 2)
+        return (
+            list(own),
+            list((C.c_uint32 * count).from_address(rows)),
+            list(floats(values, 4)),
+            call("reducer_has_gradient", reducer, 2),
+        )
 
     assert on_ranks(2, body) == [([40, 20], [6, 7], [1, 1, 1, 0], 0)] * 2
 
@@ -50,16 +69,30 @@ def test_a_reducer_with_packed_sparse_and_missing_gradients():
 def test_a_reducer_continues_from_its_bytes(suffix):
     def body(comm, rank):
         def step(reducer):
-            floats(call("reducer_gradient", reducer, 0), SIZE)[:] = np.random.default_rng(rank).normal(size=SIZE)
+            floats(call("reducer_gradient", reducer, 0), SIZE)[:] = np.random.default_rng(rank).normal(
+                size=SIZE
+            )
             call("reducer_ready", reducer, 0)
             call("reducer_finish", reducer)
             return floats(call("reducer_gradient", reducer, 0), SIZE).tobytes()
 
-        old, new = (call("reducer_create", comm, struct("parameter", count=SIZE), 1, struct("reducer_config", codec=b"topk")) for _ in range(2))
+        old, new = (
+            call(
+                "reducer_create",
+                comm,
+                struct("parameter", count=SIZE),
+                1,
+                struct("reducer_config", codec=b"topk"),
+            )
+            for _ in range(2)
+        )
         first = step(old)
         state = C.string_at(*call(f"reducer_save{suffix}", old))
         for length in (0, 16, 19, len(state) - 1):
-            assert raw(f"reducer_restore{suffix}", new, state, length if suffix or rank else len(state)) == K.INVALID_ARGUMENT
+            assert (
+                raw(f"reducer_restore{suffix}", new, state, length if suffix or rank else len(state))
+                == K.INVALID_ARGUMENT
+            )
         call(f"reducer_restore{suffix}", new, state, len(state))
         assert step(new) == step(old) != first
 
@@ -72,15 +105,17 @@ class Trainer:
     def __init__(self, group, seed, create="sync_create", dtype=np.float32, **settings):
         self.seed, self.weights = seed, np.zeros(SIZE, dtype)
         self.config = struct("sync_config", read=self.read, write=self.write, **settings)
-        tensor = struct("tensor", count=SIZE, values=self.weights.ctypes.data if dtype == np.float32 else None)
+        tensor = struct(
+            "tensor", count=SIZE, values=self.weights.ctypes.data if dtype == np.float32 else None
+        )
         self.sync = call(create, group, tensor, 1, self.config)
 
     def read(self, _user, _tensor, offset, to, count):
-        floats(to, count)[:] = self.weights[offset:offset + count]
+        floats(to, count)[:] = self.weights[offset : offset + count]
         return K.SUCCESS
 
     def write(self, _user, _tensor, offset, values, count):
-        self.weights[offset:offset + count] = floats(values, count)
+        self.weights[offset : offset + count] = floats(values, count)
         return K.SUCCESS
 
     def train(self, until, function="sync_next"):
@@ -88,7 +123,9 @@ class Trainer:
         while not call(function, self.sync, until, request) and request.kind != K.DONE:
             gradient = floats(request.gradients, SIZE) if request.gradients else own
             if request.kind == K.GRADIENT:
-                gradient[:] = self.weights - np.random.default_rng([self.seed, request.batch]).normal(1, 0.1, SIZE)
+                gradient[:] = self.weights - np.random.default_rng([self.seed, request.batch]).normal(
+                    1, 0.1, SIZE
+                )
             else:
                 self.weights -= 0.1 * request.rate_factor * gradient
         return self
@@ -99,13 +136,26 @@ class Trainer:
         return self.weights.tobytes()
 
 
-SETTINGS = [{"codec": b"int4"}, {"method": b"local:period=4:fragments=2:delay=1", "codec": b"int8"}, {"method": b"easgd:period=2"}]
+SETTINGS = [
+    {"codec": b"int4"},
+    {"method": b"local:period=4:fragments=2:delay=1", "codec": b"int8"},
+    {"method": b"easgd:period=2"},
+]
 
 
-@pytest.mark.parametrize("settings", [*SETTINGS, {"method": b"gossip"}, {"method": b"async"}, {"method": b"local", "dtype": np.float64}], ids=str)
+@pytest.mark.parametrize(
+    "settings",
+    [*SETTINGS, {"method": b"gossip"}, {"method": b"async"}, {"method": b"local", "dtype": np.float64}],
+    ids=str,
+)
 def test_all_ranks_end_with_the_same_model(settings):
     def body(comm, rank):
-        return Trainer(comm, rank, **settings).train(100).train(110, "sync_next" if rank else "sync_next_without_data").finish()
+        return (
+            Trainer(comm, rank, **settings)
+            .train(100)
+            .train(110, "sync_next" if rank else "sync_next_without_data")
+            .finish()
+        )
 
     assert len(set(on_ranks(3, body))) == 1
 
@@ -129,7 +179,9 @@ def test_a_synchronizer_continues_from_its_bytes(settings):
         new.weights[:] = weights
         call("sync_restore", new.sync, portable, len(portable))
         assert call("sync_step", new.sync) == 51
-        smaller = call("sync_create", comm, struct("tensor", count=8, values=new.weights.ctypes.data), 1, new.config)
+        smaller = call(
+            "sync_create", comm, struct("tensor", count=8, values=new.weights.ctypes.data), 1, new.config
+        )
         assert raw("sync_restore", smaller, portable, len(portable)) == K.INVALID_ARGUMENT
         return new.train(60).finish()
 
@@ -149,7 +201,9 @@ def test_a_membership_goes_on_without_a_process():
             assert call("membership_size", members) == 2 and raw("reducer_finish", reducer) == K.PEER_LOST
             assert call("comm_size", call("membership_next", members, 1)) == 1
             assert raw("reducer_finish", reducer) == raw("barrier", comm) == K.INVALID_ARGUMENT
-            assert call("membership_generation", members) == 2 and b"1 rank" in call("membership_change", members)
+            assert call("membership_generation", members) == 2 and b"1 rank" in call(
+                "membership_change", members
+            )
             assert call("membership_end", members, 1) and call("membership_is_complete", members)
         call("membership_free", C.c_void_p(members))
 
@@ -162,8 +216,13 @@ def test_a_newcomer_gets_the_state_of_an_elastic_synchronizer():
 
     def process():
         members = call("membership_create", struct("membership_config", store=b"store"))
-        return members, Trainer(members, 0, "sync_create_elastic", pack_state=lambda _user, _for_training, *outputs: hand_out(packed, *outputs),
-                                unpack_state=lambda _user, *state: unpacked.append(C.string_at(*state)) or K.SUCCESS)
+        return members, Trainer(
+            members,
+            0,
+            "sync_create_elastic",
+            pack_state=lambda _user, _for_training, *outputs: hand_out(packed, *outputs),
+            unpack_state=lambda _user, *state: unpacked.append(C.string_at(*state)) or K.SUCCESS,
+        )
 
     (members, first), (other_members, second) = process(), process()
     first.train(50)
@@ -177,9 +236,15 @@ def test_a_newcomer_gets_the_state_of_an_elastic_synchronizer():
         call("membership_free", C.c_void_p(each))
 
 
-@pytest.mark.parametrize(("function", "spec", "expected"), [
-    ("codec_advice", b"topk:density=0.1", (4, 1, True)), ("codec_advice", b"dgc", (1, 1, True)), ("codec_advice", b"int8", (1, 0, False)),
-    ("method_advice", b"async:quorum=2", (0.5, 0, True))])
+@pytest.mark.parametrize(
+    ("function", "spec", "expected"),
+    [
+        ("codec_advice", b"topk:density=0.1", (4, 1, True)),
+        ("codec_advice", b"dgc", (1, 1, True)),
+        ("codec_advice", b"int8", (1, 0, False)),
+        ("method_advice", b"async:quorum=2", (0.5, 0, True)),
+    ],
+)
 def test_advice_needs_no_session(function, spec, expected):
     advice = struct("advice")
     call(function, spec, advice)

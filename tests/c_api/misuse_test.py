@@ -32,8 +32,11 @@ class Objects:
         raw("finalize")
 
     def struct(self, kind):
-        fields = {"parameter": {"count": 4}, "tensor": {"count": 4, "values": self.weights.ctypes.data},
-                  "membership_config": {"store": b"store-%d" % self.world}}
+        fields = {
+            "parameter": {"count": 4},
+            "tensor": {"count": 4, "values": self.weights.ctypes.data},
+            "membership_config": {"store": b"store-%d" % self.world},
+        }
         return rendezvous({}, 0, 1) if kind == "rendezvous" else struct(kind, **fields.get(kind, {}))
 
     def argument(self, name, kind):
@@ -65,7 +68,11 @@ def wrong_values(objects, function, name, kind):
         return [-1, 0]
     if name in ("root", "to", "from", "rank") and kind == "int32_t":
         return [-2, 1]
-    values = [None] if kind.endswith("*") and name not in ("options", "config", "reason") and function != "free" else []
+    values = (
+        [None]
+        if kind.endswith("*") and name not in ("options", "config", "reason") and function != "free"
+        else []
+    )
     if isinstance(objects.argument(name, kind), C.Structure):
         for size in (0, 8, 17, 2**40):
             values.append(objects.argument(name, kind))
@@ -73,7 +80,10 @@ def wrong_values(objects, function, name, kind):
     return values
 
 
-@pytest.mark.parametrize("function", [name for name, (result, _) in FUNCTIONS.items() if result == "tutti_result_t" and name != "abort"])
+@pytest.mark.parametrize(
+    "function",
+    [name for name, (result, _) in FUNCTIONS.items() if result == "tutti_result_t" and name != "abort"],
+)
 def test_each_wrong_argument_is_refused(function):
     with Objects() as objects:
         if function == "init":
@@ -81,18 +91,29 @@ def test_each_wrong_argument_is_refused(function):
         for name, kind in FUNCTIONS[function][1].items():
             for value in wrong_values(objects, function, name, kind):
                 result = raw(function, *(objects.arguments(function) | {name: value}).values())
-                assert result == K.INVALID_ARGUMENT or (function == "alloc" and result in (K.SYSTEM_ERROR, K.OUT_OF_MEMORY)), (name, value, raw("last_error"))
+                assert result == K.INVALID_ARGUMENT or (
+                    function == "alloc" and result in (K.SYSTEM_ERROR, K.OUT_OF_MEMORY)
+                ), (name, value, raw("last_error"))
                 assert raw("last_error").startswith(b"tutti_%s: " % function.encode())
         # The control: without a wrong argument the call succeeds, unless it needs another state.
-        needs_more = ("free recv reducer_add_rows reducer_rows reducer_start_all reducer_finish_without_data reducer_bucket_time reducer_restore "
-                      "reducer_restore_local membership_end sync_restore sync_use_common_model sync_set_batch_size codec_advice method_advice").split()
+        needs_more = (
+            "free recv reducer_add_rows reducer_rows reducer_start_all reducer_finish_without_data reducer_bucket_time reducer_restore "
+            "reducer_restore_local membership_end sync_restore sync_use_common_model sync_set_batch_size codec_advice method_advice"
+        ).split()
         result = raw(function, *objects.arguments(function).values())
         assert result == K.SUCCESS or function in needs_more, raw("last_error")
 
 
-@pytest.mark.parametrize("function", ["allreduce", "send", "join", "reducer_create", "sync_create", "membership_create"])
+@pytest.mark.parametrize(
+    "function", ["allreduce", "send", "join", "reducer_create", "sync_create", "membership_create"]
+)
 def test_no_number_in_a_struct_causes_a_crash(function):
-    extremes = {"size_t": [2**64 - 1, 2**62], "int32_t": [-1], "tutti_order_t": [-1, 256], "double": [-1, math.nan]}
+    extremes = {
+        "size_t": [2**64 - 1, 2**62],
+        "int32_t": [-1],
+        "tutti_order_t": [-1, 256],
+        "double": [-1, math.nan],
+    }
     with Objects() as objects:
         for name, given in objects.arguments(function).items():
             for field, kind in FIELDS.get(type(given).__name__, {}).items():
@@ -101,12 +122,21 @@ def test_no_number_in_a_struct_causes_a_crash(function):
                     setattr(arguments[name], field, value)
                     result = raw(function, *arguments.values())
                     assert result != K.INTERNAL_ERROR, (field, raw("last_error"))
-                    if field in ("count", "totals", "order", "role", "timeout", "reserved", "missing_gradients"):
+                    if field in (
+                        "count",
+                        "totals",
+                        "order",
+                        "role",
+                        "timeout",
+                        "reserved",
+                        "missing_gradients",
+                    ):
                         assert result != K.SUCCESS, (field, value)
 
 
 def test_structs_of_older_and_newer_programs():
     with Objects() as objects:
+
         def scaled(options):
             value = np.ones(1, np.float32)
             call("allreduce", value, value, 1, K.F32, K.SUM, objects.comm, options)
@@ -120,7 +150,9 @@ def test_structs_of_older_and_newer_programs():
             scaled(newer + bytes(7) + b"\1")
 
         older_parameters = np.array([24, 0, 5, 24, 0, 7], np.uint64)  # they end after `count`
-        assert call("reducer_buffer", call("reducer_create", objects.comm, older_parameters, 2, None))[1] == 12
+        assert (
+            call("reducer_buffer", call("reducer_create", objects.comm, older_parameters, 2, None))[1] == 12
+        )
         request = struct("request", struct_size=16, update=77)
         call("sync_next", objects.sync, 1, request)
         assert (request.struct_size, request.kind, request.update) == (16, K.UPDATE, 77)
@@ -131,11 +163,16 @@ def test_handles_end_with_their_owner():
         part = call("comm_split", objects.comm, 0, 0)
         memory = call("alloc", objects.comm, 8)
         world = C.c_void_p(objects.world)
-        assert raw("comm_free", world) == raw("init", None, world) == K.INVALID_ARGUMENT and world.value == objects.world
+        assert (
+            raw("comm_free", world) == raw("init", None, world) == K.INVALID_ARGUMENT
+            and world.value == objects.world
+        )
         handle = C.c_void_p(objects.comm)
         call("comm_free", handle)
         assert handle.value is None and raw("comm_free", handle) == K.SUCCESS
-        assert raw("reducer_finish", objects.reducer) == raw("sync_finish", objects.sync) == K.INVALID_ARGUMENT
+        assert (
+            raw("reducer_finish", objects.reducer) == raw("sync_finish", objects.sync) == K.INVALID_ARGUMENT
+        )
         call("barrier", part)
         call("finalize")
         assert raw("barrier", part) == raw("finalize") == raw("abort", 1) == K.INVALID_ARGUMENT

@@ -12,27 +12,62 @@ from programs import BUILD, ROOT, SCRIPTS, run
 FASHION = Path("/usr/share/datasets/fashion-mnist")
 
 
-@pytest.mark.parametrize(("library", "ranks", "shared_memory"), [("openmpi", 5, "on"), ("openmpi", 5, "off"), ("mpich", 3, "on")])
+@pytest.mark.parametrize(
+    ("library", "ranks", "shared_memory"), [("openmpi", 5, "on"), ("openmpi", 5, "off"), ("mpich", 3, "on")]
+)
 def test_a_program_passes_its_own_communicator(library, ranks, shared_memory):
     if not (shutil.which(f"mpicc.{library}") and (BUILD / f"libtutti-mpi-{library}.so").exists()):
         pytest.skip(f"{library} is not installed")
-    run(f"mpicc.{library}", "-std=c99", "-Wall", "-Wextra", "-pedantic", "-Werror", f"-I{ROOT}/include", ROOT / "tests/c_api/own_mpi.c",
-        f"-L{BUILD}", f"-Wl,-rpath,{BUILD}", "-ltutti_c", "-o", "own_mpi")
+    run(
+        f"mpicc.{library}",
+        "-std=c99",
+        "-Wall",
+        "-Wextra",
+        "-pedantic",
+        "-Werror",
+        f"-I{ROOT}/include",
+        ROOT / "tests/c_api/own_mpi.c",
+        f"-L{BUILD}",
+        f"-Wl,-rpath,{BUILD}",
+        "-ltutti_c",
+        "-o",
+        "own_mpi",
+    )
     run(f"mpiexec.{library}", "-n", ranks, "./own_mpi", env={"TUTTI_SHM": shared_memory})
 
 
-@pytest.mark.skipif(not (FASHION.exists() and Path("/usr/include/dlib").exists()), reason="run scripts/setup --dlib")
+@pytest.mark.skipif(
+    not (FASHION.exists() and Path("/usr/include/dlib").exists()), reason="run scripts/setup --dlib"
+)
 @pytest.mark.long("data")
 def test_dlib(folder):
     run("cmake", "--install", BUILD, "--prefix", "installed")
-    run("cmake", "-S", "installed/share/tutti/examples/dlib", "-B", "build", f"-DCMAKE_PREFIX_PATH={folder}/installed")
-    assert set(re.findall(r"-std=\S+", run("cmake", "--build", "build", "--verbose", timeout=900))) == {"-std=gnu++14"}
+    run(
+        "cmake",
+        "-S",
+        "installed/share/tutti/examples/dlib",
+        "-B",
+        "build",
+        f"-DCMAKE_PREFIX_PATH={folder}/installed",
+    )
+    assert set(re.findall(r"-std=\S+", run("cmake", "--build", "build", "--verbose", timeout=900))) == {
+        "-std=gnu++14"
+    }
     for file in FASHION.glob("*.gz"):
         Path(file.stem).write_bytes(gzip.decompress(file.read_bytes()))
 
     def train(ranks, steps, *method):
         program = "build/with_tutti" if method else "build/with_mpi"
-        output = run(SCRIPTS / "run-mpi", ranks, program, ".", steps, *method, env={"OPENBLAS_NUM_THREADS": "1"}, timeout=900)
+        output = run(
+            SCRIPTS / "run-mpi",
+            ranks,
+            program,
+            ".",
+            steps,
+            *method,
+            env={"OPENBLAS_NUM_THREADS": "1"},
+            timeout=900,
+        )
         return tuple(map(float, re.search(r"test accuracy (\S+) %, (\S+) ms", output).groups()))
 
     assert 70 < train(2, 200, "bsp", "powersgd")[0] != train(2, 200, "bsp")[0]
@@ -42,6 +77,10 @@ def test_dlib(folder):
             print(f"{ranks} ranks, {' '.join(method)}: {accuracy} %, {milliseconds} ms")
             assert accuracy > 86
         turns = [(train(ranks, 200, "bsp"), train(ranks, 200)) for _ in range(7)]
-        print(f"{ranks} ranks, step time of bsp / MPI_Allreduce: {statistics.median(ours[1] / theirs[1] for ours, theirs in turns):.3f}")
+        print(
+            f"{ranks} ranks, step time of bsp / MPI_Allreduce: {statistics.median(ours[1] / theirs[1] for ours, theirs in turns):.3f}"
+        )
         ours, theirs = turns[0]
-        assert ours[0] == pytest.approx(theirs[0], abs=0 if ranks <= 2 else 1)  # two numbers have only one order of additions
+        assert ours[0] == pytest.approx(
+            theirs[0], abs=0 if ranks <= 2 else 1
+        )  # two numbers have only one order of additions

@@ -18,7 +18,18 @@ def without_defaults_for_cmake(monkeypatch):
 
 
 def configure(source, build, *options, succeeds=True):
-    return run("cmake", "-S", source, "-B", build, "-G", "Ninja", "-DTUTTI_CUDA=OFF", *options, status=0 if succeeds else ANY_FAILURE)
+    return run(
+        "cmake",
+        "-S",
+        source,
+        "-B",
+        build,
+        "-G",
+        "Ninja",
+        "-DTUTTI_CUDA=OFF",
+        *options,
+        status=0 if succeeds else ANY_FAILURE,
+    )
 
 
 def cache_of(build):
@@ -30,7 +41,9 @@ def commands_of(build, target):
 
 
 def write_parent(folder, text):
-    (folder / "CMakeLists.txt").write_text(f"cmake_minimum_required(VERSION 3.25)\nproject(parent CXX)\n{text}\n")
+    (folder / "CMakeLists.txt").write_text(
+        f"cmake_minimum_required(VERSION 3.25)\nproject(parent CXX)\n{text}\n"
+    )
 
 
 ADD_TUTTI = f'add_subdirectory("{ROOT}" tutti)'
@@ -54,7 +67,11 @@ def test_configure_as_a_subfolder_leaves_the_parent_as_it_was(tmp_path):
         # Searches may add their results to the cache, as may the C compiler. Everything else of CMake is the parent's.
         ours = r"CMAKE_(C_|HAVE_|NUMBER_OF_MAKEFILES)"
         return {
-            "settings": {name: value for name, value in cache_of(build).items() if name.startswith("CMAKE_") and not re.match(ours, name)},
+            "settings": {
+                name: value
+                for name, value in cache_of(build).items()
+                if name.startswith("CMAKE_") and not re.match(ours, name)
+            },
             "python": [name for name in cache_of(build) if "Python" in name],
             "commands": commands_of(build, "own"),
             "variables": (build / "variables").read_text(),
@@ -70,7 +87,9 @@ def test_configure_as_a_subfolder_takes_nothing_of_the_parent_for_its_own(tmp_pa
     (tmp_path / "modules").mkdir()
     ours = [path.stem for path in (ROOT / "cmake").glob("*.cmake")]
     for name in [*ours, "FindMPI", "FindThreads", "FindZLIB", "Findfmt", "GNUInstallDirs"]:
-        (tmp_path / "modules" / f"{name}.cmake").write_text(f"message(FATAL_ERROR \"tutti has read the parent's {name}.cmake\")\n")
+        (tmp_path / "modules" / f"{name}.cmake").write_text(
+            f'message(FATAL_ERROR "tutti has read the parent\'s {name}.cmake")\n'
+        )
     write_parent(
         tmp_path,
         f"""
@@ -108,19 +127,35 @@ def test_configure_with_eigen_5(tmp_path):
 
 
 def test_configure_only_the_core_with_its_tests_and_several_sanitizers(tmp_path):
-    configure(ROOT, tmp_path, "-DTUTTI_PARTS=core", "-DTUTTI_TORCH=OFF", "-DTUTTI_SIMD=all", "-DTUTTI_SANITIZE=address,undefined")
+    configure(
+        ROOT,
+        tmp_path,
+        "-DTUTTI_PARTS=core",
+        "-DTUTTI_TORCH=OFF",
+        "-DTUTTI_SIMD=all",
+        "-DTUTTI_SANITIZE=address,undefined",
+    )
     assert "src/trainer/model" not in commands_of(tmp_path, "all")
 
 
 def configure_cuda(build, *options, succeeds=True):
-    common = ["-DTUTTI_CUDA=ON", "-DTUTTI_MPI=OFF", "-DTUTTI_TORCH=OFF", "-DTUTTI_DEVELOPER=OFF", "-DTUTTI_SIMD=native"]
+    common = [
+        "-DTUTTI_CUDA=ON",
+        "-DTUTTI_MPI=OFF",
+        "-DTUTTI_TORCH=OFF",
+        "-DTUTTI_DEVELOPER=OFF",
+        "-DTUTTI_SIMD=native",
+    ]
     return configure(ROOT, build, *common, *options, succeeds=succeeds)
 
 
 def gpu_code_of(build):
     """Returns the architectures for which the kernels get machine code, and those for which they get PTX."""
     commands = commands_of(build, "tutti_cuda")
-    return tuple(sorted({int(number) for number in re.findall(rf"code={kind}_(\d+)", commands)}) for kind in ("sm", "compute"))
+    return tuple(
+        sorted({int(number) for number in re.findall(rf"code={kind}_(\d+)", commands)})
+        for kind in ("sm", "compute")
+    )
 
 
 def installed_nvcc():
@@ -134,7 +169,9 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
     # This is the installed toolkit, with an nvcc that prints another list.
     nvcc, toolkit, build = installed_nvcc(), tmp_path / "toolkit", tmp_path / "build"
     (toolkit / "bin").mkdir(parents=True)
-    (toolkit / "bin/nvcc").write_text(f'#!/bin/sh\n[ "$1" = --list-gpu-arch ] && exec cat "{tmp_path}/list"\nexec "{nvcc}" "$@"\n')
+    (toolkit / "bin/nvcc").write_text(
+        f'#!/bin/sh\n[ "$1" = --list-gpu-arch ] && exec cat "{tmp_path}/list"\nexec "{nvcc}" "$@"\n'
+    )
     (toolkit / "bin/nvcc").chmod(0o755)
     for folder in nvcc.parents[1].iterdir():
         if folder.name != "bin":
@@ -151,14 +188,21 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
     assert "TUTTI_CUDA_ARCHITECTURES" in configure_with([170, 200], succeeds=False)
 
     # An nvcc that refuses the host compiler is as good as none.
-    (toolkit / "bin/nvcc").write_text(f'#!/bin/sh\ncase "$*" in *-ptx*) echo unsupported GNU version >&2; exit 1; esac\nexec "{nvcc}" "$@"\n')
+    (toolkit / "bin/nvcc").write_text(
+        f'#!/bin/sh\ncase "$*" in *-ptx*) echo unsupported GNU version >&2; exit 1; esac\nexec "{nvcc}" "$@"\n'
+    )
     assert "unsupported GNU version" in configure_cuda(build, succeeds=False)
-    assert re.search(r"CUDA  no \(nvcc .* fails with .*CMAKE_CUDA_HOST_COMPILER", configure_cuda(build, "-DTUTTI_CUDA=AUTO"))
+    assert re.search(
+        r"CUDA  no \(nvcc .* fails with .*CMAKE_CUDA_HOST_COMPILER",
+        configure_cuda(build, "-DTUTTI_CUDA=AUTO"),
+    )
 
 
 @pytest.mark.long("builds")
 def test_build_as_a_subfolder(tmp_path):
-    (tmp_path / "asserts.cpp").write_text("#ifdef NDEBUG\n#error the parent has lost its assertions\n#endif\n")
+    (tmp_path / "asserts.cpp").write_text(
+        "#ifdef NDEBUG\n#error the parent has lost its assertions\n#endif\n"
+    )
     write_parent(
         tmp_path,
         f"""
@@ -171,7 +215,14 @@ def test_build_as_a_subfolder(tmp_path):
         target_link_libraries(average PRIVATE tutti::tutti)""",
     )
     build = tmp_path / "build"
-    configure(tmp_path, build, "-DCMAKE_BUILD_TYPE=Debug", "-DCMAKE_CXX_FLAGS_DEBUG=-O0", "-DCMAKE_UNITY_BUILD=ON", "-DTUTTI_SIMD=native")
+    configure(
+        tmp_path,
+        build,
+        "-DCMAKE_BUILD_TYPE=Debug",
+        "-DCMAKE_CXX_FLAGS_DEBUG=-O0",
+        "-DCMAKE_UNITY_BUILD=ON",
+        "-DTUTTI_SIMD=native",
+    )
     run("cmake", "--build", build, "--target", "average", timeout=3000)
     assert "average over 2 ranks: 0.5" in run(ROOT / "scripts/run-mpi", "2", build / "average")
 
@@ -185,7 +236,14 @@ def cuda_12():
     """Returns a CUDA 12.6 toolkit. The package cuda-nvcc would also bring a GCC, and libcublas-dev all of cuBLAS."""
     if platform.machine() != "x86_64":
         pytest.skip("the packages of CUDA 12.6 are named for x86-64")
-    programs = ["cuda-nvcc-tools", "cuda-nvcc-impl", "cuda-nvvm-tools", "cuda-nvvm-impl", "cuda-crt-tools", "libcublas-dev"]
+    programs = [
+        "cuda-nvcc-tools",
+        "cuda-nvcc-impl",
+        "cuda-nvvm-tools",
+        "cuda-nvvm-impl",
+        "cuda-crt-tools",
+        "libcublas-dev",
+    ]
     parts = ["nvcc-dev", "nvvm-dev", "crt-dev", "cccl", "cudart", "cudart-dev", "cudart-static"]
     packages = programs + [f"cuda-{part}_linux-64" for part in parts]
     return from_conda_forge("cuda12.6", *(f"{package}=12.6" for package in packages))
@@ -193,15 +251,34 @@ def cuda_12():
 
 def build_alone(build, *options):
     """Builds without optimization, and without the precompiled header, so that ccache shares most objects between the tests below."""
-    common = ["-DCMAKE_BUILD_TYPE=None", "-DCMAKE_DISABLE_PRECOMPILE_HEADERS=ON", "-DTUTTI_SIMD=native", "-DTUTTI_TORCH=OFF"]
+    common = [
+        "-DCMAKE_BUILD_TYPE=None",
+        "-DCMAKE_DISABLE_PRECOMPILE_HEADERS=ON",
+        "-DTUTTI_SIMD=native",
+        "-DTUTTI_TORCH=OFF",
+    ]
     configure(ROOT, build, "-DTUTTI_DEVELOPER=OFF", *common, *options)
     run("cmake", "--build", build, timeout=3000)
 
 
 def train(build, model):
     """Trains for a few steps on two ranks. Returns the loss and the hash of the model."""
-    output = run(build / "tutti", "train", "--ranks", "2", "--output-dir", "", "--model", model, "--steps", "5", cwd=build)
-    return float(re.search(r"training loss +(\S+)", output)[1]), re.search(r"bit-identical on 2 ranks, hash (\w+)", output)[1]
+    output = run(
+        build / "tutti",
+        "train",
+        "--ranks",
+        "2",
+        "--output-dir",
+        "",
+        "--model",
+        model,
+        "--steps",
+        "5",
+        cwd=build,
+    )
+    return float(re.search(r"training loss +(\S+)", output)[1]), re.search(
+        r"bit-identical on 2 ranks, hash (\w+)", output
+    )[1]
 
 
 @pytest.mark.long("builds")
@@ -224,9 +301,26 @@ def test_build_with_eigen_5(tmp_path):
 
 @pytest.mark.long("portable")
 def test_build_with_the_newest_clang(tmp_path):
-    prefix = from_conda_forge("clang", "clang", "clangxx", "cli11", "eigen=3.4", "fmt", "libhwy", "nlohmann_json", "openssl", "zlib", options=())
-    build_alone(tmp_path, f"-DCMAKE_C_COMPILER={prefix}/bin/clang", f"-DCMAKE_CXX_COMPILER={prefix}/bin/clang++", f"-DCMAKE_PREFIX_PATH={prefix}",
-                "-DTUTTI_MPI=OFF")
+    prefix = from_conda_forge(
+        "clang",
+        "clang",
+        "clangxx",
+        "cli11",
+        "eigen=3.4",
+        "fmt",
+        "libhwy",
+        "nlohmann_json",
+        "openssl",
+        "zlib",
+        options=(),
+    )
+    build_alone(
+        tmp_path,
+        f"-DCMAKE_C_COMPILER={prefix}/bin/clang",
+        f"-DCMAKE_CXX_COMPILER={prefix}/bin/clang++",
+        f"-DCMAKE_PREFIX_PATH={prefix}",
+        "-DTUTTI_MPI=OFF",
+    )
     assert train(tmp_path, "32") == train(BUILD, "32")
 
 
@@ -234,7 +328,10 @@ def test_build_with_the_newest_clang(tmp_path):
 def test_build_with_the_pinned_releases(tmp_path, monkeypatch):
     """Without the internet, put their archives into ~/.cache/tutti/downloads, with names such as fmt-12.2.0.tar.gz."""
     monkeypatch.setenv("PKG_CONFIG_LIBDIR", str(tmp_path))  # hides Highway
-    hidden = [f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON" for name in ("Catch2", "CLI11", "Eigen3", "fmt", "nlohmann_json")]
+    hidden = [
+        f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON"
+        for name in ("Catch2", "CLI11", "Eigen3", "fmt", "nlohmann_json")
+    ]
     options = [*hidden, f"-DFETCHCONTENT_BASE_DIR={CACHE}/downloads", "-DTUTTI_MPI=OFF"]
     build_alone(tmp_path, *options)
     assert not re.search(r"libfmt|libhwy", run("ldd", tmp_path / "tutti", tmp_path / "libtutti.so"))

@@ -11,7 +11,18 @@ from programs import ANY_FAILURE, ROOT, TUTTI, run
 
 def configure(source, *options, succeeds=True):
     offline = {"https_proxy": "http://127.0.0.1:1", "no_proxy": None, "NO_PROXY": None}
-    output = run("cmake", "-S", source, "-B", "build", "-G", "Ninja", *options, env=offline, status=0 if succeeds else ANY_FAILURE)
+    output = run(
+        "cmake",
+        "-S",
+        source,
+        "-B",
+        "build",
+        "-G",
+        "Ninja",
+        *options,
+        env=offline,
+        status=0 if succeeds else ANY_FAILURE,
+    )
     return " ".join(output.split())  # CMake breaks the lines of its messages
 
 
@@ -23,9 +34,15 @@ def test_the_program_links_only_what_debian_conda_forge_and_spack_have():
 
 def test_what_glibc_2_28_lacks_is_used_only_behind_a_check():
     """The parts `wheel` and `conda` of the long tier compile against that version, and so find other names as well."""
-    newer = (r"\b(gettid|close_range|closefrom|mallinfo2|sem_clockwait|pthread_\w+_clock\w+|posix_spawn_file_actions_add\w+_np|"
-             r"(?:SYS_)?pidfd_\w+|SYS_close_range|MADV_POPULATE_\w+)\b")
-    for file in (file for folder in ("bridges", "cuda", "examples", "src", "tests", "tools") for file in (ROOT / folder).rglob("*.?pp")):
+    newer = (
+        r"\b(gettid|close_range|closefrom|mallinfo2|sem_clockwait|pthread_\w+_clock\w+|posix_spawn_file_actions_add\w+_np|"
+        r"(?:SYS_)?pidfd_\w+|SYS_close_range|MADV_POPULATE_\w+)\b"
+    )
+    for file in (
+        file
+        for folder in ("bridges", "cuda", "examples", "src", "tests", "tools")
+        for file in (ROOT / folder).rglob("*.?pp")
+    ):
         code = re.sub("//.*", "", file.read_text())
         for name in re.findall(newer, code):
             assert re.search(rf"^# *if.*({name}|GLIBC)", code, re.MULTILINE), f"{file} uses {name}"
@@ -33,11 +50,17 @@ def test_what_glibc_2_28_lacks_is_used_only_behind_a_check():
 
 def test_all_libraries_that_cannot_be_had_are_named_with_their_cures():
     Path("Eigen3Config.cmake").write_text("add_library(Eigen3::Eigen INTERFACE IMPORTED)\n")
-    Path("Eigen3ConfigVersion.cmake").write_text("set(PACKAGE_VERSION 3.3.9)\nset(PACKAGE_VERSION_COMPATIBLE TRUE)\n")
+    Path("Eigen3ConfigVersion.cmake").write_text(
+        "set(PACKAGE_VERSION 3.3.9)\nset(PACKAGE_VERSION_COMPATIBLE TRUE)\n"
+    )
     options = ["-DTUTTI_MPI=OFF", "-DCMAKE_DISABLE_FIND_PACKAGE_fmt=ON", f"-DEigen3_DIR={Path.cwd()}"]
     output = configure(ROOT, *options, succeeds=False)
-    for cure in ("sudo apt-get install libfmt-dev libeigen3-dev Fedora", "environment.yml", "-DFETCHCONTENT_SOURCE_DIR_FMT=FOLDER",
-                 "(not tried): -DFETCHCONTENT_SOURCE_DIR_EIGEN3=FOLDER"):
+    for cure in (
+        "sudo apt-get install libfmt-dev libeigen3-dev Fedora",
+        "environment.yml",
+        "-DFETCHCONTENT_SOURCE_DIR_FMT=FOLDER",
+        "(not tried): -DFETCHCONTENT_SOURCE_DIR_EIGEN3=FOLDER",
+    ):
         assert cure in output
     output = configure(ROOT, "-DTUTTI_DOWNLOAD=OFF", succeeds=False)
     assert "libfmt-dev libeigen3-dev" in output and "https:" not in output

@@ -46,8 +46,21 @@ MISTAKES = {
 
 
 def test_each_mistake_gets_one_error():
-    source = PROGRAM + "".join(f'#line {number} "mistake"\n{call};\n' for number, call in enumerate(MISTAKES, 1)) + "}\n"
-    command = [CONFIG.cxx, "-std=c++20", "-fsyntax-only", f"-I{INCLUDE}", "-isystem", CONFIG.eigen, "-xc++", "-"]
+    source = (
+        PROGRAM
+        + "".join(f'#line {number} "mistake"\n{call};\n' for number, call in enumerate(MISTAKES, 1))
+        + "}\n"
+    )
+    command = [
+        CONFIG.cxx,
+        "-std=c++20",
+        "-fsyntax-only",
+        f"-I{INCLUDE}",
+        "-isystem",
+        CONFIG.eigen,
+        "-xc++",
+        "-",
+    ]
     is_clang = "clang" in run(CONFIG.cxx, "--version")
     output = execute(*command, *["-ferror-limit=0"] * is_clang, input=source, env={"LC_ALL": "C"}).stderr
     errors = re.findall(r"error: (.*)", output)

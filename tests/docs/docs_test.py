@@ -8,7 +8,11 @@ pytestmark = pytest.mark.mpi
 
 
 def pages_with(kind):
-    return [str(page.relative_to(ROOT)) for page in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]) if f"\n```sh {kind}" in page.read_text()]
+    return [
+        str(page.relative_to(ROOT))
+        for page in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+        if f"\n```sh {kind}" in page.read_text()
+    ]
 
 
 def check(*arguments, env=None, timeout=3500):

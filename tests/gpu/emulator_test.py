@@ -9,4 +9,11 @@ LIMIT = 240 * CONFIG.slowdown
 @pytest.mark.timeout(LIMIT + 20)
 def test_the_kernels_on_a_fake_device():
     output = run(BUILD / "tests/gpu/gpu_selftest_with_fake_devices", "cuda", 20000, timeout=LIMIT)
-    assert_lines(output, once=["^fake device 0 against [A-Z0-9_]+ loops$", r"^  codec int8 +\d+ cases  good$", r"^\d+ cases in .* s: all good$"])
+    assert_lines(
+        output,
+        once=[
+            "^fake device 0 against [A-Z0-9_]+ loops$",
+            r"^  codec int8 +\d+ cases  good$",
+            r"^\d+ cases in .* s: all good$",
+        ],
+    )

@@ -18,7 +18,19 @@ from jobs import SAME_COMMAND, Job, first_steps, hash_in
 
 def main(program, ranks, kills, steps, *options):
     ranks = int(ranks)
-    train = [str(Path(program).resolve()), "train", "--device", "cuda", "--model", "16", "--steps", steps, "--log-interval", "1", *options]
+    train = [
+        str(Path(program).resolve()),
+        "train",
+        "--device",
+        "cuda",
+        "--model",
+        "16",
+        "--steps",
+        steps,
+        "--log-interval",
+        "1",
+        *options,
+    ]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
 
@@ -35,13 +47,17 @@ def main(program, ranks, kills, steps, *options):
                 time.sleep(random.uniform(0, 0.03))  # chooses the moment of the kill
                 victim = random.randrange(ranks)
                 job.kill(victim)
-                assert job.wait() == [-signal.SIGKILL if rank == victim else 1 for rank in range(ranks)], job.log
+                assert job.wait() == [-signal.SIGKILL if rank == victim else 1 for rank in range(ranks)], (
+                    job.log
+                )
                 resumed_at += first_steps(job.log)
         with attempt(*SAME_COMMAND) as job:
             assert job.wait() == [0] * ranks, job.log
             resumed_at += first_steps(job.log)
             found = hash_in(job.log)
-    print(f"{kills} kills; the attempts began after the steps {resumed_at}; hash {found}, undisturbed {expected}")
+    print(
+        f"{kills} kills; the attempts began after the steps {resumed_at}; hash {found}, undisturbed {expected}"
+    )
     assert resumed_at == sorted(set(resumed_at)), "an attempt has lost its steps"
     assert found == expected, "the hashes differ"
 

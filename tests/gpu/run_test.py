@@ -7,12 +7,31 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import ANY_FAILURE, BUILD, FAKE_TUTTI, ROOT, SCRIPTS, assert_line, run, wait_for_no_process, write_program
+from programs import (
+    ANY_FAILURE,
+    BUILD,
+    FAKE_TUTTI,
+    ROOT,
+    SCRIPTS,
+    assert_line,
+    run,
+    wait_for_no_process,
+    write_program,
+)
 
 pytestmark = [pytest.mark.long("devices"), pytest.mark.mpi]
 PROGRAMS = [BUILD / "tests/gpu" / name for name in ("gpu_selftest", "gpu_kernels", "gpu_collectives")]
-PASSING_STEPS = ["selftest", "memcheck", "collectives", "collectives-by-messages", "bench-bf16", "kills", "train-accuracy",
-                 "train-canonical-accuracy", "train-int8-accuracy"]
+PASSING_STEPS = [
+    "selftest",
+    "memcheck",
+    "collectives",
+    "collectives-by-messages",
+    "bench-bf16",
+    "kills",
+    "train-accuracy",
+    "train-canonical-accuracy",
+    "train-int8-accuracy",
+]
 RESULT_LINES = [
     "^## 20.*: 2 x Fake, 1.2, 9.0$",
     "something FAILED$",
@@ -32,8 +51,15 @@ RESULT_LINES = [
 
 
 def run_script(*options, status):
-    return run(ROOT / "tests/gpu/run", "--results", Path.cwd() / "results", *options, status=status, timeout=280,
-               env={"PATH": f"{Path.cwd()}/bin:{os.environ['PATH']}"})
+    return run(
+        ROOT / "tests/gpu/run",
+        "--results",
+        Path.cwd() / "results",
+        *options,
+        status=status,
+        timeout=280,
+        env={"PATH": f"{Path.cwd()}/bin:{os.environ['PATH']}"},
+    )
 
 
 def test_the_script_without_a_gpu():
@@ -59,14 +85,18 @@ def test_the_script_completes_and_reports_a_failed_step(folder):
         Path("programs", program.name).symlink_to(f"{program}_with_fake_devices")
     write_program("bin/nvidia-smi", 'echo "Fake, 1.2, 9.0"; echo "Fake, 1.2, 9.0"')
     # This replacement reports a race although there is none.
-    write_program("bin/compute-sanitizer",
-                  'case "$*" in "--tool memcheck --error-exitcode 1 /"*"/gpu_selftest cuda "*) exit 0;; esac; echo planted; exit 1')
+    write_program(
+        "bin/compute-sanitizer",
+        'case "$*" in "--tool memcheck --error-exitcode 1 /"*"/gpu_selftest cuda "*) exit 0;; esac; echo planted; exit 1',
+    )
     shutil.copy(ROOT / "tests/gpu/RESULTS.md", "results")
     print(run_script("--programs", folder / "programs", "--small", status=1))
     results = Path("results").read_text()
     for pattern in RESULT_LINES:
         assert_line(pattern, results)
-    assert sum("FAILED" in line for line in results.splitlines()) == 2 and "None so far" not in results, results
+    assert sum("FAILED" in line for line in results.splitlines()) == 2 and "None so far" not in results, (
+        results
+    )
     wait_for_no_process()
 
 

@@ -12,7 +12,10 @@ without_sanitizer = pytest.mark.skipif(CONFIG.slowdown > 1, reason="simt_races h
 
 def test_the_loops_of_all_instruction_sets():
     if CONFIG.simd_only:
-        assert_lines(run(SELFTEST, "cpu", 5000, status=1), once=[f"this build has only {CONFIG.simd_only} loops to compare"])
+        assert_lines(
+            run(SELFTEST, "cpu", 5000, status=1),
+            once=[f"this build has only {CONFIG.simd_only} loops to compare"],
+        )
     else:
         assert_lines(run(SELFTEST, "cpu", 5000, timeout=LIMIT), once=[ALL_GOOD])
 
@@ -22,7 +25,13 @@ def test_usage():
 
 
 def find_races(kernels, status):
-    return run(BUILD / "tests/gpu/simt/simt_races", kernels, status=status, env={"TSAN_OPTIONS": "exitcode=66 halt_on_error=0"}, timeout=240)
+    return run(
+        BUILD / "tests/gpu/simt/simt_races",
+        kernels,
+        status=status,
+        env={"TSAN_OPTIONS": "exitcode=66 halt_on_error=0"},
+        timeout=240,
+    )
 
 
 @without_sanitizer

@@ -4,6 +4,7 @@ The program `guarantees` has the rows (calls.cpp), the columns (paths.cpp) and t
 ranks as processes, and makes a test of each cell. To see one: pytest tests/guarantees -k "tcp-long and alltoallv".
 tests/torch has the table for PyTorch.
 """
+
 import os
 import re
 import signal
@@ -25,8 +26,18 @@ PROGRAM = BUILD / "tests/guarantees/guarantees"
 SLOWDOWN = CONFIG.slowdown  # multiplies all time limits, for sanitizers
 CELL_SECONDS = 40
 # The cells of these variants of other paths run in the long tier, and under the sanitizers. Their random calls always run.
-VARIANTS = ("emulated-link", "tcp-tls-lanes", "shm-symmetric-pair", "hierarchical-long", "hierarchical-messages", "gpu-messages", "gpu-sites")
-pytestmark = pytest.mark.timeout(SLOWDOWN * (1500 if is_long() else 600))  # a cell waits for the jobs before its own
+VARIANTS = (
+    "emulated-link",
+    "tcp-tls-lanes",
+    "shm-symmetric-pair",
+    "hierarchical-long",
+    "hierarchical-messages",
+    "gpu-messages",
+    "gpu-sites",
+)
+pytestmark = pytest.mark.timeout(
+    SLOWDOWN * (1500 if is_long() else 600)
+)  # a cell waits for the jobs before its own
 
 # Cells that are known to fail, as patterns of "path/promise/call", with what is wrong. One that passes is an error too.
 KNOWN_FAULTS = {}
@@ -37,23 +48,34 @@ WITHOUT_ROW = {
     " shards_of_rank name_of dtype_from op_from order_from why_no_gpu_kernels Communicator Work"
     " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
     " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"
-    + "".join(f" Synchronizer::{name}" for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
-              "depends_on_time traits replicas statistics use_own_model".split()),
-    "they describe or implement codecs in one process; tests/unit/synchronizer/own_codec_test.cpp checks those on several ranks":
-    " ".join(["codec_advice method_advice list_codecs list_methods split_setting", *codec_interface()]),
+    + "".join(
+        f" Synchronizer::{name}"
+        for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
+        "depends_on_time traits replicas statistics use_own_model".split()
+    ),
+    "they describe or implement codecs in one process; tests/unit/synchronizer/own_codec_test.cpp checks those on several ranks": " ".join(
+        ["codec_advice method_advice list_codecs list_methods split_setting", *codec_interface()]
+    ),
     "they only prepare what Synchronizer::next does": "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop",
     "the rows of send and receive call them": "send_async receive_async",
     "each asynchronous call uses them": "wait test",
     "Reducer::finish uses them": "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows",
     "they start and end a job, as tests/unit/session and tests/unit/mpi check": "Session join",
     "they replace communicators, whose calls have rows, as tests/unit/membership checks": "open_store Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
-    + "".join(f" Membership::{name}" for name in "Membership run next someone_waits end is_complete generation change add_identity rank size abort".split()),
+    + "".join(
+        f" Membership::{name}"
+        for name in "Membership run next someone_waits end is_complete generation change add_identity rank size abort".split()
+    ),
     "it is a column, and tests/unit/session checks that of Session": "abort",
 }
 
 Column = namedtuple("Column", "backend ranks launcher variables")
 LISTING = [line.split() for line in subprocess.check_output([PROGRAM, "list"], text=True).splitlines()]
-PATHS = {row[1]: Column(row[2], int(row[3]), row[4], dict(v.split("=", 1) for v in row[5:])) for row in LISTING if row[0] == "path"}
+PATHS = {
+    row[1]: Column(row[2], int(row[3]), row[4], dict(v.split("=", 1) for v in row[5:]))
+    for row in LISTING
+    if row[0] == "path"
+}
 CELLS = [tuple(row[1:]) for row in LISTING if row[0] == "cell"]
 
 
@@ -79,19 +101,32 @@ def run_job(path, command, *arguments, seconds=600, survives_death=False):
     column = PATHS[path]
     environment = {**os.environ, **column.variables}
     words = [PROGRAM, command, path, *map(str, arguments)]
-    with tempfile.TemporaryFile("w+", errors="replace") as log, socket.socket() as reservation, tempfile.NamedTemporaryFile() as trace:
+    with (
+        tempfile.TemporaryFile("w+", errors="replace") as log,
+        socket.socket() as reservation,
+        tempfile.NamedTemporaryFile() as trace,
+    ):
         if "TUTTI_TRACE" in column.variables:
             environment["TUTTI_TRACE"] = trace.name
         if column.launcher == "tcp":
             # While this socket is bound but does not listen, only a server that also sets SO_REUSEADDR gets its port.
             reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reservation.bind(("", 0))
-            environment.update(WORLD_SIZE=str(column.ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(reservation.getsockname()[1]))
+            environment.update(
+                WORLD_SIZE=str(column.ranks),
+                MASTER_ADDR="127.0.0.1",
+                MASTER_PORT=str(reservation.getsockname()[1]),
+            )
             starts = [(words, {**environment, "RANK": str(rank)}) for rank in range(column.ranks)]
         else:
             options = RECOVERY if survives_death else ()
-            starts = [([launcher_of(column.launcher), *options, "-n", str(column.ranks), *words], environment)]
-        processes = [subprocess.Popen(start, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log) for start, env in starts]
+            starts = [
+                ([launcher_of(column.launcher), *options, "-n", str(column.ranks), *words], environment)
+            ]
+        processes = [
+            subprocess.Popen(start, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            for start, env in starts
+        ]
         deadline = time.monotonic() + SLOWDOWN * seconds
         for process in processes:
             try:
@@ -111,11 +146,18 @@ def run_cells(path, cells):
     while cells:
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "running").touch()
-            statuses, output = run_job(path, "cells", folder, SLOWDOWN * CELL_SECONDS, *cells, survives_death=kills)
+            statuses, output = run_job(
+                path, "cells", folder, SLOWDOWN * CELL_SECONDS, *cells, survives_death=kills
+            )
             files = [Path(folder, str(rank)) for rank in reporters]
-            reports = [dict(line.split("\t", 1) for line in file.read_text().splitlines()) if file.exists() else {} for file in files]
+            reports = [
+                dict(line.split("\t", 1) for line in file.read_text().splitlines()) if file.exists() else {}
+                for file in files
+            ]
         for cell in cells:
-            found = [f"rank {rank}: {report[cell]}" for rank, report in enumerate(reports) if report.get(cell)]
+            found = [
+                f"rank {rank}: {report[cell]}" for rank, report in enumerate(reports) if report.get(cell)
+            ]
             is_complete = all(cell in report for report in reports)
             if not is_complete or (cell == cells[-1] and any(statuses) and not kills):
                 found.append(f"the job crashed or hung, with statuses {statuses}: {output[-2000:]}")
@@ -144,7 +186,11 @@ def jobs(request):
 
 def parameters_of(cell):
     name = "/".join(cell)
-    marks = [pytest.mark.xfail(reason=fault, strict=True) for pattern, fault in KNOWN_FAULTS.items() if fnmatch(name, pattern)]
+    marks = [
+        pytest.mark.xfail(reason=fault, strict=True)
+        for pattern, fault in KNOWN_FAULTS.items()
+        if fnmatch(name, pattern)
+    ]
     if cell[0] in VARIANTS and SLOWDOWN == 1:
         marks.append(pytest.mark.long("guarantees"))
     return pytest.param(*cell, id=name, marks=marks)
@@ -159,9 +205,13 @@ def test_cell(jobs, path, promise, call):
 
 
 def test_every_public_call_has_its_rows():
-    with_row = {call.partition("+")[0] for _, _, call in CELLS if not call.startswith("tutti_")}  # tests/c_api checks that C has all
+    with_row = {
+        call.partition("+")[0] for _, _, call in CELLS if not call.startswith("tutti_")
+    }  # tests/c_api checks that C has all
     excused = set(" ".join(WITHOUT_ROW.values()).split())
-    assert public_functions() == with_row | excused, "add the call to calls.cpp, or to WITHOUT_ROW if it does not communicate"
+    assert public_functions() == with_row | excused, (
+        "add the call to calls.cpp, or to WITHOUT_ROW if it does not communicate"
+    )
 
 
 def test_every_backend_has_a_path():
@@ -174,19 +224,28 @@ def test_every_promise_is_documented():
 
 
 UNWAITED = [(path, "broadcast_async") for path in PATHS] + [("tcp-short", "receive")]
-UNWAITED += [("tcp-short", call) for path, promise, call in CELLS if (path, promise) == ("tcp-short", "values")
-             and call.endswith("_async") and call not in ("broadcast_async", "barrier_async")]  # a barrier has no arguments
+UNWAITED += [
+    ("tcp-short", call)
+    for path, promise, call in CELLS
+    if (path, promise) == ("tcp-short", "values")
+    and call.endswith("_async")
+    and call not in ("broadcast_async", "barrier_async")
+]  # a barrier has no arguments
 
 
 @pytest.mark.parametrize(("path", "call"), UNWAITED)
 def test_a_disagreement_that_nobody_waits_for_fails_the_job(path, call):
     require_launcher(path)
     statuses, output = run_job(path, "unwaited", call, seconds=CELL_SECONDS)
-    assert all(status in (1, 2) for status in statuses), output  # 2: a slow rank got the error from the call before
+    assert all(status in (1, 2) for status in statuses), (
+        output
+    )  # 2: a slow rank got the error from the call before
     assert "did not wait for its result" in output
 
 
-@pytest.mark.parametrize("path", ["shm-symmetric", "tcp-long", "hierarchical-long", "openmpi-collectives", "mpich-long"])
+@pytest.mark.parametrize(
+    "path", ["shm-symmetric", "tcp-long", "hierarchical-long", "openmpi-collectives", "mpich-long"]
+)
 def test_a_child_that_writes_or_exits_leaves_its_parent_alone(path, monkeypatch):
     monkeypatch.setenv("ASAN_OPTIONS", "detect_leaks=0")  # a child leaks what it has inherited, on purpose
     require_launcher(path)

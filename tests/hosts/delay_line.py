@@ -4,6 +4,7 @@ A packet for an IPv4 address that ends in I leaves through farI.
 
 Usage: delay_line.py DEVICES SECONDS LOSS
 """
+
 import collections
 import contextlib
 import fcntl
@@ -17,13 +18,17 @@ import time
 TUNSETIFF, IP_PACKETS_WITHOUT_HEADER = 0x400454CA, 0x1001
 LAST_BYTE_OF_DESTINATION = 19  # in an IPv4 header
 delay, loss = map(float, sys.argv[2:])
-ends = {number: os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK) for number in range(1, int(sys.argv[1]) + 1)}
+ends = {
+    number: os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK) for number in range(1, int(sys.argv[1]) + 1)
+}
 for number, end in ends.items():
     fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH", b"far%d" % number, IP_PACKETS_WITHOUT_HEADER))
 print("ready", flush=True)
 packets = collections.deque()
 while True:
-    for end in select.select(ends.values(), [], [], max(0, packets[0][0] - time.monotonic()) if packets else None)[0]:
+    for end in select.select(
+        ends.values(), [], [], max(0, packets[0][0] - time.monotonic()) if packets else None
+    )[0]:
         with contextlib.suppress(BlockingIOError):
             for _ in range(64):
                 packet = os.read(end, 65536)

@@ -54,7 +54,9 @@ class Cluster:
         first = [*side] if store_on_both_sides else [*side, STORE_HOST]
         for receivers, senders in ((first, others), (others, first)):
             for host in receivers:
-                self.hosts.filter_input(host, f"ip saddr {{ {', '.join(f'10.94.0.{sender}' for sender in senders)} }} drop")
+                self.hosts.filter_input(
+                    host, f"ip saddr {{ {', '.join(f'10.94.0.{sender}' for sender in senders)} }} drop"
+                )
 
     def heal(self):
         for host in self.hosts.numbers:
@@ -107,7 +109,9 @@ class ClusterRun(Run):
         os.waitid(os.P_PID, self.processes[number].pid, os.WSTOPPED)
 
 
-@pytest.mark.parametrize("cluster, store_on_both_sides", [("folder", True), ("etcd", True), ("etcd", False)], indirect=["cluster"])
+@pytest.mark.parametrize(
+    "cluster, store_on_both_sides", [("folder", True), ("etcd", True), ("etcd", False)], indirect=["cluster"]
+)
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_a_partition_heals(tmp_path, cluster, size, store_on_both_sides):
     """Rank 0 is on the side of `size` hosts. The larger side goes on, unless only the other one reaches the store."""
@@ -130,7 +134,9 @@ def test_a_partition_heals(tmp_path, cluster, size, store_on_both_sides):
 @pytest.mark.parametrize("victim", ["a rank", "a newcomer"])
 def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, cluster, victim):
     # Other algorithms do not use every link.
-    with ClusterRun(cluster, tmp_path, *SHARDS, variables={**SHORT_LIMITS, "TUTTI_ALGORITHM": "direct"}) as run:
+    with ClusterRun(
+        cluster, tmp_path, *SHARDS, variables={**SHORT_LIMITS, "TUTTI_ALGORITHM": "direct"}
+    ) as run:
         run.grow_to(4 if victim == "a rank" else 3)
         run.train_an_epoch()
         before = run.generations()
@@ -139,9 +145,13 @@ def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, c
         if victim == "a newcomer":
             run.add(host=4)
         run.train_an_epoch()
-        run.wait_until(lambda: re.search("cannot connect to (the process|this one)", run.log), "warning about the link")
+        run.wait_until(
+            lambda: re.search("cannot connect to (the process|this one)", run.log), "warning about the link"
+        )
         assert len(run.living()) == 4
-        assert victim == "a rank" or run.generations() == before  # a joining process tests its connections first, so the group does not change
+        assert (
+            victim == "a rank" or run.generations() == before
+        )  # a joining process tests its connections first, so the group does not change
         with run.change_to(4):
             cluster.heal()
         run.train_an_epoch()
@@ -152,12 +162,15 @@ def test_a_kill_and_a_silent_host_with_the_default_limits(tmp_path, cluster):
     """Prints the times that docs/results.md quotes. Each lasts until the end of an epoch, so it includes up to 23 steps."""
     options = (*SHARDS, "--model", 128)
     with ClusterRun(cluster, tmp_path, *options, "--stragglers", "1ms") as run:
+
         def recover_from(name, fail, *victims):
             with run.change_to(4 - len(victims)):
                 begin = time.monotonic()
                 fail(*victims)
             first = run.generations()[-1]["step"]
-            run.wait_until(lambda: last_line(tmp_path / "run/metrics.jsonl", "epoch")["step"] > first, "further epoch")
+            run.wait_until(
+                lambda: last_line(tmp_path / "run/metrics.jsonl", "epoch")["step"] > first, "further epoch"
+            )
             print(f"{name}: {time.monotonic() - begin:.2f} s")
             for number in victims:
                 run.processes[number].wait()
@@ -169,7 +182,9 @@ def test_a_kill_and_a_silent_host_with_the_default_limits(tmp_path, cluster):
         recover_from("kill of another rank", run.kill, run.other_rank())
         recover_from("silent host of rank 0", run.power_off, run.rank_0())
         recover_from("silent host of another rank", run.power_off, run.other_rank())
-        recover_from("two silent hosts, so that no majority is left", run.power_off, run.rank_0(), run.other_rank())
+        recover_from(
+            "two silent hosts, so that no majority is left", run.power_off, run.rank_0(), run.other_rank()
+        )
         run.check_against_undisturbed(*options)
 
 
@@ -200,14 +215,24 @@ def test_rank_0_is_frozen_during_a_checkpoint_and_wakes_after_two_newer_ones(tmp
 
         with run.change_to(3):
             run.wait_until(freeze_in_checkpoint, "checkpoint")
-        run.wait_until(lambda: saved_step(tmp_path / "run") >= run.generations()[-1]["step"] + 10, "second newer checkpoint")
+        run.wait_until(
+            lambda: saved_step(tmp_path / "run") >= run.generations()[-1]["step"] + 10,
+            "second newer checkpoint",
+        )
         # The others pause, so that no further checkpoint hides what the old rank 0 does to the folder.
         for number in others:
             run.freeze(number)
         newest = saved_step(tmp_path / "run")
         run.send(signal.SIGCONT, first)
-        run.wait_until(lambda: "has formed without this process" in run.log and run.has_open(first, "checkpoint-*") is False, "end of the old generation")
-        assert first_steps(plain(tmp_path, newest + 1, "--resume", "run", "--output-dir", "resumed")) == [newest]
+        run.wait_until(
+            lambda: (
+                "has formed without this process" in run.log and run.has_open(first, "checkpoint-*") is False
+            ),
+            "end of the old generation",
+        )
+        assert first_steps(plain(tmp_path, newest + 1, "--resume", "run", "--output-dir", "resumed")) == [
+            newest
+        ]
         with run.change_to(4):
             run.send(signal.SIGCONT, *others)
         run.check_against_undisturbed(*SHARDS)
@@ -232,7 +257,10 @@ def test_a_training_thread_sleeps_for_ever(tmp_path, cluster):
                 stop_main_thread(pid)
             run.train_an_epoch()
             assert f"pid {pid}) hangs or is cut off; {ranks} ranks continue" in run.log
-            states = [re.search(r"State:\s(.)", path.read_text())[1] for path in Path(f"/proc/{pid}/task").glob("*/status")]
+            states = [
+                re.search(r"State:\s(.)", path.read_text())[1]
+                for path in Path(f"/proc/{pid}/task").glob("*/status")
+            ]
             assert states.count("t") == 1 < len(states), states  # its other threads have run all the time
             run.kill(number)
             run.processes[number].wait()
@@ -251,7 +279,12 @@ def test_failures_without_shards_cost_no_accuracy(tmp_path, cluster, codec):
         run.wait_until(lambda: run.epochs()[-1]["epoch"] >= 60, "60 epochs")
         run.stop() if codec else run.check_against_resumed_by_hand()
         steps = saved_step(tmp_path / "run")
-        seeds = [accuracy_in(plain(tmp_path, steps, "--codec", codec, "--ranks", 4, "--seed", seed, "--output-dir", "")) for seed in range(1, 6)]
+        seeds = [
+            accuracy_in(
+                plain(tmp_path, steps, "--codec", codec, "--ranks", 4, "--seed", seed, "--output-dir", "")
+            )
+            for seed in range(1, 6)
+        ]
         print(f"accuracy {accuracy_in(run.log)} %; undisturbed, with this seed first: {seeds}")
         assert abs(accuracy_in(run.log) - seeds[0]) <= max(seeds) - min(seeds)
 
@@ -281,7 +314,9 @@ def test_etcd_is_stopped_for_a_minute(tmp_path, cluster, sent, kills):
                 cluster.etcd.signal(signal.SIGCONT)
             if not kills:
                 run.add()
-        assert run.generations()[len(before)]["step"] >= trained and "hangs or is cut off" not in run.log, run.log[-4000:]
+        assert run.generations()[len(before)]["step"] >= trained and "hangs or is cut off" not in run.log, (
+            run.log[-4000:]
+        )
         run.check_against_undisturbed(*SHARDS)
 
 
@@ -289,8 +324,10 @@ def disturb(run, choices, permanent):
     """Causes a random event, and waits until all processes train together again. Returns the name of the event."""
     living = run.living()
     mortal = [number for number in living if number not in permanent]
-    event = choices.choices(["kill", "restart", "join", "old checkpoint", "other run", "empty store", "freeze", "partition"],
-                            [3 * bool(mortal), bool(mortal), 2 * (len(living) < 6), len(living) < 6, 0.5, 1, 1, 1])[0]
+    event = choices.choices(
+        ["kill", "restart", "join", "old checkpoint", "other run", "empty store", "freeze", "partition"],
+        [3 * bool(mortal), bool(mortal), 2 * (len(living) < 6), len(living) < 6, 0.5, 1, 1, 1],
+    )[0]
     if event == "kill":
         run.end(run.rank_0() if run.rank_0() in mortal else choices.choice(mortal))
     elif event == "join":
@@ -311,7 +348,9 @@ def disturb(run, choices, permanent):
         else:  # it would take the logs to its own folder as rank 0
             run.wait_for(" has joined; ", before + 1)
             run.end(len(run.processes) - 1)
-    elif event == "empty store":  # a newcomer that comes at once may begin a run in a folder, which then gives way
+    elif (
+        event == "empty store"
+    ):  # a newcomer that comes at once may begin a run in a folder, which then gives way
         run.cluster.empty_store(run.folder)
         if not run.cluster.uses_etcd:
             run.wait_until((run.folder / "run/members/key-root.0").exists, "restored store")
@@ -343,8 +382,14 @@ def test_soak(tmp_path, cluster):
     choices = random.Random(cluster.uses_etcd)
     options = (*SHARDS, "--optimizer", "adam" if cluster.uses_etcd else "sgd")
     timing = ("--stragglers", "40ms", "--checkpoint-interval", 100)
-    subprocess.run(train("--elastic", "--output-dir", "other run", "--steps", 9, "--lr-schedule", "constant", *options), cwd=tmp_path, check=True)
-    with ClusterRun(cluster, tmp_path, *options, *timing, variables={**SHORT_LIMITS, "TUTTI_PORTS": "29601-29630"}) as run:
+    subprocess.run(
+        train("--elastic", "--output-dir", "other run", "--steps", 9, "--lr-schedule", "constant", *options),
+        cwd=tmp_path,
+        check=True,
+    )
+    with ClusterRun(
+        cluster, tmp_path, *options, *timing, variables={**SHORT_LIMITS, "TUTTI_PORTS": "29601-29630"}
+    ) as run:
         run.grow_to(2)
         permanent = run.living()
         run.wait_until((tmp_path / "run/checkpoint.tutti").exists, "checkpoint")
@@ -364,7 +409,10 @@ def test_soak(tmp_path, cluster):
             run.train_an_epoch()
             assert run.living() == permanent, run.log[-4000:]
             usages.append(usage())
-            print(f"{time.monotonic() - begin:.0f} s, {len(events)} events: descriptors, threads and KiB {usages[-1]}", flush=True)
+            print(
+                f"{time.monotonic() - begin:.0f} s, {len(events)} events: descriptors, threads and KiB {usages[-1]}",
+                flush=True,
+            )
         # The first round is left out, in which code is still paged in. A request to etcd holds a descriptor for a moment.
         descriptors, threads, memory = usages[1]
         run.wait_until(lambda: usage()[0] <= descriptors, f"return to {descriptors} descriptors")

@@ -38,16 +38,37 @@ class Run:
         self.job = None
 
     def start(self, *options):
-        command = [*(RECOVERY if self.recovery else ()), "sh", "-c", 'exec "$@" 2>"$OMPI_COMM_WORLD_RANK.errors"', "sh",
-                   TUTTI, "train", "--sync", self.method, "--checkpoint-interval", 10, "--output-dir", "run", *options]
+        command = [
+            *(RECOVERY if self.recovery else ()),
+            "sh",
+            "-c",
+            'exec "$@" 2>"$OMPI_COMM_WORLD_RANK.errors"',
+            "sh",
+            TUTTI,
+            "train",
+            "--sync",
+            self.method,
+            "--checkpoint-interval",
+            10,
+            "--output-dir",
+            "run",
+            *options,
+        ]
         # Open MPI itself leaves files if the whole job is killed.
-        variables = dict.fromkeys(("TUTTI_TEST_KILLS", "OMPI_MCA_btl_vader_backing_directory"), str(self.folder))
+        variables = dict.fromkeys(
+            ("TUTTI_TEST_KILLS", "OMPI_MCA_btl_vader_backing_directory"), str(self.folder)
+        )
         if self.hosts:
-            places = (1, 1, 2, 2, 3)[:self.ranks] if self.ranks > 2 else (1, 2)
+            places = (1, 1, 2, 2, 3)[: self.ranks] if self.ranks > 2 else (1, 2)
             self.job = self.hosts.start_mpirun(*command, places=places, **variables)
         else:
-            variables.update(TMPDIR=str(self.folder), TUTTI_EMULATE_LINK="1gbit,100us" if self.place == "emulated links" else "")
-            self.job = Process(list(map(str, [RUN_MPI, self.ranks, *command])), self.folder, os.environ | variables)
+            variables.update(
+                TMPDIR=str(self.folder),
+                TUTTI_EMULATE_LINK="1gbit,100us" if self.place == "emulated links" else "",
+            )
+            self.job = Process(
+                list(map(str, [RUN_MPI, self.ranks, *command])), self.folder, os.environ | variables
+            )
 
     def processes(self):
         """Finds them by an inherited variable, since the daemons of Open MPI may leave the folder."""
@@ -104,7 +125,9 @@ class Run:
         living = ranks_in(self.folder)
         errors = {rank: self.errors(rank) for rank in range(self.ranks) if rank != self.victim}
         silent = [rank for rank in errors if not re.search(rf"rank {self.victim}\b", errors[rank])]
-        return len(silent) < len(errors) and not any(rank in living or "tutti: error" in errors[rank] for rank in silent)
+        return len(silent) < len(errors) and not any(
+            rank in living or "tutti: error" in errors[rank] for rank in silent
+        )
 
     def check_end(self):
         # After the summary, the lost rank is not needed any more.
@@ -129,8 +152,12 @@ class Run:
         assert self.job.status() == 0 and self.has_summary(), self.log()
 
     def temporary_files(self):
-        return {path for place in (Path("/dev/shm"), self.folder) for path in place.rglob("*tutti*")
-                if not path.is_dir() and not path.match("checkpoint*.tutti")}
+        return {
+            path
+            for place in (Path("/dev/shm"), self.folder)
+            for path in place.rglob("*tutti*")
+            if not path.is_dir() and not path.match("checkpoint*.tutti")
+        }
 
 
 def check_kill(folder, place, share, **choices):
@@ -157,5 +184,12 @@ def test_a_rank_that_is_alone_on_its_host(tmp_path):
 def test_random_kill(tmp_path, number):
     chance = random.Random(number)
     ranks = chance.randint(2, 5)
-    check_kill(tmp_path, chance.choice(PLACES), chance.random(), method=METHODS[number % len(METHODS)], ranks=ranks,
-               victim=chance.randrange(ranks), recovery=chance.randrange(3) > 0)
+    check_kill(
+        tmp_path,
+        chance.choice(PLACES),
+        chance.random(),
+        method=METHODS[number % len(METHODS)],
+        ranks=ranks,
+        victim=chance.randrange(ranks),
+        recovery=chance.randrange(3) > 0,
+    )

@@ -39,16 +39,28 @@ def bytes_of_a_repeat(hosts, run_job, more, rate):
     return max(many - few for few, many in zip(sent(2), sent(2 + more))) / more
 
 
-@pytest.mark.parametrize("shape, places, members", [
-    ("2+1/3", None, 2), long("6+6", None, 2), long("1+8", None, 2), long("4+4", ROUND_ROBIN, 2), long("3+3+3", None, 3),
-    long("1+1+1/1+1+1", None, 2), long("1+1/1+1/1+1", (1, 3, 5, 2, 4, 6), 3)])
+@pytest.mark.parametrize(
+    "shape, places, members",
+    [
+        ("2+1/3", None, 2),
+        long("6+6", None, 2),
+        long("1+8", None, 2),
+        long("4+4", ROUND_ROBIN, 2),
+        long("3+3+3", None, 3),
+        long("1+1+1/1+1+1", None, 2),
+        long("1+1/1+1/1+1", (1, 3, 5, 2, 4, 6), 3),
+    ],
+)
 def test_the_slowest_link_carries_the_minimum_as_bench_reports(shape, places, members):
     minimum = 2 * (members - 1) / members * SIZE
 
     def bench(iterations):
         options = ["-b", SIZE, "-e", SIZE, "-n", iterations, "-w", 0, "-c", 1]
         output = output_of(hosts.start_mpirun("--map-by", "seq", TUTTI, "bench", *options, places=places))
-        assert_line(rf"^# Slowest link +: \d+ bytes for size {SIZE}, 1.00 times the minimum of {round(minimum)}$", output)
+        assert_line(
+            rf"^# Slowest link +: \d+ bytes for size {SIZE}, 1.00 times the minimum of {round(minimum)}$",
+            output,
+        )
 
     with Hosts(shape) as hosts:
         # An iteration has two calls, out of place and in place.
@@ -60,7 +72,11 @@ def test_int8_sends_a_quarter_however_many_ranks_are_behind_a_link(shape):
     model_bytes = 4 * (65 * 512 + 513 * 512 + 513 * 10)
 
     def train(steps):
-        output_of(hosts.start_mpirun(TUTTI, "train", "--model", "512,512", "--codec", "int8", "--steps", steps, "--output-dir", ""))
+        output_of(
+            hosts.start_mpirun(
+                TUTTI, "train", "--model", "512,512", "--codec", "int8", "--steps", steps, "--output-dir", ""
+            )
+        )
 
     with Hosts(shape) as hosts:
         assert 0.23 <= bytes_of_a_repeat(hosts, train, 64, "100mbit") / model_bytes <= 0.28
@@ -69,25 +85,60 @@ def test_int8_sends_a_quarter_however_many_ranks_are_behind_a_link(shape):
 @pytest.mark.long("networks")
 @pytest.mark.skipif(not CONFIG.torch_python, reason="needs PyTorch")
 def test_compress_sends_a_quarter_with_four_ranks_on_each_host():
-    output = run(BENCHMARKS / "on-hosts", "4+4", "1gbit", CONFIG.torch_python, BENCHMARKS / "levels.py", "--turns", 3,
-                 env={"PYTHONPATH": BUILD / "python", "OMP_NUM_THREADS": 1}, timeout=600)
-    buffers = {name: float(sent) for name, sent in re.findall(r"^\| (tutti[^|]*) \| \d+ \| ([\d.]+) \|", output, re.MULTILINE)}
+    output = run(
+        BENCHMARKS / "on-hosts",
+        "4+4",
+        "1gbit",
+        CONFIG.torch_python,
+        BENCHMARKS / "levels.py",
+        "--turns",
+        3,
+        env={"PYTHONPATH": BUILD / "python", "OMP_NUM_THREADS": 1},
+        timeout=600,
+    )
+    buffers = {
+        name: float(sent)
+        for name, sent in re.findall(r"^\| (tutti[^|]*) \| \d+ \| ([\d.]+) \|", output, re.MULTILINE)
+    }
     assert 1 <= buffers["tutti"] <= 1.05 and 0.25 <= buffers["tutti, int8"] <= 0.28, output
 
 
 def test_info_names_the_levels_and_their_owners():
     with Hosts("2+3/2") as hosts:
         output = output_of(hosts.start_mpirun(TUTTI, "info"))
-    for line in ("node h2: 3 ranks; owners are ranks 2, 3", "site site1: 2 nodes; owners are ranks 0, 1",
-                 "site site2: 1 node; owners are ranks 5, 6", "^links .* between nodes; .* between sites"):
+    for line in (
+        "node h2: 3 ranks; owners are ranks 2, 3",
+        "site site1: 2 nodes; owners are ranks 0, 1",
+        "site site2: 1 node; owners are ranks 5, 6",
+        "^links .* between nodes; .* between sites",
+    ):
         assert_line(line, output)
 
 
-@pytest.mark.parametrize("places, sites, message", [
-    ((1, 2, 3), ("east", "", "west"), "TUTTI_SITE"),
-    ((1, 1, 2), ("east", "west", "west"), "TUTTI_SITE is 'west' on rank 1, but 'east' on rank 0, and both are on the host h1")])
+@pytest.mark.parametrize(
+    "places, sites, message",
+    [
+        ((1, 2, 3), ("east", "", "west"), "TUTTI_SITE"),
+        (
+            (1, 1, 2),
+            ("east", "west", "west"),
+            "TUTTI_SITE is 'west' on rank 1, but 'east' on rank 0, and both are on the host h1",
+        ),
+    ],
+)
 def test_sites_that_contradict_each_other_are_an_error_on_every_rank(hosts, places, sites, message):
-    parts = [["-n", 1, "env", *([f"TUTTI_SITE={site}"] if site else []), "sh", "-c", f"{TUTTI} info; echo status $?"] for site in sites]
+    parts = [
+        [
+            "-n",
+            1,
+            "env",
+            *([f"TUTTI_SITE={site}"] if site else []),
+            "sh",
+            "-c",
+            f"{TUTTI} info; echo status $?",
+        ]
+        for site in sites
+    ]
     output = output_of(hosts.start_mpirun(*parts[0], ":", *parts[1], ":", *parts[2], places=places))
     assert message in output and len(re.findall("^status [12]$", output, re.MULTILINE)) == 3, output
 
@@ -101,23 +152,53 @@ def test_a_journal_is_replayed_only_where_its_sums_have_the_same_order(hosts):
     first = train(recorded, "--output-dir", "levels")
     replay = ["--replay", "levels/journal.jsonl", "--output-dir", ""]
     assert hash_in(train(recorded, *replay)) == hash_in(first)
-    assert_line("that run added in levels on 2 nodes of 1 to 3 ranks .*, and this one adds in canonical order", train(other, *replay, status=2))
+    assert_line(
+        "that run added in levels on 2 nodes of 1 to 3 ranks .*, and this one adds in canonical order",
+        train(other, *replay, status=2),
+    )
     first = train(recorded, "--order", "canonical", "--output-dir", "canonical")
-    assert hash_in(train(other, "--order", "canonical", "--replay", "canonical/journal.jsonl", "--output-dir", "")) == hash_in(first)
+    assert hash_in(
+        train(other, "--order", "canonical", "--replay", "canonical/journal.jsonl", "--output-dir", "")
+    ) == hash_in(first)
 
 
 @pytest.mark.long("networks")
 def test_tune_finds_the_sites_and_explain_predicts_with_their_link():
     def tune(*prefix):
-        return output_of(hosts.start_mpirun(*prefix, TUTTI, "tune", "-b", "4K", "-e", "4K", "--collective", "allreduce", "--seconds", 0.01,
-                                            "--output", "profile.json"))
+        return output_of(
+            hosts.start_mpirun(
+                *prefix,
+                TUTTI,
+                "tune",
+                "-b",
+                "4K",
+                "-e",
+                "4K",
+                "--collective",
+                "allreduce",
+                "--seconds",
+                0.01,
+                "--output",
+                "profile.json",
+            )
+        )
 
     with Hosts("1/1+2+1") as hosts:
         hosts.limit_links("10mbit")
-        assert_line("TUTTI_SITE=site1 on h1\n#   TUTTI_SITE=site2 on h2, h3, h4", tune("env", "-u", "TUTTI_SITE"))
+        assert_line(
+            "TUTTI_SITE=site1 on h1\n#   TUTTI_SITE=site2 on h2, h3, h4", tune("env", "-u", "TUTTI_SITE")
+        )
         # That profile has the rate of the uplink, which must not be taken for that of the nodes once the sites are declared.
-        links = json.loads(output_of(hosts.start_mpirun(TUTTI, "info", "--json", TUTTI_TUNING_FILE="profile.json")))["links"]
+        links = json.loads(
+            output_of(hosts.start_mpirun(TUTTI, "info", "--json", TUTTI_TUNING_FILE="profile.json"))
+        )["links"]
         assert links["nodes"]["Mbps"] > 4 * links["sites"]["Mbps"]
         assert "TUTTI_SITE says the same" in tune()
-        result = json.loads(output_of(hosts.start_mpirun(TUTTI, "explain", "--predict", 64, "--bytes", "1M", "--format", "json")))
-    assert (result["sites"], result["site_source"]) == (2, "measured") and result["site_link_Gbps"] < result["link_Gbps"] / 4
+        result = json.loads(
+            output_of(
+                hosts.start_mpirun(TUTTI, "explain", "--predict", 64, "--bytes", "1M", "--format", "json")
+            )
+        )
+    assert (result["sites"], result["site_source"]) == (2, "measured") and result["site_link_Gbps"] < result[
+        "link_Gbps"
+    ] / 4

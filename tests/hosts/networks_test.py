@@ -1,4 +1,5 @@
 """Tests jobs on networks as clusters have them: how they start, what they survive, and who cannot get in."""
+
 import math
 import os
 import re
@@ -15,7 +16,20 @@ from programs import CONFIG, RUN_MPI, TUTTI, execute
 pytestmark = pytest.mark.mpi("openmpi")
 SHORT_RUN = (TUTTI, "train", "--model", "16", "--steps", "5", "--output-dir", "")
 HEAVY_RUN = (TUTTI, "train", "--model", "512,512", "--steps", "10", "--output-dir", "")  # a rank sends 12 MB
-ENDLESS_RUN = (TUTTI, "train", "--model", "16", "--stragglers", "20ms", "--eval-interval", "0", "--steps", "1000000", "--output-dir", "")
+ENDLESS_RUN = (
+    TUTTI,
+    "train",
+    "--model",
+    "16",
+    "--stragglers",
+    "20ms",
+    "--eval-interval",
+    "0",
+    "--steps",
+    "1000000",
+    "--output-dir",
+    "",
+)
 
 needs_tls = pytest.mark.skipif(not CONFIG.has_tls, reason="this build has no OpenSSL")
 
@@ -92,11 +106,15 @@ def test_a_waiting_rank_finds_the_successor_of_a_rank_0_whose_host_has_vanished(
         hosts.set_names(2, {"first": MASTER})
         hosts.start_rank(0, *SHORT_RUN, **job)
         waiting = hosts.start_rank(1, *SHORT_RUN, **job)
-        wait_until(lambda: "bytes_received" in hosts.run(2, "ss -Htin state established"), lambda: waiting.output)
+        wait_until(
+            lambda: "bytes_received" in hosts.run(2, "ss -Htin state established"), lambda: waiting.output
+        )
         hosts.cut_off(1)
         for host in hosts.numbers:
             hosts.set_names(host, {"first": "10.94.0.4"})
-        require_completed([hosts.start_rank(0, *SHORT_RUN, host=4, **job), waiting, hosts.start_rank(2, *SHORT_RUN, **job)])
+        require_completed(
+            [hosts.start_rank(0, *SHORT_RUN, host=4, **job), waiting, hosts.start_rank(2, *SHORT_RUN, **job)]
+        )
 
 
 @pytest.mark.root
@@ -114,8 +132,19 @@ def start_run_mpi(hosts, *words, **variables):
     agent.write_text(agent.read_text().replace("exec ", 'exec env -i PATH="$PATH" '))
     mca = {"plm": "rsh", "plm_rsh_agent": agent, "btl": "tcp,self", "odls_base_sigkill_timeout": 1}
     names = ",".join(f"h{host}" for host in hosts.numbers[1:])
-    return hosts.start(1, RUN_MPI, "--restart", 1, hosts.count - 1, "--host", names, *words, MPIRUN="mpirun.openmpi",
-                       **{f"OMPI_MCA_{name}": value for name, value in mca.items()}, **variables)
+    return hosts.start(
+        1,
+        RUN_MPI,
+        "--restart",
+        1,
+        hosts.count - 1,
+        "--host",
+        names,
+        *words,
+        MPIRUN="mpirun.openmpi",
+        **{f"OMPI_MCA_{name}": value for name, value in mca.items()},
+        **variables,
+    )
 
 
 @pytest.mark.root
@@ -145,7 +174,10 @@ def test_ipv6():
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("choice", [{"GLOO_SOCKET_IFNAME": "net1"}, {"TUTTI_INTERFACE": "ib0,10.94.1.0/24", "GLOO_SOCKET_IFNAME": "net0"}])
+@pytest.mark.parametrize(
+    "choice",
+    [{"GLOO_SOCKET_IFNAME": "net1"}, {"TUTTI_INTERFACE": "ib0,10.94.1.0/24", "GLOO_SOCKET_IFNAME": "net0"}],
+)
 def test_gradients_use_the_chosen_network(choice):
     with Hosts(2) as hosts:
         hosts.add_network(1)
@@ -162,7 +194,9 @@ def test_under_mpi_gradients_use_the_network_of_mpi_even_if_it_is_slower(encrypt
         for host in hosts.numbers:
             hosts.run(host, "tc qdisc add dev net1 root tbf rate 500mbit burst 128kb latency 50ms")
         secret = {"TUTTI_SECRET_FILE": write_secret(hosts)} if encrypts else {}
-        require_completed([hosts.start_mpirun(*HEAVY_RUN, network="net1", GLOO_SOCKET_IFNAME="net0", **secret)])
+        require_completed(
+            [hosts.start_mpirun(*HEAVY_RUN, network="net1", GLOO_SOCKET_IFNAME="net0", **secret)]
+        )
         assert hosts.sent_bytes(2, "net0") < 100_000 < 10_000_000 < hosts.sent_bytes(2, "net1")
 
 
@@ -174,7 +208,10 @@ def test_a_firewall_admits_only_some_ports():
         require_completed(hosts.start_ranks(*SHORT_RUN, places=[1, 1, 2, 2], TUTTI_PORTS="29500-29502"))
         require_errors(hosts.start_ranks(*SHORT_RUN, TUTTI_TIMEOUT=2), "TUTTI_PORTS")
         crowd = hosts.start_ranks(*SHORT_RUN, places=[1, 2, 2], TUTTI_PORTS="29501")
-        wait_until(lambda: any("has no free port on h2" in rank.output for rank in crowd), lambda: [rank.output for rank in crowd])
+        wait_until(
+            lambda: any("has no free port on h2" in rank.output for rank in crowd),
+            lambda: [rank.output for rank in crowd],
+        )
 
 
 def hide_behind_nat(hosts):
@@ -184,9 +221,15 @@ def hide_behind_nat(hosts):
     hosts.run(3, "ip link del net0")
     hosts.run(3, "ip route add default via 10.94.1.2")
     hosts.run(2, "sysctl -qw net.ipv4.ip_forward=1")
-    hosts.run(2, ["nft", """table ip nat {
+    hosts.run(
+        2,
+        [
+            "nft",
+            """table ip nat {
       chain out { type nat hook postrouting priority 100; oifname net0 masquerade; };
-      chain in { type nat hook prerouting priority -100; iifname net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }"""])
+      chain in { type nat hook prerouting priority -100; iifname net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }""",
+        ],
+    )
 
 
 @pytest.mark.root
@@ -197,23 +240,54 @@ def test_ranks_behind_nat():
         require_completed(hosts.start_ranks(*SHORT_RUN, places=[1, 1, 3, 3]))
         forwarded = {"TUTTI_ADDRESS": "10.94.0.2", "TUTTI_PORTS": "29502-29509"}
         rendezvous = {"WORLD_SIZE": 3, "MASTER_PORT": 29501}
-        require_completed([hosts.start_rank(0, *SHORT_RUN, host=3, MASTER_ADDR="10.94.0.2", **rendezvous, **forwarded),
-                           hosts.start_rank(1, *SHORT_RUN, host=3, MASTER_ADDR="10.94.1.3", **rendezvous, **forwarded),
-                           hosts.start_rank(2, *SHORT_RUN, host=1, MASTER_ADDR="10.94.0.2", **rendezvous)])
+        require_completed(
+            [
+                hosts.start_rank(0, *SHORT_RUN, host=3, MASTER_ADDR="10.94.0.2", **rendezvous, **forwarded),
+                hosts.start_rank(1, *SHORT_RUN, host=3, MASTER_ADDR="10.94.1.3", **rendezvous, **forwarded),
+                hosts.start_rank(2, *SHORT_RUN, host=1, MASTER_ADDR="10.94.0.2", **rendezvous),
+            ]
+        )
 
 
-@pytest.mark.parametrize("variables", [
-    "RANK=1", "WORLD_SIZE=2", "RANK=0 WORLD_SIZE=2", "RANK=1 WORLD_SIZE=2 MASTER_ADDR=localhost", "RANK=1 WORLD_SIZE=1",
-    *(f"MASTER_ADDR=localhost MASTER_PORT=29500 {rest}" for rest in (
-        "WORLD_SIZE=2", "RANK=2 WORLD_SIZE=2", "RANK=-1 WORLD_SIZE=2", "RANK=one WORLD_SIZE=2", "RANK=0 WORLD_SIZE=0",
-        "RANK=1 WORLD_SIZE=1", "RANK=0 WORLD_SIZE=2 MASTER_PORT=70000", "RANK=0 WORLD_SIZE=2 OMPI_COMM_WORLD_SIZE=1"))])
+@pytest.mark.parametrize(
+    "variables",
+    [
+        "RANK=1",
+        "WORLD_SIZE=2",
+        "RANK=0 WORLD_SIZE=2",
+        "RANK=1 WORLD_SIZE=2 MASTER_ADDR=localhost",
+        "RANK=1 WORLD_SIZE=1",
+        *(
+            f"MASTER_ADDR=localhost MASTER_PORT=29500 {rest}"
+            for rest in (
+                "WORLD_SIZE=2",
+                "RANK=2 WORLD_SIZE=2",
+                "RANK=-1 WORLD_SIZE=2",
+                "RANK=one WORLD_SIZE=2",
+                "RANK=0 WORLD_SIZE=0",
+                "RANK=1 WORLD_SIZE=1",
+                "RANK=0 WORLD_SIZE=2 MASTER_PORT=70000",
+                "RANK=0 WORLD_SIZE=2 OMPI_COMM_WORLD_SIZE=1",
+            )
+        ),
+    ],
+)
 def test_launcher_variables_that_are_incomplete_or_contradictory_are_refused(variables):
     result = run_alone(*SHORT_RUN[1:], **dict(word.split("=") for word in variables.split()))
     assert result.returncode == 2 and "the variables of the launcher are" in result.stderr
 
 
-@pytest.mark.parametrize("setting", ["TUTTI_PORTS=9-3", "TUTTI_PORTS=1-70000", "TUTTI_ADDRESS=host:80", "TUTTI_HOST_TIMEOUT=0",
-                                     "TUTTI_ENCRYPT=on", "TUTTI_CONNECTIONS=65"])
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "TUTTI_PORTS=9-3",
+        "TUTTI_PORTS=1-70000",
+        "TUTTI_ADDRESS=host:80",
+        "TUTTI_HOST_TIMEOUT=0",
+        "TUTTI_ENCRYPT=on",
+        "TUTTI_CONNECTIONS=65",
+    ],
+)
 def test_wrong_settings_are_refused(setting):
     name, value = setting.split("=")
     result = run_alone(*SHORT_RUN[1:], **{name: value})
@@ -223,11 +297,18 @@ def test_wrong_settings_are_refused(setting):
 def test_commands_that_need_no_ranks_work_on_any_rank(tmp_path):
     assert run_alone(*SHORT_RUN[1:-1], tmp_path / "run").returncode == 0
     (tmp_path / "new.csv").write_text(",".join("0" * 64) + "\n")
-    for inherited in ({"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "localhost", "MASTER_PORT": "9"},
-                      {"OMPI_COMM_WORLD_RANK": "1", "OMPI_COMM_WORLD_SIZE": "2"}):
+    for inherited in (
+        {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "localhost", "MASTER_PORT": "9"},
+        {"OMPI_COMM_WORLD_RANK": "1", "OMPI_COMM_WORLD_SIZE": "2"},
+    ):
         model = tmp_path / f"{len(inherited)}.safetensors"
         assert run_alone("export", tmp_path / "run", model, **inherited).returncode == 0 and model.exists()
-        assert run_alone("predict", tmp_path / "run", "--data", tmp_path / "new.csv", **inherited).stdout.count("\n") == 2
+        assert (
+            run_alone("predict", tmp_path / "run", "--data", tmp_path / "new.csv", **inherited).stdout.count(
+                "\n"
+            )
+            == 2
+        )
         assert "Usage" in run_alone("train", "--help", **inherited).stdout
 
 
@@ -250,7 +331,10 @@ def test_under_mpi_a_silent_host_is_named():
         mpirun = hosts.start_mpirun(*ENDLESS_RUN, TUTTI_HOST_TIMEOUT=1, TUTTI_TCP="off")
         mpirun.wait_for("training ")
         hosts.cut_off(3)
-        wait_until(lambda: re.search(r"error.*rank 2 \(h3, pid \d+\) does not answer", mpirun.output), lambda: mpirun.output)
+        wait_until(
+            lambda: re.search(r"error.*rank 2 \(h3, pid \d+\) does not answer", mpirun.output),
+            lambda: mpirun.output,
+        )
 
 
 def survive_partition(uses_mpi, host_timeout, retransmissions):
@@ -261,7 +345,11 @@ def survive_partition(uses_mpi, host_timeout, retransmissions):
         ranks = [hosts.start_mpirun(*words, **limit)] if uses_mpi else hosts.start_ranks(*words, **limit)
         ranks[0].wait_for("training ")
         hosts.cut_off(3)
-        wait_until(lambda: any(f"backoff:{retransmissions}" in hosts.run(host, "ss -tin") for host in (1, 2)), lambda: ranks[0].output, 200)
+        wait_until(
+            lambda: any(f"backoff:{retransmissions}" in hosts.run(host, "ss -tin") for host in (1, 2)),
+            lambda: ranks[0].output,
+            200,
+        )
         hosts.reconnect(3)
         ranks[0].status(300)
         require_completed(ranks)
@@ -295,7 +383,10 @@ def test_partition_of_a_host_behind_nat():
 
 
 @pytest.mark.root
-@pytest.mark.parametrize(("verdict", "message"), [("reject with tcp reset", "connection reset between"), ("drop", "does not answer")])
+@pytest.mark.parametrize(
+    ("verdict", "message"),
+    [("reject with tcp reset", "connection reset between"), ("drop", "does not answer")],
+)
 def test_a_broken_path_between_two_living_ranks_is_not_called_the_end_of_a_process(verdict, message):
     with Hosts(3) as hosts:
         ranks = hosts.start_ranks(*ENDLESS_RUN, TUTTI_HOST_TIMEOUT=1 if verdict == "drop" else 60)
@@ -317,11 +408,15 @@ def test_all_ranks_name_the_process_that_was_killed_first(victim):
 
 
 @pytest.mark.root
-@pytest.mark.parametrize(("places", "algorithm"), [(range(1, 9), "recursive_doubling"), ([1, 1, 2, 2, 3, 3, 4, 4], "")])
+@pytest.mark.parametrize(
+    ("places", "algorithm"), [(range(1, 9), "recursive_doubling"), ([1, 1, 2, 2, 3, 3, 4, 4], "")]
+)
 def test_all_ranks_name_a_frozen_one_although_they_wait_for_others(places, algorithm):
     with Hosts(8) as hosts:
         # A frozen process is no silent host.
-        ranks = hosts.start_ranks(*ENDLESS_RUN, places=places, TUTTI_ALGORITHM=algorithm, TUTTI_TIMEOUT=5, TUTTI_HOST_TIMEOUT=1)
+        ranks = hosts.start_ranks(
+            *ENDLESS_RUN, places=places, TUTTI_ALGORITHM=algorithm, TUTTI_TIMEOUT=5, TUTTI_HOST_TIMEOUT=1
+        )
         ranks[0].wait_for("training ")
         ranks.pop().signal(signal.SIGSTOP)
         require_errors(ranks, r"timeout.*the cause is probably rank 7 \(")
@@ -333,8 +428,19 @@ def test_hosts_without_a_shared_folder_continue_after_the_host_of_rank_0_is_repl
     with Hosts(4) as hosts:
         undisturbed = hosts.start_ranks(*words, places=[1, 2, 3])
         require_completed(undisturbed)
-        in_own_folder = ("sh", "-c", 'cd "$TMPDIR" && exec "$@"', "sh", *words, "--resume", "run", "--output-dir", "run",
-                         "--checkpoint-interval", "10")
+        in_own_folder = (
+            "sh",
+            "-c",
+            'cd "$TMPDIR" && exec "$@"',
+            "sh",
+            *words,
+            "--resume",
+            "run",
+            "--output-dir",
+            "run",
+            "--checkpoint-interval",
+            "10",
+        )
         first, *others = hosts.start_ranks(*in_own_folder, places=[1, 2, 3])
         wait_until((hosts.folder / "h1/run/checkpoint-10.tutti").exists, lambda: first.output)
         first.signal(signal.SIGKILL)
@@ -356,13 +462,19 @@ def listening_addresses(hosts, host):
 def test_a_job_on_one_machine_listens_only_on_loopback():
     with Hosts(1) as hosts:
         waiting = hosts.start_rank(0, *ENDLESS_RUN, WORLD_SIZE=2, MASTER_ADDR="127.0.0.1")
-        assert wait_until(lambda: listening_addresses(hosts, 1), lambda: waiting.output) == {"127.0.0.1:29500"}
+        assert wait_until(lambda: listening_addresses(hosts, 1), lambda: waiting.output) == {
+            "127.0.0.1:29500"
+        }
         hosts.start_rank(1, *ENDLESS_RUN, host=1, WORLD_SIZE=2, MASTER_ADDR="127.0.0.1")
-        by_name = hosts.start_ranks(*ENDLESS_RUN, places=[1, 1], MASTER_ADDR="h1", MASTER_PORT=29501, TUTTI_INTERFACE="net0")
+        by_name = hosts.start_ranks(
+            *ENDLESS_RUN, places=[1, 1], MASTER_ADDR="h1", MASTER_PORT=29501, TUTTI_INTERFACE="net0"
+        )
         for first in (waiting, by_name[0], hosts.start(1, *ENDLESS_RUN, "--ranks", "2")):
             first.wait_for("training ")
         addresses = listening_addresses(hosts, 1)
-        assert len(addresses) == 6 and all(re.fullmatch(r"127.0.0.1:(?!2950[01])\d+", address) for address in addresses)
+        assert len(addresses) == 6 and all(
+            re.fullmatch(r"127.0.0.1:(?!2950[01])\d+", address) for address in addresses
+        )
 
 
 CROWD = """
@@ -385,10 +497,14 @@ time.sleep(600)
 @pytest.mark.root
 def test_a_crowd_of_strangers_takes_neither_descriptors_nor_the_log():
     with Hosts(3) as hosts:
-        ranks = hosts.start_ranks("prlimit", "--nofile=256", *ENDLESS_RUN, "--output-dir", "run", places=[1, 2])
+        ranks = hosts.start_ranks(
+            "prlimit", "--nofile=256", *ENDLESS_RUN, "--output-dir", "run", places=[1, 2]
+        )
         ranks[0].wait_for("training ")
         (address,) = listening_addresses(hosts, 1)
-        hosts.start(3, "prlimit", "--nofile=2048", sys.executable, "-c", CROWD, *address.split(":")).wait_for("holding")
+        hosts.start(3, "prlimit", "--nofile=2048", sys.executable, "-c", CROWD, *address.split(":")).wait_for(
+            "holding"
+        )
         ranks[0].wait_for("refused a connection from 10.94.0.3")
         ranks[0].signal(signal.SIGTERM)
         assert ranks[0].status() == 75 and (hosts.folder / "run/checkpoint.tutti").exists()
@@ -401,7 +517,10 @@ def test_only_ranks_with_the_secret_get_in():
     with Hosts(2) as hosts:
         secret = write_secret(hosts)
         first = hosts.start_rank(0, *SHORT_RUN, TUTTI_SECRET_FILE=secret)
-        strangers = [hosts.start_rank(1, *SHORT_RUN, TUTTI_SECRET_FILE=file) for file in ("", write_secret(hosts, "other"))]
+        strangers = [
+            hosts.start_rank(1, *SHORT_RUN, TUTTI_SECRET_FILE=file)
+            for file in ("", write_secret(hosts, "other"))
+        ]
         for stranger in strangers:
             assert stranger.status() == 2 and "TUTTI_SECRET_FILE" in stranger.output
         require_completed([first, hosts.start_rank(1, *SHORT_RUN, TUTTI_SECRET_FILE=secret)])
@@ -440,10 +559,10 @@ def split_tls(stream):
     Headers are left out: in a burst of short messages, they alone would make ciphertext look readable.
     """
     encrypted, start = [], 0
-    while stream[start:start + 2] in (b"\x14\x03", b"\x16\x03", b"\x17\x03"):
-        end = start + 5 + int.from_bytes(stream[start + 3:start + 5], "big")
+    while stream[start : start + 2] in (b"\x14\x03", b"\x16\x03", b"\x17\x03"):
+        end = start + 5 + int.from_bytes(stream[start + 3 : start + 5], "big")
         if stream[start] == 0x17:
-            encrypted.append(stream[start + 5:end])
+            encrypted.append(stream[start + 5 : end])
         start = end
     return b"".join(encrypted), stream[start:]
 
@@ -463,23 +582,43 @@ def test_a_listener_finds_gradients_only_if_encryption_is_off(uses_mpi, encrypt)
         listener = hosts.start("switch", sys.executable, "-c", LISTENER)
         listener.wait_for("listening")
         variables = {"TUTTI_SECRET_FILE": write_secret(hosts), "TUTTI_ENCRYPT": encrypt}
-        require_completed([hosts.start_mpirun(*HEAVY_RUN, **variables)] if uses_mpi else hosts.start_ranks(*HEAVY_RUN, **variables))
+        require_completed(
+            [hosts.start_mpirun(*HEAVY_RUN, **variables)]
+            if uses_mpi
+            else hosts.start_ranks(*HEAVY_RUN, **variables)
+        )
         assert hosts.start(1, sys.executable, "-c", LAST_PACKET).status() == 0
         assert listener.status() == 0, listener.output
-        encrypted, clear = map(b"".join, zip(*(split_tls(file.read_bytes()) for file in hosts.folder.glob("stream-*"))))
+        encrypted, clear = map(
+            b"".join, zip(*(split_tls(file.read_bytes()) for file in hosts.folder.glob("stream-*")))
+        )
         if encrypt == "off":
             assert len(clear) > 20_000_000 and readable_share(clear) > 0.5
         else:
             assert len(encrypted) > 20_000_000 and readable_share(encrypted) == 0
-            assert len(clear) <= (100_000 if uses_mpi else 0)  # mpirun's own messages, and those that start the job
+            assert len(clear) <= (
+                100_000 if uses_mpi else 0
+            )  # mpirun's own messages, and those that start the job
 
 
 # Many ranks, and long links
 
 
 def train_with_few_descriptors(ranks, soft_limit):
-    result = subprocess.run(["prlimit", f"--nofile={soft_limit}:", *SHORT_RUN, "--ranks", str(ranks), "--global-batch-size", "512"],
-                            capture_output=True, text=True, timeout=1200)
+    result = subprocess.run(
+        [
+            "prlimit",
+            f"--nofile={soft_limit}:",
+            *SHORT_RUN,
+            "--ranks",
+            str(ranks),
+            "--global-batch-size",
+            "512",
+        ],
+        capture_output=True,
+        text=True,
+        timeout=1200,
+    )
     assert result.returncode == 0 and f"bit-identical on {ranks} ranks" in result.stdout, result.stderr
 
 
@@ -516,14 +655,20 @@ def test_more_segments_are_in_flight_on_a_long_link():
 
 
 @pytest.mark.root
-@pytest.mark.parametrize(("places", "options"), [([1, 2], []), ([1, 1, 2, 2], []), ([1, 2], ["--codec", "fp16"])])
+@pytest.mark.parametrize(
+    ("places", "options"), [([1, 2], []), ([1, 1, 2, 2], []), ([1, 2], ["--codec", "fp16"])]
+)
 def test_messages_use_many_connections_on_a_long_link(places, options):
     with Hosts(2) as hosts:
         hosts.add_long_link(round_trip=0.02, mtu=65000)
-        ranks = hosts.start_ranks(*ENDLESS_RUN, "--model", "2048,2048", *options, places=places, MASTER_ADDR="10.94.9.1")
+        ranks = hosts.start_ranks(
+            *ENDLESS_RUN, "--model", "2048,2048", *options, places=places, MASTER_ADDR="10.94.9.1"
+        )
 
         def busy_connections():
-            return sum(int(sent) > 200_000 for sent in re.findall(r"bytes_acked:(\d+)", hosts.run(2, "ss -Htin")))
+            return sum(
+                int(sent) > 200_000 for sent in re.findall(r"bytes_acked:(\d+)", hosts.run(2, "ss -Htin"))
+            )
 
         wait_until(lambda: busy_connections() >= 8, lambda: ranks[0].output)
 
@@ -536,7 +681,11 @@ def test_ranks_wait_for_a_visit_to_a_registry_while_its_transfers_advance(hosts)
     secret.write_text("a secret of more than sixteen bytes")
     secret.chmod(0o600)
     hosts.limit_links("3mbit")
-    hosts.start(1, TUTTI, "registry", "--listen", "*", "--port", 17110, "--secret-file", secret).wait_for("listening on")
+    hosts.start(1, TUTTI, "registry", "--listen", "*", "--port", 17110, "--secret-file", secret).wait_for(
+        "listening on"
+    )
     method = f"registry:address=10.94.0.1:17110:secret={secret}"
-    job = hosts.start(2, TUTTI, "train", "--ranks", 2, "--model", "800,800", "--steps", 2, "--sync", method, TUTTI_TIMEOUT=4)
+    job = hosts.start(
+        2, TUTTI, "train", "--ranks", 2, "--model", "800,800", "--steps", 2, "--sync", method, TUTTI_TIMEOUT=4
+    )
     assert job.status(200) == 0, job.output

@@ -13,8 +13,21 @@ pytestmark = [pytest.mark.root, pytest.mark.mpi("openmpi"), pytest.mark.long("ne
 
 def test_auto_plans_again_when_the_link_becomes_slower_and_the_run_can_be_replayed():
     def train(*options):
-        return hosts.start_mpirun(TUTTI, "train", "--model", "512,512", "--steps", 600, "--eval-interval", 0, "--sync", "auto",
-                                  "--stragglers", "30ms", *options)
+        return hosts.start_mpirun(
+            TUTTI,
+            "train",
+            "--model",
+            "512,512",
+            "--steps",
+            600,
+            "--eval-interval",
+            0,
+            "--sync",
+            "auto",
+            "--stragglers",
+            "30ms",
+            *options,
+        )
 
     def plans():
         return re.findall(r"the method is (\S+)", job.output)

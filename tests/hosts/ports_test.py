@@ -14,23 +14,40 @@ PORTS = {"TUTTI_PORTS": "29601-29610"}
 
 def sockets_of(hosts, host):
     """Returns all listening sockets on a host, with "any" for a port that the system has chosen."""
-    lines = [line.split() for line in hosts.run(host, "ss --no-header --listening --numeric --tcp --udp --unix").splitlines()]
+    lines = [
+        line.split()
+        for line in hosts.run(host, "ss --no-header --listening --numeric --tcp --udp --unix").splitlines()
+    ]
     return sorted(re.sub(r":[3-6]\d{4}$", ":any", words[4]) for words in lines)
 
 
 def expect(hosts, host, *sockets):
-    wait_until(lambda: sockets_of(hosts, host) == sorted(sockets), lambda: f"expected {sockets}, but found {sockets_of(hosts, host)}")
+    wait_until(
+        lambda: sockets_of(hosts, host) == sorted(sockets),
+        lambda: f"expected {sockets}, but found {sockets_of(hosts, host)}",
+    )
 
 
 def test_the_table_has_the_ports_of_these_tests():
     table = (ROOT / "SECURITY.md").read_text().partition("## Ports")[2].partition("\n## ")[0]
     assert re.findall(r"^\| ([^|]+) \|", table, re.MULTILINE)[1:] == [
-        "master", "rendezvous", "group", "trace", "presence", "registry", "job's registry", "feed", "shared memory"]
+        "master",
+        "rendezvous",
+        "group",
+        "trace",
+        "presence",
+        "registry",
+        "job's registry",
+        "feed",
+        "shared memory",
+    ]
 
 
 def test_master_group_and_trace(hosts):
     command = train(*ENDLESS, "--output-dir", "")
-    hosts.filter_input(1, "tcp dport 29602 drop")  # keeps the group from forming while the port of the trace is open
+    hosts.filter_input(
+        1, "tcp dport 29602 drop"
+    )  # keeps the group from forming while the port of the trace is open
     first = hosts.start_rank(0, *command, "--trace", "trace.json", WORLD_SIZE=2, **PORTS)
     expect(hosts, 1, "*:29500")
     hosts.start_rank(1, *command, WORLD_SIZE=2, **PORTS)
@@ -43,7 +60,11 @@ def test_master_group_and_trace(hosts):
 
 @pytest.mark.parametrize(("method", "count"), [("bsp", 2), ("registry", 3)])
 def test_a_job_on_one_host_keeps_only_loopback_ports_and_no_socket_for_shared_memory(hosts, method, count):
-    hosts.start(1, *train(*ENDLESS, "--output-dir", "", "--ranks", 2, "--sync", method, "--trace", "trace.json"), **PORTS).wait_for("training")
+    hosts.start(
+        1,
+        *train(*ENDLESS, "--output-dir", "", "--ranks", 2, "--sync", method, "--trace", "trace.json"),
+        **PORTS,
+    ).wait_for("training")
     expect(hosts, 1, *["127.0.0.1:any"] * count)
 
 
@@ -55,7 +76,9 @@ def test_an_elastic_run_listens_on_loopback_until_another_host_comes(hosts, inte
     first.wait_for("2 ranks begin")
     expect(hosts, 1, *["127.0.0.1:any"] * 4)
     second = hosts.start(2, *command, **variables)
-    wait_until(lambda: "3 ranks continue" in first.output + second.output, lambda: first.output + second.output)
+    wait_until(
+        lambda: "3 ranks continue" in first.output + second.output, lambda: first.output + second.output
+    )
     outside = address if address == "*" else "10.94.0.2"
     expect(hosts, 2, "127.0.0.1:any", f"{outside}:29601", f"{outside}:29602")
     expect(hosts, 1, *["127.0.0.1:any"] * 2, *(f"{address}:{port}" for port in range(29601, 29605)))

@@ -23,7 +23,12 @@ class Run:
     """Each host has an output folder of its own."""
 
     def __init__(self, hosts, *options, address="10.94.0.1", **variables):
-        self.hosts, self.address, self.options, self.variables = hosts, f"{address}:2379", options, {"TUTTI_HOST_TIMEOUT": 6, **variables}
+        self.hosts, self.address, self.options, self.variables = (
+            hosts,
+            f"{address}:2379",
+            options,
+            {"TUTTI_HOST_TIMEOUT": 6, **variables},
+        )
         self.store, self.etcd, self.processes = f"etcd://{self.address}/run", None, []
 
     def start_etcd(self, *options):
@@ -33,8 +38,22 @@ class Run:
         return self
 
     def add(self, host, *options, **variables):
-        command = train("--elastic", "--store", self.store, "--output-dir", f"run{host}", "--steps", 10**6, "--lr-schedule", "constant",
-                        "--stragglers", "20ms", "--log-steps", *self.options, *options)
+        command = train(
+            "--elastic",
+            "--store",
+            self.store,
+            "--output-dir",
+            f"run{host}",
+            "--steps",
+            10**6,
+            "--lr-schedule",
+            "constant",
+            "--stragglers",
+            "20ms",
+            "--log-steps",
+            *self.options,
+            *options,
+        )
         self.processes.append(self.hosts.start(host, *command, **{**self.variables, **variables}))
         return self.processes[-1]
 
@@ -42,17 +61,32 @@ class Run:
         return [line for path in self.hosts.folder.glob(f"run*/{name}.jsonl") for line in lines_of(path)]
 
     def generations(self):
-        return sorted((line for line in self.lines("journal") if line["event"] == "generation"), key=lambda line: line["generation"])
+        return sorted(
+            (line for line in self.lines("journal") if line["event"] == "generation"),
+            key=lambda line: line["generation"],
+        )
 
     def step(self):
-        return max((last_line(path, "epoch").get("step", 0) for path in self.hosts.folder.glob("run*/metrics.jsonl")), default=0)
+        return max(
+            (
+                last_line(path, "epoch").get("step", 0)
+                for path in self.hosts.folder.glob("run*/metrics.jsonl")
+            ),
+            default=0,
+        )
 
     def wait_until(self, condition):
         return wait_until(condition, lambda: "\n".join(each.output[-1500:] for each in self.processes), 120)
 
     def await_ranks(self, ranks, after=0):
         """Waits until a generation of this size has completed an epoch, and returns it."""
-        found = self.wait_until(lambda: [each for each in self.generations()[-1:] if each["ranks"] == ranks and each["generation"] > after])[0]
+        found = self.wait_until(
+            lambda: [
+                each
+                for each in self.generations()[-1:]
+                if each["ranks"] == ranks and each["generation"] > after
+            ]
+        )[0]
         self.wait_until(lambda: self.step() > found["step"])
         return found
 
@@ -66,14 +100,22 @@ def test_a_host_that_cannot_be_reached_is_refused_and_one_that_cannot_reach_wait
     first = run.await_ranks(1)
     hosts.filter_input(3, "ct state new drop")  # as behind NAT
     refused = run.add(3)
-    assert refused.status() == 2 and "cannot connect to this one at 10.94.0.3" in refused.output and "overlay network" in refused.output
+    assert (
+        refused.status() == 2
+        and "cannot connect to this one at 10.94.0.3" in refused.output
+        and "overlay network" in refused.output
+    )
 
     hosts.run(3, "nft flush ruleset")
-    hosts.filter_input(2, "ct state new meta l4proto tcp reject with tcp reset")  # which looks like a process that has ended
+    hosts.filter_input(
+        2, "ct state new meta l4proto tcp reject with tcp reset"
+    )  # which looks like a process that has ended
     waiting = run.add(3)
     waiting.wait_for("cannot connect to the process (h2")
     step = run.step()
-    run.wait_until(lambda: run.step() > step + 150)  # twice the time after which a newcomer takes silence for the end
+    run.wait_until(
+        lambda: run.step() > step + 150
+    )  # twice the time after which a newcomer takes silence for the end
     assert run.generations() == [first] and waiting.is_running
     hosts.run(2, "nft flush ruleset")
     assert run.await_ranks(2)["step"] > step
@@ -106,7 +148,9 @@ def test_a_newcomer_is_not_refused_while_its_download_advances(hosts):
 
 def test_restarts_on_the_same_ports_an_emptied_store_and_the_end_of_all(hosts):
     # Waiting for a successor on the same port would outlast this test.
-    run = Run(hosts, *LOCAL, "--checkpoint-interval", 8, TUTTI_PORTS="29601-29602", TUTTI_TIMEOUT=1000).start_etcd()
+    run = Run(
+        hosts, *LOCAL, "--checkpoint-interval", 8, TUTTI_PORTS="29601-29602", TUTTI_TIMEOUT=1000
+    ).start_etcd()
     processes = {2: run.add(2)}
     run.await_ranks(1)
     processes[3] = run.add(3)
@@ -120,10 +164,15 @@ def test_restarts_on_the_same_ports_an_emptied_store_and_the_end_of_all(hosts):
     run.etcd.status()
     run.start_etcd()
     processes[1] = run.add(1)
-    assert run.await_ranks(3)["step"] > before["step"] and "is written to it again" in processes[2].output + processes[3].output
+    assert (
+        run.await_ranks(3)["step"] > before["step"]
+        and "is written to it again" in processes[2].output + processes[3].output
+    )
 
     # Each host has checkpoints. One without any comes back first, and needs seconds to get that far.
-    run.wait_until(lambda: all(saved_step(hosts.folder / f"run{host}") > max(before["step"], 400) for host in processes))
+    run.wait_until(
+        lambda: all(saved_step(hosts.folder / f"run{host}") > max(before["step"], 400) for host in processes)
+    )
     for process in processes.values():  # or the survivors of the first kill could begin a generation
         process.signal(signal.SIGSTOP)
     for process in processes.values():
@@ -133,33 +182,83 @@ def test_restarts_on_the_same_ports_an_emptied_store_and_the_end_of_all(hosts):
     shutil.rmtree(hosts.folder / "run1")
     run.add(1).wait_for("since no process has a checkpoint")
     run.add(3).wait_for(f"to its step {saved}")
-    assert run.wait_until(lambda: [each for each in run.generations() if each["generation"] == last + 2])[0]["step"] == saved
+    assert (
+        run.wait_until(lambda: [each for each in run.generations() if each["generation"] == last + 2])[0][
+            "step"
+        ]
+        == saved
+    )
 
 
 @pytest.mark.skipif(not shutil.which("openssl") or not CONFIG.has_tls, reason="needs OpenSSL and its program")
 def test_etcd_with_certificates_and_a_password(hosts):
     def certificate(name, *options):
-        subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/O=test", "-keyout",
-                        f"{name}.key", "-out", f"{name}.crt", *options], cwd=hosts.folder, check=True, capture_output=True)
+        subprocess.run(
+            [
+                "openssl",
+                "req",
+                "-x509",
+                "-newkey",
+                "ec",
+                "-pkeyopt",
+                "ec_paramgen_curve:P-256",
+                "-nodes",
+                "-subj",
+                "/O=test",
+                "-keyout",
+                f"{name}.key",
+                "-out",
+                f"{name}.crt",
+                *options,
+            ],
+            cwd=hosts.folder,
+            check=True,
+            capture_output=True,
+        )
 
     def post(path, **fields):
-        program = ("import ssl, sys, urllib.request as r; c = ssl.create_default_context(cafile=sys.argv[1]); c.load_cert_chain(*sys.argv[1:3]);"
-                   "r.build_opener(r.ProxyHandler({}), r.HTTPSHandler(context=c)).open(sys.argv[3], sys.argv[4].encode())")
-        hosts.run(1, [CONFIG.python, "-c", program, hosts.folder / "etcd.crt", hosts.folder / "etcd.key",
-                      f"{url}/v3/auth/{path}", json.dumps(fields)])
+        program = (
+            "import ssl, sys, urllib.request as r; c = ssl.create_default_context(cafile=sys.argv[1]); c.load_cert_chain(*sys.argv[1:3]);"
+            "r.build_opener(r.ProxyHandler({}), r.HTTPSHandler(context=c)).open(sys.argv[3], sys.argv[4].encode())"
+        )
+        hosts.run(
+            1,
+            [
+                CONFIG.python,
+                "-c",
+                program,
+                hosts.folder / "etcd.crt",
+                hosts.folder / "etcd.key",
+                f"{url}/v3/auth/{path}",
+                json.dumps(fields),
+            ],
+        )
 
     certificate("etcd", "-addext", "subjectAltName=IP:10.94.0.1")
     certificate("other")
     run = Run(hosts, "--steps", 3)
     url = "https://10.94.0.1:2379"
-    run.start_etcd("--listen-client-urls", url, "--advertise-client-urls", url, "--cert-file", "etcd.crt", "--key-file", "etcd.key",
-                   "--client-cert-auth", "--trusted-ca-file", "etcd.crt")
+    run.start_etcd(
+        "--listen-client-urls",
+        url,
+        "--advertise-client-urls",
+        url,
+        "--cert-file",
+        "etcd.crt",
+        "--key-file",
+        "etcd.key",
+        "--client-cert-auth",
+        "--trusted-ca-file",
+        "etcd.crt",
+    )
     run.store = "etcds://10.94.0.1:2379/run"
     trusted = {"ETCDCTL_CACERT": "etcd.crt", "ETCDCTL_CERT": "etcd.crt", "ETCDCTL_KEY": "etcd.key"}
 
     def refuses(message, *options, **variables):
         process = run.add(2, *options, **variables)
-        assert process.status() == 2 and message in process.output and "hunter" not in process.output, process.output
+        assert process.status() == 2 and message in process.output and "hunter" not in process.output, (
+            process.output
+        )
 
     refuses("ETCDCTL_CACERT", **{**trusted, "ETCDCTL_CACERT": "other.crt"})
     refuses("ETCDCTL_CACERT", "--store", "etcds://h1:2379/run", **trusted)  # its certificate lacks this name
@@ -175,8 +274,19 @@ def test_etcd_with_certificates_and_a_password(hosts):
 @long
 @pytest.mark.parametrize("method", ["local:period=16:fragments=4:delay=4:outer-momentum=auto+int4", "auto"])
 def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, method):
-    run = Run(hosts, "--model", "1376,1376", "--optimizer", "adam", "--sync", method, "--stragglers", "250ms", TUTTI_TIMEOUT=5,
-              TUTTI_HOST_TIMEOUT=20).start_etcd()
+    run = Run(
+        hosts,
+        "--model",
+        "1376,1376",
+        "--optimizer",
+        "adam",
+        "--sync",
+        method,
+        "--stragglers",
+        "250ms",
+        TUTTI_TIMEOUT=5,
+        TUTTI_HOST_TIMEOUT=20,
+    ).start_etcd()
     parameters = 2_000_000
     for place, interface in ((3, "net0"), ("switch", "port0-3")):
         hosts.run(place, f"tc qdisc replace dev {interface} root tbf rate 10mbit burst 32kb latency 100ms")
@@ -189,14 +299,18 @@ def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, metho
     # The center and its momentum have 6 bytes, and take 10 s. auto leaves bsp while it sends 4 more, which measure the link.
     assert joined["step"] > begin + 30 and 6 < received < (16 if method == "auto" else 10)
     assert run.await_ranks(3) == joined
-    print(f"it has received {received:.1f} bytes for each parameter; the longest step of the others took {run.longest_step(begin):.2f} s")
+    print(
+        f"it has received {received:.1f} bytes for each parameter; the longest step of the others took {run.longest_step(begin):.2f} s"
+    )
 
 
 @long
 def test_a_kill_at_a_round_trip_of_100_ms():
     with network.Hosts(2) as hosts:
         hosts.add_long_link(0.1)
-        run = Run(hosts, *LOCAL, "--stragglers", "100ms", address="10.94.9.1", TUTTI_HOST_TIMEOUT=20).start_etcd()
+        run = Run(
+            hosts, *LOCAL, "--stragglers", "100ms", address="10.94.9.1", TUTTI_HOST_TIMEOUT=20
+        ).start_etcd()
         run.add(1), run.add(2)
         run.await_ranks(2)
         victim = run.add(2, "--output-dir", "run3")

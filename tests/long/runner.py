@@ -59,7 +59,9 @@ def read_record():
     rows = {}
     for number, words in enumerate(map(str.split, lines), 2):
         if len(words) != len(Row._fields):
-            sys.exit(f"{RECORD}:{number}: expected {len(Row._fields)} columns, found {len(words)}; repair or delete the line")
+            sys.exit(
+                f"{RECORD}:{number}: expected {len(Row._fields)} columns, found {len(words)}; repair or delete the line"
+            )
         rows[words[0]] = Row(*words)
     return {part: rows.get(part, Row(part)) for part in PARTS}
 
@@ -76,7 +78,9 @@ def write_row(row):
 
 def next_part(record, progress):
     """Every run counts, not only one that has passed. Otherwise a part that this machine must skip would block all others."""
-    begun = [part for part, row in record.items() if row.result == "unfinished" and (progress / part).exists()]
+    begun = [
+        part for part, row in record.items() if row.result == "unfinished" and (progress / part).exists()
+    ]
     return min(begun or record, key=lambda part: record[part].time)
 
 
@@ -110,24 +114,36 @@ def run_limited(command, environment, seconds):
 def run_part(part, build, folder, seconds, options):
     """Returns the result, and a sentence about it. `folder` keeps the progress of this part."""
     config = json.loads((build / "tests/config.json").read_text())
-    python, tests = (config["torch_python"], ["tests/torch"]) if part.startswith("torch") else (config["python"], ["tests", "--ignore=tests/torch"])
+    python, tests = (
+        (config["torch_python"], ["tests/torch"])
+        if part.startswith("torch")
+        else (config["python"], ["tests", "--ignore=tests/torch"])
+    )
     if not python:
         return "skipped", "the build has no PyTorch"
 
     def passed_count():
-        return sum(outcome == "passed" for file in folder.iterdir() for outcome in read_progress(file).values())
+        return sum(
+            outcome == "passed" for file in folder.iterdir() for outcome in read_progress(file).values()
+        )
 
     folder.mkdir(parents=True, exist_ok=True)
     before, begin = passed_count(), time.monotonic()
     environment = os.environ | {"TUTTI_BUILD": str(build), PROGRESS_VARIABLE: str(folder)}
-    if config["torch_python"]:  # tests that need torchrun would be skipped if its virtual environment is not active
+    if config[
+        "torch_python"
+    ]:  # tests that need torchrun would be skipped if its virtual environment is not active
         environment["PATH"] += os.pathsep + os.path.dirname(config["torch_python"])
     environment.pop("PYTEST_ADDOPTS", None)  # it could select only some tests of the part
-    status = run_limited([python, "-B", "-m", "pytest", f"--long={part}", *tests, *options], environment, seconds)
+    status = run_limited(
+        [python, "-B", "-m", "pytest", f"--long={part}", *tests, *options], environment, seconds
+    )
     outcomes = list(read_progress(folder / part).values())
     counts = ", ".join(f"{outcomes.count(outcome)} {outcome}" for outcome in ("passed", "failed", "skipped"))
     if "failed" in outcomes or status not in (None, 0, SKIPPED_STATUS):
-        return "failed", counts + ("" if "failed" in outcomes else f", but pytest has ended with status {status}")
+        return "failed", counts + (
+            "" if "failed" in outcomes else f", but pytest has ended with status {status}"
+        )
     if status is not None:
         return "skipped" if "skipped" in outcomes or status else "passed", counts
 
@@ -137,22 +153,35 @@ def run_part(part, build, folder, seconds, options):
     elif time.monotonic() - begin >= seconds:
         idle_runs.write_text((idle_runs.read_text() if idle_runs.exists() else "") + "x")
         if len(idle_runs.read_text()) >= MAX_IDLE_RUNS:
-            return "failed", f"no test was completed in {MAX_IDLE_RUNS} runs; split the test, or raise --minutes"
+            return (
+                "failed",
+                f"no test was completed in {MAX_IDLE_RUNS} runs; split the test, or raise --minutes",
+            )
     return "unfinished", f"{counts} so far; call again to continue"
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="scripts/test long", description=__doc__,
-                                     epilog="exit status: " + "; ".join(f"{status} {result}" for result, status in STATUSES.items()))
+    parser = argparse.ArgumentParser(
+        prog="scripts/test long",
+        description=__doc__,
+        epilog="exit status: " + "; ".join(f"{status} {result}" for result, status in STATUSES.items()),
+    )
     parser.add_argument("part", nargs="?", choices=PARTS, metavar="PART", help="run this part")
     parser.add_argument("--list", action="store_true", help="print the parts and their record")
     parser.add_argument("--minutes", type=float, default=20, help="time limit [%(default)s]")
-    parser.add_argument("--show", action="store_true", help="show what the tests print, such as their measurements")
+    parser.add_argument(
+        "--show", action="store_true", help="show what the tests print, such as their measurements"
+    )
     parser.add_argument("--build", type=Path, default="build", help=argparse.SUPPRESS)
     options = parser.parse_args()
     record = read_record()
     if options.list:
-        print(table([(*Row._fields, "contents (needs)"), *((*row, PARTS[part]) for part, row in record.items())]), end="")
+        print(
+            table(
+                [(*Row._fields, "contents (needs)"), *((*row, PARTS[part]) for part, row in record.items())]
+            ),
+            end="",
+        )
         return 0
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -163,7 +192,13 @@ def main():
         shutil.rmtree(outdated, ignore_errors=True)  # a runner of another part may be removing it too
     part = options.part or next_part(record, progress)
     print(f"== {part}: {PARTS[part]}", flush=True)
-    result, details = run_part(part, build, progress / part, max(options.minutes * 60 - CLEANUP_SECONDS, options.minutes * 30), ["-s"] * options.show)
+    result, details = run_part(
+        part,
+        build,
+        progress / part,
+        max(options.minutes * 60 - CLEANUP_SECONDS, options.minutes * 30),
+        ["-s"] * options.show,
+    )
     if source_fingerprint() != fingerprint:
         commit = commit.removesuffix("+dirty") + "+dirty"
     if result != "unfinished":

@@ -43,7 +43,11 @@ def commit():
 
 def create_project(tests):
     """Returns its commit."""
-    shutil.copytree(ROOT / "tests/long", "tests/long", ignore=shutil.ignore_patterns("*_test.py", "record.txt", "__pycache__"))
+    shutil.copytree(
+        ROOT / "tests/long",
+        "tests/long",
+        ignore=shutil.ignore_patterns("*_test.py", "record.txt", "__pycache__"),
+    )
     with open("tests/long/parts.py", "a") as file:
         file.write('PARTS = {"one": "the first", "two": "the second", "torch": "the third"}\n')
     Path("tests/conftest.py").write_text('pytest_plugins = ["tiers"]\n')
@@ -75,25 +79,38 @@ def test_parts_take_turns_and_a_skipped_one_blocks_none():
     for status in (0, 0, 77, 0):
         run(*RUNNER, status=status)
     assert text_of("build/ran").split() == ["one", "two", "one"]
-    assert record_of("one") == record_of("two") == ("passed", first, first)  # the record itself does not make the tree dirty
+    assert (
+        record_of("one") == record_of("two") == ("passed", first, first)
+    )  # the record itself does not make the tree dirty
     assert record_of("torch") == ("skipped", first, "-")
     assert_line(f"^two +passed +{first} .* the second$", run(*RUNNER, "--list"))
 
 
 def test_a_module_that_is_skipped_as_a_whole_spoils_only_its_own_part():
     create_project(PASSES)
-    Path("tests/needy_test.py").write_text('import pytest\npytest.importorskip("absent")\n@pytest.mark.long("one")\ndef test_it(): pass\n')
+    Path("tests/needy_test.py").write_text(
+        'import pytest\npytest.importorskip("absent")\n@pytest.mark.long("one")\ndef test_it(): pass\n'
+    )
     run(*RUNNER, "one", status=77)
     run(*RUNNER, "two")
     assert (record_of("one")[0], record_of("two")[0]) == ("skipped", "passed")
 
 
-@pytest.mark.parametrize("body, status, result", [("assert False", 1, "failed"), ("pytest.skip()", 77, "skipped"), ("(", 1, "failed"),
-                                                  ("import os; os._exit(3)", 1, "failed")])
+@pytest.mark.parametrize(
+    "body, status, result",
+    [
+        ("assert False", 1, "failed"),
+        ("pytest.skip()", 77, "skipped"),
+        ("(", 1, "failed"),
+        ("import os; os._exit(3)", 1, "failed"),
+    ],
+)
 def test_one_test_spoils_its_part_but_not_the_earlier_pass(body, status, result):
     first = create_project(PASSES)
     run(*RUNNER, "one")
-    Path("tests/more_test.py").write_text(f'import pytest\n@pytest.mark.long("one")\ndef test_more(): {body}\n')
+    Path("tests/more_test.py").write_text(
+        f'import pytest\n@pytest.mark.long("one")\ndef test_more(): {body}\n'
+    )
     run(*RUNNER, "one", status=status, env={"PYTEST_ADDOPTS": "-k test_one"})
     assert record_of("one") == (result, f"{first}+dirty", first)
 
@@ -131,8 +148,14 @@ def test_a_test_that_never_fits_into_the_limit_fails_in_the_end():
     assert "no test was completed in 3 runs" in outputs[-1]
 
 
-@pytest.mark.parametrize("markers, error", [(["long"], "must name a part"), (['long("three")'], "must name a part"),
-                                            (['long("one")', 'scales("two")'], "belongs to several parts: one, two")])
+@pytest.mark.parametrize(
+    "markers, error",
+    [
+        (["long"], "must name a part"),
+        (['long("three")'], "must name a part"),
+        (['long("one")', 'scales("two")'], "belongs to several parts: one, two"),
+    ],
+)
 def test_a_long_test_must_belong_to_one_part(markers, error):
     create_project("".join(f"@pytest.mark.{marker}\n" for marker in markers) + "def test_wrong(): pass\n")
     assert error in run(sys.executable, "-B", "-m", "pytest", "tests", status=4)
@@ -147,10 +170,22 @@ def test_the_normal_tier_leaves_out_long_tests():
 @pytest.mark.skipif(not CONFIG.has_program, reason="the build has only the core")
 def test_all_long_tests_are_collected_and_every_part_has_some():
     """Collecting fails unless each long test has exactly one part. Those of tests/torch are collected by the normal tier."""
-    run(sys.executable, "-B", "-m", "pytest", "--long=all", "--collect-only", "-qq", "--ignore=tests/torch", cwd=ROOT)
+    run(
+        sys.executable,
+        "-B",
+        "-m",
+        "pytest",
+        "--long=all",
+        "--collect-only",
+        "-qq",
+        "--ignore=tests/torch",
+        cwd=ROOT,
+    )
     for file in (ROOT / "tests").rglob("*_test.py"):
         if file.name != Path(__file__).name:
             named = set(re.findall(r'mark\.(?:long|scales)\("([\w-]+)"\)', file.read_text()))
-            assert all(part.startswith("torch") == (file.parent.name == "torch") for part in named), f"the runner would not find {file}"
+            assert all(part.startswith("torch") == (file.parent.name == "torch") for part in named), (
+                f"the runner would not find {file}"
+            )
     texts = "".join(file.read_text() for file in (ROOT / "tests").rglob("*_test.py"))
     assert [part for part in PARTS if f'("{part}")' not in texts] == []

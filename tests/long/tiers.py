@@ -15,7 +15,12 @@ MARKERS = {
 
 
 def pytest_addoption(parser):
-    parser.addoption("--long", metavar="PART", choices=["all", *PARTS], help="run this part of the long tier, or all, instead of the normal tier")
+    parser.addoption(
+        "--long",
+        metavar="PART",
+        choices=["all", *PARTS],
+        help="run this part of the long tier, or all, instead of the normal tier",
+    )
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -30,10 +35,16 @@ def pytest_configure(config):
 
 def part_of(item):
     """Returns the part of the long tier to which a test belongs, or None. A test's own marker overrides that of its module."""
-    markers = [(node, marker) for name in ("long", "scales") for node, marker in item.iter_markers_with_node(name)]
+    markers = [
+        (node, marker) for name in ("long", "scales") for node, marker in item.iter_markers_with_node(name)
+    ]
     if any(len(marker.args) != 1 or marker.args[0] not in PARTS for _, marker in markers):
-        raise pytest.UsageError(f"{item.nodeid}: the markers long and scales must name a part of tests/long/parts.py")
-    parts = {marker.args[0] for node, marker in markers if node is item} or {marker.args[0] for _, marker in markers}
+        raise pytest.UsageError(
+            f"{item.nodeid}: the markers long and scales must name a part of tests/long/parts.py"
+        )
+    parts = {marker.args[0] for node, marker in markers if node is item} or {
+        marker.args[0] for _, marker in markers
+    }
     if len(parts) > 1:
         raise pytest.UsageError(f"{item.nodeid} belongs to several parts: {', '.join(sorted(parts))}")
     return next(iter(parts), None)

@@ -6,9 +6,18 @@ from programs import ROOT, run, run_or_skip
 pytestmark = [pytest.mark.long("debian"), pytest.mark.timeout(10800)]
 
 
-@pytest.mark.parametrize("step", ["demo", "test", "pip", "deb", pytest.param("wheel", marks=pytest.mark.long("wheel")),
-                                  pytest.param("conda", marks=pytest.mark.long("conda")),
-                                  pytest.param("conda-test", marks=pytest.mark.long("conda"))])
+@pytest.mark.parametrize(
+    "step",
+    [
+        "demo",
+        "test",
+        "pip",
+        "deb",
+        pytest.param("wheel", marks=pytest.mark.long("wheel")),
+        pytest.param("conda", marks=pytest.mark.long("conda")),
+        pytest.param("conda-test", marks=pytest.mark.long("conda")),
+    ],
+)
 def test_a_new_user_follows_the_instructions(step):
     """The system of an interrupted test stays, so that the next run continues with its packages and its build."""
     system, is_interrupted = f"/var/tmp/tutti-debian-{step}", False

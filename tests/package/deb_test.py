@@ -6,13 +6,24 @@ import shutil
 import pytest
 from programs import BUILD, ROOT, assert_line, run
 
-pytestmark = [pytest.mark.long("package"), pytest.mark.skipif(not shutil.which("dpkg-shlibdeps"), reason="needs dpkg-dev")]
+pytestmark = [
+    pytest.mark.long("package"),
+    pytest.mark.skipif(not shutil.which("dpkg-shlibdeps"), reason="needs dpkg-dev"),
+]
 
 
 @pytest.fixture(scope="module")
 def deb(tmp_path_factory):
     folder = tmp_path_factory.mktemp("deb")
-    run("cpack", "--config", BUILD / "CPackConfig.cmake", "-B", folder, "-D", "CPACK_PACKAGE_CONTACT=Test Suite <test@example.org>")
+    run(
+        "cpack",
+        "--config",
+        BUILD / "CPackConfig.cmake",
+        "-B",
+        folder,
+        "-D",
+        "CPACK_PACKAGE_CONTACT=Test Suite <test@example.org>",
+    )
     return next(folder.glob("*.deb"))
 
 
@@ -33,8 +44,14 @@ def test_the_metadata(deb, files):
 
 def test_the_contents(files):
     assert sorted(path.name for path in (files / "usr").iterdir()) == ["bin", "include", "lib", "share"]
-    for name in ("doc/tutti/copyright", "doc/tutti/changelog.gz", "doc/tutti/NEWS.gz", "man/man1/tutti.1.gz",
-                 "bash-completion/completions/tutti", "zsh/vendor-completions/_tutti"):
+    for name in (
+        "doc/tutti/copyright",
+        "doc/tutti/changelog.gz",
+        "doc/tutti/NEWS.gz",
+        "man/man1/tutti.1.gz",
+        "bash-completion/completions/tutti",
+        "zsh/vendor-completions/_tutti",
+    ):
         assert (files / "usr/share" / name).stat().st_size > 100
     for binary in (files / "usr/bin/tutti", *files.rglob("*.so")):
         headers = run("readelf", "--sections", "--dynamic", binary)

@@ -8,7 +8,9 @@ import pytest
 
 from programs import BUILD, ROOT, TUTTI, run
 
-VERSION = ".".join(re.findall(r"#define TUTTI_VERSION_\w+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text()))
+VERSION = ".".join(
+    re.findall(r"#define TUTTI_VERSION_\w+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text())
+)
 COMMANDS = re.findall(r"^  ([a-z]+)  ", run(TUTTI, "--help"), re.MULTILINE)
 
 
@@ -17,7 +19,11 @@ def needs(program):
 
 
 def flags_in_help(command):
-    return set(", ".join(re.findall(r"^  (-[-\w]+(?:, -[-\w]+)*)", run(TUTTI, command, "--help"), re.MULTILINE)).split(", ")) - {""}
+    return set(
+        ", ".join(
+            re.findall(r"^  (-[-\w]+(?:, -[-\w]+)*)", run(TUTTI, command, "--help"), re.MULTILINE)
+        ).split(", ")
+    ) - {""}
 
 
 @pytest.fixture(scope="module")
@@ -37,11 +43,15 @@ def test_the_build_has_the_version_of_the_header():
 
 
 def test_the_documents_have_the_version_of_the_header():
-    version, date = re.search(r"^## (\d\S+) - (\d{4}-\d\d-\d\d)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE).groups()
+    version, date = re.search(
+        r"^## (\d\S+) - (\d{4}-\d\d-\d\d)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE
+    ).groups()
     assert version == VERSION
     assert f"\nversion: {VERSION}\ndate-released: {date}\n" in (ROOT / "CITATION.cff").read_text()
     for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")):
-        assert set(re.findall(r"find_package\(tutti ([\d.]+)", page.read_text())) <= {VERSION.rpartition(".")[0]}, page
+        assert set(re.findall(r"find_package\(tutti ([\d.]+)", page.read_text())) <= {
+            VERSION.rpartition(".")[0]
+        }, page
 
 
 def test_an_unknown_format_is_refused():
@@ -62,17 +72,20 @@ def test_every_flag_is_documented_and_completed(generated, command):
     assert flags <= set(re.findall(r"-[-\w]+", section))
 
 
-@pytest.mark.parametrize("line, expected", [
-    ("tutti ", COMMANDS),
-    ("tutti tr", ["train"]),
-    ("tutti --generate ", ["man", "bash", "zsh"]),
-    ("tutti --config file train --epo", ["--epochs"]),
-    ("tutti train --output-dir bench --optimizer ", ["sgd", "adam"]),
-    ("tutti train --optimizer = a", ["adam"]),
-    ("tutti train --sync go", ["gossip"]),
-    ("tutti train --codec pow", ["powersgd"]),
-    ("tutti train --data ", []),  # bash then offers files
-])
+@pytest.mark.parametrize(
+    "line, expected",
+    [
+        ("tutti ", COMMANDS),
+        ("tutti tr", ["train"]),
+        ("tutti --generate ", ["man", "bash", "zsh"]),
+        ("tutti --config file train --epo", ["--epochs"]),
+        ("tutti train --output-dir bench --optimizer ", ["sgd", "adam"]),
+        ("tutti train --optimizer = a", ["adam"]),
+        ("tutti train --sync go", ["gossip"]),
+        ("tutti train --codec pow", ["powersgd"]),
+        ("tutti train --data ", []),  # bash then offers files
+    ],
+)
 def test_bash_completion(generated, line, expected):
     assert complete_in_bash(generated, line) == expected
 
@@ -86,14 +99,18 @@ def test_zsh_completion(generated):
         zpty -w shell $'tutti tra\t--optim\tad\t'
         zpty -r shell output '*42end*'
         print -r -- $output"""
-    assert "got: train --optimizer=adam 42end" in run("zsh", "-fc", script, "zsh", generated, env={"TERM": "xterm"}, timeout=60)
+    assert "got: train --optimizer=adam 42end" in run(
+        "zsh", "-fc", script, "zsh", generated, env={"TERM": "xterm"}, timeout=60
+    )
 
 
 @needs("mandoc")
 def test_the_manual_page_is_valid(generated):
     warnings = run("mandoc", "-Tlint", "-Wwarning", generated / "tutti.1", status=(0, 2)).splitlines()
     assert not [line for line in warnings if "missing date" not in line]  # the version identifies the page
-    page = re.sub(".\b", "", run("mandoc", "-Tutf8", "-Owidth=80", generated / "tutti.1"))  # without the overstrikes of bold type
+    page = re.sub(
+        ".\b", "", run("mandoc", "-Tutf8", "-Owidth=80", generated / "tutti.1")
+    )  # without the overstrikes of bold type
     assert not [line for line in page.splitlines() if len(line) > 80]
 
 

@@ -13,7 +13,10 @@ CASES = [
     ("train --batch-size 32", "unknown option --batch-size; use --global-batch-size"),
     ("train --resume", "there is no latest run"),
     ("train --resume ''", "--resume: the value is empty"),
-    ("train --steps first --steps last", "--steps: expected a whole number from 0 to 1000000000000, not 'last'"),
+    (
+        "train --steps first --steps last",
+        "--steps: expected a whole number from 0 to 1000000000000, not 'last'",
+    ),
     ("train --config abc.toml", "--config abc.toml: --steps: expected a whole number"),
     ("train --config dashes.toml", "has no option's name; expected COMMAND.OPTION=VALUE"),
     ("train --config none.toml", "--config: cannot read the file 'none.toml'"),
@@ -23,7 +26,10 @@ CASES = [
     ("train --data cut.csv.gz", "cut.csv.gz': the compressed data are cut short"),
     ("train --data infinite.csv", "line 2 column 2: 'inf' is not a finite number"),
     ("train --data label.csv", "line 3 column 3: the label 0.5 is not a class"),
-    ("train --data cut/train-images-idx3-ubyte", "'cut/train-images-idx3-ubyte' is not a table in text form, but an IDX file"),
+    (
+        "train --data cut/train-images-idx3-ubyte",
+        "'cut/train-images-idx3-ubyte' is not a table in text form, but an IDX file",
+    ),
     ("train --data idx", "all images have the label 10, so there is nothing to learn"),
     ("train --data cut", "cut/train-images-idx3-ubyte' is cut short"),
     ("train --data empty.csv", "0 samples"),
@@ -37,12 +43,23 @@ CASES = [
     ("train --global-batch-size 0", "global batch is 0"),
     ("train --resume short.tutti", "short.tutti' is cut short"),
     ("train --resume good/checkpoint.tutti --model 16", "belongs to another run: its model is"),
-    ("train --model lenet", "lenet needs images of at least 12 × 12 pixels, but the samples of digits are images of 8 × 8"),
-    ("train --model lstm:64 --data numbers.csv",
-     "--model lstm:64 needs images, but the samples of numbers.csv are not images; use a model of dense layers, such as --model 128"),
-    ("train --model lstm:16 --sync subnet", "--sync subnet cannot divide a model that contains: LSTM layer; use dense layers"),
+    (
+        "train --model lenet",
+        "lenet needs images of at least 12 × 12 pixels, but the samples of digits are images of 8 × 8",
+    ),
+    (
+        "train --model lstm:64 --data numbers.csv",
+        "--model lstm:64 needs images, but the samples of numbers.csv are not images; use a model of dense layers, such as --model 128",
+    ),
+    (
+        "train --model lstm:16 --sync subnet",
+        "--sync subnet cannot divide a model that contains: LSTM layer; use dense layers",
+    ),
     ("train --sync subnet:by=block", "--sync subnet:by=block requires a model with residual blocks"),
-    ("TUTTI_DATA_DIR=nowhere train --data fashion-mnist", "no folder 'nowhere/fashion-mnist'; install Debian's dataset-fashion-mnist"),
+    (
+        "TUTTI_DATA_DIR=nowhere train --data fashion-mnist",
+        "no folder 'nowhere/fashion-mnist'; install Debian's dataset-fashion-mnist",
+    ),
     ("train --resume none.tutti", "cannot open 'none.tutti'"),
     ("predict none.tutti --data numbers.csv", "cannot open 'none.tutti'"),
     ("predict good --data none.csv", "cannot open 'none.csv'"),
@@ -52,7 +69,10 @@ CASES = [
     ("bench -b 4 -e 1T", "--maxbytes 1099511627776 would need 2.0 TiB"),
     ("train --model 1000000,1000000,1000000", "of memory on each rank, but"),
     ("TUTTI_ALGORITHM=fancy train --steps 1 --output-dir ''", "unknown allreduce algorithm 'fancy'"),
-    ("TUTTI_TUNE=segment=many train --steps 1 --output-dir ''", "TUTTI_TUNE='segment=many': segment='many': expected a number of bytes"),
+    (
+        "TUTTI_TUNE=segment=many train --steps 1 --output-dir ''",
+        "TUTTI_TUNE='segment=many': segment='many': expected a number of bytes",
+    ),
 ]
 
 FILES = {
@@ -65,13 +85,20 @@ FILES = {
     "numbers.csv": b"1,2,0\n2,3,1\n3,4,1\n4,1,0\n5,6,1\n",
     "empty.csv": b"",
 }
-for part in ("idx/train", "idx/t10k", "cut/train", "cut/t10k"):  # two images of one pixel, both with the label 10
+for part in (
+    "idx/train",
+    "idx/t10k",
+    "cut/train",
+    "cut/t10k",
+):  # two images of one pixel, both with the label 10
     FILES[f"{part}-images-idx3-ubyte"] = bytes.fromhex("00000803 00000002 00000001 00000001 6162")
     FILES[f"{part}-labels-idx1-ubyte"] = bytes.fromhex("00000801 00000002 0a0a")
 FILES["cut/train-images-idx3-ubyte"] = bytes.fromhex("00000803 00000005 00000001 00000001 6162")
 
 
-@pytest.fixture(scope="module", params=["one_process", pytest.param("three_ranks", marks=pytest.mark.long("mpi"))])
+@pytest.fixture(
+    scope="module", params=["one_process", pytest.param("three_ranks", marks=pytest.mark.long("mpi"))]
+)
 def launch(request):
     """The launcher of Open MPI waits two seconds after each failure, so it is for the long tier."""
     return [TUTTI] if request.param == "one_process" else [*mpirun(3), TUTTI]
@@ -89,7 +116,9 @@ def inputs(launch, tmp_path_factory):
 
 
 def assert_once(message, output):
-    assert sum(message in line for line in output.splitlines()) == 1, f"expected one line with: {message}\n{output}"
+    assert sum(message in line for line in output.splitlines()) == 1, (
+        f"expected one line with: {message}\n{output}"
+    )
 
 
 @pytest.mark.parametrize("command, message", CASES, ids=[command for command, _ in CASES])
@@ -98,7 +127,7 @@ def test_invalid_input(launch, inputs, command, message):
         Path(path.name).symlink_to(path)
     words = shlex.split(command)
     variables = dict(word.split("=", 1) for word in words if word.startswith("TUTTI_"))
-    assert_once(message, run(*launch, *words[len(variables):], env=variables, status=2, timeout=60))
+    assert_once(message, run(*launch, *words[len(variables) :], env=variables, status=2, timeout=60))
 
 
 def test_divergence(launch):
@@ -106,11 +135,26 @@ def test_divergence(launch):
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize(("command", "difference"), [
-    ('TUTTI_ORDER=any exec "$@"', "the options of tutti differ: rank 1 has TUTTI_ORDER any, but rank 0 has TUTTI_ORDER not set;"),
-    pytest.param('exec "$@" --global-batch-size 32',
-                 "the options differ: rank 1 has --global-batch-size '32', but rank 0 has --global-batch-size '64';",
-                 marks=pytest.mark.long("mpi"))], ids=["variable", "option"])
+@pytest.mark.parametrize(
+    ("command", "difference"),
+    [
+        (
+            'TUTTI_ORDER=any exec "$@"',
+            "the options of tutti differ: rank 1 has TUTTI_ORDER any, but rank 0 has TUTTI_ORDER not set;",
+        ),
+        pytest.param(
+            'exec "$@" --global-batch-size 32',
+            "the options differ: rank 1 has --global-batch-size '32', but rank 0 has --global-batch-size '64';",
+            marks=pytest.mark.long("mpi"),
+        ),
+    ],
+    ids=["variable", "option"],
+)
 def test_one_of_three_ranks_has_another_setting(command, difference):
     wrapper = f'if [ "${{OMPI_COMM_WORLD_RANK:-$PMI_RANK}}" = 1 ]; then {command}; fi; exec "$@"'
-    assert_once(difference, run(*mpirun(3), "sh", "-c", wrapper, "sh", TUTTI, "train", "--steps", 5, "--output-dir", "", status=2))
+    assert_once(
+        difference,
+        run(
+            *mpirun(3), "sh", "-c", wrapper, "sh", TUTTI, "train", "--steps", 5, "--output-dir", "", status=2
+        ),
+    )

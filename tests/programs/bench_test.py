@@ -59,19 +59,35 @@ def test_sizes(options, sizes):
 
 def test_all_stands_for_each_type_op_and_root():
     report = report_of("reduce_perf -g 2 -d all -o all -r all -n 1")
-    assert (report["collective"], report["ranks"], report["type"], report["op"], report["wrong"]) == ("reduce", 2, "all", "all", 0)
-    assert len({(row["type"], row["op"], row["root"]) for row in report["rows"]}) == len(report["rows"]) == 10 * 5 * 2
+    assert (report["collective"], report["ranks"], report["type"], report["op"], report["wrong"]) == (
+        "reduce",
+        2,
+        "all",
+        "all",
+        0,
+    )
+    assert (
+        len({(row["type"], row["op"], row["root"]) for row in report["rows"]})
+        == len(report["rows"])
+        == 10 * 5 * 2
+    )
     assert len(report_of("./build/all_gather_perf -o all -r all")["rows"]) == 1
 
 
 def test_threads_and_gpus_multiply_the_ranks():
     result = bench("-t 2 -g 2 -R 2 -a 1 -z 0")
     assert "on 4 ranks, symmetric buffers, fresh inputs, time over ranks: mean" in result.stdout
-    assert result.stderr.count("add --device cuda") == result.stderr.count("-z 0 (--blocking) has no effect") == 1
+    assert (
+        result.stderr.count("add --device cuda")
+        == result.stderr.count("-z 0 (--blocking) has no effect")
+        == 1
+    )
 
 
 def test_a_launcher_must_start_all_ranks():
-    assert "start 4 times as many processes" in error_of("-g 4", OMPI_COMM_WORLD_SIZE="2", OMPI_COMM_WORLD_RANK="0")
+    assert "start 4 times as many processes" in error_of(
+        "-g 4", OMPI_COMM_WORLD_SIZE="2", OMPI_COMM_WORLD_RANK="0"
+    )
 
 
 def test_results_go_to_a_file_as_well(tmp_path):
@@ -115,7 +131,10 @@ def test_groups_of_ranks_are_refused():
 
 @pytest.mark.mpi("mpich")
 def test_every_format_names_the_library_and_has_its_time():
-    nccl, osu, table, report = (output_of(f"--compare mpi --format {name}", ["mpirun.mpich", "-n", "1"]) for name in ("nccl", "osu", "csv", "json"))
+    nccl, osu, table, report = (
+        output_of(f"--compare mpi --format {name}", ["mpirun.mpich", "-n", "1"])
+        for name in ("nccl", "osu", "csv", "json")
+    )
     assert "# MPI: MPICH" in nccl
     assert re.search(r"# MPI: MPICH.*\n.*MPI Latency\(us\)\n64( +[\d.]+){5}\n", osu)
     assert next(csv.DictReader(table.splitlines()))["mpi_library"].startswith("MPICH")
@@ -150,4 +169,7 @@ def test_a_launcher_without_a_module_is_refused(tmp_path):
     (tmp_path / "libtutti-mpi-openmpi.so").symlink_to(BUILD / "libtutti-mpi-openmpi.so")
     loader = re.search(r"/\S*/ld-linux\S*", subprocess.check_output(["ldd", BUILD / "tutti"], text=True))[0]
     launcher = ["mpirun.mpich", "-n", "1", loader, "--inhibit-rpath", "", "--library-path", tmp_path]
-    assert "the launcher belongs to MPICH or Intel MPI, for which this build of tutti has no module" in error_of("--compare mpi", launcher)
+    assert (
+        "the launcher belongs to MPICH or Intel MPI, for which this build of tutti has no module"
+        in error_of("--compare mpi", launcher)
+    )

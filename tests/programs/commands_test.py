@@ -20,7 +20,13 @@ def case(ranks, line, *once, some=(), never=(), env=None, is_long=False, **optio
     name = " ".join([*(f"{name}={value}" for name, value in (env or {}).items()), line, f"on {ranks or 1}"])
     library = {False: "", True: " of MPI"}.get(options.get("mpi", False), f" of {options.get('mpi')}")
     options.update(ranks=ranks, env={"TUTTI_LOG_LEVEL": "error"} | NO_GRACE_PERIOD | (env or {}))
-    return pytest.param(line, options, {"once": once, "some": some, "never": never}, id=name + library, marks=[pytest.mark.long("devices")] * is_long)
+    return pytest.param(
+        line,
+        options,
+        {"once": once, "some": some, "never": never},
+        id=name + library,
+        marks=[pytest.mark.long("devices")] * is_long,
+    )
 
 
 def refused(ranks, line, *once, **options):
@@ -32,56 +38,151 @@ def on_fake_devices(ranks, line, *once, **options):
 
 
 CASES = [
-    *(case(ranks, "info", f"^version +{VERSION}", f"^ranks +{ranks}$", "^SIMD +[A-Z]", "^layout +[^ ]+: rank",
-           "^paths +(shared memory between|none needed)", "^variables set +.*TUTTI_LOG_LEVEL=error", mpi=True) for ranks in (1, 3)),
+    *(
+        case(
+            ranks,
+            "info",
+            f"^version +{VERSION}",
+            f"^ranks +{ranks}$",
+            "^SIMD +[A-Z]",
+            "^layout +[^ ]+: rank",
+            "^paths +(shared memory between|none needed)",
+            "^variables set +.*TUTTI_LOG_LEVEL=error",
+            mpi=True,
+        )
+        for ranks in (1, 3)
+    ),
     case(3, "info --json", '^  "ranks": 3,', '^      "rank": 2,', '"TUTTI_LOG_LEVEL": "error"', mpi=True),
     case(3, "--version", f"^{VERSION}", mpi=True),
     case(None, "help train", "^Usage: tutti train"),
     refused(3, "info --jason", "--jason", mpi=True),
-
     case(3, "info", "^MPI +MPICH", "^ranks +3$", mpi="mpich"),
     case(3, "bench -e 64K -f 16 -n 3 --compare mpi", RIGHT, "^# MPI: MPICH", mpi="mpich"),
     case(3, "train --steps 40 --output-dir run", "bit-identical on 3 ranks", mpi="mpich"),
-
-    *(case(ranks, "bench -e 64K -f 16 -n 3 --compare mpi", RIGHT, "^ +1024 +256 +f32 +sum +0 ", "^# MPI's time / ours ", mpi=True)
-      for ranks in (1, 2, 5)),
-    case(3, "bench --collective reduce_scatter -b 4K -e 256K -n 3 -d bf16 -o average --buffer symmetric --format json", RIGHT_IN_JSON),
-    case(2, "bench -b 4K -e 64K -n 3 --buffer symmetric --limit --format json", RIGHT_IN_JSON, some=['"limit_us"']),
+    *(
+        case(
+            ranks,
+            "bench -e 64K -f 16 -n 3 --compare mpi",
+            RIGHT,
+            "^ +1024 +256 +f32 +sum +0 ",
+            "^# MPI's time / ours ",
+            mpi=True,
+        )
+        for ranks in (1, 2, 5)
+    ),
+    case(
+        3,
+        "bench --collective reduce_scatter -b 4K -e 256K -n 3 -d bf16 -o average --buffer symmetric --format json",
+        RIGHT_IN_JSON,
+    ),
+    case(
+        2,
+        "bench -b 4K -e 64K -n 3 --buffer symmetric --limit --format json",
+        RIGHT_IN_JSON,
+        some=['"limit_us"'],
+    ),
     refused(2, "bench --collective reduce --limit", "--limit in shared memory supports only allreduce"),
     refused(2, "bench --limit", "--limit needs shared memory or several nodes", env={"TUTTI_SHM": "off"}),
     refused(2, "bench -d f16 --compare mpi", "MPI has no data type for f16", mpi=True),
     refused(2, "bench -b 8 -e 4", "--minbytes 8 must be at least 1 and at most --maxbytes 4"),
-
-    *(case(ranks, "bench -b 4 -e 64K -f 16 -n 2 --emulate-link 1gbit,200us --format json", RIGHT_IN_JSON, '^  "emulated_link": "1gbit,200us"')
-      for ranks in (2, 5)),
-    case(2, "bench --collective broadcast -b 125K -e 125K -n 2 --emulate-link 1gbit --limit --format csv", ",,1024.000,0,,128000,128000$"),
+    *(
+        case(
+            ranks,
+            "bench -b 4 -e 64K -f 16 -n 2 --emulate-link 1gbit,200us --format json",
+            RIGHT_IN_JSON,
+            '^  "emulated_link": "1gbit,200us"',
+        )
+        for ranks in (2, 5)
+    ),
+    case(
+        2,
+        "bench --collective broadcast -b 125K -e 125K -n 2 --emulate-link 1gbit --limit --format csv",
+        ",,1024.000,0,,128000,128000$",
+    ),
     refused(2, "bench --limit --link-rate slow", "--link-rate='slow': expected a rate"),
     refused(2, "bench --emulate-link fast", "--emulate-link='fast': expected a rate"),
     refused(2, "bench --emulate-link 1gbit --compare mpi", "cannot be used with --emulate-link", mpi=True),
-    refused(2, "bench --compare mpi", "cannot be used with .*TUTTI_EMULATE_LINK", never=["^# tutti bench"], env=SLOW_LINK, mpi=True),
-
-    *(each for collective in ("allreduce", "broadcast", "reduce_scatter", "alltoall") for each in (
-        case(2, f"explain --bytes 64K --collective {collective}", "^selected +shm: all ranks share memory$", "^this call +predicted", mpi=True),
-        case(3, f"explain --bytes 64K --collective {collective}", "^selected +[a-z_:=0-9]+: the fastest by the cost model", "^schedule +[a-z]",
-             "^limit +[0-9.]+ .s, [0-9.]+ times that: network", env=SLOW_LINK, mpi=True))),
-
+    refused(
+        2,
+        "bench --compare mpi",
+        "cannot be used with .*TUTTI_EMULATE_LINK",
+        never=["^# tutti bench"],
+        env=SLOW_LINK,
+        mpi=True,
+    ),
+    *(
+        each
+        for collective in ("allreduce", "broadcast", "reduce_scatter", "alltoall")
+        for each in (
+            case(
+                2,
+                f"explain --bytes 64K --collective {collective}",
+                "^selected +shm: all ranks share memory$",
+                "^this call +predicted",
+                mpi=True,
+            ),
+            case(
+                3,
+                f"explain --bytes 64K --collective {collective}",
+                "^selected +[a-z_:=0-9]+: the fastest by the cost model",
+                "^schedule +[a-z]",
+                "^limit +[0-9.]+ .s, [0-9.]+ times that: network",
+                env=SLOW_LINK,
+                mpi=True,
+            ),
+        )
+    ),
     case(2, "bench -e 64 --device cuda", NO_DEVICE, env=HIDDEN_GPUS, status=2, mpi=True),
-    *(on_fake_devices(ranks, "bench -e 64K -f 16 -n 2 --device cuda", f"^# tutti bench: allreduce on {ranks} ranks, fake device 0 buffers", RIGHT,
-                      is_long=ranks != 3) for ranks in (1, 2, 3, 4, 8)),
-    *(on_fake_devices(3, f"bench --collective {collective} -b 4K -e 256K -f 64 -n 2 -d bf16 -o average --device cuda --format json", RIGHT_IN_JSON)
-      for collective in ("reduce_scatter", "allgather", "broadcast", "reduce", "alltoall")),
+    *(
+        on_fake_devices(
+            ranks,
+            "bench -e 64K -f 16 -n 2 --device cuda",
+            f"^# tutti bench: allreduce on {ranks} ranks, fake device 0 buffers",
+            RIGHT,
+            is_long=ranks != 3,
+        )
+        for ranks in (1, 2, 3, 4, 8)
+    ),
+    *(
+        on_fake_devices(
+            3,
+            f"bench --collective {collective} -b 4K -e 256K -f 64 -n 2 -d bf16 -o average --device cuda --format json",
+            RIGHT_IN_JSON,
+        )
+        for collective in ("reduce_scatter", "allgather", "broadcast", "reduce", "alltoall")
+    ),
     on_fake_devices(4, "bench -b 4 -e 4M -f 1024 -n 2 --device cuda", RIGHT, env=SHARED_DEVICE),
     on_fake_devices(3, "bench -b 64K -e 64K -n 2 --device cuda --order any", RIGHT),
-    on_fake_devices(2, "bench -b 64K -e 64K -n 2 --device cuda --compare mpi", "^# MPI's time / ours ", mpi=True),
-
+    on_fake_devices(
+        2, "bench -b 64K -e 64K -n 2 --device cuda --compare mpi", "^# MPI's time / ours ", mpi=True
+    ),
     case(2, f"{ON_DEVICE} --steps 5", NO_DEVICE, env=HIDDEN_GPUS, status=2),
-    *(on_fake_devices(ranks, f"{ON_DEVICE} --steps 40", f"bit-identical on {ranks} rank", is_long=ranks != 3, mpi=True) for ranks in (1, 2, 3, 4, 8)),
-    *(on_fake_devices(ranks, f"{ON_DEVICE} --steps 40 --model residual:16x3 --lr 0.03", f"bit-identical on {ranks} rank", is_long=ranks != 3)
-      for ranks in (1, 2, 3, 4)),
+    *(
+        on_fake_devices(
+            ranks, f"{ON_DEVICE} --steps 40", f"bit-identical on {ranks} rank", is_long=ranks != 3, mpi=True
+        )
+        for ranks in (1, 2, 3, 4, 8)
+    ),
+    *(
+        on_fake_devices(
+            ranks,
+            f"{ON_DEVICE} --steps 40 --model residual:16x3 --lr 0.03",
+            f"bit-identical on {ranks} rank",
+            is_long=ranks != 3,
+        )
+        for ranks in (1, 2, 3, 4)
+    ),
     on_fake_devices(3, f"{ON_DEVICE} --steps 40 --codec int8", "bit-identical on 3 ranks"),
     on_fake_devices(3, f"{ON_DEVICE} --steps 40", "bit-identical on 3 ranks", env=SHARED_DEVICE),
-    *(on_fake_devices(4, f"{ON_DEVICE} --steps 10 --codec {codec}", "bit-identical on 4 ranks", env=SHARED_DEVICE) for codec in ("int4", "topk")),
-    on_fake_devices(2, f"{ON_DEVICE} --steps 40 --codec redsync", "those that have kernels: ", status=ANY_FAILURE),
+    *(
+        on_fake_devices(
+            4, f"{ON_DEVICE} --steps 10 --codec {codec}", "bit-identical on 4 ranks", env=SHARED_DEVICE
+        )
+        for codec in ("int4", "topk")
+    ),
+    on_fake_devices(
+        2, f"{ON_DEVICE} --steps 40 --codec redsync", "those that have kernels: ", status=ANY_FAILURE
+    ),
 ]
 
 
@@ -91,5 +192,17 @@ def test_command(tutti, line, options, lines):
 
 
 def test_an_error_on_one_rank():
-    output = run(*mpirun(1), TUTTI, "info", ":", "-n", 1, TUTTI, "info", "--foo", status=ANY_FAILURE, env=NO_GRACE_PERIOD)
+    output = run(
+        *mpirun(1),
+        TUTTI,
+        "info",
+        ":",
+        "-n",
+        1,
+        TUTTI,
+        "info",
+        "--foo",
+        status=ANY_FAILURE,
+        env=NO_GRACE_PERIOD,
+    )
     assert_lines(output, once=["^tutti: error on rank 1 .*unknown option --foo"])

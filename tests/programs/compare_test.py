@@ -5,7 +5,17 @@ import re
 from pathlib import Path
 
 import pytest
-from programs import BENCHMARKS, SCRIPTS, TUTTI, Background, assert_line, csv_rows, run, text_of, write_program
+from programs import (
+    BENCHMARKS,
+    SCRIPTS,
+    TUTTI,
+    Background,
+    assert_line,
+    csv_rows,
+    run,
+    text_of,
+    write_program,
+)
 
 pytestmark = pytest.mark.mpi
 COMPARE = BENCHMARKS / "compare"
@@ -23,7 +33,9 @@ def runs():
 @pytest.fixture
 def fake_tutti(folder):
     """Returns the start of a command whose tutti has two epochs of 10 steps, of which step N takes N ms."""
-    write_program("tutti", r"""
+    write_program(
+        "tutti",
+        r"""
         if [ -n "${HANG:-}" ]; then echo >started; exec sleep 600; fi
         while [ "$1" != --output-dir ]; do shift; done
         echo 'training digits (95 samples, 5 to test): global batch 10, 20 steps'
@@ -31,14 +43,20 @@ def fake_tutti(folder):
           if [ $n = 1 ] && [ -n "${STEP_0_MS:-}" ]; then echo '{"step":0,"step_ms":'$STEP_0_MS'}'; fi
           printf '{"step":%s,"loss":-nan,"step_ms":%s,"exposed_communication_ms":1,"sent_bytes":5}\n' $n $n
         done >"$2/steps.jsonl"
-        printf '{"event":"epoch","step":%s,"test_accuracy":0.5}\n' 10 20 >"$2/metrics.jsonl" """)
+        printf '{"event":"epoch","step":%s,"test_accuracy":0.5}\n' 10 20 >"$2/metrics.jsonl" """,
+    )
     return ["env", "TUTTI=./tutti", COMPARE, "--launcher", "env"]
 
 
 def test_methods_run_in_turns_and_only_once(fake_tutti):
     command = [*fake_tutti, "--codecs", "dense int8", "--links", "none 100mbit", "--seeds", "1 2"]
     run(*command)
-    assert runs() == [(link, method, seed) for seed in "12" for link in ("none", "100mbit") for method in ("none", "--codec int8")]
+    assert runs() == [
+        (link, method, seed)
+        for seed in "12"
+        for link in ("none", "100mbit")
+        for method in ("none", "--codec int8")
+    ]
     lines = text_of("compare.csv").splitlines(keepends=True)
     kept = [line for line in lines if not re.search(";none;none;--codec int8;2;|;100mbit;none;none;1;", line)]
     Path("compare.csv").write_text("".join(kept))
@@ -90,7 +108,22 @@ def test_a_signal_leaves_no_row(fake_tutti):
 
 
 def test_real_runs():
-    run(COMPARE, "--ranks", 2, "--codecs", "dense int8", "--links", "100mbit", "--seeds", 1, "--", "--model", 16, "--epochs", 2)
+    run(
+        COMPARE,
+        "--ranks",
+        2,
+        "--codecs",
+        "dense int8",
+        "--links",
+        "100mbit",
+        "--seeds",
+        1,
+        "--",
+        "--model",
+        16,
+        "--epochs",
+        2,
+    )
     # There are 1437 samples in batches of 64, so the last batch of an epoch is shorter.
     assert [(row["step"], row["samples"]) for row in rows()] == [("23", "1437"), ("46", "2874")] * 2
     for row in rows():
@@ -103,10 +136,28 @@ def test_real_runs():
 def test_real_choice_of_codecs_with_another_launcher():
     launcher = f"{SCRIPTS}/run-mpi 2"
     # The number of steps exceeds the longest race between two plans of --codec auto: 2 * (16 + 32 + 32).
-    run(COMPARE, "--seeds", 1, "--last", 5, "--launcher", launcher, "--method", "--codec auto --order any",
-        "--", "--model", 32, "--steps", 180, "--emulate-link", "20mbit")
+    run(
+        COMPARE,
+        "--seeds",
+        1,
+        "--last",
+        5,
+        "--launcher",
+        launcher,
+        "--method",
+        "--codec auto --order any",
+        "--",
+        "--model",
+        32,
+        "--steps",
+        180,
+        "--emulate-link",
+        "20mbit",
+    )
     assert "dense" in rows()[-1]["chosen"]
-    assert f"(times of the last 5 steps);{launcher};none;none;--codec auto --order any;1;180;" in text_of("compare.csv")
+    assert f"(times of the last 5 steps);{launcher};none;none;--codec auto --order any;1;180;" in text_of(
+        "compare.csv"
+    )
 
 
 def test_real_divergence_is_a_row():
@@ -115,7 +166,21 @@ def test_real_divergence_is_a_row():
 
 
 def test_real_failure_leaves_no_row_and_the_next_method_runs():
-    output = run(COMPARE, "--ranks", 1, "--seeds", 1, "--method", "--codec nothing", "--method", "none", "--", "--steps", 4, status=1)
+    output = run(
+        COMPARE,
+        "--ranks",
+        1,
+        "--seeds",
+        1,
+        "--method",
+        "--codec nothing",
+        "--method",
+        "none",
+        "--",
+        "--steps",
+        4,
+        status=1,
+    )
     assert "1 runs failed" in output and "--codec nothing" in output
     assert runs() == [("none", "none", "1")]
 
@@ -136,23 +201,33 @@ x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;;
     lines = run(COMPARE, "--table").splitlines()
     assert lines[0] == "- on 8 ranks, link none, pace 20ms"
     assert "| bsp | 3 | 110.00 (100.00..150.00) | 1.00 | 60.00 | 0.100 | 20.0 | - |" in lines
-    assert "| bsp | 94.00 (80.00..98.00) | +0.00 | +0.00 | 2 | 250 (200..300) | 3.00 (2.00..4.00) | 2.50 (2.00..3.00) |" in lines
+    assert (
+        "| bsp | 94.00 (80.00..98.00) | +0.00 | +0.00 | 2 | 250 (200..300) | 3.00 (2.00..4.00) | 2.50 (2.00..3.00) |"
+        in lines
+    )
     # Speedups and differences are taken seed by seed, without the run that has diverged.
     assert "| auto | 4 | 50.00 (25.00..50.00) | 3.50 | 20.00 | 0.020 | - | dense,int8 |" in lines
-    assert ("| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) | "
-            "0.60 (0.60..0.60) |") in lines
-    assert_line(r"^\| none \| .* \| 1 \| 300 \(300\.\.300\) \| 9\.00 ", run(COMPARE, "--table", "--target", 80))
+    assert (
+        "| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) | "
+        "0.60 (0.60..0.60) |"
+    ) in lines
+    assert_line(
+        r"^\| none \| .* \| 1 \| 300 \(300\.\.300\) \| 9\.00 ", run(COMPARE, "--table", "--target", 80)
+    )
 
 
-@pytest.mark.parametrize("text, options", [
-    ("has other columns", "--csv other.csv --table"),
-    ("cannot read 'compare.csv'", "--table"),
-    ("unknown option '--rranks'", "--rranks 1"),
-    ("--ranks needs a value", "--ranks"),
-    ("--torch with --links needs --hosts", "--torch --links 100mbit"),
-    ("but not their delays", "--hosts --links 100mbit,1ms"),
-    ("a semicolon", "-- --data a;b"),
-])
+@pytest.mark.parametrize(
+    "text, options",
+    [
+        ("has other columns", "--csv other.csv --table"),
+        ("cannot read 'compare.csv'", "--table"),
+        ("unknown option '--rranks'", "--rranks 1"),
+        ("--ranks needs a value", "--ranks"),
+        ("--torch with --links needs --hosts", "--torch --links 100mbit"),
+        ("but not their delays", "--hosts --links 100mbit,1ms"),
+        ("a semicolon", "-- --data a;b"),
+    ],
+)
 def test_wrong_input(text, options):
     Path("other.csv").write_text("options;codec\n")
     assert text in run(COMPARE, *options.split(), status=1)
@@ -160,7 +235,23 @@ def test_wrong_input(text, options):
 
 @pytest.mark.long("programs")
 def test_all_methods_codecs_and_layouts():
-    run(COMPARE, "--all", "--ranks", 2, "--seeds", 1, "--", "--model", "32,16", "--steps", 4, env={"PYTHON": "false"}, timeout=280)
-    listed = re.findall("^[a-z]", run(TUTTI, "train", "--list-sync") + run(TUTTI, "train", "--list-codecs"), re.MULTILINE)
+    run(
+        COMPARE,
+        "--all",
+        "--ranks",
+        2,
+        "--seeds",
+        1,
+        "--",
+        "--model",
+        "32,16",
+        "--steps",
+        4,
+        env={"PYTHON": "false"},
+        timeout=280,
+    )
+    listed = re.findall(
+        "^[a-z]", run(TUTTI, "train", "--list-sync") + run(TUTTI, "train", "--list-codecs"), re.MULTILINE
+    )
     assert len(runs()) == len(listed) + 3
     assert [row["accuracy"][:2] for row in rows()] == ["0."] * len(runs())

@@ -28,7 +28,9 @@ def test_the_demo_fits_a_screen_and_its_advice_works(with_mpi):
     output = run("scripts/demo")
     rows = ["tutti, ring", "tutti, tree", "tutti, default"] + ["MPI_Allreduce"] * with_mpi
     assert re.findall(r"^  (\S.*?)(?: +(?!0\.0)\d+\.\d){3}$", output, re.MULTILINE) == rows
-    assert_lines(output, once=[r"^  test accuracy +9[6-9]\.", "bit-identical on 4 ranks"], never=["warning", "^epoch"])
+    assert_lines(
+        output, once=[r"^  test accuracy +9[6-9]\.", "bit-identical on 4 ranks"], never=["warning", "^epoch"]
+    )
     assert ("run-mpi" in output) == with_mpi
     assert len(output.splitlines()) < 24 and max(map(len, output.splitlines())) <= 80, output
     for command in output.partition("Try next:\n")[2].splitlines():
@@ -37,15 +39,25 @@ def test_the_demo_fits_a_screen_and_its_advice_works(with_mpi):
 
 @pytest.mark.mpi
 def test_the_demo_does_without_an_mpi_that_cannot_start():
-    Path("build/CMakeCache.txt").write_text(f"MPIEXEC_EXECUTABLE:FILEPATH={write_program('bin/mpiexec', 'exit 1')}\n")
-    assert_lines(run("scripts/demo"), once=["^MPI does not start", "bit-identical on 4 ranks", "tutti, ring"], never=["MPI_Allreduce"])
+    Path("build/CMakeCache.txt").write_text(
+        f"MPIEXEC_EXECUTABLE:FILEPATH={write_program('bin/mpiexec', 'exit 1')}\n"
+    )
+    assert_lines(
+        run("scripts/demo"),
+        once=["^MPI does not start", "bit-identical on 4 ranks", "tutti, ring"],
+        never=["MPI_Allreduce"],
+    )
 
 
 def test_options_reach_the_training():
     Path("build/CMakeCache.txt").write_text(f"MPIEXEC_EXECUTABLE:FILEPATH={CONFIG.mpiexec}\n")
     assert "bit-identical" in run("scripts/demo", "--elastic", "--output-dir", "run", "--epochs", 1)
-    assert_lines(run("scripts/demo", "--epochs", 2, "--ranks", 3), once=["^epoch +2/2", "bit-identical on 3 ranks"])
-    assert_lines(run("scripts/demo", "--epocs", 2, status=2), once=["unknown option --epocs"], never=["Try next"])
+    assert_lines(
+        run("scripts/demo", "--epochs", 2, "--ranks", 3), once=["^epoch +2/2", "bit-identical on 3 ranks"]
+    )
+    assert_lines(
+        run("scripts/demo", "--epocs", 2, status=2), once=["unknown option --epocs"], never=["Try next"]
+    )
 
 
 @pytest.mark.parametrize("script", ["demo", "test"])
@@ -58,10 +70,16 @@ def test_a_failed_build_ends_the_script(script, tool):
 @pytest.mark.parametrize("status", [0, 8])
 def test_the_quick_tests_keep_the_status_and_say_what_they_leave_out(status):
     write_program("bin/ctest", f"exit {status}")
-    assert_lines(run("scripts/test", status=status), once=["^Left out:", "scripts/test all", "^Skipped: all jobs under mpirun"])
+    assert_lines(
+        run("scripts/test", status=status),
+        once=["^Left out:", "scripts/test all", "^Skipped: all jobs under mpirun"],
+    )
 
 
 def test_ctest_is_told_the_number_of_cores():
     write_program("bin/ctest", 'echo "$CTEST_PARALLEL_LEVEL at once"')
     variables = {"CTEST_PARALLEL_LEVEL": None, "OMP_NUM_THREADS": 64}
-    assert run("taskset", "-c", min(os.sched_getaffinity(0)), "scripts/test", "all", env=variables) == "2 at once\n"
+    assert (
+        run("taskset", "-c", min(os.sched_getaffinity(0)), "scripts/test", "all", env=variables)
+        == "2 at once\n"
+    )

@@ -24,7 +24,9 @@ long = pytest.mark.long("elastic")
 
 def plain(folder, steps, *options):
     """Returns the output of a run without --elastic."""
-    return subprocess.check_output(train("--steps", steps, "--lr-schedule", "constant", *options), cwd=folder, text=True, timeout=120)
+    return subprocess.check_output(
+        train("--steps", steps, "--lr-schedule", "constant", *options), cwd=folder, text=True, timeout=120
+    )
 
 
 def lines_of(path):
@@ -39,7 +41,7 @@ def last_line(path, event):
     """Returns the last line of this event, or {}. It reads only the end of the log, so that polling stays cheap."""
     with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
         start = file.seek(max(0, file.seek(0, os.SEEK_END) - 16384))
-        for text in reversed(file.read().split(b"\n")[1 if start else 0:-1]):
+        for text in reversed(file.read().split(b"\n")[1 if start else 0 : -1]):
             if (line := json.loads(text))["event"] == event:
                 return line
     return {}
@@ -54,7 +56,9 @@ class Run(Job):
         super().__init__(folder / "log")
         self.folder = folder
         self.variables = variables
-        self.command = train("--elastic", "--output-dir", "run", "--steps", steps, "--lr-schedule", "constant", *SLOW, *options)
+        self.command = train(
+            "--elastic", "--output-dir", "run", "--steps", steps, "--lr-schedule", "constant", *SLOW, *options
+        )
 
     def add(self, *options):
         return self.start([*self.command, *map(str, options)], self.folder, self.variables)
@@ -74,12 +78,16 @@ class Run(Job):
     @contextlib.contextmanager
     def change_to(self, *ranks):
         """Waits until what the body has done has led to a generation with one of these numbers of ranks."""
+
         def newest():
             return last_line(self.folder / "run/journal.jsonl", "generation") or {"generation": 0}
 
         before = newest()["generation"]
         yield
-        self.wait_until(lambda: (line := newest())["generation"] > before and line["ranks"] in ranks, f"generation of {ranks} ranks")
+        self.wait_until(
+            lambda: (line := newest())["generation"] > before and line["ranks"] in ranks,
+            f"generation of {ranks} ranks",
+        )
 
     def grow_to(self, ranks):
         with self.change_to(ranks):
@@ -99,11 +107,16 @@ class Run(Job):
     def has_open(self, number, pattern):
         """Whether a process has a file open whose name matches. None if it has closed a descriptor meanwhile."""
         with contextlib.suppress(OSError):
-            return any(link.readlink().match(pattern) for link in Path(f"/proc/{self.processes[number].pid}/fd").iterdir())
+            return any(
+                link.readlink().match(pattern)
+                for link in Path(f"/proc/{self.processes[number].pid}/fd").iterdir()
+            )
 
     def rank_0(self):
         """Rank 0 is the process that has the file of metrics locked."""
-        return self.wait_until(lambda: [number for number in self.living() if self.has_open(number, "metrics.jsonl")], "rank 0")[0]
+        return self.wait_until(
+            lambda: [number for number in self.living() if self.has_open(number, "metrics.jsonl")], "rank 0"
+        )[0]
 
     def other_rank(self):
         first = self.rank_0()
@@ -136,26 +149,58 @@ class Run(Job):
 
     def check_against_undisturbed(self, *options, compares_losses=True):
         steps = self.stop()
-        assert hash_in(self.log) == hash_in(plain(self.folder, steps, "--output-dir", "plain", *options)), self.log
+        assert hash_in(self.log) == hash_in(plain(self.folder, steps, "--output-dir", "plain", *options)), (
+            self.log
+        )
         if not compares_losses:
             return
         # The sums of an epoch are handed over too. Only a rank 0 that dies at the end of an epoch loses its line.
-        expected = {line["step"]: line["train_loss"] for line in lines_of(self.folder / "plain/metrics.jsonl") if line["event"] == "epoch"}
-        assert [line["train_loss"] for line in self.epochs()] == [expected[line["step"]] for line in self.epochs()]
+        expected = {
+            line["step"]: line["train_loss"]
+            for line in lines_of(self.folder / "plain/metrics.jsonl")
+            if line["event"] == "epoch"
+        }
+        assert [line["train_loss"] for line in self.epochs()] == [
+            expected[line["step"]] for line in self.epochs()
+        ]
 
     def check_against_resumed_by_hand(self, *options):
         """Stops the run, and repeats each generation of its journal without --elastic."""
         last = self.stop()
         generations = self.generations()
         for line, until in zip(generations, [line["step"] for line in generations[1:]] + [last], strict=True):
-            by_hand = plain(self.folder, until, *options, "--ranks", line["ranks"], "--resume", "plain", "--output-dir", "plain")
+            by_hand = plain(
+                self.folder,
+                until,
+                *options,
+                "--ranks",
+                line["ranks"],
+                "--resume",
+                "plain",
+                "--output-dir",
+                "plain",
+            )
         assert hash_in(self.log) == hash_in(by_hand)
 
 
 def etcd_command(clients, peers):
-    return ["etcd", "--listen-client-urls", f"http://{clients}", "--advertise-client-urls", f"http://{clients}",
-            "--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", f"default={peers}",
-            "--heartbeat-interval", "10", "--election-timeout", "100"]
+    return [
+        "etcd",
+        "--listen-client-urls",
+        f"http://{clients}",
+        "--advertise-client-urls",
+        f"http://{clients}",
+        "--listen-peer-urls",
+        peers,
+        "--initial-advertise-peer-urls",
+        peers,
+        "--initial-cluster",
+        f"default={peers}",
+        "--heartbeat-interval",
+        "10",
+        "--election-timeout",
+        "100",
+    ]
 
 
 @pytest.fixture
@@ -170,7 +215,12 @@ def store(request, tmp_path):
 
     def is_healthy():
         with contextlib.suppress(OSError):
-            return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{clients}/health", timeout=5).status == 200
+            return (
+                urllib.request.build_opener(urllib.request.ProxyHandler({}))
+                .open(f"http://{clients}/health", timeout=5)
+                .status
+                == 200
+            )
 
     with Job(tmp_path / "etcd.log") as etcd:
         etcd.start(etcd_command(clients, peers), tmp_path)
@@ -187,7 +237,9 @@ def test_ranks_die_leave_and_join(tmp_path, store, optimizer):
         run.grow_to(4)
         first = run.rank_0()
         run.end(first)
-        assert re.search(rf"rank 0 \(.*pid {run.processes[first].pid}\) has ended; 3 ranks continue after step", run.log), run.log
+        assert re.search(
+            rf"rank 0 \(.*pid {run.processes[first].pid}\) has ended; 3 ranks continue after step", run.log
+        ), run.log
         run.end(run.other_rank())
         assert saved_step(tmp_path / "run") == 0  # so no state has come from a file
         assert run.end(run.rank_0(), signal.SIGTERM) == 75
@@ -261,7 +313,9 @@ def test_the_same_command_continues_after_all_have_ended(tmp_path):
         saved = saved_step(tmp_path / "run")
         run.grow_to(1)
         assert run.generations()[-1]["step"] == saved > 0
-        run.check_against_undisturbed(*SHARDS, compares_losses=False)  # a checkpoint lacks the sums of its epoch
+        run.check_against_undisturbed(
+            *SHARDS, compares_losses=False
+        )  # a checkpoint lacks the sums of its epoch
 
 
 def test_the_launcher_replaces_a_process(tmp_path):
@@ -272,13 +326,19 @@ def test_the_launcher_replaces_a_process(tmp_path):
             os.kill(run.first_child(), signal.SIGKILL)
         run.send(signal.SIGUSR1, 0)
         assert run.wait() == [75] and "a new one replaces it" in run.log, run.log
-        assert hash_in(run.log) == hash_in(plain(tmp_path, saved_step(tmp_path / "run"), "--output-dir", "", *SHARDS))
+        assert hash_in(run.log) == hash_in(
+            plain(tmp_path, saved_step(tmp_path / "run"), "--output-dir", "", *SHARDS)
+        )
 
 
 def test_a_complete_run_is_not_trained_again_unless_it_gets_more_steps(tmp_path):
     with Run(tmp_path, *SHARDS, "--ranks", 2, steps=10) as run:
         assert run.add().wait() == [0], run.log
-        assert run.add().wait() == [0, 0] and "nothing is left to train" in run.log and len(run.generations()) == 1
+        assert (
+            run.add().wait() == [0, 0]
+            and "nothing is left to train" in run.log
+            and len(run.generations()) == 1
+        )
         assert run.add("--steps", 20).wait() == [0, 0, 0] and run.generations()[-1]["step"] == 10
         assert hash_in(run.log) == hash_in(plain(tmp_path, 20, "--output-dir", "", *SHARDS))
 
@@ -332,17 +392,20 @@ def test_divergence_ends_all_ranks(tmp_path):
         assert run.add().wait() == [3], run.log
 
 
-@pytest.mark.parametrize("options, variables, message", [
-    (("--sync", "gossip"), {}, "cannot be used with --sync gossip"),
-    (("--layout", "tensor"), {}, "cannot be used with --layout tensor"),
-    (("--device", "cuda"), {}, "cannot be used with --device cuda"),
-    (("--output-dir", ""), {}, "needs an --output-dir"),
-    (("--overwrite",), {}, "remove the folder run first"),
-    (("--resume", "other"), {}, "always continues the run in its --output-dir"),
-    (("--shards", 2, "--min-ranks", 3), {}, "work for at most 2 ranks"),
-    (("--elastic=off", "--min-ranks", 2), {}, "need --elastic"),
-    ((), {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}, "cannot be used under Open MPI"),
-])
+@pytest.mark.parametrize(
+    "options, variables, message",
+    [
+        (("--sync", "gossip"), {}, "cannot be used with --sync gossip"),
+        (("--layout", "tensor"), {}, "cannot be used with --layout tensor"),
+        (("--device", "cuda"), {}, "cannot be used with --device cuda"),
+        (("--output-dir", ""), {}, "needs an --output-dir"),
+        (("--overwrite",), {}, "remove the folder run first"),
+        (("--resume", "other"), {}, "always continues the run in its --output-dir"),
+        (("--shards", 2, "--min-ranks", 3), {}, "work for at most 2 ranks"),
+        (("--elastic=off", "--min-ranks", 2), {}, "need --elastic"),
+        ((), {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}, "cannot be used under Open MPI"),
+    ],
+)
 def test_what_cannot_be_elastic_is_refused(tmp_path, options, variables, message):
     with Run(tmp_path, *options, variables=variables) as run:
         assert run.add().wait() == [2] and message in run.log, run.log
@@ -363,10 +426,17 @@ def accuracy_in(log):
     return float(re.findall(r"^test accuracy +([\d.]+) %", log, re.MULTILINE)[-1])
 
 
-@pytest.mark.parametrize("options", [
-    ("--codec", "topk"), ("--sync", "local:period=4:fragments=2:delay=1:outer-momentum=auto:pace=auto", "--codec", "int4"),
-    pytest.param(("--sync", "auto"), marks=long), pytest.param(("--sync", "local:period=3:warmup=30", "--optimizer", "adam"), marks=long),
-    pytest.param(("--codec", "powersgd"), marks=long)], ids=lambda options: options[1])
+@pytest.mark.parametrize(
+    "options",
+    [
+        ("--codec", "topk"),
+        ("--sync", "local:period=4:fragments=2:delay=1:outer-momentum=auto:pace=auto", "--codec", "int4"),
+        pytest.param(("--sync", "auto"), marks=long),
+        pytest.param(("--sync", "local:period=3:warmup=30", "--optimizer", "adam"), marks=long),
+        pytest.param(("--codec", "powersgd"), marks=long),
+    ],
+    ids=lambda options: options[1],
+)
 def test_methods_and_codecs_learn_through_changes_and_a_restart(tmp_path, options):
     with Run(tmp_path, *options) as run:
         run.grow_to(3)
@@ -392,7 +462,9 @@ def test_a_checkpoint_of_another_run_is_refused_and_kept(tmp_path):
         saved = other.stop()
     with Run(tmp_path) as run:
         run.grow_to(1)
-        stranger = run.start([*run.command, "--store", str(tmp_path / "run/members")], tmp_path / "other").processes[1]
+        stranger = run.start(
+            [*run.command, "--store", str(tmp_path / "run/members")], tmp_path / "other"
+        ).processes[1]
         assert stranger.wait(30) == 2 and f"this process has step {saved} of the run" in run.log, run.log
         assert len(run.generations()) == 1 and saved_step(tmp_path / "other/run") == saved
         run.stop()
@@ -408,10 +480,15 @@ def test_random_kills_freezes_and_joins(tmp_path, store, optimizer):
         for _ in range(100):
             ranks = len(run.living())
             victim = run.rank_0() if choices.random() < 1 / 3 else run.other_rank()
-            event = choices.choices(["kill", "two kills", "join", "freeze"], [6 * (ranks > 2), 2 * (ranks > 3), 10 * (ranks < 8), 1])[0]
+            event = choices.choices(
+                ["kill", "two kills", "join", "freeze"],
+                [6 * (ranks > 2), 2 * (ranks > 3), 10 * (ranks < 8), 1],
+            )[0]
             if event == "kill":
                 run.end(victim)
-            elif event == "two kills":  # the second one hits the roll call, the join or the transfer of the state
+            elif (
+                event == "two kills"
+            ):  # the second one hits the roll call, the join or the transfer of the state
                 with run.change_to(ranks - 2):
                     decisions = run.log.count(" after step ")
                     run.kill(victim)

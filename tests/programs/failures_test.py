@@ -20,7 +20,13 @@ FIRST_EPOCH = 23
 def cases(names, values, quick=1):
     """Parametrizes a test. Only the long tier has more than the first `quick` values."""
     rows = [value if "," in names else (value,) for value in values]
-    return pytest.mark.parametrize(names, [pytest.param(*row, marks=[pytest.mark.long("programs")] * (i >= quick)) for i, row in enumerate(rows)])
+    return pytest.mark.parametrize(
+        names,
+        [
+            pytest.param(*row, marks=[pytest.mark.long("programs")] * (i >= quick))
+            for i, row in enumerate(rows)
+        ],
+    )
 
 
 @functools.cache
@@ -35,7 +41,11 @@ def command(*options):
 
 @functools.cache
 def undisturbed(ranks, *options):
-    return hash_in(subprocess.check_output(train("--steps", STEPS, "--ranks", ranks, "--output-dir", "", *options), text=True))
+    return hash_in(
+        subprocess.check_output(
+            train("--steps", STEPS, "--ranks", ranks, "--output-dir", "", *options), text=True
+        )
+    )
 
 
 def fail(folders, victims, *options):
@@ -43,7 +53,9 @@ def fail(folders, victims, *options):
     with Job(folders[0].parent / "log").start_ranks(command(*SLOW, *options), folders) as job:
         job.wait_for("^epoch")
         job.kill(*victims)
-        assert job.wait() == [-signal.SIGKILL if rank in victims else 1 for rank in range(len(folders))], job.log
+        assert job.wait() == [-signal.SIGKILL if rank in victims else 1 for rank in range(len(folders))], (
+            job.log
+        )
         return job.log
 
 
@@ -69,8 +81,12 @@ def private(tmp_path):
 
 @cases(
     "victims, saver, options",
-    [((0,), 1, ("--codec", "int8:rounding=stochastic")), ((0, 1), 2, ()), ((2,), 0, ("--optimizer", "adam")),
-     ((1,), 0, ("--sync", "async:quorum=3"))],
+    [
+        ((0,), 1, ("--codec", "int8:rounding=stochastic")),
+        ((0, 1), 2, ()),
+        ((2,), 0, ("--optimizer", "adam")),
+        ((1,), 0, ("--sync", "async:quorum=3")),
+    ],
     quick=2,
 )
 def test_the_lowest_survivor_saves_and_the_same_command_continues(shared, victims, saver, options):
@@ -85,15 +101,22 @@ def test_the_lowest_survivor_saves_and_the_same_command_continues(shared, victim
 
 def test_the_next_rank_takes_over_from_a_saver_that_dies(shared):
     # Rank 1 freezes in the middle of saving, before its temporary file is renamed.
-    freezes = {"LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"), "INJECT_FAULT": "checkpoint fsync 1 -1"}
+    freezes = {
+        "LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"),
+        "INJECT_FAULT": "checkpoint fsync 1 -1",
+    }
     with Job(shared[0].parent / "log").start_ranks(command(*SLOW), shared, {1: freezes}) as job:
         job.wait_for("^epoch")
         job.kill(0)
-        wait_for(lambda: os.waitid(os.P_PID, job.processes[1].pid, os.WSTOPPED | os.WNOHANG), "freeze of rank 1")
+        wait_for(
+            lambda: os.waitid(os.P_PID, job.processes[1].pid, os.WSTOPPED | os.WNOHANG), "freeze of rank 1"
+        )
         assert job.processes[2].poll() is None and saved_step(shared[0] / "run") == 0
         job.kill(1)
         job.wait()
-        (shared[0] / f"run/checkpoint-0.tutti.{os.uname().nodename}.{job.processes[1].pid}.new").write_text("what such a rank leaves")
+        (shared[0] / f"run/checkpoint-0.tutti.{os.uname().nodename}.{job.processes[1].pid}.new").write_text(
+            "what such a rank leaves"
+        )
         assert re.search(r"\[rank 2 .* continue with --resume run", job.log), job.log
     log = attempt(shared, command())
     assert first_steps(log)[0] >= FIRST_EPOCH and hash_in(log) == undisturbed(3)
@@ -109,7 +132,9 @@ def test_the_host_with_the_newest_checkpoint_supplies_it(private, order):
     assert first_steps(log) == [step] and hash_in(log) == undisturbed(3)
 
 
-@cases("options", [("--sync", "local"), ("--codec", "topk"), ("--layout", "pipeline:stages=3", "--model", "8,8")])
+@cases(
+    "options", [("--sync", "local"), ("--codec", "topk"), ("--layout", "pipeline:stages=3", "--model", "8,8")]
+)
 def test_any_rank_can_supply_the_state_of_all_ranks(private, options):
     fail(private, [1], "--checkpoint-seconds", 0.05, *options)
     step = saved_step(private[0] / "run")
@@ -190,9 +215,16 @@ def test_a_restart_that_would_repeat_training_is_refused(shared, monkeypatch, op
 @pytest.mark.mpi
 def test_run_mpi_lets_survivors_finish_a_long_step_and_restarts_the_job(tmp_path):
     # Plain mpirun kills the survivors after two seconds. The attempt after the kill has no stragglers.
-    slow_at_first = ["sh", "-c", 'if [ "$RUN_MPI_RESTART_COUNT" = 0 ]; then exec "$@" --stragglers 3s; fi; exec "$@"', "sh"]
+    slow_at_first = [
+        "sh",
+        "-c",
+        'if [ "$RUN_MPI_RESTART_COUNT" = 0 ]; then exec "$@" --stragglers 3s; fi; exec "$@"',
+        "sh",
+    ]
     options = ("--global-batch-size", 2000, "--steps", 20)  # an epoch is one step
-    with Job(tmp_path / "log").start([RUN_MPI, "--restart", "1", "3", *slow_at_first, *command(*options)], tmp_path) as job:
+    with Job(tmp_path / "log").start(
+        [RUN_MPI, "--restart", "1", "3", *slow_at_first, *command(*options)], tmp_path
+    ) as job:
         job.wait_for("^epoch")
         os.kill(ranks_in(tmp_path)[0], signal.SIGKILL)
         assert job.wait() == [0], job.log
@@ -204,8 +236,12 @@ def test_run_mpi_lets_survivors_finish_a_long_step_and_restarts_the_job(tmp_path
 @pytest.mark.mpi
 @cases(
     "arguments, status, restarts",
-    [(command("--lr", "1e30"), 3, 0), (["false"], 1, 2), (train("--lr", "fast"), 2, 0),
-     (["sh", "-c", '[ "$RUN_MPI_RESTART_COUNT" != 0 ] && exec "$@"', "sh", str(TUTTI), "train"], 2, 1)],
+    [
+        (command("--lr", "1e30"), 3, 0),
+        (["false"], 1, 2),
+        (train("--lr", "fast"), 2, 0),
+        (["sh", "-c", '[ "$RUN_MPI_RESTART_COUNT" != 0 ] && exec "$@"', "sh", str(TUTTI), "train"], 2, 1),
+    ],
     quick=2,
 )
 def test_run_mpi_restarts_only_while_that_can_help(tmp_path, arguments, status, restarts):

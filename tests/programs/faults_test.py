@@ -54,7 +54,10 @@ ERRORS = {
     ]
     for call in calls.split()
 }
-OTHER_WORDS = {errno.ECONNRESET: "|has ended|has left", errno.ENOSPC: "|has no room"}  # in which an error may name its cause
+OTHER_WORDS = {
+    errno.ECONNRESET: "|has ended|has left",
+    errno.ENOSPC: "|has no room",
+}  # in which an error may name its cause
 # A kill before any other call leaves the same to the other processes as one before the next of these.
 KILL_POINTS = ("connect", "accept4", "send", "sendmsg", "write", "link", "rename", "remove")
 
@@ -97,7 +100,9 @@ class Fault:
 
 def prepare(folder, shards):
     """Writes a table, which loads faster than the digits. Returns the options for training on it."""
-    (folder / "table.csv").write_text("x,y,label\n" + "".join(f"{row * 7 % 11},{row * 5 % 13},{row % 2}\n" for row in range(40)))
+    (folder / "table.csv").write_text(
+        "x,y,label\n" + "".join(f"{row * 7 % 11},{row * 5 % 13},{row % 2}\n" for row in range(40))
+    )
     return "--data", "table.csv", "--shards", shards, "--global-batch-size", 8, "--optimizer", "adam"
 
 
@@ -122,8 +127,12 @@ class Trial(Job):
     def read(self, key):
         """Returns a value of the store without its header and signature, or None."""
         if self.etcd:
-            request = json.dumps({"key": base64.b64encode(f"{self.folder.name}/{key}".encode()).decode()}).encode()
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{self.etcd[1]}/v3/kv/range", request) as answer:
+            request = json.dumps(
+                {"key": base64.b64encode(f"{self.folder.name}/{key}".encode()).decode()}
+            ).encode()
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+                f"http://{self.etcd[1]}/v3/kv/range", request
+            ) as answer:
                 found = json.load(answer).get("kvs")
             stored = found and base64.b64decode(found[0]["value"])
         else:
@@ -139,8 +148,20 @@ class Trial(Job):
     def add(self, options, variables):
         variables = dict(self.scenario.variables) | variables
         if injection := self.injections.get(len(self.processes)):
-            variables |= {"LD_PRELOAD": str(LIBRARY), "INJECT_FAULT": injection, "INJECT_ETCD_PORT": self.etcd[2] if self.etcd else "0"}
-        command = train("--steps", STEPS, "--lr-schedule", "constant", "--checkpoint-interval", CHECKPOINT_INTERVAL, *self.options)
+            variables |= {
+                "LD_PRELOAD": str(LIBRARY),
+                "INJECT_FAULT": injection,
+                "INJECT_ETCD_PORT": self.etcd[2] if self.etcd else "0",
+            }
+        command = train(
+            "--steps",
+            STEPS,
+            "--lr-schedule",
+            "constant",
+            "--checkpoint-interval",
+            CHECKPOINT_INTERVAL,
+            *self.options,
+        )
         self.start([*command, *options], self.folder, variables)
 
     def statuses(self):
@@ -153,10 +174,16 @@ class Trial(Job):
         if self.scenario.resumes:
             plain(self.folder, CHECKPOINT_INTERVAL, *SAME_COMMAND, *self.options)
             (self.folder / "run/checkpoint-best.tutti").unlink()  # so that there is no second copy
-        with socket.socket() as reserved:  # otherwise a parallel run could get the port before rank 0 has bound it
+        with (
+            socket.socket() as reserved
+        ):  # otherwise a parallel run could get the port before rank 0 has bound it
             reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reserved.bind(("127.0.0.1", 0))
-            group = {"WORLD_SIZE": str(self.scenario.processes), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserved.getsockname()[1])}
+            group = {
+                "WORLD_SIZE": str(self.scenario.processes),
+                "MASTER_ADDR": "127.0.0.1",
+                "MASTER_PORT": str(reserved.getsockname()[1]),
+            }
             for rank in range(self.scenario.processes):
                 self.add(SAME_COMMAND, group | {"RANK": str(rank)})
             self.wait_until(self.has_ended)
@@ -165,7 +192,11 @@ class Trial(Job):
         """Whether all ranks have exited, or wait on purpose: after status 2 for a launcher to end them, and in the rendezvous for a
         restart of the rank that has failed."""
         statuses = self.statuses()
-        return None not in statuses or statuses[0] == 2 or (any(statuses) and "(the timeout is 300 s) for rank" in self.log)
+        return (
+            None not in statuses
+            or statuses[0] == 2
+            or (any(statuses) and "(the timeout is 300 s) for rank" in self.log)
+        )
 
     def run_elastic(self):
         location = ["--store", f"etcd://{self.etcd[1]}/{self.folder.name}"] if self.etcd else []
@@ -174,9 +205,17 @@ class Trial(Job):
         answers = 0
         for number in range(self.scenario.processes):
             # As under srun, the first roll call waits for all. The order of their answers gives the ranks.
-            self.add(["--elastic", "--output-dir", "run", *location],
-                     limits | {"SLURM_STEP_NUM_TASKS": str(self.scenario.processes), "SLURM_PROCID": str(number)})
-            self.wait_until(lambda: self.processes[-1].poll() is not None or self.find(f"1/0/entry/{answers}") or self.find("1/decision"))  # noqa: B023
+            self.add(
+                ["--elastic", "--output-dir", "run", *location],
+                limits | {"SLURM_STEP_NUM_TASKS": str(self.scenario.processes), "SLURM_PROCID": str(number)},
+            )
+            self.wait_until(
+                lambda: (
+                    self.processes[-1].poll() is not None
+                    or self.find(f"1/0/entry/{answers}")  # noqa: B023
+                    or self.find("1/decision")
+                )
+            )
             answers += bool(self.find(f"1/0/entry/{answers}"))
         self.wait_until(lambda: None not in self.statuses())
 
@@ -207,29 +246,51 @@ class Trial(Job):
         """Returns the outcome in words."""
         log, statuses, scenario = self.log, self.statuses(), self.scenario
         killed = [number for number, injection in self.injections.items() if injection.endswith(f" {KILL}")]
-        others = {number: status for number, status in enumerate(statuses) if not (number in killed and status == -signal.SIGKILL)}
-        assert all(status in (None, 0, 1, 2, 3) for status in others.values()), f"a process has crashed: {statuses}"
+        others = {
+            number: status
+            for number, status in enumerate(statuses)
+            if not (number in killed and status == -signal.SIGKILL)
+        }
+        assert all(status in (None, 0, 1, 2, 3) for status in others.values()), (
+            f"a process has crashed: {statuses}"
+        )
         failed = [number for number, status in others.items() if status]
-        assert set(re.findall(r"hash ([0-9a-f]{16})", log)) <= {undisturbed(STEPS, scenario.shards)}, "wrong hash"
+        assert set(re.findall(r"hash ([0-9a-f]{16})", log)) <= {undisturbed(STEPS, scenario.shards)}, (
+            "wrong hash"
+        )
         if failed:
             assert fault.error != KILL, f"a survivor has failed: {statuses}"
-            assert not scenario.is_elastic or failed == [fault.victim], f"the others have not gone on: {statuses}"
+            assert not scenario.is_elastic or failed == [fault.victim], (
+                f"the others have not gone on: {statuses}"
+            )
             cause = os.strerror(fault.error) + OTHER_WORDS.get(fault.error, "")
-            assert re.search(f"^tutti: error.*({cause})", log, re.MULTILINE), f"no error names the cause: {statuses}"
+            assert re.search(f"^tutti: error.*({cause})", log, re.MULTILINE), (
+                f"no error names the cause: {statuses}"
+            )
         if scenario.is_elastic or not failed:
             # Only rank 0 prints the summary. If it is killed after the last step, no other rank takes over.
             may_lack_summary = fault.error == KILL and self.was_last_rank_0(fault.victim)
-            assert ("hash" in log or may_lack_summary) and saved_step(self.folder / "run") == STEPS, f"the run is not complete: {statuses}"
+            assert ("hash" in log or may_lack_summary) and saved_step(self.folder / "run") == STEPS, (
+                f"the run is not complete: {statuses}"
+            )
         saved = saved_step(self.folder / "run")
         if scenario.resumes:
-            assert saved >= CHECKPOINT_INTERVAL and 0 not in first_steps(log), "the checkpoint of the earlier run is lost"
+            assert saved >= CHECKPOINT_INTERVAL and 0 not in first_steps(log), (
+                "the checkpoint of the earlier run is lost"
+            )
         resumed = plain(self.folder, STEPS + 1, *SAME_COMMAND, *self.options)
-        assert first_steps(resumed) == [saved] and hash_in(resumed) == undisturbed(STEPS + 1, scenario.shards), resumed
+        assert first_steps(resumed) == [saved] and hash_in(resumed) == undisturbed(
+            STEPS + 1, scenario.shards
+        ), resumed
         if f"injected in {self.processes[fault.victim].pid}: " not in log:
             return "not reached"
         if failed:
             return "error"
-        return "same hash, survivors one step apart" if scenario.kills and self.were_one_step_apart() else "same hash"
+        return (
+            "same hash, survivors one step apart"
+            if scenario.kills and self.were_one_step_apart()
+            else "same hash"
+        )
 
 
 class Sweep:
@@ -242,7 +303,13 @@ class Sweep:
         self.store_options = store_options
 
     def trial(self, victim, injection):
-        return Trial(Path(tempfile.mkdtemp(dir=self.folder)).resolve(), self.scenario, self.store_options, victim, injection)
+        return Trial(
+            Path(tempfile.mkdtemp(dir=self.folder)).resolve(),
+            self.scenario,
+            self.store_options,
+            victim,
+            injection,
+        )
 
     def last_faults(self, victim):
         """Returns a fault for the last call of each function in a run without one."""
@@ -253,14 +320,26 @@ class Sweep:
         # Otherwise the program calls other functions than the library replaces.
         assert ("checkpoint", "rename") in counts or victim > 0, counts
         has_rendezvous = self.scenario.processes > 1 and not self.scenario.is_elastic
-        assert {("socket", "sendmsg"), ("socket", "recv")} <= set(counts) or not (has_rendezvous or self.scenario.variables == TCP), counts
-        assert not self.scenario.is_elastic or ("store", "send" if self.store_options else "link") in counts, counts
+        assert {("socket", "sendmsg"), ("socket", "recv")} <= set(counts) or not (
+            has_rendezvous or self.scenario.variables == TCP
+        ), counts
+        assert (
+            not self.scenario.is_elastic or ("store", "send" if self.store_options else "link") in counts
+        ), counts
         shutil.rmtree(trial.folder)
         if self.scenario.kills:
-            return [Fault(victim, *key, count, KILL) for key, count in sorted(counts.items()) if key[1] in KILL_POINTS]
+            return [
+                Fault(victim, *key, count, KILL)
+                for key, count in sorted(counts.items())
+                if key[1] in KILL_POINTS
+            ]
         # The store changes nothing about the other kinds.
-        return [Fault(victim, kind, call, count, error) for (kind, call), count in sorted(counts.items()) for error in ERRORS[call]
-                if kind == "store" or not self.store_options]
+        return [
+            Fault(victim, kind, call, count, error)
+            for (kind, call), count in sorted(counts.items())
+            for error in ERRORS[call]
+            if kind == "store" or not self.store_options
+        ]
 
     def outcome(self, fault):
         """Returns the outcome in words. That of a failed test begins with FAILED, and its folder stays."""
@@ -283,7 +362,12 @@ def require_no_failure(outcomes):
 ELASTIC = [name for name, scenario in SCENARIOS.items() if scenario.is_elastic]
 
 
-@pytest.mark.parametrize("store, names", [("folder", list(SCENARIOS)), ("etcd", ["elastic", "kill-with-spare"])], indirect=["store"], ids=["folder", "etcd"])
+@pytest.mark.parametrize(
+    "store, names",
+    [("folder", list(SCENARIOS)), ("etcd", ["elastic", "kill-with-spare"])],
+    indirect=["store"],
+    ids=["folder", "etcd"],
+)
 def test_a_sample_of_faults(tmp_path, store, names):  # noqa: F811
     def sample(name):
         sweep = Sweep(tmp_path, name, store)
@@ -291,7 +375,9 @@ def test_a_sample_of_faults(tmp_path, store, names):  # noqa: F811
         # Each function has its own seed, so that the sample stays the same if timing adds or removes another one.
         choices = {last: random.Random(f"{name} {last.kind} {last.call} {last.error}") for last in lasts}
         chosen = sorted(lasts, key=lambda last: choices[last].random())[:SAMPLED_FUNCTIONS]
-        faults = [dataclasses.replace(last, number=1 + int(choices[last].random() * last.number)) for last in chosen]
+        faults = [
+            dataclasses.replace(last, number=1 + int(choices[last].random() * last.number)) for last in chosen
+        ]
         return list(pool.map(sweep.outcome, faults))
 
     with concurrent.futures.ThreadPoolExecutor((1 + SAMPLED_FUNCTIONS) * len(names)) as pool:
@@ -301,8 +387,11 @@ def test_a_sample_of_faults(tmp_path, store, names):  # noqa: F811
 
 
 @pytest.mark.long("faults")
-@pytest.mark.parametrize("store, name", [*(("folder", name) for name in SCENARIOS), *(("etcd", name) for name in ELASTIC)],
-                         indirect=["store"])
+@pytest.mark.parametrize(
+    "store, name",
+    [*(("folder", name) for name in SCENARIOS), *(("etcd", name) for name in ELASTIC)],
+    indirect=["store"],
+)
 def test_a_fault_at_every_call(tmp_path, store, name):  # noqa: F811
     sweep = Sweep(tmp_path, name, store)
     lasts = [last for victim in sweep.scenario.victims for last in sweep.last_faults(victim)]
@@ -311,15 +400,28 @@ def test_a_fault_at_every_call(tmp_path, store, name):  # noqa: F811
         """Each poll of etcd is several calls. So only the errors of one process are tried for every n there."""
         return 4 if store and (last.error == KILL or last.victim != sweep.scenario.victims[0]) else 1
 
-    faults = [dataclasses.replace(last, number=number) for last in lasts for number in range(last.number, 0, -stride(last))]
+    faults = [
+        dataclasses.replace(last, number=number)
+        for last in lasts
+        for number in range(last.number, 0, -stride(last))
+    ]
     outcomes = {}
     with concurrent.futures.ThreadPoolExecutor(PARALLEL_RUNS) as pool:
         # The number of calls depends on timing, so each series goes on until a run makes fewer.
         while faults:
             outcomes.update(zip(faults, pool.map(sweep.outcome, faults), strict=True))
-            lasts = faults = [dataclasses.replace(last, number=last.number + 1) for last in lasts if outcomes[last].startswith(("same", "error"))]
-    counts = collections.Counter((fault.kind, outcome.partition(f" {name}: ")[0]) for fault, outcome in outcomes.items())
-    print(f"\n{name}, {'etcd' if store else 'folder'}:", *(f"\n  {kind}: {count} {outcome}" for (kind, outcome), count in sorted(counts.items())))
+            lasts = faults = [
+                dataclasses.replace(last, number=last.number + 1)
+                for last in lasts
+                if outcomes[last].startswith(("same", "error"))
+            ]
+    counts = collections.Counter(
+        (fault.kind, outcome.partition(f" {name}: ")[0]) for fault, outcome in outcomes.items()
+    )
+    print(
+        f"\n{name}, {'etcd' if store else 'folder'}:",
+        *(f"\n  {kind}: {count} {outcome}" for (kind, outcome), count in sorted(counts.items())),
+    )
     require_no_failure(outcomes.values())
     if name == "kill-of-four":
         assert any("one step apart" in outcome for outcome in outcomes.values())

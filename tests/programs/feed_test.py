@@ -14,7 +14,18 @@ def test_a_job_is_killed_and_then_the_feed():
     feed.wait_for("feed.log", rf"process {first.pid} \(rank 0 of 1\) joined, and begins in epoch 1$")
 
     # These are more samples than the ring has. So a killed job that still counted would stop this one.
-    second = Background(*train, "--global-batch-size", 480, "--epochs", 230, "--eval-interval", 0, "--output-dir", "", log="second.log")
+    second = Background(
+        *train,
+        "--global-batch-size",
+        480,
+        "--epochs",
+        230,
+        "--eval-interval",
+        0,
+        "--output-dir",
+        "",
+        log="second.log",
+    )
     second.wait_for("second.log", "^training")
     first.kill()
     first.wait()
@@ -25,5 +36,7 @@ def test_a_job_is_killed_and_then_the_feed():
     third.wait_for("third.log", "^epoch")
     feed.kill()
     feed.wait()
-    assert_line(r"stopped by the end of its feed after step \d+\. To continue, .* --resume run", third.finish(75))
+    assert_line(
+        r"stopped by the end of its feed after step \d+\. To continue, .* --resume run", third.finish(75)
+    )
     assert Path("run/checkpoint.tutti").stat().st_size > 0

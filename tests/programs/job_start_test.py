@@ -41,7 +41,11 @@ def listening_port(process):
     def find():
         with contextlib.suppress(FileNotFoundError):  # a file was closed meanwhile
             files = {os.readlink(path) for path in (folder / "fd").iterdir()}
-            rows = [line.split() for table in (folder / "net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+            rows = [
+                line.split()
+                for table in (folder / "net").glob("tcp*")
+                for line in table.read_text().splitlines()[1:]
+            ]
             for _, address, _, state, _, _, _, _, _, inode, *_ in rows:
                 if state == "0A" and f"socket:[{inode}]" in files:  # TCP_LISTEN
                     return int(address.rpartition(":")[2], 16)
@@ -57,25 +61,36 @@ def test_a_launcher_with_only_pmix_starts_one_job():
 
 @pytest.mark.mpi("openmpi")
 @pytest.mark.mpi("mpich")
-@pytest.mark.parametrize("libraries, error", [((), "cannot load its MPI library"), (("mpich",), "belongs to another MPI library")])
+@pytest.mark.parametrize(
+    "libraries, error", [((), "cannot load its MPI library"), (("mpich",), "belongs to another MPI library")]
+)
 def test_a_launcher_with_only_pmix_and_no_fitting_library_fails(libraries, error):
     output = run(*mpirun(2, "openmpi"), *ONLY_PMIX, with_modules(*libraries), *TRAIN[1:], status=ANY_FAILURE)
     assert_lines(output, some=[error], never=["on 1 rank"])
 
 
-@pytest.mark.parametrize("library", [pytest.param(name, marks=pytest.mark.mpi(name)) for name in ("openmpi", "mpich")])
+@pytest.mark.parametrize(
+    "library", [pytest.param(name, marks=pytest.mark.mpi(name)) for name in ("openmpi", "mpich")]
+)
 def test_on_one_host_a_missing_module_costs_nothing(library):
     found = json.loads(run(*mpirun(2, library), with_modules(), "info", "--json"))
     assert (found["ranks"], found["MPI"], found["transport"]) == (2, "none", "TCP")
 
 
 @pytest.mark.mpi("openmpi")
-@pytest.mark.parametrize("options, error", [("--ranks 2", "has already started the processes"), ("--elastic", "cannot be used under")])
+@pytest.mark.parametrize(
+    "options, error",
+    [("--ranks 2", "has already started the processes"), ("--elastic", "cannot be used under")],
+)
 def test_options_that_would_make_several_jobs_are_refused_under_pmix(options, error):
-    assert error in run(*mpirun(2, "openmpi"), *ONLY_PMIX, *TRAIN[:-1], "run", *options.split(), status=ANY_FAILURE)
+    assert error in run(
+        *mpirun(2, "openmpi"), *ONLY_PMIX, *TRAIN[:-1], "run", *options.split(), status=ANY_FAILURE
+    )
 
 
-@pytest.mark.parametrize("library", [pytest.param(name, marks=pytest.mark.mpi(name)) for name in ("openmpi", "mpich")])
+@pytest.mark.parametrize(
+    "library", [pytest.param(name, marks=pytest.mark.mpi(name)) for name in ("openmpi", "mpich")]
+)
 def test_a_rank_can_run_several_programs(library):
     output = run(*mpirun(2, library), "sh", "-c", '"$0" info && "$0" info', TUTTI)
     # Open MPI 5 lets a second process of the same rank call MPI_Init. With other libraries, that process falls back to TCP.
@@ -87,15 +102,24 @@ def test_a_rank_can_run_several_programs(library):
 def test_a_command_in_the_terminal_of_a_step_is_a_single_process():
     variables = slurm_variables(0, [2]) | {"SLURM_PTY_PORT": 4711, "TUTTI_TIMEOUT": 0.3}
     in_terminal = ["script", "--quiet", "--return", "/dev/null", "--command"]
-    assert_lines(run(*in_terminal, f"""bash -mc '"$0" info; true' {TUTTI}""", env=variables), once=[r"^ranks +1\s*$"])
+    assert_lines(
+        run(*in_terminal, f"""bash -mc '"$0" info; true' {TUTTI}""", env=variables), once=[r"^ranks +1\s*$"]
+    )
     # A task of that step, and one of a step that its shell has started.
-    for command in [*in_terminal, f"exec {TUTTI} info"], ["setsid", "--wait", "sh", "-c", 'timeout 60 "$0" info; exit', TUTTI]:
+    for command in (
+        [*in_terminal, f"exec {TUTTI} info"],
+        ["setsid", "--wait", "sh", "-c", 'timeout 60 "$0" info; exit', TUTTI],
+    ):
         assert "waiting for rank 1" in run(*command, env=variables | {"SHELL": "/bin/sh"}, status=ANY_FAILURE)
 
 
 @pytest.mark.mpi
 def test_mpi_can_be_turned_off():
-    assert_lines(run(*mpirun(2), TUTTI, "info", env={"TUTTI_MPI": "off"}), once=["^MPI +none$", "^ranks +2$"], never=["warning"])
+    assert_lines(
+        run(*mpirun(2), TUTTI, "info", env={"TUTTI_MPI": "off"}),
+        once=["^MPI +none$", "^ranks +2$"],
+        never=["warning"],
+    )
 
 
 def test_a_rank_of_slurm_does_not_run_alone():
@@ -117,7 +141,9 @@ def test_the_ports_that_tutti_picks_may_be_taken_by_anything():
     Path("secret").write_text("a secret that only the other job has")
     Path("secret").chmod(0o600)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(socket.create_server(("127.0.0.1", next_port_of_job())))  # it accepts, but never answers
+        stack.enter_context(
+            socket.create_server(("127.0.0.1", next_port_of_job()))
+        )  # it accepts, but never answers
         # Two other jobs of the same size wait for their rank 1 at the next ports. One of them has a secret.
         for variables in ({}, {"TUTTI_SECRET_FILE": "secret"}):
             port = next_port_of_job()
@@ -133,9 +159,22 @@ def test_the_ports_that_tutti_picks_may_be_taken_by_anything():
 
 def test_jobs_of_slurm_with_the_same_master_port_do_not_mix():
     address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 29500, "WORLD_SIZE": 2}
-    order = [(1, 1), (2, 0), (2, 1), (1, 0)]  # rank 1 of the first job is there when rank 0 of the second one comes
-    ranks = {(job, rank): Background(*TRAIN, "--seed", job, env=slurm_variables(rank, [2], job) | address | {"RANK": rank}, log=f"{job}.{rank}")
-             for job, rank in order}
+    order = [
+        (1, 1),
+        (2, 0),
+        (2, 1),
+        (1, 0),
+    ]  # rank 1 of the first job is there when rank 0 of the second one comes
+    ranks = {
+        (job, rank): Background(
+            *TRAIN,
+            "--seed",
+            job,
+            env=slurm_variables(rank, [2], job) | address | {"RANK": rank},
+            log=f"{job}.{rank}",
+        )
+        for job, rank in order
+    }
     outputs = {place: process.finish(0) for place, process in ranks.items()}
     for job in 1, 2:
         assert hash_in(outputs[job, 0]) == hash_in(run(*TRAIN, "--seed", job, "--ranks", 2))
@@ -165,18 +204,30 @@ def test_a_waiting_rank_does_not_connect_to_itself(store):
 
 
 @pytest.mark.mpi("openmpi")
-@pytest.mark.parametrize("ranks, command", [
-    (4, TRAIN), (2, [FAULTS, "own_messages"]), (3, [FAULTS, "groups"]), (3, [FAULTS, "groups_and_finalize"]),
-], ids=["train", "own_messages", "groups", "groups_and_finalize"])
+@pytest.mark.parametrize(
+    "ranks, command",
+    [
+        (4, TRAIN),
+        (2, [FAULTS, "own_messages"]),
+        (3, [FAULTS, "groups"]),
+        (3, [FAULTS, "groups_and_finalize"]),
+    ],
+    ids=["train", "own_messages", "groups", "groups_and_finalize"],
+)
 def test_a_job_over_ucx_receives_all_its_messages(ranks, command):
     if not shutil.which("ompi_info") or "pml: ucx" not in run("ompi_info"):
         pytest.skip("Open MPI has no UCX")
-    assert_lines(run(*mpirun(ranks, "openmpi"), *command, env=UCX | {"TUTTI_SHM": "off"}), never=["UCX +WARN", "wrong"])
+    assert_lines(
+        run(*mpirun(ranks, "openmpi"), *command, env=UCX | {"TUTTI_SHM": "off"}), never=["UCX +WARN", "wrong"]
+    )
 
 
 @pytest.mark.mpi
 def test_a_low_thread_level_gets_one_warning():
-    assert_lines(run(*mpirun(2), FAULTS, "own_messages"), once=["thread level funneled.* cannot overlap.*MPI_THREAD_MULTIPLE"])
+    assert_lines(
+        run(*mpirun(2), FAULTS, "own_messages"),
+        once=["thread level funneled.* cannot overlap.*MPI_THREAD_MULTIPLE"],
+    )
     assert_lines(run(*mpirun(2), FAULTS, "uneven"), never=["thread level"])
 
 
@@ -191,34 +242,62 @@ def info_on(job):
 def test_info_and_the_trace_name_the_network_of_mpi(tcp, transport):
     with Hosts(2) as hosts:
         hosts.add_network(1)
-        output = info_on(hosts.start_mpirun(TUTTI, "info", places=(1, 1, 2), network="net1", TUTTI_TCP=tcp, TUTTI_TRACE="trace.json"))
+        output = info_on(
+            hosts.start_mpirun(
+                TUTTI, "info", places=(1, 1, 2), network="net1", TUTTI_TCP=tcp, TUTTI_TRACE="trace.json"
+            )
+        )
         trace = text_of(hosts.folder / "trace.json")
-    assert_lines(output, once=[f"^transport +{transport}$", "^interface +net1$", "^layout +h1: ranks 0, 1; h2: rank 2$"], never=["warning"])
+    assert_lines(
+        output,
+        once=[f"^transport +{transport}$", "^interface +net1$", "^layout +h1: ranks 0, 1; h2: rank 2$"],
+        never=["warning"],
+    )
     assert len(re.findall(f'"transport":"{transport}","interface":"net1"', trace)) == 3
     assert sorted(re.findall(r'"host":"(\w+)"', trace)) == ["h1", "h1", "h2"]
 
 
 def start_step_of_slurm(hosts, *command, **variables):
-    return [hosts.start(host, *command, **slurm_variables(host - 1, [1, 1], hosts="h[1-2]"), **variables) for host in (1, 2)]
+    return [
+        hosts.start(host, *command, **slurm_variables(host - 1, [1, 1], hosts="h[1-2]"), **variables)
+        for host in (1, 2)
+    ]
 
 
 @pytest.mark.root
 def test_slurm_without_pmi_keeps_to_the_ports_of_a_firewall():
     with Hosts(2) as hosts:
         for host in hosts.numbers:
-            hosts.filter_input(host, "ct state established accept; tcp dport 29501-29504 accept; meta l4proto tcp drop")
+            hosts.filter_input(
+                host, "ct state established accept; tcp dport 29501-29504 accept; meta l4proto tcp drop"
+            )
         first, _ = map(info_on, start_step_of_slurm(hosts, TUTTI, "info", TUTTI_PORTS="29501-29504"))
-    assert_lines(first, once=["^launcher +Slurm without PMI$", "^transport +TCP$", "^interface +net0$"], never=["warning"])
+    assert_lines(
+        first,
+        once=["^launcher +Slurm without PMI$", "^transport +TCP$", "^interface +net0$"],
+        never=["warning"],
+    )
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("state, variables, warnings", [("4: ACTIVE", {}, 1), ("1: DOWN", {}, 0), ("4: ACTIVE", {"TUTTI_INTERFACE": "net0"}, 0)])
+@pytest.mark.parametrize(
+    "state, variables, warnings",
+    [("4: ACTIVE", {}, 1), ("1: DOWN", {}, 0), ("4: ACTIVE", {"TUTTI_INTERFACE": "net0"}, 0)],
+)
 def test_an_idle_rdma_device_gets_one_warning(state, variables, warnings):
     port = "/sys/class/infiniband/mlx5_0/ports/1"
-    with_device = ["sh", "-c", f'mount -t tmpfs tmpfs /sys/class && mkdir -p {port} && echo {state} >{port}/state && exec "$@"', "sh"]
+    with_device = [
+        "sh",
+        "-c",
+        f'mount -t tmpfs tmpfs /sys/class && mkdir -p {port} && echo {state} >{port}/state && exec "$@"',
+        "sh",
+    ]
     with Hosts(2) as hosts:
         output = "".join(map(info_on, start_step_of_slurm(hosts, *with_device, TUTTI, "info", **variables)))
-    assert len(re.findall("TCP on net0, and the RDMA device mlx5_0 stays idle; .*srun --mpi=pmix", output)) == warnings, output
+    assert (
+        len(re.findall("TCP on net0, and the RDMA device mlx5_0 stays idle; .*srun --mpi=pmix", output))
+        == warnings
+    ), output
 
 
 @pytest.mark.root
@@ -236,5 +315,11 @@ def test_on_several_hosts_a_missing_module_is_an_error_or_with_an_address_a_warn
         command = [with_modules(), "info"]
         job = hosts.start_mpirun(*command)
         assert job.status() != 0
-        assert_lines(job.output, some=["Open MPI has started this process as rank 0", "module for Open MPI: ", "set MASTER_ADDR"])
-        assert_lines(info_on(hosts.start_mpirun(*command, MASTER_ADDR="h1")), once=["cannot load its MPI library", "^ranks +2$"])
+        assert_lines(
+            job.output,
+            some=["Open MPI has started this process as rank 0", "module for Open MPI: ", "set MASTER_ADDR"],
+        )
+        assert_lines(
+            info_on(hosts.start_mpirun(*command, MASTER_ADDR="h1")),
+            once=["cannot load its MPI library", "^ranks +2$"],
+        )

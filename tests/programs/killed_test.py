@@ -25,8 +25,27 @@ def test_a_job_leaves_nothing_behind(folder, seed):
 
     before = files()
     # Open MPI itself may leave files, so they go into the folder of the test.
-    variables = {"TMPDIR": str(folder), "OMPI_MCA_btl_vader_backing_directory": str(folder), **NO_GRACE_PERIOD}
-    job = Background(*mpirun(4), TUTTI, "bench", "-b", 4, "-e", "256K", "-f", 4, "-n", 40, "--buffer", "symmetric", env=variables)
+    variables = {
+        "TMPDIR": str(folder),
+        "OMPI_MCA_btl_vader_backing_directory": str(folder),
+        **NO_GRACE_PERIOD,
+    }
+    job = Background(
+        *mpirun(4),
+        TUTTI,
+        "bench",
+        "-b",
+        4,
+        "-e",
+        "256K",
+        "-f",
+        4,
+        "-n",
+        40,
+        "--buffer",
+        "symmetric",
+        env=variables,
+    )
     if seed is None:
         job.finish(0)
     else:

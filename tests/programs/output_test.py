@@ -46,7 +46,10 @@ def test_a_log_is_never_written_through_a_link(log):
 def test_a_checkpoint_is_never_copied_through_a_link():
     Path("thesis").write_text("mine")
     # The process freezes at its first hard link, which then fails.
-    freezes = {"LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"), "INJECT_FAULT": "checkpoint link 1 -1"}
+    freezes = {
+        "LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"),
+        "INJECT_FAULT": "checkpoint link 1 -1",
+    }
     job = Background(*TRAIN, "--steps", 5, "--output-dir", "run", env=freezes)
     job.wait_for(f"/proc/{job.pid}/status", r"^State:\sT")
     Path(f"run/checkpoint-best.tutti.{os.uname().nodename}.{job.pid}.new").symlink_to("../thesis")
@@ -65,7 +68,9 @@ def test_runs_have_folders_of_their_own_and_continue():
     assert (step(latest), step(first)) == (30, 40)
     assert "--model 16 --seed 5" in train("--resume", first, "--steps", 50)
     assert (first / "checkpoint-40.tutti").exists()
-    assert "its --seed is 5, this run's is 6" in train("--resume", first, "--steps", 60, "--seed", 6, status=REFUSED)
+    assert "its --seed is 5, this run's is 6" in train(
+        "--resume", first, "--steps", 60, "--seed", 6, status=REFUSED
+    )
 
     refusal = train("--steps", 5, "--output-dir", first, status=REFUSED)
     assert all(option in refusal for option in ("--resume", "--output-dir", "--overwrite"))
@@ -75,9 +80,31 @@ def test_runs_have_folders_of_their_own_and_continue():
 
 
 def test_the_good_model_survives_a_divergence():
-    Path("price.csv").write_text("".join(f"{i % 8 + 1},{2 * (i % 8 + 1) + i % 3},{7 * (i % 8 + 1) + 3 * (i % 3)}\n" for i in range(1, 501)))
-    train("--data", "price.csv", "--loss", "squared", "--standardize", "off", "--model", "none", "--lr-schedule", "constant",
-          "--checkpoint-interval", 10, "--lr", 0.0001, "--epochs", 10, "--output-dir", "price")
+    Path("price.csv").write_text(
+        "".join(
+            f"{i % 8 + 1},{2 * (i % 8 + 1) + i % 3},{7 * (i % 8 + 1) + 3 * (i % 3)}\n" for i in range(1, 501)
+        )
+    )
+    train(
+        "--data",
+        "price.csv",
+        "--loss",
+        "squared",
+        "--standardize",
+        "off",
+        "--model",
+        "none",
+        "--lr-schedule",
+        "constant",
+        "--checkpoint-interval",
+        10,
+        "--lr",
+        0.0001,
+        "--epochs",
+        10,
+        "--output-dir",
+        "price",
+    )
     train("--resume", "price", "--lr", 0.05, "--epochs", 60, status=FAILED)
     assert Path("price/checkpoint-diverged.tutti").exists()
     assert_line(r"^test RMSE *0\.[0-3]", train("--resume", "price", "--lr", 0.0001, "--epochs", 60))
@@ -85,7 +112,9 @@ def test_the_good_model_survives_a_divergence():
 
 def test_the_advised_command_is_quoted():
     train("--steps", 5, "--output-dir", "my run")
-    advice = re.search("(--resume 'my run'), ", train("--steps", 5, "--output-dir", "my run", status=REFUSED))[1]
+    advice = re.search(
+        "(--resume 'my run'), ", train("--steps", 5, "--output-dir", "my run", status=REFUSED)
+    )[1]
     train("--steps", 9, *shlex.split(advice))
 
 
@@ -98,7 +127,9 @@ def test_a_run_whose_folder_is_removed_has_a_checkpoint():
 
 def test_a_folder_in_use_is_refused():
     job = start("busy", "--epochs", 100000)
-    assert "another run writes to 'busy'" in train("--steps", 5, "--output-dir", "busy", "--overwrite", status=REFUSED)
+    assert "another run writes to 'busy'" in train(
+        "--steps", 5, "--output-dir", "busy", "--overwrite", status=REFUSED
+    )
     job.terminate()
     job.finish(75)
 
@@ -120,7 +151,9 @@ def disk():
 
 
 def test_a_full_disk(disk, folder):
-    assert "has no room for 2 checkpoints of" in train("--epochs", 100000, "--output-dir", "disk/run", status=REFUSED)
+    assert "has no room for 2 checkpoints of" in train(
+        "--epochs", 100000, "--output-dir", "disk/run", status=REFUSED
+    )
     run("mount", "-o", "remount,size=400k", "disk")
     job = start("disk/run", *SLOW)
     with contextlib.suppress(OSError):

@@ -1,4 +1,5 @@
 """Tests `tutti predict` and `tutti export`: NumPy computes the exported models and gets the same outputs."""
+
 import csv
 import json
 import os
@@ -93,9 +94,15 @@ def relu(x):
     return np.maximum(x, 0)
 
 
-@pytest.mark.parametrize("model, activation, function, loss", [
-    ("16,8", "relu", relu, "cross_entropy"), ("none", "relu", relu, "cross_entropy"), ("8", "tanh", np.tanh, "squared"),
-    ("residual:8x2", "relu", relu, "cross_entropy")])
+@pytest.mark.parametrize(
+    "model, activation, function, loss",
+    [
+        ("16,8", "relu", relu, "cross_entropy"),
+        ("none", "relu", relu, "cross_entropy"),
+        ("8", "tanh", np.tanh, "squared"),
+        ("residual:8x2", "relu", relu, "cross_entropy"),
+    ],
+)
 def test_table(model, activation, function, loss):
     """Trains on a table with a header, and predicts rows with other columns in another order."""
     generator = np.random.default_rng(1)
@@ -106,8 +113,21 @@ def test_table(model, activation, function, loss):
             kind = 100000 + 5000 * a + 10000 * b if loss == "squared" else ("long" if a + b > 20 else "short")
             file.write(f"{a},{b},{c},{kind}\n")
     rate = "0.03"
-    output_of("train", "--data", "train.csv", "--model", model, "--activation", activation, "--loss", loss, "--lr", rate,
-              "--epochs", "4")
+    output_of(
+        "train",
+        "--data",
+        "train.csv",
+        "--model",
+        model,
+        "--activation",
+        activation,
+        "--loss",
+        loss,
+        "--lr",
+        rate,
+        "--epochs",
+        "4",
+    )
     output_of("export", "latest", "model.safetensors")
     tensors, inputs = load_safetensors("model.safetensors")
     new = generator.normal(10, 3, (50, 3))
@@ -117,9 +137,13 @@ def test_table(model, activation, function, loss):
     rows = list(csv.reader(output_of("predict", "latest", "--data", "new.csv").splitlines()))
     if loss == "squared":
         assert rows[0] == ["kind"], rows[0]
-        compare(f"regression {model}", outputs / 1e6, [[float(value) / 1e6 for value in row] for row in rows[1:]])
+        compare(
+            f"regression {model}", outputs / 1e6, [[float(value) / 1e6 for value in row] for row in rows[1:]]
+        )
         truth = 100000 + 5000 * new[:, 0] + 10000 * new[:, 1]
-        assert np.sqrt(np.mean((outputs[:, 0] - truth) ** 2)) < 10000, "the outputs are not in the unit of the target"
+        assert np.sqrt(np.mean((outputs[:, 0] - truth) ** 2)) < 10000, (
+            "the outputs are not in the unit of the target"
+        )
         return
     assert rows[0] == ["class", "long", "short"], rows[0]
     compare(f"{model} {activation}", softmax(outputs), [row[1:] for row in rows[1:]])
@@ -140,7 +164,7 @@ def test_images():
         labels = generator.integers(0, 2, samples)
         images = generator.integers(0, 100, (samples, 14, 14))
         for image, label in zip(images, labels):
-            image[7 * label:7 * label + 7] += 100
+            image[7 * label : 7 * label + 7] += 100
         write_idx(f"images/{part}-images-idx3-ubyte", images)
         write_idx(f"images/{part}-labels-idx1-ubyte", labels)
     for model in ("lenet", "lstm:5", "rnn:6"):
@@ -148,6 +172,8 @@ def test_images():
         output_of("export", "latest", "images.safetensors")
         tensors, inputs = load_safetensors("images.safetensors")
         x = (images.reshape(len(images), -1) - inputs["mean"]) / inputs["scale"]
-        rows = list(csv.reader(output_of("predict", "latest", "--data", "images/t10k-images-idx3-ubyte").splitlines()))
+        rows = list(
+            csv.reader(output_of("predict", "latest", "--data", "images/t10k-images-idx3-ubyte").splitlines())
+        )
         outputs = forward(tensors, x, relu, side=14) if model == "lenet" else recurrent(tensors, x, side=14)
         compare(model, softmax(outputs), [row[1:] for row in rows[1:]])

@@ -1,4 +1,5 @@
 """Tests `tutti explain --predict`, and compares its predictions with measurements on simulated hosts."""
+
 import json
 import re
 import resource
@@ -15,10 +16,25 @@ def explain(words, **options):
 
 
 def test_the_given_link_determines_the_time():
-    result = json.loads(explain("--predict 2,4 --bytes 4,1M --link-rate 8mbit --latency 1ms --algorithm ring --format json").stdout)
-    assert (result["link_source"], result["latency_source"], result["add_source"]) == ("given", "given", "assumed")
-    assert [(row["ranks"], row["bytes"]) for row in result["rows"]] == [(2, 4), (2, 2**20), (4, 4), (4, 2**20)]
-    assert [row["time_us"] for row in result["rows"]] == pytest.approx([2000, 2**20, 6000, 1.5 * 2**20], rel=0.01)
+    result = json.loads(
+        explain(
+            "--predict 2,4 --bytes 4,1M --link-rate 8mbit --latency 1ms --algorithm ring --format json"
+        ).stdout
+    )
+    assert (result["link_source"], result["latency_source"], result["add_source"]) == (
+        "given",
+        "given",
+        "assumed",
+    )
+    assert [(row["ranks"], row["bytes"]) for row in result["rows"]] == [
+        (2, 4),
+        (2, 2**20),
+        (4, 4),
+        (4, 2**20),
+    ]
+    assert [row["time_us"] for row in result["rows"]] == pytest.approx(
+        [2000, 2**20, 6000, 1.5 * 2**20], rel=0.01
+    )
 
 
 def test_between_sites_their_link_determines_the_time():
@@ -29,18 +45,21 @@ def test_between_sites_their_link_determines_the_time():
     assert step["step_ms"] * 1e3 == pytest.approx(minimum_us / 4, rel=0.1)
 
 
-@pytest.mark.parametrize(("words", "message"), [
-    ("--predict 8 --bytes 4 --sites 2", "the link between the sites is unknown.*--site-link"),
-    ("--predict 8 --bytes 4 --site-link 1mbit", "--site-link has no effect with one site"),
-    ("--predict 8", "--predict needs sizes"),
-    ("--predict 0 --bytes 4", "--predict: .*131072"),
-    ("--predict 8 --bytes 6", "--bytes 6: expected a multiple of 4"),
-    ("--predict 8 --bytes 4 --type bf16", "--type has no effect with --predict"),
-    ("--predict 8 --bytes 4 --codec int8", "--codec has no effect without --compute"),
-    ("--predict 8 --bytes 4 --compute soon", "--compute 'soon'"),
-    ("--predict 8 --bytes 4 --algorithm mpi", "'mpi' is a backend"),
-    ("--bytes 4 --latency 1ms", "--latency has no effect without --predict"),
-])
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--predict 8 --bytes 4 --sites 2", "the link between the sites is unknown.*--site-link"),
+        ("--predict 8 --bytes 4 --site-link 1mbit", "--site-link has no effect with one site"),
+        ("--predict 8", "--predict needs sizes"),
+        ("--predict 0 --bytes 4", "--predict: .*131072"),
+        ("--predict 8 --bytes 6", "--bytes 6: expected a multiple of 4"),
+        ("--predict 8 --bytes 4 --type bf16", "--type has no effect with --predict"),
+        ("--predict 8 --bytes 4 --codec int8", "--codec has no effect without --compute"),
+        ("--predict 8 --bytes 4 --compute soon", "--compute 'soon'"),
+        ("--predict 8 --bytes 4 --algorithm mpi", "'mpi' is a backend"),
+        ("--bytes 4 --latency 1ms", "--latency has no effect without --predict"),
+    ],
+)
 def test_bad_input_is_named(words, message):
     result = explain(words)
     assert result.returncode == 2 and re.search(message, result.stderr), result.stderr
@@ -52,7 +71,10 @@ def test_100000_ranks_fit_into_4_gib(ranks_per_node):
     def limit_memory():
         resource.setrlimit(resource.RLIMIT_AS, (4 << 30, 4 << 30))
 
-    result = explain(f"--predict 100000 --ranks-per-node {ranks_per_node} --bytes 256M --format json", preexec_fn=limit_memory)
+    result = explain(
+        f"--predict 100000 --ranks-per-node {ranks_per_node} --bytes 256M --format json",
+        preexec_fn=limit_memory,
+    )
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["rows"][0]["executed"]
 
@@ -73,12 +95,16 @@ def predicted_rows(hosts, places, words):
 
 def report_error(what, predicted_ms, measured_ms):
     error = predicted_ms / measured_ms - 1
-    print(f"{what:58} predicted {predicted_ms:7.1f} ms, measured {measured_ms:7.1f} ms: {100 * error:+6.1f} %")
+    print(
+        f"{what:58} predicted {predicted_ms:7.1f} ms, measured {measured_ms:7.1f} ms: {100 * error:+6.1f} %"
+    )
     return abs(error)
 
 
 def require_small_median(errors):
-    print(f"{len(errors)} cases: median error {100 * median(errors):.1f} %, largest {100 * max(errors):.1f} %")
+    print(
+        f"{len(errors)} cases: median error {100 * median(errors):.1f} %, largest {100 * max(errors):.1f} %"
+    )
     assert median(errors) <= 0.15
 
 
@@ -86,18 +112,34 @@ def require_small_median(errors):
 @pytest.mark.long("networks")
 def test_predicted_allreduces_match_limited_links():
     errors = []
-    for count, ranks_per_host, rate, option in [(2, 1, "50mbit", ""), (3, 1, "100mbit", ""), (4, 1, "100mbit", ""), (6, 1, "100mbit", ""),
-                                                (8, 1, "50mbit", ""), (3, 2, "100mbit", ""), (2, 3, "100mbit", ""),
-                                                (6, 1, "100mbit", "--algorithm halving_doubling"), (5, 1, "100mbit", "--algorithm ring"),
-                                                (5, 1, "100mbit", "--algorithm recursive_doubling")]:
+    for count, ranks_per_host, rate, option in [
+        (2, 1, "50mbit", ""),
+        (3, 1, "100mbit", ""),
+        (4, 1, "100mbit", ""),
+        (6, 1, "100mbit", ""),
+        (8, 1, "50mbit", ""),
+        (3, 2, "100mbit", ""),
+        (2, 3, "100mbit", ""),
+        (6, 1, "100mbit", "--algorithm halving_doubling"),
+        (5, 1, "100mbit", "--algorithm ring"),
+        (5, 1, "100mbit", "--algorithm recursive_doubling"),
+    ]:
         with Hosts(count) as hosts:
             hosts.limit_links(rate)
             places = [host for host in hosts.numbers for _ in range(ranks_per_host)]
             for row in predicted_rows(hosts, places, f"--bytes 2M,4M {option}"):
-                output = run_on(hosts, places, f"bench -b {row['bytes']} -e {row['bytes']} -w 1 -n 3 --format csv {option}")
-                header, line = (line.split(",") for line in output.splitlines() if re.match(r"bytes,|\d+,", line))
+                output = run_on(
+                    hosts,
+                    places,
+                    f"bench -b {row['bytes']} -e {row['bytes']} -w 1 -n 3 --format csv {option}",
+                )
+                header, line = (
+                    line.split(",") for line in output.splitlines() if re.match(r"bytes,|\d+,", line)
+                )
                 what = f"{count} x {ranks_per_host} ranks, {rate}, {row['bytes'] >> 10}K, {row['algorithm']}"
-                errors.append(report_error(what, row["time_us"] / 1e3, float(line[header.index("median_us")]) / 1e3))
+                errors.append(
+                    report_error(what, row["time_us"] / 1e3, float(line[header.index("median_us")]) / 1e3)
+                )
     require_small_median(errors)
 
 
@@ -107,15 +149,26 @@ def test_predicted_steps_match_limited_links():
     """The ranks sleep for the time of their computation, so that they do not compete for processors."""
     tensors = "128K,2K,1M,2K,20K,40"  # of the model 64-512-512-10
     errors = []
-    for count, compute, predicted, trained in [(2, "50ms", "", ""), (4, "50ms:persistent=1x3", "", ""), (6, "20ms", "", ""),
-                                               (4, "20ms", "--codec int8", "--codec int8"), (3, "20ms", "--codec bf16", "--codec bf16"),
-                                               (4, "20ms:exp=10ms", "--local-steps 4", "--sync local:period=4")]:
+    for count, compute, predicted, trained in [
+        (2, "50ms", "", ""),
+        (4, "50ms:persistent=1x3", "", ""),
+        (6, "20ms", "", ""),
+        (4, "20ms", "--codec int8", "--codec int8"),
+        (3, "20ms", "--codec bf16", "--codec bf16"),
+        (4, "20ms:exp=10ms", "--local-steps 4", "--sync local:period=4"),
+    ]:
         with Hosts(count) as hosts:
             hosts.limit_links("50mbit")
             places = list(hosts.numbers)
-            row, = predicted_rows(hosts, places, f"--bytes {tensors} --compute {compute} {predicted}")
+            (row,) = predicted_rows(hosts, places, f"--bytes {tensors} --compute {compute} {predicted}")
             steps = 16
-            output = run_on(hosts, places, f"train --model 512,512 --steps {steps} --stragglers {compute} --output-dir run {trained}")
+            output = run_on(
+                hosts,
+                places,
+                f"train --model 512,512 --steps {steps} --stragglers {compute} --output-dir run {trained}",
+            )
             seconds = float(re.search(r"^training time +([\d.]+) s", output, re.MULTILINE)[1])
-            errors.append(report_error(f"{count} ranks, {compute} {predicted}", row["step_ms"], 1e3 * seconds / steps))
+            errors.append(
+                report_error(f"{count} ranks, {compute} {predicted}", row["step_ms"], 1e3 * seconds / steps)
+            )
     require_small_median(errors)

@@ -15,8 +15,21 @@ TRAIN = [TUTTI, "train"]
 
 
 def start_slow_job(ranks, **options):
-    job = Background(*TRAIN, "--ranks", ranks, "--model", 16, "--steps", 100000, "--stragglers", "20ms", "--log-steps",
-                     "--output-dir", "run", **options)
+    job = Background(
+        *TRAIN,
+        "--ranks",
+        ranks,
+        "--model",
+        16,
+        "--steps",
+        100000,
+        "--stragglers",
+        "20ms",
+        "--log-steps",
+        "--output-dir",
+        "run",
+        **options,
+    )
     job.wait_for("run/steps.jsonl")
     return job
 
@@ -25,7 +38,11 @@ def test_the_variables_of_torchrun_give_the_same_model():
     output = run(*TRAIN, "--ranks", 3, "--steps", 40, "--output-dir", "run")
     assert "bit-identical on 3 ranks" in output
     with socket.create_server(("127.0.0.1", 0)) as server:
-        variables = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(server.getsockname()[1])}
+        variables = {
+            "WORLD_SIZE": "3",
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(server.getsockname()[1]),
+        }
     command = [*TRAIN, "--steps", 40, "--output-dir", "other"]
     # Rank 0 starts last, and serves the store, since no launcher does.
     others = [Background(*command, env=variables | {"RANK": rank}, log=f"log{rank}") for rank in "21"]
@@ -40,14 +57,18 @@ def test_a_wrong_argument_is_reported_once():
 
 
 def test_two_launchers():
-    output = run(*TRAIN, "--ranks", 3, env={"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}, status=2)
+    output = run(
+        *TRAIN, "--ranks", 3, env={"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}, status=2
+    )
     assert "--ranks 3: Open MPI has already started 2 processes" in output
 
 
 def test_the_ranks_leave_the_standard_input_alone():
     Path("input").write_text("1\n2\n4\n")
     with open("input") as file:
-        subprocess.run([*TRAIN, "--ranks", "2", "--steps", "1", "--output-dir", ""], stdin=file, check=True, timeout=60)
+        subprocess.run(
+            [*TRAIN, "--ranks", "2", "--steps", "1", "--output-dir", ""], stdin=file, check=True, timeout=60
+        )
         assert file.read() == "1\n2\n4\n"
 
 

@@ -1,4 +1,5 @@
 """The report on real jobs with a hidden cause, on a large trace, and in Chromium (`scripts/setup --browser`)."""
+
 import base64
 import html
 import json
@@ -16,7 +17,18 @@ from simulated import write_trace
 
 pytestmark = pytest.mark.long("networks")
 TEXT = ROOT / "README.md"
-TRAIN = [TUTTI, "train", "--model", "transformer:64x6", "--data", f"text:{TEXT}", "--global-batch-size", "64", "--lr", "0.01"]
+TRAIN = [
+    TUTTI,
+    "train",
+    "--model",
+    "transformer:64x6",
+    "--data",
+    f"text:{TEXT}",
+    "--global-batch-size",
+    "64",
+    "--lr",
+    "0.01",
+]
 
 
 def report(folder, *words):
@@ -27,21 +39,40 @@ def report(folder, *words):
 @pytest.fixture
 def step(tmp_path):
     """The seconds that four ranks compute for a step on this machine, and the bytes of their gradient."""
-    subprocess.run([*TRAIN, "--ranks", "4", "--steps", "5", "--log-steps", "--output-dir", tmp_path / "trial"], check=True, timeout=120)
+    subprocess.run(
+        [*TRAIN, "--ranks", "4", "--steps", "5", "--log-steps", "--output-dir", tmp_path / "trial"],
+        check=True,
+        timeout=120,
+    )
     steps = [json.loads(line) for line in (tmp_path / "trial/steps.jsonl").read_text().splitlines()]
     return median(step["step_ms"] for step in steps) / 1e3, steps[0]["gradient_bytes"]
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("cause, expected", [("rank", "Rank 2 on h3 is slow"), ("link", "The link of h2 is slow"),
-                                             ("buckets", "Buckets are too large"), ("none", "Nothing stands out")])
+@pytest.mark.parametrize(
+    "cause, expected",
+    [
+        ("rank", "Rank 2 on h3 is slow"),
+        ("link", "The link of h2 is slow"),
+        ("buckets", "Buckets are too large"),
+        ("none", "Nothing stands out"),
+    ],
+)
 def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_path):
     seconds, gradient_bytes = step
     # An allreduce on four hosts sends 1.5 times its bytes. At this rate, the backward pass is long enough to hide that.
     rate = 8 * 1.5 * gradient_bytes / (0.4 * seconds)
     bucket = "64M" if cause == "buckets" else "128K"
-    options = ["--steps", "20", "--bucket-size", bucket, "--first-bucket-size", bucket,
-               "--stragglers", f"{250 * seconds:.0f}ms" + (":persistent=2x8" if cause == "rank" else "")]
+    options = [
+        "--steps",
+        "20",
+        "--bucket-size",
+        bucket,
+        "--first-bucket-size",
+        bucket,
+        "--stragglers",
+        f"{250 * seconds:.0f}ms" + (":persistent=2x8" if cause == "rank" else ""),
+    ]
     with network.Hosts(4) as hosts:
         for host in hosts.numbers:
             limit = f"root tbf rate {rate / 10 if (cause, host) == ('link', 2) else rate:.0f}bit burst 32kb latency 2s"
@@ -60,8 +91,26 @@ def test_a_scaling_run_names_a_host_whose_link_is_ten_times_slower(tmp_path):
     with network.Hosts(4) as hosts:
         hosts.limit_links("500mbit")
         hosts.run(3, "tc qdisc replace dev net0 root tbf rate 50mbit burst 32kb latency 2s")
-        job = hosts.start(1, ROOT / "scripts/scaling/run", "--ranks", "2 4", "--kinds", "bench-strong", "--sizes", "1M", "--repeats", 1, "--bench", "-n 3 -w 1",
-                          "--launcher", shlex.join(map(str, hosts.mpirun())), "--tutti", TUTTI, "--output", tmp_path / "scaling.csv")
+        job = hosts.start(
+            1,
+            ROOT / "scripts/scaling/run",
+            "--ranks",
+            "2 4",
+            "--kinds",
+            "bench-strong",
+            "--sizes",
+            "1M",
+            "--repeats",
+            1,
+            "--bench",
+            "-n 3 -w 1",
+            "--launcher",
+            shlex.join(map(str, hosts.mpirun())),
+            "--tutti",
+            TUTTI,
+            "--output",
+            tmp_path / "scaling.csv",
+        )
         assert job.status(240) == 0, job.output
         assert "1. scaling.csv: The link of h3 is slow" in job.output, job.output
 
@@ -69,7 +118,9 @@ def test_a_scaling_run_names_a_host_whose_link_is_ten_times_slower(tmp_path):
 def test_a_trace_of_200_megabytes_needs_less_memory_than_twice_its_size(tmp_path):
     trace = write_trace(tmp_path / "trace.json", steps=4200, slow={3: 2})
     assert trace.stat().st_size > 200e6
-    with subprocess.Popen([TUTTI, "report", trace], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        [TUTTI, "report", trace], cwd=tmp_path, stdout=subprocess.PIPE, text=True
+    ) as process:
         assert "Rank 3 on node3 is slow" in process.stdout.read()
         assert 1024 * os.wait4(process.pid, 0)[2].ru_maxrss < 2 * trace.stat().st_size
 
@@ -77,8 +128,13 @@ def test_a_trace_of_200_megabytes_needs_less_memory_than_twice_its_size(tmp_path
 def test_figures_as_png(tmp_path):
     report(tmp_path, write_trace(tmp_path / "trace.json"), "--figures", "figures", "--format", "png")
     files = sorted((tmp_path / "figures").iterdir())
-    assert [file.name for file in files] == ["01-work-over-the-run.png", "02-waiting-over-the-run.png", "03-parts-of-a-step.png", "04-a-typical-step.png",
-                                             "05-throughput-of-the-links.png"]
+    assert [file.name for file in files] == [
+        "01-work-over-the-run.png",
+        "02-waiting-over-the-run.png",
+        "03-parts-of-a-step.png",
+        "04-a-typical-step.png",
+        "05-throughput-of-the-links.png",
+    ]
     assert all(file.read_bytes().startswith(b"\x89PNG") for file in files)
 
 
@@ -98,7 +154,11 @@ MEASURING_PAGE = """<iframe src="report.html" style="width: %dpx; height: 800px;
 @pytest.mark.parametrize("width, columns", [(1300, 2), (360, 1)])
 def test_chromium_shows_the_page(width, columns, tmp_path):
     host = "<b>" + "long-name" * 8
-    subprocess.run([TUTTI, "train", "--ranks", "2", "--epochs", "2", "--output-dir", tmp_path / "run"], check=True, timeout=120)
+    subprocess.run(
+        [TUTTI, "train", "--ranks", "2", "--epochs", "2", "--output-dir", tmp_path / "run"],
+        check=True,
+        timeout=120,
+    )
     report(tmp_path, "run", write_trace(tmp_path / "trace.json", slow={3: 1000}, host=host))
     page = (tmp_path / "report.html").read_text()
     pictures = re.findall('src="data:image/svg\\+xml;base64,([^"]+)"', page)
@@ -106,9 +166,22 @@ def test_chromium_shows_the_page(width, columns, tmp_path):
         assert not re.search(r'(src|href)="(?!data:|#)|url\((?!#)|@import', text)
 
     (tmp_path / "measure.html").write_text(MEASURING_PAGE % width)
-    dom = subprocess.run(["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--allow-file-access-from-files",
-                          f"--user-data-dir={tmp_path}/profile", "--dump-dom", (tmp_path / "measure.html").as_uri()],
-                         stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
+    dom = subprocess.run(
+        [
+            "chromium",
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--allow-file-access-from-files",
+            f"--user-data-dir={tmp_path}/profile",
+            "--dump-dom",
+            (tmp_path / "measure.html").as_uri(),
+        ],
+        stdout=subprocess.PIPE,
+        text=True,
+        check=True,
+        timeout=120,
+    ).stdout
     seen = json.loads(html.unescape(re.search("<body>(.*)</body>", dom, re.DOTALL)[1]))
     assert f"Rank 3 on {host}3 is slow" in seen["heading"]
     assert seen["loaded"] == [True] * 8

@@ -11,7 +11,18 @@ from pathlib import Path
 
 import pytest
 from jobs import ranks_in, saved_step, train, wait_for_compute_lock
-from programs import ANY_FAILURE, RUN_MPI, TUTTI, Background, assert_line, processes_in, run, state_of, text_of, wait_for_no_process
+from programs import (
+    ANY_FAILURE,
+    RUN_MPI,
+    TUTTI,
+    Background,
+    assert_line,
+    processes_in,
+    run,
+    state_of,
+    text_of,
+    wait_for_no_process,
+)
 from terminal_test import Terminal
 from waiting import wait_until
 
@@ -51,7 +62,9 @@ def assert_saved():
 def assert_stopped(name, output):
     assert f"run-mpi: {name}: " in output
     assert_line(r"tutti: stopped by SIG\w+ after step [1-9]\d*\. To continue, .*--resume run/", output)
-    if "prterun" not in output:  # Open MPI 5 mixes its messages with those of the ranks, so the script cannot filter them
+    if (
+        "prterun" not in output
+    ):  # Open MPI 5 mixes its messages with those of the ranks, so the script cannot filter them
         assert "has been aborted" not in output and "exited with non-zero" not in output
     assert_saved()
 
@@ -81,14 +94,20 @@ def test_the_terminal_closes():
 
 def test_a_time_limit():
     job = start("timeout", "--preserve-status", 600)
-    job.send_signal(signal.SIGALRM)  # the time is over: `timeout` signals the script, and then its whole process group
+    job.send_signal(
+        signal.SIGALRM
+    )  # the time is over: `timeout` signals the script, and then its whole process group
     assert_stopped("SIGTERM", job.finish(75))
 
 
 @pytest.mark.long("programs")
 def test_a_scheduler_signals_every_process(folder):
     job = start()
-    run("kill", "-TERM", *(process for process, command in processes_in(folder).items() if "--output-dir" in command))
+    run(
+        "kill",
+        "-TERM",
+        *(process for process, command in processes_in(folder).items() if "--output-dir" in command),
+    )
     assert_stopped("SIGTERM", job.finish(75))
 
 
@@ -113,7 +132,12 @@ def test_a_second_signal_does_not_wait_for_the_step(folder):
 def test_rank_0_reads_the_standard_input_only_on_request(options, read, left):
     Path("input").write_text("word\n")
     with open("input") as file:
-        assert subprocess.check_output([RUN_MPI, *options, "2", "cat"], stdin=file, stderr=subprocess.STDOUT, text=True, timeout=60) == read
+        assert (
+            subprocess.check_output(
+                [RUN_MPI, *options, "2", "cat"], stdin=file, stderr=subprocess.STDOUT, text=True, timeout=60
+            )
+            == read
+        )
         assert file.read() == left
     wait_for_no_process()
 
@@ -121,7 +145,11 @@ def test_rank_0_reads_the_standard_input_only_on_request(options, read, left):
 @pytest.fixture
 def control_group():
     root = Path("/sys/fs/cgroup")
-    parent, limit = (root, "memory.max") if (root / "cgroup.controllers").exists() else (root / "memory", "memory.limit_in_bytes")
+    parent, limit = (
+        (root, "memory.max")
+        if (root / "cgroup.controllers").exists()
+        else (root / "memory", "memory.limit_in_bytes")
+    )
     group = parent / f"tutti-test-{os.getpid()}"
     try:
         group.mkdir()
@@ -138,9 +166,13 @@ def control_group():
 
 def test_a_lack_of_memory_is_named(control_group):
     limited = ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', control_group]
-    output = run(*limited, RUN_MPI, 1, "awk", 'BEGIN { text = "x"; while (1) text = text text }', status=ANY_FAILURE)
+    output = run(
+        *limited, RUN_MPI, 1, "awk", 'BEGIN { text = "x"; while (1) text = text text }', status=ANY_FAILURE
+    )
     assert "run-mpi: the kernel has ended a process for lack of memory" in output
     assert_line(f"^memory limit +200.0 MiB by control group {control_group}", run(*limited, TUTTI, "info"))
     Path("large.csv").write_bytes(b"1,2,3,0\n" * (60 * 2**20 // 8))
-    assert "large.csv' would need 480.0 MiB" in run(*limited, TUTTI, "train", "--data", "large.csv", "--output-dir", "", status=2)
+    assert "large.csv' would need 480.0 MiB" in run(
+        *limited, TUTTI, "train", "--data", "large.csv", "--output-dir", "", status=2
+    )
     Path("large.csv").unlink()  # pytest keeps the folder

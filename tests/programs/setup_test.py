@@ -11,20 +11,41 @@ from programs import SCRIPTS, run, write_program
 @pytest.fixture(autouse=True)
 def system():
     """A user with sudo on a Debian that has none of the packages, but all programs and libraries from elsewhere."""
-    fakes = {"id": "echo 1000", "dpkg-query": "exit 1", "python3": f'exec "{sys.executable}" "$@"',
-             "sudo": '[ "$1" != -n ] || exec env "${SUDO_WITHOUT_PASSWORD:-false}"; echo "$*" >>as-root; exec "$@"'}
+    fakes = {
+        "id": "echo 1000",
+        "dpkg-query": "exit 1",
+        "python3": f'exec "{sys.executable}" "$@"',
+        "sudo": '[ "$1" != -n ] || exec env "${SUDO_WITHOUT_PASSWORD:-false}"; echo "$*" >>as-root; exec "$@"',
+    }
     for name in ("apt-get", "c++", "cmake", "git", "ninja", "pgrep", "systemctl"):
         fakes[name] = "exit 0"
     for name, text in fakes.items():
         write_program(f"bin/{name}", text)
-    for name in ("basename", "bash", "dirname", "env", "false", "grep", "head", "mktemp", "rm", "sed", "true"):
+    for name in (
+        "basename",
+        "bash",
+        "dirname",
+        "env",
+        "false",
+        "grep",
+        "head",
+        "mktemp",
+        "rm",
+        "sed",
+        "true",
+    ):
         Path("bin", name).symlink_to(shutil.which(name))
     Path("as-root").touch()
 
 
 def set_up(*options, status=0):
     """Returns the output, and the words of the commands that were given to sudo."""
-    output = run(SCRIPTS / "setup", *options, env={"PATH": Path("bin").absolute(), "CXX": None, "CONDA_PREFIX": None}, status=status)
+    output = run(
+        SCRIPTS / "setup",
+        *options,
+        env={"PATH": Path("bin").absolute(), "CXX": None, "CONDA_PREFIX": None},
+        status=status,
+    )
     return output, Path("as-root").read_text().split()
 
 
@@ -48,7 +69,9 @@ def test_packages_that_only_some_tests_need_are_installed_or_named(monkeypatch):
 def test_the_demo_gets_nothing_that_only_the_tests_need():
     remove_a_library()
     _, words = set_up("--demo")
-    assert "libfmt-dev" in words and not [word for word in words if word.startswith(("etcd", "python", "catch", "nft"))]
+    assert "libfmt-dev" in words and not [
+        word for word in words if word.startswith(("etcd", "python", "catch", "nft"))
+    ]
 
 
 def test_the_quick_tests_get_no_server():
@@ -69,7 +92,9 @@ def test_the_server_for_the_tests_does_not_stay_a_service():
     Path("bin/git").unlink()
     assert set_up("--demo")[1] == []
     words = set_up()[1]
-    assert "etcd-server" in words and " ".join(words).endswith("systemctl disable --quiet etcd systemctl stop etcd")
+    assert "etcd-server" in words and " ".join(words).endswith(
+        "systemctl disable --quiet etcd systemctl stop etcd"
+    )
 
 
 @pytest.mark.parametrize("lacking", ["sudo", "apt-get"])

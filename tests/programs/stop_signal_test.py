@@ -8,7 +8,17 @@ import time
 
 import pytest
 from jobs import accuracy_in, first_steps, ranks_in
-from programs import NO_GRACE_PERIOD, RUN_MPI, TUTTI, Background, mpirun, run, state_of, text_of, wait_for_no_process
+from programs import (
+    NO_GRACE_PERIOD,
+    RUN_MPI,
+    TUTTI,
+    Background,
+    mpirun,
+    run,
+    state_of,
+    text_of,
+    wait_for_no_process,
+)
 from waiting import wait_until
 
 pytestmark = pytest.mark.mpi
@@ -24,7 +34,18 @@ def start(launcher, env=None):
 def assert_stops_and_resumes(job):
     assert "tutti: stopped by SIG" in job.finish(75)
     step = int(re.findall(r'"steps":(\d+)', text_of("run/metrics.jsonl"))[-1])
-    assert first_steps(run(*mpirun(3), *TRAIN, "--steps", step + 3, "--resume", "run/checkpoint.tutti", "--output-dir", "again")) == [step]
+    assert first_steps(
+        run(
+            *mpirun(3),
+            *TRAIN,
+            "--steps",
+            step + 3,
+            "--resume",
+            "run/checkpoint.tutti",
+            "--output-dir",
+            "again",
+        )
+    ) == [step]
 
 
 def test_a_signal_to_one_rank(folder):
@@ -59,7 +80,21 @@ def test_only_a_second_signal_ends_a_rank_that_waits_for_others(folder):
 @pytest.mark.long("programs")
 def test_a_run_that_is_stopped_twice_reaches_its_accuracy(folder, method):
     chance = random.Random(method)
-    command = [*mpirun(4), TUTTI, "train", "--sync", method, "--steps", 1200, "--lr", 0.05, "--stragglers", "1ms", "--output-dir", "run"]
+    command = [
+        *mpirun(4),
+        TUTTI,
+        "train",
+        "--sync",
+        method,
+        "--steps",
+        1200,
+        "--lr",
+        0.05,
+        "--stragglers",
+        "1ms",
+        "--output-dir",
+        "run",
+    ]
     resume = ["--resume", "run/checkpoint.tutti"]
     for options in ([], resume):
         job = Background(*command, *options)

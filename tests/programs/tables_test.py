@@ -21,10 +21,22 @@ def write_people(path, count, seed):
         age, income = random.normal(size=2)
         job, port, member = random.integers([12, 3, 2])
         score = 1.5 * np.sin(job) + (port - 1) * age + (2 * member - 1) * income + random.normal(0, 0.5)
-        row = {"age": f"{40 + 12 * age:.0f}", "job": f"job {job}", "income": f"{30000 * np.exp(income / 2):.2f}", "port": "CQS"[port],
-               "member": ["no", "yes"][member]}
+        row = {
+            "age": f"{40 + 12 * age:.0f}",
+            "job": f"job {job}",
+            "income": f"{30000 * np.exp(income / 2):.2f}",
+            "port": "CQS"[port],
+            "member": ["no", "yes"][member],
+        }
         row = {name: "" if random.random() < 0.1 else value for name, value in row.items()}
-        rows.append({"id": number, "name": f"Doe, Person {number}", **row, "label": "stays" if score > 0 else "leaves"})
+        rows.append(
+            {
+                "id": number,
+                "name": f"Doe, Person {number}",
+                **row,
+                "label": "stays" if score > 0 else "leaves",
+            }
+        )
     with open(path, "w", newline="") as file:
         writer = csv.DictWriter(file, rows[0])
         writer.writeheader()
@@ -61,12 +73,16 @@ def test_an_export_has_all_that_predict_needs():
 
     def encode(row):
         cells = [row[inputs["columns"][column]] for column in inputs["features"]]
-        return [cell == category if category else float(cell or fill)
-                for cell, category, fill in zip(cells, inputs["categories"], inputs["fill"])]
+        return [
+            cell == category if category else float(cell or fill)
+            for cell, category, fill in zip(cells, inputs["categories"], inputs["fill"])
+        ]
 
     x = (np.array([encode(row) for row in rows]) - inputs["mean"]) / inputs["scale"]
     odds = np.exp(x @ weight.reshape(2, -1).T + bias)
-    assert [float(row["stays"]) for row in predict("run")] == pytest.approx(odds[:, 1] / odds.sum(axis=1), abs=1e-5)
+    assert [float(row["stays"]) for row in predict("run")] == pytest.approx(
+        odds[:, 1] / odds.sum(axis=1), abs=1e-5
+    )
 
 
 @pytest.mark.filterwarnings("ignore:Stochastic Optimizer")
@@ -77,13 +93,23 @@ def test_accuracy_is_within_two_points_of_sklearn(seed):
     from sklearn import compose, impute, neural_network, pipeline, preprocessing
 
     def cells_of(rows):
-        return np.array([[float(row[name] or "nan") for name in NUMERIC] + [row[name] for name in CATEGORICAL] for row in rows], object)
+        return np.array(
+            [
+                [float(row[name] or "nan") for name in NUMERIC] + [row[name] for name in CATEGORICAL]
+                for row in rows
+            ],
+            object,
+        )
 
     known, new = write_people("people.csv", 5000, seed), write_people("new.csv", 5000, 100 + seed)
     labels = np.array([row["label"] for row in new])
     encoder = compose.make_column_transformer(
-        (pipeline.make_pipeline(impute.SimpleImputer(strategy="median"), preprocessing.StandardScaler()), slice(len(NUMERIC))),
-        (preprocessing.OneHotEncoder(handle_unknown="ignore"), slice(len(NUMERIC), None)))
+        (
+            pipeline.make_pipeline(impute.SimpleImputer(strategy="median"), preprocessing.StandardScaler()),
+            slice(len(NUMERIC)),
+        ),
+        (preprocessing.OneHotEncoder(handle_unknown="ignore"), slice(len(NUMERIC), None)),
+    )
     reference = pipeline.make_pipeline(encoder, neural_network.MLPClassifier(random_state=seed))
     expected = reference.fit(cells_of(known), [row["label"] for row in known]).score(cells_of(new), labels)
     run(TUTTI, "train", "--data", "people.csv", "--output-dir", "run")

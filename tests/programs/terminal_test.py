@@ -37,8 +37,13 @@ class Terminal:
         self.master, slave = os.openpty()
         self.resize(columns)
         self.raw = ""
-        self.process = subprocess.Popen(["env", "TERM=xterm", "setsid", "--ctty", "bash", "-c", command], cwd=folder,
-                                        stdin=slave, stdout=slave, stderr=slave)
+        self.process = subprocess.Popen(
+            ["env", "TERM=xterm", "setsid", "--ctty", "bash", "-c", command],
+            cwd=folder,
+            stdin=slave,
+            stdout=slave,
+            stderr=slave,
+        )
         os.close(slave)
 
     def resize(self, columns):
@@ -85,7 +90,10 @@ class Terminal:
 
     def ranks(self):
         """Returns the processes that `--ranks` has started."""
-        return [int(pid) for pid in Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()]
+        return [
+            int(pid)
+            for pid in Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
+        ]
 
 
 @pytest.fixture
@@ -117,7 +125,9 @@ def is_plain(text):
         pytest.param(f"mpirun.mpich -n 2 {SHORT}", marks=needs("mpirun.mpich")),
         pytest.param(f"{SHORT} --ranks 2 --elastic --output-dir run", marks=long),
         pytest.param(f"{RUN_MPI} 2 sh -c '{SHORT}; true'", marks=long),
-        pytest.param(f"torchrun --standalone --nproc-per-node 2 --no-python {SHORT}", marks=[long, needs("torchrun")]),
+        pytest.param(
+            f"torchrun --standalone --nproc-per-node 2 --no-python {SHORT}", marks=[long, needs("torchrun")]
+        ),
     ],
 )
 def test_a_terminal_gets_a_bar_that_leaves_no_trace(start, command):
@@ -140,7 +150,8 @@ def test_a_terminal_gets_a_bar_that_leaves_no_trace(start, command):
         pytest.param(f"{RUN_MPI} 1 sh -c '{SHORT} | tee log'", marks=long),
         pytest.param(f"{RUN_MPI} 1 sh -c '{SHORT}; true' >log", marks=long),
         pytest.param(
-            f"mpirun.openmpi -n 1 --output-filename files {SHORT}; cat $(find files -name stdout) >log", marks=[long, needs("mpirun.openmpi")]
+            f"mpirun.openmpi -n 1 --output-filename files {SHORT}; cat $(find files -name stdout) >log",
+            marks=[long, needs("mpirun.openmpi")],
         ),
     ],
 )
@@ -179,12 +190,17 @@ def test_messages_of_other_processes_get_lines_of_their_own(start):
     os.kill(terminal.ranks()[1], signal.SIGKILL)
     assert terminal.finish() != 0
     screen = terminal.screen()
-    assert re.search(r"^tutti: rank 1 \(pid \d+\) was ended by a signal: Killed$", screen, re.MULTILINE), screen
+    assert re.search(r"^tutti: rank 1 \(pid \d+\) was ended by a signal: Killed$", screen, re.MULTILINE), (
+        screen
+    )
     assert re.search(r"^tutti: error on rank 0 of 2: ", screen, re.MULTILINE), screen
 
 
 def test_tune_has_the_same_bar(start):
-    terminal = start(f"{TUTTI} tune --ranks 2 --collective broadcast -b 4 -e 16 --seconds 0.001 --output profile.json", columns=120)
+    terminal = start(
+        f"{TUTTI} tune --ranks 2 --collective broadcast -b 4 -e 16 --seconds 0.001 --output profile.json",
+        columns=120,
+    )
     assert terminal.finish() == 0
     assert re.search(BAR, terminal.raw)
     assert not re.search(BAR, terminal.screen())

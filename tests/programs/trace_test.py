@@ -27,7 +27,9 @@ class Trace:
 
     def __init__(self, path):
         self.events = json.loads(Path(path).read_text())
-        self.processes = {event["pid"]: event["args"] for event in self.events if event["name"] == "process_name"}
+        self.processes = {
+            event["pid"]: event["args"] for event in self.events if event["name"] == "process_name"
+        }
         rows = collections.defaultdict(list)
         for event in self.events:
             assert event["ph"] in "MXsf" and isinstance(event["name"], str)
@@ -35,12 +37,18 @@ class Trace:
                 assert event["pid"] in self.processes and isinstance(event["tid"], int) and event["ts"] >= 0
             if event["ph"] == "X":
                 assert event["dur"] >= 0
-                rows[event["pid"], event["tid"]].append((round(1000 * event["ts"]), round(1000 * event["dur"])))
+                rows[event["pid"], event["tid"]].append(
+                    (round(1000 * event["ts"]), round(1000 * event["dur"]))
+                )
         for row in rows.values():
-            assert all(start + duration <= after for (start, duration), (after, _) in itertools.pairwise(sorted(row)))
+            assert all(
+                start + duration <= after for (start, duration), (after, _) in itertools.pairwise(sorted(row))
+            )
 
     def spans(self, category, name=None):
-        return [event for event in self.events if event.get("cat") == category and name in (None, event["name"])]
+        return [
+            event for event in self.events if event.get("cat") == category and name in (None, event["name"])
+        ]
 
     def metadata(self, name, key):
         return sorted((event["pid"], event["args"][key]) for event in self.events if event["name"] == name)
@@ -55,10 +63,16 @@ class Trace:
         """Each message was sent once and has arrived once, not before it was sent. Returns their number."""
         sends = {event["args"]["id"]: event for event in self.spans("message", "send")}
         receives = self.spans("message", "receive")
-        assert len(sends) == len(self.spans("message", "send")) and sorted(sends) == sorted(event["args"]["id"] for event in receives)
+        assert len(sends) == len(self.spans("message", "send")) and sorted(sends) == sorted(
+            event["args"]["id"] for event in receives
+        )
         for receive in receives:
             send = sends[receive["args"]["id"]]
-            assert (send["pid"], send["args"]["to"], send["args"]["bytes"]) == (receive["args"]["from"], receive["pid"], receive["args"]["bytes"])
+            assert (send["pid"], send["args"]["to"], send["args"]["bytes"]) == (
+                receive["args"]["from"],
+                receive["pid"],
+                receive["args"]["bytes"],
+            )
             assert send["ts"] <= receive["ts"] + receive["dur"]
         return len(receives)
 
@@ -73,27 +87,47 @@ def pids_in(path):
     return {json.loads(line.rstrip(","))["pid"] for line in lines if '"name":"gradient"' in line}
 
 
-@pytest.mark.parametrize(("options", "phases", "exchanges"), [
-    ([], set(), 12), (["--codec", "int8"], {"encode", "reduce", "decode", "node"}, 12),
-    (["--codec", "powersgd:warmup=0", "--emulate-link", "10gbit"], {"encode", "decode", "network"}, 12), (["--sync", "local:period=4"], set(), 3)])
+@pytest.mark.parametrize(
+    ("options", "phases", "exchanges"),
+    [
+        ([], set(), 12),
+        (["--codec", "int8"], {"encode", "reduce", "decode", "node"}, 12),
+        (["--codec", "powersgd:warmup=0", "--emulate-link", "10gbit"], {"encode", "decode", "network"}, 12),
+        (["--sync", "local:period=4"], set(), 3),
+    ],
+)
 def test_a_trace_has_each_step_and_changes_no_bit(tmp_path, options, phases, exchanges):
     options = ["--ranks", 2, "--steps", 12, *options]
     traced = run(tmp_path, *options, "--trace", "trace.json")
-    assert traced.returncode == 0 and not traced.stderr and hash_in(traced.stdout) == hash_in(run(tmp_path, *options).stdout)
+    assert (
+        traced.returncode == 0
+        and not traced.stderr
+        and hash_in(traced.stdout) == hash_in(run(tmp_path, *options).stdout)
+    )
     trace = Trace(tmp_path / "trace.json")
     assert [trace.steps(pid) for pid in (1, 2)] == [list(range(12))] * 2
     assert trace.names("phase") == phases and len(trace.spans("exchange")) == 2 * exchanges
-    assert trace.names("bucket") == (set() if "--sync" in options else {"waiting for gradients", "in flight", "exposed"})
-    calls = collections.Counter((event["args"]["group"], event["args"]["sequence"]) for event in trace.spans("collective"))
+    assert trace.names("bucket") == (
+        set() if "--sync" in options else {"waiting for gradients", "in flight", "exposed"}
+    )
+    calls = collections.Counter(
+        (event["args"]["group"], event["args"]["sequence"]) for event in trace.spans("collective")
+    )
     assert set(calls.values()) == {2} and len(trace.spans("late")) == len(calls)
     assert {event["args"]["group"] for event in trace.spans("step")} <= {group for group, _ in calls}
     assert trace.check_messages() > 0
-    assert trace.metadata("tutti_group_created", "group") == trace.metadata("tutti_group_destroyed", "group") != []
+    assert (
+        trace.metadata("tutti_group_created", "group")
+        == trace.metadata("tutti_group_destroyed", "group")
+        != []
+    )
     assert trace.metadata("tutti_exit", "status") == [(1, 0), (2, 0)]
 
 
 def test_a_process_that_was_stopped_says_so_and_checkpoints_are_recorded(tmp_path):
-    command = train("--ranks", 2, "--steps", 100000, "--stragglers", "5ms", "--output-dir", "run", "--trace", "trace.json")
+    command = train(
+        "--ranks", 2, "--steps", 100000, "--stragglers", "5ms", "--output-dir", "run", "--trace", "trace.json"
+    )
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as job:
         try:
             wait_for(lambda: len(pids_in(tmp_path / "trace.json")) == 2, "step in the trace")
@@ -104,14 +138,21 @@ def test_a_process_that_was_stopped_says_so_and_checkpoints_are_recorded(tmp_pat
         finally:
             job.terminate()
     trace = Trace(tmp_path / "trace.json")
-    assert any(trace.processes[event["pid"]]["rank"] == 1 and event["dur"] > 0.4e6 for event in trace.spans("pause", "frozen"))
+    assert any(
+        trace.processes[event["pid"]]["rank"] == 1 and event["dur"] > 0.4e6
+        for event in trace.spans("pause", "frozen")
+    )
     assert {event["pid"] for event in trace.spans("pause", "checkpoint")} == set(trace.processes)
 
 
 def test_a_file_that_cannot_be_written_is_an_error_before_training(tmp_path):
     (tmp_path / "file").touch()
     result = run(tmp_path, "--ranks", 2, "--trace", "file/trace.json")
-    assert result.returncode == 2 and result.stderr.count("cannot write the trace") == 1 and "epoch" not in result.stdout
+    assert (
+        result.returncode == 2
+        and result.stderr.count("cannot write the trace") == 1
+        and "epoch" not in result.stdout
+    )
 
 
 def test_groups_that_know_nothing_of_each_other_share_the_file(tmp_path):
@@ -124,7 +165,9 @@ def test_groups_that_know_nothing_of_each_other_share_the_file(tmp_path):
         job.wait()
     trace = Trace(tmp_path / "trace.json")
     assert [trace.steps(pid)[:3] for pid in trace.processes] == [[0, 1, 2]] * 4
-    with open(tmp_path / "trace.json", "a") as locked:  # another program's lock neither blocks a run nor keeps the old trace
+    with open(
+        tmp_path / "trace.json", "a"
+    ) as locked:  # another program's lock neither blocks a run nor keeps the old trace
         fcntl.lockf(locked, fcntl.LOCK_EX)
         assert run(tmp_path, "--steps", 3, "--trace", "trace.json").returncode == 0
     assert len(Trace(tmp_path / "trace.json").processes) == 1
@@ -133,7 +176,10 @@ def test_groups_that_know_nothing_of_each_other_share_the_file(tmp_path):
 @pytest.mark.parametrize("victims", [[0], [1], [0, 1]])
 def test_the_file_is_valid_after_a_crash_and_has_the_failure(tmp_path, victims):
     with Job(tmp_path / "log") as job:
-        job.start_ranks(train("--steps", 10**6, "--stragglers", "5ms", "--output-dir", "", "--trace", "trace.json"), [tmp_path] * 2)
+        job.start_ranks(
+            train("--steps", 10**6, "--stragglers", "5ms", "--output-dir", "", "--trace", "trace.json"),
+            [tmp_path] * 2,
+        )
         wait_for(lambda: len(pids_in(tmp_path / "trace.json")) == 2, "step in the trace")
         job.send(signal.SIGSTOP, *victims)  # ends a write that has begun; SIGKILL could cut its last line
         for victim in victims:
@@ -141,26 +187,72 @@ def test_the_file_is_valid_after_a_crash_and_has_the_failure(tmp_path, victims):
         job.kill(*victims)
         assert 0 not in job.wait()
     trace = Trace(tmp_path / "trace.json")
-    failed = {event["pid"] - 1 for event in trace.spans("collective") if f"rank {victims[0]} (" in event["args"].get("error", "")}
+    failed = {
+        event["pid"] - 1
+        for event in trace.spans("collective")
+        if f"rank {victims[0]} (" in event["args"].get("error", "")
+    }
     assert trace.steps(1) and trace.steps(2) and failed == {0, 1} - set(victims)
     ends = trace.metadata("tutti_exit", "status") + trace.metadata("tutti_group_destroyed", "group")
-    assert len(trace.metadata("tutti_group_created", "group")) == 2 and not [pid for pid, _ in ends if pid - 1 in victims]
+    assert len(trace.metadata("tutti_group_created", "group")) == 2 and not [
+        pid for pid, _ in ends if pid - 1 in victims
+    ]
 
 
 @pytest.mark.parametrize("asker", [0, 1])
 @pytest.mark.parametrize("start", ["tcp", "mpi", "elastic"])
 def test_no_peer_chooses_the_file(tmp_path, start, asker):
     """The process that has asked for a trace dies. By then its path names a file of the user, as it may on another host."""
-    if start == "mpi" and not (shutil.which("mpirun.openmpi") and (TUTTI.parent / "libtutti-mpi-openmpi.so").exists()):
+    if start == "mpi" and not (
+        shutil.which("mpirun.openmpi") and (TUTTI.parent / "libtutti-mpi-openmpi.so").exists()
+    ):
         pytest.skip("needs Open MPI")
     path = tmp_path / "notes.txt"
-    command = train("--steps", 10**6, "--stragglers", "5ms", *(["--elastic", "--output-dir", "run"] if start == "elastic" else ["--output-dir", ""]))
-    commands = [["sh", "-c", f'echo $$ >pid{rank}; exec "$@"', "sh", *command, *(["--trace", str(path)] if rank == asker else [])] for rank in (0, 1)]
+    command = train(
+        "--steps",
+        10**6,
+        "--stragglers",
+        "5ms",
+        *(["--elastic", "--output-dir", "run"] if start == "elastic" else ["--output-dir", ""]),
+    )
+    commands = [
+        [
+            "sh",
+            "-c",
+            f'echo $$ >pid{rank}; exec "$@"',
+            "sh",
+            *command,
+            *(["--trace", str(path)] if rank == asker else []),
+        ]
+        for rank in (0, 1)
+    ]
     with Job(tmp_path / "log") as job:
         if start == "mpi":
-            job.start(["mpirun.openmpi", "--allow-run-as-root", "--oversubscribe", *network.RECOVERY, "-n", "1", *commands[0], ":", "-n", "1", *commands[1]], tmp_path)
+            job.start(
+                [
+                    "mpirun.openmpi",
+                    "--allow-run-as-root",
+                    "--oversubscribe",
+                    *network.RECOVERY,
+                    "-n",
+                    "1",
+                    *commands[0],
+                    ":",
+                    "-n",
+                    "1",
+                    *commands[1],
+                ],
+                tmp_path,
+            )
         elif start == "tcp":
-            job.start_ranks(["sh", "-c", f'[ $RANK = 0 ] && exec {shlex.join(commands[0])} || exec {shlex.join(commands[1])}'], [tmp_path] * 2)
+            job.start_ranks(
+                [
+                    "sh",
+                    "-c",
+                    f"[ $RANK = 0 ] && exec {shlex.join(commands[0])} || exec {shlex.join(commands[1])}",
+                ],
+                [tmp_path] * 2,
+            )
         else:
             job.start(commands[0], tmp_path).wait_for("1 rank begins")
             job.start(commands[1], tmp_path)
@@ -225,7 +317,19 @@ def test_a_newcomer_that_cannot_write_its_trace_does_not_end_an_elastic_run(tmp_
 def test_the_others_write_by_themselves_if_the_host_of_the_collector_vanishes(ends_at_once):
     with network.Hosts(2) as hosts:
         path = hosts.folder / "trace.json"
-        command = train("--elastic", "--shards", 16, "--steps", 10**6, "--stragglers", "5ms", "--output-dir", "run", "--trace", path)
+        command = train(
+            "--elastic",
+            "--shards",
+            16,
+            "--steps",
+            10**6,
+            "--stragglers",
+            "5ms",
+            "--output-dir",
+            "run",
+            "--trace",
+            path,
+        )
         first = hosts.start(1, *command, TUTTI_HOST_TIMEOUT=3)
         wait_for(lambda: pids_in(path), "step in the trace")
         second = hosts.start(2, *command, TUTTI_HOST_TIMEOUT=3)
@@ -244,8 +348,20 @@ def trace_on_hosts(hosts, places, *options, steps=30, **variables):
     ranks = []
     for rank, host in enumerate(places):
         (hosts.folder / f"disk{host}").mkdir(exist_ok=True)
-        enter = ["unshare", "--time", "--monotonic", 7_654 * host, "--fork", "--kill-child", "env", "-C", f"disk{host}"]
-        command = train("--steps", steps, "--output-dir", "", *options, *(["--trace", "trace.json"] if rank == 0 else []))
+        enter = [
+            "unshare",
+            "--time",
+            "--monotonic",
+            7_654 * host,
+            "--fork",
+            "--kill-child",
+            "env",
+            "-C",
+            f"disk{host}",
+        ]
+        command = train(
+            "--steps", steps, "--output-dir", "", *options, *(["--trace", "trace.json"] if rank == 0 else [])
+        )
         ranks.append(hosts.start_rank(rank, *enter, *command, host=host, WORLD_SIZE=len(places), **variables))
     assert [rank.status(120) for rank in ranks] == [0] * len(ranks), [rank.output for rank in ranks]
     return hosts.folder / f"disk{places[0]}/trace.json", ranks
@@ -257,10 +373,16 @@ def test_no_message_between_hosts_arrives_before_it_was_sent(places):
     with network.Hosts(max(places)) as hosts:
         (hosts.folder / "secret").write_text("0123456789abcdef0123456789abcdef")
         secret = {"TUTTI_SECRET_FILE": hosts.folder / "secret"} if places[1] == 1 and CONFIG.has_tls else {}
-        path, _ = trace_on_hosts(hosts, places, "--model", 256, "--stragglers", "1ms:persistent=2x40", **secret)
+        path, _ = trace_on_hosts(
+            hosts, places, "--model", 256, "--stragglers", "1ms:persistent=2x40", **secret
+        )
         trace = Trace(path)
-    assert [(each["rank"], each["host"]) for _, each in sorted(trace.processes.items())] == [(rank, f"h{host}") for rank, host in enumerate(places)]
-    assert trace.check_messages() >= 4 * 30 and all(trace.steps(pid) == list(range(30)) for pid in trace.processes)
+    assert [(each["rank"], each["host"]) for _, each in sorted(trace.processes.items())] == [
+        (rank, f"h{host}") for rank, host in enumerate(places)
+    ]
+    assert trace.check_messages() >= 4 * 30 and all(
+        trace.steps(pid) == list(range(30)) for pid in trace.processes
+    )
     # Corrections must not hide clocks that were never aligned, which here would be hours apart.
     assert max(event["args"].get("corrected_us", 0) for event in trace.spans("message")) < 20_000
     assert places[1] == 2 or trace.names("phase") == {"node", "network"}
@@ -276,10 +398,14 @@ def test_no_message_between_hosts_arrives_before_it_was_sent(places):
 def test_a_rank_that_cannot_reach_the_collector_says_so_and_writes_only_a_file_of_its_own(own):
     with network.Hosts(2) as hosts:
         hosts.filter_input(1, "tcp dport 29602-29610 drop")  # the ports that are left for the trace
-        path, ranks = trace_on_hosts(hosts, (1, 2), TUTTI_PORTS="29601-29610", TUTTI_TIMEOUT=4, TUTTI_TRACE=own)
+        path, ranks = trace_on_hosts(
+            hosts, (1, 2), TUTTI_PORTS="29601-29610", TUTTI_TIMEOUT=4, TUTTI_TRACE=own
+        )
         assert "cannot connect to the process that writes the trace" in ranks[1].output
         assert Trace(path).steps(1) == list(range(30))
-        assert [Trace(file).steps(2) for file in (hosts.folder / "disk2").iterdir()] == ([list(range(30))] if own == "own.json" else [])
+        assert [Trace(file).steps(2) for file in (hosts.folder / "disk2").iterdir()] == (
+            [list(range(30))] if own == "own.json" else []
+        )
 
 
 @long
@@ -297,15 +423,27 @@ class Browser:
     """A headless Chromium with one page, driven by its DevTools protocol."""
 
     def __init__(self, folder):
-        command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={folder}",
-                   "--remote-debugging-pipe"]
-        self.process = subprocess.Popen(["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1', "sh", *command],
-                                        stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        command = [
+            "chromium",
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            f"--user-data-dir={folder}",
+            "--remote-debugging-pipe",
+        ]
+        self.process = subprocess.Popen(
+            ["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1', "sh", *command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
         self._numbers, self._unread, self._session = itertools.count(1), b"", {}
 
     def call(self, method, **parameters):
         number = next(self._numbers)
-        self.process.stdin.write(json.dumps({"id": number, "method": method, "params": parameters, **self._session}).encode() + b"\0")
+        self.process.stdin.write(
+            json.dumps({"id": number, "method": method, "params": parameters, **self._session}).encode()
+            + b"\0"
+        )
         self.process.stdin.flush()
         while True:
             while b"\0" not in self._unread:
@@ -323,7 +461,11 @@ class Browser:
 
     def evaluate(self, expression):
         """Returns a false value if the expression throws."""
-        return self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True).get("result", {}).get("value")
+        return (
+            self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)
+            .get("result", {})
+            .get("value")
+        )
 
 
 @pytest.mark.long("browser")
@@ -337,19 +479,26 @@ def test_the_viewer_of_chromium_shows_all_spans(tmp_path):
     browser = Browser(tmp_path)
 
     def on_panel(function):
-        return browser.evaluate(f"import('./panels/timeline/timeline.js').then(module => ({function})(module.TimelinePanel.TimelinePanel.instance()))")
+        return browser.evaluate(
+            f"import('./panels/timeline/timeline.js').then(module => ({function})(module.TimelinePanel.TimelinePanel.instance()))"
+        )
 
     try:
         browser.open_performance_panel()
         wait_for(lambda: on_panel("panel => panel.isShowing()"), "Performance panel")
         on_panel(f"panel => panel.loadFromFile(new File([{json.dumps(text)}], 'trace.json'))")
-        shown = wait_for(lambda: on_panel("""panel => {
+        shown = wait_for(
+            lambda: on_panel("""panel => {
             const {Meta, Renderer} = panel.model.parsedTrace().data;
             return Object.fromEntries([...Renderer.processes].map(([pid, process]) =>
                 [Meta.processNames.get(pid).args.name, [...process.threads.values()].flatMap(thread => thread.entries).length]));
-        }"""), "parsed trace")
+        }"""),
+            "parsed trace",
+        )
     finally:
         browser.process.terminate()
         browser.process.wait()
         wait_for(lambda: not processes_in(tmp_path), "end of Chromium's child processes")
-    assert shown == collections.Counter(trace.processes[event["pid"]]["name"] for event in trace.events if event["ph"] == "X")
+    assert shown == collections.Counter(
+        trace.processes[event["pid"]]["name"] for event in trace.events if event["ph"] == "X"
+    )

@@ -15,14 +15,25 @@ UNWRITABLE = "profile cannot be written: .*/proc/no.*; choose another file with 
 @pytest.fixture(autouse=True)
 def own_cache(folder, monkeypatch):
     monkeypatch.delenv("TUTTI_TUNING_FILE")
-    for name, value in {"XDG_CACHE_HOME": folder / "cache", "HOME": folder, "TUTTI_LOG_LEVEL": "warning", **NO_GRACE_PERIOD}.items():
+    for name, value in {
+        "XDG_CACHE_HOME": folder / "cache",
+        "HOME": folder,
+        "TUTTI_LOG_LEVEL": "warning",
+        **NO_GRACE_PERIOD,
+    }.items():
         monkeypatch.setenv(name, str(value))
     yield
     wait_for_no_process()
 
 
 def expect(arguments, *patterns, status=0, **variables):
-    output = run(*mpirun(3), TUTTI, *arguments.split(), status=status, env={name: str(value) for name, value in variables.items()})
+    output = run(
+        *mpirun(3),
+        TUTTI,
+        *arguments.split(),
+        status=status,
+        env={name: str(value) for name, value in variables.items()},
+    )
     for pattern in patterns:
         assert_line(pattern, output)
     return output
@@ -42,18 +53,28 @@ def test_a_profile_is_written_found_and_extended():
         return profile.read_text().count(f'"collective": "{collective}"')
 
     expect("info", NO_PROFILE)
-    expect("tune -e 4K -f 8 --seconds 0.01", "^ +allreduce +256 +[a-z]",
-           r"^# profile: .*/cache/tutti/profile-[0-9a-f]{16}\.json \(\d+ rules\)$")
+    expect(
+        "tune -e 4K -f 8 --seconds 0.01",
+        "^ +allreduce +256 +[a-z]",
+        r"^# profile: .*/cache/tutti/profile-[0-9a-f]{16}\.json \(\d+ rules\)$",
+    )
     profile = cached_profile()
     assert all(map(rules, ("allreduce", "reduce_scatter", "allgather", "broadcast", "reduce", "alltoall")))
     expect("info", rf"^profile +{profile}, hash [0-9a-f]{{16}}, \d+ rules$")
     expect("info", NO_PROFILE, TUTTI_TUNING_FILE="off")
-    expect("explain --bytes 1K", f"^selected +[a-z].*: a rule of tuning profile '{profile}'",
-           r"^this call +predicted [0-9.]+ (us|ms), measured \d", "^limit ")
+    expect(
+        "explain --bytes 1K",
+        f"^selected +[a-z].*: a rule of tuning profile '{profile}'",
+        r"^this call +predicted [0-9.]+ (us|ms), measured \d",
+        "^limit ",
+    )
 
     before = rules("allreduce")
-    output = expect("tune --collective broadcast -b 4K -e 4K --seconds 0.01", r"^ +broadcast +4096 .* [0-9.]+ +[0-9.]+( \(faster\))?$",
-                    "^# MPI's own call is faster in [01] of 1 rows$")
+    output = expect(
+        "tune --collective broadcast -b 4K -e 4K --seconds 0.01",
+        r"^ +broadcast +4096 .* [0-9.]+ +[0-9.]+( \(faster\))?$",
+        "^# MPI's own call is faster in [01] of 1 rows$",
+    )
     assert not re.search("\n +allreduce ", output)
     assert rules("allreduce") == before and rules("broadcast")
 
@@ -71,18 +92,30 @@ def test_profiles_that_are_foreign_old_or_invalid():
 
     edit(profile, "machine", '"another"')
     edit(profile, "algorithm", '"rung"')
-    expect("info", "warning: .*ignored rule 1: .*rung", "some ranks are on another one .*: not used", NO_PROFILE)
-    expect("info", "used, because TUTTI_TUNING_FILE names it", f"^profile +{profile}, hash [0-9a-f]{{16}}, 0 rules$",
-           TUTTI_TUNING_FILE=profile)
+    expect(
+        "info", "warning: .*ignored rule 1: .*rung", "some ranks are on another one .*: not used", NO_PROFILE
+    )
+    expect(
+        "info",
+        "used, because TUTTI_TUNING_FILE names it",
+        f"^profile +{profile}, hash [0-9a-f]{{16}}, 0 rules$",
+        TUTTI_TUNING_FILE=profile,
+    )
 
     edit(profile, "tutti_profile", 1)
-    expect("info", "warning: .* version 1, but this program reads version 2; run .tutti tune. again; it is not used", NO_PROFILE)
+    expect(
+        "info",
+        "warning: .* version 1, but this program reads version 2; run .tutti tune. again; it is not used",
+        NO_PROFILE,
+    )
     expect(SHORT_TUNE, "^tutti tune: .* version 1.*; the file will be replaced")
     expect("info", rf"^profile +{profile}, hash [0-9a-f]{{16}}, [1-9]\d* rules$")
 
     profile.write_text("{\n")
     expect("info", "warning: .* is not a valid tuning profile: .*; it is not used")
-    output = expect("info", "error: .* is not a valid tuning profile", status=ANY_FAILURE, TUTTI_TUNING_FILE=profile)
+    output = expect(
+        "info", "error: .* is not a valid tuning profile", status=ANY_FAILURE, TUTTI_TUNING_FILE=profile
+    )
     assert "terminate called" not in output
 
 
@@ -92,6 +125,13 @@ def test_an_unwritable_path_is_refused_before_the_measurement():
 
 
 def test_wrong_settings():
-    expect("info", "error: on rank 0: TUTTI_TUNING_FILE='missing': no such file", status=ANY_FAILURE, TUTTI_TUNING_FILE="missing")
-    expect("tune -b 4K -e 64", "--minbytes 4096 must be at least 4 and at most --maxbytes 64", status=ANY_FAILURE)
+    expect(
+        "info",
+        "error: on rank 0: TUTTI_TUNING_FILE='missing': no such file",
+        status=ANY_FAILURE,
+        TUTTI_TUNING_FILE="missing",
+    )
+    expect(
+        "tune -b 4K -e 64", "--minbytes 4096 must be at least 4 and at most --maxbytes 64", status=ANY_FAILURE
+    )
     expect("tune --collective scan", "unknown collective 'scan'", status=ANY_FAILURE)

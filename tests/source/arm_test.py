@@ -14,6 +14,25 @@ ELF_MACHINE_AARCH64 = 183
 @pytest.mark.parametrize("source", [*SOURCES, "src/core/simd/simd.cpp"])
 def test_a_loop_compiles_for_arm(source, folder):
     # Relative paths let clones share the results in ccache. The headers of Highway and fmt are the same for every architecture.
-    run("ccache", COMPILER, "-std=c++20", "-O1", "-DNDEBUG", "-Wall", "-Werror", "-Wfatal-errors", "-Iinclude", "-Isrc/core", "-Isrc/trainer",
-        "-idirafter", "/usr/include", "-c", source, "-o", folder / "loops.o", cwd=ROOT, timeout=290)
+    run(
+        "ccache",
+        COMPILER,
+        "-std=c++20",
+        "-O1",
+        "-DNDEBUG",
+        "-Wall",
+        "-Werror",
+        "-Wfatal-errors",
+        "-Iinclude",
+        "-Isrc/core",
+        "-Isrc/trainer",
+        "-idirafter",
+        "/usr/include",
+        "-c",
+        source,
+        "-o",
+        folder / "loops.o",
+        cwd=ROOT,
+        timeout=290,
+    )
     assert (folder / "loops.o").read_bytes()[18] == ELF_MACHINE_AARCH64

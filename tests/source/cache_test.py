@@ -47,8 +47,20 @@ def clone(name):
 
 def build(folder, *options, cuda="OFF", status=0):
     """Returns the output of Ninja, and the numbers of hits and misses."""
-    run("cmake", "-G", "Ninja", "-S", Path(folder).parent, "-B", folder, f"-DCMAKE_CXX_COMPILER={CONFIG.cxx}", "-DCMAKE_UNITY_BUILD=ON",
-        f"-DTUTTI_CUDA={cuda}", "-DTUTTI_CUDA_ARCHITECTURES=80", *options)
+    run(
+        "cmake",
+        "-G",
+        "Ninja",
+        "-S",
+        Path(folder).parent,
+        "-B",
+        folder,
+        f"-DCMAKE_CXX_COMPILER={CONFIG.cxx}",
+        "-DCMAKE_UNITY_BUILD=ON",
+        f"-DTUTTI_CUDA={cuda}",
+        "-DTUTTI_CUDA_ARCHITECTURES=80",
+        *options,
+    )
     run("ccache", "--zero-stats")
     output = run("ninja", "-C", folder, status=status)
     counts = dict(line.split() for line in run("ccache", "--print-stats").splitlines())
@@ -62,7 +74,9 @@ def test_a_second_clone_compiles_nothing_but_its_edits():
     def assert_second_build_has(constant):
         assert run("second clone/build-ci/src/small") == f"src/main.cpp {constant}"
         assert not CONFIG.ptx or constant in Path("second clone/build-ci/ptx/80/kernel.ptx").read_text()
-        assert not CONFIG.ptx or "registers" in Path("second clone/build-ci/src/kernel.cu.o.ptxas").read_text()
+        assert (
+            not CONFIG.ptx or "registers" in Path("second clone/build-ci/src/kernel.cu.o.ptxas").read_text()
+        )
 
     clone("first")
     clone("second clone")
@@ -89,10 +103,14 @@ def test_a_cached_warning_is_an_error_each_time():
 def test_a_note_is_no_error():
     clone("first")
     Path("first/cxx").write_text('echo "value.cpp:1:1: note: the ABI has changed" >&2')
-    assert "the ABI has changed" in run("first/cmake/compile.sh", "--werror", "sh", "first/cxx", "-o", "value.o", "-c", "value.cpp")
+    assert "the ABI has changed" in run(
+        "first/cmake/compile.sh", "--werror", "sh", "first/cxx", "-o", "value.o", "-c", "value.cpp"
+    )
 
 
 def test_only_two_small_sources_get_a_path_of_this_clone_in_a_macro():
     entries = json.loads((BUILD / "compile_commands.json").read_text())
     with_path = re.compile(rf"-D\w+=\S*({re.escape(str(ROOT))}|{re.escape(str(BUILD))})")
-    assert {Path(entry["file"]).name for entry in entries if with_path.search(entry["command"])} - {"digits.cpp"} == {"paths.cpp"}
+    assert {Path(entry["file"]).name for entry in entries if with_path.search(entry["command"])} - {
+        "digits.cpp"
+    } == {"paths.cpp"}

@@ -55,7 +55,11 @@ def upward_includes_in_collectives(sources):
     for path, text in sources.items():
         if layer_of(path) in ("collectives", "cuda"):  # cuda/ is a backend, too
             folder = Path(path).parent.name
-            for used in set(re.findall(r'#include "collectives/(\w+)/', text)) - {folder} - COLLECTIVES_FOLDERS.get(folder, set()):
+            for used in (
+                set(re.findall(r'#include "collectives/(\w+)/', text))
+                - {folder}
+                - COLLECTIVES_FOLDERS.get(folder, set())
+            ):
                 yield f"{path} may not use collectives/{used}; see src/core/collectives/README.md"
 
 
@@ -63,7 +67,9 @@ def private_names(text):
     """Yields the names that the anonymous namespaces of a file define. It relies on clang-format, which does not indent them."""
     for body in re.findall(r"^namespace \{\n(.*?)^\}  // namespace$", text, re.MULTILINE | re.DOTALL):
         for line in re.findall(r"^(?!template|using|namespace|static_assert)\w.*", body, re.MULTILINE):
-            if name := re.match(r"(?:struct|class|enum class|enum) (\w+)", line) or re.match(r"[^({=]*?(\w+)\s*[({=;]", line):
+            if name := re.match(r"(?:struct|class|enum class|enum) (\w+)", line) or re.match(
+                r"[^({=]*?(\w+)\s*[({=;]", line
+            ):
                 yield name[1]
 
 
@@ -81,7 +87,9 @@ def name_clashes(sources):
 
 
 def test_every_source_belongs_to_a_layer():
-    assert {layer_of(path) for path in SOURCES if not path.startswith(("include/", "bridges/"))} == set(LAYERS)
+    assert {layer_of(path) for path in SOURCES if not path.startswith(("include/", "bridges/"))} == set(
+        LAYERS
+    )
 
 
 def test_includes_keep_to_the_layers():
@@ -90,18 +98,30 @@ def test_includes_keep_to_the_layers():
 
 def test_includes_inside_collectives_run_one_way():
     assert list(upward_includes_in_collectives(SOURCES)) == []
-    assert any(upward_includes_in_collectives({"src/core/collectives/x.cpp": '#include "collectives/shm/group.hpp"'}))
-    assert any(upward_includes_in_collectives({"src/core/collectives/shm/x.cpp": '#include "collectives/communicator/state.hpp"'}))
+    assert any(
+        upward_includes_in_collectives({"src/core/collectives/x.cpp": '#include "collectives/shm/group.hpp"'})
+    )
+    assert any(
+        upward_includes_in_collectives(
+            {"src/core/collectives/shm/x.cpp": '#include "collectives/communicator/state.hpp"'}
+        )
+    )
 
 
 def test_the_library_contains_no_part_of_the_trainer():
-    top_layers = re.search(r"tutti_closure\(tutti_library_layers (.*)\)", (ROOT / "cmake/library.cmake").read_text())[1].split()
+    top_layers = re.search(
+        r"tutti_closure\(tutti_library_layers (.*)\)", (ROOT / "cmake/library.cmake").read_text()
+    )[1].split()
     library = set().union(*(LAYERS[layer] for layer in top_layers))
     assert library == {layer_of(path) for path in SOURCES if path.startswith(("src/core/", "cuda/"))}
 
 
 def test_the_trainer_does_not_look_inside_a_communicator():
-    assert [path for path, text in SOURCES.items() if path.startswith("src/trainer/") and "communicator/state.hpp" in text] == []
+    assert [
+        path
+        for path, text in SOURCES.items()
+        if path.startswith("src/trainer/") and "communicator/state.hpp" in text
+    ] == []
 
 
 def test_private_names_are_unique_within_a_layer():
@@ -127,8 +147,12 @@ def test_a_forbidden_include_is_found(path, header, allowed):
     assert any(forbidden_includes({path: f"#include {header}\n"})) != allowed
 
 
-@pytest.mark.parametrize("definition", ["int size_of(long x) {\n}", "constexpr int size_of = 3;", "struct size_of {\n};"])
+@pytest.mark.parametrize(
+    "definition", ["int size_of(long x) {\n}", "constexpr int size_of = 3;", "struct size_of {\n};"]
+)
 def test_a_name_clash_is_found(definition):
-    one, two = (f"namespace {{\n\n{text}\n\n}}  // namespace\n" for text in ("int size_of(int x) {\n}", definition))
+    one, two = (
+        f"namespace {{\n\n{text}\n\n}}  // namespace\n" for text in ("int size_of(int x) {\n}", definition)
+    )
     assert any(name_clashes({"src/core/base/one.cpp": one, "src/core/base/two.cpp": two}))
     assert not any(name_clashes({"src/core/base/one.cpp": one, "src/core/simd/two.cpp": two}))

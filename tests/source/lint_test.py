@@ -32,7 +32,9 @@ def commit(files):
 
 
 def lint(*options, **environment):
-    result = subprocess.run(["scripts/lint", *options], env=os.environ | environment, capture_output=True, text=True)
+    result = subprocess.run(
+        ["scripts/lint", *options], env=os.environ | environment, capture_output=True, text=True
+    )
     if "is not installed" in result.stderr:
         pytest.skip(result.stderr)
     assert result.returncode == ("FAILED" in result.stdout), result.stdout + result.stderr
@@ -45,7 +47,14 @@ def project(tmp_path, monkeypatch):
     for name in [name for name in os.environ if name.startswith(("GIT_", "LINT_"))]:
         monkeypatch.delenv(name)
     os.mkdir("scripts")
-    for name in ("scripts/lint", ".clang-format", ".clang-tidy", ".gitignore", "CMakePresets.json", "ruff.toml"):
+    for name in (
+        "scripts/lint",
+        ".clang-format",
+        ".clang-tidy",
+        ".gitignore",
+        "CMakePresets.json",
+        "ruff.toml",
+    ):
         shutil.copy(ROOT / name, name)
     git("init", "--quiet", "--initial-branch", "main")
     commit(FILES)

@@ -1,4 +1,5 @@
 """Lets Clang check that the library and the backend for PyTorch hold their locks where the annotations demand it."""
+
 import re
 import shutil
 from pathlib import Path
@@ -7,13 +8,28 @@ import pytest
 from programs import ROOT, execute
 
 BRIDGE = ROOT / "bridges/torch"
-WITH_LOCKS = ("operation_queue.cpp", "group.cpp", "interruptible_wait.cpp", "membership.cpp")  # these include nothing of PyTorch
+WITH_LOCKS = (
+    "operation_queue.cpp",
+    "group.cpp",
+    "interruptible_wait.cpp",
+    "membership.cpp",
+)  # these include nothing of PyTorch
 
 
 def analyze(code, folder):
     if not shutil.which("clang++"):
         pytest.skip("clang++ is not installed")
-    return execute("clang++", "-std=c++20", "-fsyntax-only", "-Werror=thread-safety", f"-I{ROOT}/include", f"-I{folder}", "-xc++", "-", input=code)
+    return execute(
+        "clang++",
+        "-std=c++20",
+        "-fsyntax-only",
+        "-Werror=thread-safety",
+        f"-I{ROOT}/include",
+        f"-I{folder}",
+        "-xc++",
+        "-",
+        input=code,
+    )
 
 
 def library_code():
@@ -42,6 +58,12 @@ def test_a_missing_lock_is_found(read_code):
 def test_no_lock_of_the_bridge_escapes_the_analysis():
     checked = {"mutex", *(Path(name).stem for name in WITH_LOCKS)}
     for file in BRIDGE.glob("*.?pp"):
-        text = re.sub(r".*// inherited from c10d::Work", "", file.read_text())  # PyTorch's mutex has no annotations
-        assert file.stem in checked or not re.search(r"\b(Mutex|Lock)\b", text), f"add {file.name} to WITH_LOCKS"
-        assert file.stem == "mutex" or not re.search(r"std::\w*(mutex|_lock|lock_guard)\b", text), f"use mutex.hpp in {file.name}"
+        text = re.sub(
+            r".*// inherited from c10d::Work", "", file.read_text()
+        )  # PyTorch's mutex has no annotations
+        assert file.stem in checked or not re.search(r"\b(Mutex|Lock)\b", text), (
+            f"add {file.name} to WITH_LOCKS"
+        )
+        assert file.stem == "mutex" or not re.search(r"std::\w*(mutex|_lock|lock_guard)\b", text), (
+            f"use mutex.hpp in {file.name}"
+        )

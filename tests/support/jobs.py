@@ -11,7 +11,9 @@ from pathlib import Path
 
 from waiting import wait_until
 
-TUTTI = Path(os.environ.get("TUTTI_BUILD", Path(__file__).resolve().parents[2] / "build")).resolve() / "tutti"  # kills.py has no pytest
+TUTTI = (
+    Path(os.environ.get("TUTTI_BUILD", Path(__file__).resolve().parents[2] / "build")).resolve() / "tutti"
+)  # kills.py has no pytest
 SAME_COMMAND = ["--resume", "run", "--output-dir", "run"]
 RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID")
 
@@ -40,7 +42,11 @@ def accuracy_in(log):
 
 def listed(option):
     """Maps the names that --list-codecs or --list-sync prints, without auto, to their descriptions on one line."""
-    entries = re.findall(r"^(?!auto )([a-z0-9-]+)\s(.*\n(?: .*\n)*)", subprocess.check_output([TUTTI, "train", option], text=True), re.MULTILINE)
+    entries = re.findall(
+        r"^(?!auto )([a-z0-9-]+)\s(.*\n(?: .*\n)*)",
+        subprocess.check_output([TUTTI, "train", option], text=True),
+        re.MULTILINE,
+    )
     assert entries
     return {name: " ".join(text.split()) for name, text in entries}
 
@@ -51,20 +57,27 @@ def listed_names(option):
 
 def neutral_settings(reference, ranks):
     """Returns the settings that give the results of `reference`, for the methods that any program can use."""
-    return [f"{name}:{found[1].replace('#', str(ranks))}" for name, text in listed("--list-sync").items()
-            if "Only in tutti train" not in text and (found := re.search(rf"Equals {reference} with (\S+)", text))]
+    return [
+        f"{name}:{found[1].replace('#', str(ranks))}"
+        for name, text in listed("--list-sync").items()
+        if "Only in tutti train" not in text and (found := re.search(rf"Equals {reference} with (\S+)", text))
+    ]
 
 
 def wait_for_compute_lock(job, path, is_blocked=False):
     """Waits until a Background job holds the lock of `--interleave path`, or until it is blocked by that lock."""
     wait_for(Path(path).exists, path)
-    job.wait_for("/proc/locks", rf"^\d+: {'-> ' if is_blocked else ''}OFDLCK .*:{Path(path).stat().st_ino} 0 ")
+    job.wait_for(
+        "/proc/locks", rf"^\d+: {'-> ' if is_blocked else ''}OFDLCK .*:{Path(path).stat().st_ino} 0 "
+    )
 
 
 def first_steps(log):
     """Returns, for each attempt that has started to train, the step after which it has."""
     lines = re.findall(r"^training .* on \d+ ranks?:.*", log, re.MULTILINE)
-    return [int(found[1]) if (found := re.search(r"continuing after step (\d+)", line)) else 0 for line in lines]
+    return [
+        int(found[1]) if (found := re.search(r"continuing after step (\d+)", line)) else 0 for line in lines
+    ]
 
 
 def read_checkpoint(path):
@@ -93,9 +106,13 @@ def ranks_in(folder):
     ranks = {}
     for process in Path("/proc").glob("[0-9]*"):
         try:
-            if (process / "exe").readlink() != TUTTI or (process / "cwd").readlink() != Path(folder).resolve():
+            if (process / "exe").readlink() != TUTTI or (process / "cwd").readlink() != Path(
+                folder
+            ).resolve():
                 continue
-            variables = dict(entry.partition("=")[::2] for entry in (process / "environ").read_text().split("\0"))
+            variables = dict(
+                entry.partition("=")[::2] for entry in (process / "environ").read_text().split("\0")
+            )
         except OSError:  # it has ended, or is not ours
             continue
         if numbers := [variables[name] for name in RANK_VARIABLES if name in variables]:
@@ -114,8 +131,16 @@ class Job:
     def start(self, command, folder, variables=None):
         folder.mkdir(exist_ok=True)
         with open(self.path, "a") as log:
-            self.processes.append(subprocess.Popen(command, cwd=folder, env=os.environ | (variables or {}), stdin=subprocess.DEVNULL,
-                                                   stdout=log, stderr=log))
+            self.processes.append(
+                subprocess.Popen(
+                    command,
+                    cwd=folder,
+                    env=os.environ | (variables or {}),
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                )
+            )
         return self
 
     def start_ranks(self, command, folders, variables=None):
@@ -124,7 +149,12 @@ class Job:
         with socket.create_server(("127.0.0.1", 0)) as server:
             port = server.getsockname()[1]
         for rank, folder in enumerate(folders):
-            own = {"RANK": str(rank), "WORLD_SIZE": str(len(folders)), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+            own = {
+                "RANK": str(rank),
+                "WORLD_SIZE": str(len(folders)),
+                "MASTER_ADDR": "127.0.0.1",
+                "MASTER_PORT": str(port),
+            }
             self.start(command, folder, own | (variables or {}).get(rank, {}))
         return self
 

@@ -17,7 +17,10 @@ UCX = {"OMPI_MCA_pml": "ucx", "OMPI_MCA_pml_ucx_tls": "any", "OMPI_MCA_pml_ucx_d
 # The values of TUTTI_TEST_MPI: the library, and the variables that choose its network.
 MPI_NETWORKS = {
     "openmpi": ("openmpi", {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "vader,self"}),
-    "openmpi-tcp": ("openmpi", {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo"}),
+    "openmpi-tcp": (
+        "openmpi",
+        {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo"},
+    ),
     "openmpi-ucx": ("openmpi", UCX),
     "mpich": ("mpich", {}),
     "hosts": ("openmpi", {}),  # the last rank is on a second simulated host, which needs root
@@ -44,10 +47,17 @@ def free_port():
 
 def slurm_variables(rank, tasks_per_node, job=1, hosts="localhost"):
     """Returns what srun of Slurm 22.05 gives a task without --mpi. `job` tells apart the jobs of one test."""
-    node = next(node for node in range(len(tasks_per_node)) if rank < sum(tasks_per_node[:node + 1]))
-    return {"SLURM_JOB_ID": f"{os.getpid()}{job}", "SLURM_STEP_ID": "0", "SLURM_PROCID": str(rank), "SLURM_NODEID": str(node),
-            "SLURM_LOCALID": str(rank - sum(tasks_per_node[:node])), "SLURM_STEP_NUM_TASKS": str(sum(tasks_per_node)),
-            "SLURM_STEP_TASKS_PER_NODE": ",".join(map(str, tasks_per_node)), "SLURM_STEP_NODELIST": hosts}
+    node = next(node for node in range(len(tasks_per_node)) if rank < sum(tasks_per_node[: node + 1]))
+    return {
+        "SLURM_JOB_ID": f"{os.getpid()}{job}",
+        "SLURM_STEP_ID": "0",
+        "SLURM_PROCID": str(rank),
+        "SLURM_NODEID": str(node),
+        "SLURM_LOCALID": str(rank - sum(tasks_per_node[:node])),
+        "SLURM_STEP_NUM_TASKS": str(sum(tasks_per_node)),
+        "SLURM_STEP_TASKS_PER_NODE": ",".join(map(str, tasks_per_node)),
+        "SLURM_STEP_NODELIST": hosts,
+    }
 
 
 @contextlib.contextmanager
@@ -77,8 +87,17 @@ def mpi_job(size, network):
         if network == "hosts":
             hosts = stack.enter_context(Hosts(2))
             command = [*hosts.enter(1), *hosts.mpirun([1] * (size - 1) + [2])]
-        command += [*(RECOVERY if library == "openmpi" else ()), sys.executable, "-IS", "-c", _PLACEHOLDER, f"{folder}/socket"]
-        launcher = subprocess.Popen(list(map(str, command)), env=os.environ | variables | {"TMPDIR": folder}, stdin=subprocess.DEVNULL)
+        command += [
+            *(RECOVERY if library == "openmpi" else ()),
+            sys.executable,
+            "-IS",
+            "-c",
+            _PLACEHOLDER,
+            f"{folder}/socket",
+        ]
+        launcher = subprocess.Popen(
+            list(map(str, command)), env=os.environ | variables | {"TMPDIR": folder}, stdin=subprocess.DEVNULL
+        )
         stack.callback(_end, launcher)
         for _ in range(size):
             placeholder = stack.enter_context(server.accept()[0])
@@ -87,7 +106,11 @@ def mpi_job(size, network):
             for descriptor in descriptors:
                 stack.callback(os.close, descriptor)
             environment = json.loads(text)
-            new = {name: value for name, value in environment.items() if os.environ.get(name) != value and name != "TMPDIR"}
+            new = {
+                name: value
+                for name, value in environment.items()
+                if os.environ.get(name) != value and name != "TMPDIR"
+            }
             places[int(environment.get("PMIX_RANK") or environment["PMI_RANK"])] = new, *descriptors
         yield become
 

@@ -23,11 +23,15 @@ FAKE_TUTTI = BUILD / "tests/gpu/fakes/tutti_with_fake_devices"
 RUN_MPI = SCRIPTS / "run-mpi"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti"
 ANY_FAILURE = (*range(1, 256), *range(-64, 0))  # exit statuses; a negative one is a signal
-NO_GRACE_PERIOD = {"OMPI_MCA_odls_base_sigkill_timeout": "0"}  # Open MPI otherwise sleeps for up to two seconds after a failure
+NO_GRACE_PERIOD = {
+    "OMPI_MCA_odls_base_sigkill_timeout": "0"
+}  # Open MPI otherwise sleeps for up to two seconds after a failure
 
 if not (BUILD / "tests/config.json").exists():
     raise pytest.UsageError(f"{BUILD} has no build with tests; run scripts/build, or set TUTTI_BUILD")
-CONFIG = SimpleNamespace(**json.loads((BUILD / "tests/config.json").read_text()))  # tests/CMakeLists.txt writes it
+CONFIG = SimpleNamespace(
+    **json.loads((BUILD / "tests/config.json").read_text())
+)  # tests/CMakeLists.txt writes it
 
 
 def is_long():
@@ -42,8 +46,16 @@ def environment_with(changes):
 
 def execute(*command, env=None, cwd=None, input=None, stderr=subprocess.PIPE, timeout=120):
     """Returns the CompletedProcess of a command, whatever its exit status. `env` has changes of the environment."""
-    with subprocess.Popen(list(map(str, command)), env=environment_with(env), cwd=cwd, stdout=subprocess.PIPE, stderr=stderr, text=True,
-                          errors="replace", stdin=subprocess.DEVNULL if input is None else subprocess.PIPE) as process:
+    with subprocess.Popen(
+        list(map(str, command)),
+        env=environment_with(env),
+        cwd=cwd,
+        stdout=subprocess.PIPE,
+        stderr=stderr,
+        text=True,
+        errors="replace",
+        stdin=subprocess.DEVNULL if input is None else subprocess.PIPE,
+    ) as process:
         try:
             output = process.communicate(input, timeout)
         except BaseException as error:
@@ -94,8 +106,22 @@ def from_conda_forge(name, *packages, options=("--no-deps",)):
     if not prefix.exists():
         conda = shutil.which("micromamba") or shutil.which("conda")
         if not conda:
-            pytest.skip(f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them from conda-forge")
-        run(conda, "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", *options, *packages, timeout=3000)
+            pytest.skip(
+                f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them from conda-forge"
+            )
+        run(
+            conda,
+            "create",
+            "--yes",
+            "--prefix",
+            prefix,
+            "--override-channels",
+            "--channel",
+            "conda-forge",
+            *options,
+            *packages,
+            timeout=3000,
+        )
     return prefix
 
 
@@ -105,7 +131,11 @@ def assert_line(pattern, text):
 
 def assert_lines(text, once=(), some=(), never=()):
     """Each pattern must match exactly one line, at least one, or none."""
-    for patterns, counts, expected in ((once, [1], "one line"), (some, range(1, len(text) + 1), "a line"), (never, [0], "no line")):
+    for patterns, counts, expected in (
+        (once, [1], "one line"),
+        (some, range(1, len(text) + 1), "a line"),
+        (never, [0], "no line"),
+    ):
         for pattern in patterns:
             count = sum(bool(re.search(pattern, line)) for line in text.splitlines())
             assert count in counts, f"expected {expected} that matches {pattern}, found {count} in:\n{text}"
@@ -125,7 +155,9 @@ def text_of(path):
 
 
 def csv_rows(path, separator=","):
-    header, *lines = [line.split(separator) for line in Path(path).read_text().splitlines() if not line.startswith("#")]
+    header, *lines = [
+        line.split(separator) for line in Path(path).read_text().splitlines() if not line.startswith("#")
+    ]
     assert all(len(line) == len(header) for line in lines) and Path(path).read_text().endswith("\n")
     return [dict(zip(header, line)) for line in lines]
 
@@ -156,13 +188,23 @@ class Background(subprocess.Popen):
     def __init__(self, *command, env=None, log="log"):
         self.log = log
         with open(log, "w") as file:
-            super().__init__(list(map(str, command)), env=environment_with(env), stdin=subprocess.DEVNULL, stdout=file, stderr=file,
-                             preexec_fn=self.prepare_child)
+            super().__init__(
+                list(map(str, command)),
+                env=environment_with(env),
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                preexec_fn=self.prepare_child,
+            )
 
     @staticmethod
     def prepare_child():
         os.setpgrp()
-        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTSTP):  # whoever has started the test may ignore them
+        for number in (
+            signal.SIGINT,
+            signal.SIGHUP,
+            signal.SIGTSTP,
+        ):  # whoever has started the test may ignore them
             signal.signal(number, signal.SIG_DFL)
 
     def wait_for(self, path, pattern="(?s)."):

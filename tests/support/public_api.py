@@ -15,7 +15,9 @@ def public_functions(headers="*.hpp"):
     for header in (SOURCE / "include/tutti").glob(headers):
         code = re.sub(r"//.*|\[\[\w+\]\] ", "", header.read_text())
         names.update(re.findall(r"TUTTI_API (?!class)[\w:<>&, ]+? (\w+)\(", code))
-        for owner, body in re.findall(r"^class TUTTI_API (\w+)[^\n]*\n(.*?)^(?: private:|};)", code, re.S | re.M):
+        for owner, body in re.findall(
+            r"^class TUTTI_API (\w+)[^\n]*\n(.*?)^(?: private:|};)", code, re.S | re.M
+        ):
             if owner == "State":
                 continue
             members = re.findall(r"^  (?! )[^(\n;=]*?(?<![~\w])(\w+)\(", body, re.M)

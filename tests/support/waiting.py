@@ -1,4 +1,5 @@
 """Polling with a timeout, for tests that run programs."""
+
 import time
 
 

@@ -1,4 +1,5 @@
 """No codec may ruin a run with momentum without a warning, whichever way it was set up."""
+
 import contextlib
 import functools
 import warnings
@@ -80,20 +81,41 @@ def test_synchronize_warns_once_and_only_about_momentum_on_compressed_parameters
         return len(found)
 
     def sgd(first, second, freezes_first=False):
-        return lambda model: torch.optim.SGD([{"params": model[0].requires_grad_(not freezes_first).parameters(), "momentum": first},
-                                              {"params": model[2].parameters(), "momentum": second}], lr=0.1)
+        return lambda model: torch.optim.SGD(
+            [
+                {"params": model[0].requires_grad_(not freezes_first).parameters(), "momentum": first},
+                {"params": model[2].parameters(), "momentum": second},
+            ],
+            lr=0.1,
+        )
 
     def body(_):
-        assert count(sgd(0, 0)) == count(sgd(0.9, 0, freezes_first=True)) == count(lambda model: torch.optim.Adam(model.parameters())) == 0
+        assert (
+            count(sgd(0, 0))
+            == count(sgd(0.9, 0, freezes_first=True))
+            == count(lambda model: torch.optim.Adam(model.parameters()))
+            == 0
+        )
         assert count(sgd(0, 0.9)) == count(sgd(0.9, 0.9), "local:period=2") == 1
-        assert count(sgd(0, 0), afterwards=lambda optimizer: torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=9)) == 1
+        assert (
+            count(
+                sgd(0, 0),
+                afterwards=lambda optimizer: torch.optim.lr_scheduler.OneCycleLR(
+                    optimizer, 0.1, total_steps=9
+                ),
+            )
+            == 1
+        )
 
     run_ranks(2, body)
 
 
 def test_momentum_that_is_turned_on_later_warns_once():
     def body(_):
-        for make in (torch.optim.SGD, functools.partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.SGD)):
+        for make in (
+            torch.optim.SGD,
+            functools.partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.SGD),
+        ):
             model = DistributedDataParallel(create())
             optimizer = make(model.parameters(), lr=0.01, momentum=0)
             compress(model, "dgc")
@@ -135,6 +157,9 @@ def test_compress_warns_at_the_first_step_of_the_optimizer_of_its_model():
                     compress(model, codec)
                     train(other, torch.optim.SGD(other.parameters(), lr=0.01, momentum=0.9), 1)
                     train(model, torch.optim.SGD(model.parameters(), lr=0.01, momentum=momentum), 3)
-                assert [text.partition(":")[0] for text in found] == ["compress"] * expected, (codec, momentum)
+                assert [text.partition(":")[0] for text in found] == ["compress"] * expected, (
+                    codec,
+                    momentum,
+                )
 
     run_ranks(2, body)

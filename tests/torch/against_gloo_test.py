@@ -1,4 +1,5 @@
 """Runs the programs of docs/frameworks.md on tutti and on Gloo, lets torchft lose a replica, and runs the benchmark against it."""
+
 import contextlib
 import importlib.util
 import json
@@ -57,10 +58,20 @@ def started(command, **options):
 
 def run(*commands, folder, **variables):
     """Runs the commands at the same time, and returns the reports of their ranks."""
-    environment = {**os.environ, "REPORT_FOLDER": str(folder), "HOME": str(folder), "OMP_NUM_THREADS": "1", **variables,
-                   "PYTHONPATH": os.pathsep.join([str(EXAMPLES), *map(os.path.abspath, os.environ.get("PYTHONPATH", "").split(os.pathsep))])}
+    environment = {
+        **os.environ,
+        "REPORT_FOLDER": str(folder),
+        "HOME": str(folder),
+        "OMP_NUM_THREADS": "1",
+        **variables,
+        "PYTHONPATH": os.pathsep.join(
+            [str(EXAMPLES), *map(os.path.abspath, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+        ),
+    }
     with contextlib.ExitStack() as stack:
-        for process in [stack.enter_context(started(command, cwd=folder, env=environment)) for command in commands]:
+        for process in [
+            stack.enter_context(started(command, cwd=folder, env=environment)) for command in commands
+        ]:
             assert process.wait(LIMIT) == 0
     return [json.loads(file.read_text()) for file in folder.glob("*.json")]
 
@@ -93,22 +104,38 @@ def test_accelerate(tmp_path):
 
 def test_lightning(tmp_path):
     require("lightning")
-    compare("with_lightning.py", tmp_path, lambda program, folder: run([sys.executable, program], folder=folder))
+    compare(
+        "with_lightning.py", tmp_path, lambda program, folder: run([sys.executable, program], folder=folder)
+    )
 
 
 @pytest.mark.parametrize("stage", [1, 2, 3])
 def test_deepspeed(tmp_path, stage):
     require("deepspeed")
-    compare("with_deepspeed.py", tmp_path,
-            lambda program, folder: run([*TWO_RANKS, program, f"--stage={stage}"], folder=folder, DS_ACCELERATOR="cpu"))
+    compare(
+        "with_deepspeed.py",
+        tmp_path,
+        lambda program, folder: run(
+            [*TWO_RANKS, program, f"--stage={stage}"], folder=folder, DS_ACCELERATOR="cpu"
+        ),
+    )
 
 
 def test_ray_train(tmp_path):
     require("ray")
 
     def launch(program, folder):
-        with tempfile.TemporaryDirectory() as short:  # the paths of Ray's sockets would be too long in pytest's folder
-            return run([sys.executable, program], folder=folder, RAY_TMPDIR=short, RAY_ADDRESS="local", RAY_USAGE_STATS_ENABLED="0")
+        with (
+            tempfile.TemporaryDirectory() as short
+        ):  # the paths of Ray's sockets would be too long in pytest's folder
+            return run(
+                [sys.executable, program],
+                folder=folder,
+                RAY_TMPDIR=short,
+                RAY_ADDRESS="local",
+                RAY_USAGE_STATS_ENABLED="0",
+            )
+
     compare("with_ray.py", tmp_path, launch)
 
 
@@ -118,11 +145,14 @@ def test_torchft(tmp_path):
 
     def launch(program, folder):
         lighthouse = LighthouseServer(bind="[::]:0", min_replicas=2)
-        replicas = [[*TORCHRUN, f"--master-port={free_port()}", program, str(replica)] for replica in range(2)]
+        replicas = [
+            [*TORCHRUN, f"--master-port={free_port()}", program, str(replica)] for replica in range(2)
+        ]
         try:
             return run(*replicas, folder=folder, TORCHFT_LIGHTHOUSE=lighthouse.address())
         finally:
             lighthouse.shutdown()
+
     compare("with_torchft.py", tmp_path, launch)
 
 
@@ -142,11 +172,17 @@ def test_torchft_continues_without_a_killed_replica(victim):
 
         class Group(ProcessGroupTutti):
             def allreduce(self, *arguments):
-                if replica == victim and sizes.count(3) == 2:  # it is in the quorum now, so the others wait for it inside tutti
+                if (
+                    replica == victim and sizes.count(3) == 2
+                ):  # it is in the quorum now, so the others wait for it inside tutti
                     os.kill(os.getpid(), signal.SIGKILL)
                 return super().allreduce(*arguments)
 
-        lighthouse = LighthouseServer(bind="[::]:0", min_replicas=2, join_timeout_ms=LIMIT * 1000) if replica == 1 else None
+        lighthouse = (
+            LighthouseServer(bind="[::]:0", min_replicas=2, join_timeout_ms=LIMIT * 1000)
+            if replica == 1
+            else None
+        )
         address = [lighthouse and lighthouse.address()]
         distributed.broadcast_object_list(address, src=1)
         distributed.destroy_process_group()
@@ -155,9 +191,20 @@ def test_torchft_continues_without_a_killed_replica(victim):
         model = torch.nn.Linear(8, 1)
         optimizer = torch.optim.SGD(model.parameters(), 0.05)
         store = distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        manager = torchft.Manager(Group(timeout), model.load_state_dict, model.state_dict, min_replica_size=2, use_async_quorum=False,
-                                  timeout=timeout, rank=0, world_size=1, store_addr="127.0.0.1", store_port=store.port,
-                                  lighthouse_addr=address[0], replica_id=str(replica))
+        manager = torchft.Manager(
+            Group(timeout),
+            model.load_state_dict,
+            model.state_dict,
+            min_replica_size=2,
+            use_async_quorum=False,
+            timeout=timeout,
+            rank=0,
+            world_size=1,
+            store_addr="127.0.0.1",
+            store_port=store.port,
+            lighthouse_addr=address[0],
+            replica_id=str(replica),
+        )
         inputs, weights = torch.randn(32, 8, generator=torch.Generator().manual_seed(replica)), []
         with LocalSGD(manager, model, optimizer, sync_every=1):
             # Two replicas may begin without the third, so the end is defined by what has happened, not by a number of steps.
@@ -172,7 +219,7 @@ def test_torchft_continues_without_a_killed_replica(victim):
         return sizes, weights[-3:]
 
     (sizes, weights), (_, other_weights) = filter(None, run_ranks(3, body, killed=[victim]))
-    assert None in sizes[sizes.index(3):]
+    assert None in sizes[sizes.index(3) :]
     assert weights == other_weights and weights[0] != weights[1] != weights[2]
 
 
@@ -180,7 +227,14 @@ def test_torchft_continues_without_a_killed_replica(victim):
 def test_benchmark_against_torchft():
     """The program itself checks that the replicas are equal after each change. Its times are not judged."""
     require("torchft")
-    command = [sys.executable, ROOT / "benchmarks/recovery.py", "--turns=1", "--steps=8", "--heartbeat-timeout=500", "--timeout=5000"]
+    command = [
+        sys.executable,
+        ROOT / "benchmarks/recovery.py",
+        "--turns=1",
+        "--steps=8",
+        "--heartbeat-timeout=500",
+        "--timeout=5000",
+    ]
     table = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=LIMIT).stdout
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]]
     assert len(rows) == 10

@@ -1,4 +1,5 @@
 """The table of guarantees: each promise of docs/guarantees.md, for each call of the backend, on each path."""
+
 import concurrent.futures
 import contextlib
 import dataclasses
@@ -13,15 +14,30 @@ import pytest
 import torch
 from calls import CALLS, DAMAGES, Attempt, Case, Guarded
 from programs import ROOT
-from ranks import ON_FAKE_DEVICE, PATIENCE, PROCESSES, in_forked_child, over_mpi, run_ranks, seconds, set_timeout
+from ranks import (
+    ON_FAKE_DEVICE,
+    PATIENCE,
+    PROCESSES,
+    in_forked_child,
+    over_mpi,
+    run_ranks,
+    seconds,
+    set_timeout,
+)
 from torch import distributed
 from torch.distributed import DistBackendError, ReduceOp
 
 PATHS = {"shared memory": {}, "TCP": {"TUTTI_SHM": "off"}, "device": ON_FAKE_DEVICE}
 # Groups whose members change never use these.
-MPI_PATHS = {"Open MPI": over_mpi("openmpi"), "Open MPI on TCP": over_mpi("openmpi-tcp"), "Open MPI on UCX": over_mpi("openmpi-ucx"),
-             "MPICH": over_mpi("mpich"), "Open MPI and shared memory": {"TUTTI_TEST_MPI": "openmpi"},
-             "Open MPI on hosts": {"TUTTI_TEST_MPI": "hosts"}, "Open MPI alone on hosts": {"TUTTI_TEST_MPI": "hosts", "TUTTI_TCP": "off"}}
+MPI_PATHS = {
+    "Open MPI": over_mpi("openmpi"),
+    "Open MPI on TCP": over_mpi("openmpi-tcp"),
+    "Open MPI on UCX": over_mpi("openmpi-ucx"),
+    "MPICH": over_mpi("mpich"),
+    "Open MPI and shared memory": {"TUTTI_TEST_MPI": "openmpi"},
+    "Open MPI on hosts": {"TUTTI_TEST_MPI": "hosts"},
+    "Open MPI alone on hosts": {"TUTTI_TEST_MPI": "hosts", "TUTTI_TCP": "off"},
+}
 ALL_PATHS = PATHS | MPI_PATHS
 SIZE = 3
 LAST = SIZE - 1
@@ -32,9 +48,11 @@ PROMISES = {}
 
 def promise(*kinds, killed=()):
     """Adds a column for the calls of these kinds. Its function gets the rank, some calls, and a barrier that does not use tutti."""
+
     def add(function):
         PROMISES[function.__name__] = (function, kinds, killed)
         return function
+
     return add
 
 
@@ -50,9 +68,19 @@ def world():
 @promise(*ALL)
 def right_values(rank, calls, _):
     for call in calls:
-        cases = [Case(), Case(shape=LONG, root=LAST), Case(shape=(0, 2)), Case(dtype=torch.bfloat16, root=1), Case(dtype=torch.int16)]
+        cases = [
+            Case(),
+            Case(shape=LONG, root=LAST),
+            Case(shape=(0, 2)),
+            Case(dtype=torch.bfloat16, root=1),
+            Case(dtype=torch.int16),
+        ]
         if call.reduces:
-            cases += [Case(dtype=torch.int64, op=ReduceOp.BXOR), Case(shape=(0,), dtype=torch.int16), Case(op=ReduceOp.MAX)]
+            cases += [
+                Case(dtype=torch.int64, op=ReduceOp.BXOR),
+                Case(shape=(0,), dtype=torch.int16),
+                Case(op=ReduceOp.MAX),
+            ]
         for case in cases:
             for layout in ("contiguous", "transposed"):
                 Attempt(call, case, rank, lambda layout=layout: layout).run(world()).check_results()
@@ -120,7 +148,9 @@ def other_arguments_reported(rank, calls, barrier):
         if call.rooted:
             check_disagreement(rank, call, barrier, Case(dtype=torch.int16), root=LAST)
         if call.reduces:
-            check_disagreement(rank, call, barrier, Case(dtype=torch.int32, op=ReduceOp.BOR), op=ReduceOp.BAND)
+            check_disagreement(
+                rank, call, barrier, Case(dtype=torch.int32, op=ReduceOp.BOR), op=ReduceOp.BAND
+            )
         # The last rank makes another call.
         group = set_timeout(distributed.new_group(), PATIENCE)
         with pytest.raises(DistBackendError, match="instead"):
@@ -142,7 +172,9 @@ def disagreement_reported_without_wait(rank, calls, barrier):
 
 def fail_without_last_rank(rank, call, group, text):
     """Makes a call that the last rank does not join. Returns how long it took to fail."""
-    attempt = Attempt(call, Case(shape=HUGE, dtype=torch.int32) if call is CALLS["send"] and rank == 0 else Case(), rank)
+    attempt = Attempt(
+        call, Case(shape=HUGE, dtype=torch.int32) if call is CALLS["send"] and rank == 0 else Case(), rank
+    )
     if rank != 0 and call.kind == "message":
         return 0
     start = time.monotonic()
@@ -165,12 +197,15 @@ def dead_rank_named(rank, calls, barrier):
 
     def check(call, group):
         text = f"[Rr]ank {LAST}"
-        if call is CALLS["monitoredBarrier"]:  # it waits for its time limit, and only rank 0 knows who is missing
+        if (
+            call is CALLS["monitoredBarrier"]
+        ):  # it waits for its time limit, and only rank 0 knows who is missing
             set_timeout(group, 1)
             text = text if rank == 0 else "rank 0 names"
         if call is CALLS["recvAnysource"] and rank != 0:  # it fails when nobody is left who could send
             distributed.destroy_process_group(group)
         assert fail_without_last_rank(rank, call, group, text) < PATIENCE
+
     side_by_side(check, calls, groups)
 
 
@@ -181,7 +216,11 @@ def check_time_limit(rank, calls, barrier, prepare):
     def check(call, group):
         earlier.append(prepare(group))
         # The first rank whose limit passes tells the others.
-        assert fail_without_last_rank(rank, call, set_timeout(group, 0.3), "timeout|timed out|in 300 ms") < PATIENCE / 2
+        assert (
+            fail_without_last_rank(rank, call, set_timeout(group, 0.3), "timeout|timed out|in 300 ms")
+            < PATIENCE / 2
+        )
+
     if rank != LAST:
         side_by_side(check, calls, groups)
     barrier.wait()  # rank 0 needs seconds to prepare its HUGE message; run_ranks() limits the wait
@@ -201,7 +240,9 @@ def time_limit_kept(rank, calls, barrier):
 @promise(*ALL)
 def time_limit_kept_in_queue(rank, calls, barrier):
     """The call waits behind an operation with a much longer limit."""
-    check_time_limit(rank, calls, barrier, lambda group: distributed.barrier(set_timeout(group, 60), async_op=True))
+    check_time_limit(
+        rank, calls, barrier, lambda group: distributed.barrier(set_timeout(group, 60), async_op=True)
+    )
 
 
 @promise(*ALL)
@@ -240,6 +281,7 @@ def nothing_lost_after_timed_wait(rank, calls, barrier):
                 time.sleep(0)
             work.wait()
             attempt.check_results()
+
         if work:
             side_by_side(finish, [False, False, True])
 
@@ -284,26 +326,40 @@ def forked_child_refused(rank, calls, _):
         Attempt(call, Case(seed=2), rank).run(world()).check_results()
 
 
-UNTYPED = "a message is only bytes, so its receiver notices another size but not another type; as with Gloo and MPI"
+UNTYPED = (
+    "a message is only bytes, so its receiver notices another size but not another type; as with Gloo and MPI"
+)
 EXPECTED_FAILURES = {("other_types_reported", name): UNTYPED for name in ("send", "recv", "recvAnysource")}
 
 
 def rows_of(column, path):
     """Sparse tensors must be on the CPU."""
-    return [name for name, call in CALLS.items() if call.kind in PROMISES[column][1] and (call.kind, path) != ("sparse", "device")]
+    return [
+        name
+        for name, call in CALLS.items()
+        if call.kind in PROMISES[column][1] and (call.kind, path) != ("sparse", "device")
+    ]
 
 
 def run_cells(column, names, path):
     function, _, killed = PROMISES[column]
     barrier = PROCESSES.Barrier(SIZE)
-    run_ranks(SIZE, lambda rank: function(rank, [CALLS[name] for name in names], barrier), ALL_PATHS[path], killed, limit=3 * PATIENCE)
+    run_ranks(
+        SIZE,
+        lambda rank: function(rank, [CALLS[name] for name in names], barrier),
+        ALL_PATHS[path],
+        killed,
+        limit=3 * PATIENCE,
+    )
 
 
 @functools.cache
 def error_of_column(column, path):
     """Tries all cells of a column in the same processes, which is much faster than one by one."""
     try:
-        run_cells(column, [name for name in rows_of(column, path) if (column, name) not in EXPECTED_FAILURES], path)
+        run_cells(
+            column, [name for name in rows_of(column, path) if (column, name) not in EXPECTED_FAILURES], path
+        )
     except AssertionError as error:
         return str(error)
     return None
@@ -311,7 +367,9 @@ def error_of_column(column, path):
 
 def marks_of(column, path):
     """The normal tier has three columns on one path of MPI."""
-    is_normal = path in PATHS or (path == "Open MPI" and column in ("same_bits", "dead_rank_named", "forked_child_refused"))
+    is_normal = path in PATHS or (
+        path == "Open MPI" and column in ("same_bits", "dead_rank_named", "forked_child_refused")
+    )
     return [pytest.mark.long("torch-mpi")] * (not is_normal) + [pytest.mark.root] * ("hosts" in path)
 
 
@@ -330,7 +388,10 @@ def test_cell(column, name, path):
         run_cells(column, [name], path)
 
 
-@pytest.mark.parametrize(("column", "path"), [pytest.param(column, path, marks=marks_of(column, path)) for column in PROMISES for path in ALL_PATHS])
+@pytest.mark.parametrize(
+    ("column", "path"),
+    [pytest.param(column, path, marks=marks_of(column, path)) for column in PROMISES for path in ALL_PATHS],
+)
 def test_column(column, path):
     """Finds what fails only after other calls, or only sometimes."""
     if error := error_of_column(column, path):
@@ -340,10 +401,19 @@ def test_column(column, path):
 def test_every_call_has_a_row():
     header = (ROOT / "bridges/torch/backend.hpp").read_text()
     overrides = set(re.findall(r"(\w+)\([^()]*\)\s*(?:const\s+)?override", header))
-    without_peers = {"Backend", "getBackendName", "setSequenceNumberForGroup", "getSequenceNumberForGroup", "supportsSplitting",
-                     "supportsReconfigure", "get_reconfigure_handle"}
+    without_peers = {
+        "Backend",
+        "getBackendName",
+        "setSequenceNumberForGroup",
+        "getSequenceNumberForGroup",
+        "supportsSplitting",
+        "supportsReconfigure",
+        "get_reconfigure_handle",
+    }
     # abort() is a column. shutdown() is a part of several, and of promises_test.py. reconfigure_test.py has the row of reconfigure().
-    assert overrides - without_peers - {"abort", "shutdown", "reconfigure"} == {name.split()[0] for name in CALLS}
+    assert overrides - without_peers - {"abort", "shutdown", "reconfigure"} == {
+        name.split()[0] for name in CALLS
+    }
 
 
 def test_receive_into_a_larger_tensor():
@@ -354,8 +424,13 @@ def test_receive_into_a_larger_tensor():
             assert tensor.tensor.flatten().tolist() == [0, 1, 2, 7, 7, 7] and tensor.is_unchanged_outside()
         for _ in () if rank else Guarded.LAYOUTS:
             distributed.send(torch.arange(3.0), 1)
-        with pytest.raises(DistBackendError, match="3 bytes.* same type") if rank else contextlib.nullcontext():
-            distributed.recv(torch.zeros(2), 0) if rank else distributed.send(torch.ones(3, dtype=torch.uint8), 1)
+        with (
+            pytest.raises(DistBackendError, match="3 bytes.* same type") if rank else contextlib.nullcontext()
+        ):
+            distributed.recv(torch.zeros(2), 0) if rank else distributed.send(
+                torch.ones(3, dtype=torch.uint8), 1
+            )
+
     run_ranks(2, body)
 
 
@@ -364,17 +439,25 @@ def test_messages_to_the_own_rank(size):
     def body(rank):
         received = torch.zeros(size, 100_000)
         sent = [torch.full((100_000,), 10.0 * rank + peer) for peer in range(size)]
-        operations = [distributed.P2POp(call, tensors[peer], peer) for call, tensors in ((distributed.irecv, received), (distributed.isend, sent))
-                      for peer in range(size)]
+        operations = [
+            distributed.P2POp(call, tensors[peer], peer)
+            for call, tensors in ((distributed.irecv, received), (distributed.isend, sent))
+            for peer in range(size)
+        ]
         for work in distributed.batch_isend_irecv(operations):
             work.wait()
         assert [row.unique().item() for row in received] == [10 * peer + rank for peer in range(size)]
+
     run_ranks(size, body)
 
 
-@pytest.mark.xfail(reason="all_to_all_single with sizes and without are different collectives, even if the sizes are equal", strict=True)
+@pytest.mark.xfail(
+    reason="all_to_all_single with sizes and without are different collectives, even if the sizes are equal",
+    strict=True,
+)
 def test_sizes_of_all_to_all_on_one_rank_only():
     def body(rank):
         sizes = [1, 1] if rank else None
         distributed.all_to_all_single(torch.zeros(2), torch.ones(2), sizes, sizes)
+
     run_ranks(2, body)

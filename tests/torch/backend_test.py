@@ -1,4 +1,5 @@
 """Tests the backend: operations by their results, and training by that of one process."""
+
 import copy
 import datetime
 import os
@@ -38,7 +39,11 @@ def check_reductions(rank):
         values = all_values(dtype)
         reductions = {ReduceOp.SUM: values.sum(0).to(dtype)}
         if not dtype.is_complex:
-            reductions |= {ReduceOp.MAX: values.amax(0), ReduceOp.MIN: values.amin(0), ReduceOp.PRODUCT: values.prod(0).to(dtype)}
+            reductions |= {
+                ReduceOp.MAX: values.amax(0),
+                ReduceOp.MIN: values.amin(0),
+                ReduceOp.PRODUCT: values.prod(0).to(dtype),
+            }
         if dtype in INTEGERS:
             reductions[ReduceOp.BXOR] = values[0] ^ values[1] ^ values[2]
         for op, expected in reductions.items():
@@ -89,7 +94,12 @@ def check_transfers(rank):
     check(output[:, 0], torch.arange(3.0))
     # The same sizes as above, in parts of one tensor, with two elements in each row.
     output = torch.empty(sum(map(len, received)), 2, dtype=torch.int64)
-    distributed.all_to_all_single(output, torch.cat(sent).repeat(2, 1).t(), [len(part) for part in received], [len(part) for part in sent])
+    distributed.all_to_all_single(
+        output,
+        torch.cat(sent).repeat(2, 1).t(),
+        [len(part) for part in received],
+        [len(part) for part in sent],
+    )
     check(output[:, 1], torch.cat(received))
     objects = [None] * RANKS
     distributed.all_gather_object(objects, {"rank": rank})
@@ -109,8 +119,10 @@ def check_messages(rank):
         check(received, torch.arange(6).view(2, 3).t())
     # Everybody sends to the next rank, and receives from the previous one.
     received = torch.empty(100_000)
-    operations = [distributed.P2POp(distributed.isend, torch.full((100_000,), float(rank)), (rank + 1) % RANKS),
-                  distributed.P2POp(distributed.irecv, received, (rank - 1) % RANKS)]
+    operations = [
+        distributed.P2POp(distributed.isend, torch.full((100_000,), float(rank)), (rank + 1) % RANKS),
+        distributed.P2POp(distributed.irecv, received, (rank - 1) % RANKS),
+    ]
     for work in distributed.batch_isend_irecv(operations):
         work.wait()
     check(received, torch.full((100_000,), float((rank - 1) % RANKS)))
@@ -167,6 +179,7 @@ class Backend(unittest.TestCase):
             check_transfers(rank)
             check_messages(rank)
             check_groups(rank)
+
         run_ranks(RANKS, body)
 
     def test_errors(self):
@@ -178,6 +191,7 @@ class Backend(unittest.TestCase):
             with self.assertRaisesRegex(ValueError, "3 elements is not as large as those of all 2 ranks"):
                 distributed.all_gather_into_tensor(torch.empty(3), torch.empty(2))
             return distributed.get_backend()
+
         self.assertEqual(run_ranks(2, wrong_argument), ["tutti", "tutti"])
 
     def test_timeout(self):
@@ -187,20 +201,30 @@ class Backend(unittest.TestCase):
             of_call.timeout = short
 
             def change_group(group):
-                group._get_backend(torch.device("cpu"))._set_default_timeout(short)  # torch.distributed.set_timeout in PyTorch 2.16
+                group._get_backend(torch.device("cpu"))._set_default_timeout(
+                    short
+                )  # torch.distributed.set_timeout in PyTorch 2.16
                 return group
 
             tensor = torch.ones(3)
-            for group, start in ((distributed.new_group(timeout=short), distributed.all_reduce),
-                                 (change_group(distributed.new_group()), distributed.all_reduce),
-                                 (change_group(distributed.new_group()), lambda tensor, group: distributed.recv(tensor, 1, group)),
-                                 (distributed.new_group(), lambda tensor, group: group.allreduce([tensor], of_call).wait())):
+            for group, start in (
+                (distributed.new_group(timeout=short), distributed.all_reduce),
+                (change_group(distributed.new_group()), distributed.all_reduce),
+                (
+                    change_group(distributed.new_group()),
+                    lambda tensor, group: distributed.recv(tensor, 1, group),
+                ),
+                (distributed.new_group(), lambda tensor, group: group.allreduce([tensor], of_call).wait()),
+            ):
                 if rank == 0:
                     begin = time.monotonic()
-                    with self.assertRaisesRegex(distributed.DistBackendError, "timeout of the process group.*rank 1"):
+                    with self.assertRaisesRegex(
+                        distributed.DistBackendError, "timeout of the process group.*rank 1"
+                    ):
                         start(tensor, group=group)
                     self.assertLess(time.monotonic() - begin, 20)
             distributed.barrier()
+
         run_ranks(2, body)
 
     def test_lost_rank(self):
@@ -212,10 +236,19 @@ class Backend(unittest.TestCase):
             with self.assertRaisesRegex(distributed.DistBackendError, "rank 1"):
                 distributed.all_reduce(torch.ones(3))
             return None
+
         run_ranks(2, body)
 
     def test_training(self):
-        for way in ("ddp", "fsdp2", "dtensor", "ddp:int8", "ddp:topk:density=0.1", "ddp:powersgd", "ddp:auto"):
+        for way in (
+            "ddp",
+            "fsdp2",
+            "dtensor",
+            "ddp:int8",
+            "ddp:topk:density=0.1",
+            "ddp:powersgd",
+            "ddp:auto",
+        ):
             with self.subTest(way):
                 for good, text in run_ranks(2, lambda _, way=way: judge(way)):
                     self.assertTrue(good, text)
@@ -226,12 +259,28 @@ class Backend(unittest.TestCase):
 
 @pytest.mark.long("torch")
 def test_the_tests_that_pytorch_has_for_gloo(tmp_path):
-    run(sys.executable, ROOT / "tests/torch/upstream.py", env={"BACKEND": "gloo", "AS_GLOO": 1, "WORLD_SIZE": 2}, cwd=tmp_path, timeout=600)
+    run(
+        sys.executable,
+        ROOT / "tests/torch/upstream.py",
+        env={"BACKEND": "gloo", "AS_GLOO": 1, "WORLD_SIZE": 2},
+        cwd=tmp_path,
+        timeout=600,
+    )
 
 
 @pytest.mark.long("torch-mpi")
 @pytest.mark.parametrize("network", ["openmpi-tcp", "openmpi-ucx", "mpich"])
 def test_the_tests_that_pytorch_has_for_gloo_over_mpi(tmp_path, network):
     mpirun(2, MPI_NETWORKS[network][0])  # skips the test if there is no launcher
-    variables = {"BACKEND": "gloo", "AS_GLOO": 1, "WORLD_SIZE": 2, "PYTHONPATH": os.pathsep.join(sys.path), **over_mpi(network)}
-    print(run(sys.executable, ROOT / "tests/torch/upstream.py", env=variables, cwd=tmp_path, timeout=1000)[-200:])
+    variables = {
+        "BACKEND": "gloo",
+        "AS_GLOO": 1,
+        "WORLD_SIZE": 2,
+        "PYTHONPATH": os.pathsep.join(sys.path),
+        **over_mpi(network),
+    }
+    print(
+        run(sys.executable, ROOT / "tests/torch/upstream.py", env=variables, cwd=tmp_path, timeout=1000)[
+            -200:
+        ]
+    )

@@ -1,4 +1,5 @@
 """Every call of the backend with its reference, and tensors between guard pages to call it with."""
+
 import ctypes
 import dataclasses
 import functools
@@ -29,11 +30,13 @@ class Guarded:
         size = values.numel() * values.element_size() * step
         inner = (size // mmap.PAGESIZE + 1) * mmap.PAGESIZE
         memory = mmap.mmap(-1, inner + 2 * mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
-        self._bytes = torch.frombuffer(memory, dtype=torch.uint8, offset=mmap.PAGESIZE, count=inner).fill_(_FILLER)
+        self._bytes = torch.frombuffer(memory, dtype=torch.uint8, offset=mmap.PAGESIZE, count=inner).fill_(
+            _FILLER
+        )
         for page in (self._bytes.data_ptr() - mmap.PAGESIZE, self._bytes.data_ptr() + inner):
             assert _libc.mprotect(page, mmap.PAGESIZE, 0) == 0
         start = 0 if layout == "after the guard" else inner - size
-        flat = self._bytes[start:start + size].view(values.dtype)[step - 1::step]
+        flat = self._bytes[start : start + size].view(values.dtype)[step - 1 :: step]
         if layout == "transposed":
             self.tensor = flat.view(values.shape[::-1]).permute(tuple(reversed(range(values.dim()))))
         else:
@@ -43,7 +46,9 @@ class Guarded:
         device = device or tensor_device()
         if device.type != "cpu":
             self._bytes = self._bytes.pin_memory().to(device, non_blocking=True)
-            self.tensor = self._bytes.view(values.dtype).as_strided(self.tensor.shape, self.tensor.stride(), self.tensor.storage_offset())
+            self.tensor = self._bytes.view(values.dtype).as_strided(
+                self.tensor.shape, self.tensor.stride(), self.tensor.storage_offset()
+            )
 
     def is_unchanged(self):
         return torch.equal(self._bytes.cpu(), self._before)
@@ -51,13 +56,21 @@ class Guarded:
     def is_unchanged_outside(self):
         now = self._bytes.to("cpu", copy=True)
         place = (self.tensor.shape, self.tensor.stride(), self.tensor.storage_offset())
-        self._before.view(self.tensor.dtype).as_strided(*place).copy_(now.view(self.tensor.dtype).as_strided(*place))
+        self._before.view(self.tensor.dtype).as_strided(*place).copy_(
+            now.view(self.tensor.dtype).as_strided(*place)
+        )
         return torch.equal(now, self._before)
 
 
 _COMBINE = {
-    ReduceOp.SUM: torch.add, ReduceOp.AVG: torch.add, ReduceOp.PRODUCT: torch.mul, ReduceOp.MIN: torch.minimum,
-    ReduceOp.MAX: torch.maximum, ReduceOp.BAND: torch.bitwise_and, ReduceOp.BOR: torch.bitwise_or, ReduceOp.BXOR: torch.bitwise_xor,
+    ReduceOp.SUM: torch.add,
+    ReduceOp.AVG: torch.add,
+    ReduceOp.PRODUCT: torch.mul,
+    ReduceOp.MIN: torch.minimum,
+    ReduceOp.MAX: torch.maximum,
+    ReduceOp.BAND: torch.bitwise_and,
+    ReduceOp.BOR: torch.bitwise_or,
+    ReduceOp.BXOR: torch.bitwise_xor,
 }
 OPS = tuple(_COMBINE)
 
@@ -82,7 +95,11 @@ class Case:
             return torch.randn(shape, generator=generator, dtype=self.dtype)
         low, high = (0, 2) if self.dtype == torch.bool else (1, 6)
         values = torch.randint(low, high, (2, *shape), generator=generator)
-        return torch.complex(*values.double()).to(self.dtype) if self.dtype.is_complex else values[0].to(self.dtype)
+        return (
+            torch.complex(*values.double()).to(self.dtype)
+            if self.dtype.is_complex
+            else values[0].to(self.dtype)
+        )
 
     def blocks(self, rank, first=0):
         """Returns the blocks that a rank has for each rank."""
@@ -125,17 +142,23 @@ def _options(kind, case):
 
 
 def _reduce_scatter_coalesced(group, case, inputs, outputs):
-    return group.reduce_scatter_tensor_coalesced(outputs, inputs, _options(distributed.ReduceScatterOptions, case))
+    return group.reduce_scatter_tensor_coalesced(
+        outputs, inputs, _options(distributed.ReduceScatterOptions, case)
+    )
 
 
 def _all_to_all_uneven(group, case, inputs, outputs):
     rank, ranks = group.rank(), range(case.size)
-    sent, received = [len(case.part(rank, to)) for to in ranks], [len(case.part(source, rank)) for source in ranks]
+    sent, received = (
+        [len(case.part(rank, to)) for to in ranks],
+        [len(case.part(source, rank)) for source in ranks],
+    )
     return distributed.all_to_all_single(outputs[0], inputs[0], received, sent, group, async_op=True)
 
 
 def _message(rank_0_sends, from_anyone=False):
     """Returns a message between the first and the last rank."""
+
     def ends(case):
         return (0, case.size - 1) if rank_0_sends else (case.size - 1, 0)
 
@@ -143,10 +166,16 @@ def _message(rank_0_sends, from_anyone=False):
         sender, receiver = ends(case)
         if inputs:
             return distributed.isend(inputs[0], receiver, group, tag=3)
-        return distributed.irecv(outputs[0], None if from_anyone else sender, group, tag=3) if outputs else None
+        return (
+            distributed.irecv(outputs[0], None if from_anyone else sender, group, tag=3) if outputs else None
+        )
 
-    return Call(lambda case, rank: [case.block(0)] * (rank == ends(case)[0]),
-                lambda case, rank: [case.block(0)] * (rank == ends(case)[1]), start, kind="message")
+    return Call(
+        lambda case, rank: [case.block(0)] * (rank == ends(case)[0]),
+        lambda case, rank: [case.block(0)] * (rank == ends(case)[1]),
+        start,
+        kind="message",
+    )
 
 
 def _own(case, rank):
@@ -164,53 +193,129 @@ def _nothing(_case, _rank):
 # The first word of each name is the function of backend.hpp that the call reaches. In the functions, g is the group, c the case,
 # r the rank, i the inputs and o the outputs.
 CALLS = {
-    "broadcast": Call(_own, lambda c, r: [c.block(c.root)],
-                      lambda g, c, i, o: distributed.broadcast(o[0], c.root, g, async_op=True), in_place=True, rooted=True),
-    "allreduce": Call(_own, lambda c, r: [c.reduced()],
-                      lambda g, c, i, o: distributed.all_reduce(o[0], c.op, g, async_op=True), in_place=True, reduces=True),
-    "allreduce_sparse": Call(_own, lambda c, r: [c.reduced()],
-                             lambda g, c, i, o: distributed.all_reduce(o[0], c.op, g, async_op=True), in_place=True, kind="sparse"),
-    "allreduce_coalesced": Call(_two, lambda c, r: [c.reduced(), c.reduced(1)],
-                                lambda g, c, i, o: g.allreduce_coalesced(o, _options(distributed.AllreduceCoalescedOptions, c)),
-                                in_place=True, reduces=True),
-    "reduce": Call(_own, lambda c, r: [c.reduced() if r == c.root else c.block(r)],
-                   lambda g, c, i, o: distributed.reduce(o[0], c.root, c.op, g, async_op=True), in_place=True, reduces=True, rooted=True),
-    "allgather": Call(_own, lambda c, r: c.gathered(), lambda g, c, i, o: distributed.all_gather(o, i[0], g, async_op=True)),
-    "allgather_coalesced": Call(_two, lambda c, r: [block for source in range(c.size) for block in _two(c, source)],
-                                lambda g, c, i, o: g.allgather_coalesced([o[k:k + 2] for k in range(0, len(o), 2)], i)),
-    "_allgather_base": Call(_own, lambda c, r: [torch.cat(c.gathered())],
-                            lambda g, c, i, o: distributed.all_gather_into_tensor(o[0], i[0], g, async_op=True)),
-    "allgather_into_tensor_coalesced": Call(_two, lambda c, r: [torch.cat(c.gathered()), torch.cat(c.gathered(1))],
-                                            lambda g, c, i, o: g.allgather_into_tensor_coalesced(o, i)),
-    "reduce_scatter": Call(Case.blocks, lambda c, r: [c.reduced(r)],
-                           lambda g, c, i, o: distributed.reduce_scatter(o[0], i, c.op, g, async_op=True), reduces=True),
-    "_reduce_scatter_base": Call(lambda c, r: [torch.cat(c.blocks(r))], lambda c, r: [c.reduced(r)],
-                                 lambda g, c, i, o: distributed.reduce_scatter_tensor(o[0], i[0], c.op, g, async_op=True), reduces=True),
-    "reduce_scatter_tensor_coalesced": Call(lambda c, r: [torch.cat(c.blocks(r)), torch.cat(c.blocks(r, 10))],
-                                            lambda c, r: [c.reduced(r), c.reduced(10 + r)], _reduce_scatter_coalesced, reduces=True),
-    "gather": Call(_own, lambda c, r: c.gathered() * (r == c.root),
-                   lambda g, c, i, o: distributed.gather(i[0], o or None, c.root, g, async_op=True), rooted=True),
-    "scatter": Call(lambda c, r: c.blocks(r) * (r == c.root), lambda c, r: [c.block(c.root, r)],
-                    lambda g, c, i, o: distributed.scatter(o[0], i or None, c.root, g, async_op=True), rooted=True),
-    "alltoall": Call(lambda c, r: [c.part(r, to) for to in range(c.size)], lambda c, r: [c.part(source, r) for source in range(c.size)],
-                     lambda g, c, i, o: distributed.all_to_all(o, i, g, async_op=True)),
-    "alltoall_base": Call(lambda c, r: [torch.cat(c.blocks(r))], lambda c, r: [torch.cat(c.gathered(r))],
-                          lambda g, c, i, o: distributed.all_to_all_single(o[0], i[0], group=g, async_op=True)),
-    "alltoall_base with sizes": Call(lambda c, r: [torch.cat([c.part(r, to) for to in range(c.size)])],
-                                     lambda c, r: [torch.cat([c.part(source, r) for source in range(c.size)])], _all_to_all_uneven),
-    "allgather of different sizes": Call(lambda c, r: [c.part(r, 0)], lambda c, r: [c.part(source, 0) for source in range(c.size)],
-                                         lambda g, c, i, o: distributed.all_gather(o, i[0], g, async_op=True)),
+    "broadcast": Call(
+        _own,
+        lambda c, r: [c.block(c.root)],
+        lambda g, c, i, o: distributed.broadcast(o[0], c.root, g, async_op=True),
+        in_place=True,
+        rooted=True,
+    ),
+    "allreduce": Call(
+        _own,
+        lambda c, r: [c.reduced()],
+        lambda g, c, i, o: distributed.all_reduce(o[0], c.op, g, async_op=True),
+        in_place=True,
+        reduces=True,
+    ),
+    "allreduce_sparse": Call(
+        _own,
+        lambda c, r: [c.reduced()],
+        lambda g, c, i, o: distributed.all_reduce(o[0], c.op, g, async_op=True),
+        in_place=True,
+        kind="sparse",
+    ),
+    "allreduce_coalesced": Call(
+        _two,
+        lambda c, r: [c.reduced(), c.reduced(1)],
+        lambda g, c, i, o: g.allreduce_coalesced(o, _options(distributed.AllreduceCoalescedOptions, c)),
+        in_place=True,
+        reduces=True,
+    ),
+    "reduce": Call(
+        _own,
+        lambda c, r: [c.reduced() if r == c.root else c.block(r)],
+        lambda g, c, i, o: distributed.reduce(o[0], c.root, c.op, g, async_op=True),
+        in_place=True,
+        reduces=True,
+        rooted=True,
+    ),
+    "allgather": Call(
+        _own, lambda c, r: c.gathered(), lambda g, c, i, o: distributed.all_gather(o, i[0], g, async_op=True)
+    ),
+    "allgather_coalesced": Call(
+        _two,
+        lambda c, r: [block for source in range(c.size) for block in _two(c, source)],
+        lambda g, c, i, o: g.allgather_coalesced([o[k : k + 2] for k in range(0, len(o), 2)], i),
+    ),
+    "_allgather_base": Call(
+        _own,
+        lambda c, r: [torch.cat(c.gathered())],
+        lambda g, c, i, o: distributed.all_gather_into_tensor(o[0], i[0], g, async_op=True),
+    ),
+    "allgather_into_tensor_coalesced": Call(
+        _two,
+        lambda c, r: [torch.cat(c.gathered()), torch.cat(c.gathered(1))],
+        lambda g, c, i, o: g.allgather_into_tensor_coalesced(o, i),
+    ),
+    "reduce_scatter": Call(
+        Case.blocks,
+        lambda c, r: [c.reduced(r)],
+        lambda g, c, i, o: distributed.reduce_scatter(o[0], i, c.op, g, async_op=True),
+        reduces=True,
+    ),
+    "_reduce_scatter_base": Call(
+        lambda c, r: [torch.cat(c.blocks(r))],
+        lambda c, r: [c.reduced(r)],
+        lambda g, c, i, o: distributed.reduce_scatter_tensor(o[0], i[0], c.op, g, async_op=True),
+        reduces=True,
+    ),
+    "reduce_scatter_tensor_coalesced": Call(
+        lambda c, r: [torch.cat(c.blocks(r)), torch.cat(c.blocks(r, 10))],
+        lambda c, r: [c.reduced(r), c.reduced(10 + r)],
+        _reduce_scatter_coalesced,
+        reduces=True,
+    ),
+    "gather": Call(
+        _own,
+        lambda c, r: c.gathered() * (r == c.root),
+        lambda g, c, i, o: distributed.gather(i[0], o or None, c.root, g, async_op=True),
+        rooted=True,
+    ),
+    "scatter": Call(
+        lambda c, r: c.blocks(r) * (r == c.root),
+        lambda c, r: [c.block(c.root, r)],
+        lambda g, c, i, o: distributed.scatter(o[0], i or None, c.root, g, async_op=True),
+        rooted=True,
+    ),
+    "alltoall": Call(
+        lambda c, r: [c.part(r, to) for to in range(c.size)],
+        lambda c, r: [c.part(source, r) for source in range(c.size)],
+        lambda g, c, i, o: distributed.all_to_all(o, i, g, async_op=True),
+    ),
+    "alltoall_base": Call(
+        lambda c, r: [torch.cat(c.blocks(r))],
+        lambda c, r: [torch.cat(c.gathered(r))],
+        lambda g, c, i, o: distributed.all_to_all_single(o[0], i[0], group=g, async_op=True),
+    ),
+    "alltoall_base with sizes": Call(
+        lambda c, r: [torch.cat([c.part(r, to) for to in range(c.size)])],
+        lambda c, r: [torch.cat([c.part(source, r) for source in range(c.size)])],
+        _all_to_all_uneven,
+    ),
+    "allgather of different sizes": Call(
+        lambda c, r: [c.part(r, 0)],
+        lambda c, r: [c.part(source, 0) for source in range(c.size)],
+        lambda g, c, i, o: distributed.all_gather(o, i[0], g, async_op=True),
+    ),
     "reduce_scatter of different sizes": Call(
         lambda c, r: [c.block(r, to, more_rows=to) for to in range(c.size)],
         lambda c, r: [dataclasses.replace(c, shape=(c.shape[0] + r, *c.shape[1:])).reduced(r)],
-        lambda g, c, i, o: distributed.reduce_scatter(o[0], i, c.op, g, async_op=True), reduces=True),
+        lambda g, c, i, o: distributed.reduce_scatter(o[0], i, c.op, g, async_op=True),
+        reduces=True,
+    ),
     "send": _message(rank_0_sends=True),
     "recv": _message(rank_0_sends=False),
     "recvAnysource": _message(rank_0_sends=False, from_anyone=True),
-    "barrier": Call(_nothing, _nothing, lambda g, c, i, o: distributed.barrier(g, async_op=True), kind="barrier"),
+    "barrier": Call(
+        _nothing, _nothing, lambda g, c, i, o: distributed.barrier(g, async_op=True), kind="barrier"
+    ),
     # A negative time stands for that of the group.
-    "monitoredBarrier": Call(_nothing, _nothing, lambda g, c, i, o: g.monitored_barrier(distributed.BarrierOptions().timeout),
-                             kind="barrier"),
+    "monitoredBarrier": Call(
+        _nothing,
+        _nothing,
+        lambda g, c, i, o: g.monitored_barrier(distributed.BarrierOptions().timeout),
+        kind="barrier",
+    ),
 }
 
 
@@ -226,8 +331,12 @@ def _blocking(name, start):
 CALLS |= {
     "allreduce blocking": _blocking("allreduce", lambda g, c, i, o: distributed.all_reduce(o[0], c.op, g)),
     "allreduce operator": _blocking("allreduce", _call_operator),
-    "_allgather_base blocking": _blocking("_allgather_base", lambda g, c, i, o: distributed.all_gather_into_tensor(o[0], i[0], g)),
-    "scatter blocking": _blocking("scatter", lambda g, c, i, o: distributed.scatter(o[0], i or None, c.root, g)),
+    "_allgather_base blocking": _blocking(
+        "_allgather_base", lambda g, c, i, o: distributed.all_gather_into_tensor(o[0], i[0], g)
+    ),
+    "scatter blocking": _blocking(
+        "scatter", lambda g, c, i, o: distributed.scatter(o[0], i or None, c.root, g)
+    ),
 }
 
 
@@ -241,10 +350,16 @@ class Attempt:
     def __init__(self, call, case, rank, layout=lambda: "contiguous", device=None):
         self.call, self.case, self.expected = call, case, call.results(case, rank)
         self._read = [Guarded(values, layout(), device) for values in call.inputs(case, rank)]
-        self._written = [Guarded(torch.zeros_like(values), layout(), device) for values in self.expected if not call.in_place]
+        self._written = [
+            Guarded(torch.zeros_like(values), layout(), device)
+            for values in self.expected
+            if not call.in_place
+        ]
         if call.in_place:
             self._read, self._written = [], self._read
-        self.inputs, self.outputs = ([each.tensor for each in guarded] for guarded in (self._read, self._written))
+        self.inputs, self.outputs = (
+            [each.tensor for each in guarded] for guarded in (self._read, self._written)
+        )
         if call.kind == "sparse":
             self.outputs = [tensor.to_sparse(1) for tensor in self.outputs]
 
@@ -259,21 +374,33 @@ class Attempt:
     def check_results(self):
         for found, expected in zip(self.outputs, self.expected, strict=True):
             found = found.cpu().to_dense()
-            assert found.dtype == expected.dtype and torch.equal(bits(found), bits(expected)), f"{self.case}: {found} instead of {expected}"
+            assert found.dtype == expected.dtype and torch.equal(bits(found), bits(expected)), (
+                f"{self.case}: {found} instead of {expected}"
+            )
 
     def check_outside(self):
         assert all(each.is_unchanged() for each in self._read), f"{self.case}: an input has changed"
-        assert all(each.is_unchanged_outside() for each in self._written), f"{self.case}: memory outside an output has changed"
+        assert all(each.is_unchanged_outside() for each in self._written), (
+            f"{self.case}: memory outside an output has changed"
+        )
 
     def check_untouched(self):
-        assert all(each.is_unchanged() for each in self._read + self._written), f"{self.case}: a call that was refused has written"
+        assert all(each.is_unchanged() for each in self._read + self._written), (
+            f"{self.case}: a call that was refused has written"
+        )
 
 
 def _replace_output(attempt, change):
     if not attempt.outputs or attempt.call.kind == "sparse" or math.prod(attempt.case.shape) < 2:
         return False
     # The sizes of these calls follow from their tensors, so only those of the own part can be wrong on one rank.
-    index = distributed.get_rank() if any(attempt.call is CALLS[name] for name in ("alltoall", "allgather", "allgather of different sizes")) else -1
+    index = (
+        distributed.get_rank()
+        if any(
+            attempt.call is CALLS[name] for name in ("alltoall", "allgather", "allgather of different sizes")
+        )
+        else -1
+    )
     attempt.outputs[index] = change(attempt.outputs[index])
     return True
 
@@ -286,7 +413,10 @@ def _unwritable(change):
     def damage(attempt):
         # The root of a broadcast and the other ranks of a reduce only read their tensor.
         is_root = distributed.get_rank() == attempt.case.root
-        return attempt.call is not CALLS["broadcast" if is_root else "reduce"] and _replace_output(attempt, change)
+        return attempt.call is not CALLS["broadcast" if is_root else "reduce"] and _replace_output(
+            attempt, change
+        )
+
     return damage
 
 
@@ -309,6 +439,7 @@ def _other_argument(applies, **fields):
             return False
         attempt.case = dataclasses.replace(attempt.case, **fields)
         return True
+
     return damage
 
 
@@ -319,13 +450,18 @@ def _takes_no_bits(attempt):
 # Each function makes an attempt invalid on this rank, and returns false if that is not possible for its call.
 DAMAGES = {
     "a smaller output": _unlike_input(lambda tensor: tensor[:-1]),
-    "a third of the output": _unlike_input(lambda tensor: tensor[len(tensor) - len(tensor) // 3:]),
+    "a third of the output": _unlike_input(lambda tensor: tensor[len(tensor) - len(tensor) // 3 :]),
     "a larger output": _unlike_input(lambda tensor: torch.cat([tensor, tensor])),
     "an output of another type": _unlike_input(
-        lambda tensor: tensor.new_zeros(tensor.shape, dtype=torch.float32 if tensor.dtype == torch.int32 else torch.int32)),
+        lambda tensor: tensor.new_zeros(
+            tensor.shape, dtype=torch.float32 if tensor.dtype == torch.int32 else torch.int32
+        )
+    ),
     "an expanded output": _unwritable(lambda tensor: tensor.as_strided(tensor.shape, (0,) * tensor.dim())),
     "a freed output": _unwritable(_freed),
     "a shorter list": _shorter_list,
-    "a root that is no rank": _other_argument(lambda attempt: attempt.call.in_place and attempt.call.rooted, root=7),
+    "a root that is no rank": _other_argument(
+        lambda attempt: attempt.call.in_place and attempt.call.rooted, root=7
+    ),
     "a reduction that the type lacks": _other_argument(_takes_no_bits, op=ReduceOp.BXOR),
 }

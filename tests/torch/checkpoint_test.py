@@ -1,4 +1,5 @@
 """Saving, resuming and loading weights under synchronize(), as programs do it."""
+
 import contextlib
 import copy
 import ctypes
@@ -14,7 +15,17 @@ import warnings
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from parallelism_test import OVER_TCP, adam, create, mesh_of, require_one_model, sharded, tensor_parallel, train, whole
+from parallelism_test import (
+    OVER_TCP,
+    adam,
+    create,
+    mesh_of,
+    require_one_model,
+    sharded,
+    tensor_parallel,
+    train,
+    whole,
+)
 from programs import ROOT
 from ranks import PATIENCE, PROCESSES, run_ranks
 from torch import distributed, nn
@@ -25,21 +36,32 @@ from tutti_torch import Membership, synchronize
 
 STREAMING = "local:period=8:fragments=2:delay=3:outer-momentum=0.5:second-moment=1"
 SAVED, END = 13, 24  # an exchange is in flight after the first
-WRAPPERS = {"hsdp": sharded, "ddp": lambda model, _: DistributedDataParallel(model), "tp": lambda model, mesh: tensor_parallel(model, mesh["shard"])}
+WRAPPERS = {
+    "hsdp": sharded,
+    "ddp": lambda model, _: DistributedDataParallel(model),
+    "tp": lambda model, mesh: tensor_parallel(model, mesh["shard"]),
+}
 
 
 class Program:
     def __init__(self, mesh, wrapper, method=STREAMING, seed=0):
         self.model = WRAPPERS[wrapper](create(seed=seed), mesh)
-        self.optimizer, self.data = adam(self.model), mesh["site"].get_local_rank() if wrapper == "tp" else None
+        self.optimizer, self.data = (
+            adam(self.model),
+            mesh["site"].get_local_rank() if wrapper == "tp" else None,
+        )
         self.sync = synchronize(self.model, self.optimizer, method, "int4", across=mesh["site"])
 
     def state(self, with_sync):
-        return dict(zip(("model", "optimizer"), get_state_dict(self.model, self.optimizer))) | ({"sync": self.sync} if with_sync else {})
+        return dict(zip(("model", "optimizer"), get_state_dict(self.model, self.optimizer))) | (
+            {"sync": self.sync} if with_sync else {}
+        )
 
     def load(self, folder, with_sync):
         dcp.load(state := self.state(with_sync), checkpoint_id=folder)
-        set_state_dict(self.model, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+        set_state_dict(
+            self.model, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
+        )
         return self
 
     def train(self, first, end):
@@ -65,7 +87,9 @@ def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layo
             program = Program(mesh, wrapper).train(0, SAVED)
             sent = program.sync.statistics()["sent_bytes"]
             dcp.save(program.state(False), checkpoint_id=tmp_path / f"{wrapper} unchanged")
-            saving = dcp.async_save(program.state(True), checkpoint_id=tmp_path / wrapper, process_group=distributed.new_group())
+            saving = dcp.async_save(
+                program.state(True), checkpoint_id=tmp_path / wrapper, process_group=distributed.new_group()
+            )
             found[wrapper] = outer_state(program.sync, "center"), outer_state(program.sync, "momentum")
             assert program.sync.statistics()["sent_bytes"] - sent < 2000  # the rest of the exchange in flight
             first = whole(program.model)
@@ -79,7 +103,9 @@ def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layo
                 # The second time, it is a rollback in the middle of the run.
                 resumed.train(SAVED, END - 2).load(tmp_path / wrapper, True)
                 assert torch.equal(resumed.train(SAVED, END).result(), expected), wrapper
-            assert torch.equal(whole(Program(mesh, wrapper).load(tmp_path / f"{wrapper} unchanged", False).model), first)
+            assert torch.equal(
+                whole(Program(mesh, wrapper).load(tmp_path / f"{wrapper} unchanged", False).model), first
+            )
         return found
 
     def resume_elsewhere(shape, saved):
@@ -87,13 +113,24 @@ def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layo
         for source, with_sync in itertools.product(WRAPPERS, (False, True)):
             if shape == (2, 2) and source == "hsdp" and with_sync:
                 continue
-            program = Program(mesh, "hsdp", seed=1).load(tmp_path / (source if with_sync else f"{source} unchanged"), with_sync)
+            program = Program(mesh, "hsdp", seed=1).load(
+                tmp_path / (source if with_sync else f"{source} unchanged"), with_sync
+            )
             before = whole(program.model)
-            with pytest.warns(UserWarning, match="outer momentum anew") if not with_sync and distributed.get_rank() == 0 else contextlib.nullcontext():
+            with (
+                pytest.warns(UserWarning, match="outer momentum anew")
+                if not with_sync and distributed.get_rank() == 0
+                else contextlib.nullcontext()
+            ):
                 assert not list(program.sync.batches([]))
             if with_sync:
-                assert (outer_state(program.sync, "center"), outer_state(program.sync, "momentum")) == pytest.approx(saved[source], rel=1e-12)
-            assert (whole(program.train(SAVED, SAVED + 1).model) - before).abs().max() < 0.0015  # AdamW with a rate of 0.001
+                assert (
+                    outer_state(program.sync, "center"),
+                    outer_state(program.sync, "momentum"),
+                ) == pytest.approx(saved[source], rel=1e-12)
+            assert (
+                whole(program.train(SAVED, SAVED + 1).model) - before
+            ).abs().max() < 0.0015  # AdamW with a rate of 0.001
             program.train(SAVED + 1, END).result()
             assert program.sync.step == END - SAVED * (not with_sync)
             require_one_model(program.model)
@@ -112,18 +149,27 @@ def test_the_example_of_the_guide_resumes_to_the_bit(tmp_path):
             return output.getvalue()
 
         def set_variables(store, rank, size):
-            distributed.init_process_group = functools.partial(distributed.init_process_group, init_method=f"file://{store}/store", rank=rank,
-                                                               world_size=size)
+            distributed.init_process_group = functools.partial(
+                distributed.init_process_group,
+                init_method=f"file://{store}/store",
+                rank=rank,
+                world_size=size,
+            )
 
         return run_ranks(4, body, join=set_variables)[0]
 
-    assert run("resumed", 20) + run("resumed", 40) == (output := run("whole", 40)) and float(output.split()[-1]) < 0.2
+    assert (
+        run("resumed", 20) + run("resumed", 40) == (output := run("whole", 40))
+        and float(output.split()[-1]) < 0.2
+    )
 
 
 def test_dcp_takes_one_replica_also_after_finish_and_in_common_model(tmp_path):
     def body(_):
         model = create()
-        optimizer = torch.optim.SGD(model.parameters(), 0.05)  # it has no state, so get_state_dict() takes an empty step each time
+        optimizer = torch.optim.SGD(
+            model.parameters(), 0.05
+        )  # it has no state, so get_state_dict() takes an empty step each time
         with synchronize(model, optimizer, "local") as sync:
             train(model, optimizer, range(3))
             with sync.common_model():
@@ -136,6 +182,7 @@ def test_dcp_takes_one_replica_also_after_finish_and_in_common_model(tmp_path):
         dcp.load(loaded := copy.deepcopy(state), checkpoint_id=tmp_path)
         if distributed.get_rank() == 0:
             torch.testing.assert_close(loaded, state, rtol=0, atol=0)
+
     run_ranks(3, body)
 
 
@@ -152,7 +199,12 @@ class Parts(nn.Module):
         torch.manual_seed(0)
         self.frozen = nn.Linear(8, 5000).requires_grad_(False)
         torch.manual_seed(seed)
-        self.layers = nn.Sequential(nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last), nn.BatchNorm2d(3), nn.Flatten(), nn.Linear(3, 1))
+        self.layers = nn.Sequential(
+            nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last),
+            nn.BatchNorm2d(3),
+            nn.Flatten(),
+            nn.Linear(3, 1),
+        )
         self.weight = nn.Parameter(torch.randn(8, 1))
 
     def by_module(self, x):
@@ -184,7 +236,11 @@ def test_parts_may_be_loaded_in_any_order_and_frozen_weights_are_not_saved(forwa
                 continue
             parts, saved = [*start(7 + rank), None], torch.load(io.BytesIO(file), weights_only=True)
             parts[0].frozen.weight.data += rank  # the checkpoint has only what is trained
-            saved[0] = {name: values for name, values in saved[0].items() if not name.startswith("frozen")} if forward == "by_function" else saved[0]
+            saved[0] = (
+                {name: values for name, values in saved[0].items() if not name.startswith("frozen")}
+                if forward == "by_function"
+                else saved[0]
+            )
             for number in order:
                 if number == 3:
                     parts[2] = synchronize(*parts[:2], STREAMING, "int4")
@@ -193,6 +249,7 @@ def test_parts_may_be_loaded_in_any_order_and_frozen_weights_are_not_saved(forwa
             train(getattr(parts[0], forward), parts[1], range(SAVED, END))
             parts[2].finish()
             torch.testing.assert_close(parts[0].state_dict(), expected, rtol=0, atol=0)
+
     run_ranks(2, body)
 
 
@@ -218,14 +275,24 @@ def test_rank_0_saves_alone_and_any_number_of_replicas_goes_on_from_that(tmp_pat
     def resume(rank):
         lines = []
         logging.getLogger("tutti").addFilter(lambda record: lines.append(record.getMessage()))
-        parts = [model := create(seed=rank), optimizer := adam(model), synchronize(model, optimizer, STREAMING, "int4")]
+        parts = [
+            model := create(seed=rank),
+            optimizer := adam(model),
+            synchronize(model, optimizer, STREAMING, "int4"),
+        ]
         for part, state in zip(parts, saved := torch.load(tmp_path / "file")):
             part.load_state_dict(state)
         train(model, optimizer, [SAVED])
-        torch.testing.assert_close(parts[2].state_dict()["outer optimizer"], saved[2]["outer optimizer"], rtol=0, atol=0)
+        torch.testing.assert_close(
+            parts[2].state_dict()["outer optimizer"], saved[2]["outer optimizer"], rtol=0, atol=0
+        )
         train(model, optimizer, range(SAVED + 1, END))
         parts[2].finish()
-        assert parts[2].step == END and len(lines) == (rank == 0) and all("from the model of replica 0" in line for line in lines)
+        assert (
+            parts[2].step == END
+            and len(lines) == (rank == 0)
+            and all("from the model of replica 0" in line for line in lines)
+        )
         require_one_model(model)
 
     assert run_ranks(2, save) == run_ranks(2, undisturbed)
@@ -248,6 +315,7 @@ def test_a_program_returns_to_its_best_checkpoint_of_rank_0():
                 part.load_state_dict(state)
             sync.finish()
             assert torch.equal(whole(model), best)
+
     run_ranks(2, body)
 
 
@@ -272,12 +340,17 @@ def test_states_that_do_not_fit():
         with pytest.raises(ValueError, match="another model"):
             synchronize(other := create(34), adam(other), STREAMING, "int4").load_state_dict(good)
         for other in (earlier, None):
-            with pytest.warns(UserWarning, match="missing on some ranks, or of different steps") if rank == 0 else contextlib.nullcontext():
+            with (
+                pytest.warns(UserWarning, match="missing on some ranks, or of different steps")
+                if rank == 0
+                else contextlib.nullcontext()
+            ):
                 assert resumed([good, other][rank]) == SAVED + 1
         assert resumed(good, "bsp") == resumed(good, "local:outer-momentum=auto") == SAVED + 1
         good["outer optimizer"]["center"]["0.bias"][0] += rank
         with pytest.raises(ValueError, match="rank 1 .* incomplete"):
             resumed(good)
+
     run_ranks(2, body)
 
 
@@ -286,7 +359,10 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
 
     def body(rank):
         dcp.save((other := create(seed=1)).state_dict(), checkpoint_id=tmp_path)
-        loads = [lambda model: model.load_state_dict(other.state_dict()), lambda model: dcp.load(model.state_dict(), checkpoint_id=tmp_path)]
+        loads = [
+            lambda model: model.load_state_dict(other.state_dict()),
+            lambda model: dcp.load(model.state_dict(), checkpoint_id=tmp_path),
+        ]
         for load, before, after in itertools.product(loads, (0, 5, 6 + rank), (0, 9)):
             model = create()
             optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -315,9 +391,13 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
                             common = copy.deepcopy(model.state_dict())
                             model.load_state_dict(other.state_dict())
                             model.load_state_dict(common)
-                        nn.utils.vector_to_parameters(whole(other) + rank, (copied := copy.deepcopy(model)).parameters())
+                        nn.utils.vector_to_parameters(
+                            whole(other) + rank, (copied := copy.deepcopy(model)).parameters()
+                        )
                         model.load_state_dict(copied.state_dict())
-                        with sync.common_model():  # an EMA that was swapped in before it, and is swapped out inside
+                        with (
+                            sync.common_model()
+                        ):  # an EMA that was swapped in before it, and is swapped out inside
                             assert (whole(model) - whole(other) - 0.5).abs().max() < 0.5
                             model.load_state_dict(own)
             results.append(whole(model))
@@ -329,6 +409,7 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
             with pytest.raises(RuntimeError, match=r"changed inside common_model\(\)"), sync.common_model():
                 model.load_state_dict(other.state_dict())
             assert torch.equal(whole(model), own)
+
     run_ranks(2, body)
 
 
@@ -352,6 +433,7 @@ def test_a_step_after_a_load_is_refused_until_the_restart(wrapper):
         program.optimizer.param_groups[0]["lr"] = 0.0
         assert torch.equal(program.train(SAVED, END).result(), expected)
         assert program.sync.step == END
+
     run_ranks(4, body)
 
 
@@ -363,6 +445,7 @@ def test_the_last_checkpoint_of_replica_0_is_the_result():
             model.load_state_dict(states[0])
             expected = whole(model)
         assert torch.equal(whole(model), expected)
+
     run_ranks(2, body)
 
 
@@ -377,6 +460,7 @@ def test_auto_keeps_its_local_steps_after_a_restart():
             sync.restart()
             train(model, optimizer, range(2))
             assert sync.plan.startswith("local")
+
     run_ranks(2, body)
 
 
@@ -398,6 +482,7 @@ def test_a_member_may_swap_weights_but_not_restart(method, tmp_path):
             model.load_state_dict(own)
             train(model, optimizer, range(3))
         assert sync.step == 6
+
     run_ranks(1, body)
 
 
@@ -438,18 +523,30 @@ def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
         assert torch.equal(whole(model), whole(create(seed=1)))  # a program may evaluate them now
 
     def body(rank):
-        loads = (reload_own_checkpoint, reload_first_replica_layer_by_layer, swap_and_then_roll_back, load_one_layer,
-                 write_in_place, load_far_and_then_near)
+        loads = (
+            reload_own_checkpoint,
+            reload_first_replica_layer_by_layer,
+            swap_and_then_roll_back,
+            load_one_layer,
+            write_in_place,
+            load_far_and_then_near,
+        )
         with_state = (load_and_save, load_state_and_then_other_weights, load_state_and_then_one_layer)
         for load, pace in itertools.product(loads + with_state, ("1", "1,0.1")):
-            with synchronize(model := create(), optimizer := adam(model), f"diloco:period=4:delay=1:pace={pace}") as sync:
+            with synchronize(
+                model := create(), optimizer := adam(model), f"diloco:period=4:delay=1:pace={pace}"
+            ) as sync:
                 train(model, optimizer, sync.batches(itertools.count(), until=6))
                 load(model, sync)
                 distributed.broadcast(expected := whole(model), 0)
                 if load not in with_state:
                     sync.restart()
                 optimizer.param_groups[0]["lr"] = 0.0
-                train(model, optimizer, sync.batches(itertools.count(), until=15) if sync.steps_differ else range(9))
+                train(
+                    model,
+                    optimizer,
+                    sync.batches(itertools.count(), until=15) if sync.steps_differ else range(9),
+                )
                 distributed.barrier()  # a rank that waited for a restart alone would never come here
             assert torch.equal(whole(model), expected) and sync.state_dict()["step"] == 15, load.__name__
 
@@ -469,6 +566,7 @@ def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
             torch._foreach_mul_([each.data for each in model.parameters()], -1)
             with pytest.raises(RuntimeError, match="would repeat that jump.*restart"):
                 train(model, optimizer, [9])
+
     run_ranks(2, body)
 
 
@@ -477,10 +575,13 @@ def test_an_evaluation_may_overlap_with_an_asynchronous_save(tmp_path):
         with synchronize(model := create(), optimizer := adam(model), STREAMING, "int4") as sync:
             for step in range(6):
                 train(model, optimizer, [step])
-                saving = dcp.async_save({"model": model.state_dict(), "sync": sync}, checkpoint_id=tmp_path / str(step))
+                saving = dcp.async_save(
+                    {"model": model.state_dict(), "sync": sync}, checkpoint_id=tmp_path / str(step)
+                )
                 with sync.common_model():
                     pass
                 saving.result()
+
     run_ranks(3, body)
 
 
@@ -490,10 +591,15 @@ def test_a_save_from_another_process_takes_one_replica_too(tmp_path):
         with synchronize(model := create(), optimizer := adam(model), "local"):
             train(model, optimizer, range(3))
         state = get_state_dict(model, optimizer)[1]["state"]
-        dcp.async_save(state, checkpoint_id=tmp_path, async_checkpointer_type=dcp.state_dict_saver.AsyncCheckpointerType.PROCESS).result()
+        dcp.async_save(
+            state,
+            checkpoint_id=tmp_path,
+            async_checkpointer_type=dcp.state_dict_saver.AsyncCheckpointerType.PROCESS,
+        ).result()
         dcp.load(loaded := copy.deepcopy(state), checkpoint_id=tmp_path)
         if distributed.get_rank() == 0:
             torch.testing.assert_close(loaded, state, rtol=0, atol=0)
+
     run_ranks(2, body, {"MASTER_ADDR": "127.0.0.1"})
 
 
@@ -522,8 +628,11 @@ def test_saving_takes_at_most_one_copy_of_what_is_saved(tmp_path):
             return resident_bytes("VmHWM") - before
 
         with_torch = extra_memory(lambda: torch.save(sync.state_dict(), tmp_path / "file"))
-        with_dcp = extra_memory(lambda: dcp.save({"sync": sync}, no_dist=True, checkpoint_id=tmp_path / "dcp"))
+        with_dcp = extra_memory(
+            lambda: dcp.save({"sync": sync}, no_dist=True, checkpoint_id=tmp_path / "dcp")
+        )
         # DCP serializes each opaque value in memory. The largest has the exchange in flight.
         with_dcp -= (tmp_path / "largest").stat().st_size
         return [each / (tmp_path / "file").stat().st_size for each in (with_torch, with_dcp)]
+
     assert run_ranks(1, body)[0] == pytest.approx([1, 1], abs=0.05)

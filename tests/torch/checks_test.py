@@ -1,4 +1,5 @@
 """Loops and optimizers for which the hooks of synchronize() guess wrong get an error or a warning, and the others get none."""
+
 import contextlib
 import copy
 import dataclasses
@@ -29,7 +30,11 @@ class MasterWeights(torch.optim.SGD):
     @torch.no_grad()
     def step(self):
         for each in self.param_groups[0]["params"]:
-            each.copy_(self.state[each].setdefault("master", each.float()).sub_(each.grad, alpha=self.param_groups[0]["lr"]))
+            each.copy_(
+                self.state[each]
+                .setdefault("master", each.float())
+                .sub_(each.grad, alpha=self.param_groups[0]["lr"])
+            )
 
 
 class ScheduleFree(torch.optim.Optimizer):
@@ -58,24 +63,47 @@ class ScheduleFree(torch.optim.Optimizer):
         group["k"] += 1
         for each in group["params"]:
             z = self.state[each].setdefault("z", each.clone())
-            each.lerp_(z, 1 / group["k"]).add_(each.grad, alpha=group["lr"] * (0.9 * (1 - 1 / group["k"]) - 1))
+            each.lerp_(z, 1 / group["k"]).add_(
+                each.grad, alpha=group["lr"] * (0.9 * (1 - 1 / group["k"]) - 1)
+            )
             z.sub_(each.grad, alpha=group["lr"])
 
 
 def test_optimizers_that_undo_exchanges_are_named_and_those_of_torch_are_not():
-    for name in ("SGD", "Adam", "AdamW", "Adafactor", "Adamax", "Adadelta", "Muon", "NAdam", "RAdam", "RMSprop", "Rprop", "ASGD"):
+    for name in (
+        "SGD",
+        "Adam",
+        "AdamW",
+        "Adafactor",
+        "Adamax",
+        "Adadelta",
+        "Muon",
+        "NAdam",
+        "RAdam",
+        "RMSprop",
+        "Rprop",
+        "ASGD",
+    ):
         for dtype in (torch.float32, torch.bfloat16):
             if hasattr(torch.optim, name):
-                assert optimizers.kept_of_an_exchange(getattr(torch.optim, name)(nn.Linear(4, 4, bias=False).to(dtype).parameters())) > 0.95, name
+                assert (
+                    optimizers.kept_of_an_exchange(
+                        getattr(torch.optim, name)(nn.Linear(4, 4, bias=False).to(dtype).parameters())
+                    )
+                    > 0.95
+                ), name
 
     def body(_):
         model = create().bfloat16()
-        with pytest.raises(ValueError, match="MasterWeights computes the weights from its own state, so it undoes all"):
+        with pytest.raises(
+            ValueError, match="MasterWeights computes the weights from its own state, so it undoes all"
+        ):
             synchronize(model, MasterWeights(model.parameters()), "local")
         with no_warning():
             synchronize(model, MasterWeights(model.parameters()), "bsp").finish()
         with pytest.warns(UserWarning, match=r"ScheduleFree .* undoes about \d\d%"):
             synchronize(model := create(), ScheduleFree(model.parameters()), "local")
+
     run_ranks(1, body)
 
 
@@ -84,7 +112,9 @@ def test_a_schedule_free_optimizer_evaluates_the_mean_of_what_it_evaluates_alone
     def body(_):
         results = []
         for evaluates in (False, True):
-            with synchronize(model := create(), optimizer := ScheduleFree(model.parameters()), "local:period=4") as sync:
+            with synchronize(
+                model := create(), optimizer := ScheduleFree(model.parameters()), "local:period=4"
+            ) as sync:
                 for step in range(11):
                     train(model, optimizer, [step])
                     if not evaluates:
@@ -102,14 +132,19 @@ def test_a_schedule_free_optimizer_evaluates_the_mean_of_what_it_evaluates_alone
                     sync.load_state_dict(state)
             results.append(whole(model))
         assert torch.equal(*results)
+
     run_ranks(2, body)
 
 
 @pytest.mark.long("torch-recipes")
 def test_of_the_optimizers_of_timm_only_madgrad_is_named():
     optim = pytest.importorskip("timm.optim")
-    kept = {name: optimizers.kept_of_an_exchange(optim.create_optimizer_v2(nn.Linear(4, 4), name, lr=0.001, weight_decay=0.1))
-            for name in optim.list_optimizers(exclude_filters=["fused*", "bnb*"])}
+    kept = {
+        name: optimizers.kept_of_an_exchange(
+            optim.create_optimizer_v2(nn.Linear(4, 4), name, lr=0.001, weight_decay=0.1)
+        )
+        for name in optim.list_optimizers(exclude_filters=["fused*", "bnb*"])
+    }
     print(len(kept), "optimizers; unknown:", [name for name, part in kept.items() if part is None])
     assert {name for name, part in kept.items() if part is not None and part < 0.9} == {"madgrad", "madgradw"}
     assert sum(part is None for part in kept.values()) < 5
@@ -130,6 +165,7 @@ def test_steps_that_no_hook_sees_are_an_error_but_sharpness_aware_minimization_i
                 model(x).square().mean().backward()
                 torch._foreach_sub_([each.data for each in model.parameters()], shifts)
                 optimizer.step()
+
     run_ranks(2, body)
 
 
@@ -142,7 +178,9 @@ def test_a_step_that_raises_an_exception_does_not_end_the_exchanges():
 
     def body(_):
         torch.optim.SGD(create().parameters())  # from now on, hooks also run for the step() of the base class
-        for method, wrap in itertools.product(("bsp", "local:period=4"), (lambda model: model, DistributedDataParallel)):
+        for method, wrap in itertools.product(
+            ("bsp", "local:period=4"), (lambda model: model, DistributedDataParallel)
+        ):
             model = wrap(create())
             with synchronize(model, optimizer := Fragile(model.parameters(), 0.01), method) as sync:
                 train(model, optimizer, range(10))
@@ -152,6 +190,7 @@ def test_a_step_that_raises_an_exception_does_not_end_the_exchanges():
                 train(model, optimizer, range(11, 20))
                 assert sync.step == 20 and sync.statistics()["exchanges"] == (20 if method == "bsp" else 5)
                 require_one_model(model)
+
     run_ranks(2, body)
 
 
@@ -163,7 +202,9 @@ def test_under_ddp_any_backward_passes_have_its_result_and_count_as_one_step():
 
     class Model(nn.Sequential):
         def forward(self, x):
-            return Output(checkpoint(self[5], nn.Sequential(*list(self)[:5])(x), use_reentrant=self.is_reentrant))
+            return Output(
+                checkpoint(self[5], nn.Sequential(*list(self)[:5])(x), use_reentrant=self.is_reentrant)
+            )
 
     def with_penalty(model, x):
         [slope] = torch.autograd.grad(model(x.requires_grad_()).values.sum(), x, create_graph=True)
@@ -179,10 +220,14 @@ def test_under_ddp_any_backward_passes_have_its_result_and_count_as_one_step():
             results = []
             for synchronizes in (False, True):
                 model = DistributedDataParallel(Model(*create()))
-                scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer := torch.optim.SGD(model.parameters(), 0.1), 0.9)
+                scheduler = torch.optim.lr_scheduler.ExponentialLR(
+                    optimizer := torch.optim.SGD(model.parameters(), 0.1), 0.9
+                )
                 sync = synchronizes and synchronize(model, optimizer, scheduler=scheduler)
                 batches = iter(torch.randn(9, 4, 8, generator=torch.Generator().manual_seed(rank)))
-                for number, x in enumerate(sync.batches(batches, until=5) if sync else itertools.islice(batches, 5)):
+                for number, x in enumerate(
+                    sync.batches(batches, until=5) if sync else itertools.islice(batches, 5)
+                ):
                     optimizer.zero_grad()
                     backward(model, x)
                     nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -194,24 +239,34 @@ def test_under_ddp_any_backward_passes_have_its_result_and_count_as_one_step():
                 assert not sync or sync.step == 5
                 results.append(whole(model))
             assert torch.equal(*results), backward.__name__
+
     run_ranks(2, body)
 
 
 def test_a_first_gradient_of_weights_that_the_start_replaces_is_left_out():
     def body(rank):
         model = create(seed=rank).eval()
-        with pytest.warns(UserWarning, match="no hook has seen the first forward pass") if rank else no_warning():
+        with (
+            pytest.warns(UserWarning, match="no hook has seen the first forward pass")
+            if rank
+            else no_warning()
+        ):
             with synchronize(model, optimizer := torch.optim.SGD(model.parameters(), 0.1)):
                 train(model, optimizer, [0], data=0)
         train(expected := create(), torch.optim.SGD(expected.parameters(), 0.05), [0], data=0)
         torch.testing.assert_close(whole(model), whole(expected))
+
     run_ranks(2, body)
 
 
 def test_unusual_buffers_and_layers_that_change_their_own_weights_raise_no_alarm():
     def body(rank):
         model = nn.Sequential(nn.Embedding(50, 8, max_norm=0.5), nn.Linear(8, 1))
-        for name, buffer in {"sparse": torch.eye(3).to_sparse(), "slice": torch.full((4, 4), float(rank))[:, :2], "ids": torch.arange(3).expand(2, 3)}.items():
+        for name, buffer in {
+            "sparse": torch.eye(3).to_sparse(),
+            "slice": torch.full((4, 4), float(rank))[:, :2],
+            "ids": torch.arange(3).expand(2, 3),
+        }.items():
             model.register_buffer(name, buffer)
         with no_warning(), synchronize(model, optimizer := adam(model), "diloco:period=2", "int4") as sync:
             for _ in range(3):
@@ -222,6 +277,7 @@ def test_unusual_buffers_and_layers_that_change_their_own_weights_raise_no_alarm
                 with sync.common_model():
                     sync.state_dict()
         assert model.slice.eq(3).all()
+
     run_ranks(2, body)
 
 
@@ -243,20 +299,26 @@ def test_optimizers_that_take_turns():
                 return sync.statistics()["exchanges"]
 
         for first_turn in (0, 10):
-            with pytest.raises(RuntimeError, match="backward has run again .* once for each optimizer|another rank|exception"):
+            with pytest.raises(
+                RuntimeError, match="backward has run again .* once for each optimizer|another rank|exception"
+            ):
                 run("bsp", lambda model: model, 1, first_turn)
         with no_warning():
             run("bsp", DistributedDataParallel, 1)
             assert run("local:period=4", lambda model: model, 5) == 3
         with pytest.raises(RuntimeError, match="has taken none in"):
             run("local:period=4", lambda model: model, 50)
+
     run_ranks(2, body)
 
 
 def test_a_collective_in_every_step_is_named_once_and_an_occasional_one_is_not():
     def body(_):
         def run(method, every):
-            with warnings.catch_warnings(record=True) as seen, synchronize(model := create(), optimizer := adam(model), method):
+            with (
+                warnings.catch_warnings(record=True) as seen,
+                synchronize(model := create(), optimizer := adam(model), method),
+            ):
                 warnings.simplefilter("always")
                 for step in range(12):
                     train(model, optimizer, [step])
@@ -267,6 +329,7 @@ def test_a_collective_in_every_step_is_named_once_and_an_occasional_one_is_not()
         gloo = distributed.new_group(backend="gloo")
         [message] = run("local:period=100", 1)
         assert f"allreduce at {__file__}:" in message and not run("local:period=100", 2) and not run("bsp", 1)
+
     run_ranks(2, body)
 
 
@@ -275,8 +338,11 @@ def test_bsp_replicas_that_drift_apart_are_an_error():
         for wrap in (lambda model: model, DistributedDataParallel):
             model = wrap(create())
             synchronize(model, optimizer := torch.optim.AdamW(model.parameters(), eps=[1e-8, 1e-2][rank]))
-            with pytest.raises(RuntimeError, match="apply the same gradients, but their weights differ after step 1"):
+            with pytest.raises(
+                RuntimeError, match="apply the same gradients, but their weights differ after step 1"
+            ):
                 train(model, optimizer, range(8))
+
     run_ranks(2, body)
 
 
@@ -286,10 +352,13 @@ def test_an_early_overflow_on_one_rank_is_no_drift():
         with synchronize(model, optimizer := adam(model), scaler=scaler):
             for step, x in enumerate(torch.randn(12, 4, 8) + rank):
                 optimizer.zero_grad()
-                scaler.scale(model(x).square().mean() * (torch.inf if (rank, step) == (1, 1) else 1)).backward()
+                scaler.scale(
+                    model(x).square().mean() * (torch.inf if (rank, step) == (1, 1) else 1)
+                ).backward()
                 scaler.step(optimizer)
                 scaler.update()
             require_one_model(model)
+
     run_ranks(2, body)
 
 
@@ -303,23 +372,49 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
         model = create()
         schedulers = torch.optim.lr_scheduler
         for text, optimizer, arguments in (
-                ("momentum= .* would do nothing", torch.optim.SGD(model.parameters()), {"method": "local:momentum=average"}),
-                ("centered=True", torch.optim.RMSprop(model.parameters(), centered=True), {"method": "local:second-moment=4"}),
-                ("centered=True", torch.optim.RMSprop([{"params": []}, {"params": model.parameters(), "centered": True}]),
-                 {"method": "diloco:second-moment=4"}),
-                ("journal= would stay empty", adam(model), {"journal": "unused"}),
-                ("belongs to another optimizer", adam(model), {"scheduler": schedulers.StepLR(adam(model), 1)}),
-                ("follows a metric", plateau := adam(model), {"scheduler": schedulers.ReduceLROnPlateau(plateau)})):
+            (
+                "momentum= .* would do nothing",
+                torch.optim.SGD(model.parameters()),
+                {"method": "local:momentum=average"},
+            ),
+            (
+                "centered=True",
+                torch.optim.RMSprop(model.parameters(), centered=True),
+                {"method": "local:second-moment=4"},
+            ),
+            (
+                "centered=True",
+                torch.optim.RMSprop([{"params": []}, {"params": model.parameters(), "centered": True}]),
+                {"method": "diloco:second-moment=4"},
+            ),
+            ("journal= would stay empty", adam(model), {"journal": "unused"}),
+            ("belongs to another optimizer", adam(model), {"scheduler": schedulers.StepLR(adam(model), 1)}),
+            (
+                "follows a metric",
+                plateau := adam(model),
+                {"scheduler": schedulers.ReduceLROnPlateau(plateau)},
+            ),
+        ):
             with pytest.raises(ValueError, match=text):
                 synchronize(model, optimizer, **arguments)
-        synchronize(model := create(), optimizer := torch.optim.SGD(model.parameters()), "local:second-moment=1")
+        synchronize(
+            model := create(), optimizer := torch.optim.SGD(model.parameters()), "local:second-moment=1"
+        )
         with pytest.raises(ValueError, match="needs an optimizer with second moments"):
             train(model, optimizer, [0])
-        synchronize(model := create(), optimizer := OtherKeys(model.parameters(), {"betas": (0.9, 0.99)}), "local:momentum=reset")
+        synchronize(
+            model := create(),
+            optimizer := OtherKeys(model.parameters(), {"betas": (0.9, 0.99)}),
+            "local:momentum=reset",
+        )
         with pytest.raises(ValueError, match="OtherKeys has no momentum"):
             train(model, optimizer, [0])
 
-        synchronize(model := create(), optimizer := adam(model), scheduler=(scheduler := schedulers.StepLR(optimizer, 1)))
+        synchronize(
+            model := create(),
+            optimizer := adam(model),
+            scheduler=(scheduler := schedulers.StepLR(optimizer, 1)),
+        )
         with pytest.raises(RuntimeError, match="twice as fast"):
             for step in range(3):
                 train(model, optimizer, [step])
@@ -331,18 +426,24 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
         with pytest.warns(UserWarning, match="no_sync"):
             for _ in range(2):
                 model(torch.ones(8)).backward()
+
     run_ranks(1, body)
 
 
 def test_second_moments_of_a_parameter_that_only_some_ranks_train_get_a_warning():
     def body(rank):
         model = nn.ParameterList([torch.ones(4), torch.ones(4)])
-        with pytest.warns(UserWarning, match="other ranks train 1, but it has had no gradient here") if rank == 0 else no_warning():
+        with (
+            pytest.warns(UserWarning, match="other ranks train 1, but it has had no gradient here")
+            if rank == 0
+            else no_warning()
+        ):
             with synchronize(model, optimizer := adam(model), "local:period=2:second-moment=1"):
                 for _ in range(4):
                     optimizer.zero_grad()
-                    sum(each.square().sum() for each in list(model)[:rank + 1]).backward()
+                    sum(each.square().sum() for each in list(model)[: rank + 1]).backward()
                     optimizer.step()
+
     run_ranks(2, body)
 
 
@@ -355,13 +456,18 @@ def test_values_that_no_rank_changes_stay_or_the_codec_says_so():
                 model[2].weight.register_hook(mask.mul)
                 with warnings.catch_warnings(record=True) as seen:
                     warnings.simplefilter("always")
-                    with synchronize(model, optimizer := torch.optim.SGD(model.parameters(), 0.01), method, codec) as sync:
+                    with synchronize(
+                        model, optimizer := torch.optim.SGD(model.parameters(), 0.01), method, codec
+                    ) as sync:
                         train(model, optimizer, range(7))
                         with sync.common_model():
                             stays = torch.equal(model[2].weight[~mask], first[~mask])
-                assert (stays and torch.equal(model[2].weight[~mask], first[~mask])) != any("exact zeros" in str(each.message) for each in seen)
+                assert (stays and torch.equal(model[2].weight[~mask], first[~mask])) != any(
+                    "exact zeros" in str(each.message) for each in seen
+                )
         with pytest.warns(UserWarning, match="compress: .* exact zeros"):
             compress(DistributedDataParallel(create()), "onebit")
+
     run_ranks(3, body)
 
 
@@ -373,12 +479,17 @@ def test_a_compiled_model_needs_no_graph_break():
             model = torch.compile(model, backend="eager", fullgraph=True) if compiles == "before" else model
             with no_warning(), synchronize(model, optimizer := adam(model), "local:period=2", "int4") as sync:
                 assert compiles != "after" or not list(sync.batches([]))
-                train(torch.compile(model, backend="eager", fullgraph=True) if compiles == "after" else model, optimizer, range(5))
+                train(
+                    torch.compile(model, backend="eager", fullgraph=True) if compiles == "after" else model,
+                    optimizer,
+                    range(5),
+                )
             results.append(whole(model))
         assert all(torch.equal(each, results[0]) for each in results)
         with no_warning(), synchronize(model, optimizer := adam(model), "local:period=2") as sync:
             train(torch.compile(model, backend="eager", fullgraph=True), optimizer, range(3))
         assert sync.step == 3
+
     run_ranks(2, body)
 
 
@@ -404,4 +515,7 @@ def test_an_exception_leaves_the_run_without_waiting(method, is_elastic, tmp_pat
         assert has_ended.wait(PATIENCE)
         steps(model, optimizer, range(9))  # the hooks are gone
         is_elastic or distributed.barrier()
-    run_ranks(2, body, **{"join": lambda *_: None} if is_elastic else {})  # the ranks of a job would be one member
+
+    run_ranks(
+        2, body, **{"join": lambda *_: None} if is_elastic else {}
+    )  # the ranks of a job would be one member

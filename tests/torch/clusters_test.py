@@ -1,4 +1,5 @@
 """Starts C++ and PyTorch on two simulated hosts with the real launchers, and with no variable set by hand."""
+
 import contextlib
 import os
 import re
@@ -13,7 +14,12 @@ from launchers import UCX
 from network import Hosts
 from programs import ANY_FAILURE, BUILD, ROOT, TUTTI, Background, assert_lines, from_conda_forge, mpirun, run
 
-pytestmark = [pytest.mark.long("torch-clusters"), pytest.mark.root, pytest.mark.mpi("openmpi"), pytest.mark.mpi("mpich")]
+pytestmark = [
+    pytest.mark.long("torch-clusters"),
+    pytest.mark.root,
+    pytest.mark.mpi("openmpi"),
+    pytest.mark.mpi("mpich"),
+]
 TRAIN = [TUTTI, "train", "--steps", 40, "--output-dir", ""]
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 
@@ -26,8 +32,14 @@ def slurm_on(hosts):
     hosts.folder.chmod(0o755)  # for the user munge
     script = """source "$1"; on_host() { on_simulated_host "$@"; }; address_of() { echo "10.94.0.${1#h}"; }
                 trap stop_slurm EXIT; start_slurm "$TUTTI_TEST_HOSTS/slurm" h1 h2 >&2 </dev/null && echo started && read -r"""
-    with subprocess.Popen(["bash", "-c", script, "bash", ROOT / "tests/support/slurm.sh"], cwd="/", stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                          text=True, env=os.environ | {"TUTTI_TEST_HOSTS": str(hosts.folder)}) as services:
+    with subprocess.Popen(
+        ["bash", "-c", script, "bash", ROOT / "tests/support/slurm.sh"],
+        cwd="/",
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        env=os.environ | {"TUTTI_TEST_HOSTS": str(hosts.folder)},
+    ) as services:
         assert services.stdout.readline() == "started\n"
         yield {"SLURM_CONF": hosts.folder / "slurm/slurm.conf"}
 
@@ -38,14 +50,33 @@ def launcher(name, hosts):
     agent = hosts.folder / "agent"
     if name.startswith("srun"):
         with slurm_on(hosts) as variables:
-            yield lambda command: [hosts.start(1, *name.split(), "--nodes", 2, "--ntasks-per-node", 2, *command, **variables)]
+            yield lambda command: [
+                hosts.start(1, *name.split(), "--nodes", 2, "--ntasks-per-node", 2, *command, **variables)
+            ]
     elif name == "torchrun":
         options = ["--nnodes", 2, "--nproc-per-node", 2, "--master-addr", "h1", "--no-python"]
-        yield lambda command: [hosts.start(host, *TORCHRUN, *options, "--node-rank", host - 1, *command) for host in (1, 2)]
+        yield lambda command: [
+            hosts.start(host, *TORCHRUN, *options, "--node-rank", host - 1, *command) for host in (1, 2)
+        ]
     elif name == "prterun":
-        prefix = from_conda_forge("openmpi5", "openmpi=5", options=())  # LD_LIBRARY_PATH is what `module load` would set
-        options = ["--allow-run-as-root", "--host", "h1:2,h2:2", "--bind-to", "none", "--prtemca", "plm_ssh_agent", agent]
-        yield lambda command: [hosts.start(1, prefix / "bin/prterun", *options, "-n", 4, *command, LD_LIBRARY_PATH=prefix / "lib")]
+        prefix = from_conda_forge(
+            "openmpi5", "openmpi=5", options=()
+        )  # LD_LIBRARY_PATH is what `module load` would set
+        options = [
+            "--allow-run-as-root",
+            "--host",
+            "h1:2,h2:2",
+            "--bind-to",
+            "none",
+            "--prtemca",
+            "plm_ssh_agent",
+            agent,
+        ]
+        yield lambda command: [
+            hosts.start(
+                1, prefix / "bin/prterun", *options, "-n", 4, *command, LD_LIBRARY_PATH=prefix / "lib"
+            )
+        ]
     elif name == "mpiexec of MPICH":
         options = ["-launcher", "ssh", "-launcher-exec", agent, "-hosts", "h1:2,h2:2"]
         yield lambda command: [hosts.start(1, *mpirun(4, "mpich"), *options, *command)]
@@ -54,30 +85,46 @@ def launcher(name, hosts):
 
 
 def output_of(processes):
-    assert [process.status(120) for process in processes] == [0] * len(processes), [process.output for process in processes]
+    assert [process.status(120) for process in processes] == [0] * len(processes), [
+        process.output for process in processes
+    ]
     return processes[0].output
 
 
 @pytest.fixture(scope="module")
 def expected():
     """The hashes of the two models after training on one host without MPI."""
-    return hash_in(run(*TRAIN, "--ranks", 4)), result_in(run(*TORCHRUN, "--standalone", "--nproc-per-node", 4, *JOB[1:]))["weights"]
+    return hash_in(run(*TRAIN, "--ranks", 4)), result_in(
+        run(*TORCHRUN, "--standalone", "--nproc-per-node", 4, *JOB[1:])
+    )["weights"]
 
 
-@pytest.mark.parametrize("name, reported, library", [
-    ("mpirun", "Open MPI", "Open MPI"), ("mpiexec of MPICH", "MPICH or Intel MPI (PMI)", "MPICH"), ("prterun", "a launcher with PMIx", "Open MPI v5"),
-    ("srun --mpi=pmix", "Slurm with PMIx", "Open MPI"), ("srun --mpi=pmi2", "Slurm with PMI", "MPICH"), ("srun", "Slurm without PMI", "none"),
-    ("torchrun", "torchrun", "none"),
-])
+@pytest.mark.parametrize(
+    "name, reported, library",
+    [
+        ("mpirun", "Open MPI", "Open MPI"),
+        ("mpiexec of MPICH", "MPICH or Intel MPI (PMI)", "MPICH"),
+        ("prterun", "a launcher with PMIx", "Open MPI v5"),
+        ("srun --mpi=pmix", "Slurm with PMIx", "Open MPI"),
+        ("srun --mpi=pmi2", "Slurm with PMI", "MPICH"),
+        ("srun", "Slurm without PMI", "none"),
+        ("torchrun", "torchrun", "none"),
+    ],
+)
 def test_every_launcher_trains_the_same_models(name, reported, library, expected):
     with Hosts(2) as hosts, launcher(name, hosts) as start:
-        assert_lines(output_of(start([TUTTI, "info"])), once=[f"^launcher +{re.escape(reported)}$", f"^MPI +{library}", "^ranks +4$"])
+        assert_lines(
+            output_of(start([TUTTI, "info"])),
+            once=[f"^launcher +{re.escape(reported)}$", f"^MPI +{library}", "^ranks +4$"],
+        )
         assert hash_in(output_of(start(TRAIN))) == expected[0]
         output = output_of(start(JOB))
     result = result_in(output)
     print(result)
     assert (result["launcher"], result["hosts"]) == (reported, {"h1": [0, 1], "h2": [2, 3]})
-    assert result["interface"] == ("" if library == "MPICH" else "net0")  # its UCX finds System V memory between these hosts
+    assert result["interface"] == (
+        "" if library == "MPICH" else "net0"
+    )  # its UCX finds System V memory between these hosts
     assert result["weights"] == expected[1]
     assert_lines(output, never=["tutti.*warning", "UCX +WARN"])
 
@@ -104,7 +151,12 @@ assert total == 2 * int(sys.argv[1]), total
 
 @pytest.mark.parametrize("program", ["prterun", "mpirun"])
 def test_open_mpi_4_never_falls_apart_under_the_launchers_of_5(program):
-    start = [from_conda_forge("openmpi5", "openmpi=5", options=()) / "bin" / program, "--allow-run-as-root", "-n", 2]
+    start = [
+        from_conda_forge("openmpi5", "openmpi=5", options=()) / "bin" / program,
+        "--allow-run-as-root",
+        "-n",
+        2,
+    ]
     assert_lines(run(*start, *TRAIN), once=["^training .* on 2 ranks"])
     if "Open MPI v4" in run(*start, TUTTI, "info"):  # by default, it would make each process a singleton
         output = run(*start, "env", "OMPI_MCA_schizo=^flux", *TRAIN, status=ANY_FAILURE)
@@ -116,8 +168,18 @@ def test_two_jobs_start_together_on_one_node(pair, tmp_path):
     launch = mpirun(2, ("openmpi", "mpich")[pair % 2])
     for value in 1, 100:
         (tmp_path / str(value)).mkdir()  # two of Open MPI's launchers race for a common folder
-    jobs = [Background(*launch, sys.executable, "-c", SUM, value, env={"TMPDIR": tmp_path / str(value)}, log=tmp_path / f"{value}.log")
-            for value in (1, 100)]
+    jobs = [
+        Background(
+            *launch,
+            sys.executable,
+            "-c",
+            SUM,
+            value,
+            env={"TMPDIR": tmp_path / str(value)},
+            log=tmp_path / f"{value}.log",
+        )
+        for value in (1, 100)
+    ]
     for job in jobs:
         job.finish(0)
 
@@ -143,15 +205,33 @@ os.write(1, f"transport {tutti_torch.network().transport} {MPI.Get_library_versi
 def mpi4py(tmp_path_factory):
     """Returns a folder with the package. It stays out of the environment, where Lightning would find it and start MPI."""
     folder = tmp_path_factory.mktemp("mpi4py")
-    run(sys.executable, "-m", "pip", "install", "--quiet", "--only-binary", ":all:", "--target", folder, "mpi4py")
+    run(
+        sys.executable,
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--only-binary",
+        ":all:",
+        "--target",
+        folder,
+        "mpi4py",
+    )
     # The wheel asks for MPICH by its usual name, which Debian has changed.
-    (folder / "libmpi.so.12").symlink_to(re.search(r"libmpich.so.12 => (\S+)", run("ldd", BUILD / "libtutti-mpi-mpich.so"))[1])
+    (folder / "libmpi.so.12").symlink_to(
+        re.search(r"libmpich.so.12 => (\S+)", run("ldd", BUILD / "libtutti-mpi-mpich.so"))[1]
+    )
     return folder
 
 
 @pytest.mark.parametrize("library, name", [("openmpi", "Open"), ("mpich", "MPICH")])
 @pytest.mark.parametrize("order", ["first", "second"])
 def test_beside_mpi4py(mpi4py, library, name, order):
-    variables = {"TUTTI_SHM": "off", "MPI4PY_MPIABI": library, "LD_LIBRARY_PATH": mpi4py, "PYTHONPATH": f"{mpi4py}:{os.environ['PYTHONPATH']}"}
+    variables = {
+        "TUTTI_SHM": "off",
+        "MPI4PY_MPIABI": library,
+        "LD_LIBRARY_PATH": mpi4py,
+        "PYTHONPATH": f"{mpi4py}:{os.environ['PYTHONPATH']}",
+    }
     output = run(*mpirun(2, library), sys.executable, "-c", BESIDE_MPI4PY, order, env=variables)
     assert output.count(f"transport MPI {name}") == 2 and "warning" not in output.lower(), output

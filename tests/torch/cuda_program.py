@@ -1,4 +1,5 @@
 """The ranks of cuda_test.py. The first argument names one of the functions below, and the others are passed to it."""
+
 import contextlib
 import copy
 import dataclasses
@@ -35,7 +36,11 @@ def count(setup, period):
     if setup.wrapper == "DDP":
         model = nn.parallel.DistributedDataParallel(module)
     optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
-    sync = tutti_torch.synchronize(model, optimizer, setup.method, setup.codec) if setup.method else tutti_torch.compress(model, setup.codec)
+    sync = (
+        tutti_torch.synchronize(model, optimizer, setup.method, setup.codec)
+        if setup.method
+        else tutti_torch.compress(model, setup.codec)
+    )
     inputs, counts = torch.randn(4, 128).to(GPU, setup.dtype), []
     for _ in range(13 + period):  # the first steps check the program, and after step 13 nothing is in flight
         counts.append(on_cuda.counts())
@@ -46,8 +51,11 @@ def count(setup, period):
     if setup.method:
         sync.finish()
     parameters = sum(each.numel() for each in module.parameters())
-    return ((counts[-1].pcie_bytes - counts[0].pcie_bytes) / parameters, [after.waits - before.waits for before, after in zip(counts, counts[1:])],
-            counts[-1].pageable_bytes - counts[0].pageable_bytes)
+    return (
+        (counts[-1].pcie_bytes - counts[0].pcie_bytes) / parameters,
+        [after.waits - before.waits for before, after in zip(counts, counts[1:])],
+        counts[-1].pageable_bytes - counts[0].pageable_bytes,
+    )
 
 
 def check_buffers():
@@ -67,12 +75,23 @@ def check_buffers():
 
 
 def check_counts():
-    for setup, most_waits in [(Setup("module", method="local:period=4:outer-momentum=auto", codec="int4", dtype=torch.bfloat16), [0, 0, 2, 0]),
-                              (Setup("module", method="local:period=4:fragments=2:delay=1", codec="int4"), [1, 1, 1, 1]),
-                              (Setup("DDP", method="bsp", codec="int4"), [1]), (Setup("DDP", codec="int4"), [0])]:
+    for setup, most_waits in [
+        (
+            Setup("module", method="local:period=4:outer-momentum=auto", codec="int4", dtype=torch.bfloat16),
+            [0, 0, 2, 0],
+        ),
+        (Setup("module", method="local:period=4:fragments=2:delay=1", codec="int4"), [1, 1, 1, 1]),
+        (Setup("DDP", method="bsp", codec="int4"), [1]),
+        (Setup("DDP", codec="int4"), [0]),
+    ]:
         pcie, waits, pageable = count(setup, len(most_waits))
         report(f"{setup.method or 'compress()'}: {pcie:.3f} bytes over PCIe, waits {waits}")
-        assert 1 < pcie < 1.2 and all(map(int.__le__, waits, most_waits)) and pageable < 1000, (setup, pcie, waits, pageable)
+        assert 1 < pcie < 1.2 and all(map(int.__le__, waits, most_waits)) and pageable < 1000, (
+            setup,
+            pcie,
+            waits,
+            pageable,
+        )
 
 
 def check_resume(offload):
@@ -100,7 +119,14 @@ def check_without_kernels():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("default")
         on_gpu.require_result_of_cpu(GPU, Setup("module", method=STREAMING, codec="int4"))
-    assert sum("s per billion of them, because tutti cannot use its kernels: built without CUDA" in str(each.message) for each in caught) == 1
+    assert (
+        sum(
+            "s per billion of them, because tutti cannot use its kernels: built without CUDA"
+            in str(each.message)
+            for each in caught
+        )
+        == 1
+    )
 
 
 def pair():
@@ -115,10 +141,17 @@ def pair():
 
 def offloading():
     """The state is on the host if the program asks for that, or has said otherwise that the GPU's memory is short."""
+
     def is_on_gpu(start, shards=False, **policy):
         model = on_gpu.create_model().to(GPU)
         if shards:
-            fully_shard(model, mesh=distributed.init_device_mesh("cuda", shards, mesh_dim_names=("replica", "shard")[-len(shards):]), **policy)
+            fully_shard(
+                model,
+                mesh=distributed.init_device_mesh(
+                    "cuda", shards, mesh_dim_names=("replica", "shard")[-len(shards) :]
+                ),
+                **policy,
+            )
         optimizer = torch.optim.SGD(model.parameters(), lr=0.125, foreach=False)
         take_steps(model, optimizer, GPU, range(1))
         gc.collect()
@@ -132,11 +165,22 @@ def offloading():
 
     distributed.init_process_group("tutti")
     for offload in (False, True):
-        assert is_on_gpu(lambda *both, offload=offload: tutti_torch.synchronize(*both, STREAMING, "int4", offload=offload)) != offload
+        assert (
+            is_on_gpu(
+                lambda *both, offload=offload: tutti_torch.synchronize(
+                    *both, STREAMING, "int4", offload=offload
+                )
+            )
+            != offload
+        )
     assert not is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8"), (2,))
     assert is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8", offload=False), (2,))
     assert is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8"), (2, 1))
-    assert not is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8"), (2, 1), offload_policy=CPUOffloadPolicy(pin_memory=False))
+    assert not is_on_gpu(
+        lambda model, _: tutti_torch.compress(model, "int8"),
+        (2, 1),
+        offload_policy=CPUOffloadPolicy(pin_memory=False),
+    )
     distributed.destroy_process_group()
 
 
@@ -163,21 +207,33 @@ def site(device, folder, role, *offloading_roles):
     (folder / f"{role} is ready").touch()
     wait_until(lambda: len(list(folder.glob("* is ready"))) == 2, timeout=400)
     members = tutti_torch.Membership(str(folder / "store"), expected_ranks=2)
-    encodes_on_gpu = device.type == "cuda" and not offloading_roles  # if one member offloads, all encode on the host
-    with tutti_torch.synchronize(model, optimizer, "local:period=4:fragments=2:outer-momentum=0.5", "int8", across=members,
-                                 offload=role in offloading_roles) as sync:
+    encodes_on_gpu = (
+        device.type == "cuda" and not offloading_roles
+    )  # if one member offloads, all encode on the host
+    with tutti_torch.synchronize(
+        model,
+        optimizer,
+        "local:period=4:fragments=2:outer-momentum=0.5",
+        "int8",
+        across=members,
+        offload=role in offloading_roles,
+    ) as sync:
         while (step := sync.step) < 10:
             if step == 5 and role == "survivor":
                 (folder / "has merged").touch()
             elif step == 5:
                 wait_until((folder / "has merged").exists)
                 os.kill(os.getpid(), signal.SIGKILL)
-            inputs = torch.randn(8, 64, generator=torch.Generator().manual_seed(2 * step + (role == "victim"))).to(device)
+            inputs = torch.randn(
+                8, 64, generator=torch.Generator().manual_seed(2 * step + (role == "victim"))
+            ).to(device)
             with only_encoded_bytes(model) if step == 3 and encodes_on_gpu else contextlib.nullcontext():
                 optimizer.zero_grad()
                 (model(inputs) - inputs[:, :1]).square().sum().div(64).backward()
                 optimizer.step()
-    report("model", distributed.get_rank(), hashlib.sha256(flat_parameters(model).numpy().tobytes()).hexdigest())
+    report(
+        "model", distributed.get_rank(), hashlib.sha256(flat_parameters(model).numpy().tobytes()).hexdigest()
+    )
     distributed.destroy_process_group()
 
 

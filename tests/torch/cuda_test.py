@@ -1,4 +1,5 @@
 """PyTorch's real code for CUDA and NCCL, with the PTX of tutti's kernels, on the stand-ins of tests/gpu/ptx."""
+
 import concurrent.futures
 import re
 import sys
@@ -11,16 +12,39 @@ from programs import BUILD, execute
 
 HERE = Path(__file__).parent
 STAND_INS = [BUILD / "tests/gpu/ptx" / name for name in ("libtutti_under_pytorch.so", "libcuda.so.1")]
-pytestmark = [pytest.mark.skipif(not STAND_INS[0].exists() or not (torch.version.cuda or "").startswith("13."),
-                                 reason="needs nvcc, nccl.h and PyTorch for CUDA 13"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.skipif(
+        not STAND_INS[0].exists() or not (torch.version.cuda or "").startswith("13."),
+        reason="needs nvcc, nccl.h and PyTorch for CUDA 13",
+    ),
+    pytest.mark.timeout(600),
+]
 
 
 def launch(ranks, script, *arguments, device="cuda"):
     """Without a number of ranks, the process belongs to no job."""
     command = [sys.executable, HERE / script, *arguments]
     if device == "cuda":
-        command = ["env", "TUTTI_TEST_DEVICES=pytorch", "LD_PRELOAD=" + " ".join(map(str, STAND_INS)), sys.executable, HERE / "on_cuda.py", *command[1:]]
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", "--no-python"] if ranks else []
+        command = [
+            "env",
+            "TUTTI_TEST_DEVICES=pytorch",
+            "LD_PRELOAD=" + " ".join(map(str, STAND_INS)),
+            sys.executable,
+            HERE / "on_cuda.py",
+            *command[1:],
+        ]
+    launcher = (
+        [
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            f"--nproc-per-node={ranks}",
+            "--no-python",
+        ]
+        if ranks
+        else []
+    )
     return execute(*launcher, *command, timeout=500)
 
 
@@ -29,28 +53,45 @@ def output_of(result):
     return result.stdout
 
 
-@pytest.mark.parametrize(("ranks", "checks"), [
-    (4, ["half precision", "offloaded state", "FSDP2 and its sites"]),
-    *(pytest.param(ranks, list(on_gpu.TRAININGS), marks=pytest.mark.long("torch")) for ranks in (3, 4))])
+@pytest.mark.parametrize(
+    ("ranks", "checks"),
+    [
+        (4, ["half precision", "offloaded state", "FSDP2 and its sites"]),
+        *(pytest.param(ranks, list(on_gpu.TRAININGS), marks=pytest.mark.long("torch")) for ranks in (3, 4)),
+    ],
+)
 def test_training_has_the_bits_of_the_cpu(ranks, checks):
     result = launch(ranks, "on_gpu.py", *checks)
     assert output_of(result).count(": good") == len(checks)
-    assert "on cuda, nccl inside sites" in result.stdout and "to the CPU" not in result.stderr and "through host memory" not in result.stderr
+    assert (
+        "on cuda, nccl inside sites" in result.stdout
+        and "to the CPU" not in result.stderr
+        and "through host memory" not in result.stderr
+    )
 
 
 def test_only_encoded_bytes_cross_pcie_and_a_state_resumes_anywhere():
     result = launch(2, "cuda_program.py", "pair")
     print(output_of(result))
-    assert result.stderr.count("through host memory, which is slow: the codec 'blocktopk' has no kernels") == 1
+    assert (
+        result.stderr.count("through host memory, which is slow: the codec 'blocktopk' has no kernels") == 1
+    )
 
 
 def test_the_state_is_offloaded_on_request_and_where_it_would_undo_sharding():
     output_of(launch(2, "cuda_program.py", "offloading"))
 
 
-@pytest.mark.parametrize("offloading_roles", [
-    pytest.param([], id="no offloading"),
-    *(pytest.param(roles, id=" and ".join(roles), marks=pytest.mark.long("torch")) for roles in (["victim"], ["survivor"], ["victim", "survivor"]))])
+@pytest.mark.parametrize(
+    "offloading_roles",
+    [
+        pytest.param([], id="no offloading"),
+        *(
+            pytest.param(roles, id=" and ".join(roles), marks=pytest.mark.long("torch"))
+            for roles in (["victim"], ["survivor"], ["victim", "survivor"])
+        ),
+    ],
+)
 def test_a_site_survives_a_kill_with_the_bits_of_the_cpu(tmp_path, offloading_roles):
     def models_on(device):
         (tmp_path / device).mkdir()

@@ -1,4 +1,5 @@
 """Loops over epochs with a slow rank. The reference is the number of steps that DDP would take."""
+
 import copy
 import itertools
 import json
@@ -25,8 +26,7 @@ class Program:
         self.model = wrap(nn.Linear(1, 2))
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.01)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)
-        self.sync = synchronize(self.model, self.optimizer, method, across=across,
-                                scheduler=self.scheduler)
+        self.sync = synchronize(self.model, self.optimizer, method, across=across, scheduler=self.scheduler)
         self.seen = []
 
     def epoch(self, loader, until=None, ends_step=lambda _: True, last_step=None):
@@ -72,8 +72,11 @@ def test_every_kind_of_loader_continues_without_reading_a_sample_twice():
     def body(rank):
         warnings.simplefilter("error")
         for has_until in (False, True):
-            kinds = [[DataLoader(Samples())] * 4, [DataLoader(SizedStream())] * 4,
-                     [DataLoader(Samples(), batch_size=None) for _ in range(4)]]
+            kinds = [
+                [DataLoader(Samples())] * 4,
+                [DataLoader(SizedStream())] * 4,
+                [DataLoader(Samples(), batch_size=None) for _ in range(4)],
+            ]
             for loaders in kinds + [[DataLoader(Stream())] * 4] * has_until:
                 program = Program()
                 Samples.reads = 0
@@ -81,6 +84,7 @@ def test_every_kind_of_loader_continues_without_reading_a_sample_twice():
                     assert program.epoch(loader, end if has_until else None) == end
                 program.finish_in_order(11)
                 assert Samples.reads == len(program.seen) == [44, 13][rank]
+
     run_ranks(2, body)
 
 
@@ -91,6 +95,7 @@ def test_the_longest_loader_ends_the_epoch():
             for epoch in range(1, 5):
                 assert program.epoch(list(range(lengths[rank]))) == epoch * max(lengths)
             program.finish_in_order(lengths[rank])
+
     run_ranks(3, body)
 
 
@@ -103,6 +108,7 @@ def test_loaders_that_take_turns_have_their_own_positions():
             program.epoch(DataLoader(shard))
         program.sync.finish()
         assert set(program.seen) == set(range(36))
+
     run_ranks(2, body)
 
 
@@ -110,14 +116,16 @@ def test_accumulated_batches_are_one_step():
     def body(rank):
         counter = itertools.count(1)
         for length, ends_step, expected in (
-                (13, lambda number: number % 3 == 0, [4, 8, 12, 16]),
-                (13, lambda number: number % 3 == 0 or number == 13, [5, 10, 15, 20]),
-                (13, lambda _: next(counter) % 3 == 0, [4, 8, 13, 17]),
-                (48, lambda number: number % 4 == 1, [12, 24, 36, 48]),
-                ([6, 24][rank], lambda number: number % [1, 4][rank] == 0, [6, 12, 18, 24])):
+            (13, lambda number: number % 3 == 0, [4, 8, 12, 16]),
+            (13, lambda number: number % 3 == 0 or number == 13, [5, 10, 15, 20]),
+            (13, lambda _: next(counter) % 3 == 0, [4, 8, 13, 17]),
+            (48, lambda number: number % 4 == 1, [12, 24, 36, 48]),
+            ([6, 24][rank], lambda number: number % [1, 4][rank] == 0, [6, 12, 18, 24]),
+        ):
             program = Program("local:period=4:pace=1,0.5")
             assert [program.epoch(range(length), None, ends_step) for _ in range(4)] == expected
             program.finish_in_order(length)
+
     run_ranks(2, body)
 
 
@@ -131,6 +139,7 @@ def test_until_and_break_end_an_epoch_at_any_step():
                 program.epoch(range(9), last_step=program.sync.step + step)
                 program.epoch(range(9))
             program.finish_in_order(9)
+
     run_ranks(2, body)
 
 
@@ -155,6 +164,7 @@ def test_a_resumed_run_takes_the_same_batches_of_a_shuffling_sampler():
             program.sync.finish()
         assert resumed.seen == straight.seen
         assert torch.equal(resumed.model.weight, straight.model.weight)
+
     run_ranks(2, body)
 
 
@@ -166,6 +176,7 @@ def test_a_slow_rank_without_a_length_is_warned():
             program.epoch(iter(DataLoader(range(5))))
         assert sum("pass until=" in str(each.message) for each in caught) == rank
         program.finish_in_order(5)
+
     run_ranks(2, body)
 
 
@@ -184,6 +195,7 @@ def test_other_loops_that_fail_a_slow_rank_are_warned_of():
             program.sync.finish()
         for text in "loop over all of its batches", "never reaches the end":
             assert sum(text in str(each.message) for each in caught) == rank
+
     run_ranks(2, body)
 
 
@@ -200,6 +212,7 @@ def test_a_loader_whose_passes_begin_with_a_collective():
         loader = LikeAccelerate(range(11))
         assert [program.epoch(loader) for _ in range(5)] == [11, 22, 33, 44, 55]
         program.finish_in_order(11)
+
     run_ranks(2, body)
 
 
@@ -212,6 +225,7 @@ def test_weights_that_are_overwritten_after_the_last_epoch_are_the_result():
                 nn.init.constant_(parameter, 10)
             program.sync.finish()
             assert program.model.bias.tolist() == [10, 10]
+
     run_ranks(2, body)
 
 
@@ -229,6 +243,7 @@ def test_a_pace_that_auto_has_measured():
             if 12 <= taken < 12 * (epoch - 1):
                 break
         program.finish_in_order(12)
+
     run_ranks(2, body)
 
 
@@ -238,6 +253,7 @@ def test_a_method_that_does_not_wait_continues_after_until():
         for until in (4, 8, 12):
             program.epoch(range(10), until)
         program.finish_in_order(10)
+
     run_ranks(2, body)
 
 
@@ -245,8 +261,9 @@ def test_a_method_that_does_not_wait_continues_after_until():
 def test_other_shapes(shape, tmp_path):
     def join_site(folder, rank, _):
         if shape == "sites":
-            torch.distributed.init_process_group("tutti", f"file://{folder}/{rank // 2}",
-                                                 rank=rank % 2, world_size=2)
+            torch.distributed.init_process_group(
+                "tutti", f"file://{folder}/{rank // 2}", rank=rank % 2, world_size=2
+            )
 
     def create(store):
         if shape == "hsdp":
@@ -288,6 +305,7 @@ def test_a_member_that_has_jumped_ends_its_epoch_with_the_others(tmp_path):
         assert program.sync.step == 18
         program.sync.finish()
         return len(program.seen)
+
     assert run_ranks(2, body, join=lambda *_: None) == [12, 6]
 
 
@@ -307,6 +325,7 @@ def test_a_member_that_returns_in_a_dropped_step_ends_its_epoch_with_the_others(
         program.epoch(range(12), ends_step=stall)
         program.sync.finish()
         return program.sync.step
+
     # The dropped step has used up one batch.
     assert set(run_ranks(2, body, join=lambda *_: None)) <= {11, 12}
 
@@ -314,7 +333,9 @@ def test_a_member_that_returns_in_a_dropped_step_ends_its_epoch_with_the_others(
 def test_a_load_before_the_end_is_the_result_even_if_other_ranks_go_on():
     def body(rank):
         for method in "bsp", "local:period=4":
-            program = Program(method, wrap=lambda model: model.register_buffer("count", torch.zeros(1)) or model)
+            program = Program(
+                method, wrap=lambda model: model.register_buffer("count", torch.zeros(1)) or model
+            )
             saved = copy.deepcopy(program.model.state_dict())
             for _ in range([3, 9][rank]):
                 program.model.count += 1
@@ -324,4 +345,5 @@ def test_a_load_before_the_end_is_the_result_even_if_other_ranks_go_on():
                 program.model.load_state_dict(saved)
             program.sync.finish()
             torch.testing.assert_close(program.model.state_dict(), saved)
+
     run_ranks(2, body)

@@ -2,6 +2,7 @@
 
 The processes of run_ranks() cannot show this, because multiprocessing ends them with os._exit().
 """
+
 import contextlib
 import ctypes
 import gc

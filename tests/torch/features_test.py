@@ -1,4 +1,5 @@
 """Features of PyTorch around the collectives, the direct operator, and compress() with other models than dense DDP."""
+
 import asyncio
 import copy
 import json
@@ -28,22 +29,29 @@ def newer_than(version):
 
 # ---- The operator
 
+
 def test_operator_keeps_its_place_among_queued_operations():
     def body(rank):
         works, tensor = [start_sum(value) for value in range(20)], torch.full((3,), rank + 1.0)
         all_reduce_(tensor, "max")
-        assert tensor.tolist() == [2] * 3 and [work.get_future().wait()[0].item() for work in works] == list(range(0, 40, 2))
+        assert tensor.tolist() == [2] * 3 and [work.get_future().wait()[0].item() for work in works] == list(
+            range(0, 40, 2)
+        )
+
     run_ranks(2, body)
 
 
 @pytest.mark.parametrize("view", [torch.conj, torch._neg_view])
 def test_operator_on_views_whose_memory_has_other_values(view):
     # PyTorch's fallback for these views frees a tensor twice, which hardly ever crashes. So this checks that it is not used.
-    assert torch._C._dispatch_has_kernel_for_dispatch_key("tutti::all_reduce_", "Conjugate" if view is torch.conj else "Negative")
+    assert torch._C._dispatch_has_kernel_for_dispatch_key(
+        "tutti::all_reduce_", "Conjugate" if view is torch.conj else "Negative"
+    )
 
     def body(_):
         all_reduce_(view(memory := torch.tensor([1 + 2j])))
         assert memory.item() == 2 + 4j
+
     run_ranks(2, body)
 
 
@@ -65,10 +73,13 @@ def test_operator_and_autograd():
         distributed.destroy_process_group()
         with pytest.raises(DistBackendError, match="no open group"):
             all_reduce_(factor)
+
     run_ranks(2, body)
 
 
-@pytest.mark.parametrize("compiler", ["aot_eager", pytest.param("inductor", marks=pytest.mark.long("torch"))])  # inductor compiles C++
+@pytest.mark.parametrize(
+    "compiler", ["aot_eager", pytest.param("inductor", marks=pytest.mark.long("torch"))]
+)  # inductor compiles C++
 def test_operator_under_torch_compile(compiler):
     def layer(x, total, name):
         y = x * 2
@@ -85,7 +96,10 @@ def test_operator_under_torch_compile(compiler):
         return y
 
     def body(rank):
-        compiled, total = torch.compile(layer, backend=compiler, fullgraph=True), torch.full((3,), float(rank))
+        compiled, total = (
+            torch.compile(layer, backend=compiler, fullgraph=True),
+            torch.full((3,), float(rank)),
+        )
         for value in (1.0, 5.0):
             result = compiled(torch.full((4,), value + rank), total, distributed.group.WORLD.group_name)
             assert result.tolist() == [4 * value + 3] * 4 and total.tolist() == [rank, 1, 1]
@@ -93,23 +107,31 @@ def test_operator_under_torch_compile(compiler):
         assert result.item() == (1 if rank else 4) and start_sum(100).get_future().wait()[0].item() == 200
         with pytest.raises((ValueError, RuntimeError), match="no derivative"):
             torch.compile(reduce_activations, backend=compiler)(torch.ones(1, requires_grad=True))
+
     run_ranks(2, body, limit=600)
 
 
 def test_symmetric_tensors_outlive_their_group():
     def body(rank):
         tensor = tutti_torch.symmetric_zeros((3, 50_000), torch.bfloat16)
-        assert tutti_torch.symmetric_zeros((0, 2)).shape == (0, 2) and tutti_torch.symmetric_zeros(()).item() == 0
+        assert (
+            tutti_torch.symmetric_zeros((0, 2)).shape == (0, 2)
+            and tutti_torch.symmetric_zeros(()).item() == 0
+        )
         with open("/proc/self/maps") as maps:
-            ranges = [[int(end, 16) for end in line.split()[0].split("-")] for line in maps if "memfd:tutti" in line]
+            ranges = [
+                [int(end, 16) for end in line.split()[0].split("-")] for line in maps if "memfd:tutti" in line
+            ]
         assert any(first <= tensor.data_ptr() < last for first, last in ranges)
         all_reduce_(tensor[1].add_(rank + 1))
         distributed.destroy_process_group()
         assert [row.unique().item() for row in tensor] == [0, 3, 0]
+
     run_ranks(2, body)
 
 
 # ---- Groups and tools
+
 
 @newer_than("2.16")
 def test_split_group():
@@ -126,6 +148,7 @@ def test_split_group():
             all_reduce_(found, "sum", group.group_name)
             assert found.tolist() == [len(own) * each for each in own]
             distributed.destroy_process_group(group)
+
     run_ranks(3, body)
 
 
@@ -137,8 +160,16 @@ def test_profiler_shows_every_kind_of_call():
             distributed.reduce(tensor, 0, async_op=True).wait()
             all_reduce_(tensor)
             (distributed.recv if rank else distributed.send)(tensor, 1 - rank)
-        events = [(event.name, event.input_shapes) for event in profile.events() if event.name.startswith("tutti:") and "::" not in event.name]
-        assert events == [(f"tutti:{name}", [[7]]) for name in ("broadcast", "reduce", "all_reduce", "recv" if rank else "send")]
+        events = [
+            (event.name, event.input_shapes)
+            for event in profile.events()
+            if event.name.startswith("tutti:") and "::" not in event.name
+        ]
+        assert events == [
+            (f"tutti:{name}", [[7]])
+            for name in ("broadcast", "reduce", "all_reduce", "recv" if rank else "send")
+        ]
+
     run_ranks(2, body)
 
 
@@ -158,6 +189,7 @@ def test_flight_recorder_shows_the_operation_that_hangs():
         has_dumped.set()
         work.wait()
         wait_until(lambda: states()[1] == ("tutti:all_reduce", "completed"))
+
     run_ranks(2, body, {"TORCH_FR_BUFFER_SIZE": "100"})
 
 
@@ -179,9 +211,16 @@ def after_asyncio():
     return distributed.barrier
 
 
-WAITS = {"blocking": lambda: distributed.barrier, "handle": lambda: lambda: start_sum(1).wait(), "DDP": step_of_ddp,
-         "recv": lambda: lambda: distributed.recv(torch.ones(1), 1), "synchronize": step_with_synchronize,
-         "operator": lambda: lambda: all_reduce_(torch.ones(1)), "after asyncio": after_asyncio, "new_group": lambda: distributed.new_group}
+WAITS = {
+    "blocking": lambda: distributed.barrier,
+    "handle": lambda: lambda: start_sum(1).wait(),
+    "DDP": step_of_ddp,
+    "recv": lambda: lambda: distributed.recv(torch.ones(1), 1),
+    "synchronize": step_with_synchronize,
+    "operator": lambda: lambda: all_reduce_(torch.ones(1)),
+    "after asyncio": after_asyncio,
+    "new_group": lambda: distributed.new_group,
+}
 
 
 @pytest.mark.parametrize("wait", WAITS)
@@ -196,6 +235,7 @@ def test_ctrl_c_ends_a_wait(wait):
             threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
             call()
         return has_ended.set()
+
     assert run_ranks(2, body)[1]
 
 
@@ -213,6 +253,7 @@ def test_ctrl_c_ends_a_wait_that_begins_after_it():
             distributed.barrier()
         first.wait()
         return has_ended.set()
+
     assert run_ranks(2, body)[1]
 
 
@@ -234,16 +275,18 @@ def test_ctrl_c_that_the_program_handles_leaves_the_group_alone(has_handler):
                 work.wait(seconds(2))
             has_waited.set()
         assert work.get_future().wait()[0].item() == 2
+
     run_ranks(2, body)
 
 
 # ---- compress()
 
+
 def create_sharded(dtype=torch.float32, codec=None, shape=(2,), **options):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(16, 33), nn.Linear(33, 33), nn.Linear(33, 5)).to(dtype)  # FSDP pads these
     model[2].bias.requires_grad_(False)
-    mesh = distributed.init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard")[-len(shape):])
+    mesh = distributed.init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard")[-len(shape) :])
     for module in (model[1], model):
         torch.distributed.fsdp.fully_shard(module, mesh=mesh, **options)
     return model, codec and tutti_torch.compress(model, codec)
@@ -252,7 +295,9 @@ def create_sharded(dtype=torch.float32, codec=None, shape=(2,), **options):
 def train_sharded(model, steps):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in steps:
-        inputs = torch.randn(8, 16, generator=torch.Generator().manual_seed(10 * step + distributed.get_rank()))
+        inputs = torch.randn(
+            8, 16, generator=torch.Generator().manual_seed(10 * step + distributed.get_rank())
+        )
         optimizer.zero_grad()
         model(inputs.to(model[0].weight.dtype)).square().mean().backward()
         optimizer.step()
@@ -274,10 +319,15 @@ def test_compress_with_fsdp2():
         resumed.load_state_dict(whole.state_dict())
         state = saved.state_dict()
         loaded.load_state_dict(state)
-        for other in ({}, {"model": state["model"]}, {**create_sharded(codec="int4")[1].state_dict(), "model.1": {}}):
+        for other in (
+            {},
+            {"model": state["model"]},
+            {**create_sharded(codec="int4")[1].state_dict(), "model.1": {}},
+        ):
             with pytest.raises(ValueError):
                 loaded.load_state_dict(other)
         assert torch.equal(train_sharded(whole, range(3, 6)), train_sharded(resumed, range(3, 6)))
+
     run_ranks(2, body)
 
 
@@ -285,7 +335,9 @@ def test_compress_with_fsdp2():
 def test_each_replica_of_hsdp_gets_its_own_state_back(tmp_path):
     def body(_):
         for way in ("from rank 0", "dcp"):
-            (whole, saved), (resumed, loaded) = (create_sharded(codec="topk:density=0.1", shape=(2, 2)) for _ in range(2))
+            (whole, saved), (resumed, loaded) = (
+                create_sharded(codec="topk:density=0.1", shape=(2, 2)) for _ in range(2)
+            )
             train_sharded(whole, range(2))
             resumed.load_state_dict(whole.state_dict())
             if way == "dcp":
@@ -297,6 +349,7 @@ def test_each_replica_of_hsdp_gets_its_own_state_back(tmp_path):
                 with pytest.raises(ValueError):  # also on the other replica
                     loaded.load_state_dict({**state[0], "model.1@1": {}})
             assert torch.equal(train_sharded(whole, range(2, 4)), train_sharded(resumed, range(2, 4)))
+
     run_ranks(4, body)
 
 
@@ -320,6 +373,7 @@ def test_fsdp2_with_another_divisor_and_other_frozen_parameters():
         assert not torch.equal(trained("int4", divide), trained(None, divide))
         with pytest.warns(match="uncompressed"):
             assert torch.equal(trained("topk:density=1", swap), trained(None, swap))
+
     run_ranks(2, body)
 
 
@@ -332,7 +386,7 @@ def test_compress_with_bf16_sparse_gradients_and_copies():
             def forward(self, rows):
                 return self.linear(self.table(rows))
 
-        model = DistributedDataParallel(Model(list(layers.items())[::1 if sparse_first else -1]).to(dtype))
+        model = DistributedDataParallel(Model(list(layers.items())[:: 1 if sparse_first else -1]).to(dtype))
         if codec:
             tutti_torch.compress(model, codec)
         for _ in range(3):  # DDP rearranges its buckets after the first pass
@@ -343,7 +397,9 @@ def test_compress_with_bf16_sparse_gradients_and_copies():
     def body(_):
         for dtype in (torch.float32, torch.bfloat16):
             for sparse_first in (False, True):
-                assert torch.equal(gradients(dtype, sparse_first, "topk:density=1"), gradients(dtype, sparse_first, None))
+                assert torch.equal(
+                    gradients(dtype, sparse_first, "topk:density=1"), gradients(dtype, sparse_first, None)
+                )
         model = create_model()
         tutti_torch.compress(model, "int8")
         trained = train(model, range(2))
@@ -355,6 +411,7 @@ def test_compress_with_bf16_sparse_gradients_and_copies():
         checked = create_model(process_group=distributed.new_group())
         tutti_torch.compress(checked, "int8")
         assert torch.equal(train(checked, range(2)), trained)
+
     run_ranks(2, body)
 
 
@@ -373,9 +430,12 @@ def test_one_trace_has_all_groups_and_the_steps_of_synchronize(tmp_path):
 
     run_ranks(3, body, environment={"TUTTI_TRACE": str(tmp_path / "trace.json")})
     events = [event for event in json.loads((tmp_path / "trace.json").read_text()) if event["ph"] == "X"]
-    assert sorted(event["pid"] for event in events if event["cat"] == "collective" and event["args"]["bytes"] == 4 * 77) == [2, 3]
-    assert sorted((event["pid"], event["args"]["step"]) for event in events if event["cat"] == "exchange") == [
-        (pid, step) for pid in (1, 2, 3) for step in (2, 4)]
+    assert sorted(
+        event["pid"] for event in events if event["cat"] == "collective" and event["args"]["bytes"] == 4 * 77
+    ) == [2, 3]
+    assert sorted(
+        (event["pid"], event["args"]["step"]) for event in events if event["cat"] == "exchange"
+    ) == [(pid, step) for pid in (1, 2, 3) for step in (2, 4)]
 
 
 def test_a_forked_worker_ends_its_trace_without_destroy_process_group(tmp_path):
@@ -389,5 +449,7 @@ def test_a_forked_worker_ends_its_trace_without_destroy_process_group(tmp_path):
         train(models[0], range(2))
 
     run_ranks(2, body, environment={"TUTTI_TRACE": str(tmp_path / "trace.json")})
-    names = [event["name"] for event in json.loads((tmp_path / "trace.json").read_text()) if event["pid"] == 1]
+    names = [
+        event["name"] for event in json.loads((tmp_path / "trace.json").read_text()) if event["pid"] == 1
+    ]
     assert names.count("tutti_group_destroyed") == names.count("tutti_group_created") > 0

@@ -1,4 +1,5 @@
 """synchronize() under the Trainer of Hugging Face, Accelerate and Lightning."""
+
 import contextlib
 import copy
 import os
@@ -32,8 +33,15 @@ METHOD = "local:period=6:fragments=2:delay=2"
 
 
 def set_variables(rank, size=2):
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size), MASTER_ADDR="127.0.0.1",
-                      MASTER_PORT="1", OMP_NUM_THREADS="1")
+    os.environ.update(
+        RANK=str(rank),
+        LOCAL_RANK=str(rank),
+        WORLD_SIZE=str(size),
+        LOCAL_WORLD_SIZE=str(size),
+        MASTER_ADDR="127.0.0.1",
+        MASTER_PORT="1",
+        OMP_NUM_THREADS="1",
+    )
 
 
 def collectives():
@@ -42,8 +50,20 @@ def collectives():
 
 def gpt():
     torch.manual_seed(0)
-    return GPT2(transformers.GPT2Config(vocab_size=20, n_positions=8, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0,
-                                        resid_pdrop=0, embd_pdrop=0, attn_pdrop=0))
+    return GPT2(
+        transformers.GPT2Config(
+            vocab_size=20,
+            n_positions=8,
+            n_embd=8,
+            n_layer=1,
+            n_head=2,
+            bos_token_id=0,
+            eos_token_id=0,
+            resid_pdrop=0,
+            embd_pdrop=0,
+            attn_pdrop=0,
+        )
+    )
 
 
 def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, across=None, **arguments):
@@ -58,10 +78,22 @@ def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, across=No
         def on_evaluate(self, *_, model=None, **__):
             require_equal_replicas(model)
 
-    settings = {"max_steps": 14, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "learning_rate": 0.01,
-                "save_strategy": "no", "logging_strategy": "no", **arguments}
-    trainer = Trainer(gpt(), transformers.TrainingArguments(folder, use_cpu=True, disable_tqdm=True, report_to=[], **settings),
-                      train_dataset=samples, eval_dataset=samples[:4], callbacks=[tutti_torch.trainer_callback(method, "int4", across=across), Watch()])
+    settings = {
+        "max_steps": 14,
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": 2,
+        "learning_rate": 0.01,
+        "save_strategy": "no",
+        "logging_strategy": "no",
+        **arguments,
+    }
+    trainer = Trainer(
+        gpt(),
+        transformers.TrainingArguments(folder, use_cpu=True, disable_tqdm=True, report_to=[], **settings),
+        train_dataset=samples,
+        eval_dataset=samples[:4],
+        callbacks=[tutti_torch.trainer_callback(method, "int4", across=across), Watch()],
+    )
     trainer.train(resume)
     require_equal_replicas(trainer.model)
     return trainer.model, counts
@@ -72,7 +104,9 @@ def test_trainer(tmp_path):
         set_variables(rank)
         plain, counts = fit_trainer(tmp_path)
         assert counts[-1] == counts[0] and not torch.equal(values(plain), values(gpt()))
-        saved, _ = fit_trainer(tmp_path, save_strategy="steps", save_steps=4, eval_strategy="steps", eval_steps=5, evaluates_at=2)
+        saved, _ = fit_trainer(
+            tmp_path, save_strategy="steps", save_steps=4, eval_strategy="steps", eval_steps=5, evaluates_at=2
+        )
         assert torch.equal(values(saved), values(plain))
         assert torch.equal(values(GPT2.from_pretrained(tmp_path / "checkpoint-14")), values(plain))
         resumed, _ = fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-4"))
@@ -80,15 +114,26 @@ def test_trainer(tmp_path):
         fit_trainer(tmp_path, "bsp", resume=str(tmp_path / "checkpoint-12"))
         if rank == 1:
             (tmp_path / "checkpoint-8/tutti_rank_1.pt").unlink()
-        with pytest.warns(UserWarning, match="tutti_rank_1.pt does not exist") if rank == 1 else contextlib.nullcontext():
+        with (
+            pytest.warns(UserWarning, match="tutti_rank_1.pt does not exist")
+            if rank == 1
+            else contextlib.nullcontext()
+        ):
             fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-8"))
         (tmp_path / f"checkpoint-12/tutti_rank_{rank}.pt").unlink()
         distributed.barrier()
         with pytest.warns(UserWarning, match="no state of tutti"):
             fit_trainer(tmp_path, resume=str(tmp_path / "checkpoint-12"))
 
-        best, _ = fit_trainer(tmp_path / "best", save_strategy="steps", save_steps=7, eval_strategy="steps", eval_steps=7,
-                              load_best_model_at_end=True, learning_rate=1.0)
+        best, _ = fit_trainer(
+            tmp_path / "best",
+            save_strategy="steps",
+            save_steps=7,
+            eval_strategy="steps",
+            eval_steps=7,
+            load_best_model_at_end=True,
+            learning_rate=1.0,
+        )
         checkpoints = [values(GPT2.from_pretrained(tmp_path / f"best/checkpoint-{step}")) for step in (7, 14)]
         assert any(torch.equal(values(best), checkpoint) for checkpoint in checkpoints)
         fit_trainer(tmp_path / "weights", save_strategy="steps", save_steps=7, save_only_model=True)
@@ -96,6 +141,7 @@ def test_trainer(tmp_path):
         fit_trainer(tmp_path, "local:warmup=3", max_steps=6)
         with pytest.raises(ValueError, match="same steps"):
             fit_trainer(tmp_path, "async")
+
     run_ranks(2, body)
 
 
@@ -107,16 +153,31 @@ def test_the_trainer_resumes_without_a_shared_file_system(tmp_path):
         straight, _ = fit_trainer(folder, save_strategy="steps", save_steps=4, save_on_each_node=True)
         resumed, _ = fit_trainer(folder, resume=str(folder / "checkpoint-4"), save_on_each_node=True)
         assert torch.equal(values(resumed), values(straight))
+
     run_ranks(2, body)
 
 
 def test_the_trainer_with_bsp_has_its_own_result_and_with_local_says_what_it_changes(tmp_path):
     def fit(*callbacks, **arguments):
         model = gpt()
-        model.transformer.ln_f = torch.nn.Sequential(torch.nn.Flatten(0, 1), torch.nn.BatchNorm1d(8), torch.nn.Unflatten(0, (1, -1)))
-        samples = [{"input_ids": row[:3 + number % 6], "labels": row[:3 + number % 6]} for number, row in enumerate(ROWS[:40])]
-        settings = transformers.TrainingArguments(tmp_path, max_steps=6, per_device_train_batch_size=1, gradient_accumulation_steps=2, use_cpu=True,
-                                                  disable_tqdm=True, report_to=[], logging_steps=3, **{"save_strategy": "no", **arguments})
+        model.transformer.ln_f = torch.nn.Sequential(
+            torch.nn.Flatten(0, 1), torch.nn.BatchNorm1d(8), torch.nn.Unflatten(0, (1, -1))
+        )
+        samples = [
+            {"input_ids": row[: 3 + number % 6], "labels": row[: 3 + number % 6]}
+            for number, row in enumerate(ROWS[:40])
+        ]
+        settings = transformers.TrainingArguments(
+            tmp_path,
+            max_steps=6,
+            per_device_train_batch_size=1,
+            gradient_accumulation_steps=2,
+            use_cpu=True,
+            disable_tqdm=True,
+            report_to=[],
+            logging_steps=3,
+            **{"save_strategy": "no", **arguments},
+        )
         trainer = Trainer(model, settings, train_dataset=samples, callbacks=list(callbacks))
         trainer.train()
         assert trainer.args.average_tokens_across_devices and "log" not in vars(trainer)
@@ -131,21 +192,34 @@ def test_the_trainer_with_bsp_has_its_own_result_and_with_local_says_what_it_cha
         sent = []
         for strategy in ("no", "steps"):
             with pytest.warns(UserWarning, match="average_tokens_across_devices is off"):
-                _, (first, second, _) = fit(tutti_torch.trainer_callback("local:period=3", "int4"), save_strategy=strategy, save_steps=1)
-            assert 0 < first["tutti/sent_bytes"] < second["tutti/sent_bytes"] and 0 < first["tutti/waiting_seconds"] < second["tutti/waiting_seconds"]
+                _, (first, second, _) = fit(
+                    tutti_torch.trainer_callback("local:period=3", "int4"),
+                    save_strategy=strategy,
+                    save_steps=1,
+                )
+            assert (
+                0 < first["tutti/sent_bytes"] < second["tutti/sent_bytes"]
+                and 0 < first["tutti/waiting_seconds"] < second["tutti/waiting_seconds"]
+            )
             sent.append(second["tutti/sent_bytes"] - first["tutti/sent_bytes"])
         assert sent[1] == pytest.approx(sent[0], abs=100)  # checkpoints send nothing
+
     run_ranks(2, body, OVER_TCP)
 
 
 def test_the_trainer_takes_sites_and_resumes_on_fewer_ranks(tmp_path):
     def fit(rank, size, **arguments):
         set_variables(rank, size)
-        across = distributed.device_mesh.init_device_mesh("cpu", (2, size // 2), mesh_dim_names=("site", "inside"))["site"]
+        across = distributed.device_mesh.init_device_mesh(
+            "cpu", (2, size // 2), mesh_dim_names=("site", "inside")
+        )["site"]
         return values(fit_trainer(tmp_path, across=across, **arguments)[0])
 
     def body(rank):
-        assert torch.equal(fit(rank, 4, save_strategy="steps", save_steps=4), fit(rank, 4, resume=str(tmp_path / "checkpoint-4")))
+        assert torch.equal(
+            fit(rank, 4, save_strategy="steps", save_steps=4),
+            fit(rank, 4, resume=str(tmp_path / "checkpoint-4")),
+        )
 
     run_ranks(4, body)
     run_ranks(2, lambda rank: fit(rank, 2, resume=str(tmp_path / "checkpoint-4")).tolist())
@@ -181,7 +255,9 @@ def test_accelerate():
         set_variables(rank)
         accelerator, counts = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), []
         model = gpt()
-        model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters()), torch.utils.data.DataLoader(ROWS, 4))
+        model, optimizer, loader = accelerator.prepare(
+            model, torch.optim.AdamW(model.parameters()), torch.utils.data.DataLoader(ROWS, 4)
+        )
         sync = tutti_torch.synchronize(model, optimizer, METHOD, "int4")
         for batch in loader:
             with accelerator.accumulate(model):
@@ -194,6 +270,7 @@ def test_accelerate():
         assert sync.step == 16 and counts[-1] == counts[0]
         sync.finish()
         require_equal_replicas(model)
+
     run_ranks(2, body)
 
 
@@ -203,7 +280,9 @@ class Module(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.layers = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1)
+        )
 
     def training_step(self, batch, _):
         return self.layers(batch.float()).square().mean()
@@ -231,26 +310,47 @@ class ManualModule(Module):
 
 def test_lightning_with_manual_optimization():
     def fit(module, method, **arguments):
-        lightning.Trainer(accelerator="cpu", devices=2, strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=1,
-                          logger=False, enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False,
-                          callbacks=[tutti_torch.lightning_callback(method)], **arguments).fit(module, torch.utils.data.DataLoader(ROWS[:80], 4))
+        lightning.Trainer(
+            accelerator="cpu",
+            devices=2,
+            strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"),
+            max_epochs=1,
+            logger=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            enable_checkpointing=False,
+            callbacks=[tutti_torch.lightning_callback(method)],
+            **arguments,
+        ).fit(module, torch.utils.data.DataLoader(ROWS[:80], 4))
         return values(module)
 
     def body(rank):
         set_variables(rank)
         for method in (METHOD, "bsp"):
             assert torch.equal(fit(ManualModule(), method), fit(Module(), method, gradient_clip_val=0.1))
+
     run_ranks(2, body)
 
 
 def fit_lightning(*callbacks, validates=False, resume=None, logger=False):
     module, loader = Module(), torch.utils.data.DataLoader(ROWS[:80], 4)
     saves = any(isinstance(each, lightning.callbacks.ModelCheckpoint) for each in callbacks)
-    trainer = lightning.Trainer(accelerator="cpu", devices=distributed.get_world_size(),
-                                strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"), max_epochs=3,
-                                accumulate_grad_batches=2, gradient_clip_val=1.0, logger=logger, log_every_n_steps=5,
-                                enable_progress_bar=False, callbacks=list(callbacks), enable_model_summary=False, enable_checkpointing=saves,
-                                num_sanity_val_steps=0, limit_val_batches=int(validates))
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=distributed.get_world_size(),
+        strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti"),
+        max_epochs=3,
+        accumulate_grad_batches=2,
+        gradient_clip_val=1.0,
+        logger=logger,
+        log_every_n_steps=5,
+        enable_progress_bar=False,
+        callbacks=list(callbacks),
+        enable_model_summary=False,
+        enable_checkpointing=saves,
+        num_sanity_val_steps=0,
+        limit_val_batches=int(validates),
+    )
     trainer.fit(module, loader, loader, ckpt_path=resume)
     return module
 
@@ -264,18 +364,31 @@ def test_lightning(tmp_path):
 
     def body(rank):
         set_variables(rank)
-        warnings.filterwarnings("error", "synchronize|tutti")  # in particular, nothing crosses between the replicas in every step
+        warnings.filterwarnings(
+            "error", "synchronize|tutti"
+        )  # in particular, nothing crosses between the replicas in every step
         for number, method in enumerate((METHOD, "bsp")):
             plain, folder = fit(method), tmp_path / str(number)
             checkpoints = lightning.callbacks.ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
             logger = lightning.loggers.CSVLogger(folder, version=0)
             assert torch.equal(fit(method, checkpoints, validates=True, logger=logger), plain)
-            assert rank > 0 or "tutti/sent_bytes,tutti/waiting_seconds" in (folder / "lightning_logs/version_0/metrics.csv").read_text()
+            assert (
+                rank > 0
+                or "tutti/sent_bytes,tutti/waiting_seconds"
+                in (folder / "lightning_logs/version_0/metrics.csv").read_text()
+            )
             # The model of a checkpoint is the one that was validated, and the run goes on from it.
-            assert torch.equal(torch.load(folder / "epoch=0.ckpt")["state_dict"]["layers.0.weight"], Module.validated[-3])
-            assert (fit(method, resume=folder / "epoch=0.ckpt") - plain).norm() < 0.2 * (plain - values(Module())).norm()
+            assert torch.equal(
+                torch.load(folder / "epoch=0.ckpt")["state_dict"]["layers.0.weight"], Module.validated[-3]
+            )
+            assert (fit(method, resume=folder / "epoch=0.ckpt") - plain).norm() < 0.2 * (
+                plain - values(Module())
+            ).norm()
         distributed.broadcast(expected := values(fit_lightning(validates=True)), 0)
-        assert torch.equal(values(fit_lightning(tutti_torch.lightning_callback("bsp"), validates=True)), expected)
+        assert torch.equal(
+            values(fit_lightning(tutti_torch.lightning_callback("bsp"), validates=True)), expected
+        )
+
     run_ranks(2, body)
 
 
@@ -283,11 +396,16 @@ def test_lightning_keeps_the_outer_optimizer_of_replicas_of_several_ranks(tmp_pa
     def body(rank):
         set_variables(rank, 4)
         warnings.filterwarnings("error", "synchronize|tutti")
-        across = distributed.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "inside"))["site"]
+        across = distributed.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "inside"))[
+            "site"
+        ]
         for resume in (None, tmp_path / "epoch=0.ckpt"):
             callback = tutti_torch.lightning_callback("diloco:period=2", across=across)
-            saves = [] if resume else [lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)]
+            saves = (
+                [] if resume else [lightning.callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)]
+            )
             require_equal_replicas(fit_lightning(callback, *saves, resume=resume))
+
     run_ranks(4, body)
 
 
@@ -299,9 +417,15 @@ def test_lightning_with_weight_averaging_in_any_order():
     def body(rank):
         set_variables(rank)
         for order in (1, -1):
-            results = [fit_lightning(*[tutti_torch.lightning_callback(METHOD, "int4"), EachEpoch()][::order], validates=each) for each in (False, True)]
+            results = [
+                fit_lightning(
+                    *[tutti_torch.lightning_callback(METHOD, "int4"), EachEpoch()][::order], validates=each
+                )
+                for each in (False, True)
+            ]
             require_equal_replicas(results[0])
             assert torch.equal(*map(values, results))
+
     run_ranks(2, body)
 
 
@@ -331,19 +455,38 @@ def test_callbacks_of_lightning_swap_weights_and_roll_back():
 
 @pytest.mark.long("torch-frameworks")  # each of its processes imports Transformers
 def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
-    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(number): number for number in range(20)}, "0"))
+    words = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({str(number): number for number in range(20)}, "0")
+    )
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(tmp_path / "model")  # like GPT-2's, it cannot pad
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(
+        tmp_path / "model"
+    )  # like GPT-2's, it cannot pad
     gpt().save_pretrained(tmp_path / "model")
     (tmp_path / "text").write_text(" ".join(map(str, ROWS.flatten().tolist())))
 
     def finetune(steps):
         with socket.create_server(("127.0.0.1", 0)) as server:
             port = server.getsockname()[1]
-        command = [sys.executable, ROOT / "examples/pytorch/finetune.py", "../text", "--model=../model", "--length=8",
-                   f"--steps={steps}"]
-        variables = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-        ranks = [subprocess.Popen(command, cwd=host, env={**os.environ, **variables, "RANK": str(rank)}) for rank, host in enumerate(hosts)]
+        command = [
+            sys.executable,
+            ROOT / "examples/pytorch/finetune.py",
+            "../text",
+            "--model=../model",
+            "--length=8",
+            f"--steps={steps}",
+        ]
+        variables = {
+            "WORLD_SIZE": "2",
+            "LOCAL_RANK": "0",
+            "LOCAL_WORLD_SIZE": "1",
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(port),
+        }
+        ranks = [
+            subprocess.Popen(command, cwd=host, env={**os.environ, **variables, "RANK": str(rank)})
+            for rank, host in enumerate(hosts)
+        ]
         try:
             assert [rank.wait(200) for rank in ranks] == [0, 0]
         finally:
@@ -362,10 +505,13 @@ def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
 def test_trainer_refuses_to_load_the_best_model_of_an_elastic_run(tmp_path):
     def body(_):
         rows = [{"input_ids": row, "labels": row} for row in ROWS]
-        settings = transformers.TrainingArguments(tmp_path, load_best_model_at_end=True, eval_strategy="steps", use_cpu=True, report_to=[])
+        settings = transformers.TrainingArguments(
+            tmp_path, load_best_model_at_end=True, eval_strategy="steps", use_cpu=True, report_to=[]
+        )
         callback = tutti_torch.trainer_callback("bsp", across=tutti_torch.Membership(tmp_path / "store"))
         with pytest.raises(ValueError, match="load_best_model_at_end cannot be used with a membership"):
             Trainer(gpt(), settings, train_dataset=rows, eval_dataset=rows, callbacks=[callback]).train()
+
     run_ranks(1, body)
 
 
@@ -386,12 +532,32 @@ def test_trainer_follows_an_elastic_run_through_a_death_and_an_arrival(tmp_path,
                     wait_until(members._engine.someone_waits)
 
         callback = tutti_torch.trainer_callback("bsp", across=members)
-        settings = transformers.TrainingArguments(tmp_path / str(seed), max_steps=14, learning_rate=0.014, seed=seed, save_steps=10,
-                                                  use_cpu=True, disable_tqdm=True, report_to=[], logging_strategy="no")
+        settings = transformers.TrainingArguments(
+            tmp_path / str(seed),
+            max_steps=14,
+            learning_rate=0.014,
+            seed=seed,
+            save_steps=10,
+            use_cpu=True,
+            disable_tqdm=True,
+            report_to=[],
+            logging_strategy="no",
+        )
         optimizer = torch.optim.AdamW((model := gpt()).parameters(), lr=0.014)
-        scheduler = torch.optim.lr_scheduler.ChainedScheduler([torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14)]) if is_recursive else None
-        trainer = Trainer(model, settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS], callbacks=[callback, Disturb()],
-                          optimizers=(optimizer, scheduler))
+        scheduler = (
+            torch.optim.lr_scheduler.ChainedScheduler(
+                [torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14)]
+            )
+            if is_recursive
+            else None
+        )
+        trainer = Trainer(
+            model,
+            settings,
+            train_dataset=[{"input_ids": row, "labels": row} for row in ROWS],
+            callbacks=[callback, Disturb()],
+            optimizers=(optimizer, scheduler),
+        )
         trainer.train()
         assert trainer.state.global_step == callback.sync.step == 14 and min(rates) == (0 if seed < 2 else 8)
         assert rates == pytest.approx({step: 0.001 * (14 - step) for step in rates})
@@ -418,13 +584,20 @@ def test_the_epochs_of_a_slow_trainer_end_with_the_schedule(tmp_path):
         members = tutti_torch.Membership(tmp_path / "store", min_ranks=2)
         callback = tutti_torch.trainer_callback("local:period=4:pace=1,0.34", across=members)
         settings = transformers.TrainingArguments(
-            tmp_path / str(rank), num_train_epochs=3, learning_rate=0.012, save_strategy="no",
-            use_cpu=True, disable_tqdm=True, report_to=[])
+            tmp_path / str(rank),
+            num_train_epochs=3,
+            learning_rate=0.012,
+            save_strategy="no",
+            use_cpu=True,
+            disable_tqdm=True,
+            report_to=[],
+        )
         samples = [{"input_ids": row, "labels": row} for row in ROWS[:32]]
         Trainer(gpt(), settings, train_dataset=samples, callbacks=[callback, Watch()]).train()
         assert rates == pytest.approx({step: 0.001 * (12 - step) for step in rates})
         assert callback.sync.step == 12
         return sorted(rates)
+
     assert sorted(run_ranks(2, body, join=lambda *_: None)) == [list(range(12)), [2, 5, 8, 11]]
 
 
@@ -440,14 +613,29 @@ def test_a_scheduler_of_lightning_does_not_count_the_steps_that_a_scaler_skips(t
 
         def configure_optimizers(self):
             optimizer = torch.optim.AdamW(self.parameters())
-            return [optimizer], [{"scheduler": torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=10), "interval": "step"}]
+            return [optimizer], [
+                {
+                    "scheduler": torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=10),
+                    "interval": "step",
+                }
+            ]
 
     def body(_):
-        precision = lightning.plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=4.0))
+        precision = lightning.plugins.MixedPrecision(
+            "16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=4.0)
+        )
         callback = tutti_torch.lightning_callback("bsp", across=tutti_torch.Membership(tmp_path))
-        lightning.Trainer(max_steps=10, accelerator="cpu", logger=False, enable_checkpointing=False, enable_progress_bar=False, plugins=[precision],
-                          callbacks=[callback]).fit(Module(), torch.utils.data.DataLoader(torch.ones(20, 4)))
+        lightning.Trainer(
+            max_steps=10,
+            accelerator="cpu",
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            plugins=[precision],
+            callbacks=[callback],
+        ).fit(Module(), torch.utils.data.DataLoader(torch.ones(20, 4)))
         assert callback.sync.step == 10
+
     run_ranks(1, body)
 
 
@@ -466,10 +654,22 @@ def test_a_site_of_two_ranks_joins_a_run_of_a_framework(tmp_path, framework):
             def on_step_begin(self, args, state, control, optimizer=None, **_):
                 before_step(members, state.global_step, optimizer)
 
-        settings = transformers.TrainingArguments(tmp_path / str(os.getpid()), max_steps=14, learning_rate=0.014, save_steps=10, use_cpu=True,
-                                                  disable_tqdm=True, report_to=[], logging_strategy="no")
-        trainer = Trainer(gpt(), settings, train_dataset=[{"input_ids": row, "labels": row} for row in ROWS],
-                          callbacks=[tutti_torch.trainer_callback(METHOD, across=members), Watch()])
+        settings = transformers.TrainingArguments(
+            tmp_path / str(os.getpid()),
+            max_steps=14,
+            learning_rate=0.014,
+            save_steps=10,
+            use_cpu=True,
+            disable_tqdm=True,
+            report_to=[],
+            logging_strategy="no",
+        )
+        trainer = Trainer(
+            gpt(),
+            settings,
+            train_dataset=[{"input_ids": row, "labels": row} for row in ROWS],
+            callbacks=[tutti_torch.trainer_callback(METHOD, across=members), Watch()],
+        )
         trainer.train()
         return trainer.model, trainer.state.global_step
 
@@ -477,23 +677,35 @@ def test_a_site_of_two_ranks_joins_a_run_of_a_framework(tmp_path, framework):
         class Scheduled(Module):
             def configure_optimizers(self):
                 optimizer = torch.optim.AdamW(self.parameters(), 0.014)
-                return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14), "interval": "step"}]
+                return [optimizer], [
+                    {"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14), "interval": "step"}
+                ]
 
             def on_train_batch_start(self, *_):
                 before_step(members, self.global_step, self.trainer.optimizers[0])
 
         is_site = distributed.is_initialized()
-        trainer = lightning.Trainer(accelerator="cpu", devices=1 + is_site, max_steps=14, logger=False, enable_progress_bar=False,
-                                    strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti") if is_site else "auto",
-                                    callbacks=[tutti_torch.lightning_callback(METHOD, across=members)], enable_model_summary=False,
-                                    default_root_dir=tmp_path / str(is_site), limit_val_batches=0)
+        trainer = lightning.Trainer(
+            accelerator="cpu",
+            devices=1 + is_site,
+            max_steps=14,
+            logger=False,
+            enable_progress_bar=False,
+            strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti") if is_site else "auto",
+            callbacks=[tutti_torch.lightning_callback(METHOD, across=members)],
+            enable_model_summary=False,
+            default_root_dir=tmp_path / str(is_site),
+            limit_val_batches=0,
+        )
         trainer.fit(module := Scheduled(), torch.utils.data.DataLoader(ROWS[:32], 4))
         return module, trainer.global_step
 
     def train():
         if distributed.is_initialized():
             set_variables(distributed.get_rank())
-        model, step = (with_trainer if framework == "trainer" else with_lightning)(tutti_torch.Membership(tmp_path / "store"))
+        model, step = (with_trainer if framework == "trainer" else with_lightning)(
+            tutti_torch.Membership(tmp_path / "store")
+        )
         assert step == 14 and min(rates) == (6 if distributed.is_initialized() else 0)
         assert rates == pytest.approx({step: 0.001 * (14 - step) for step in rates})
         return values(model).tolist()

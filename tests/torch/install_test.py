@@ -1,4 +1,5 @@
 """`pip install .`: its errors, and in the long tier the whole way from a fresh clone to a step of DDP."""
+
 import os
 import re
 import shutil
@@ -15,7 +16,9 @@ import tutti_torch
 
 
 def run(*command, **options):
-    result = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False, **options)
+    result = subprocess.run(
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False, **options
+    )
     return result.returncode, " ".join(result.stdout.split())  # CMake breaks the lines of its messages
 
 
@@ -23,14 +26,21 @@ def create_environment(folder, has_torch):
     """Returns the variables of a shell in which a new virtual environment is not even activated, and no compiler cache helps."""
     subprocess.run([sys.executable, "-m", "venv", folder], check=True)
     if has_torch:
-        next(folder.glob("lib/python*/site-packages")).joinpath("torch.pth").write_text(sysconfig.get_path("purelib"))
-    inherited = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+        next(folder.glob("lib/python*/site-packages")).joinpath("torch.pth").write_text(
+            sysconfig.get_path("purelib")
+        )
+    inherited = {
+        name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")
+    }
     return {**inherited, "CCACHE_DISABLE": "1", "OMP_NUM_THREADS": "1"}
 
 
 def test_another_pytorch_is_refused_with_the_command_that_rebuilds():
     major, minor = map(int, tutti_torch.version.BUILT_FOR.split(".")[:2])
-    status, output = run(sys.executable, "-c", f"""
+    status, output = run(
+        sys.executable,
+        "-c",
+        f"""
 import torch
 for torch.__version__ in ("{major}.{minor + 1}.0", "{major}.{minor}.0.dev20260101", "{major}.{minor}.9+cpu"):
     try:
@@ -38,12 +48,19 @@ for torch.__version__ in ("{major}.{minor + 1}.0", "{major}.{minor}.0.dev2026010
         print("accepted", torch.__version__)
     except ImportError as error:
         print(error)
-""")
-    assert status == 0 and output.count("pip install --force-reinstall") == 2 and output.endswith(f"accepted {major}.{minor}.9+cpu"), output
+""",
+    )
+    assert (
+        status == 0
+        and output.count("pip install --force-reinstall") == 2
+        and output.endswith(f"accepted {major}.{minor}.9+cpu")
+    ), output
 
 
 def test_the_metadata_fit_the_build():
-    assert tutti_torch.__version__.split(".") == re.findall(r"TUTTI_VERSION_\w+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text())
+    assert tutti_torch.__version__.split(".") == re.findall(
+        r"TUTTI_VERSION_\w+ (\d+)", (ROOT / "include/tutti/version.hpp").read_text()
+    )
     libraries = set(re.findall(r"find_package\((\w+)", (ROOT / "cmake/dependencies.cmake").read_text()))
     not_in_a_wheel = {"Threads", "PkgConfig", "MPI", "ZLIB", "Iconv", "CURL", "Catch2"}
     licences = (ROOT / "THIRD_PARTY_LICENSES.md").read_text()
@@ -63,40 +80,89 @@ def test_from_a_git_address_to_training(tmp_path):
     programs = tmp_path / "venv/bin"
     start = time.monotonic()
     # The PyTorch of scripts/setup lacks its libraries for GPUs, which pip would add without --no-deps.
-    status, output = run(programs / "pip", "install", "--no-deps", "--no-cache-dir", f"git+file://{ROOT}", env=environment)
+    status, output = run(
+        programs / "pip", "install", "--no-deps", "--no-cache-dir", f"git+file://{ROOT}", env=environment
+    )
     assert status == 0, output
 
     example = Path(shutil.copy(ROOT / "examples/pytorch/ddp.py", tmp_path))
-    if "torch.distributed.backends" in Path(sys.modules["torch.distributed.distributed_c10d"].__file__).read_text():
-        example.write_text(re.sub("import tutti_torch.*", "", example.read_text()))  # this PyTorch finds tutti by its entry point
+    if (
+        "torch.distributed.backends"
+        in Path(sys.modules["torch.distributed.distributed_c10d"].__file__).read_text()
+    ):
+        example.write_text(
+            re.sub("import tutti_torch.*", "", example.read_text())
+        )  # this PyTorch finds tutti by its entry point
     bare = {"HOME": str(tmp_path), "PATH": str(programs), "OMP_NUM_THREADS": "1"}
-    status, output = run(programs / "python", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", example, env=bare)
+    status, output = run(
+        programs / "python",
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        example,
+        env=bare,
+    )
     assert status == 0 and "epoch 4: loss 0" in output, output
     print(f"installed and trained in {time.monotonic() - start:.0f} s")
 
     status, output = run("tutti", "train", "--ranks", "2", "--epochs", "1", env=bare, cwd=tmp_path)
     assert status == 0, output
     if CONFIG.mpi:
-        status, output = run(CONFIG.mpiexec, "-n", "2", programs / "tutti", "train", "--epochs", "1", env=environment, cwd=tmp_path)
+        status, output = run(
+            CONFIG.mpiexec,
+            "-n",
+            "2",
+            programs / "tutti",
+            "train",
+            "--epochs",
+            "1",
+            env=environment,
+            cwd=tmp_path,
+        )
         assert status == 0 and "bit-identical on 2 ranks" in output, output
-        status, output = run(CONFIG.mpiexec, "-n", "2", programs / "python", ROOT / "tests/torch/job_program.py", env=environment, cwd=tmp_path)
+        status, output = run(
+            CONFIG.mpiexec,
+            "-n",
+            "2",
+            programs / "python",
+            ROOT / "tests/torch/job_program.py",
+            env=environment,
+            cwd=tmp_path,
+        )
         assert status == 0 and '"transport": "MPI"' in output, output
-    status, output = run(programs / "pip", "install", "matplotlib", env=environment)  # which --no-deps has left out
+    status, output = run(
+        programs / "pip", "install", "matplotlib", env=environment
+    )  # which --no-deps has left out
     assert status == 0, output
     for command in (["tutti", "report"], ["python", "-m", "tutti_report"]):
         status, output = run(*command, "tutti-runs/latest", env=bare, cwd=tmp_path)
         assert status == 0 and "wrote report.html" in output, output
     packages = next(tmp_path.glob("venv/lib/python*/site-packages"))
-    assert (packages / "tutti_torch/py.typed").exists() and list(packages.glob("tutti_torch-*/licenses/THIRD_PARTY_LICENSES.md"))
+    assert (packages / "tutti_torch/py.typed").exists() and list(
+        packages.glob("tutti_torch-*/licenses/THIRD_PARTY_LICENSES.md")
+    )
 
 
 @pytest.mark.long("torch-install")
-@pytest.mark.skipif(not (sys.modules["torch"].version.cuda or "").startswith("13."), reason="PyPI has an nvcc only for CUDA 13")
+@pytest.mark.skipif(
+    not (sys.modules["torch"].version.cuda or "").startswith("13."),
+    reason="PyPI has an nvcc only for CUDA 13",
+)
 def test_the_kernels_are_built_with_the_nvcc_from_pypi(tmp_path):
     environment = create_environment(tmp_path / "venv", has_torch=True)
     without_nvcc = [folder for folder in environment["PATH"].split(":") if not Path(folder, "nvcc").exists()]
-    status, output = run(tmp_path / "venv/bin/pip", "install", "--verbose", "--no-deps", "-C", "cmake.define.TUTTI_CUDA_ARCHITECTURES=80", ROOT,
-                         env=environment | {"PATH": ":".join(without_nvcc), "CUDA_HOME": str(tmp_path)})
+    status, output = run(
+        tmp_path / "venv/bin/pip",
+        "install",
+        "--verbose",
+        "--no-deps",
+        "-C",
+        "cmake.define.TUTTI_CUDA_ARCHITECTURES=80",
+        ROOT,
+        env=environment | {"PATH": ":".join(without_nvcc), "CUDA_HOME": str(tmp_path)},
+    )
     assert status == 0 and "nvidia-cuda-nvcc" in output and "CUDA yes (13." in output, output
     library = next(tmp_path.glob("venv/lib/python*/site-packages/tutti_torch/libtutti-torch.so"))
     assert b"ApplyFormula" in library.read_bytes()

@@ -2,6 +2,7 @@
 
 It trains with DDP and a forking DataLoader, and uses a subgroup, a device mesh and messages. Rank 0 prints a line of JSON.
 """
+
 import dataclasses
 import hashlib
 import json
@@ -19,13 +20,21 @@ distributed.init_process_group("tutti")
 rank, size = distributed.get_rank(), distributed.get_world_size()
 assert (os.environ["RANK"], size_at_import) == (str(rank), str(size))
 network = tutti_torch.network()
-own_host, = (ranks for ranks in network.hosts.values() if rank in ranks)
-assert (int(os.environ["LOCAL_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])) == (own_host.index(rank), len(own_host))
+(own_host,) = (ranks for ranks in network.hosts.values() if rank in ranks)
+assert (int(os.environ["LOCAL_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])) == (
+    own_host.index(rank),
+    len(own_host),
+)
 
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1024, 256))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-for inputs, in DataLoader(TensorDataset(torch.randn(16 * size, 1024)[rank::size]), batch_size=4, num_workers=1, multiprocessing_context="fork"):
+for (inputs,) in DataLoader(
+    TensorDataset(torch.randn(16 * size, 1024)[rank::size]),
+    batch_size=4,
+    num_workers=1,
+    multiprocessing_context="fork",
+):
     optimizer.zero_grad()
     model(inputs).square().mean().backward()
     optimizer.step()

@@ -1,4 +1,5 @@
 """Tests init_process_group under mpirun and srun, without any variable of torch.distributed."""
+
 import concurrent.futures
 import ctypes
 import json
@@ -38,6 +39,7 @@ def under_srun(job=1):
     def join(_, rank, _size):
         os.environ.update(places[rank])
         by_default()
+
     return join
 
 
@@ -60,11 +62,16 @@ def test_a_job_can_start_again_and_so_can_its_children(launcher):
         def child():
             by_default()
             assert (tutti_torch.network().transport, sum_of(rank + 1)) == ("TCP", 3)
+
         in_forked_child(child)
         by_default()
         return [*found, (tutti_torch.network().transport, sum_of(rank + 1))]
 
-    options = {"join": under_srun()} if launcher == "srun" else {"environment": {"TUTTI_TEST_MPI": launcher}, "join": by_default}
+    options = (
+        {"join": under_srun()}
+        if launcher == "srun"
+        else {"environment": {"TUTTI_TEST_MPI": launcher}, "join": by_default}
+    )
     assert run_ranks(2, body, **options) == [[("TCP" if launcher == "srun" else "MPI", 3)] * 2] * 2
 
 
@@ -76,7 +83,12 @@ def test_jobs_on_one_node_do_not_mix(launcher):
         def body(_):
             all_have_started.wait(3 * PATIENCE)
             return sum_of(value)
-        options = {"join": under_srun(value)} if launcher == "srun" else {"environment": {"TUTTI_TEST_MPI": launcher}, "join": by_default}
+
+        options = (
+            {"join": under_srun(value)}
+            if launcher == "srun"
+            else {"environment": {"TUTTI_TEST_MPI": launcher}, "join": by_default}
+        )
         assert run_ranks(2, body, **options) == [2 * value] * 2
 
     if launcher != "srun":
@@ -91,7 +103,10 @@ def test_jobs_on_one_node_do_not_mix(launcher):
 @pytest.mark.parametrize("scheme", ["env", "tcp", "file"])
 def test_ranks_of_two_jobs_at_the_same_address_do_not_meet(scheme, tmp_path):
     port, both_have_failed = free_port(), PROCESSES.Barrier(2)
-    places = [slurm_variables(rank, [2], job=rank) | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)} for rank in range(2)]
+    places = [
+        slurm_variables(rank, [2], job=rank) | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+        for rank in range(2)
+    ]
 
     def body(rank):
         os.environ.update(places[rank])
@@ -99,6 +114,7 @@ def test_ranks_of_two_jobs_at_the_same_address_do_not_meet(scheme, tmp_path):
         with pytest.raises(distributed.DistError):
             distributed.init_process_group("tutti", url, seconds(1), 2, rank)
         both_have_failed.wait(PATIENCE)
+
     run_ranks(2, body, join=not_at_all)
 
 
@@ -107,33 +123,59 @@ def test_each_rank_may_start_a_group_as_large_as_the_job(launcher):
     ports, places = [free_port(), free_port()], [slurm_variables(rank, [2]) for rank in range(2)]
 
     def body(task):
-        os.environ.update(places[task] if launcher == "srun" else {}, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[task]))
+        os.environ.update(
+            places[task] if launcher == "srun" else {}, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[task])
+        )
 
         def child(rank):
             distributed.init_process_group("tutti", timeout=seconds(PATIENCE), rank=rank, world_size=2)
             assert sum_of(100**task) == 2 * 100**task
+
         with concurrent.futures.ThreadPoolExecutor(2) as threads:
             list(threads.map(lambda rank: in_forked_child(lambda: child(rank)), range(2)))
+
     run_ranks(2, body, OPEN_MPI if launcher == "openmpi" else {}, join=not_at_all)
 
 
-@pytest.mark.parametrize("inherited", [
-    {"RANK": "0"}, {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0"},
-    {"RANK": "0", "WORLD_SIZE": "2", "LOCAL_RANK": "0", "MASTER_ADDR": "gone", "MASTER_PORT": "4711", "_TUTTI_JOB": "0 2 Slurm test 1.0 ",
-     "_TUTTI_STORE": "prefix 4711 gone", "_TUTTI_SESSION": "1"},
-], ids=["a rank", "a job of one", "those of the job that has submitted this one"])
+@pytest.mark.parametrize(
+    "inherited",
+    [
+        {"RANK": "0"},
+        {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0"},
+        {
+            "RANK": "0",
+            "WORLD_SIZE": "2",
+            "LOCAL_RANK": "0",
+            "MASTER_ADDR": "gone",
+            "MASTER_PORT": "4711",
+            "_TUTTI_JOB": "0 2 Slurm test 1.0 ",
+            "_TUTTI_STORE": "prefix 4711 gone",
+            "_TUTTI_SESSION": "1",
+        },
+    ],
+    ids=["a rank", "a job of one", "those of the job that has submitted this one"],
+)
 def test_inherited_variables_give_way_to_the_launcher(inherited):
     places = [slurm_variables(rank, [2]) for rank in range(2)]
 
     def body(rank):
         os.environ.update(places[rank] | inherited)
         launch.read_launcher()  # as at the import
-        assert [os.environ[name] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK")] == [str(rank), "2", str(rank), "0"]
+        assert [os.environ[name] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK")] == [
+            str(rank),
+            "2",
+            str(rank),
+            "0",
+        ]
         for size in 1, 4:  # neither has an address of its own
-            with pytest.raises(ValueError, match=f"as rank {rank} of 2, but init_process_group is called for rank 0 of {size}"):
+            with pytest.raises(
+                ValueError,
+                match=f"as rank {rank} of 2, but init_process_group is called for rank 0 of {size}",
+            ):
                 distributed.init_process_group("tutti", rank=0, world_size=size)
         by_default()
         return sum_of(rank + 1)
+
     assert run_ranks(2, body, join=not_at_all) == [3, 3]
 
 
@@ -145,6 +187,7 @@ def test_a_rank_that_cannot_use_mpi_keeps_the_others_from_it(tmp_path):
         found = tutti_torch.network().transport, sum_of(1)
         distributed.destroy_process_group()
         return found
+
     assert run_ranks(2, body, OPEN_MPI, join=not_at_all) == [("TCP", 2)] * 2
 
 
@@ -152,7 +195,10 @@ def test_a_rank_that_cannot_use_mpi_keeps_the_others_from_it(tmp_path):
 def test_the_timeout_covers_a_rank_that_never_comes(has_address, tmp_path, capfd):
     def body(rank):
         if rank == 0:
-            distributed.init_process_group("tutti", f"file://{tmp_path}/store" if has_address else None, seconds(0.5), 2, 0)
+            distributed.init_process_group(
+                "tutti", f"file://{tmp_path}/store" if has_address else None, seconds(0.5), 2, 0
+            )
+
     with pytest.raises(AssertionError, match="waiting for rank 1" if has_address else "it has ended with 1"):
         run_ranks(2, body, OPEN_MPI, join=not_at_all)
     assert has_address or "timed out after 0.5 s in MPI_Init" in capfd.readouterr().err
@@ -165,6 +211,7 @@ def test_a_signal_ends_the_wait_for_the_other_tasks_of_slurm():
         signal.setitimer(signal.ITIMER_REAL, 0.3)
         with pytest.raises(KeyboardInterrupt):
             by_default()
+
     run_ranks(1, body, join=not_at_all, limit=PATIENCE)
 
 
@@ -175,8 +222,14 @@ def test_runs_of_torchrun_that_share_a_store_do_not_mix():
     def body(process):
         # The store's thread holds a lock of glibc's resolver while it accepts a client. A process forked then would deadlock on it.
         all_forked.wait(PATIENCE)
-        os.environ.update(RANK=str(process % 2), WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(store.port),
-                          TORCHELASTIC_USE_AGENT_STORE="True", TORCHELASTIC_RUN_ID="ab"[process // 2])
+        os.environ.update(
+            RANK=str(process % 2),
+            WORLD_SIZE="2",
+            MASTER_ADDR="127.0.0.1",
+            MASTER_PORT=str(store.port),
+            TORCHELASTIC_USE_AGENT_STORE="True",
+            TORCHELASTIC_RUN_ID="ab"[process // 2],
+        )
         if process == 0:  # without the identity, process 1 would find the address of process 2 first
             wait_until(lambda: distributed.TCPStore("127.0.0.1", store.port).num_keys() > keys_at_start)
         if process == 3:
@@ -184,12 +237,14 @@ def test_runs_of_torchrun_that_share_a_store_do_not_mix():
         by_default()
         if process == 0:
             has_formed.set()
-        return sum_of(10 ** process)
+        return sum_of(10**process)
+
     assert run_ranks(4, body, join=not_at_all) == [11, 11, 1100, 1100]
 
 
 def test_a_group_of_another_size_keeps_its_own_address(tmp_path):
     """Ranks 1 and 2 form a group without rank 0, so they must not wait for it in MPI_Init."""
+
     def body(rank):
         if rank == 0:
             return None
@@ -197,6 +252,7 @@ def test_a_group_of_another_size_keeps_its_own_address(tmp_path):
         found = tutti_torch.network().transport, sum_of(rank)
         distributed.destroy_process_group()
         return found
+
     assert run_ranks(3, body, OPEN_MPI, join=not_at_all) == [None, ("TCP", 3), ("TCP", 3)]
 
 
@@ -212,16 +268,21 @@ def test_threads_use_and_replace_many_groups(network):
                 following, preceding = (ranks[(ranks.index(rank) + step) % len(ranks)] for step in (1, -1))
                 for turn in range(20):
                     received = torch.zeros(20_000)
-                    work = distributed.isend(torch.full_like(received, 100 * turn + sum(ranks)), following, group)
+                    work = distributed.isend(
+                        torch.full_like(received, 100 * turn + sum(ranks)), following, group
+                    )
                     distributed.recv(received, preceding, group)
                     work.wait()
-                    assert received.unique().tolist() == [100 * turn + sum(ranks)] and sum_of(rank, group) == sum(ranks)
+                    assert received.unique().tolist() == [100 * turn + sum(ranks)] and sum_of(
+                        rank, group
+                    ) == sum(ranks)
                 return tutti_torch.network(group).transport
 
             with concurrent.futures.ThreadPoolExecutor(3) as threads:
                 assert list(threads.map(use, own)) == ["MPI"] * 3
             for group in own:
                 distributed.destroy_process_group(group)
+
     run_ranks(3, body, over_mpi(network))
 
 
@@ -235,14 +296,22 @@ def test_a_group_that_can_be_reconfigured_stays_on_ip():
         found = tutti_torch.network().transport, sum_of(1)
         distributed.destroy_process_group()
         return found
+
     assert run_ranks(2, body, OPEN_MPI, join=not_at_all) == [("TCP", 2)] * 2
 
 
-@pytest.mark.parametrize("level, transport, warnings", [(3, "MPI", 0), (2, "TCP", 1), (1, "TCP", 1)], ids=["multiple", "serialized", "funneled"])
+@pytest.mark.parametrize(
+    "level, transport, warnings",
+    [(3, "MPI", 0), (2, "TCP", 1), (1, "TCP", 1)],
+    ids=["multiple", "serialized", "funneled"],
+)
 def test_a_program_may_own_mpi_and_finalize_it_with_open_groups(level, transport, warnings, capfd):
     """It does what mpi4py does, which clusters_test.py runs itself."""
+
     def body(_):
-        mpi = ctypes.CDLL(str(BUILD / "libtutti-mpi-openmpi.so"), ctypes.RTLD_LOCAL)  # it brings the library of the build
+        mpi = ctypes.CDLL(
+            str(BUILD / "libtutti-mpi-openmpi.so"), ctypes.RTLD_LOCAL
+        )  # it brings the library of the build
         assert mpi.MPI_Init_thread(None, None, level, ctypes.byref(ctypes.c_int())) == 0
         by_default()
         found = tutti_torch.network().transport, sum_of(1)
@@ -251,16 +320,31 @@ def test_a_program_may_own_mpi_and_finalize_it_with_open_groups(level, transport
             with pytest.raises(distributed.DistBackendError, match="has ended"):
                 sum_of(1)
         return found
+
     assert run_ranks(2, body, OPEN_MPI, join=not_at_all) == [(transport, 2)] * 2
-    assert len(re.findall("process groups cannot use it.*MPI_THREAD_MULTIPLE", capfd.readouterr().err)) == warnings
+    assert (
+        len(re.findall("process groups cannot use it.*MPI_THREAD_MULTIPLE", capfd.readouterr().err))
+        == warnings
+    )
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
-@pytest.mark.parametrize("processors, threads, warning", [
-    ([{0}, {1}], 4, "computes with 4 threads, but is bound to 1 processor; start it with (mpirun --map-by slot:PE=4|more cores)"),
-    ([{0, 1}, {0, 1}], 2, "the 2 ranks of this host compute with 2 threads each, but share 2 processors; set OMP_NUM_THREADS=1"),
-    ([{0}, {0}], 1, "bound to one core.*--bind-to none"),
-])
+@pytest.mark.parametrize(
+    "processors, threads, warning",
+    [
+        (
+            [{0}, {1}],
+            4,
+            "computes with 4 threads, but is bound to 1 processor; start it with (mpirun --map-by slot:PE=4|more cores)",
+        ),
+        (
+            [{0, 1}, {0, 1}],
+            2,
+            "the 2 ranks of this host compute with 2 threads each, but share 2 processors; set OMP_NUM_THREADS=1",
+        ),
+        ([{0}, {0}], 1, "bound to one core.*--bind-to none"),
+    ],
+)
 @pytest.mark.parametrize("has_launcher", [True, False])
 def test_too_few_cores_get_one_warning(processors, threads, warning, has_launcher, capfd):
     usable = sorted(os.sched_getaffinity(0))
@@ -269,6 +353,7 @@ def test_too_few_cores_get_one_warning(processors, threads, warning, has_launche
         os.sched_setaffinity(0, {usable[index] for index in processors[rank]})
         torch.set_num_threads(threads)
         distributed.init_process_group("tutti", f"file://{folder}/store", rank=rank, world_size=size)
+
     run_ranks(2, lambda _: None, OPEN_MPI if has_launcher else {}, join=join)
     assert_lines(capfd.readouterr().err, once=["warning", warning])
 
@@ -288,7 +373,15 @@ def test_an_exception_ends_the_job_at_once(tmp_path):
             threading.Event().wait()
     """)
     only_pmix = ["env", "-u", "OMPI_COMM_WORLD_SIZE", "-u", "OMPI_COMM_WORLD_RANK"]
-    output = run(*mpirun(2, "openmpi"), *only_pmix, sys.executable, "program.py", cwd=tmp_path, env=NO_GRACE_PERIOD, status=ANY_FAILURE)
+    output = run(
+        *mpirun(2, "openmpi"),
+        *only_pmix,
+        sys.executable,
+        "program.py",
+        cwd=tmp_path,
+        env=NO_GRACE_PERIOD,
+        status=ANY_FAILURE,
+    )
     assert "KeyError: 'the failure'" in output and output.count("size 2") == 2
 
 
@@ -298,9 +391,20 @@ def test_an_exception_ends_the_job_at_once(tmp_path):
 def test_gradients_use_the_network_of_mpi(tcp):
     with Hosts(2) as hosts:
         hosts.add_network(1)
-        job = hosts.start_mpirun(*JOB, places=(1, 1, 2), network="net1", TUTTI_TCP=tcp, PYTHONPATH=os.environ["PYTHONPATH"], OMP_NUM_THREADS=1)
+        job = hosts.start_mpirun(
+            *JOB,
+            places=(1, 1, 2),
+            network="net1",
+            TUTTI_TCP=tcp,
+            PYTHONPATH=os.environ["PYTHONPATH"],
+            OMP_NUM_THREADS=1,
+        )
         assert job.status(200) == 0, job.output
         assert hosts.sent_bytes(2, "net0") < 200_000 and hosts.sent_bytes(2, "net1") > 6_000_000
         result = result_in(job.output)
-    assert (result["launcher"], result["interface"], result["hosts"]) == ("Open MPI", "net1", {"h1": [0, 1], "h2": [2]})
+    assert (result["launcher"], result["interface"], result["hosts"]) == (
+        "Open MPI",
+        "net1",
+        {"h1": [0, 1], "h2": [2]},
+    )
     assert result["transport"] in (["MPI"] if tcp == "off" else ["MPI", "TCP"])

@@ -1,4 +1,5 @@
 """What a program keeps when synchronize() takes the place of DistributedDataParallel."""
+
 import functools
 
 import pytest
@@ -87,6 +88,7 @@ def result_of_ddp():
         model = DistributedDataParallel(Remembering())
         train(model, sgd(model), rank)
         return weights_of(model), buffers_of(model)
+
     weights, buffers = run_ranks(4, body)[0]
     return pytest.approx(weights, abs=1e-5), buffers
 
@@ -96,10 +98,12 @@ def test_buffers_of_every_kind_give_the_result_of_ddp_in_every_shape():
 
     def body(rank):
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("site", "shard"))
-        shapes = {"plain": (lambda model: model, None),
-                  "ddp": (DistributedDataParallel, None),
-                  "ddp in sites": (DistributedDataParallel, mesh["site"]),
-                  "hsdp": (functools.partial(fully_shard, mesh=mesh), None)}
+        shapes = {
+            "plain": (lambda model: model, None),
+            "ddp": (DistributedDataParallel, None),
+            "ddp in sites": (DistributedDataParallel, mesh["site"]),
+            "hsdp": (functools.partial(fully_shard, mesh=mesh), None),
+        }
         for shape, (wrap, across) in shapes.items():
             for method in ("bsp", "local:period=1"):
                 model = wrap(Remembering())
@@ -111,11 +115,13 @@ def test_buffers_of_every_kind_give_the_result_of_ddp_in_every_shape():
                     sync.load_state_dict(state)
                     train(model, optimizer, rank, range(3, STEPS))
                 assert (weights_of(model), buffers_of(model)) == expected, (shape, method)
+
     run_ranks(4, body)
 
 
-@pytest.mark.parametrize(("method", "wrap"), [
-    ("bsp", fully_shard), ("local:period=1", DistributedDataParallel)])
+@pytest.mark.parametrize(
+    ("method", "wrap"), [("bsp", fully_shard), ("local:period=1", DistributedDataParallel)]
+)
 def test_sites_have_the_result_of_ddp(processes, tmp_path, method, wrap):  # noqa: F811
     def body(wrap):
         model = wrap(Remembering())
@@ -142,6 +148,7 @@ def test_a_buffer_from_the_first_batch_is_equal_from_the_second_step_on(environm
             with synchronize(model, optimizer := sgd(model), method):
                 train(model, optimizer, rank, [0])
                 assert model.first.tolist() == [1, 1, 1], method
+
     run_ranks(2, body, environment)
 
 
@@ -186,6 +193,7 @@ def test_a_codebook_learns_as_well_with_delayed_exchanges_as_with_ddp():
 
     def body(rank):
         assert error_with(STREAMING, rank) < 1.15 * error_with(None, rank) < 0.2
+
     run_ranks(2, body)
 
 
@@ -198,6 +206,7 @@ def test_ranks_keep_the_buffers_that_ddp_would_leave_alone():
             with synchronize(model, optimizer := sgd(model)):
                 train(model, optimizer, rank)
             assert buffers_of(model) == buffers_alone(rank)
+
     run_ranks(2, body)
 
 
@@ -220,6 +229,7 @@ def test_constant_buffers_and_statistics_are_neither_read_nor_sent():
             without = bytes_of_eight_steps(method)
             assert bytes_of_eight_steps(method, has_statistics=True) == without > 0
             assert bytes_of_eight_steps(method, has_mask=True) <= without + 8 * 4
+
     run_ranks(2, body, {"TUTTI_SHM": "off"})
 
 
@@ -242,6 +252,7 @@ def test_buffers_that_grow_drift_or_outweigh_the_model(capfd):
         ramp = torch.arange(2**18 + 5)
         assert torch.equal(run("bsp", lambda queue: queue + ramp + rank), 1 + 3 * ramp)
         assert run("async", lambda queue: queue + 1 + rank)[0] in (4, 7)
+
     run_ranks(2, body)
     log = capfd.readouterr().err
     assert "add 1.0 MB to each exchange" in log
@@ -271,8 +282,9 @@ def test_other_features_of_ddp_are_kept_or_reported():
         sync.finish()
 
         layer = nn.Linear(4, 1)
-        delaying = DistributedDataParallel(layer, param_to_hook_all_reduce=layer.weight,
-                                           delay_all_reduce_named_params=[("bias", layer.bias)])
+        delaying = DistributedDataParallel(
+            layer, param_to_hook_all_reduce=layer.weight, delay_all_reduce_named_params=[("bias", layer.bias)]
+        )
         stepping = ddp()
         _apply_optimizer_in_backward(torch.optim.SGD, stepping.parameters(), {"lr": 0.1})
         with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
@@ -280,11 +292,13 @@ def test_other_features_of_ddp_are_kept_or_reported():
         casting = ddp()
         casting.mixed_precision = _MixedPrecision(torch.bfloat16)  # the argument needs a GPU
         layout = torch.channels_last if rank else torch.contiguous_format
-        refused = {"delay_all_reduce": delaying,
-                   "optimizers in backward": stepping,
-                   "Python reducer": compiling,
-                   "mixed_precision": casting,
-                   "memory format": nn.Conv2d(2, 2, 2).to(memory_format=layout)}
+        refused = {
+            "delay_all_reduce": delaying,
+            "optimizers in backward": stepping,
+            "Python reducer": compiling,
+            "mixed_precision": casting,
+            "memory format": nn.Conv2d(2, 2, 2).to(memory_format=layout),
+        }
         if hasattr(DistributedDataParallel, "finalize_backward"):
             refused["manual finalization"] = ddp()
             refused["manual finalization"].require_manual_backward_finalization = True
@@ -308,6 +322,7 @@ def test_other_features_of_ddp_are_kept_or_reported():
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
             with pytest.warns(UserWarning, match="as by clipping"):
                 optimizer.step()
+
     run_ranks(2, body)
 
 
@@ -327,6 +342,7 @@ def test_what_stays_with_each_rank_is_warned_of():
                 model.eval()(torch.ones(4, 2))
             with torch.no_grad(), pytest.warns(UserWarning, match="its own statistics"):
                 model.eval()(torch.ones(4, 2))
+
     run_ranks(2, body)
 
 
@@ -344,4 +360,5 @@ def test_no_buffer_changes_during_backward():
                 assert module.seen == rank
             optimizer.step()
             assert module.seen == 0
+
     run_ranks(2, body)

@@ -1,4 +1,5 @@
 """Own pace, bad replicas and "auto" through PyTorch. tests/unit/synchronizer checks their arithmetic."""
+
 import copy
 import itertools
 import json
@@ -54,6 +55,7 @@ def test_a_slow_rank_skips_steps_follows_the_schedule_and_resumes_to_the_bit():
             run(resumed, optimizer, sync, 60)
             sync.finish()
             assert torch.equal(values(resumed), values(model))
+
     run_ranks(3, body)
 
 
@@ -62,12 +64,19 @@ def test_all_shards_of_a_slow_replica_skip_the_same_steps():
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
         model = fully_shard(create(), mesh=mesh["shard"])
         optimizer, _ = adam(model)
-        sync = synchronize(model, optimizer, "local:period=4:pace=1,0.5", across=mesh["replicate"].get_group())
+        sync = synchronize(
+            model, optimizer, "local:period=4:pace=1,0.5", across=mesh["replicate"].get_group()
+        )
         taken = []
-        train(model, optimizer, (taken.append(batch) or batch for batch in sync.batches(itertools.count(), until=12)))
+        train(
+            model,
+            optimizer,
+            (taken.append(batch) or batch for batch in sync.batches(itertools.count(), until=12)),
+        )
         sync.finish()
         assert len(taken) == (12 if rank < 2 else 6)
         require_equal_replicas(model, group=mesh["replicate"].get_group())
+
     run_ranks(4, body)
 
 
@@ -115,6 +124,7 @@ def test_a_bad_replica_restarts_with_a_new_optimizer_and_sound_statistics(factor
             assert (state["step"] < 80) == (rank == 1) and state["max_exp_avg_sq"].max() < 100
             require_equal_replicas(model)
             assert loss_of(model.eval(), 0) < 0.3
+
     run_ranks(3, body)
     assert capfd.readouterr().err.count("the replica of rank 1") == 4  # on rank 0 and on rank 1
 
@@ -124,12 +134,17 @@ def test_a_member_that_stays_bad_gets_an_error_and_the_others_finish(tmp_path):
         model = create()
         optimizer, _ = adam(model)
         members = Membership(str(tmp_path), expected_ranks=3)
-        sync = synchronize(model, optimizer, "local:period=4:delay=1:outer-momentum=auto+int4", across=members)
+        sync = synchronize(
+            model, optimizer, "local:period=4:delay=1:outer-momentum=auto+int4", across=members
+        )
         try:
             while sync.step < 60:
                 x = torch.randn(16, 8)
                 optimizer.zero_grad()
-                ((model(x)[:, 0] - x[:, 0]).square().mean() * (math.nan if rank == 0 and sync.step > 10 else 1)).backward()
+                (
+                    (model(x)[:, 0] - x[:, 0]).square().mean()
+                    * (math.nan if rank == 0 and sync.step > 10 else 1)
+                ).backward()
                 optimizer.step()
         except distributed.DistBackendError as error:
             return str(error)
@@ -153,6 +168,7 @@ def test_bsp_names_the_rank_of_a_gradient_that_is_not_finite(capfd):
             optimizer.step()
         with pytest.raises(ValueError, match="not finite"):
             sync.finish()
+
     run_ranks(3, body)
     [line] = [line for line in capfd.readouterr().err.splitlines() if "the gradient of" in line]
     assert "[rank 2 of 3" in line and "step 4: the gradient of '0.bias'" in line
@@ -163,6 +179,7 @@ def test_a_codec_in_the_method_gets_its_advice():
         model = create()
         with pytest.warns(UserWarning, match="use momentum=0"):
             synchronize(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), "bsp+dgc").finish()
+
     run_ranks(1, body)
 
 
@@ -172,7 +189,12 @@ def test_a_nan_in_one_shard_does_not_pass_back_and_forth_between_the_shards():
         for bad_step in range(8, 12):
             model = fully_shard(create(), mesh=mesh["shard"])
             optimizer, _ = adam(model)
-            sync = synchronize(model, optimizer, "local:period=4:fragments=4:delay=1+int4", across=mesh["replicate"].get_group())
+            sync = synchronize(
+                model,
+                optimizer,
+                "local:period=4:fragments=4:delay=1+int4",
+                across=mesh["replicate"].get_group(),
+            )
             train(model, optimizer, range(bad_step))
             loss_of(model, bad_step).backward()
             if rank == 3:
@@ -181,4 +203,5 @@ def test_a_nan_in_one_shard_does_not_pass_back_and_forth_between_the_shards():
             train(model, optimizer, range(bad_step + 1, 24))
             sync.finish()
             assert sync.statistics()["drops"] <= (rank >= 2) and values(model).isfinite().all()
+
     run_ranks(4, body)

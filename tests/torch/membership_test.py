@@ -1,5 +1,6 @@
 """synchronize() with a Membership. Unless a test says otherwise, all processes use the same batch in each step. The mean of one or two
 equal values is exact, so a run must then end with the parameters of plain PyTorch in one process, whatever has happened to it."""
+
 import concurrent.futures
 import gc
 import itertools
@@ -29,14 +30,18 @@ class Program:
 
     def __init__(self, seed=0, dtype=torch.float32, optimizer=torch.optim.AdamW):
         torch.manual_seed(seed)
-        self.model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 2)).to(dtype)
+        self.model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 2)).to(
+            dtype
+        )
         self.optimizer = optimizer(self.model.parameters(), lr=0.03)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.98)
         self.sync = self.members = None
 
     def join(self, store, method="bsp", codec=None, **options):
         self.members = Membership(store, **options)
-        self.sync = synchronize(self.model, self.optimizer, method, codec, scheduler=self.scheduler, across=self.members)
+        self.sync = synchronize(
+            self.model, self.optimizer, method, codec, scheduler=self.scheduler, across=self.members
+        )
         return self
 
     def loss(self, batch):
@@ -59,8 +64,12 @@ class Program:
         return [parameter.tolist() for parameter in self.model.parameters()]
 
     def result(self):
-        return {"parameters": self.parameters(), "buffers": [buffer.tolist() for buffer in self.model.buffers()],
-                "loss": self.loss(-1).item(), "step": self.sync.step}
+        return {
+            "parameters": self.parameters(),
+            "buffers": [buffer.tolist() for buffer in self.model.buffers()],
+            "loss": self.loss(-1).item(),
+            "step": self.sync.step,
+        }
 
 
 def plain_parameters(steps=STEPS, **arguments):
@@ -70,6 +79,7 @@ def plain_parameters(steps=STEPS, **arguments):
             program.take_step(step)
             program.scheduler.step()
         return program.parameters()
+
     return run_ranks(1, body)[0]
 
 
@@ -154,7 +164,14 @@ def death_and_arrival(processes, store, method, codec=None, own_data=False, **ar
         return program.train(own_data=own_data).result()
 
     for _ in range(2):
-        processes.start(lambda: Program(**arguments).join(store(), method, codec, expected_ranks=2).train(hook, own_data=own_data).result())
+        processes.start(
+            lambda: (
+                Program(**arguments)
+                .join(store(), method, codec, expected_ranks=2)
+                .train(hook, own_data=own_data)
+                .result()
+            )
+        )
     assert is_alone.wait(PATIENCE)
     processes.start(arrive)
     survivor, newcomer = processes.results()
@@ -162,16 +179,26 @@ def death_and_arrival(processes, store, method, codec=None, own_data=False, **ar
     return survivor
 
 
-@pytest.mark.parametrize(("method", "arguments"), [
-    ("bsp", {}), ("bsp", {"dtype": torch.bfloat16, "optimizer": torch.optim.NAdam}), ("local:period=4", {"optimizer": with_numpy}),
-    ("local:period=4:warmup=12", {"optimizer": torch.optim.Adagrad})])
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        ("bsp", {}),
+        ("bsp", {"dtype": torch.bfloat16, "optimizer": torch.optim.NAdam}),
+        ("local:period=4", {"optimizer": with_numpy}),
+        ("local:period=4:warmup=12", {"optimizer": torch.optim.Adagrad}),
+    ],
+)
 def test_a_death_and_an_arrival_change_no_bit(processes, tmp_path, method, arguments):
-    assert death_and_arrival(processes, lambda: tmp_path, method, **arguments)["parameters"] == plain_parameters(**arguments)
+    assert death_and_arrival(processes, lambda: tmp_path, method, **arguments)[
+        "parameters"
+    ] == plain_parameters(**arguments)
 
 
 @pytest.mark.parametrize(("method", "codec"), [STREAMING, ("bsp", "topk:density=0.25")])
 def test_codecs_end_with_equal_replicas_that_have_learned(processes, tmp_path, method, codec):
-    assert death_and_arrival(processes, lambda: tmp_path, method, codec, own_data=True)["loss"] < 0.2  # it begins above 1
+    assert (
+        death_and_arrival(processes, lambda: tmp_path, method, codec, own_data=True)["loss"] < 0.2
+    )  # it begins above 1
 
 
 class PythonStore(distributed.Store):
@@ -210,8 +237,10 @@ def test_any_store_of_pytorch(processes, tmp_path, kind):
     try:
         server.start(serve)
         port = ports.get(timeout=PATIENCE)
-        stores = {"tcp": lambda: distributed.PrefixStore("run", distributed.TCPStore("127.0.0.1", port)),
-                  "python": lambda: PythonStore(str(tmp_path / "store"))}
+        stores = {
+            "tcp": lambda: distributed.PrefixStore("run", distributed.TCPStore("127.0.0.1", port)),
+            "python": lambda: PythonStore(str(tmp_path / "store")),
+        }
         assert death_and_arrival(processes, stores[kind], "bsp")["parameters"] == plain_parameters()
     finally:
         server.kill()
@@ -221,7 +250,9 @@ def test_any_store_of_pytorch(processes, tmp_path, kind):
 def test_without_failures_a_membership_changes_no_bit(processes, tmp_path, method, codec):
     def fixed(rank):
         program = Program()
-        program.sync = synchronize(program.model, program.optimizer, method, codec, scheduler=program.scheduler)
+        program.sync = synchronize(
+            program.model, program.optimizer, method, codec, scheduler=program.scheduler
+        )
         for step in range(STEPS):
             program.take_step(step + 1000 * rank)
         program.sync.finish()
@@ -234,7 +265,9 @@ def test_without_failures_a_membership_changes_no_bit(processes, tmp_path, metho
             program.sync.state_dict()
 
     for _ in range(2):
-        processes.start(lambda: Program().join(tmp_path, method, codec, min_ranks=2).train(look, own_data=True).result())
+        processes.start(
+            lambda: Program().join(tmp_path, method, codec, min_ranks=2).train(look, own_data=True).result()
+        )
     assert processes.results() == run_ranks(2, fixed)
 
 
@@ -242,7 +275,10 @@ def test_batches_several_optimizers_a_closure_and_a_scaler_survive_a_dropped_ste
     def train(store, style):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
-        optimizers = [torch.optim.SGD(part.parameters(), lr=0.05, momentum=0.5) for part in (model if style == "two" else [model])]
+        optimizers = [
+            torch.optim.SGD(part.parameters(), lr=0.05, momentum=0.5)
+            for part in (model if style == "two" else [model])
+        ]
         scaler = torch.amp.GradScaler("cpu", growth_interval=3) if style == "scaler" else None
         members = Membership(store, expected_ranks=2 if store.name == style else 1)
         sync = synchronize(model, optimizers, scaler=scaler, across=members)
@@ -272,12 +308,17 @@ def test_batches_several_optimizers_a_closure_and_a_scaler_survive_a_dropped_ste
         for store in (style, style, f"{style} alone"):
             processes.start(lambda store=store, style=style: train(tmp_path / store, style))
         (batches, disturbed), (_, undisturbed) = processes.results()
-        assert disturbed == undisturbed and batches in (12, 13), style  # 12 if step 5 has failed before it began here
+        assert disturbed == undisturbed and batches in (12, 13), (
+            style
+        )  # 12 if step 5 has failed before it began here
 
 
 def test_too_few_ranks_raise_an_error_and_the_newest_checkpoint_continues(processes, tmp_path):
     def save(program, name):
-        torch.save([program.sync.state_dict(), program.model.state_dict(), program.optimizer.state_dict()], tmp_path / name)
+        torch.save(
+            [program.sync.state_dict(), program.model.state_dict(), program.optimizer.state_dict()],
+            tmp_path / name,
+        )
 
     def first():
         def hook(program):
@@ -320,17 +361,24 @@ def test_a_process_that_differs_or_comes_too_late_gets_an_error_and_disturbs_nob
 
     def differ():
         assert is_training.wait(PATIENCE)
-        for arguments, text in [({"method": "local"}, "has method 'local'.*the run has method 'bsp'"), ({"identity": "other data"}, "other data")]:
+        for arguments, text in [
+            ({"method": "local"}, "has method 'local'.*the run has method 'bsp'"),
+            ({"identity": "other data"}, "other data"),
+        ]:
             with pytest.raises(ValueError, match=text):
                 Program().join(tmp_path, **arguments).train()
         program = Program()
         program.model.append(nn.BatchNorm1d(2, affine=False))
         with pytest.raises(ValueError, match="hash of all names and shapes"):
             program.join(tmp_path).train()
-        with pytest.raises(ValueError, match="has tensors of torch.bfloat16.*the run has tensors of torch.float32"):
+        with pytest.raises(
+            ValueError, match="has tensors of torch.bfloat16.*the run has tensors of torch.float32"
+        ):
             Program(dtype=torch.bfloat16).join(tmp_path).train()
         with pytest.raises(ValueError, match="hash of their order"):
-            Program(optimizer=lambda parameters, lr: torch.optim.AdamW([*parameters][::-1], lr)).join(tmp_path).train()
+            Program(optimizer=lambda parameters, lr: torch.optim.AdamW([*parameters][::-1], lr)).join(
+                tmp_path
+            ).train()
         members = Membership(tmp_path)
         program = Program()
         with pytest.raises(ValueError, match="no scheduler.*the run has a scheduler"):
@@ -352,7 +400,9 @@ def test_invalid_arguments(tmp_path):
     def body(_):
         program = Program()
         members = Membership(tmp_path)
-        with pytest.raises(ValueError, match="'gossip' cannot be used with a membership; use one of auto, bsp, local"):
+        with pytest.raises(
+            ValueError, match="'gossip' cannot be used with a membership; use one of auto, bsp, local"
+        ):
             synchronize(program.model, program.optimizer, "gossip", across=members)
         with pytest.raises(TypeError, match="or a tutti_torch.Membership"):
             synchronize(program.model, program.optimizer, across=str(tmp_path))
@@ -370,6 +420,7 @@ def test_invalid_arguments(tmp_path):
         members.close()
         with pytest.raises(RuntimeError, match="has been closed"):
             sync.finish()
+
     run_ranks(1, body)
 
 
@@ -390,7 +441,12 @@ def test_a_forked_child_gets_errors_and_does_not_hide_the_death_of_its_parent(pr
             die()
 
     def body():
-        parameters = Program().join(tmp_path / "store", expected_ranks=2, host_timeout=10 * PATIENCE).train(hook).parameters()
+        parameters = (
+            Program()
+            .join(tmp_path / "store", expected_ranks=2, host_timeout=10 * PATIENCE)
+            .train(hook)
+            .parameters()
+        )
         (tmp_path / "done").touch()
         return parameters
 
@@ -463,7 +519,13 @@ def test_a_signal_handler_can_save_while_the_process_waits(processes, tmp_path):
                 die()
 
         signal.signal(signal.SIGTERM, save)
-        logging.getLogger("tutti").addFilter(lambda record: program.members.generation > 0 and "min_ranks" in record.msg and signal.raise_signal(signal.SIGTERM))
+        logging.getLogger("tutti").addFilter(
+            lambda record: (
+                program.members.generation > 0
+                and "min_ranks" in record.msg
+                and signal.raise_signal(signal.SIGTERM)
+            )
+        )
         program = Program().join(tmp_path, min_ranks=2)
         with pytest.raises(InterruptedError, match="^(9|10)$"):
             program.train(hook)
@@ -489,7 +551,10 @@ def test_a_store_that_never_answers_does_not_block_the_process(processes, tmp_pa
             threading.Event().wait()
 
     def body():
-        with pytest.raises(distributed.DistBackendError, match="^the store has been unreachable.*has not answered within 5 s$"):
+        with pytest.raises(
+            distributed.DistBackendError,
+            match="^the store has been unreachable.*has not answered within 5 s$",
+        ):
             Program().join(FrozenStore(), host_timeout=0.1).train()
 
     processes.start(body)
@@ -544,7 +609,9 @@ def test_ctrl_c_ends_a_wait(processes, tmp_path, waits_for):
     assert processes.results() == [0]
 
 
-@pytest.mark.parametrize(("method", "codec"), [("bsp", None), ("local:period=3", None), STREAMING] if is_long() else [STREAMING])
+@pytest.mark.parametrize(
+    ("method", "codec"), [("bsp", None), ("local:period=3", None), STREAMING] if is_long() else [STREAMING]
+)
 @pytest.mark.scales("torch")
 def test_kills_at_random_moments(processes, tmp_path, method, codec):
     """Kills hit collectives, roll calls and transfers. One of the two ranks always has the state, but either may be killed."""

@@ -6,6 +6,7 @@ Start it with torchrun, on any number of ranks and hosts:
 
 It prints a line for each check. The exit status is 1 after a fault, and 77 if there is no accelerator; torchrun turns both into 1.
 """
+
 import argparse
 import dataclasses
 import functools
@@ -37,12 +38,15 @@ def all_calls(device):
     for call in CALLS.values():
         if call.kind != "sparse" and (call.kind != "message" or size > 1):
             for layout, shape in zip(Guarded.LAYOUTS, [(5, 3), (0, 2), (8001, 3), (7, 2)], strict=True):
-                attempt = Attempt(call, Case(size, shape, root=size - 1), rank, lambda layout=layout: layout, device)
+                attempt = Attempt(
+                    call, Case(size, shape, root=size - 1), rank, lambda layout=layout: layout, device
+                )
                 attempt.run(distributed.group.WORLD).check_results()
                 attempt.check_outside()
 
 
 # ---- The order of streams. Each check makes all its calls before it judges them, so that a failure leaves the ranks in step.
+
 
 def late(value, device):
     """Returns a tensor that the current stream fills with `value` some time after this call. The host does not wait."""
@@ -62,7 +66,11 @@ def require_all(tensor, expected):
 def start_sum(device):
     """Returns a tensor, the handle of its allreduce, and the value that it will have."""
     tensor = late(3, device)
-    return tensor, distributed.all_reduce(tensor, distributed._make_nccl_premul_sum(2.0), async_op=True), 6 * distributed.get_world_size()
+    return (
+        tensor,
+        distributed.all_reduce(tensor, distributed._make_nccl_premul_sum(2.0), async_op=True),
+        6 * distributed.get_world_size(),
+    )
 
 
 def wait_orders_the_current_stream(device):
@@ -149,9 +157,17 @@ def receive_follows_the_current_stream(device):
     require_all(rest, 1)
 
 
-STREAM_CHECKS = (wait_orders_the_current_stream, future_orders_the_current_stream, callback_has_the_result, completed_work_needs_no_wait,
-                 collective_follows_the_one_before, freed_tensor_is_not_reused_too_early, pinned_memory_is_not_reused_too_early,
-                 sends_keep_their_order, receive_follows_the_current_stream)
+STREAM_CHECKS = (
+    wait_orders_the_current_stream,
+    future_orders_the_current_stream,
+    callback_has_the_result,
+    completed_work_needs_no_wait,
+    collective_follows_the_one_before,
+    freed_tensor_is_not_reused_too_early,
+    pinned_memory_is_not_reused_too_early,
+    sends_keep_their_order,
+    receive_follows_the_current_stream,
+)
 
 
 def order_of_streams(device):
@@ -161,19 +177,25 @@ def order_of_streams(device):
 
 # ---- Training
 
+
 @functools.cache
 def site_and_rail(backend):
     """Returns the groups of this rank if each two ranks are a site, or each rank if their number is odd."""
     size = distributed.get_world_size()
     ranks_per_site = 2 if size % 2 == 0 else 1
     ranks = torch.arange(size).view(-1, ranks_per_site)
-    return (distributed.new_subgroups_by_enumeration(ranks.tolist(), backend=backend)[0],
-            distributed.new_subgroups_by_enumeration(ranks.T.tolist(), backend="tutti")[0])
+    return (
+        distributed.new_subgroups_by_enumeration(ranks.tolist(), backend=backend)[0],
+        distributed.new_subgroups_by_enumeration(ranks.T.tolist(), backend="tutti")[0],
+    )
 
 
 def backend_of_sites(device):
     """Returns PyTorch's default for the device, such as NCCL. That refuses ranks that share a GPU."""
-    if device.type != "cpu" and int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > torch.accelerator.device_count():
+    if (
+        device.type != "cpu"
+        and int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > torch.accelerator.device_count()
+    ):
         return "tutti"
     return distributed.Backend.default_device_backend_map[device.type]
 
@@ -186,7 +208,9 @@ def create_model(seed=0):
 
 def take_steps(model, optimizer, device, steps):
     for step in steps:
-        inputs = torch.randn(8, 64, generator=torch.Generator().manual_seed(1000 * step + distributed.get_rank()))
+        inputs = torch.randn(
+            8, 64, generator=torch.Generator().manual_seed(1000 * step + distributed.get_rank())
+        )
         inputs = inputs.to(device, next(model.parameters()).dtype)
         optimizer.zero_grad()
         (model(inputs) - inputs[:, :1]).square().sum().div(64).backward()
@@ -195,7 +219,9 @@ def take_steps(model, optimizer, device, steps):
 
 def flat_parameters(model):
     """With FSDP2, only this rank's shards."""
-    return torch.cat([getattr(each, "_local_tensor", each).detach().cpu().flatten() for each in model.parameters()])
+    return torch.cat(
+        [getattr(each, "_local_tensor", each).detach().cpu().flatten() for each in model.parameters()]
+    )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -211,16 +237,30 @@ class Setup:
 
 def prepare(device, setup):
     """Returns a model, its optimizer, and the result of synchronize() if there is a method, or else of compress()."""
-    site, rail = site_and_rail(backend_of_sites(device)) if setup.has_sites else (distributed.group.WORLD, None)
-    model = create_model(seed=rail.rank() if rail else 0).to(device, setup.dtype)  # tutti must make the sites equal
+    site, rail = (
+        site_and_rail(backend_of_sites(device)) if setup.has_sites else (distributed.group.WORLD, None)
+    )
+    model = create_model(seed=rail.rank() if rail else 0).to(
+        device, setup.dtype
+    )  # tutti must make the sites equal
     if setup.wrapper == "DDP":
         model = DistributedDataParallel(model, process_group=site, bucket_cap_mb=0.0005)
     elif setup.wrapper == "FSDP2":
         torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(site, device.type))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
     if setup.method:
-        return model, optimizer, tutti_torch.synchronize(model, optimizer, setup.method, setup.codec, across=rail, offload=setup.offload)
-    return model, optimizer, setup.codec and tutti_torch.compress(model, setup.codec, across=rail, offload=setup.offload)
+        return (
+            model,
+            optimizer,
+            tutti_torch.synchronize(
+                model, optimizer, setup.method, setup.codec, across=rail, offload=setup.offload
+            ),
+        )
+    return (
+        model,
+        optimizer,
+        setup.codec and tutti_torch.compress(model, setup.codec, across=rail, offload=setup.offload),
+    )
 
 
 def train(device, setup):
@@ -245,7 +285,9 @@ def tolerance(device, setup):
 def require_result_of_cpu(device, setup):
     found, expected = train(device, setup), train(torch.device("cpu"), setup)
     error = float((found - expected).norm() / expected.norm())
-    assert error <= tolerance(device, setup), f"{setup}: the change of the parameters differs from the CPU's by {error:.2g} of its norm"
+    assert error <= tolerance(device, setup), (
+        f"{setup}: the change of the parameters differs from the CPU's by {error:.2g} of its norm"
+    )
     if setup.wrapper != "FSDP2":
         first = found.clone()
         distributed.broadcast(first, 0)
@@ -257,15 +299,31 @@ LOCAL = "local:period=2:fragments=2"
 STREAMING = "local:period=2:fragments=2:delay=1:outer-momentum=0.5"
 TRAININGS = {
     "DDP and compress()": [Setup("DDP", codec=codec) for codec in CODECS],
-    "synchronize()": [Setup(wrapper, method=method, codec=codec) for wrapper, method in (("DDP", "bsp"), ("module", LOCAL)) for codec in CODECS],
-    "half precision": [Setup("module", method=STREAMING, codec="int4", dtype=dtype) for dtype in (torch.bfloat16, torch.float16)],
-    "offloaded state": [Setup("module", method=STREAMING, codec="int4", offload=True), Setup("DDP", codec="int8", offload=True)],
-    "sites of DDP": [Setup("DDP", codec="int8", has_sites=True), Setup("DDP", method="bsp", codec="topk:density=0.05", has_sites=True),
-                     Setup("DDP", method=LOCAL, codec="int8", has_sites=True)],
+    "synchronize()": [
+        Setup(wrapper, method=method, codec=codec)
+        for wrapper, method in (("DDP", "bsp"), ("module", LOCAL))
+        for codec in CODECS
+    ],
+    "half precision": [
+        Setup("module", method=STREAMING, codec="int4", dtype=dtype)
+        for dtype in (torch.bfloat16, torch.float16)
+    ],
+    "offloaded state": [
+        Setup("module", method=STREAMING, codec="int4", offload=True),
+        Setup("DDP", codec="int8", offload=True),
+    ],
+    "sites of DDP": [
+        Setup("DDP", codec="int8", has_sites=True),
+        Setup("DDP", method="bsp", codec="topk:density=0.05", has_sites=True),
+        Setup("DDP", method=LOCAL, codec="int8", has_sites=True),
+    ],
 }
 if COMPRESSES_FSDP2:
-    TRAININGS["FSDP2 and its sites"] = [Setup("FSDP2", codec="int8"), Setup("FSDP2", codec="int8", has_sites=True),
-                                        Setup("FSDP2", method=STREAMING, codec="int4", has_sites=True)]
+    TRAININGS["FSDP2 and its sites"] = [
+        Setup("FSDP2", codec="int8"),
+        Setup("FSDP2", codec="int8", has_sites=True),
+        Setup("FSDP2", method=STREAMING, codec="int4", has_sites=True),
+    ]
 
 
 def training(setups, device):
@@ -273,25 +331,40 @@ def training(setups, device):
         require_result_of_cpu(device, setup)
 
 
-CHECKS = {"all calls": all_calls, "order of streams": order_of_streams,
-          **{name: functools.partial(training, setups) for name, setups in TRAININGS.items()}}
+CHECKS = {
+    "all calls": all_calls,
+    "order of streams": order_of_streams,
+    **{name: functools.partial(training, setups) for name, setups in TRAININGS.items()},
+}
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--fake", action="store_true", help="use the simulated device, which is built with the tests")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--fake", action="store_true", help="use the simulated device, which is built with the tests"
+    )
     parser.add_argument("checks", nargs="*", help=f"by default all: {', '.join(CHECKS)}")
     arguments = parser.parse_args()
     if arguments.fake:
         fake_device.load()
     if not torch.accelerator.is_available():
-        print(f"PyTorch {torch.__version__} has found no accelerator; --fake uses the simulated one", file=sys.stderr)
+        print(
+            f"PyTorch {torch.__version__} has found no accelerator; --fake uses the simulated one",
+            file=sys.stderr,
+        )
         sys.exit(77)
-    device = torch.device(torch.accelerator.current_accelerator().type, int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count())
+    device = torch.device(
+        torch.accelerator.current_accelerator().type,
+        int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count(),
+    )
     torch.accelerator.set_device_index(device.index)
     distributed.init_process_group("tutti", timeout=seconds(120))
     say = functools.partial(print, flush=True) if distributed.get_rank() == 0 else lambda _: None
-    say(f"PyTorch {torch.__version__}, {distributed.get_world_size()} ranks on {device.type}, {backend_of_sites(device)} inside sites")
+    say(
+        f"PyTorch {torch.__version__}, {distributed.get_world_size()} ranks on {device.type}, {backend_of_sites(device)} inside sites"
+    )
     for name in arguments.checks or CHECKS:
         try:
             CHECKS[name](device)

@@ -1,4 +1,5 @@
 """across= with DDP, FSDP2, HSDP and tensor parallelism. The controls are plain PyTorch, or a layout that other tests compare with it."""
+
 import collections
 import contextlib
 import itertools
@@ -22,7 +23,14 @@ OVER_TCP = {"TUTTI_SHM": "off"}  # only messages count as sent bytes
 def create(width=33, seed=0):
     """The sizes are odd, so that shards differ, and the last layer leaves some empty."""
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(8, width), nn.LayerNorm(width), nn.Linear(width, 16), nn.Tanh(), nn.Linear(16, width), nn.Linear(width, 1))
+    return nn.Sequential(
+        nn.Linear(8, width),
+        nn.LayerNorm(width),
+        nn.Linear(width, 16),
+        nn.Tanh(),
+        nn.Linear(16, width),
+        nn.Linear(width, 1),
+    )
 
 
 def mesh_of(*shape, names=("site", "shard")):
@@ -46,7 +54,13 @@ def adam(model):
 def train(model, optimizer, steps, data=None, clips=False):
     """Ranks with the same number `data` get the same batches."""
     for step in steps:
-        x = torch.randn(4, 8, generator=torch.Generator().manual_seed(1000 * step + (distributed.get_rank() if data is None else data)))
+        x = torch.randn(
+            4,
+            8,
+            generator=torch.Generator().manual_seed(
+                1000 * step + (distributed.get_rank() if data is None else data)
+            ),
+        )
         optimizer.zero_grad()
         (model(x)[:, 0] - x[:, 0]).square().mean().backward()
         if clips:
@@ -55,7 +69,9 @@ def train(model, optimizer, steps, data=None, clips=False):
 
 
 def whole(model):
-    return torch.cat([getattr(each, "full_tensor", each.detach)().detach().flatten() for each in model.parameters()])
+    return torch.cat(
+        [getattr(each, "full_tensor", each.detach)().detach().flatten() for each in model.parameters()]
+    )
 
 
 def require_one_model(model):
@@ -66,8 +82,15 @@ def require_one_model(model):
 @contextlib.contextmanager
 def collectives_between(across):
     """Counts the calls of PyTorch on all groups that have another rank of a mesh dimension."""
-    others, calls = set(distributed.get_process_group_ranks(across.get_group())) - {distributed.get_rank()}, collections.Counter()
-    groups = [each for each in distributed.distributed_c10d._world.pg_map if others.intersection(distributed.get_process_group_ranks(each))]
+    others, calls = (
+        set(distributed.get_process_group_ranks(across.get_group())) - {distributed.get_rank()},
+        collections.Counter(),
+    )
+    groups = [
+        each
+        for each in distributed.distributed_c10d._world.pg_map
+        if others.intersection(distributed.get_process_group_ranks(each))
+    ]
     for group in groups:
         group.register_pre_hook(1, lambda call: calls.update([str(call.name)]))
     yield calls
@@ -99,8 +122,11 @@ def test_hsdp_and_ddp_stay_in_their_replica_and_have_the_bits_of_a_layout_cut_by
         expected = trained(sharded(create(), mesh["shard"]), mesh["site"])
         for across, adds_up in itertools.product((None, mesh["site"]), (False, True)):
             assert torch.equal(trained(sharded(create(), mesh), across, adds_up), expected)
-        expected = trained(DistributedDataParallel(create(), process_group=mesh["shard"].get_group()), mesh["site"])
+        expected = trained(
+            DistributedDataParallel(create(), process_group=mesh["shard"].get_group()), mesh["site"]
+        )
         assert torch.equal(trained(DistributedDataParallel(create()), mesh["site"]), expected)
+
     run_ranks(4, body)
 
 
@@ -117,6 +143,7 @@ def test_the_common_model_has_the_statistics_of_all_ranks():
                     torch.testing.assert_close(norm.running_mean, mean)
                 assert torch.equal(norm.running_mean, own)
             torch.testing.assert_close(norm.running_mean, mean)
+
     run_ranks(4, body)
 
 
@@ -124,14 +151,20 @@ def test_bsp_and_compress_have_the_result_of_pytorch_also_with_clipping():
     def body(_):
         mesh, flat = mesh_of(2, 2), mesh_of(4, 1)
         # In the last, a replica spans a part of HSDP's replicate dimension.
-        for wrap, across in ((lambda model: sharded(model, mesh), None), (DistributedDataParallel, mesh["site"]),
-                             (lambda model: sharded(model, flat), mesh["site"])):
+        for wrap, across in (
+            (lambda model: sharded(model, mesh), None),
+            (DistributedDataParallel, mesh["site"]),
+            (lambda model: sharded(model, flat), mesh["site"]),
+        ):
             results = []
             for door in ("none", "synchronize", "compress"):
                 model = wrap(create())
                 optimizer = torch.optim.SGD(model.parameters(), 0.1, foreach=False)
-                _kept = (synchronize(model, optimizer, across=across) if door == "synchronize" else
-                         door == "compress" and compress(model, "topk:density=1", across=across))
+                _kept = (
+                    synchronize(model, optimizer, across=across)
+                    if door == "synchronize"
+                    else door == "compress" and compress(model, "topk:density=1", across=across)
+                )
                 train(model, optimizer, range(2), clips=True)
                 with collectives_between(mesh["site"]) as calls:
                     train(model, optimizer, range(2, 5), clips=True)
@@ -139,6 +172,7 @@ def test_bsp_and_compress_have_the_result_of_pytorch_also_with_clipping():
                 results.append(whole(model))
             for result in results[1:]:
                 torch.testing.assert_close(result, results[0], rtol=0, atol=1e-6)
+
     run_ranks(4, body)
 
 
@@ -146,14 +180,20 @@ def test_what_tensor_parallelism_replicates_takes_one_rail_and_keeps_equal_bits(
     def body(_):
         mesh = mesh_of(2, 2, names=("site", "tp"))
         site = mesh["site"].get_local_rank()
-        for method, codec in (("local:period=4:fragments=4:delay=1", "int4"), ("local:period=4:fragments=4:delay=1:second-moment=1", None),
-                              ("bsp", "topk:density=0.1"), ("local:period=2:momentum=average", None)):
+        for method, codec in (
+            ("local:period=4:fragments=4:delay=1", "int4"),
+            ("local:period=4:fragments=4:delay=1:second-moment=1", None),
+            ("bsp", "topk:density=0.1"),
+            ("local:period=2:momentum=average", None),
+        ):
             model = tensor_parallel(create(2001), mesh["tp"])
             optimizer = adam(model)
             with synchronize(model, optimizer, method, codec, across=mesh["site"]) as sync:
                 train(model, optimizer, range(12), site)
                 if codec == "int4":
-                    distributed.all_reduce(sent := torch.tensor(sync.statistics()["sent_bytes"]), group=mesh["tp"].get_group())
+                    distributed.all_reduce(
+                        sent := torch.tensor(sync.statistics()["sent_bytes"]), group=mesh["tp"].get_group()
+                    )
                     assert 0.5 < sent / 3 / len(whole(model)) < 0.62
             require_one_model(model)
 
@@ -171,6 +211,7 @@ def test_what_tensor_parallelism_replicates_takes_one_rail_and_keeps_equal_bits(
         synchronize(model, optimizer := adam(model), "local", across=mesh["site"])
         with pytest.raises(ValueError, match=r"0\.weight differs between the ranks .* of one replica"):
             train(model, optimizer, [0], site)
+
     run_ranks(4, body, OVER_TCP)
 
 
@@ -180,12 +221,17 @@ def test_hsdp_with_tensor_parallelism_on_eight_ranks():
         for door in ("synchronize", "compress"):
             model = sharded(tensor_parallel(create(), mesh["tp"]), mesh["site", "shard"])
             optimizer = adam(model)
-            with synchronize(model, optimizer, STREAMING, "int4") if door == "synchronize" else contextlib.nullcontext(compress(model, "int4")):
+            with (
+                synchronize(model, optimizer, STREAMING, "int4")
+                if door == "synchronize"
+                else contextlib.nullcontext(compress(model, "int4"))
+            ):
                 train(model, optimizer, [0], rank // 2)
                 with collectives_between(mesh["site"]) as calls:
                     train(model, optimizer, range(1, 10), rank // 2)
                 assert not calls
             require_one_model(model)
+
     run_ranks(8, body)
 
 
@@ -198,15 +244,23 @@ def test_each_stage_of_a_pipeline_exchanges_along_its_own_rail():
         expected, part = create(), create()[[slice(0, 3), slice(3, 6)][number]]
         stage = PipelineStage(part, number, 2, torch.device("cpu"), group=mesh["stage"].get_group())
         schedule = ScheduleGPipe(stage, 2, loss_fn=lambda output, x: (output[:, 0] - x[:, 0]).square().mean())
-        with synchronize(expected, optimizer := torch.optim.SGD(expected.parameters(), 0.05), "local:period=3", across=mesh["site"]):
+        with synchronize(
+            expected,
+            optimizer := torch.optim.SGD(expected.parameters(), 0.05),
+            "local:period=3",
+            across=mesh["site"],
+        ):
             train(expected, optimizer, range(7), site)
-        with synchronize(part, optimizer := torch.optim.SGD(part.parameters(), 0.05), "local:period=3", across=mesh["site"]):
+        with synchronize(
+            part, optimizer := torch.optim.SGD(part.parameters(), 0.05), "local:period=3", across=mesh["site"]
+        ):
             for step in range(7):
                 x = torch.randn(4, 8, generator=torch.Generator().manual_seed(1000 * step + site))
                 optimizer.zero_grad()
                 schedule.step(x) if number == 0 else schedule.step(target=x)
                 optimizer.step()
         torch.testing.assert_close(whole(part), whole(expected[[slice(0, 3), slice(3, 6)][number]]))
+
     run_ranks(4, body)
 
 
@@ -214,25 +268,33 @@ def test_what_is_not_supported_is_refused_with_the_remedy():
     def body(_):
         mesh = mesh_of(2, 2)
         for text, model, across in (
-                ("use its successor", FullyShardedDataParallel(create(), device_id=torch.device("cpu")), None),
-                ("has another shard of 0.weight", sharded(create(), mesh), mesh["shard"]),
-                ("pass the slow one", sharded(create(), mesh), mesh),
-                ("pass across=mesh", tensor_parallel(create(), mesh["shard"]), None)):
+            ("use its successor", FullyShardedDataParallel(create(), device_id=torch.device("cpu")), None),
+            ("has another shard of 0.weight", sharded(create(), mesh), mesh["shard"]),
+            ("pass the slow one", sharded(create(), mesh), mesh),
+            ("pass across=mesh", tensor_parallel(create(), mesh["shard"]), None),
+        ):
             with pytest.raises(ValueError, match=text):
                 synchronize(model, adam(model), "local", across=across)
         with pytest.raises(ValueError, match=r"synchronize\(\) takes other models"):
             compress(tensor_parallel(create(), mesh["shard"]), "int8", across=mesh["site"])
         with pytest.raises(ValueError, match="broadcasts the weights between the replicas"):
-            synchronize(model := create(), ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW), "local")
+            synchronize(
+                model := create(), ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW), "local"
+            )
 
         results = []
         for shards_optimizer in (False, True):  # inside a replica, it is PyTorch's business
             model = DistributedDataParallel(create(), process_group=mesh["shard"].get_group())
-            optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, model.process_group, lr=0.001) if shards_optimizer else adam(model)
+            optimizer = (
+                ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, model.process_group, lr=0.001)
+                if shards_optimizer
+                else adam(model)
+            )
             with synchronize(model, optimizer, STREAMING, "int4", across=mesh["site"]) as sync:
                 train(model, optimizer, range(5))
                 sync.load_state_dict(sync.state_dict())
                 train(model, optimizer, range(5, 12))
             results.append(whole(model))
         assert torch.equal(*results)
+
     run_ranks(4, body)

@@ -1,4 +1,5 @@
 """Promises that are not about one call, and so have no column in backend_guarantees_test.py: callbacks, shutdown, forks and saved state."""
+
 import concurrent.futures
 import contextlib
 import copy
@@ -34,14 +35,18 @@ def start_sum(value):
 
 def create_model(width=64, layers=2, **options):
     torch.manual_seed(0)
-    return DistributedDataParallel(nn.Sequential(nn.Linear(16, width), *(nn.Linear(width, width) for _ in range(layers - 1))), **options)
+    return DistributedDataParallel(
+        nn.Sequential(nn.Linear(16, width), *(nn.Linear(width, width) for _ in range(layers - 1))), **options
+    )
 
 
 def train(model, steps):
     """Returns the parameters after these steps."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in steps:
-        inputs = torch.randn(8, 16, generator=torch.Generator().manual_seed(10 * step + distributed.get_rank()))
+        inputs = torch.randn(
+            8, 16, generator=torch.Generator().manual_seed(10 * step + distributed.get_rank())
+        )
         optimizer.zero_grad()
         model(inputs).square().mean().backward()
         optimizer.step()
@@ -50,10 +55,18 @@ def train(model, steps):
 
 # ---- Arguments
 
+
 def test_sizes_of_all_to_all():
     def body(rank):
-        for output, sizes in ((2, ()), (16, ()), (8, ([-1, 9], [4, 4])), (8, ([4, 4], [9, -1])), (8, ([1 << 62] * 2, [4, 4])),
-                              (2, (None, [4, 4])), (8, ([8], [8]))):
+        for output, sizes in (
+            (2, ()),
+            (16, ()),
+            (8, ([-1, 9], [4, 4])),
+            (8, ([4, 4], [9, -1])),
+            (8, ([1 << 62] * 2, [4, 4])),
+            (2, (None, [4, 4])),
+            (8, ([8], [8])),
+        ):
             memory = Guarded(torch.zeros(output))
             with pytest.raises(ValueError, match="all_to_all_single"):
                 distributed.all_to_all_single(memory.tensor, torch.ones(8), *sizes, async_op=True)
@@ -61,6 +74,7 @@ def test_sizes_of_all_to_all():
         output = torch.zeros(2 + 4 * rank)
         distributed.all_to_all_single(output, torch.arange(4.0), input_split_sizes=[1, 3])
         assert output.tolist() == [[0, 0], [1, 2, 3, 1, 2, 3]][rank]
+
     run_ranks(2, body)
 
 
@@ -71,11 +85,11 @@ def test_tensors_that_share_memory():
         assert tensor.tolist() == [[0, 1, 4, 5], [2, 3, 6, 7]][rank]
         for start in (0, 1, 2):  # in place on one rank, or on none
             tensor = torch.arange(4.0) + rank
-            distributed.all_gather_into_tensor(tensor, tensor[start:start + 2])
+            distributed.all_gather_into_tensor(tensor, tensor[start : start + 2])
             assert tensor.tolist() == [start, start + 1, start + 1, start + 2]
             tensor = torch.arange(4.0)
-            distributed.reduce_scatter_tensor(tensor[start:start + 2], tensor)
-            assert tensor[start:start + 2].tolist() == [4 * rank, 4 * rank + 2]
+            distributed.reduce_scatter_tensor(tensor[start : start + 2], tensor)
+            assert tensor[start : start + 2].tolist() == [4 * rank, 4 * rank + 2]
         tensor = torch.zeros(3) if rank else torch.ones(1).expand(3)  # the root only reads
         distributed.broadcast(tensor, 0)
         assert tensor.all()
@@ -84,6 +98,7 @@ def test_tensors_that_share_memory():
                 distributed.all_reduce(torch.zeros(20).as_strided((3, 3), strides))
         distributed.all_reduce(tensor := torch.ones(20).as_strided((3, 2), (2, 3)))  # interleaved, but apart
         assert (tensor == 2).all()
+
     run_ranks(2, body)
 
 
@@ -95,6 +110,7 @@ def test_views_whose_memory_has_other_values(view):
 
         def own(values):  # a view on rank 1 only
             return view(view(values).clone()) if rank else values.clone()
+
         group.allreduce([tensor := own(values)]).wait()
         assert torch.equal(tensor, 2 * values)
         for root in (0, 1):
@@ -106,6 +122,7 @@ def test_views_whose_memory_has_other_values(view):
         for each in (group, distributed.new_group(backend="gloo")):  # Gloo can still read such views
             each.broadcast(tensor := own(values * rank), 1).wait()
             assert torch.equal(tensor, values)
+
     run_ranks(2, body)
 
 
@@ -121,14 +138,18 @@ def test_lists_and_sparse_tensors_of_peers():
         with pytest.raises(DistBackendError, match="tensors"):
             distributed.group.WORLD.allreduce_coalesced(tensors).wait()
         assert (tensors[0] == 1).all()
+
     run_ranks(2, body)
 
 
 # ---- Callbacks
 
+
 def add_hook(model, name):
     if name == "powersgd":
-        model.register_comm_hook(powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook)
+        model.register_comm_hook(
+            powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook
+        )
     else:
         model.register_comm_hook(None, quantization_hooks.quantization_pertensor_hook)
     return model
@@ -136,13 +157,16 @@ def add_hook(model, name):
 
 @pytest.mark.parametrize("hook", ["powersgd", "quantization"])
 def test_hooks_of_pytorch_with_several_buckets(hook):
-    first, second = run_ranks(2, lambda _: train(add_hook(create_model(layers=6, bucket_cap_mb=0.01), hook), range(12)).tolist())
+    first, second = run_ranks(
+        2, lambda _: train(add_hook(create_model(layers=6, bucket_cap_mb=0.01), hook), range(12)).tolist()
+    )
     assert first == second and torch.tensor(first).isfinite().all()
 
 
 @pytest.mark.parametrize("all_started_first", [False, True])
 def test_callbacks_keep_the_order_of_operations(all_started_first):
     """All operations have the same size, so a different order would give wrong sums rather than an error."""
+
     def body(rank):
         delays = random.Random(rank)
 
@@ -158,6 +182,7 @@ def test_callbacks_keep_the_order_of_operations(all_started_first):
                     assert tensor.item() == 3 * value + 1.5
                 else:
                     start_sum(value + 1000).get_future().then(callback(value + 1000, depth - 1)).wait()
+
             return run
 
         works = map(start_sum, range(40))
@@ -167,6 +192,7 @@ def test_callbacks_keep_the_order_of_operations(all_started_first):
             dawdle()
             futures.append(future.then(callback(value, value % 3)))
         torch.futures.wait_all(futures)
+
     run_ranks(3, body)
 
 
@@ -179,12 +205,15 @@ def test_callback_waits_for_its_own_and_a_later_operation(wait):
             attached.wait(PATIENCE)
             return [start_sum(value).wait() for value in (1, 2)]
         first = start_sum(1)
-        done = first.get_future().then(lambda _: (first.wait(), (later.get_future() if wait == "new future" else awaited).wait()))
+        done = first.get_future().then(
+            lambda _: (first.wait(), (later.get_future() if wait == "new future" else awaited).wait())
+        )
         later = start_sum(2)
         awaited = later.get_future() if wait == "old future" else later
         attached.set()
         done.wait()
         return later.result()[0].item()
+
     assert run_ranks(2, body, limit=PATIENCE)[0] == 4
 
 
@@ -195,6 +224,7 @@ def test_wait_returns_after_the_callbacks():
             work.get_future().add_done_callback(seen.append)
             work.wait()
             assert seen and work.get_future().done()
+
     run_ranks(2, body)
 
 
@@ -214,14 +244,20 @@ def test_callback_that_never_returns_blocks_nothing_for_ever():
         distributed.destroy_process_group()
         released.set()
         return future.wait()
+
     assert run_ranks(2, body, limit=PATIENCE)[0]
 
 
 def test_callback_destroys_its_group():
-    run_ranks(2, lambda _: start_sum(1).get_future().then(lambda _: distributed.destroy_process_group()).wait(), limit=PATIENCE)
+    run_ranks(
+        2,
+        lambda _: start_sum(1).get_future().then(lambda _: distributed.destroy_process_group()).wait(),
+        limit=PATIENCE,
+    )
 
 
 # ---- Messages, threads and shutdown
+
 
 def test_released_receive_leaves_a_message_that_has_arrived_to_the_next():
     def body(rank):
@@ -235,6 +271,7 @@ def test_released_receive_leaves_a_message_that_has_arrived_to_the_next():
         del work
         distributed.recv(tensor.zero_(), 0, tag=1)
         return tensor.tolist()
+
     assert run_ranks(2, body, limit=PATIENCE)[1] == [1, 1, 1]
 
 
@@ -253,6 +290,7 @@ def test_shutdown_delivers_sends(keeps_handle):
         sent.wait(PATIENCE)
         distributed.recv(received := torch.zeros(1 << 23), 0)
         return received.all().item()
+
     assert run_ranks(2, body, killed=[0])[1]
 
 
@@ -262,8 +300,13 @@ def test_callback_that_waits_lets_later_operations_pass(wait):
 
     def body(rank):
         other, later = distributed.new_group(), threading.Event()
-        exchanges = {"message": lambda: distributed.send(torch.ones(1), 0) if rank else distributed.recv(torch.zeros(1), 1),
-                     "other group": lambda: distributed.barrier(other), "polling": lambda: wait_until(later.is_set)}
+        exchanges = {
+            "message": lambda: (
+                distributed.send(torch.ones(1), 0) if rank else distributed.recv(torch.zeros(1), 1)
+            ),
+            "other group": lambda: distributed.barrier(other),
+            "polling": lambda: wait_until(later.is_set),
+        }
         if rank == 1:
             attached.wait(PATIENCE)
         future = distributed.barrier(async_op=True).get_future().then(lambda _: rank or exchanges[wait]())
@@ -273,6 +316,7 @@ def test_callback_that_waits_lets_later_operations_pass(wait):
         if rank == 1:
             exchanges[wait]()
         future.wait()
+
     run_ranks(2, body, limit=PATIENCE)
 
 
@@ -310,6 +354,7 @@ def test_callback_keeps_a_place_after_waiting_for_a_later_operation():
         work.wait()
         future.wait()
         return of_callback.item(), of_program.item()
+
     assert run_ranks(2, body, limit=PATIENCE) == [(2, 200)] * 2
 
 
@@ -332,6 +377,7 @@ def test_tensor_that_shrinks_in_the_queue_is_not_written(change):
             first.wait()
             work.wait()
         assert not arena.any()
+
     run_ranks(2, body, limit=PATIENCE)
 
 
@@ -347,6 +393,7 @@ def test_timeout_that_nobody_waited_for_is_raised_at_the_end():
         with pytest.raises(DistBackendError, match="did not wait"):
             distributed.destroy_process_group(group)
         return finished.set()
+
     run_ranks(2, body, limit=PATIENCE)
 
 
@@ -361,6 +408,7 @@ def test_child_cannot_use_the_store_of_its_parent_for_a_new_group():
             os._exit(1)
         assert child is None or os.waitpid(child, 0)[1] == 0
         distributed.barrier(distributed.new_group())
+
     run_ranks(2, body, limit=PATIENCE)
 
 
@@ -378,12 +426,15 @@ def test_shutdown_ends_the_calls_of_other_threads():
             calls = [threads.submit(pending.wait), threads.submit(reduce_for_ever)]
             wait_until(lambda: len(rounds) > 20)
             distributed.barrier()
-            with contextlib.suppress(DistBackendError):  # the error of the last allreduce, if its thread has not read it yet
+            with contextlib.suppress(
+                DistBackendError
+            ):  # the error of the last allreduce, if its thread has not read it yet
                 distributed.destroy_process_group(group)
             assert all(isinstance(call.exception(PATIENCE), DistBackendError) for call in calls)
         assert set(rounds) == {2}
         with pytest.raises(DistBackendError, match="shut down"):
             group.monitored_barrier(seconds(1))
+
     run_ranks(2, body, limit=PATIENCE)
 
 
@@ -403,19 +454,36 @@ def test_shutdown_and_new_group_keep_the_time_limit():
         if rank == 1:
             with pytest.raises(RuntimeError, match="(?i)timeout"):
                 distributed.new_group(timeout=seconds(0.2))
+
     run_ranks(2, body, limit=PATIENCE)
 
 
-EXITS = {"handle_dropped": 1, "handle_polled": 1, "future_ignored": 1, "roots_differ_in_last_call": 1, "message_polled": 1,
-         "handle_dropped_while_reading": 1,
-         "error_caught": 0, "error_caught_from_future": 0, "callback_pending": 0, "message_pending": 0, "child_exits": 0}
+EXITS = {
+    "handle_dropped": 1,
+    "handle_polled": 1,
+    "future_ignored": 1,
+    "roots_differ_in_last_call": 1,
+    "message_polled": 1,
+    "handle_dropped_while_reading": 1,
+    "error_caught": 0,
+    "error_caught_from_future": 0,
+    "callback_pending": 0,
+    "message_pending": 0,
+    "child_exits": 0,
+}
 
 
 def test_exit_statuses(tmp_path):
-    result = subprocess.run([sys.executable, pathlib.Path(__file__).with_name("exits.py"), *EXITS, "one_call_more"],
-                            stdout=subprocess.PIPE, check=True,
-                            env={**os.environ, "TMPDIR": str(tmp_path)}, timeout=10 * PATIENCE)
-    assert json.loads(result.stdout) == {name: [status] * 2 for name, status in EXITS.items()} | {"one_call_more": [1, 0]}
+    result = subprocess.run(
+        [sys.executable, pathlib.Path(__file__).with_name("exits.py"), *EXITS, "one_call_more"],
+        stdout=subprocess.PIPE,
+        check=True,
+        env={**os.environ, "TMPDIR": str(tmp_path)},
+        timeout=10 * PATIENCE,
+    )
+    assert json.loads(result.stdout) == {name: [status] * 2 for name, status in EXITS.items()} | {
+        "one_call_more": [1, 0]
+    }
 
 
 @pytest.mark.parametrize("has_thread", [False, True])
@@ -425,6 +493,7 @@ def test_exit_status_of_multiprocessing(tmp_path, has_thread):
         if has_thread:
             threading.Thread(target=threading.main_thread().join).start()
         distributed.all_reduce(torch.ones(1 + rank), async_op=True)
+
     ranks = [PROCESSES.Process(target=body, args=(rank,), daemon=True) for rank in range(2)]
     for process in ranks:
         process.start()
@@ -434,6 +503,7 @@ def test_exit_status_of_multiprocessing(tmp_path, has_thread):
 
 
 # ---- Forks
+
 
 class Samples(torch.utils.data.Dataset):
     def __len__(self):
@@ -449,7 +519,11 @@ def test_forked_child_leaves_compression_alone_and_forms_its_own_group(tmp_path)
         del model
 
         def child():
-            for use in (objects[1].state_dict, lambda: tutti_torch.compress(objects[0], "int8"), lambda: train(objects[0], [1])):
+            for use in (
+                objects[1].state_dict,
+                lambda: tutti_torch.compress(objects[0], "int8"),
+                lambda: train(objects[0], [1]),
+            ):
                 with pytest.raises(RuntimeError, match="fork"):
                     use()
             del use
@@ -463,14 +537,22 @@ def test_forked_child_leaves_compression_alone_and_forms_its_own_group(tmp_path)
         train(objects[0], [0])
         in_forked_child(child)
         with pytest.raises(RuntimeError, match="fork"):
-            next(iter(torch.utils.data.DataLoader(Samples(), num_workers=1, timeout=PATIENCE, multiprocessing_context="fork")))
+            next(
+                iter(
+                    torch.utils.data.DataLoader(
+                        Samples(), num_workers=1, timeout=PATIENCE, multiprocessing_context="fork"
+                    )
+                )
+            )
         assert start_sum(5).get_future().wait()[0].item() == 10
         return train(objects[0], [1, 2]).tolist()
+
     first, second = run_ranks(2, body)
     assert first == second
 
 
 # ---- Compression
+
 
 def compressed(codec="topk:density=0.1", **options):
     model = create_model(**options)
@@ -496,6 +578,7 @@ def test_saved_state_is_restored_exactly(way, tmp_path):
                     state = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
                 loaded.load_state_dict(state[0])
             assert torch.equal(train(whole, range(4, 7)), train(resumed, range(4, 7))), codec
+
     run_ranks(2, body)
 
 
@@ -515,28 +598,56 @@ def test_other_states_are_refused_on_all_ranks():
             return compression.state_dict()
 
         other_codec, other_ranks = state_of(*compressed("int4")), state_of(*compressed(process_group=alone))
-        states = [{}, None, {**good, "entries": ()}, {**good, "entries": good["entries"][:-1]}, {**good, "step": 1}, {**good, "step": -1},
-                  {**good, "entries": tuple((name, values.half() if torch.is_tensor(values) else values) for name, values in good["entries"])}, changed, other_codec, other_ranks,
-                  state_of(*compressed(width=32)), state_of(*compressed(layers=1)), state_of(*compressed(layers=3))]
+        states = [
+            {},
+            None,
+            {**good, "entries": ()},
+            {**good, "entries": good["entries"][:-1]},
+            {**good, "step": 1},
+            {**good, "step": -1},
+            {
+                **good,
+                "entries": tuple(
+                    (name, values.half() if torch.is_tensor(values) else values)
+                    for name, values in good["entries"]
+                ),
+            },
+            changed,
+            other_codec,
+            other_ranks,
+            state_of(*compressed(width=32)),
+            state_of(*compressed(layers=1)),
+            state_of(*compressed(layers=3)),
+        ]
         for state in [*states, *([state, good][rank] for state in [*states, earlier])]:
             with pytest.raises(ValueError):
                 compression.load_state_dict(state)
             assert compression.state_dict()["checksum"] == good["checksum"]
         for state in (other_codec, state_of(*compressed("int8"))):
             compression.load_state_dict(state, strict=False)
+
     run_ranks(2, body)
 
 
 def test_compression_checks_its_gradients():
     def body(rank):
         _, compression = compressed()
-        for numbers, gradient in (([0], torch.ones(3)), ([0], torch.ones(1024).int()), ([9], torch.ones(1024)), ([0, 1], torch.ones(1024))):
+        for numbers, gradient in (
+            ([0], torch.ones(3)),
+            ([0], torch.ones(1024).int()),
+            ([9], torch.ones(1024)),
+            ([0, 1], torch.ones(1024)),
+        ):
             with pytest.raises(ValueError):
                 compression._buckets.engine.write_gradients(numbers, [gradient])
-        with contextlib.suppress(TypeError), pytest.raises(ValueError, match="every bucket"):  # older versions lack the option
+        with (
+            contextlib.suppress(TypeError),
+            pytest.raises(ValueError, match="every bucket"),
+        ):  # older versions lack the option
             compressed(find_unused_parameters=True, skip_all_reduce_unused_params=True)
         with pytest.raises(DistBackendError, match="rank 1 has codec 'int4', but rank 0 has codec 'int8'"):
             compressed(["int8", "int4"][rank])
+
     run_ranks(2, body)
 
 
@@ -554,4 +665,5 @@ def test_backward_with_compression_fails_without_a_rank(dies):
         with pytest.raises(RuntimeError, match="rank 1" if dies else "timeout"):
             train(model, [2])
         return failed.set()
+
     run_ranks(2, body, killed=[1] * dies, limit=PATIENCE)

@@ -4,6 +4,7 @@ A fixed job must make the exchanges of reference.py, and end with its model. The
 no lossy codec, no change of members and no third method. Such runs have a constant gradient, and
 must move the model as far as the reference does. TUTTI_TEST_SEEDS=17 or 17-99 selects other seeds.
 """
+
 import contextlib
 import copy
 import dataclasses
@@ -68,8 +69,11 @@ def draw_local(pick, is_elastic):
     if is_elastic:  # the distance must not depend on who is a member, or on when exchanges happen
         return settings
     diloco = {"outer_lr": 0.7, "outer_momentum": 0.9, "nesterov": True}
-    return dataclasses.replace(settings, pace=pick([(1,), (1,), (1, 0.5), (0.3, 1)]),
-                               **pick([{}, {}, {"outer_momentum": 0.5}, diloco]))
+    return dataclasses.replace(
+        settings,
+        pace=pick([(1,), (1,), (1, 0.5), (0.3, 1)]),
+        **pick([{}, {}, {"outer_momentum": 0.5}, diloco]),
+    )
 
 
 def draw(seed):
@@ -78,9 +82,17 @@ def draw(seed):
     is_elastic = seed % 4 == 0
     method = pick(["local"] * 7 + ["bsp"] * 2 + ["gossip:wait=on"] * (not is_elastic))
     wrapper, ranks = pick([("plain", 1)] * 3 + [("ddp", 1), ("ddp", 2), ("fsdp", 2), ("hsdp", 2)])
-    trial = Trial(method, draw_local(pick, is_elastic) if method == "local" else Settings(), None,
-                  wrapper, ranks, replicas=pick([2, 3]) if ranks == 1 else 2,
-                  steps=pick(range(18, 26)), accumulation=pick([1, 1, 2]), is_elastic=is_elastic)
+    trial = Trial(
+        method,
+        draw_local(pick, is_elastic) if method == "local" else Settings(),
+        None,
+        wrapper,
+        ranks,
+        replicas=pick([2, 3]) if ranks == 1 else 2,
+        steps=pick(range(18, 26)),
+        accumulation=pick([1, 1, 2]),
+        is_elastic=is_elastic,
+    )
     moments = sorted(generator.sample(range(4, 15), 3))
     if is_elastic:
         trial.steps += 20
@@ -94,8 +106,7 @@ def draw(seed):
         trial.codec = pick(LOSSY if trial.has_constant_gradient else LOSSLESS)
         trial.end_of_data = pick([math.inf, pick(range(4, 18))])
     if trial.codec == SPARSE:  # what the codec sends late would get less of an outer momentum
-        trial.settings = dataclasses.replace(trial.settings, outer_lr=1, outer_momentum=0,
-                                             nesterov=False)
+        trial.settings = dataclasses.replace(trial.settings, outer_lr=1, outer_momentum=0, nesterov=False)
     if not trial.has_constant_gradient:
         trial.optimizer = pick(["sgd", "momentum", "adam"])
         trial.later_replicas = pick([count for count in (2, 3, 4) if count != trial.replicas])
@@ -169,9 +180,11 @@ class Program:
         self.mesh = None
         if distributed.is_initialized():
             size = trial.ranks_per_replica
-            self.mesh = init_device_mesh(tensor_device().type,
-                                         (distributed.get_world_size() // size, size),
-                                         mesh_dim_names=("across", "inside"))
+            self.mesh = init_device_mesh(
+                tensor_device().type,
+                (distributed.get_world_size() // size, size),
+                mesh_dim_names=("across", "inside"),
+            )
         self.create(seed)
 
     def create(self, seed):
@@ -187,8 +200,14 @@ class Program:
             method = Local(**vars(trial.settings) | {"fragments": fragments})
         self.optimizer = optimizer_for(trial, self.model)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, DECAY)
-        self.sync = synchronize(self.model, self.optimizer, method, trial.codec,
-                                scheduler=scheduler, across=self.membership or self.mesh["across"])
+        self.sync = synchronize(
+            self.model,
+            self.optimizer,
+            method,
+            trial.codec,
+            scheduler=scheduler,
+            across=self.membership or self.mesh["across"],
+        )
 
     def take_step(self):
         samples = samples_of(self.sync.replica, self.sync.step)
@@ -275,13 +294,18 @@ class Program:
 
 def run_fixed(trial, folder):
     """Returns the records of all ranks, for the job before the event "resize" and the one after."""
+
     def job(resumes, _):
         program = Program(trial, seed=int(resumes))
         if resumes:
             trial.end_of_data = math.inf
             dcp.load(state := program.state_for_dcp(), checkpoint_id=folder)
-            set_state_dict(program.model, program.optimizer, model_state_dict=state["model"],
-                           optim_state_dict=state["optimizer"])
+            set_state_dict(
+                program.model,
+                program.optimizer,
+                model_state_dict=state["model"],
+                optim_state_dict=state["optimizer"],
+            )
         for step in [each for each in trial.events if each > program.sync.step]:
             program.train(step)
             if trial.events[step] == "resize":
@@ -294,8 +318,10 @@ def run_fixed(trial, folder):
 
     sizes = [trial.replicas] + [trial.later_replicas] * ("resize" in trial.events.values())
     environment = ON_FAKE_DEVICE if trial.on_device else {}
-    return [run_ranks(size * trial.ranks_per_replica, functools.partial(job, number), environment)
-            for number, size in enumerate(sizes)]
+    return [
+        run_ranks(size * trial.ranks_per_replica, functools.partial(job, number), environment)
+        for number, size in enumerate(sizes)
+    ]
 
 
 def run_elastic(trial, folder, started):
@@ -336,19 +362,21 @@ def run_elastic(trial, folder, started):
 
 def replay(trial, jobs):
     """Returns the reference's count of exchanges, its first model and its last."""
+
     def loss_of(model, replicas):
         return model(torch.cat([samples_of(replica, reference.step) for replica in replicas]))
 
     model = Model(trial)
-    records = jobs[0][::trial.ranks_per_replica]
-    reference = Reference(trial.settings, model, optimizer_for(trial, model), len(records),
-                          shards=trial.ranks_per_replica)
+    records = jobs[0][:: trial.ranks_per_replica]
+    reference = Reference(
+        trial.settings, model, optimizer_for(trial, model), len(records), shards=trial.ranks_per_replica
+    )
     for step in range(trial.steps):
         if trial.events.get(step) == "restart":
             scale(reference.replicas[0][0], 0.9)
             reference.restart()
         elif trial.events.get(step) == "resize":
-            records = jobs[1][::trial.ranks_per_replica]
+            records = jobs[1][:: trial.ranks_per_replica]
             reference.resize(len(records))
         computing = [replica for replica, each in enumerate(records) if step in each.computed]
         present = [replica for replica, each in enumerate(records) if step in each.present]

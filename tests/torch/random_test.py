@@ -1,4 +1,5 @@
 """Seeded random calls. Valid ones give the results of the reference and of Gloo, and invalid ones an error."""
+
 import collections
 import random
 
@@ -26,13 +27,20 @@ def ops_of(dtype):
 def gloo_can(name, case):
     """Gloo lacks some types and reductions, rounds averages differently, and ends the process at some empty tensors."""
     has_type = case.dtype in FLOATS + INTEGERS and case.dtype != torch.int16
-    has_call = name not in ("alltoall", "monitoredBarrier", "allgather of different sizes", "allreduce operator")
+    has_call = name not in (
+        "alltoall",
+        "monitoredBarrier",
+        "allgather of different sizes",
+        "allreduce operator",
+    )
     return has_type and has_call and case.op != ReduceOp.AVG and 0 not in case.shape
 
 
 def random_case(shared, call, size):
     dtype = shared.choice(FLOATS[:2] + INTEGERS if call.kind == "sparse" else TYPES)
-    rows = shared.choices([0, 1, shared.randint(2, 9), shared.randint(10, 300), shared.randint(300, 9000)], [1, 2, 10, 5, 1])[0]
+    rows = shared.choices(
+        [0, 1, shared.randint(2, 9), shared.randint(10, 300), shared.randint(300, 9000)], [1, 2, 10, 5, 1]
+    )[0]
     shape = (rows, *(shared.randint(1, 4) for _ in range(shared.randint(0, 2))))
     op = shared.choice(ops_of(dtype)) if call.reduces else ReduceOp.SUM
     return Case(size, shape, dtype, op, shared.randrange(size), shared.randrange(1 << 18))
@@ -40,7 +48,10 @@ def random_case(shared, call, size):
 
 def make_calls(rank, size, seed, count):
     gloo, tutti = distributed.new_group(backend="gloo"), distributed.group.WORLD
-    shared, own = random.Random(seed), random.Random(seed * 100 + rank + 1)  # ranks differ in their strides and mistakes
+    shared, own = (
+        random.Random(seed),
+        random.Random(seed * 100 + rank + 1),
+    )  # ranks differ in their strides and mistakes
     counts, running = collections.Counter(), []
     for number in range(count):
         name = shared.choice(list(CALLS))
@@ -79,6 +90,8 @@ def make_calls(rank, size, seed, count):
 @pytest.mark.scales("torch")
 def test_random_calls(size, shared_memory):
     seed, count = 2 * size + (shared_memory == "on"), 2500 if is_long() else 100
-    counts = run_ranks(size, lambda rank: make_calls(rank, size, seed, count), {"TUTTI_SHM": shared_memory}, limit=600)[0]
+    counts = run_ranks(
+        size, lambda rank: make_calls(rank, size, seed, count), {"TUTTI_SHM": shared_memory}, limit=600
+    )[0]
     print(counts)
     assert min(counts["invalid"], counts["also with Gloo"]) > count / 5

@@ -1,4 +1,5 @@
 """Runs a function in several processes that form a group of torch.distributed."""
+
 import contextlib
 import datetime
 import gc
@@ -37,7 +38,9 @@ def seconds(count):
 
 def join(folder, rank, size):
     torch.set_num_threads(1)
-    distributed.init_process_group("tutti", init_method=f"file://{folder}/store", rank=rank, world_size=size, timeout=seconds(60))
+    distributed.init_process_group(
+        "tutti", init_method=f"file://{folder}/store", rank=rank, world_size=size, timeout=seconds(60)
+    )
 
 
 def set_timeout(group, count):
@@ -94,7 +97,11 @@ def run_ranks(size, body, environment=(), killed=(), limit=100, join=join):
     from launchers import mpi_job  # pytest knows its folder, but programs that import this module do not
 
     network = (os.environ | dict(environment)).get("TUTTI_TEST_MPI")
-    with tempfile.TemporaryDirectory() as folder, mpi_job(size, network) if network else contextlib.nullcontext() as become:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        mpi_job(size, network) if network else contextlib.nullcontext() as become,
+    ):
+
         def enter(folder, rank, size):
             if become:
                 become(rank)
@@ -106,7 +113,11 @@ def run_ranks(size, body, environment=(), killed=(), limit=100, join=join):
         try:
             for rank in range(size):
                 reader, writer = PROCESSES.Pipe(duplex=False)
-                processes.append(PROCESSES.Process(target=_run_rank, args=(body, environment, enter, folder, rank, size, writer)))
+                processes.append(
+                    PROCESSES.Process(
+                        target=_run_rank, args=(body, environment, enter, folder, rank, size, writer)
+                    )
+                )
                 processes[rank].start()
                 writer.close()
                 if rank not in killed:
@@ -123,7 +134,9 @@ def run_ranks(size, body, environment=(), killed=(), limit=100, join=join):
                 assert not error, f"rank {rank} of {size}:\n{error}"
             for rank, process in enumerate(processes):
                 process.join(PATIENCE)
-                assert process.exitcode == 0 or rank in killed, f"rank {rank} has ended with {process.exitcode}"
+                assert process.exitcode == 0 or rank in killed, (
+                    f"rank {rank} has ended with {process.exitcode}"
+                )
         finally:
             for process in processes:
                 process.kill()

@@ -3,6 +3,7 @@
 The lines that tutti needs end with "# new". The control is the same program without them. Each replica has a host of its own, so the
 hosts' interfaces count all bytes between replicas, also those of the framework. `-s` prints the figures.
 """
+
 import importlib.util
 import os
 import re
@@ -16,8 +17,12 @@ pytestmark = [pytest.mark.long("torch-recipes"), pytest.mark.root, pytest.mark.t
 RECIPES = ROOT / "tests/torch/recipes"
 LIMIT = 600  # seconds for a run
 # The package that each needs, the ranks on its hosts, whether it resumes to the bit, and by what factor it must send less than the control.
-PROGRAMS = {"titan": ("torchtitan", "2+2", True, 15), "sft": ("trl", "4", True, 1), "early_stopping": ("transformers", "4", True, 10),
-            "weight_averaging": ("lightning", "4", False, 10)}
+PROGRAMS = {
+    "titan": ("torchtitan", "2+2", True, 15),
+    "sft": ("trl", "4", True, 1),
+    "early_stopping": ("transformers", "4", True, 10),
+    "weight_averaging": ("lightning", "4", False, 10),
+}
 # Kills the last rank in step 21, four steps after a checkpoint. It runs before the program.
 KILL = """
 import itertools, os, signal, torch.optim.optimizer
@@ -35,11 +40,32 @@ def run(hosts, folder, source):
     folder.mkdir(exist_ok=True)
     (folder / "program.py").write_text(source)
     before = sum(hosts.sent_bytes(host, "net0") for host in hosts.numbers)
-    launchers = [hosts.start(host, "env", "-C", folder, sys.executable, "-m", "torch.distributed.run", f"--nnodes={hosts.count}", f"--node-rank={host - 1}",
-                             f"--nproc-per-node={4 // hosts.count}", f"--master-addr={MASTER}", "program.py", GLOO_SOCKET_IFNAME="net0",
-                             HF_HUB_OFFLINE=1, PYTHONPATH=f"{RECIPES}:{os.environ['PYTHONPATH']}") for host in hosts.numbers]
+    launchers = [
+        hosts.start(
+            host,
+            "env",
+            "-C",
+            folder,
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            f"--nnodes={hosts.count}",
+            f"--node-rank={host - 1}",
+            f"--nproc-per-node={4 // hosts.count}",
+            f"--master-addr={MASTER}",
+            "program.py",
+            GLOO_SOCKET_IFNAME="net0",
+            HF_HUB_OFFLINE=1,
+            PYTHONPATH=f"{RECIPES}:{os.environ['PYTHONPATH']}",
+        )
+        for host in hosts.numbers
+    ]
     statuses = [each.status(LIMIT) for each in launchers]
-    return statuses, [each.output for each in launchers], (sum(hosts.sent_bytes(host, "net0") for host in hosts.numbers) - before) / 1e6
+    return (
+        statuses,
+        [each.output for each in launchers],
+        (sum(hosts.sent_bytes(host, "net0") for host in hosts.numbers) - before) / 1e6,
+    )
 
 
 def result_of(statuses, outputs, megabytes):
@@ -55,7 +81,9 @@ def test_program(name, tmp_path):
     if not importlib.util.find_spec(package):
         pytest.skip(f"{sys.executable} lacks {package}; `scripts/setup --frameworks` installs it")
     if name == "sft":  # the hosts reach no hub
-        pytest.importorskip("huggingface_hub").snapshot_download("distilbert/distilgpt2", allow_patterns=["*.json", "*.txt", "*.safetensors"])
+        pytest.importorskip("huggingface_hub").snapshot_download(
+            "distilbert/distilgpt2", allow_patterns=["*.json", "*.txt", "*.safetensors"]
+        )
     source = (RECIPES / f"{name}.py").read_text()
     control, changed_lines = re.subn(r"(?m)^.*# new\n", "", source)
     with Hosts(shape) as hosts:
@@ -65,8 +93,12 @@ def test_program(name, tmp_path):
         resumed_step, resumed_loss, resumed_megabytes = result_of(*run(hosts, tmp_path / "killed", source))
         control_step, control_loss, control_megabytes = result_of(*run(hosts, tmp_path / "control", control))
     warned = sorted(set(re.findall(r"Warning: ((?:synchronize|tutti).*)", undisturbed[1][0])))
-    print(f"\n{name}: {changed_lines} lines; loss {loss:.4f} at step {step}, {resumed_loss:.4f} after a kill, {control_loss:.4f} without tutti "
-          f"(step {control_step}); {megabytes:.1f} MB, {resumed_megabytes:.1f} MB for the resumed part, {control_megabytes:.1f} MB without tutti", *warned, sep="\n")
+    print(
+        f"\n{name}: {changed_lines} lines; loss {loss:.4f} at step {step}, {resumed_loss:.4f} after a kill, {control_loss:.4f} without tutti "
+        f"(step {control_step}); {megabytes:.1f} MB, {resumed_megabytes:.1f} MB for the resumed part, {control_megabytes:.1f} MB without tutti",
+        *warned,
+        sep="\n",
+    )
     assert (resumed_step, resumed_loss) == (step, loss if is_exact else pytest.approx(loss, abs=0.05))
     assert resumed_megabytes < megabytes, "it has started from the beginning"
     assert loss < 1.15 * control_loss and megabytes / step * saving < control_megabytes / control_step

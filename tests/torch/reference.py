@@ -1,4 +1,5 @@
 """bsp and local as docs/methods.md defines them, in one process and without tutti."""
+
 import copy
 import dataclasses
 import math

@@ -24,15 +24,45 @@ def entries_in(path):
 
 
 def test_a_checkpoint_and_its_export():
-    run(TUTTI, "train", "--ranks", 3, "--steps", 7, "--model", "none", "--sync", "local:period=4", "--codec", "int4", "--output-dir", "run")
+    run(
+        TUTTI,
+        "train",
+        "--ranks",
+        3,
+        "--steps",
+        7,
+        "--model",
+        "none",
+        "--sync",
+        "local:period=4",
+        "--codec",
+        "int4",
+        "--output-dir",
+        "run",
+    )
     run(TUTTI, "export", "run", "model.safetensors")
     state, model = entries_in("run/checkpoint.tutti"), entries_in("model.safetensors")
-    assert (state["step"].dtype, state["step"].shape, state["step"], state["replicas"]) == (np.uint64, (), 7, 3)
-    assert state["test_loss"].dtype == np.float64 and state["options/--codec"] == "int4" and json.loads(state["data_format"])
+    assert (state["step"].dtype, state["step"].shape, state["step"], state["replicas"]) == (
+        np.uint64,
+        (),
+        7,
+        3,
+    )
+    assert (
+        state["test_loss"].dtype == np.float64
+        and state["options/--codec"] == "int4"
+        and json.loads(state["data_format"])
+    )
     assert len({state[f"rank/{rank}/optimizer/velocity"].tobytes() for rank in range(3)}) == 3
     assert state["method/center"].shape == (650,) and state["rank/2/method/fragment/0/exchanges"] == 1
-    assert np.allclose(state["optimizer/velocity"], sum(state[f"rank/{rank}/optimizer/velocity"] for rank in range(3)) / 3, atol=1e-6)
-    assert model["0.weight"].shape == (10, 64) and np.array_equal(np.append(model["0.weight"], model["0.bias"]), state["parameters"])
+    assert np.allclose(
+        state["optimizer/velocity"],
+        sum(state[f"rank/{rank}/optimizer/velocity"] for rank in range(3)) / 3,
+        atol=1e-6,
+    )
+    assert model["0.weight"].shape == (10, 64) and np.array_equal(
+        np.append(model["0.weight"], model["0.bias"]), state["parameters"]
+    )
 
 
 def test_a_state_of_the_c_api(folder):
@@ -41,14 +71,20 @@ def test_a_state_of_the_c_api(folder):
 
     def save(comm, _):
         tensor = c.struct("tensor", count=6, values=weights.ctypes.data)
-        sync = c.call("sync_create", comm, tensor, 1, c.struct("sync_config", method=b"local:outer-momentum=0.5"))
+        sync = c.call(
+            "sync_create", comm, tensor, 1, c.struct("sync_config", method=b"local:outer-momentum=0.5")
+        )
         c.call("sync_next", sync, 1, c.struct("request"))
         (folder / "state").write_bytes(ctypes.string_at(*c.call("sync_save", sync, 0)))
         c.call("sync_free", ctypes.c_void_p(sync))
 
     c.on_ranks(1, save)
     state = entries_in("state")
-    assert state["step"] == 0 and state["rank/0/checksum"].dtype == np.uint64 and np.array_equal(state["method/center"], weights)
+    assert (
+        state["step"] == 0
+        and state["rank/0/checksum"].dtype == np.uint64
+        and np.array_equal(state["method/center"], weights)
+    )
 
 
 def test_the_file_of_a_registry():
@@ -56,9 +92,25 @@ def test_the_file_of_a_registry():
         try:
             registry.wait_for("log", r"listening on .*\n")
             port = re.search(r"listening on .*:(\d+)", text_of("log"))[1]
-            run(TUTTI, "train", "--steps", 40, "--model", "none", "--sync", f"registry:address=localhost:{port}", "--output-dir", "run")
+            run(
+                TUTTI,
+                "train",
+                "--steps",
+                40,
+                "--model",
+                "none",
+                "--sync",
+                f"registry:address=localhost:{port}",
+                "--output-dir",
+                "run",
+            )
         finally:
             registry.terminate()
         registry.finish(0)
     state = entries_in("registry/registry.tutti")
-    assert state["version"] > 0 and state["identity/0/name"] == "model" and state["parameters"].shape == (650,) and state["parameters"].any()
+    assert (
+        state["version"] > 0
+        and state["identity/0/name"] == "model"
+        and state["parameters"].shape == (650,)
+        and state["parameters"].any()
+    )

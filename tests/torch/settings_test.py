@@ -1,4 +1,5 @@
 """Methods and codecs as typed values, fragments by module, and parameters that skip the codec."""
+
 import ast
 import dataclasses
 import pathlib
@@ -21,18 +22,29 @@ CLASSES = {name: getattr(tutti_torch, name) for name in catalog.__all__}
 def test_each_method_and_codec_has_a_class_with_its_defaults_and_a_stub():
     for base, option in ((Method, "--list-sync"), (Codec, "--list-codecs")):
         offered = {name for name, text in listed(option).items() if "Only in tutti train" not in text}
-        assert {str(each()) for each in CLASSES.values() if issubclass(each, base) and each is not DiLoCo} == offered | {"auto"}
+        assert {
+            str(each()) for each in CLASSES.values() if issubclass(each, base) and each is not DiLoCo
+        } == offered | {"auto"}
     stub = ast.parse(pathlib.Path(catalog.__file__).with_suffix(".pyi").read_text())
     assert {node.name for node in stub.body if isinstance(node, ast.ClassDef)} == CLASSES.keys()
-    assert typing.get_type_hints(Local)["momentum"] == typing.Literal["keep", "average", "reset"] and "Stich" in Local.__doc__
+    assert (
+        typing.get_type_hints(Local)["momentum"] == typing.Literal["keep", "average", "reset"]
+        and "Stich" in Local.__doc__
+    )
 
 
 def test_a_value_is_its_string():
-    assert str(Local(period=32, fragments=4, outer_momentum="auto", pace=[1, 0.5])) == "local:period=32:outer-momentum=auto:fragments=4:pace=1,0.5"
+    assert (
+        str(Local(period=32, fragments=4, outer_momentum="auto", pace=[1, 0.5]))
+        == "local:period=32:outer-momentum=auto:fragments=4:pace=1,0.5"
+    )
     assert str(DiLoCo(period=100)) == "local:period=100:outer-lr=0.7:outer-momentum=0.9:nesterov=on"
     assert str(dataclasses.replace(Int4(feedback=False), block=128)) == "int4:block=128:feedback=off"
     # These defaults depend on the number of ranks, and on another option.
-    assert str(tutti_torch.ParamExchange(quorum=3)) == "param-exchange:quorum=3" and str(tutti_torch.Shadow(rate=0.5)) == "shadow:rate=0.5"
+    assert (
+        str(tutti_torch.ParamExchange(quorum=3)) == "param-exchange:quorum=3"
+        and str(tutti_torch.Shadow(rate=0.5)) == "shadow:rate=0.5"
+    )
     for wrong in ({"perod": 3}, {"period": 2.5}, {"period": True}, {"nesterov": "on"}, {"momentum": "mean"}):
         with pytest.raises(TypeError):
             Local(**wrong)
@@ -56,14 +68,20 @@ def test_diloco_has_the_formula_of_its_paper():
             with synchronize(model := create(), optimizer := adam(model), method):
                 train(model, optimizer, range(12))
             torch.testing.assert_close(whole(model), whole(expected))
+
     run_ranks(3, body)
 
 
 def equal_modules(model, across):
     """Returns the numbers of the layers that are the same in all replicas."""
+
     def is_equal(layer):
-        own = torch.cat([getattr(each, "_local_tensor", each).detach().flatten() for each in layer.parameters()])
-        distributed.all_reduce(differs := (own != distributed._functional_collectives.broadcast(own, 0, across)).sum())
+        own = torch.cat(
+            [getattr(each, "_local_tensor", each).detach().flatten() for each in layer.parameters()]
+        )
+        distributed.all_reduce(
+            differs := (own != distributed._functional_collectives.broadcast(own, 0, across)).sum()
+        )
         return not differs
 
     return [number for number in (0, 1, 2, 4, 5) if is_equal(model[number])]
@@ -80,12 +98,15 @@ def test_fragments_follow_modules_in_every_shard():
                     train(model, optimizer, [step])
                     assert equal_modules(model, mesh["site"]) == expected
         model = create()
-        for text, method, codec in (("without any trained parameter", Local(fragments=list(model)), None),
-                                    ("earlier items have", Local(fragments=[model, model[0]]), None),
-                                    ("without any trained parameter", "local", Int4(skip=nn.Linear(1, 1))),
-                                    ("nothing to compress", "local", Int4(skip=[model]))):
+        for text, method, codec in (
+            ("without any trained parameter", Local(fragments=list(model)), None),
+            ("earlier items have", Local(fragments=[model, model[0]]), None),
+            ("without any trained parameter", "local", Int4(skip=nn.Linear(1, 1))),
+            ("nothing to compress", "local", Int4(skip=[model])),
+        ):
             with pytest.raises(ValueError, match=text):
                 synchronize(model, adam(model), method, codec)
+
     run_ranks(4, body)
 
 
@@ -93,7 +114,13 @@ def test_skipped_parameters_are_averaged_exactly_through_every_door():
     def body(_):
         def first_step(door, compresses):
             model = create(301)
-            wrapped = sharded(model, mesh_of(2, 2)) if door == "hsdp" else DistributedDataParallel(model) if door == "ddp" else model
+            wrapped = (
+                sharded(model, mesh_of(2, 2))
+                if door == "hsdp"
+                else DistributedDataParallel(model)
+                if door == "ddp"
+                else model
+            )
             codec = Ternary(skip=[model[1], model[4].weight]) if compresses else None
             optimizer = torch.optim.SGD(model.parameters(), 0.1, foreach=False)
             if door in ("ddp", "hsdp"):
@@ -103,10 +130,17 @@ def test_skipped_parameters_are_averaged_exactly_through_every_door():
                 with synchronize(model, optimizer, door, codec):
                     train(model, optimizer, [0])
             require_one_model(model)
-            return {name: getattr(each, "full_tensor", each.detach)() for name, each in model.named_parameters()}
+            return {
+                name: getattr(each, "full_tensor", each.detach)() for name, each in model.named_parameters()
+            }
 
         for door in ("bsp", "local:period=1", "local:period=2:fragments=2:delay=1", "ddp", "hsdp"):
             found, exact = first_step(door, True), first_step(door, False)
             errors = {name: (found[name] - exact[name]).abs().max() for name in exact}
-            assert max(errors[name] for name in ("1.weight", "1.bias", "4.weight")) < 2e-7 < errors["2.weight"] / 10, door
+            assert (
+                max(errors[name] for name in ("1.weight", "1.bias", "4.weight"))
+                < 2e-7
+                < errors["2.weight"] / 10
+            ), door
+
     run_ranks(4, body)

@@ -1,4 +1,5 @@
 """Jobs of several ranks as members of an elastic run."""
+
 import contextlib
 import copy
 import itertools
@@ -31,7 +32,9 @@ class Job:
     """One rank's part of a site. All sites draw the same batch of 12 samples in a step, and divide it among their ranks."""
 
     def __init__(self, kind, seed=0, width=18):
-        self.rank, self.size = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
+        self.rank, self.size = (
+            (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
+        )
         torch.manual_seed(seed + (self.rank if kind == "plain" else 0))
         self.model = self.module = nn.Sequential(nn.Linear(8, width), nn.Tanh(), nn.Linear(width, 2))
         self.module.register_buffer("scale", torch.ones(3))
@@ -42,14 +45,20 @@ class Job:
             for part in (self.module[0], self.module):
                 fully_shard(part, mesh=init_device_mesh("cpu", (self.size,)))
         elif kind == "tensor":
-            parallelize_module(self.module, init_device_mesh("cpu", (self.size,)), {"0": ColwiseParallel(), "2": RowwiseParallel()})
+            parallelize_module(
+                self.module,
+                init_device_mesh("cpu", (self.size,)),
+                {"0": ColwiseParallel(), "2": RowwiseParallel()},
+            )
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.03 * min(1, 18 / width) ** 0.75)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.995)
         self.members = self.sync = None
 
     def join(self, store, method, **options):
         self.members = Membership(store, **options)
-        self.sync = synchronize(self.model, self.optimizer, method, scheduler=self.scheduler, across=self.members)
+        self.sync = synchronize(
+            self.model, self.optimizer, method, scheduler=self.scheduler, across=self.members
+        )
         return self
 
     def loss(self, batch, is_divided=False):
@@ -76,7 +85,12 @@ class Job:
         return limit
 
     def values(self):
-        return torch.cat([(each.full_tensor() if hasattr(each, "full_tensor") else each).detach().flatten() for each in self.module.parameters()])
+        return torch.cat(
+            [
+                (each.full_tensor() if hasattr(each, "full_tensor") else each).detach().flatten()
+                for each in self.module.parameters()
+            ]
+        )
 
     def finish(self):
         self.sync.finish()
@@ -84,7 +98,12 @@ class Job:
             loss = self.loss(-1).item()
         if hasattr(self.module, "reshard"):
             self.module.reshard()
-        return {"values": self.values().tolist(), "loss": round(loss, 3), "step": self.sync.step, "rate": round(self.scheduler.get_last_lr()[0], 9)}
+        return {
+            "values": self.values().tolist(),
+            "loss": round(loss, 3),
+            "step": self.sync.step,
+            "rate": round(self.scheduler.get_last_lr()[0], 9),
+        }
 
 
 def start_site(started, folder, size, body):
@@ -144,9 +163,15 @@ def replayed(sizes, steps, period):
     return center
 
 
-@pytest.mark.parametrize(("method", "kinds"), [
-    (STREAMING.replace("+", ":second-moment=2+"), ("fsdp", "ddp", "plain", "fsdp")), ("bsp", ("ddp", "fsdp", "plain", "fsdp")), ("local:period=3", ("plain", "plain", "plain", "tensor")),
-    pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch"))])
+@pytest.mark.parametrize(
+    ("method", "kinds"),
+    [
+        (STREAMING.replace("+", ":second-moment=2+"), ("fsdp", "ddp", "plain", "fsdp")),
+        ("bsp", ("ddp", "fsdp", "plain", "fsdp")),
+        ("local:period=3", ("plain", "plain", "plain", "tensor")),
+        pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch")),
+    ],
+)
 def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds):  # noqa: F811
     """Sites of 2, 3 and 1 ranks begin. The last rank of the second dies, and the site returns with 2 ranks and another seed."""
     has_died, last_step = PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
@@ -167,7 +192,9 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
         is_held = (job.size, job.sync.step) in [(2, at_death.get(2)), *at_arrival.items()]
         if job.rank == 0 and is_held:
             wait_until(job.members._engine.someone_waits)
-        if job.size == 1 and job.sync.step >= 14 and last_step.value == 2**62:  # the others wait for this site
+        if (
+            job.size == 1 and job.sync.step >= 14 and last_step.value == 2**62
+        ):  # the others wait for this site
             wait_until(lambda: job.members.size == 3 or job.members._engine.someone_waits())
 
     def arrive():
@@ -178,13 +205,26 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
         return job.train(last_step).finish()
 
     for kind, size in zip(kinds, (2, 3, 1)):
-        start_site(processes, tmp_path, size, lambda kind=kind: Job(kind).join(tmp_path / "store", method, expected_ranks=3, host_timeout=60)
-                   .train(last_step, disturb).finish())
+        start_site(
+            processes,
+            tmp_path,
+            size,
+            lambda kind=kind: (
+                Job(kind)
+                .join(tmp_path / "store", method, expected_ranks=3, host_timeout=60)
+                .train(last_step, disturb)
+                .finish()
+            ),
+        )
     assert has_died.wait(3 * PATIENCE)
     wait_for_sites(at_arrival)
     start_site(processes, tmp_path, 2, arrive)
     first, *others = processes.results()
-    assert len(others) == 4 and all(each["values"] == first["values"] and each["rate"] == first["rate"] for each in others) and first["loss"] < 0.1
+    assert (
+        len(others) == 4
+        and all(each["values"] == first["values"] and each["rate"] == first["rate"] for each in others)
+        and first["loss"] < 0.1
+    )
     if method == "bsp":
         assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=2e-3)
     if at_death:
@@ -214,14 +254,21 @@ class Ramp(nn.Module):
 
 def test_replicas_count_by_their_samples(processes, tmp_path):  # noqa: F811
     """The slopes of four ranks are 0 to 3, and the first three are a site."""
+
     def train():
         is_site = distributed.is_initialized()
         rank = distributed.get_rank() if is_site else 3
         for number, method in enumerate(["bsp", "local:period=3", "local:period=2:delay=1+bf16"]):
             settings = [
                 (1.5, {"across": Membership(tmp_path / f"ranks{number}", min_ranks=2)}),
-                (2.5, {"across": Membership(tmp_path / f"samples{number}", min_ranks=2),
-                       "batch_size": 6 if is_site else 18})]
+                (
+                    2.5,
+                    {
+                        "across": Membership(tmp_path / f"samples{number}", min_ranks=2),
+                        "batch_size": 6 if is_site else 18,
+                    },
+                ),
+            ]
             if is_site:  # as a fixed job
                 settings.append((1.25, {"batch_size": (1, 1, 2)[rank]}))
             for slope, options in settings:
@@ -277,12 +324,20 @@ def test_a_site_downloads_a_large_model_and_sends_each_value_once(processes, tmp
     def arrive():
         job = Job("fsdp", seed=1, width=width).join(tmp_path / "store", STREAMING)
         first = job.sync.step
-        assert first > 8 and not job.optimizer.state and job.optimizer.param_groups[0]["lr"] == pytest.approx(job.scheduler.base_lrs[0] * 0.995**first)
+        assert (
+            first > 8
+            and not job.optimizer.state
+            and job.optimizer.param_groups[0]["lr"] == pytest.approx(job.scheduler.base_lrs[0] * 0.995**first)
+        )
         if job.rank == 0:
             last_step.value = first + 20
-        odd_step = (first + 4) | 1  # after an even one, an exchange is in flight, and an arbitrary part of its bytes has been counted
+        odd_step = (
+            (first + 4) | 1
+        )  # after an even one, an exchange is in flight, and an arbitrary part of its bytes has been counted
         before = job.train(odd_step).sync.statistics()["sent_bytes"]
-        per_value = (job.train(odd_step + 12).sync.statistics()["sent_bytes"] - before) / 3 / len(job.values())
+        per_value = (
+            (job.train(odd_step + 12).sync.statistics()["sent_bytes"] - before) / 3 / len(job.values())
+        )
         assert per_value == pytest.approx(0.5 + 4 / 64, rel=0.01)  # int4, and a scale for each block
         return job.train(last_step).finish()
 
@@ -312,13 +367,18 @@ def test_a_site_resumes_with_another_size_and_any_rank_saves_alone(tmp_path, kin
     def resume(_):
         job = Job(kind, seed=3).join(tmp_path / "second store", "diloco:period=4")
         dcp.load(state := state_of(job), checkpoint_id=tmp_path / "saved")
-        set_state_dict(job.model, job.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+        set_state_dict(
+            job.model, job.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
+        )
         job.sync.load_state_dict(state["sync"])
         assert job.sync.step == 10
         return job.train(20).finish()
 
     expected, resumed = run_ranks(2, save)[0], run_ranks(size, resume)[0]
-    assert torch.allclose(torch.tensor(resumed["values"]), torch.tensor(expected["values"]), atol=1e-4) and resumed["rate"] == expected["rate"]
+    assert (
+        torch.allclose(torch.tensor(resumed["values"]), torch.tensor(expected["values"]), atol=1e-4)
+        and resumed["rate"] == expected["rate"]
+    )
 
 
 def test_errors_reach_all_ranks_of_a_site(tmp_path):
@@ -328,16 +388,28 @@ def test_errors_reach_all_ranks_of_a_site(tmp_path):
             job.join(tmp_path / "0", "local")
         alone = [distributed.new_group([each]) for each in range(2)][rank]
         with pytest.raises(ValueError, match="the model spans only 1 of its 2 ranks"):
-            synchronize(nn.parallel.DistributedDataParallel(job.module, process_group=alone), job.optimizer, across=Membership(tmp_path / "1"))
+            synchronize(
+                nn.parallel.DistributedDataParallel(job.module, process_group=alone),
+                job.optimizer,
+                across=Membership(tmp_path / "1"),
+            )
         with pytest.raises(ValueError, match="state of ZeroRedundancyOptimizer cannot be sent to a newcomer"):
-            synchronize(job.model, ZeroRedundancyOptimizer(job.model.parameters(), torch.optim.AdamW), across=Membership(tmp_path / "1"))
+            synchronize(
+                job.model,
+                ZeroRedundancyOptimizer(job.model.parameters(), torch.optim.AdamW),
+                across=Membership(tmp_path / "1"),
+            )
         job = Job("fsdp").join(tmp_path / "2", "local", min_ranks=2, host_timeout=0.05)
         with pytest.raises(distributed.DistBackendError, match="fewer than 2 processes"):
             job.train(1)
         assert job.sync.state_dict()["step"] == 0
         job = Job("ddp").join(tmp_path / "3", "local").train(2)
-        with pytest.raises(RuntimeError, match="rank 0 of this site is in next_without_data.., but rank 1 is in next..|aborted"):
+        with pytest.raises(
+            RuntimeError,
+            match="rank 0 of this site is in next_without_data.., but rank 1 is in next..|aborted",
+        ):
             job.optimizer.step() if rank else job.sync.finish()
+
     run_ranks(2, body)
 
 
@@ -350,7 +422,9 @@ def test_batches_end_with_the_shortest_rank_of_a_site(tmp_path, kind, method):
             for _ in range(2):
                 for batch in job.sync.batches(range(5 - rank)):
                     job.take_step(batch)
-        assert any("rank 1 of this site has run out of data" in str(each.message) for each in caught) == (rank == 0)
+        assert any("rank 1 of this site has run out of data" in str(each.message) for each in caught) == (
+            rank == 0
+        )
         return job.finish()
 
     first, second = run_ranks(2, body)
@@ -364,10 +438,16 @@ def test_a_rank_that_leaves_its_site_behind_is_told(tmp_path, monkeypatch):
     def body(rank):
         job = Job("plain").join(tmp_path, "local")
         warnings.simplefilter("always")
-        warnings.showwarning = lambda message, *_: "the first read of sync.step joins it" in str(message) and is_warned.set()
+        warnings.showwarning = lambda message, *_: (
+            "the first read of sync.step joins it" in str(message) and is_warned.set()
+        )
         assert (rank == 0 or is_warned.wait(PATIENCE)) and job.sync.step == 0
-        with pytest.raises(RuntimeError, match="rank 0 of this site is in next_without_data.., but rank 1 is in backward..|aborted"):
+        with pytest.raises(
+            RuntimeError,
+            match="rank 0 of this site is in next_without_data.., but rank 1 is in backward..|aborted",
+        ):
             job.take_step(0) if rank else job.sync.finish()
+
     run_ranks(2, body)
 
 
@@ -376,7 +456,11 @@ def test_sparse_gradients_stay_sparse_in_a_site(tmp_path):
         torch.manual_seed(0)
         model = nn.Embedding(9, 2, sparse=True)
         optimizer = torch.optim.SparseAdam(model.parameters(), lr=0.1)
-        with synchronize(model, optimizer, "local", across=Membership(store)) if store else contextlib.nullcontext():
+        with (
+            synchronize(model, optimizer, "local", across=Membership(store))
+            if store
+            else contextlib.nullcontext()
+        ):
             for step in range(3):
                 optimizer.zero_grad()
                 model(torch.tensor(rows) + step).square().mean().backward()
@@ -403,12 +487,14 @@ def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path, sc
                     wait_until(members._engine.someone_waits)
                 rates.append(job.optimizer.param_groups[0]["lr"])
                 if schedule in ("own counter", "sync.step"):
-                    job.optimizer.param_groups[0]["lr"] = 0.03 * 0.995**(sync.step + 1 if schedule == "sync.step" else len(rates))
+                    job.optimizer.param_groups[0]["lr"] = 0.03 * 0.995 ** (
+                        sync.step + 1 if schedule == "sync.step" else len(rates)
+                    )
                 job.take_step(sync.step)
                 if schedule == "scheduler":
                     job.scheduler.step()
                 elif schedule == "own counter, after the step":
-                    job.optimizer.param_groups[0]["lr"] = 0.03 * 0.995**len(rates)
+                    job.optimizer.param_groups[0]["lr"] = 0.03 * 0.995 ** len(rates)
         sync.finish()
         return rates[0], [str(each.message) for each in caught if "synchronize" in str(each.message)]
 
@@ -428,12 +514,19 @@ def test_kills_of_any_rank_of_three_sites(processes, tmp_path):  # noqa: F811
     steps, pauses = (PROCESSES.RawArray(kind, len(shapes)) for kind in "qd")
 
     def train(site):
-        job, times = Job(shapes[site][0], seed=os.getppid() + site).join(tmp_path / "store", STREAMING), [None]
+        job, times = (
+            Job(shapes[site][0], seed=os.getppid() + site).join(tmp_path / "store", STREAMING),
+            [None],
+        )
 
         def note(job):
             now = time.monotonic()
             if job.rank == 0:
-                steps[site], pauses[site], times[0] = job.sync.step + 1, max(pauses[site], now - (times[0] or now)), now
+                steps[site], pauses[site], times[0] = (
+                    job.sync.step + 1,
+                    max(pauses[site], now - (times[0] or now)),
+                    now,
+                )
             time.sleep(0.01)  # stands for computing, and leaves the processors to sites that start
 
         return job.train(last_step, note).finish()
@@ -462,5 +555,7 @@ def test_kills_of_any_rank_of_three_sites(processes, tmp_path):  # noqa: F811
         measured.append((at_kill, max(pauses[each] for each in others)))
     last_step.value = max(steps) + 100
     first, *others = processes.results()
-    assert len(others) == 5 and all(each["values"] == first["values"] for each in others) and first["loss"] < 0.1
+    assert (
+        len(others) == 5 and all(each["values"] == first["values"] for each in others) and first["loss"] < 0.1
+    )
     print("longest pauses at a kill and at a join: {:.2f} s, {:.2f} s".format(*map(max, zip(*measured))))

@@ -1,4 +1,5 @@
 """Tests how process groups form on several hosts, and after a restart."""
+
 import subprocess
 import sys
 
@@ -48,14 +49,21 @@ os.write(1, b"complete in attempt %d\\n" % attempt)
 
 
 @pytest.mark.root
-@pytest.mark.parametrize(("variables", "network"), [
-    pytest.param({}, "net0"), pytest.param({"GLOO_SOCKET_IFNAME": "net1"}, "net1", marks=pytest.mark.long("torch"))])
+@pytest.mark.parametrize(
+    ("variables", "network"),
+    [
+        pytest.param({}, "net0"),
+        pytest.param({"GLOO_SOCKET_IFNAME": "net1"}, "net1", marks=pytest.mark.long("torch")),
+    ],
+)
 def test_groups_form_on_hosts_that_know_their_own_names_as_loopback_addresses(variables, network):
     with Hosts(2) as hosts:
         hosts.add_network(1)
         hosts.set_names(1, {"h1": "127.0.1.1", "h2": "10.94.0.2"})
         hosts.set_names(2, {"h1": "10.94.0.1", "h2": "127.0.1.1"})
-        for rank in hosts.start_ranks(sys.executable, "-c", SUMS, places=[1, 1, 2], MASTER_ADDR="h1", **variables):
+        for rank in hosts.start_ranks(
+            sys.executable, "-c", SUMS, places=[1, 1, 2], MASTER_ADDR="h1", **variables
+        ):
             assert rank.status(120) == 0, rank.output
         assert hosts.sent_bytes(2, network) > 12_000_000
 
@@ -72,6 +80,17 @@ def test_a_rank_does_not_end_before_its_last_data_have_crossed_a_slow_link():
 
 def test_ranks_meet_again_although_the_store_has_the_key_of_the_first_attempt(tmp_path):
     (tmp_path / "program.py").write_text(RESTART)
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "--max-restarts", "1"]
-    result = subprocess.run([*launch, "program.py"], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    launch = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        "--max-restarts",
+        "1",
+    ]
+    result = subprocess.run(
+        [*launch, "program.py"], cwd=tmp_path, capture_output=True, text=True, timeout=120
+    )
     assert result.returncode == 0 and result.stdout.count("complete in attempt 1") == 2, result.stderr

@@ -1,4 +1,5 @@
 """synchronize() with plain modules, DDP and FSDP2. tests/unit/synchronizer checks the methods themselves."""
+
 import copy
 import io
 import itertools
@@ -22,7 +23,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tutti_torch import synchronize
 
-NEUTRAL_GRADIENTS, NEUTRAL_PARAMETERS = neutral_settings("bsp", 2), neutral_settings("bsp:payload=parameters", 2)
+NEUTRAL_GRADIENTS, NEUTRAL_PARAMETERS = (
+    neutral_settings("bsp", 2),
+    neutral_settings("bsp:payload=parameters", 2),
+)
 METHODS = [setting.partition(":")[0] for setting in NEUTRAL_GRADIENTS + NEUTRAL_PARAMETERS]
 STREAMING = "local:period=6:fragments=2:delay=2"
 WRAPPERS = [lambda module: module, DistributedDataParallel]
@@ -50,7 +54,12 @@ def train(model, optimizer, numbers, scheduler=None, clips=False, dtype=torch.fl
 
 
 def values(model):
-    return torch.cat([getattr(tensor, "_local_tensor", tensor).flatten().double() for tensor in model.state_dict().values()])
+    return torch.cat(
+        [
+            getattr(tensor, "_local_tensor", tensor).flatten().double()
+            for tensor in model.state_dict().values()
+        ]
+    )
 
 
 def require_equal_replicas(model, label="", group=None):
@@ -80,6 +89,7 @@ def test_bsp_has_the_bits_of_ddp():
                 assert torch.equal(values(model), values(reference))
         train(model, optimizer, [12])  # DDP works as before
         require_equal_replicas(model)
+
     run_ranks(2, body)
 
 
@@ -87,7 +97,11 @@ def test_local_equals_post_local_sgd():
     def body(_):
         reference = create()
         # It first averages after warmup_steps + 1 steps.
-        train(reference, PostLocalSGDOptimizer(torch.optim.SGD(reference.parameters(), 0.05), PeriodicModelAverager(8, 7)), range(64))
+        train(
+            reference,
+            PostLocalSGDOptimizer(torch.optim.SGD(reference.parameters(), 0.05), PeriodicModelAverager(8, 7)),
+            range(64),
+        )
         for wrap in WRAPPERS:
             model = wrap(create())
             optimizer = torch.optim.SGD(model.parameters(), 0.05)
@@ -95,6 +109,7 @@ def test_local_equals_post_local_sgd():
             train(model, optimizer, range(64))
             sync.finish()
             assert (values(model) - values(reference)).abs().max() < 1e-6
+
     run_ranks(2, body)
 
 
@@ -108,17 +123,28 @@ def test_neutral_settings_have_the_bits_of_bsp():
         return values(model)
 
     def body(_):
-        assert len(METHODS) == sum("Only in tutti train" not in text for text in listed("--list-sync").values())
-        for reference, settings in (("bsp", NEUTRAL_GRADIENTS), ("bsp:payload=parameters", NEUTRAL_PARAMETERS)):
+        assert len(METHODS) == sum(
+            "Only in tutti train" not in text for text in listed("--list-sync").values()
+        )
+        for reference, settings in (
+            ("bsp", NEUTRAL_GRADIENTS),
+            ("bsp:payload=parameters", NEUTRAL_PARAMETERS),
+        ):
             expected = trained(reference)
             assert [method for method in settings if not torch.equal(trained(method), expected)] == []
+
     run_ranks(2, body)
 
 
 @pytest.mark.parametrize("wrap", WRAPPERS, ids=["module", "ddp"])
 def test_every_method_learns_from_uneven_data(wrap):
     def body(rank):
-        for method, codec in [*((method, None) for method in METHODS), (STREAMING, "int4"), ("local:warmup=30", "int8"), ("async", "int8")]:
+        for method, codec in [
+            *((method, None) for method in METHODS),
+            (STREAMING, "int4"),
+            ("local:warmup=30", "int8"),
+            ("async", "int8"),
+        ]:
             model = wrap(create(nn.BatchNorm1d))
             optimizer, scheduler = adam(model)
             sync = synchronize(model, optimizer, method, codec, steps=60)
@@ -132,6 +158,7 @@ def test_every_method_learns_from_uneven_data(wrap):
             require_equal_replicas(model, method)
             with torch.no_grad():
                 assert loss_of(model, 999) < 0.8, method  # it begins near 2
+
     run_ranks(3, body)
 
 
@@ -149,6 +176,7 @@ def test_a_rank_without_data_does_not_hold_the_model_back():
             sync.finish()
             # In the background, the last steps of rank 1 may not have been sent. They add at most (1 - 0.95^5) / 3 to the final mean.
             assert model.weight.item() == pytest.approx(1, abs=0.08), method
+
     run_ranks(3, body)
 
 
@@ -174,7 +202,10 @@ def test_fast_ranks_take_the_batches_of_a_stalled_one():
             sync.finish()
             require_equal_replicas(model, method)
         return taken
-    fast, _ = run_ranks(2, body)  # how many batches the other rank takes until it learns of the end depends on time
+
+    fast, _ = run_ranks(
+        2, body
+    )  # how many batches the other rank takes until it learns of the end depends on time
     assert min(fast) >= 15
 
 
@@ -186,15 +217,20 @@ def test_saving_and_evaluating_change_no_bit_and_neither_does_resuming(dtype):
         return model, optimizer, synchronize(model, optimizer, method, codec)
 
     def body(_):
-        for setting in [(STREAMING, "int4", WRAPPERS[0]), ("local:warmup=4:period=3:momentum=average", None, WRAPPERS[1]),
-                        ("bsp", "topk:density=0.1", WRAPPERS[1])]:
+        for setting in [
+            (STREAMING, "int4", WRAPPERS[0]),
+            ("local:warmup=4:period=3:momentum=average", None, WRAPPERS[1]),
+            ("bsp", "topk:density=0.1", WRAPPERS[1]),
+        ]:
             model, optimizer, sync = start(*setting)
             train(model, optimizer, range(11), dtype=dtype)
             sync.finish()
             expected, files = values(model), []
             model, optimizer, sync = start(*setting)
             for number in range(11):
-                torch.save((sync.state_dict(), model.state_dict(), optimizer.state_dict()), file := io.BytesIO())
+                torch.save(
+                    (sync.state_dict(), model.state_dict(), optimizer.state_dict()), file := io.BytesIO()
+                )
                 files.append(file.getvalue())
                 with sync.common_model():
                     require_equal_replicas(model)
@@ -210,6 +246,7 @@ def test_saving_and_evaluating_change_no_bit_and_neither_does_resuming(dtype):
                 train(model, optimizer, range(step, 11), dtype=dtype)
                 sync.finish()
                 assert torch.equal(values(model), expected), (setting, step)
+
     run_ranks(2, body)
 
 
@@ -225,10 +262,13 @@ def test_methods_that_depend_on_time_are_saved_and_resumed():
                     model.load_state_dict(saved[1])
                     optimizer.load_state_dict(saved[2])
                     sync.load_state_dict(saved[0])
-                    assert sync.step == saved[0]["step"] > 20 and loss_of(model, 999) < 1, method  # it begins near 2
+                    assert sync.step == saved[0]["step"] > 20 and loss_of(model, 999) < 1, (
+                        method
+                    )  # it begins near 2
                 train(model, optimizer, range(40 + rank))
                 saved = copy.deepcopy((sync.state_dict(), model.state_dict(), optimizer.state_dict()))
                 sync.finish()
+
     run_ranks(2, body)
 
 
@@ -252,6 +292,7 @@ def test_a_resumed_run_continues_the_schedule_of_its_learning_rate():
             train(resumed, optimizer, range(6, 12))
             sync.finish()
             assert scheduler.last_epoch == 12 and torch.equal(values(resumed), values(model)), method
+
     run_ranks(2, body)
 
 
@@ -272,11 +313,15 @@ def test_accumulation_and_closures_change_nothing():
                     (loss_of(model, number) / (2 if way == "accumulated" else 1)).backward()
 
                 for number in range(9):
-                    optimizer.step(lambda number=number: backward(number)) if way == "closure" else (backward(number), optimizer.step())
+                    optimizer.step(lambda number=number: backward(number)) if way == "closure" else (
+                        backward(number),
+                        optimizer.step(),
+                    )
                 assert sync.step == 9
                 sync.finish()
                 results.append(values(model))
             assert all(torch.equal(result, results[0]) for result in results), method
+
     run_ranks(2, body)
 
 
@@ -285,11 +330,18 @@ def test_a_step_that_the_scaler_skips_on_one_rank_does_no_harm(fused):
     def body(rank):
         for method, wrap in itertools.product(("bsp", STREAMING, "async:quorum=2"), WRAPPERS):
             model = wrap(create())
-            optimizer, scaler = torch.optim.AdamW(model.parameters(), 0.02, fused=fused), torch.amp.GradScaler("cpu")
-            sync = synchronize(model, optimizer, method, scaler=scaler if wrap is DistributedDataParallel else None)
+            optimizer, scaler = (
+                torch.optim.AdamW(model.parameters(), 0.02, fused=fused),
+                torch.amp.GradScaler("cpu"),
+            )
+            sync = synchronize(
+                model, optimizer, method, scaler=scaler if wrap is DistributedDataParallel else None
+            )
             for number in range(48):
                 optimizer.zero_grad()
-                scaler.scale(loss_of(model, number) * (torch.inf if (rank, number) == (1, 5) else 1)).backward()
+                scaler.scale(
+                    loss_of(model, number) * (torch.inf if (rank, number) == (1, 5) else 1)
+                ).backward()
                 scaler.step(optimizer)
                 scaler.update()
                 if wrap is DistributedDataParallel and not sync.depends_on_time:
@@ -299,6 +351,7 @@ def test_a_step_that_the_scaler_skips_on_one_rank_does_no_harm(fused):
                 require_equal_replicas(model, method)
             sync.finish()
             assert loss_of(model, 999) < 0.2, method
+
     run_ranks(2, body)
 
 
@@ -307,7 +360,11 @@ class NestedAdam(torch.optim.AdamW):
         return super().step(closure)
 
 
-@pytest.mark.parametrize("options", [{}, {"find_unused_parameters": True}, {"static_graph": True}, {"gradient_as_bucket_view": True}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"find_unused_parameters": True}, {"static_graph": True}, {"gradient_as_bucket_view": True}],
+    ids=str,
+)
 def test_the_loops_of_ddp_programs_keep_their_results(options):
     def loop(model, optimizers, numbers):
         for number in numbers:
@@ -319,10 +376,15 @@ def test_the_loops_of_ddp_programs_keep_their_results(options):
 
     def start(wrap):
         module = create()
-        return wrap(module), [NestedAdam(module[0].parameters()), torch.optim.SGD(module[3].parameters(), momentum=0.5)]
+        return wrap(module), [
+            NestedAdam(module[0].parameters()),
+            torch.optim.SGD(module[3].parameters(), momentum=0.5),
+        ]
 
     def body(rank):
-        torch.optim.AdamW(create().parameters())  # from now on, hooks also run for the step() of the base class
+        torch.optim.AdamW(
+            create().parameters()
+        )  # from now on, hooks also run for the step() of the base class
         reference, optimizers = start(DistributedDataParallel)
         loop(reference, optimizers, range(8))
         for wrap in (WRAPPERS[0], lambda module: DistributedDataParallel(module, **options)):
@@ -339,6 +401,7 @@ def test_the_loops_of_ddp_programs_keep_their_results(options):
                 loop(model, optimizers, range([5, batches][rank]))
                 sync.finish()
                 require_equal_replicas(model, method)
+
     run_ranks(2, body)
 
 
@@ -346,8 +409,13 @@ def test_identical_replicas_stay_so_after_an_uneven_epoch():
     def body(rank):
         for wrap in WRAPPERS:
             model = wrap(create())
-            optimizer, scaler = torch.optim.AdamW(model.parameters()), torch.amp.GradScaler("cpu", init_scale=4, growth_interval=4)
-            scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, 40)  # it also changes Adam's first beta
+            optimizer, scaler = (
+                torch.optim.AdamW(model.parameters()),
+                torch.amp.GradScaler("cpu", init_scale=4, growth_interval=4),
+            )
+            scheduler = torch.optim.lr_scheduler.OneCycleLR(
+                optimizer, 0.02, 40
+            )  # it also changes Adam's first beta
             sync = synchronize(model, optimizer, scaler=scaler)
             for count in ([3, 9][rank], 10):
                 for number in sync.batches(range(count)):
@@ -359,6 +427,7 @@ def test_identical_replicas_stay_so_after_an_uneven_epoch():
                     next(model.parameters()).detach().clamp_(-0.3, 0.3)
                 require_equal_replicas(model)
             sync.finish()
+
     run_ranks(2, body)
 
 
@@ -366,7 +435,9 @@ def test_meetings_inside_batches_and_after_uneven_steps():
     def start(method):
         model = create()
         optimizer = torch.optim.SGD(model.parameters(), 0.05)
-        scheduler = torch.optim.lr_scheduler.ChainedScheduler([torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)])
+        scheduler = torch.optim.lr_scheduler.ChainedScheduler(
+            [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
+        )
         return model, optimizer, synchronize(model, optimizer, method, scheduler=scheduler)
 
     def body(rank):
@@ -388,6 +459,7 @@ def test_meetings_inside_batches_and_after_uneven_steps():
             train(model, optimizer, sync.batches(itertools.count(), until=20))
             assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05 * 0.9**20), method
             sync.finish()
+
     run_ranks(2, body)
 
 
@@ -397,7 +469,10 @@ def test_unusual_tensors():
             super().__init__()
             self.convolution = nn.Conv2d(2, 4, 2).to(memory_format=torch.channels_last)
             self.unused, self.sometimes = nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(()))
-            self.frozen, self.empty = nn.Parameter(torch.rand(5), requires_grad=False), nn.Parameter(torch.ones(0, 4))
+            self.frozen, self.empty = (
+                nn.Parameter(torch.rand(5), requires_grad=False),
+                nn.Parameter(torch.ones(0, 4)),
+            )
             self.words, self.out = nn.Embedding(4, 4), nn.Linear(4, 4)
             self.out.weight = self.words.weight
             self.register_buffer("mask", torch.tensor([0, -torch.inf]))
@@ -409,10 +484,17 @@ def test_unusual_tensors():
             return y * self.sometimes if distributed.get_rank() == 1 else y
 
     def body(rank):
-        for method, codec in (("bsp", None), ("async", None), (STREAMING, "powersgd"), ("local:period=9:fragments=9", None)):
+        for method, codec in (
+            ("bsp", None),
+            ("async", None),
+            (STREAMING, "powersgd"),
+            ("local:period=9:fragments=9", None),
+        ):
             torch.manual_seed(rank)
             model = Model()
-            optimizer = torch.optim.AdamW([{"params": [model.unused], "lr": 0.5}, {"params": list(model.parameters())[1:]}], 0.01)
+            optimizer = torch.optim.AdamW(
+                [{"params": [model.unused], "lr": 0.5}, {"params": list(model.parameters())[1:]}], 0.01
+            )
             sync = synchronize(model, optimizer, method, codec)
             with sync.common_model():
                 require_equal_replicas(model)
@@ -420,6 +502,7 @@ def test_unusual_tensors():
             sync.finish()
             require_equal_replicas(model, method)
             assert model.unused.tolist() == [1, 1, 1] and model.sometimes != 1 and model.mask[1] == -torch.inf
+
     run_ranks(2, body)
 
 
@@ -429,7 +512,9 @@ def test_fsdp2_exchanges_each_shard_within_its_group():
         group = mesh["replicate"].get_group()
 
         def sharded():
-            model = torch.distributed.fsdp.fully_shard(create(), mesh=mesh["shard"])  # the last layer leaves one rank empty shards
+            model = torch.distributed.fsdp.fully_shard(
+                create(), mesh=mesh["shard"]
+            )  # the last layer leaves one rank empty shards
             return model, torch.optim.AdamW(model.parameters(), 0.02)
 
         with pytest.raises(ValueError, match="pass across="):
@@ -454,6 +539,7 @@ def test_fsdp2_exchanges_each_shard_within_its_group():
                 require_equal_replicas(model, method, group)
                 results.append(values(model))
             assert torch.equal(*results) and loss_of(model, 999) < 0.3
+
     run_ranks(4, body)
 
 
@@ -470,6 +556,7 @@ def test_local_steps_send_nothing_also_with_ddp_and_gloo():
         train(model, optimizer, [7])
         assert sync.statistics()["exchanges"] == 1 and sync.statistics()["sent_bytes"] > before[1]
         sync.finish()
+
     run_ranks(2, body, environment={"TUTTI_SHM": "off"})
 
 
@@ -480,22 +567,30 @@ def test_mistakes_are_explained():
             optimizer = torch.optim.SGD(model.parameters(), 0.1)
             return model, optimizer, synchronize(model, optimizer, method, **options)
 
-        for message, arguments in (("known are", {"method": "fedavg"}), ("only tutti train", {"method": "subnet"}),
-                                   ("number of steps", {"method": "sync-switch"}), ("whole replicas", {"method": "gossip", "codec": "int8"}),
-                                   ("float64", {"model": create().double()})):
+        for message, arguments in (
+            ("known are", {"method": "fedavg"}),
+            ("only tutti train", {"method": "subnet"}),
+            ("number of steps", {"method": "sync-switch"}),
+            ("whole replicas", {"method": "gossip", "codec": "int8"}),
+            ("float64", {"model": create().double()}),
+        ):
             with pytest.raises(ValueError, match=message):
                 start(**arguments)
         with pytest.raises(distributed.DistBackendError, match="rank 1 has method 'bsp'"):
             start(["local", "bsp"][rank])
         with pytest.raises(ValueError, match="model does not have"):
-            synchronize(model := create(), torch.optim.SGD([*model.parameters(), *create().parameters()], 0.1))
+            synchronize(
+                model := create(), torch.optim.SGD([*model.parameters(), *create().parameters()], 0.1)
+            )
         with pytest.raises(ValueError, match=r"no optimizer has the parameter 3\.weight"):
             synchronize(model, torch.optim.SGD(model[0].parameters(), 0.1))
         model[0].requires_grad_(False)
         model, optimizer, sync = start(model=DistributedDataParallel(model))
         with pytest.raises(RuntimeError, match=r"remove model\.join"), model.join():
             pass
-        with pytest.raises(RuntimeError, match=r"replica 0 is at finish\(\), but replica 1 is at the end of batches"):
+        with pytest.raises(
+            RuntimeError, match=r"replica 0 is at finish\(\), but replica 1 is at the end of batches"
+        ):
             (sync.finish, lambda: list(sync.batches([])))[rank]()
         with pytest.raises(RuntimeError, match=r"0\.weight was frozen"):
             train(model.requires_grad_(), optimizer, [0])
@@ -510,6 +605,7 @@ def test_mistakes_are_explained():
         def child():
             with pytest.raises(RuntimeError, match="fork"):
                 train(model, optimizer, [0])
+
         in_forked_child(child)
         model[0].weight.data = model[0].weight.data.clone()
         with pytest.raises(ValueError, match=r"0\.weight has been reallocated"):
@@ -524,6 +620,7 @@ def test_mistakes_are_explained():
         distributed.destroy_process_group()
         with pytest.raises(RuntimeError, match="shut down|closed|destroyed"):
             optimizer.step()
+
     run_ranks(2, body)
 
 
@@ -536,6 +633,7 @@ def test_a_killed_rank_is_named(method):
         with pytest.raises(distributed.DistBackendError, match="rank 1"):
             train(model, optimizer, range(3) if rank == 1 else itertools.count())
             os.kill(os.getpid(), signal.SIGKILL)
+
     run_ranks(2, body, killed=[1], limit=PATIENCE)
 
 
@@ -554,6 +652,7 @@ def test_the_time_limit_of_the_group_applies(method):
         with pytest.raises(distributed.DistBackendError, match="timeout|within"):
             train(model, optimizer, range(2))
         return failed.set()
+
     assert run_ranks(2, body)[1]
 
 
@@ -577,7 +676,15 @@ def test_an_exchange_may_take_longer_than_the_time_limit():
 
 def test_the_example_of_the_readme():
     example = ROOT / "examples/pytorch/synchronize.py"
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", example]
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        example,
+    ]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=100).stdout
     first, second = map(float, re.findall(r"weight is (\d\.\d\d)", output))
     assert first == second == pytest.approx(1, abs=0.05)

@@ -1,4 +1,5 @@
 """Runs benchmarks/three_sites.py in a tiny shape. Its times are not judged."""
+
 import json
 import subprocess
 import sys
@@ -7,7 +8,13 @@ import pytest
 from programs import BENCHMARKS, ROOT
 
 pytestmark = [pytest.mark.long("torch-frameworks"), pytest.mark.root]
-SETTINGS = ["tutti", "torchft:period=4:delay=1", "post-local:period=2:balanced", "ddp:fp16", "ddp:powersgd=4:balanced"]
+SETTINGS = [
+    "tutti",
+    "torchft:period=4:delay=1",
+    "post-local:period=2:balanced",
+    "ddp:fp16",
+    "ddp:powersgd=4:balanced",
+]
 
 
 def benchmark(folder, *arguments):
@@ -18,8 +25,19 @@ def benchmark(folder, *arguments):
 
 @pytest.mark.timeout(1200)
 def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
-    options = ["--ranks=2/1/1", "--mbit=200", "--pace=100", "--batch=3", "--kill=5", "--downtime=3", "--interval=1", "--target=3.9",
-               "--held-out=32", "--seeds=1", *SETTINGS]
+    options = [
+        "--ranks=2/1/1",
+        "--mbit=200",
+        "--pace=100",
+        "--batch=3",
+        "--kill=5",
+        "--downtime=3",
+        "--interval=1",
+        "--target=3.9",
+        "--held-out=32",
+        "--seeds=1",
+        *SETTINGS,
+    ]
     first = benchmark(tmp_path, *options)
     assert first.returncode == 0, first.stderr
     saved = (tmp_path / "three-sites.jsonl").read_text()
@@ -35,8 +53,15 @@ def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
     assert (tmp_path / "three-sites.jsonl").read_text() == saved
 
 
-@pytest.mark.parametrize(("argument", "message"), [("horovod", "unknown contender 'horovod'"), ("ddp:period=4", "unknown option 'period'"),
-                                                   ("torchft:period=x", "period takes a number"), ("--ranks=4/4", "sizes of three sites")])
+@pytest.mark.parametrize(
+    ("argument", "message"),
+    [
+        ("horovod", "unknown contender 'horovod'"),
+        ("ddp:period=4", "unknown option 'period'"),
+        ("torchft:period=x", "period takes a number"),
+        ("--ranks=4/4", "sizes of three sites"),
+    ],
+)
 def test_bad_input(tmp_path, argument, message):
     result = benchmark(tmp_path, argument)
     assert result.returncode == 1 and message in result.stderr

@@ -2,6 +2,7 @@
 
 A row is a generator. It prepares its call and yields, makes the call and yields, and then checks the result.
 """
+
 import functools
 import os
 import signal
@@ -62,7 +63,9 @@ def synchronize(group, width, method, codec=None, call=None):
 
 def second_moments(group, width):
     model = create(width)
-    optimizer = torch.optim.RMSprop(model.parameters(), alpha=0)  # its second moment is the square of the last gradient
+    optimizer = torch.optim.RMSprop(
+        model.parameters(), alpha=0
+    )  # its second moment is the square of the last gradient
     sync = tutti_torch.synchronize(model, optimizer, "local:period=1:second-moment=1", across=group)
     backward(model, width)
     yield
@@ -71,7 +74,9 @@ def second_moments(group, width):
     sync.finish()
     squares = [inputs_of(rank, width).square() for rank in range(SIZE)]
     expected = torch.stack(squares).mean(0).expand(6, -1)
-    torch.testing.assert_close(optimizer.state[model.weight]["square_avg"].cpu(), expected, rtol=2**-7, atol=0)  # rounded to bf16 twice
+    torch.testing.assert_close(
+        optimizer.state[model.weight]["square_avg"].cpu(), expected, rtol=2**-7, atol=0
+    )  # rounded to bf16 twice
 
 
 def start(group, width, resumes):
@@ -135,7 +140,9 @@ def first_step_of_epoch(group, width):
 def skip_codec(group, width):
     model = nn.ModuleList([create(width), create(width)])
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
-    sync = tutti_torch.synchronize(model, optimizer, "local:period=1", tutti_torch.Int4(skip=model[0]), across=group)
+    sync = tutti_torch.synchronize(
+        model, optimizer, "local:period=1", tutti_torch.Int4(skip=model[0]), across=group
+    )
     (loss_of(model[0], width) + loss_of(model[1], width)).backward()
     yield
     optimizer.step()
@@ -146,9 +153,18 @@ def skip_codec(group, width):
 
 def hsdp(group, width, compresses):
     alone, _ = distributed.new_subgroups(1)
-    mesh = distributed.DeviceMesh.from_group([group, alone], tensor_device().type, mesh=torch.arange(SIZE)[:, None], mesh_dim_names=("site", "shard"))
+    mesh = distributed.DeviceMesh.from_group(
+        [group, alone],
+        tensor_device().type,
+        mesh=torch.arange(SIZE)[:, None],
+        mesh_dim_names=("site", "shard"),
+    )
     model = torch.distributed.fsdp.fully_shard(create(width), mesh=mesh)
-    _kept = tutti_torch.compress(model, LOSSLESS) if compresses else tutti_torch.synchronize(model, torch.optim.SGD(model.parameters()))
+    _kept = (
+        tutti_torch.compress(model, LOSSLESS)
+        if compresses
+        else tutti_torch.synchronize(model, torch.optim.SGD(model.parameters()))
+    )
     loss = loss_of(model, width)
     yield
     loss.backward()
@@ -164,7 +180,11 @@ def use_common_model(sync):
 def compress(group, width, shards):
     model = create(width)
     if shards:
-        torch.distributed.fsdp.fully_shard(model, mesh=distributed.DeviceMesh.from_group(group, tensor_device().type), reshard_after_forward=False)
+        torch.distributed.fsdp.fully_shard(
+            model,
+            mesh=distributed.DeviceMesh.from_group(group, tensor_device().type),
+            reshard_after_forward=False,
+        )
     else:
         model = DistributedDataParallel(model, process_group=group, init_sync=False)
     tutti_torch.compress(model, LOSSLESS)
@@ -180,20 +200,28 @@ def symmetric_zeros(group, width):
     yield
     tensor = tutti_torch.symmetric_zeros((5000, width), group=group)
     yield
-    distributed.all_reduce(tensor.add_(inputs_of(distributed.get_rank(), width)), distributed.ReduceOp.AVG, group)
+    distributed.all_reduce(
+        tensor.add_(inputs_of(distributed.get_rank(), width)), distributed.ReduceOp.AVG, group
+    )
     require_mean(tensor, width)
 
 
 ROWS = {
     "step that averages gradients": functools.partial(synchronize, method="bsp"),
     "step that averages replicas": functools.partial(synchronize, method="local:period=1"),
-    "step that sends compressed changes": functools.partial(synchronize, method="local:period=1", codec=LOSSLESS),
+    "step that sends compressed changes": functools.partial(
+        synchronize, method="local:period=1", codec=LOSSLESS
+    ),
     "step that sends some changes exactly": skip_codec,
     "step that averages second moments": second_moments,
     "step that chooses a plan": functools.partial(synchronize, method="auto:overhead=1e12"),
-    "common_model from changes": functools.partial(synchronize, method="local:period=9", codec=LOSSLESS, call=use_common_model),
+    "common_model from changes": functools.partial(
+        synchronize, method="local:period=9", codec=LOSSLESS, call=use_common_model
+    ),
     "common_model": functools.partial(synchronize, method="local:period=9", call=use_common_model),
-    "state_dict that meets": functools.partial(synchronize, method="local:period=9:pace=auto", call=tutti_torch.Synchronizer.state_dict),
+    "state_dict that meets": functools.partial(
+        synchronize, method="local:period=9:pace=auto", call=tutti_torch.Synchronizer.state_dict
+    ),
     "first forward pass": functools.partial(start, resumes=False),
     "first forward pass after load_state_dict": functools.partial(start, resumes=True),
     "step that agrees on the end of an epoch": first_step_of_epoch,
@@ -265,20 +293,41 @@ def time_limit_kept(rank, barrier):
 
 
 def abort_ends_the_call(rank, barrier):
-    fail_without_last_rank(rank, barrier, lambda group: rank or threading.Timer(0.005, group.abort).start(), "abort")
+    fail_without_last_rank(
+        rank, barrier, lambda group: rank or threading.Timer(0.005, group.abort).start(), "abort"
+    )
 
 
 @pytest.mark.parametrize("path", [pytest.param(path, marks=marks_of(None, path)) for path in ALL_PATHS])
-@pytest.mark.parametrize("promise", [right_bits_also_after_a_fork, other_sizes_reported, dead_rank_named, time_limit_kept, abort_ends_the_call])
+@pytest.mark.parametrize(
+    "promise",
+    [
+        right_bits_also_after_a_fork,
+        other_sizes_reported,
+        dead_rank_named,
+        time_limit_kept,
+        abort_ends_the_call,
+    ],
+)
 def test_column(promise, path):
     barrier = PROCESSES.Barrier(SIZE)
-    run_ranks(SIZE, lambda rank: promise(rank, barrier), ALL_PATHS[path], killed=[LAST] * (promise is dead_rank_named), limit=3 * PATIENCE)
+    run_ranks(
+        SIZE,
+        lambda rank: promise(rank, barrier),
+        ALL_PATHS[path],
+        killed=[LAST] * (promise is dead_rank_named),
+        limit=3 * PATIENCE,
+    )
 
 
 # With a membership, a failure is no error: the other ranks complete the call.
-ELASTIC_ROWS = {"step that averages gradients": ("bsp", None), "step that averages replicas": ("local:period=1", None),
-                "step that sends compressed changes": ("local:period=1", LOSSLESS), "finish": ("local:period=9", None),
-                "step that chooses a plan": ("auto:overhead=1e12", None)}
+ELASTIC_ROWS = {
+    "step that averages gradients": ("bsp", None),
+    "step that averages replicas": ("local:period=1", None),
+    "step that sends compressed changes": ("local:period=1", LOSSLESS),
+    "finish": ("local:period=9", None),
+    "step that chooses a plan": ("auto:overhead=1e12", None),
+}
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -306,13 +355,17 @@ def test_elastic_column(fault, path, tmp_path):
         for model, optimizer, members, sync in prepared:
             while sync.step < 1:
                 optimizer.zero_grad()
-                model(inputs_of(members.rank if fault == "none" else 0, 8).to(tensor_device())).sum().backward()
+                model(
+                    inputs_of(members.rank if fault == "none" else 0, 8).to(tensor_device())
+                ).sum().backward()
                 optimizer.step()
             sync.finish()
             if fault == "none":
                 require_mean(-model.weight.detach(), 8)
             else:
-                assert members.size == SIZE - 1 and torch.equal(-model.weight.cpu(), inputs_of(0, 8).expand(6, 8))
+                assert members.size == SIZE - 1 and torch.equal(
+                    -model.weight.cpu(), inputs_of(0, 8).expand(6, 8)
+                )
             members.close()
         has_gone_on.set()
 

@@ -3,6 +3,7 @@
 Usage: BACKEND=gloo|tutti WORLD_SIZE=2 [AS_GLOO=1] [TUTTI_TEST_MPI=NETWORK] python upstream.py [-v] [TestUpstream.NAME]…
 With AS_GLOO, tutti runs the tests that are written for Gloo only. TUTTI_TEST_MPI needs tests/support and tests/long in PYTHONPATH.
 """
+
 import contextlib
 import inspect
 import os
@@ -34,11 +35,14 @@ class TestUpstream(TestDistBackend, DistributedTest._DistTestBase):
         become = None
         if network := os.environ.get("TUTTI_TEST_MPI"):
             from launchers import mpi_job
+
             stack = contextlib.ExitStack()
             self.addCleanup(stack.close)
             become = stack.enter_context(mpi_job(int(self.world_size), network))
 
-        class Rank(torch.multiprocessing.get_context("fork").Process):  # a forked rank need not import PyTorch again
+        class Rank(
+            torch.multiprocessing.get_context("fork").Process
+        ):  # a forked rank need not import PyTorch again
             def run(self):
                 if become:
                     become(self._args[0])
@@ -49,7 +53,9 @@ class TestUpstream(TestDistBackend, DistributedTest._DistTestBase):
 
 for name, test in inspect.getmembers(TestUpstream, inspect.isfunction):
     if name.startswith("test_") and not getattr(test, "__unittest_skip__", False):
-        marks = "".join(line for line in inspect.getsourcelines(inspect.unwrap(test))[0] if line.strip().startswith("@"))
+        marks = "".join(
+            line for line in inspect.getsourcelines(inspect.unwrap(test))[0] if line.strip().startswith("@")
+        )
         if re.search("skip_if_no_gpu|skip_if_lt_x_gpu|require_n_gpus|nccl|cuda", marks):
             setattr(TestUpstream, name, None)
 TestUpstream.test_ddp_logging_data_cpu = None  # expects the name gloo in a log

@@ -15,7 +15,7 @@ SELFTEST = BUILD / "tests/gpu/ptx/gpu_selftest_with_ptx"
 ENTRY = r"\.entry (\w+)"
 
 
-@pytest.fixture(autouse=True, params=CONFIG.ptx.split()[:None if is_long() else 1])
+@pytest.fixture(autouse=True, params=CONFIG.ptx.split()[: None if is_long() else 1])
 def ptx(request, monkeypatch):
     """The folder with the PTX of an architecture. The normal tier has only the oldest one."""
     monkeypatch.setenv("TUTTI_TEST_PTX", str(BUILD / "ptx" / request.param))
@@ -47,17 +47,25 @@ def test_model_kernels_are_in_the_program_but_not_in_the_library():
 
 def test_the_selftest_passes_and_launches_every_kernel(tmp_path, ptx):
     log = tmp_path / "launched"
-    output = run(SELFTEST, "cuda", "1000000" if is_long() else "20000", env={"TUTTI_TEST_LAUNCHED": log}, timeout=290)
+    output = run(
+        SELFTEST, "cuda", "1000000" if is_long() else "20000", env={"TUTTI_TEST_LAUNCHED": log}, timeout=290
+    )
     assert output.startswith("PTX interpreter")
     assert output.endswith("all good\n")
     kernels = {name for path in ptx.iterdir() for name in re.findall(ENTRY, path.read_text())}
     launched = set(log.read_text().split())
-    assert launched == kernels, "add cases to tests/gpu for these kernels:\n" + run("c++filt", "--", *sorted(kernels ^ launched))
+    assert launched == kernels, "add cases to tests/gpu for these kernels:\n" + run(
+        "c++filt", "--", *sorted(kernels ^ launched)
+    )
 
 
 TRAININGS = ["--steps 20"]
 if is_long():
-    TRAININGS += ["--epochs 2", "--steps 10 --optimizer adam", "--steps 10 --model residual:16x2 --activation tanh"]
+    TRAININGS += [
+        "--epochs 2",
+        "--steps 10 --optimizer adam",
+        "--steps 10 --model residual:16x2 --activation tanh",
+    ]
     TRAININGS += [f"--steps 10 --codec {codec}" for codec in ("int8", "topk", "powersgd")]
 
 
@@ -78,13 +86,34 @@ def test_two_ranks_train_as_on_the_cpu(tmp_path, options):
 
 
 # Together, these call every collective of cuda/nccl_api.cpp with a different type and reduction.
-COLLECTIVES = ["allreduce -d f32 -o average", "reduce -d i32 -o min -r 1", "reduce_scatter -d f64 -o sum", "allgather -d bf16", "broadcast -d u8 -r 2"]
+COLLECTIVES = [
+    "allreduce -d f32 -o average",
+    "reduce -d i32 -o min -r 1",
+    "reduce_scatter -d f64 -o sum",
+    "allgather -d bf16",
+    "broadcast -d u8 -r 2",
+]
 
 
 @pytest.mark.parametrize("order", ["any", "canonical"] if is_long() else ["any"])
 @pytest.mark.parametrize("collective", COLLECTIVES)
 def test_collectives_on_three_ranks(collective, order):
-    output = run_on_gpus(3, "bench", "--collective", *collective.split(), "--order", order, "-b", "48K", "-e", "48K", "-n", "1", "-w", "0")
+    output = run_on_gpus(
+        3,
+        "bench",
+        "--collective",
+        *collective.split(),
+        "--order",
+        order,
+        "-b",
+        "48K",
+        "-e",
+        "48K",
+        "-n",
+        "1",
+        "-w",
+        "0",
+    )
     assert "# Out of bounds values : 0 OK" in output
 
 
@@ -96,14 +125,29 @@ def test_the_checks_of_tests_gpu_run_pass():
 
 FAULTS = {
     "arithmetic": ("launch_reduce", r"add\.rn\.f32", "sub.rn.f32", r"reductions of f32 .* WRONG"),
-    "alignment": ("launch_reduce", r"(st\.global\.v4\.\w32\s+\[%\w+)\]", r"\1+4]", r"misaligned address at `st\.global.* in .*Reduce<"),
-    "bounds": ("launch_reduce", r"(ld\.global\.\w32\s+%\w+, \[%\w+)\]", r"\1+4]", r"illegal address at `ld\.global.* in .*Reduce<"),
+    "alignment": (
+        "launch_reduce",
+        r"(st\.global\.v4\.\w32\s+\[%\w+)\]",
+        r"\1+4]",
+        r"misaligned address at `st\.global.* in .*Reduce<",
+    ),
+    "bounds": (
+        "launch_reduce",
+        r"(ld\.global\.\w32\s+%\w+, \[%\w+)\]",
+        r"\1+4]",
+        r"illegal address at `ld\.global.* in .*Reduce<",
+    ),
     "instruction": ("launch_reduce", r"add\.rn\.f32", "add.rz.f32", r"cannot interpret `add\.rz\.f32"),
 }
 if is_long():
     # The self-test reaches these kernels later.
     FAULTS["barrier"] = ("launch_topk", r"bar\.sync\s+0;", "", r"codec topk .* WRONG|illegal address")
-    FAULTS["shuffle"] = ("launch_block_codecs", r"shfl\.sync", "setp.eq.s32 %p0, %tid.x, 5; @%p0 ret; shfl.sync", r"some lanes of a warp have exited")
+    FAULTS["shuffle"] = (
+        "launch_block_codecs",
+        r"shfl\.sync",
+        "setp.eq.s32 %p0, %tid.x, 5; @%p0 ret; shfl.sync",
+        r"some lanes of a warp have exited",
+    )
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -114,7 +158,11 @@ def test_a_fault_in_the_ptx_is_found(tmp_path, ptx, fault):
     assert replaced > 0
     path.write_text(text)
     variables = os.environ | {"TUTTI_TEST_PTX": path.parent}
-    with subprocess.Popen([SELFTEST, "cuda", "2000"], env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as selftest:
-        first_failure = next((line for line in selftest.stdout if "WRONG" in line or line.startswith("error")), "no failure")
+    with subprocess.Popen(
+        [SELFTEST, "cuda", "2000"], env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as selftest:
+        first_failure = next(
+            (line for line in selftest.stdout if "WRONG" in line or line.startswith("error")), "no failure"
+        )
         selftest.kill()
     assert re.search(error, first_failure)

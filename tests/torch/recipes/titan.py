@@ -1,4 +1,5 @@
 """torchtitan's debug model with HSDP on 2 × 2 ranks, with its own trainer, validator and checkpointer."""
+
 import collections
 import json
 import os
@@ -17,15 +18,25 @@ def run_on_cpus():
 
     utils.device_type, utils.get_local_device = "cpu", lambda: torch.device("cpu")
     utils.device_module = types.SimpleNamespace(
-        set_device=nothing, current_device=nothing, reset_peak_memory_stats=nothing, empty_cache=nothing, synchronize=nothing,
-        get_device_name=lambda _: "cpu", get_device_properties=lambda *_: types.SimpleNamespace(total_memory=1),
-        memory_stats=lambda _: collections.defaultdict(int))
+        set_device=nothing,
+        current_device=nothing,
+        reset_peak_memory_stats=nothing,
+        empty_cache=nothing,
+        synchronize=nothing,
+        get_device_name=lambda _: "cpu",
+        get_device_properties=lambda *_: types.SimpleNamespace(total_memory=1),
+        memory_stats=lambda _: collections.defaultdict(int),
+    )
     from torchtitan.distributed import utils as distributed_utils
     from torchtitan.models.common import attention, decoder
+
     distributed_utils.set_pg_timeouts = nothing
     decoder.Decoder.get_attention_masks = lambda *_, **__: None  # FlexAttention has no backward pass on CPUs
-    attention.FlexAttention.forward = lambda self, q_BLNH, k_BLNH, v_BLNH, **_: torch.nn.functional.scaled_dot_product_attention(
-        *(each.transpose(1, 2) for each in (q_BLNH, k_BLNH, v_BLNH)), is_causal=True).transpose(1, 2)
+    attention.FlexAttention.forward = lambda self, q_BLNH, k_BLNH, v_BLNH, **_: (
+        torch.nn.functional.scaled_dot_product_attention(
+            *(each.transpose(1, 2) for each in (q_BLNH, k_BLNH, v_BLNH)), is_causal=True
+        ).transpose(1, 2)
+    )
 
 
 def write_data(folder):
@@ -34,7 +45,9 @@ def write_data(folder):
         with open(f"{folder}/{name}/train.json", "w") as file:
             file.writelines(json.dumps({"text": each}) + "\n" for each in strings)
     tokens = ["<s>", "</s>", *map(chr, range(32, 127))]
-    tokenizers.Tokenizer(tokenizers.models.BPE({each: number for number, each in enumerate(tokens)}, [])).save(f"{folder}/tokenizer.json")
+    tokenizers.Tokenizer(
+        tokenizers.models.BPE({each: number for number, each in enumerate(tokens)}, [])
+    ).save(f"{folder}/tokenizer.json")
     with open(f"{folder}/tokenizer_config.json", "w") as file:
         json.dump({"bos_token": "<s>", "eos_token": "</s>"}, file)
 
@@ -48,15 +61,24 @@ write_data(data := f"data of rank {torch.distributed.get_rank()}")
 config = llama3_debugmodel()
 config.hf_assets_path, config.dataloader.dataset_path, config.dump_folder = data, f"{data}/train", "output"
 config.training.steps, config.training.seq_len, config.training.local_batch_size = 48, 32, 4
-config.training.disable_cuda_graphs, config.training.mixed_precision_param, config.activation_checkpoint = True, "float32", None
+config.training.disable_cuda_graphs, config.training.mixed_precision_param, config.activation_checkpoint = (
+    True,
+    "float32",
+    None,
+)
 config.parallelism.data_parallel_replicate_degree, config.debug.seed, config.metrics.log_freq = 2, 1, 16
 config.checkpoint.enable, config.checkpoint.interval = True, 17
 config.validator.enable, config.validator.freq, config.validator.steps = True, 16, 4
-config.validator.dataloader.dataset, config.validator.dataloader.dataset_path = "c4_test", f"{data}/validation"
+config.validator.dataloader.dataset, config.validator.dataloader.dataset_path = (
+    "c4_test",
+    f"{data}/validation",
+)
 
 trainer = torchtitan.trainer.Trainer(config)
 trainer.metrics_processor.log_validation = lambda loss, step: print(f"step {step}: loss {loss!r}")
-sync = tutti_torch.synchronize(trainer.model_parts[0], trainer.optimizers, "local:period=8:fragments=2:delay=2", "int4")  # new
+sync = tutti_torch.synchronize(
+    trainer.model_parts[0], trainer.optimizers, "local:period=8:fragments=2:delay=2", "int4"
+)  # new
 trainer.checkpointer.states["sync"] = sync  # new
 trainer.validator.validate = sync.common_model()(trainer.validator.validate)  # new
 trainer.train()

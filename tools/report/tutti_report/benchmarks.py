@@ -1,9 +1,23 @@
 """Results of `tutti bench --format json` and `--format csv`."""
+
 import json
 from dataclasses import dataclass
 from itertools import compress
 
-from .content import FAILURE, NOTABLE_CAUSE, Curve, Finding, Lines, Section, Table, counted, duration, listed, rounded, size
+from .content import (
+    FAILURE,
+    NOTABLE_CAUSE,
+    Curve,
+    Finding,
+    Lines,
+    Section,
+    Table,
+    counted,
+    duration,
+    listed,
+    rounded,
+    size,
+)
 from .files import InputError, csv_rows, grouped, number, open_text, reading
 
 
@@ -38,12 +52,20 @@ class Benchmark:
 def row_of(record):
     values = (number(record, key) for key in ("bytes", "median_us", "p1_us", "p99_us", "busbw_GBps"))
     wrong, mpi_time, limit = (number(record, key, required=False) for key in ("wrong", "mpi_us", "limit_us"))
-    return Row(tuple(str(record.get(key, "")) for key in ("type", "op", "root")), *values, wrong or 0, mpi_time, limit)
+    return Row(
+        tuple(str(record.get(key, "")) for key in ("type", "op", "root")),
+        *values,
+        wrong or 0,
+        mpi_time,
+        limit,
+    )
 
 
 def row_of_json(record):
     wrong = sum(record.get(key, {}).get("wrong") or 0 for key in ("out_of_place", "in_place", "mpi"))
-    return row_of({**record, **record["out_of_place"], "wrong": wrong, "mpi_us": record.get("mpi", {}).get("median_us")})
+    return row_of(
+        {**record, **record["out_of_place"], "wrong": wrong, "mpi_us": record.get("mpi", {}).get("median_us")}
+    )
 
 
 def read(path, name):
@@ -52,7 +74,9 @@ def read(path, name):
     if text.lstrip().startswith("{"):
         with reading(path):
             result = json.loads(text)
-            description = f"{result['collective']} of {result['type']} on {counted(number(result, 'ranks'), 'rank')}"
+            description = (
+                f"{result['collective']} of {result['type']} on {counted(number(result, 'ranks'), 'rank')}"
+            )
             rows = [row_of_json(record) for record in result["rows"]]
         if not rows:
             raise InputError(f"'{path}' has no rows: nothing was measured")
@@ -60,34 +84,58 @@ def read(path, name):
         description, rows = "–", csv_rows(path, row_of)
     variants = grouped(sorted(rows, key=lambda row: row.bytes), lambda row: row.variant)
     differs = [len(set(values)) > 1 for values in zip(*variants)]
-    return [Benchmark(name, " ".join([name, *compress(variant, differs)]), description, rows) for variant, rows in variants.items()]
+    return [
+        Benchmark(name, " ".join([name, *compress(variant, differs)]), description, rows)
+        for variant, rows in variants.items()
+    ]
 
 
 def slower_than_mpi(source, cases):
     """Yields a finding if MPI is notably faster in one of the cases, which are (description, our time, MPI's time)."""
-    if losses := [(1 - theirs / ours, where, ours, theirs) for where, ours, theirs in cases if 0 < theirs < (1 - NOTABLE_CAUSE) * ours]:
+    if losses := [
+        (1 - theirs / ours, where, ours, theirs)
+        for where, ours, theirs in cases
+        if 0 < theirs < (1 - NOTABLE_CAUSE) * ours
+    ]:
         cost, where, ours, theirs = max(losses)
-        yield Finding(source, f"MPI is faster than tutti at {listed(loss[1] for loss in losses)}", cost,
-                      f"At {where}, tutti takes {duration(ours)} and MPI {duration(theirs)}.",
-                      "Run `tutti tune` on the same ranks; later runs then use the fastest algorithm for each size.")
+        yield Finding(
+            source,
+            f"MPI is faster than tutti at {listed(loss[1] for loss in losses)}",
+            cost,
+            f"At {where}, tutti takes {duration(ours)} and MPI {duration(theirs)}.",
+            "Run `tutti tune` on the same ranks; later runs then use the fastest algorithm for each size.",
+        )
 
 
 def findings_of(benchmark):
     name, rows = benchmark.name, benchmark.rows
     if wrong := [row for row in rows if row.wrong]:
-        yield Finding(name, f"Results are wrong at {listed(size(row.bytes) for row in wrong)}", FAILURE,
-                      f"{counted(sum(row.wrong for row in wrong), 'element')} differed from the expected value.",
-                      "Repeat the measurement on other nodes, to tell faulty hardware from a fault of the library.")
-    yield from slower_than_mpi(name, [(size(row.bytes), row.time, row.mpi_time) for row in rows if row.mpi_time])
+        yield Finding(
+            name,
+            f"Results are wrong at {listed(size(row.bytes) for row in wrong)}",
+            FAILURE,
+            f"{counted(sum(row.wrong for row in wrong), 'element')} differed from the expected value.",
+            "Repeat the measurement on other nodes, to tell faulty hardware from a fault of the library.",
+        )
+    yield from slower_than_mpi(
+        name, [(size(row.bytes), row.time, row.mpi_time) for row in rows if row.mpi_time]
+    )
     # Even the fastest calls of the larger size must be slow, so that other load on the machine does not cause this finding.
-    drops = [(1 - large.busbw / small.busbw, small, large) for small, large in zip(rows, rows[1:])
-             if small.bytes < large.bytes and 0 < large.busbw_at(large.p1) < small.busbw / 2]
+    drops = [
+        (1 - large.busbw / small.busbw, small, large)
+        for small, large in zip(rows, rows[1:])
+        if small.bytes < large.bytes and 0 < large.busbw_at(large.p1) < small.busbw / 2
+    ]
     if drops:
         cost, small, large = max(drops, key=lambda drop: drop[0])
-        yield Finding(name, f"The bus bandwidth drops at {size(large.bytes)}", cost,
-                      f"It is {rounded(small.busbw)} GB/s at {size(small.bytes)}, but {rounded(large.busbw)} GB/s at {size(large.bytes)}.",
-                      f"`tutti explain --bytes {large.bytes:.0f}` shows whether the algorithm changes there, and `tutti tune` selects "
-                      "it by measurement. Inside a node, the message may also have outgrown a cache.")
+        yield Finding(
+            name,
+            f"The bus bandwidth drops at {size(large.bytes)}",
+            cost,
+            f"It is {rounded(small.busbw)} GB/s at {size(small.bytes)}, but {rounded(large.busbw)} GB/s at {size(large.bytes)}.",
+            f"`tutti explain --bytes {large.bytes:.0f}` shows whether the algorithm changes there, and `tutti tune` selects "
+            "it by measurement. Inside a node, the message may also have outgrown a cache.",
+        )
 
 
 def curves_of(benchmarks, value):
@@ -95,8 +143,12 @@ def curves_of(benchmarks, value):
     for color, benchmark in enumerate(benchmarks):
         rows = benchmark.rows
         prefix = f"{benchmark.label}, " if len(benchmarks) > 1 else ""
-        yield Curve(prefix + "tutti", [(row.bytes, value(row, row.time)) for row in rows], color,
-                    band=[(row.bytes, value(row, row.p1), value(row, row.p99)) for row in rows])
+        yield Curve(
+            prefix + "tutti",
+            [(row.bytes, value(row, row.time)) for row in rows],
+            color,
+            band=[(row.bytes, value(row, row.p1), value(row, row.p99)) for row in rows],
+        )
         if mpi := [(row.bytes, value(row, row.mpi_time)) for row in rows if row.mpi_time]:
             yield Curve(prefix + "MPI", mpi, color, "baseline")
         if limit := [(row.bytes, value(row, row.limit)) for row in rows if row.limit]:
@@ -109,14 +161,37 @@ def describe(files, report):
         return
     caption = "Medians. The band extends from the 1st to the 99th percentile."
     peaks = [max(row.busbw for row in benchmark.rows) for benchmark in benchmarks]
-    charts = [Lines("Bus bandwidth against size", "message size", "GB/s", list(curves_of(benchmarks, Row.busbw_at)), "bytes",
-                    "log" if max(peaks) > 10 * min(peaks) else "from zero", caption),
-              Lines("Time against size", "message size", "µs", list(curves_of(benchmarks, lambda _, time: time)), "bytes", "log", caption)]
+    charts = [
+        Lines(
+            "Bus bandwidth against size",
+            "message size",
+            "GB/s",
+            list(curves_of(benchmarks, Row.busbw_at)),
+            "bytes",
+            "log" if max(peaks) > 10 * min(peaks) else "from zero",
+            caption,
+        ),
+        Lines(
+            "Time against size",
+            "message size",
+            "µs",
+            list(curves_of(benchmarks, lambda _, time: time)),
+            "bytes",
+            "log",
+            caption,
+        ),
+    ]
     rows = []
     for benchmark in benchmarks:
         first, best = benchmark.rows[0], max(benchmark.rows, key=lambda row: row.busbw)
-        rows.append([benchmark.label, benchmark.description, f"{duration(first.time)} for {size(first.bytes)}",
-                     f"{rounded(best.busbw)} GB/s at {size(best.bytes)}"])
+        rows.append(
+            [
+                benchmark.label,
+                benchmark.description,
+                f"{duration(first.time)} for {size(first.bytes)}",
+                f"{rounded(best.busbw)} GB/s at {size(best.bytes)}",
+            ]
+        )
         for finding in findings_of(benchmark):
             if benchmark.label != benchmark.name:
                 finding.title += f" ({benchmark.label})"

@@ -1,4 +1,5 @@
 """The command line."""
+
 import argparse
 import importlib.util
 import re
@@ -12,14 +13,32 @@ from .inputs import analyze
 
 
 def parse(arguments):
-    parser = argparse.ArgumentParser(prog="tutti report", epilog="Example: tutti report tutti-runs/latest trace.json",
-                                     description="Turn runs, traces and measurements into a page with findings and plots.")
-    parser.add_argument("inputs", metavar="INPUT", nargs="+", type=Path,
-                        help="read these folders of runs, traces, results of tutti bench --format json or csv, and CSV files of the "
-                        "scripts for scaling and comparison")
-    parser.add_argument("--output", metavar="FILE", type=Path, default="report.html", help="write the page to this file [report.html]")
-    parser.add_argument("--figures", metavar="FOLDER", type=Path, help="also write each plot to a file in this folder")
-    parser.add_argument("--format", choices=("svg", "png"), default="svg", help="choose the format of these files [svg]")
+    parser = argparse.ArgumentParser(
+        prog="tutti report",
+        epilog="Example: tutti report tutti-runs/latest trace.json",
+        description="Turn runs, traces and measurements into a page with findings and plots.",
+    )
+    parser.add_argument(
+        "inputs",
+        metavar="INPUT",
+        nargs="+",
+        type=Path,
+        help="read these folders of runs, traces, results of tutti bench --format json or csv, and CSV files of the "
+        "scripts for scaling and comparison",
+    )
+    parser.add_argument(
+        "--output",
+        metavar="FILE",
+        type=Path,
+        default="report.html",
+        help="write the page to this file [report.html]",
+    )
+    parser.add_argument(
+        "--figures", metavar="FOLDER", type=Path, help="also write each plot to a file in this folder"
+    )
+    parser.add_argument(
+        "--format", choices=("svg", "png"), default="svg", help="choose the format of these files [svg]"
+    )
     return parser.parse_intermixed_args(arguments) if "--" not in arguments else parser.parse_args(arguments)
 
 
@@ -46,8 +65,11 @@ def main(arguments=None):
     """Returns the exit status: 2 for bad input, 1 for other errors. Findings do not change it."""
     options = parse(sys.argv[1:] if arguments is None else arguments)
     if importlib.util.find_spec("matplotlib") is None:
-        return fail(1, f"{sys.executable} has no matplotlib; install it with `pip install matplotlib`, or on Debian and Ubuntu with "
-                    "`apt-get install python3-matplotlib`")
+        return fail(
+            1,
+            f"{sys.executable} has no matplotlib; install it with `pip install matplotlib`, or on Debian and Ubuntu with "
+            "`apt-get install python3-matplotlib`",
+        )
     if any(options.output.resolve() == path.resolve() for path in options.inputs):
         return fail(2, f"'{options.output}' is an input; choose another --output")
     try:

@@ -1,4 +1,5 @@
 """What a report consists of, and how it writes quantities. All strings are plain text; `page` escapes them."""
+
 import math
 from dataclasses import dataclass, field
 
@@ -96,9 +97,20 @@ class Report:
 
 # The parts of a step, which have the same color in all plots.
 COMPUTE, UPDATE, SLOWER_RANK, COMMUNICATION, WAITING, IN_FLIGHT = (
-    "compute", "optimizer", "waiting for a slower rank", "exposed communication", "communication and waiting", "bucket in flight")
+    "compute",
+    "optimizer",
+    "waiting for a slower rank",
+    "exposed communication",
+    "communication and waiting",
+    "bucket in flight",
+)
 # The events of a run, which have the same marker in all plots.
-EXCHANGE, CHECKPOINT, MEMBER_CHANGE, FREEZE = "exchange", "checkpoint", "change of members", "a process freezes"
+EXCHANGE, CHECKPOINT, MEMBER_CHANGE, FREEZE = (
+    "exchange",
+    "checkpoint",
+    "change of members",
+    "a process freezes",
+)
 
 
 def printable(text):
@@ -108,7 +120,13 @@ def printable(text):
 
 def rounded(value):
     """Three significant digits, without an exponent."""
-    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}" if abs(value) >= 1e-3 else f"{value:.6f}".rstrip("0").rstrip(".")
+    return (
+        f"{value:,.0f}"
+        if abs(value) >= 100
+        else f"{value:.3g}"
+        if abs(value) >= 1e-3
+        else f"{value:.6f}".rstrip("0").rstrip(".")
+    )
 
 
 def scaled(value, base, units):
@@ -143,5 +161,5 @@ def listed(items, max_items=6):
     """Returns "a, b and c", or "a, b and 7 more"."""
     words = [str(item) for item in items]
     if len(words) > max_items:
-        words[max_items - 1:] = [f"{len(words) - max_items + 1} more"]
+        words[max_items - 1 :] = [f"{len(words) - max_items + 1} more"]
     return " and ".join(filter(None, (", ".join(words[:-1]), words[-1])))

@@ -1,4 +1,5 @@
 """Draws the charts of `content` with matplotlib."""
+
 import io
 import math
 import warnings
@@ -15,14 +16,30 @@ from .files import grouped
 # The palette of Okabe and Ito, which readers with color blindness can tell apart. Markers do the same in print.
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 MARKERS = "osD^v<>P"
-EVENT_MARKERS = {content.EXCHANGE: "|", content.CHECKPOINT: "v", content.MEMBER_CHANGE: "x", content.FREEZE: "*"}
-PART_COLORS = {content.COMPUTE: "#0072B2", content.UPDATE: "#56B4E9", content.SLOWER_RANK: "#E69F00", content.COMMUNICATION: "#D55E00",
-               content.WAITING: "#999999", content.IN_FLIGHT: "#222222"}
+EVENT_MARKERS = {
+    content.EXCHANGE: "|",
+    content.CHECKPOINT: "v",
+    content.MEMBER_CHANGE: "x",
+    content.FREEZE: "*",
+}
+PART_COLORS = {
+    content.COMPUTE: "#0072B2",
+    content.UPDATE: "#56B4E9",
+    content.SLOWER_RANK: "#E69F00",
+    content.COMMUNICATION: "#D55E00",
+    content.WAITING: "#999999",
+    content.IN_FLIGHT: "#222222",
+}
 LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-.", "steps": "-"}
 WIDTH, HEIGHT, ROW_HEIGHT = 4.8, 3.0, 0.19  # inches; the last is for a line of the legend
 SETTINGS = {
-    "font.size": 9.5, "axes.spines.top": False, "axes.spines.right": False,
-    "axes.axisbelow": True, "grid.color": "#e4e4e4", "legend.frameon": False, "legend.fontsize": 8.5,
+    "font.size": 9.5,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.axisbelow": True,
+    "grid.color": "#e4e4e4",
+    "legend.frameon": False,
+    "legend.fontsize": 8.5,
     "text.parse_math": False,  # names may contain dollar signs
     "svg.fonttype": "none",  # text stays text, which is smaller and can be edited
     "svg.hashsalt": "tutti",  # the same input gives the same file
@@ -31,7 +48,7 @@ SETTINGS = {
 
 def shortened(text, max_length):
     text = printable(text)
-    return text if len(text) <= max_length else f"{text[:max_length // 2]}…{text[-(max_length // 2 - 1):]}"
+    return text if len(text) <= max_length else f"{text[: max_length // 2]}…{text[-(max_length // 2 - 1) :]}"
 
 
 def add_legend(figure, entries):
@@ -43,7 +60,9 @@ def add_legend(figure, entries):
     figure.set_figheight(figure.get_figheight() + height)
     share = height / figure.get_figheight()
     figure.get_layout_engine().set(rect=(0, share, 1, 1 - share))
-    figure.legend([handle for handle, _ in entries], labels, loc="lower center", ncol=columns, columnspacing=1.2)
+    figure.legend(
+        [handle for handle, _ in entries], labels, loc="lower center", ncol=columns, columnspacing=1.2
+    )
 
 
 def set_scale(axis, set_axis_scale, scale, values):
@@ -76,12 +95,19 @@ def draw_lines(figure, axes, chart):
     set_scale(axes.yaxis, axes.set_yscale, chart.y_scale, [y for _, y in points])
     for curve in chart.curves:
         color = "#777777" if curve.color < 0 else COLORS[curve.color % len(COLORS)]
-        has_markers = curve.style in ("measured", "baseline") and len(curve.points) <= 30 or len(curve.points) == 1
-        (line,) = axes.plot(*zip(*curve.points), color=color, linestyle=LINE_STYLES[curve.style],
-                            drawstyle="steps-post" if curve.style == "steps" else "default",
-                            linewidth=curve.width or (0.9 if curve.style == "limit" else 1.5), markersize=4,
-                            marker=MARKERS[curve.color % len(MARKERS)] if has_markers else "",
-                            markerfacecolor=color if curve.style == "measured" else "white")
+        has_markers = (
+            curve.style in ("measured", "baseline") and len(curve.points) <= 30 or len(curve.points) == 1
+        )
+        (line,) = axes.plot(
+            *zip(*curve.points),
+            color=color,
+            linestyle=LINE_STYLES[curve.style],
+            drawstyle="steps-post" if curve.style == "steps" else "default",
+            linewidth=curve.width or (0.9 if curve.style == "limit" else 1.5),
+            markersize=4,
+            marker=MARKERS[curve.color % len(MARKERS)] if has_markers else "",
+            markerfacecolor=color if curve.style == "measured" else "white",
+        )
         entries.append((line, curve.label))
     if chart.y_scale == "from zero":
         axes.set_ylim(0, 1.08 * max((y for _, y in points), default=0) or 1)
@@ -92,8 +118,16 @@ def draw_lines(figure, axes, chart):
         elif curve.band:
             axes.fill_between(*zip(*curve.band), color=line.get_color(), alpha=0.13, linewidth=0)
     for row, (name, places) in enumerate(chart.marks.items()):
-        (line,) = axes.plot(places, [1.03 + 0.05 * row] * len(places), linestyle="", marker=EVENT_MARKERS[name], markersize=5,
-                            color="#444444", transform=axes.get_xaxis_transform(), clip_on=False)
+        (line,) = axes.plot(
+            places,
+            [1.03 + 0.05 * row] * len(places),
+            linestyle="",
+            marker=EVENT_MARKERS[name],
+            markersize=5,
+            color="#444444",
+            transform=axes.get_xaxis_transform(),
+            clip_on=False,
+        )
         entries.append((line, name))
     axes.set(xlabel=chart.x_label, ylabel=chart.y_label)
     axes.grid(True)
@@ -128,7 +162,13 @@ def draw_timeline(figure, axes, chart):
     groups = grouped(chart.spans, lambda span: span[:2])
     for (row, part), spans in groups.items():
         place = (row + 0.2, 0.18) if part == content.IN_FLIGHT else (row - 0.38, 0.52)
-        axes.broken_barh([(start, length) for _, _, start, length in spans], place, facecolor=PART_COLORS[part], edgecolor="white", linewidth=0.4)
+        axes.broken_barh(
+            [(start, length) for _, _, start, length in spans],
+            place,
+            facecolor=PART_COLORS[part],
+            edgecolor="white",
+            linewidth=0.4,
+        )
     axes.set_xlabel("ms")
     label_rows(figure, axes, chart.rows, dict.fromkeys(part for _, part in groups))
 
@@ -146,20 +186,35 @@ def draw_matrix(figure, axes, chart):
     axes.set(xlabel="to", ylabel="from")
     if len(names) <= 6:
         for (sender, receiver), value in chart.values.items():
-            axes.text(names.index(receiver), names.index(sender), rounded(value), ha="center", va="center",
-                      color="black" if value > 0.6 * highest else "white")
+            axes.text(
+                names.index(receiver),
+                names.index(sender),
+                rounded(value),
+                ha="center",
+                va="center",
+                color="black" if value > 0.6 * highest else "white",
+            )
 
 
-DRAWERS = {content.Lines: draw_lines, content.Bars: draw_bars, content.Timeline: draw_timeline, content.Matrix: draw_matrix}
+DRAWERS = {
+    content.Lines: draw_lines,
+    content.Bars: draw_bars,
+    content.Timeline: draw_timeline,
+    content.Matrix: draw_matrix,
+}
 
 
 def draw(chart, file_format):
     """Returns the bytes of an "svg" or "png" file."""
     with matplotlib.rc_context(SETTINGS), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing")  # the viewer of an SVG file has fonts of its own
+        warnings.filterwarnings(
+            "ignore", "Glyph .* missing"
+        )  # the viewer of an SVG file has fonts of its own
         figure = Figure(figsize=(WIDTH, HEIGHT), layout="constrained")
         figure.suptitle(chart.title, fontsize=11, fontweight="bold")
         DRAWERS[type(chart)](figure, figure.add_subplot(), chart)
         file = io.BytesIO()
-        figure.savefig(file, format=file_format, dpi=300, metadata={"Date": None} if file_format == "svg" else None)
+        figure.savefig(
+            file, format=file_format, dpi=300, metadata={"Date": None} if file_format == "svg" else None
+        )
         return file.getvalue()

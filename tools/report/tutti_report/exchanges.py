@@ -1,4 +1,5 @@
 """The counts of exchanges, which both the logs of `tutti train` and traces have."""
+
 from dataclasses import dataclass
 
 from .content import FAILURE, Finding
@@ -20,8 +21,11 @@ class Exchanges:
         if self.dropped < max(MIN_DROPPED, NOTABLE_SHARE * self.due):
             return None
         return Finding(
-            source, "Many exchanges were dropped", FAILURE,
+            source,
+            "Many exchanges were dropped",
+            FAILURE,
             f"Exchanges: {self}. Those that were broken off have been repeated, but members that "
             "were behind have skipped steps.",
             "The output of the job has a warning with the cause of each. If a member stalls while it "
-            "evaluates or saves, raise `TUTTI_TIMEOUT`.")
+            "evaluates or saves, raise `TUTTI_TIMEOUT`.",
+        )

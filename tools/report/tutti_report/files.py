@@ -1,4 +1,5 @@
 """Reads lines of JSON and CSV files, with errors that name the file and the line."""
+
 import csv
 import json
 import math
@@ -24,7 +25,10 @@ def reading(place):
 
 
 def malformed(place, error):
-    return InputError(f"{place}: " + (f"the field {error} is missing" if isinstance(error, KeyError) else f"unexpected value: {error}"))
+    return InputError(
+        f"{place}: "
+        + (f"the field {error} is missing" if isinstance(error, KeyError) else f"unexpected value: {error}")
+    )
 
 
 def number(record, key, required=True):
@@ -62,7 +66,9 @@ def json_lines(path):
             try:
                 yield line_number, json_value(text)
             except json.JSONDecodeError as error:
-                problem = InputError(f"{path}:{line_number}: expected one JSON object in each line: {error.msg}")
+                problem = InputError(
+                    f"{path}:{line_number}: expected one JSON object in each line: {error.msg}"
+                )
 
 
 def columns_of(header):
@@ -74,7 +80,11 @@ def columns_of(header):
 def csv_rows(path, convert):
     """Returns convert(row) for each row, which is a dict. Skips comments and repeated headers. Raises InputError if there is no row."""
     with open_text(path) as file:
-        lines = [(line_number, line) for line_number, line in enumerate(file, 1) if line.strip() and not line.startswith("#")]
+        lines = [
+            (line_number, line)
+            for line_number, line in enumerate(file, 1)
+            if line.strip() and not line.startswith("#")
+        ]
     rows = []
     for line_number, line in lines:
         if line == lines[0][1]:
@@ -83,7 +93,9 @@ def csv_rows(path, convert):
         with reading(f"{path}:{line_number}"):
             values = next(csv.reader([line], delimiter=delimiter))
             if len(values) != len(names):
-                raise InputError(f"{path}:{line_number}: {len(values)} columns where {len(names)} are expected")
+                raise InputError(
+                    f"{path}:{line_number}: {len(values)} columns where {len(names)} are expected"
+                )
             rows.append(convert(dict(zip(names, values))))
     if not rows:
         raise InputError(f"'{path}' has no rows: nothing was measured")

@@ -1,4 +1,5 @@
 """Recognizes inputs by their content, and collects what they show."""
+
 import os
 from pathlib import Path
 
@@ -6,8 +7,10 @@ from . import benchmarks, comparisons, runs, scaling, trace_section, traces
 from .content import Report
 from .files import InputError, columns_of, open_text
 
-EXPECTED = ("expected the folder of a run, a trace, the output of tutti bench --format json or csv, or a CSV file of "
-            "scripts/scaling/run or benchmarks/compare")
+EXPECTED = (
+    "expected the folder of a run, a trace, the output of tutti bench --format json or csv, or a CSV file of "
+    "scripts/scaling/run or benchmarks/compare"
+)
 
 
 def kind_of(path):
@@ -26,7 +29,12 @@ def kind_of(path):
     columns = set(columns_of(first)[1])
     if start.startswith("["):
         return traces
-    if start.startswith("{") and '"collective"' in start and '"rows"' in start or {"bytes", "median_us"} <= columns:
+    if (
+        start.startswith("{")
+        and '"collective"' in start
+        and '"rows"' in start
+        or {"bytes", "median_us"} <= columns
+    ):
         return benchmarks
     if first.startswith("{") and '"train_loss"' in first:
         return runs

@@ -1,4 +1,5 @@
 """Writes a report as one HTML page. It has no scripts, and its pictures are part of it."""
+
 import base64
 import html
 import re
@@ -44,10 +45,16 @@ def prose(text):
 
 def finding_html(number, finding):
     seconds = f"{duration(1e6 * finding.seconds)}, which is " if finding.seconds else ""
-    cost = "a failure" if finding.cost == FAILURE else f"costs about {seconds}{percent(finding.cost)} of the time"
-    return (f'<li class="finding"><h3>{number}. {prose(finding.title)}</h3>\n'
-            f'<p class="detail">{escaped(finding.source)} · {prose(cost)}</p>\n'
-            f"<p><b>Evidence.</b> {prose(finding.evidence)}</p>\n<p><b>What to try.</b> {prose(finding.advice)}</p></li>")
+    cost = (
+        "a failure"
+        if finding.cost == FAILURE
+        else f"costs about {seconds}{percent(finding.cost)} of the time"
+    )
+    return (
+        f'<li class="finding"><h3>{number}. {prose(finding.title)}</h3>\n'
+        f'<p class="detail">{escaped(finding.source)} · {prose(cost)}</p>\n'
+        f"<p><b>Evidence.</b> {prose(finding.evidence)}</p>\n<p><b>What to try.</b> {prose(finding.advice)}</p></li>"
+    )
 
 
 def findings_html(report):
@@ -56,8 +63,10 @@ def findings_html(report):
     sources = {finding.source for finding in report.findings} | report.traced_runs
     if healthy := [name for name in report.names if name not in sources]:
         title = f"Nothing stands out in {listed(healthy)}." if items else NOTHING_FOUND
-        text = (f"No single cause was found that costs {percent(NOTABLE_CAUSE)} of the time, and no general overhead, such as "
-                f"communication, that costs {percent(NOTABLE_OVERHEAD)}.")
+        text = (
+            f"No single cause was found that costs {percent(NOTABLE_CAUSE)} of the time, and no general overhead, such as "
+            f"communication, that costs {percent(NOTABLE_OVERHEAD)}."
+        )
         parts.append(f'<div class="healthy"><h3>{escaped(title)}</h3><p>{prose(text)}</p></div>')
     return "\n".join(parts + [f"<p><b>Warning.</b> {prose(warning)}</p>" for warning in report.warnings])
 
@@ -73,14 +82,23 @@ def table_html(table):
 
 def figure_html(chart, svg):
     # As an image, each drawing keeps its own element names and styles.
-    return (f'<figure><img alt="{escaped(chart.title)}" src="data:image/svg+xml;base64,{base64.b64encode(svg).decode()}">'
-            f"<figcaption>{prose(chart.caption)}</figcaption></figure>")
+    return (
+        f'<figure><img alt="{escaped(chart.title)}" src="data:image/svg+xml;base64,{base64.b64encode(svg).decode()}">'
+        f"<figcaption>{prose(chart.caption)}</figcaption></figure>"
+    )
 
 
 def section_html(section, pictures):
-    return "\n".join([f"<h2>{escaped(section.title)}</h2>", *(f"<p>{prose(note)}</p>" for note in section.notes),
-                      '<div class="figures">', *(figure_html(chart, pictures[chart]) for chart in section.charts), "</div>",
-                      *map(table_html, section.tables)])
+    return "\n".join(
+        [
+            f"<h2>{escaped(section.title)}</h2>",
+            *(f"<p>{prose(note)}</p>" for note in section.notes),
+            '<div class="figures">',
+            *(figure_html(chart, pictures[chart]) for chart in section.charts),
+            "</div>",
+            *map(table_html, section.tables),
+        ]
+    )
 
 
 def html_of(report, pictures):

@@ -1,11 +1,26 @@
 """Runs of `tutti train`: metrics.jsonl, and steps.jsonl if there is one."""
+
 import math
 from dataclasses import dataclass
 from itertools import accumulate
 from statistics import fmean
 
-from .content import (COMPUTE, FAILURE, NOTABLE_OVERHEAD, WAITING, Bars, Curve, Finding, Lines, Section, Table, duration, percent,
-                      rounded, size)
+from .content import (
+    COMPUTE,
+    FAILURE,
+    NOTABLE_OVERHEAD,
+    WAITING,
+    Bars,
+    Curve,
+    Finding,
+    Lines,
+    Section,
+    Table,
+    duration,
+    percent,
+    rounded,
+    size,
+)
 from .exchanges import Exchanges
 from .files import json_lines, number, reading
 
@@ -46,7 +61,9 @@ class Run:
 
     @property
     def waiting(self):
-        return sum(epoch.seconds * epoch.waiting for epoch in self.epochs) / self.seconds if self.seconds else 0
+        return (
+            sum(epoch.seconds * epoch.waiting for epoch in self.epochs) / self.seconds if self.seconds else 0
+        )
 
     @property
     def step_ms(self):
@@ -58,9 +75,17 @@ def loss_of(record, key):
 
 
 def epoch_of(record):
-    return Epoch(number(record, "step"), loss_of(record, "train_loss"), loss_of(record, "test_loss"), number(record, "test_accuracy", required=False),
-                 number(record, "seconds"), number(record, "sent_bytes", required=False) or 0, number(record, "communication_fraction"),
-                 str(record.get("advice", "")), number(record, "steps"))
+    return Epoch(
+        number(record, "step"),
+        loss_of(record, "train_loss"),
+        loss_of(record, "test_loss"),
+        number(record, "test_accuracy", required=False),
+        number(record, "seconds"),
+        number(record, "sent_bytes", required=False) or 0,
+        number(record, "communication_fraction"),
+        str(record.get("advice", "")),
+        number(record, "steps"),
+    )
 
 
 def read(path, name):
@@ -76,7 +101,9 @@ def read(path, name):
             elif record["event"] == "epoch":
                 run.ranks = None  # an earlier summary is of a run that this one has continued
                 step = number(record, "step")
-                while run.epochs and run.epochs[-1].step >= step:  # the run was resumed from an earlier checkpoint
+                while (
+                    run.epochs and run.epochs[-1].step >= step
+                ):  # the run was resumed from an earlier checkpoint
                     run.epochs.pop()
                 run.epochs.append(epoch_of(record))
     if (steps := metrics.with_name("steps.jsonl")).exists() and metrics.name == METRICS:
@@ -91,22 +118,37 @@ def read(path, name):
 def findings_of(run, is_traced):
     last = run.epochs[-1] if run.epochs else None
     if last and (not math.isfinite(last.train_loss) or last.advice):
-        yield Finding(run.name, "The model does not learn", FAILURE,
-                      f"The training loss is {last.train_loss:.4g} after step {last.step:.0f}.", last.advice or "Try a smaller `--lr`.")
+        yield Finding(
+            run.name,
+            "The model does not learn",
+            FAILURE,
+            f"The training loss is {last.train_loss:.4g} after step {last.step:.0f}.",
+            last.advice or "Try a smaller `--lr`.",
+        )
     elif run.ranks is None:
-        yield Finding(run.name, "The run has not finished: it has failed, or is still running", FAILURE,
-                      f"{METRICS} has no summary. " + (f"Its last epoch ends at step {last.step:.0f}." if last else "No epoch has ended."),
-                      "If it no longer runs, see its output for the reason. After a crash, continue it with `--resume`. If the loss has diverged, "
-                      "try a smaller `--lr`.")
+        yield Finding(
+            run.name,
+            "The run has not finished: it has failed, or is still running",
+            FAILURE,
+            f"{METRICS} has no summary. "
+            + (f"Its last epoch ends at step {last.step:.0f}." if last else "No epoch has ended."),
+            "If it no longer runs, see its output for the reason. After a crash, continue it with `--resume`. If the loss has diverged, "
+            "try a smaller `--lr`.",
+        )
     if run.exchanges and not is_traced and (finding := run.exchanges.finding(run.name)):
         yield finding
     if run.waiting >= NOTABLE_OVERHEAD and run.ranks != 1 and not is_traced:
         sent = sum(epoch.sent_bytes for epoch in run.epochs) / max(1, run.steps)
-        yield Finding(run.name, f"Rank 0 waits for communication or for other ranks in {percent(run.waiting)} of a step", run.waiting,
-                      f"It waits for {duration(1e3 * run.step_ms * run.waiting)} of {duration(1e3 * run.step_ms)}"
-                      + (f", and sends {size(sent)} in each step." if sent else "."),
-                      "Run again with `--trace FILE` and report on that file, which tells a slow rank from a slow network. "
-                      "A larger `--global-batch-size` needs fewer exchanges.", run.waiting * run.seconds)
+        yield Finding(
+            run.name,
+            f"Rank 0 waits for communication or for other ranks in {percent(run.waiting)} of a step",
+            run.waiting,
+            f"It waits for {duration(1e3 * run.step_ms * run.waiting)} of {duration(1e3 * run.step_ms)}"
+            + (f", and sends {size(sent)} in each step." if sent else "."),
+            "Run again with `--trace FILE` and report on that file, which tells a slow rank from a slow network. "
+            "A larger `--global-batch-size` needs fewer exchanges.",
+            run.waiting * run.seconds,
+        )
 
 
 def loss_chart(runs, title, x_label, positions):
@@ -114,9 +156,18 @@ def loss_chart(runs, title, x_label, positions):
     for color, run in enumerate(runs):
         xs = list(positions(run.epochs))
         prefix = f"{run.name}, " if len(runs) > 1 else ""
-        curves.append(Curve(prefix + "training", [(x, epoch.train_loss) for x, epoch in zip(xs, run.epochs)], color))
+        curves.append(
+            Curve(prefix + "training", [(x, epoch.train_loss) for x, epoch in zip(xs, run.epochs)], color)
+        )
         if len(runs) <= 3:
-            curves.append(Curve(prefix + "test", [(x, epoch.test_loss) for x, epoch in zip(xs, run.epochs)], color, "baseline"))
+            curves.append(
+                Curve(
+                    prefix + "test",
+                    [(x, epoch.test_loss) for x, epoch in zip(xs, run.epochs)],
+                    color,
+                    "baseline",
+                )
+            )
     return Lines(title, x_label, "loss", curves, y_scale="log")
 
 
@@ -125,37 +176,89 @@ def step_loss_chart(runs):
     for color, run in enumerate(runs):
         if run.losses:
             width = math.ceil(len(run.losses) / MAX_POINTS)
-            windows = [run.losses[first:first + width] for first in range(0, len(run.losses), width)]
-            curves.append(Curve(run.name, [(window[-1][0], fmean(loss for _, loss in window)) for window in windows], color))
-    return Lines("Loss of the batches", "step", "loss", curves, y_scale="log",
-                 caption=f"From steps.jsonl. Long runs are averaged to {MAX_POINTS} points.")
+            windows = [run.losses[first : first + width] for first in range(0, len(run.losses), width)]
+            curves.append(
+                Curve(
+                    run.name,
+                    [(window[-1][0], fmean(loss for _, loss in window)) for window in windows],
+                    color,
+                )
+            )
+    return Lines(
+        "Loss of the batches",
+        "step",
+        "loss",
+        curves,
+        y_scale="log",
+        caption=f"From steps.jsonl. Long runs are averaged to {MAX_POINTS} points.",
+    )
 
 
 def row_of(run):
     last = run.epochs[-1]
-    return [run.name, f"{run.ranks:.0f}" if run.ranks else "–", f"{last.step:.0f}", rounded(run.seconds), rounded(run.step_ms),
-            percent(run.waiting), size(sum(epoch.sent_bytes for epoch in run.epochs)), f"{last.test_loss:.4g}",
-            "–" if last.accuracy is None else f"{100 * last.accuracy:.2f} %"]
+    return [
+        run.name,
+        f"{run.ranks:.0f}" if run.ranks else "–",
+        f"{last.step:.0f}",
+        rounded(run.seconds),
+        rounded(run.step_ms),
+        percent(run.waiting),
+        size(sum(epoch.sent_bytes for epoch in run.epochs)),
+        f"{last.test_loss:.4g}",
+        "–" if last.accuracy is None else f"{100 * last.accuracy:.2f} %",
+    ]
 
 
 def section_of(runs):
     section = Section("Training")
-    header = ["run", "ranks", "steps", "seconds", "ms per step", "rank 0 waits", "sent by rank 0", "test loss", "test accuracy"]
+    header = [
+        "run",
+        "ranks",
+        "steps",
+        "seconds",
+        "ms per step",
+        "rank 0 waits",
+        "sent by rank 0",
+        "test loss",
+        "test accuracy",
+    ]
     section.tables.append(Table("Results", header, [row_of(run) for run in runs]))
     section.notes += [f"Exchanges of {run.name}: {run.exchanges}." for run in runs if run.exchanges]
-    section.charts = [loss_chart(runs, "Loss against steps", "step", lambda epochs: (epoch.step for epoch in epochs)),
-                      loss_chart(runs, "Loss against seconds", "seconds of training, without tests and checkpoints",
-                                 lambda epochs: accumulate(epoch.seconds for epoch in epochs))]
+    section.charts = [
+        loss_chart(runs, "Loss against steps", "step", lambda epochs: (epoch.step for epoch in epochs)),
+        loss_chart(
+            runs,
+            "Loss against seconds",
+            "seconds of training, without tests and checkpoints",
+            lambda epochs: accumulate(epoch.seconds for epoch in epochs),
+        ),
+    ]
     if any(epoch.sent_bytes for run in runs for epoch in run.epochs):
-        section.charts.append(loss_chart(runs, "Loss against bytes", "MB sent by rank 0",
-                                         lambda epochs: accumulate(epoch.sent_bytes / 1e6 for epoch in epochs)))
+        section.charts.append(
+            loss_chart(
+                runs,
+                "Loss against bytes",
+                "MB sent by rank 0",
+                lambda epochs: accumulate(epoch.sent_bytes / 1e6 for epoch in epochs),
+            )
+        )
     else:
-        section.notes.append("There is no plot of the loss against bytes, since the logs count no bytes that were sent to other nodes.")
+        section.notes.append(
+            "There is no plot of the loss against bytes, since the logs count no bytes that were sent to other nodes."
+        )
     if any(run.losses for run in runs):
         section.charts.append(step_loss_chart(runs))
-    section.charts.append(Bars("Parts of a step on rank 0", "ms, mean", [run.name for run in runs],
-                               {COMPUTE: [run.step_ms * (1 - run.waiting) for run in runs],
-                                WAITING: [run.step_ms * run.waiting for run in runs]}))
+    section.charts.append(
+        Bars(
+            "Parts of a step on rank 0",
+            "ms, mean",
+            [run.name for run in runs],
+            {
+                COMPUTE: [run.step_ms * (1 - run.waiting) for run in runs],
+                WAITING: [run.step_ms * run.waiting for run in runs],
+            },
+        )
+    )
     return section
 
 
@@ -165,8 +268,12 @@ def is_trace_of(run, trace):
     traced = [trace.time_in_steps(pid) for pid, rank in trace.ranks.items() if rank == 0]
     if trace.member_changes:
         # Only the log counts regrouping as waiting, and only the trace has the steps that failed.
-        return any(math.isclose(logged[0] - logged[1], total - waiting, rel_tol=0.01) for total, waiting in traced)
-    tolerance = 1e-3 * logged[0] + SPAN_OVERHEAD * run.steps  # a busy host may preempt the process between the two clock readings
+        return any(
+            math.isclose(logged[0] - logged[1], total - waiting, rel_tol=0.01) for total, waiting in traced
+        )
+    tolerance = (
+        1e-3 * logged[0] + SPAN_OVERHEAD * run.steps
+    )  # a busy host may preempt the process between the two clock readings
     return trace.rank_count == run.ranks and any(math.dist(logged, times) <= tolerance for times in traced)
 
 

@@ -3,12 +3,24 @@
 Each finding claims the time that removing its cause would save. The finding on the network gets only the communication time that
 links, codec and buckets do not explain. So a cause comes before this symptom, unless it explains less than half of it.
 """
+
 import math
 from collections import Counter, defaultdict
 from dataclasses import replace
 from statistics import fmean, median, median_low, quantiles
 
-from .content import (FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, Finding, bit_rate, counted, duration, listed, percent, size)
+from .content import (
+    FAILURE,
+    NOTABLE_CAUSE,
+    NOTABLE_OVERHEAD,
+    Finding,
+    bit_rate,
+    counted,
+    duration,
+    listed,
+    percent,
+    size,
+)
 from .traces import SHORTEST_SLOWDOWN, covered, is_stall, slowdowns_of, smoothed_lags
 
 EXIT_STOPPED = 75  # the status of a run that has saved its state after a signal
@@ -18,14 +30,20 @@ SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an as
 IN_SLOWDOWNS = 0.75  # a finding names steps only if they account for this fraction of the rank's extra time
 MAX_RANGES = 3  # a finding lists at most this many ranges of steps
 MAX_LISTED_RANKS = 3  # a finding lists each rank's own steps for at most this many slow ranks
-LATE_BYTES = 0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
+LATE_BYTES = (
+    0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
+)
 SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
-STALL_ADVICE = ("Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "
-                "a background thread, or make all ranks do it in the same step.")
-IN_A_PROGRAM = {"--sync": "pass the method to `tutti_torch.synchronize()` or `Synchronizer`",
-                "--codec": "pass the codec to `synchronize()`, `compress()` or `Reducer`",
-                "--bucket-size": "set `bucket_bytes` (for DDP, `bucket_cap_mb`)",
-                "--global-batch-size": "use larger batches"}
+STALL_ADVICE = (
+    "Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "
+    "a background thread, or make all ranks do it in the same step."
+)
+IN_A_PROGRAM = {
+    "--sync": "pass the method to `tutti_torch.synchronize()` or `Synchronizer`",
+    "--codec": "pass the codec to `synchronize()`, `compress()` or `Reducer`",
+    "--bucket-size": "set `bucket_bytes` (for DDP, `bucket_cap_mb`)",
+    "--global-batch-size": "use larger batches",
+}
 
 
 def capitalized(text):
@@ -52,28 +70,46 @@ def failure(trace):
     failed = {failure.pid for failure in trace.fatal_failures}
     members = {pid for (group, _), calls in trace.calls.items() if group == first.group for pid in calls}
     silent = [trace.label(pid) for pid in trace.ranks if pid in members - failed]
-    return Finding(trace.name, f"The collective {first.name} has failed on {trace.label(first.pid)}", FAILURE,
-                   f"The first error is: {first.error}." + (f" No error was recorded by {listed(silent)}." if silent else ""),
-                   "Read the output of the rank that the error names. A rank that was killed records no error.")
+    return Finding(
+        trace.name,
+        f"The collective {first.name} has failed on {trace.label(first.pid)}",
+        FAILURE,
+        f"The first error is: {first.error}."
+        + (f" No error was recorded by {listed(silent)}." if silent else ""),
+        "Read the output of the rank that the error names. A rank that was killed records no error.",
+    )
 
 
 def failed_exit(trace):
-    failed = {pid: status for pid in trace.final_pids if (status := trace.exit_statuses.get(pid, 0)) not in (0, EXIT_STOPPED)}
+    failed = {
+        pid: status
+        for pid in trace.final_pids
+        if (status := trace.exit_statuses.get(pid, 0)) not in (0, EXIT_STOPPED)
+    }
     if not failed:
         return None
-    return Finding(trace.name, f"{capitalized(listed(map(trace.label, failed)))} exited with status {listed(sorted(set(failed.values())))}",
-                   FAILURE, "No collective has failed, so the error is probably in the program itself.", "Read the output of the job.")
+    return Finding(
+        trace.name,
+        f"{capitalized(listed(map(trace.label, failed)))} exited with status {listed(sorted(set(failed.values())))}",
+        FAILURE,
+        "No collective has failed, so the error is probably in the program itself.",
+        "Read the output of the job.",
+    )
 
 
 def unfinished(trace):
     # One orderly end is enough, since a process that outlives the collector may record none.
     if any(pid in trace.exit_statuses or not trace.open_groups[pid] for pid in trace.final_pids):
         return None
-    return Finding(trace.name, "The job has not finished: it was killed or aborted, has crashed, or is still running", FAILURE,
-                   "No rank of the newest group has recorded its exit or destroyed its groups, and no collective has failed.",
-                   "Look for a signal, a time limit or a lack of memory in the output of the job and its launcher. A trace also ends like "
-                   "this if tracing has stopped with a warning, or if the program calls `tutti_abort()`, or "
-                   "`os._exit()` without destroying its groups.")
+    return Finding(
+        trace.name,
+        "The job has not finished: it was killed or aborted, has crashed, or is still running",
+        FAILURE,
+        "No rank of the newest group has recorded its exit or destroyed its groups, and no collective has failed.",
+        "Look for a signal, a time limit or a lack of memory in the output of the job and its launcher. A trace also ends like "
+        "this if tracing has stopped with a warning, or if the program calls `tutti_abort()`, or "
+        "`os._exit()` without destroying its groups.",
+    )
 
 
 def early_end(trace):
@@ -83,15 +119,21 @@ def early_end(trace):
 
     def ends_early(keys):
         starts = [call.start for key in keys for call in trace.calls[key].values()]
-        return len(keys) > 1 and min(starts) >= trace.last_group_start and max(starts) - min(starts) >= min_gap
+        return (
+            len(keys) > 1 and min(starts) >= trace.last_group_start and max(starts) - min(starts) >= min_gap
+        )
 
     missed = {pid: keys for pid, keys in trace.missed_calls.items() if ends_early(keys)}
     if not missed:
         return None
-    return Finding(trace.name, f"The events of {listed(map(trace.label, missed))} end before those of the other ranks", FAILURE,
-                   f"These have recorded up to {max(map(len, missed.values()))} more collectives, and no error.",
-                   "Read the output of the job: a rank that is killed loses its last events. They are also missing while the job runs, "
-                   "and if tracing has stopped with a warning.")
+    return Finding(
+        trace.name,
+        f"The events of {listed(map(trace.label, missed))} end before those of the other ranks",
+        FAILURE,
+        f"These have recorded up to {max(map(len, missed.values()))} more collectives, and no error.",
+        "Read the output of the job: a rank that is killed loses its last events. They are also missing while the job runs, "
+        "and if tracing has stopped with a warning.",
+    )
 
 
 def distinct_slowdowns(trace):
@@ -101,7 +143,9 @@ def distinct_slowdowns(trace):
         outside = dict(trace.excess[pid])
         inside = [outside.pop(number) for number in slowdowns.lags]
         level = median(outside.values() or [0])  # the rank may otherwise be faster or slower than the others
-        if not outside or quantiles(inside)[0] - level > 3 * fmean(abs(time - level) for time in outside.values()):
+        if not outside or quantiles(inside)[0] - level > 3 * fmean(
+            abs(time - level) for time in outside.values()
+        ):
             extra[pid] = sum(inside)
     return extra
 
@@ -122,7 +166,11 @@ def slow_ranks(trace):
             slow[pid] = None
         if pid in in_slowdowns and (pid in slow or are_costly):
             has_normal_steps = len(excess) - len(trace.slowdowns[pid].lags) >= SHORTEST_SLOWDOWN
-            slow[pid] = trace.slowdowns[pid] if has_normal_steps and in_slowdowns[pid] >= IN_SLOWDOWNS * sum(excess.values()) else None
+            slow[pid] = (
+                trace.slowdowns[pid]
+                if has_normal_steps and in_slowdowns[pid] >= IN_SLOWDOWNS * sum(excess.values())
+                else None
+            )
     return slow
 
 
@@ -158,16 +206,25 @@ def slow_title(trace, slow_steps):
 
 
 def slow_advice(trace, pids):
-    return (f"Look on {hosts_of(trace, pids)} for other load, a throttled processor, or slower input of data, and check that all ranks "
-            "get equal work." + (" If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but "
-                                 "may need more steps to converge." if is_plain(trace) else ""))
+    return (
+        f"Look on {hosts_of(trace, pids)} for other load, a throttled processor, or slower input of data, and check that all ranks "
+        "get equal work."
+        + (
+            " If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but "
+            "may need more steps to converge."
+            if is_plain(trace)
+            else ""
+        )
+    )
 
 
 def slow_rounds(trace, slow_steps):
     """Returns (round, its slow ranks, its other ranks) for the rounds that have both. An elastic run or a subgroup may lack either."""
     rounds = []
     for number, ranks in trace.rounds.items():
-        behind = {pid for pid, own in slow_steps.items() if pid in ranks and (own is None or number in own.lags)}
+        behind = {
+            pid for pid, own in slow_steps.items() if pid in ranks and (own is None or number in own.lags)
+        }
         if behind and ranks.keys() - behind:
             rounds.append((number, behind, ranks.keys() - behind))
     return rounds
@@ -190,17 +247,27 @@ def slow_rank(trace):
     pids, rounds = sorted(slow_steps, key=trace.ranks.get), slow_rounds(trace, slow_steps)
     if not rounds:
         return None
-    lost = min(sum(max(trace.excess[pid][number] for pid in behind) for number, behind, _ in rounds), waiting_of_others(trace, slow_steps), trace.total)
+    lost = min(
+        sum(max(trace.excess[pid][number] for pid in behind) for number, behind, _ in rounds),
+        waiting_of_others(trace, slow_steps),
+        trace.total,
+    )
     if lost < NOTABLE_CAUSE * trace.total:
         return None
 
-    title, among, timing = slow_title(trace, slow_steps), "the steps" if trace.steps else "the collectives, weighted by time", ""
+    title, among, timing = (
+        slow_title(trace, slow_steps),
+        "the steps" if trace.steps else "the collectives, weighted by time",
+        "",
+    )
     if all(slow_steps.values()):
         among = "these steps"
         if onset := trace.start_of(rounds[0][0]) - trace.start_of(min(trace.steps)):
             timing = f" The slowdown begins {duration(onset)} into the run."
         if len(pids) <= MAX_LISTED_RANKS and len({in_steps(own) for own in slow_steps.values()}) > 1:
-            timing += "".join(f" {capitalized(trace.names[pid])} is slow {in_steps(slow_steps[pid])}." for pid in pids)
+            timing += "".join(
+                f" {capitalized(trace.names[pid])} is slow {in_steps(slow_steps[pid])}." for pid in pids
+            )
 
     # Without steps, most collectives may follow each other at once. They count by the work before them.
     weights, slow_work, usual_work = Counter(), [], []
@@ -209,21 +276,36 @@ def slow_rank(trace):
         last = max(ranks, key=lambda pid, ranks=ranks: ranks[pid][1])
         weights[last in behind] += 1 if trace.steps else max(work for work, _ in ranks.values())
         for works, group in ((slow_work, behind), (usual_work, others)):
-            works += [trace.typical_work[number] + trace.excess[pid][number] for pid in group]  # without stalls
+            works += [
+                trace.typical_work[number] + trace.excess[pid][number] for pid in group
+            ]  # without stalls
     was_last, slow, usual = weights[True] / weights.total(), fmean(slow_work), fmean(usual_work)
     if trace.steps:
         unit, loss = "in a step", f"The others wait for {percent(lost / trace.total)} of the run.{timing}"
     else:
-        unit, loss = "between two collectives", (f"That costs about {percent(lost / trace.total)} of the time. This is uncertain, since a "
-                                                 "trace without steps does not show what ranks compute while a collective is open.")
-    return Finding(trace.name, f"{title}: {'it' if len(pids) == 1 else 'one of them'} was last in {percent(was_last)} of {among}",
-                   lost / trace.total,
-                   f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
-                   f"{duration(usual)}. {loss}", slow_advice(trace, pids))
+        unit, loss = (
+            "between two collectives",
+            (
+                f"That costs about {percent(lost / trace.total)} of the time. This is uncertain, since a "
+                "trace without steps does not show what ranks compute while a collective is open."
+            ),
+        )
+    return Finding(
+        trace.name,
+        f"{title}: {'it' if len(pids) == 1 else 'one of them'} was last in {percent(was_last)} of {among}",
+        lost / trace.total,
+        f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
+        f"{duration(usual)}. {loss}",
+        slow_advice(trace, pids),
+    )
 
 
 def how_often(lengths):
-    return f"once, for {duration(lengths[0])}" if len(lengths) == 1 else f"{len(lengths)} times, for up to {duration(max(lengths))}"
+    return (
+        f"once, for {duration(lengths[0])}"
+        if len(lengths) == 1
+        else f"{len(lengths)} times, for up to {duration(max(lengths))}"
+    )
 
 
 def main_stalls(trace, lengths):
@@ -244,7 +326,11 @@ def stalled_ranks(trace, are_freezes):
     if not lengths:
         return None
     # Of simultaneous stalls only the longest counts, and only as far as other ranks wait for it.
-    waiting = max(parts.slower_rank for parts in trace.parts.values()) * trace.step_count if trace.steps else max(trace.in_collectives.values())
+    waiting = (
+        max(parts.slower_rank for parts in trace.parts.values()) * trace.step_count
+        if trace.steps
+        else max(trace.in_collectives.values())
+    )
     cost = min(longest.total(), waiting, trace.total) / trace.total
     if cost < NOTABLE_CAUSE:
         return None
@@ -252,20 +338,43 @@ def stalled_ranks(trace, are_freezes):
     who = subject(trace, pids)
     evidence = f"That is {duration(sum(times))} in all, and the other ranks wait for it."
     if are_freezes:
-        return Finding(trace.name, f"{who} froze {how_often(times)}", cost,
-                       f"{evidence} The whole process stood still, including tutti's own threads.",
-                       f"Look on {hosts_of(trace, pids)} for swapping, a CPU quota of the container, a paused or migrated virtual machine, or a "
-                       "debugger or profiler that stops the process.")
-    if sum(stall.length for pid in pids for stall in trace.stalls[pid] if stall.is_checkpoint and not stall.is_freeze) > 0.75 * sum(times):
-        return Finding(trace.name, f"{who} stalled at checkpoints {how_often(times)}", cost, evidence,
-                       f"Save less often, or to faster storage on {hosts_of(trace, pids)}. An evaluation in the same steps counts too.")
-    return Finding(trace.name, f"{who} stalled {how_often(times)}", cost,
-                   f"{evidence} The program was outside of tutti, and the process kept running.", STALL_ADVICE)
+        return Finding(
+            trace.name,
+            f"{who} froze {how_often(times)}",
+            cost,
+            f"{evidence} The whole process stood still, including tutti's own threads.",
+            f"Look on {hosts_of(trace, pids)} for swapping, a CPU quota of the container, a paused or migrated virtual machine, or a "
+            "debugger or profiler that stops the process.",
+        )
+    if sum(
+        stall.length
+        for pid in pids
+        for stall in trace.stalls[pid]
+        if stall.is_checkpoint and not stall.is_freeze
+    ) > 0.75 * sum(times):
+        return Finding(
+            trace.name,
+            f"{who} stalled at checkpoints {how_often(times)}",
+            cost,
+            evidence,
+            f"Save less often, or to faster storage on {hosts_of(trace, pids)}. An evaluation in the same steps counts too.",
+        )
+    return Finding(
+        trace.name,
+        f"{who} stalled {how_often(times)}",
+        cost,
+        f"{evidence} The program was outside of tutti, and the process kept running.",
+        STALL_ADVICE,
+    )
 
 
 def asynchronous_cost(trace, pids, extra):
     """Returns the share of the time of all ranks that is lost if `pids` compute for `extra` longer, and the others wait for that."""
-    waiting = sum(min(extra, parts.slower_rank * trace.rank_steps[pid][1]) for pid, parts in trace.parts.items() if pid not in pids)
+    waiting = sum(
+        min(extra, parts.slower_rank * trace.rank_steps[pid][1])
+        for pid, parts in trace.parts.items()
+        if pid not in pids
+    )
     return min(1, (extra + waiting) / (len(trace.parts) * trace.total))
 
 
@@ -280,7 +389,10 @@ def asynchronous_delays(trace):
 
     def baseline(pid, number):
         """Compares with the other ranks in the same step, so that a slowdown of the whole job is not blamed on one rank."""
-        return max(usual, median_low([times[other][number] for other in trace.steps[number] if other != pid] or [usual]))
+        return max(
+            usual,
+            median_low([times[other][number] for other in trace.steps[number] if other != pid] or [usual]),
+        )
 
     slow_steps, lags, stalls = {}, defaultdict(dict), defaultdict(list)
     for pid, own in times.items():
@@ -297,18 +409,32 @@ def asynchronous_delays(trace):
                 stalls[pid].append(trace.steps[number][pid].gradients * (time - without_stall))
 
     pids = sorted(slow_steps, key=trace.ranks.get)
-    cost = asynchronous_cost(trace, pids, sum(trace.steps[number][pid].gradients * lag for pid in pids for number, lag in lags[pid].items()))
+    cost = asynchronous_cost(
+        trace,
+        pids,
+        sum(trace.steps[number][pid].gradients * lag for pid in pids for number, lag in lags[pid].items()),
+    )
     if cost >= NOTABLE_CAUSE:
         slow = usual + fmean(median(lags[pid].values()) for pid in pids)
-        yield Finding(trace.name, f"{slow_title(trace, slow_steps)}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere", cost,
-                      f"Faster ranks compute more gradients in its place. The extra time, and waiting for it, are {percent(cost)} of the "
-                      "time of all ranks.", slow_advice(trace, pids))
+        yield Finding(
+            trace.name,
+            f"{slow_title(trace, slow_steps)}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere",
+            cost,
+            f"Faster ranks compute more gradients in its place. The extra time, and waiting for it, are {percent(cost)} of the "
+            "time of all ranks.",
+            slow_advice(trace, pids),
+        )
     cost = asynchronous_cost(trace, stalls, sum(map(sum, stalls.values())))
     if cost >= NOTABLE_CAUSE:
         pids, lengths = main_stalls(trace, stalls)
-        yield Finding(trace.name, f"{subject(trace, pids)} stalled {how_often(lengths)}", cost,
-                      f"That is {duration(sum(lengths))} in all. Including any time that others wait for it, that is {percent(cost)} of "
-                      "the time of all ranks.", STALL_ADVICE)
+        yield Finding(
+            trace.name,
+            f"{subject(trace, pids)} stalled {how_often(lengths)}",
+            cost,
+            f"That is {duration(sum(lengths))} in all. Including any time that others wait for it, that is {percent(cost)} of "
+            "the time of all ranks.",
+            STALL_ADVICE,
+        )
 
 
 def uneven_ranks(trace):
@@ -320,21 +446,32 @@ def uneven_ranks(trace):
     share = min(lag, trace.mean_parts.slower_rank) / trace.mean_parts.total
     if share < NOTABLE_OVERHEAD:
         return None
-    return Finding(trace.name, f"The slowest rank varies, and {percent(share)} of a step waits for it", share,
-                   f"In the median step, the slowest rank computes for {duration(lag)} longer than the mean. No rank stands out.",
-                   "Check that each rank has cores of its own, and that batches take equally long."
-                   + (" With `--sync local`, the differences even out over several steps." if is_plain(trace) else ""))
+    return Finding(
+        trace.name,
+        f"The slowest rank varies, and {percent(share)} of a step waits for it",
+        share,
+        f"In the median step, the slowest rank computes for {duration(lag)} longer than the mean. No rank stands out.",
+        "Check that each rank has cores of its own, and that batches take equally long."
+        + (" With `--sync local`, the differences even out over several steps." if is_plain(trace) else ""),
+    )
 
 
 def out_of_data(trace):
-    shares = {pid: min(1, sum(idle.length for idle in stretches) / trace.total) for pid, stretches in trace.idle.items()}
+    shares = {
+        pid: min(1, sum(idle.length for idle in stretches) / trace.total)
+        for pid, stretches in trace.idle.items()
+    }
     pids = sorted((pid for pid in shares if shares[pid] >= NOTABLE_CAUSE), key=trace.ranks.get)
     if not pids:
         return None
-    return Finding(trace.name, f"{capitalized(listed(map(trace.label, pids)))} ran out of data while other ranks trained",
-                   sum(shares.values()) / trace.rank_count,
-                   f"That first happened in step {min(trace.idle[pid][0].step for pid in pids)}, and lasted for up to "
-                   f"{percent(max(shares.values()))} of the time.", "Give all ranks the same number of batches.")
+    return Finding(
+        trace.name,
+        f"{capitalized(listed(map(trace.label, pids)))} ran out of data while other ranks trained",
+        sum(shares.values()) / trace.rank_count,
+        f"That first happened in step {min(trace.idle[pid][0].step for pid in pids)}, and lasted for up to "
+        f"{percent(max(shares.values()))} of the time.",
+        "Give all ranks the same number of batches.",
+    )
 
 
 def regrouping(trace):
@@ -342,10 +479,15 @@ def regrouping(trace):
     cost = sum(lengths) / (trace.total + sum(lengths))  # the pauses belong to no step
     if cost < NOTABLE_CAUSE:
         return None
-    return Finding(trace.name, f"Changes of members paused the training {how_often(lengths)}", cost,
-                   f"That is {duration(sum(lengths))} in all, between the last step of one generation and the first step of the next.",
-                   "The output of the job and its `journal.jsonl` say which processes have left or joined. If they join one by one at the "
-                   "start, raise the minimum number of ranks.", sum(lengths) / 1e6)
+    return Finding(
+        trace.name,
+        f"Changes of members paused the training {how_often(lengths)}",
+        cost,
+        f"That is {duration(sum(lengths))} in all, between the last step of one generation and the first step of the next.",
+        "The output of the job and its `journal.jsonl` say which processes have left or joined. If they join one by one at the "
+        "start, raise the minimum number of ranks.",
+        sum(lengths) / 1e6,
+    )
 
 
 def rate_of(link):
@@ -361,7 +503,11 @@ def slow_uplink(trace, slow):
     [site] = shared
     # One host may do all the talking for its site. Its own link is fine if it is fast inside the site.
     hosts = {host for pair in slow for host in pair if site_of[host] == site}
-    return site if len(hosts) > 1 or any(site_of[a] == site_of[b] == site for a, b in trace.links if a in hosts) else None
+    return (
+        site
+        if len(hosts) > 1 or any(site_of[a] == site_of[b] == site for a, b in trace.links if a in hosts)
+        else None
+    )
 
 
 def slow_link(trace):
@@ -372,38 +518,60 @@ def slow_link(trace):
     fast = rates[len(rates) * 3 // 4]
     # Latency lowers the rate of short messages. So a link is slow only if its messages also take longer than those of the fast links.
     message_time = median(link.busy / link.messages for link in trace.links.values() if rate_of(link) >= fast)
-    slow = {pair: link for pair, link in trace.links.items()
-            if SLOW_LINK * rate_of(link) < fast and link.busy / link.messages > message_time}
+    slow = {
+        pair: link
+        for pair, link in trace.links.items()
+        if SLOW_LINK * rate_of(link) < fast and link.busy / link.messages > message_time
+    }
     if not slow:
         return None
     usual = median(rate_of(link) for pair, link in trace.links.items() if pair not in slow)
     rate = median(map(rate_of, slow.values()))
     worst = max(slow.values(), key=lambda link: link.busy)
-    cost = min((worst.busy - worst.bytes / usual) / trace.total, trace.communication * (1 - rate_of(worst) / usual))
+    cost = min(
+        (worst.busy - worst.bytes / usual) / trace.total, trace.communication * (1 - rate_of(worst) / usual)
+    )
     # Messages that a sender posts together queue at its interface, so on equal links their rates fall as 1, 1/2, 1/3 and so on.
     # The last are slow against the first, but not against the median.
     if cost < NOTABLE_CAUSE or SLOW_LINK * rate > usual:
         return None
     shared = set.intersection(*map(set, slow))
     if site := slow_uplink(trace, slow):
-        where = f"uplink of {site} ({hosts_of(trace, [pid for pid in trace.sites if trace.sites[pid] == site])})"
+        where = (
+            f"uplink of {site} ({hosts_of(trace, [pid for pid in trace.sites if trace.sites[pid] == site])})"
+        )
     elif len(shared) == 1:
         where = f"link of {min(shared)}"
     elif shared:
-        where = "link from {} to {}".format(*min(slow)) if len(slow) == 1 else "link between {} and {}".format(*min(slow))
+        where = (
+            "link from {} to {}".format(*min(slow))
+            if len(slow) == 1
+            else "link between {} and {}".format(*min(slow))
+        )
     else:
         where = f"network between {listed(sorted({place for pair in slow for place in pair}))}"
-    return Finding(trace.name, f"The {where} is slow: {bit_rate(rate_of(worst))}, against {bit_rate(usual)} elsewhere", cost,
-                   f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take up to "
-                   f"{usual / rate_of(worst):.0f} times as long, counted from when both sides are ready. "
-                   f"Communication takes {percent(trace.communication)} of {whole(trace)}.",
-                   f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that {'site' if site else 'host'} out."
-                   + ("" if has_codec(trace) else " If the link must stay, `--codec int8` sends a quarter of the bytes."))
+    return Finding(
+        trace.name,
+        f"The {where} is slow: {bit_rate(rate_of(worst))}, against {bit_rate(usual)} elsewhere",
+        cost,
+        f"The slow connections are {listed(f'{a} → {b}' for a, b in slow)}. Their bytes take up to "
+        f"{usual / rate_of(worst):.0f} times as long, counted from when both sides are ready. "
+        f"Communication takes {percent(trace.communication)} of {whole(trace)}.",
+        f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that {'site' if site else 'host'} out."
+        + (
+            "" if has_codec(trace) else " If the link must stay, `--codec int8` sends a quarter of the bytes."
+        ),
+    )
 
 
 def large_buckets(trace, communication):
     """`communication` is the share of a step that no other finding explains."""
-    steps = [step for ranks in trace.steps.values() for step in ranks.values() if step.buckets and step.first_gradient is not None]
+    steps = [
+        step
+        for ranks in trace.steps.values()
+        for step in ranks.values()
+        if step.buckets and step.first_gradient is not None
+    ]
     # In shared memory, the processor itself does the communication, so overlap would gain nothing.
     if not steps or not trace.uses_network:
         return None
@@ -418,19 +586,36 @@ def large_buckets(trace, communication):
     backward = median(step.gradient_end - step.first_gradient for step in steps)
     exposed = communication * trace.mean_parts.total
     cost = min(backward, exposed) / trace.mean_parts.total
-    if gradient < 4 * SMALLEST_BUCKET or late < LATE_BYTES * gradient or largest < gradient / 2 or cost < NOTABLE_CAUSE:
+    if (
+        gradient < 4 * SMALLEST_BUCKET
+        or late < LATE_BYTES * gradient
+        or largest < gradient / 2
+        or cost < NOTABLE_CAUSE
+    ):
         return None
     proposal = max(SMALLEST_BUCKET, 2 ** int(math.log2(gradient / 8))) >> 10
-    return Finding(trace.name, "Buckets are too large: communication does not overlap with the backward pass", cost,
-                   f"The gradient of {size(gradient)} is sent in {counted(median(len(step.buckets) for step in steps), 'bucket')}, and "
-                   f"{percent(late / gradient)} of it starts only at the end of the backward pass. That pass takes {duration(backward)} "
-                   f"from its first gradient, and then the ranks wait {duration(exposed)} for the network.",
-                   f"Try `--bucket-size {proposal}K` with `--first-bucket-size {proposal}K`. "
-                   "A bucket has whole tensors, so this does not help if one tensor is most of the model.")
+    return Finding(
+        trace.name,
+        "Buckets are too large: communication does not overlap with the backward pass",
+        cost,
+        f"The gradient of {size(gradient)} is sent in {counted(median(len(step.buckets) for step in steps), 'bucket')}, and "
+        f"{percent(late / gradient)} of it starts only at the end of the backward pass. That pass takes {duration(backward)} "
+        f"from its first gradient, and then the ranks wait {duration(exposed)} for the network.",
+        f"Try `--bucket-size {proposal}K` with `--first-bucket-size {proposal}K`. "
+        "A bucket has whole tensors, so this does not help if one tensor is most of the model.",
+    )
 
 
 def codecs_of(trace):
-    return sorted({bucket.codec for ranks in trace.steps.values() for step in ranks.values() for bucket in step.buckets if bucket.codec})
+    return sorted(
+        {
+            bucket.codec
+            for ranks in trace.steps.values()
+            for step in ranks.values()
+            for bucket in step.buckets
+            if bucket.codec
+        }
+    )
 
 
 def costly_codec(trace):
@@ -440,10 +625,14 @@ def costly_codec(trace):
     cost = min(share, trace.communication)
     if cost < NOTABLE_OVERHEAD:
         return None
-    return Finding(trace.name, f"Encoding and decoding take {percent(min(1, share))} of {whole(trace)}", cost,
-                   f"The ranks spend that time in {listed(codecs_of(trace) or ['the codec'])}. Communication takes "
-                   f"{percent(trace.communication)} of {whole(trace)}, including the codec.",
-                   "Try a cheaper codec, or none. `--codec auto` measures which is fastest.")
+    return Finding(
+        trace.name,
+        f"Encoding and decoding take {percent(min(1, share))} of {whole(trace)}",
+        cost,
+        f"The ranks spend that time in {listed(codecs_of(trace) or ['the codec'])}. Communication takes "
+        f"{percent(trace.communication)} of {whole(trace)}, including the codec.",
+        "Try a cheaper codec, or none. `--codec auto` measures which is fastest.",
+    )
 
 
 def network(trace, unexplained):
@@ -452,8 +641,10 @@ def network(trace, unexplained):
     medium = "the network" if trace.uses_network else "communication"
     if trace.steps:
         title = f"{percent(trace.communication)} of a step waits for {medium}"
-        evidence = (f"That is {duration(trace.mean_parts.communication)} of {duration(trace.mean_parts.total)}, without the time of "
-                    "waiting for slower ranks.")
+        evidence = (
+            f"That is {duration(trace.mean_parts.communication)} of {duration(trace.mean_parts.total)}, without the time of "
+            "waiting for slower ranks."
+        )
     else:
         title = f"Collectives take {percent(trace.communication)} of the time"
         evidence = "That is without waiting for late ranks. The trace has no steps, so it does not show whether computation overlaps them."
@@ -461,14 +652,18 @@ def network(trace, unexplained):
         evidence += f" Other findings explain {percent(1 - unexplained / trace.communication)} of it."
     if trace.links:
         evidence += f" A connection carries {bit_rate(median(map(rate_of, trace.links.values())))} while it is in use."
-    less_often = "Exchange less often" + (" with `--sync local`." if is_plain(trace) else ", if the method has an option for that.")
+    less_often = "Exchange less often" + (
+        " with `--sync local`." if is_plain(trace) else ", if the method has an option for that."
+    )
     if not trace.uses_network:
         advice = "Give each rank more work with a larger `--global-batch-size`, and check that each rank has a core of its own."
     elif has_codec(trace):
         advice = f"{less_often} `--codec auto` measures whether another codec is faster."
     elif trace.calls and trace.typical_size < SMALLEST_BUCKET:
-        advice = (f"Half of that time is in collectives of at most {size(trace.typical_size)}, so latency may decide: use a larger "
-                  f"`--bucket-size`. {less_often} If bandwidth decides, try `--codec int8`.")
+        advice = (
+            f"Half of that time is in collectives of at most {size(trace.typical_size)}, so latency may decide: use a larger "
+            f"`--bucket-size`. {less_often} If bandwidth decides, try `--codec int8`."
+        )
     else:
         advice = f"Try `--codec int8`, which sends a quarter of the bytes. {less_often}"
     return Finding(trace.name, title, unexplained, evidence, advice)
@@ -494,8 +689,16 @@ def findings_of(trace):
         if trace.is_asynchronous:
             findings += asynchronous_delays(trace)
         else:
-            findings += [slow_rank(trace) or uneven_ranks(trace), stalled_ranks(trace, are_freezes=False), stalled_ranks(trace, are_freezes=True)]
+            findings += [
+                slow_rank(trace) or uneven_ranks(trace),
+                stalled_ranks(trace, are_freezes=False),
+                stalled_ranks(trace, are_freezes=True),
+            ]
         findings += [*causes, out_of_data(trace), regrouping(trace), network(trace, unexplained())]
     findings = [with_options_of_programs(finding) for finding in findings if finding]
-    return [finding if finding.cost == FAILURE or finding.seconds else replace(finding, seconds=finding.cost * trace.total / 1e6)
-            for finding in findings]
+    return [
+        finding
+        if finding.cost == FAILURE or finding.seconds
+        else replace(finding, seconds=finding.cost * trace.total / 1e6)
+        for finding in findings
+    ]

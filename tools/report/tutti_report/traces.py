@@ -2,6 +2,7 @@
 
 A file is read line by line, and only the numbers that the report needs are kept.
 """
+
 import math
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict, namedtuple
@@ -18,22 +19,34 @@ Call = namedtuple("Call", "start end")
 Failure = namedtuple("Failure", "time pid name error group")
 StepEvent = namedtuple("StepEvent", "start name length step group has_data")
 Idle = namedtuple("Idle", "step start length")  # a rank has no data from this step on, while others train
-Activity = namedtuple("Activity", "events idle")  # map pids to the StepEvents of their steps, and to lists of Idle
+Activity = namedtuple(
+    "Activity", "events idle"
+)  # map pids to the StepEvents of their steps, and to lists of Idle
 Pause = namedtuple("Pause", "start end")  # no rank is in a step
 Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
-Stall = namedtuple("Stall", "round length is_freeze is_checkpoint")  # time by which a rank has worked longer than usual in one round
-Slowdowns = namedtuple("Slowdowns", "ranges lags")  # [(first step, last step)] in which a rank is slow, and {step: smoothed lag} for those steps
+Stall = namedtuple(
+    "Stall", "round length is_freeze is_checkpoint"
+)  # time by which a rank has worked longer than usual in one round
+Slowdowns = namedtuple(
+    "Slowdowns", "ranges lags"
+)  # [(first step, last step)] in which a rank is slow, and {step: smoothed lag} for those steps
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # with at least this many steps, the first is dropped as warm-up: it opens connections and causes page faults
 SMALLEST_MESSAGE = 8 << 10  # bytes; the time of shorter ones is mostly latency
 MIN_MESSAGES = 8  # needed to estimate the throughput of a link
-STALL_FACTOR = 3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
+STALL_FACTOR = (
+    3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
+)
 SHORTEST_STALL = 50_000
 SHORTEST_SLOWDOWN = 8  # the fewest consecutive slow steps that count as a slowdown
 FILTER_WIDTH = 2 * SHORTEST_SLOWDOWN - 1  # steps; the widest median filter that keeps such a slowdown
-SLOWDOWN_LAG = 0.25  # a slow step exceeds the median rank's compute time by at least this fraction of the usual one
-QUEUED = 1000  # a collective that starts less than this after the previous one may have been waiting in a queue
+SLOWDOWN_LAG = (
+    0.25  # a slow step exceeds the median rank's compute time by at least this fraction of the usual one
+)
+QUEUED = (
+    1000  # a collective that starts less than this after the previous one may have been waiting in a queue
+)
 
 
 @dataclass(slots=True)
@@ -62,7 +75,10 @@ class RankStep:
         A process that is `frozen` inside tutti is not waiting, but keeps the others waiting. So that time counts as its work.
         """
         waiting = covered(waits)
-        self.spans += [(event.name, event.start, event.length), *(("synchronize", start, end - start) for start, end in waits)]
+        self.spans += [
+            (event.name, event.start, event.length),
+            *(("synchronize", start, end - start) for start, end in waits),
+        ]
         setattr(self, event.name, getattr(self, event.name) + event.length - waiting)
         self.synchronize += waiting
         self.own_waiting += waiting
@@ -118,7 +134,7 @@ def weighted_median(pairs):
 
 def overlap(intervals, start, end):
     """Returns the time that the intervals, which are sorted and disjoint, have in common with this one."""
-    nearby = intervals[max(0, bisect_left(intervals, (start,)) - 1):bisect_left(intervals, (end,))]
+    nearby = intervals[max(0, bisect_left(intervals, (start,)) - 1) : bisect_left(intervals, (end,))]
     return sum(max(0, min(end, last) - max(start, first)) for first, last in nearby)
 
 
@@ -126,12 +142,15 @@ def smoothed_lags(lags):
     """Removes stalls from a list of lags with a median filter. Near the ends, the window is shifted so that it keeps its width."""
     width = min(FILTER_WIDTH, len(lags))
     starts = (min(max(0, index - width // 2), len(lags) - width) for index in range(len(lags)))
-    return [median_low(lags[start:start + width]) for start in starts]
+    return [median_low(lags[start : start + width]) for start in starts]
 
 
 def consecutive_runs(numbers):
     """Splits [1, 2, 5] into [1, 2] and [5]."""
-    return [[number for _, number in run] for _, run in groupby(enumerate(numbers), key=lambda pair: pair[1] - pair[0])]
+    return [
+        [number for _, number in run]
+        for _, run in groupby(enumerate(numbers), key=lambda pair: pair[1] - pair[0])
+    ]
 
 
 def is_stall(work, expected):
@@ -151,7 +170,7 @@ def slowdowns_of(lags, min_lag):
     for is_behind, indices in groupby(range(len(values)), key=lambda index: smoothed[index] > min_lag):
         # With jitter, the filter can widen a slowdown. Trim it so that its first and last steps are slow themselves.
         slow = [index for index in indices if is_behind and values[index] > min_lag]
-        is_steady = len(slow) >= SHORTEST_SLOWDOWN and quantiles(values[slow[0]:slow[-1] + 1])[0] > min_lag
+        is_steady = len(slow) >= SHORTEST_SLOWDOWN and quantiles(values[slow[0] : slow[-1] + 1])[0] > min_lag
         # The filter also joins slowdowns that are close together. If the result has too many normal steps, split it at these.
         for run in [slow] if is_steady else consecutive_runs(slow):
             if len(run) >= SHORTEST_SLOWDOWN:
@@ -202,7 +221,9 @@ class Trace:
         self._tensors = {}  # (group, sequence): the name that the caller has given to the data
         self._step_events = defaultdict(list)  # pid: [StepEvent]
         self._buckets = defaultdict(list)  # pid: [Bucket]
-        self._first_gradients = defaultdict(list)  # pid: when each backward pass has delivered its first gradient
+        self._first_gradients = defaultdict(
+            list
+        )  # pid: when each backward pass has delivered its first gradient
         self._sends = {}  # (sender, receiver, id): when it was posted
         self._receives = []
 
@@ -227,7 +248,9 @@ class Trace:
         category, start, length = event.get("cat"), float(event["ts"]), float(event["dur"])
         end = start + length
         if not -1e18 < start <= end < 1e18:
-            raise ValueError(f"ts is {start} and dur is {length}; expected finite times, and a duration of at least 0")
+            raise ValueError(
+                f"ts is {start} and dur is {length}; expected finite times, and a duration of at least 0"
+            )
         if category == "message" and name == "send":
             self._sends[pid, args["to"], args["id"]] = start
         elif category == "message":
@@ -252,8 +275,16 @@ class Trace:
         elif category == "phase" and name in CODEC_PHASES:
             self.codec_spans[pid].append((start, end))
         elif category == "step" and name in STEP_SPANS:
-            self._step_events[pid].append(StepEvent(start, name, length, int(args["step"]), int(args.get("group", 0)),
-                                                    args.get("has_data", True)))
+            self._step_events[pid].append(
+                StepEvent(
+                    start,
+                    name,
+                    length,
+                    int(args["step"]),
+                    int(args.get("group", 0)),
+                    args.get("has_data", True),
+                )
+            )
         elif category == "bucket" and name == "in flight":
             self._buckets[pid].append(Bucket(start, end, int(args["bytes"]), str(args["codec"])))
         elif category == "bucket" and name == "waiting for gradients":
@@ -275,7 +306,9 @@ class Trace:
         if len(set(self.ranks.values())) == len(self.ranks):
             return len(self.ranks)
         lives = self.lifetimes.values()
-        return max((sum(start <= time <= end for start, end in lives) for time, _ in lives), default=len(self.ranks))
+        return max(
+            (sum(start <= time <= end for start, end in lives) for time, _ in lives), default=len(self.ranks)
+        )
 
     @cached_property
     def names(self):
@@ -314,14 +347,22 @@ class Trace:
     @cached_property
     def final_pids(self):
         """The processes that have taken part since the newest group began, unlike those that an elastic run has lost before."""
-        pids = {pid for (group, _), calls in self.calls.items() if group not in self._failed_groups
-                for pid, call in calls.items() if call.start >= self.last_group_start}
+        pids = {
+            pid
+            for (group, _), calls in self.calls.items()
+            if group not in self._failed_groups
+            for pid, call in calls.items()
+            if call.start >= self.last_group_start
+        }
         return sorted(pids or self.ranks, key=self.ranks.get)
 
     def time_in_steps(self, pid):
         """Returns the time of all steps of a rank, including those that `steps` leaves out, and its part inside tutti."""
         events = self._step_events.get(pid, [])
-        return tuple(sum(event.length for event in events if event.name in names) for names in (STEP_SPANS, ["synchronize"]))
+        return tuple(
+            sum(event.length for event in events if event.name in names)
+            for names in (STEP_SPANS, ["synchronize"])
+        )
 
     @cached_property
     def missed_calls(self):
@@ -346,8 +387,15 @@ class Trace:
             for key, own in trainings_of(events).items():
                 trainings[key][pid] = own
         numbered, next_step = defaultdict(list), Counter()
-        for ranks in sorted(trainings.values(), key=lambda ranks: min(own[0].start for own in ranks.values())):
-            steps = [event.step for own in ranks.values() for event in own if event.name == "gradient" and event.has_data] or [0]
+        for ranks in sorted(
+            trainings.values(), key=lambda ranks: min(own[0].start for own in ranks.values())
+        ):
+            steps = [
+                event.step
+                for own in ranks.values()
+                for event in own
+                if event.name == "gradient" and event.has_data
+            ] or [0]
             shift, last = max(0, max(next_step[pid] for pid in ranks) - min(steps)), max(steps)
             for pid, own in ranks.items():
                 numbered[pid] += [event._replace(step=event.step + shift) for event in own] if shift else own
@@ -390,10 +438,17 @@ class Trace:
         Examples are the average of the loss for a log, and the broadcast of buffers in DDP. A Synchronizer waits for its own collectives
         at times, so calls with the same group and name are the program's if none of them is open during a call of the Synchronizer.
         """
-        in_tutti = {pid: [(event.start, event.start + event.length) for event in events if event.name == "synchronize"]
-                    for pid, events in self._numbered_events.items()}
-        of_tutti = {(key[0], self._tensors[key]) for key, calls in self.calls.items()
-                    if any(overlaps(in_tutti.get(pid, ()), *call) for pid, call in calls.items())}
+        in_tutti = {
+            pid: [
+                (event.start, event.start + event.length) for event in events if event.name == "synchronize"
+            ]
+            for pid, events in self._numbered_events.items()
+        }
+        of_tutti = {
+            (key[0], self._tensors[key])
+            for key, calls in self.calls.items()
+            if any(overlaps(in_tutti.get(pid, ()), *call) for pid, call in calls.items())
+        }
         waits = defaultdict(list)
         for key, calls in self.calls.items():
             if (key[0], self._tensors[key]) not in of_tutti:
@@ -422,8 +477,12 @@ class Trace:
                 step.gradient_end = end
                 step.gradients += 1
                 timeline.append((event.start, step))
-            inside = waits[bisect_left(waits, (event.start,)):bisect_left(waits, (end,))]
-            step.add(event, [(start, min(stop, end)) for start, stop in inside], overlap(self.freezes.get(pid, ()), event.start, end))
+            inside = waits[bisect_left(waits, (event.start,)) : bisect_left(waits, (end,))]
+            step.add(
+                event,
+                [(start, min(stop, end)) for start, stop in inside],
+                overlap(self.freezes.get(pid, ()), event.start, end),
+            )
             if event.start > returned:
                 step.absence += event.start - returned - overlap(idle, returned, event.start)
             returned = end
@@ -447,7 +506,11 @@ class Trace:
         for pid in self._activity.events:
             for number, step in self._steps_of(pid).items():
                 steps[number][pid] = step
-        steps = {number: ranks for number, ranks in sorted(steps.items()) if all(step.synchronize for step in ranks.values())}
+        steps = {
+            number: ranks
+            for number, ranks in sorted(steps.items())
+            if all(step.synchronize for step in ranks.values())
+        }
         if len(steps) >= LONG_TRACE:
             del steps[min(steps)]
         # An absence of all ranks is no part of training. But the others wait for a rank that is absent for longer.
@@ -476,13 +539,18 @@ class Trace:
     @cached_property
     def rank_steps(self):
         """Maps pids to their RankSteps, and to the number of steps that the job has made meanwhile."""
-        return {pid: ([self.steps[number][pid] for number in own], own[-1] - own[0] + 1) for pid, own in self._step_numbers.items()}
+        return {
+            pid: ([self.steps[number][pid] for number in own], own[-1] - own[0] + 1)
+            for pid, own in self._step_numbers.items()
+        }
 
     @cached_property
     def is_asynchronous(self):
         """Tells whether ranks compute notably different numbers of gradients, over the run or within many of its steps."""
         rates = [sum(step.gradients for step in steps) / count for steps, count in self.rank_steps.values()]
-        uneven_steps = sum(len({step.gradients for step in ranks.values()}) > 1 for ranks in self.steps.values())
+        uneven_steps = sum(
+            len({step.gradients for step in ranks.values()}) > 1 for ranks in self.steps.values()
+        )
         return bool(rates) and (max(rates) > 1.1 * min(rates) or uneven_steps > len(self.steps) / 4)
 
     def _weighted_parts(self, weight):
@@ -492,7 +560,12 @@ class Trace:
             longest = max(step.work for step in ranks.values())
             for pid, step in ranks.items():
                 factor = weight(pid, number)
-                rows[pid].append([factor * time for time in (step.gradient, step.update, longest - step.work, step.synchronize)])
+                rows[pid].append(
+                    [
+                        factor * time
+                        for time in (step.gradient, step.update, longest - step.work, step.synchronize)
+                    ]
+                )
         parts = {}
         for pid in sorted(rows, key=self.ranks.get):
             gradient, update, behind, waiting = map(sum, zip(*rows[pid]))
@@ -509,7 +582,9 @@ class Trace:
     def mean_parts(self):
         """The mean step of the job. All steps have the same weight, however many members an elastic run had in each."""
         # A rank is a member from its first step to its last, even in those that it skips with an asynchronous method.
-        members = Counter(number for own in self._step_numbers.values() for number in range(own[0], own[-1] + 1))
+        members = Counter(
+            number for own in self._step_numbers.values() for number in range(own[0], own[-1] + 1)
+        )
         count = self.step_count
         shares = self._weighted_parts(lambda _, number: 1 / (members[number] * count))
         return Parts(*map(sum, zip(*(vars(parts).values() for parts in shares.values()))))
@@ -525,24 +600,35 @@ class Trace:
         previous one ends, and seems to do nothing. Such collectives are left out, so that a delay counts once, not for each bucket.
         """
         if self.steps:
-            return {number: {pid: (step.work, step.gradient_end - step.own_waiting) for pid, step in ranks.items()}
-                    for number, ranks in self.steps.items()}
+            return {
+                number: {
+                    pid: (step.work, step.gradient_end - step.own_waiting) for pid, step in ranks.items()
+                }
+                for number, ranks in self.steps.items()
+            }
         rounds, reached = defaultdict(dict), {}
-        for call, key, pid in sorted(((call, key, pid) for key, calls in self.calls.items() for pid, call in calls.items()),
-                                     key=lambda entry: entry[0]):
+        for call, key, pid in sorted(
+            ((call, key, pid) for key, calls in self.calls.items() for pid, call in calls.items()),
+            key=lambda entry: entry[0],
+        ):
             since = reached.get(pid, call.start)
             frozen = overlap(self.freezes.get(pid, ()), max(since, call.start), call.end)
             rounds[key][pid] = max(0, call.start - since) + frozen, call.start + frozen
             reached[pid] = max(call.end, reached.get(pid, call.end))
-        return {key: ranks for key, ranks in rounds.items()
-                if median_low(works := [work for work, _ in ranks.values()]) >= min(QUEUED, max(works) / 10)}
+        return {
+            key: ranks
+            for key, ranks in rounds.items()
+            if median_low(works := [work for work, _ in ranks.values()]) >= min(QUEUED, max(works) / 10)
+        }
 
     @cached_property
     def total(self):
         """The time of all rounds."""
         if self.steps:
             return self.mean_parts.total * self.step_count
-        return extent([*self._all_calls(), *(Call(posted, arrived) for _, _, _, posted, arrived, _ in self._receives)])
+        return extent(
+            [*self._all_calls(), *(Call(posted, arrived) for _, _, _, posted, arrived, _ in self._receives)]
+        )
 
     def _all_calls(self):
         return [call for calls in self.calls.values() for call in calls.values()]
@@ -573,7 +659,10 @@ class Trace:
     @cached_property
     def typical_size(self):
         """The median bytes of the collectives, weighted by time, so that short calls for control do not count."""
-        return weighted_median((self.call_sizes[key][1], extent([transfer_of(calls.values())])) for key, calls in self.calls.items())
+        return weighted_median(
+            (self.call_sizes[key][1], extent([transfer_of(calls.values())]))
+            for key, calls in self.calls.items()
+        )
 
     def _is_saving(self, pid, step, stall):
         """Tells whether a RankStep has a checkpoint that can explain its stall.
@@ -582,13 +671,18 @@ class Trace:
         next gradient, and so is the checkpoint. It can explain the stall only if at least half that time remains after it begins.
         """
         end = step.start + step.work + step.synchronize
-        return any(step.start < time < step.gradient_end - stall / 2 or (step.absence > stall / 2 and step.start <= time <= end)
-                   for time in self.checkpoints.get(pid, ()))
+        return any(
+            step.start < time < step.gradient_end - stall / 2
+            or (step.absence > stall / 2 and step.start <= time <= end)
+            for time in self.checkpoints.get(pid, ())
+        )
 
     @cached_property
     def typical_work(self):
         """Maps each round to the median work of its ranks."""
-        return {number: median_low(work for work, _ in ranks.values()) for number, ranks in self.rounds.items()}
+        return {
+            number: median_low(work for work, _ in ranks.values()) for number, ranks in self.rounds.items()
+        }
 
     @cached_property
     def slowdowns(self):
@@ -597,7 +691,9 @@ class Trace:
         for number, ranks in self.steps.items():
             for pid, step in ranks.items():
                 # Freezes are reported separately, so they do not count as a slowdown.
-                frozen = overlap(self.freezes.get(pid, ()), step.start, step.start + step.work + step.synchronize)
+                frozen = overlap(
+                    self.freezes.get(pid, ()), step.start, step.start + step.work + step.synchronize
+                )
                 lags[pid][number] = step.work - frozen - self.typical_work[number]
         min_lag = SLOWDOWN_LAG * median_low(self.typical_work.values() or [0])
         return {pid: slowdowns for pid, own in lags.items() if (slowdowns := slowdowns_of(own, min_lag))}
@@ -606,18 +702,35 @@ class Trace:
     def _delays(self):
         """Returns `excess` and `stalls`."""
         excess, stalls = defaultdict(dict), defaultdict(list)
-        lags = {(pid, number): lag for pid, slowdowns in self.slowdowns.items() for number, lag in slowdowns.lags.items()}
+        lags = {
+            (pid, number): lag
+            for pid, slowdowns in self.slowdowns.items()
+            for number, lag in slowdowns.lags.items()
+        }
         # Without steps, most rounds may have hardly any work, and say nothing about the speed of a rank.
-        usual = {pid: weighted_median((ranks[pid][0], self.typical_work[number]) for number, ranks in self.rounds.items() if pid in ranks)
-                 for pid in {pid for ranks in self.rounds.values() for pid in ranks}}
+        usual = {
+            pid: weighted_median(
+                (ranks[pid][0], self.typical_work[number])
+                for number, ranks in self.rounds.items()
+                if pid in ranks
+            )
+            for pid in {pid for ranks in self.rounds.values() for pid in ranks}
+        }
         for number, ranks in self.rounds.items():
             typical = self.typical_work[number]
             for pid, (work, arrival) in ranks.items():
                 expected = typical + lags[pid, number] if (pid, number) in lags else max(typical, usual[pid])
                 if is_stall(work, expected):
                     frozen = overlap(self.freezes.get(pid, ()), arrival - work, arrival + work)
-                    stalls[pid].append(Stall(number, work - expected, frozen > (work - expected) / 3,
-                                             bool(self.steps) and self._is_saving(pid, self.steps[number][pid], work - expected)))
+                    stalls[pid].append(
+                        Stall(
+                            number,
+                            work - expected,
+                            frozen > (work - expected) / 3,
+                            bool(self.steps)
+                            and self._is_saving(pid, self.steps[number][pid], work - expected),
+                        )
+                    )
                     work = expected
                 excess[pid][number] = work - typical
         return excess, stalls
@@ -641,19 +754,34 @@ class Trace:
                 starts[event.group] = min(event.start, starts.get(event.group, math.inf))
                 ends[event.group] = max(event.start + event.length, ends.get(event.group, -math.inf))
                 members[event.group].add(pid)
-        return [Pause(min(ends[before], starts[after]), starts[after]) for before, after in pairwise(sorted(starts, key=starts.get))
-                if members[before] != members[after] and after in self.created_groups]
+        return [
+            Pause(min(ends[before], starts[after]), starts[after])
+            for before, after in pairwise(sorted(starts, key=starts.get))
+            if members[before] != members[after] and after in self.created_groups
+        ]
 
     def traffic_between(self, places):
         """Returns the bytes of all messages between `places`, which maps pids to hosts or sites, and the least that the collectives need."""
-        sent = sum(size for sender, receiver, *_, size in self._receives if sender in places and places[sender] != places[receiver])
+        sent = sum(
+            size
+            for sender, receiver, *_, size in self._receives
+            if sender in places and places[sender] != places[receiver]
+        )
         least = 0
         for key, calls in self.calls.items():
             name, size, ranks = self.call_sizes[key]
-            if self._tensors[key] == "codec state":  # needed only with a codec, and mostly summed within a site or host
+            if (
+                self._tensors[key] == "codec state"
+            ):  # needed only with a codec, and mostly summed within a site or host
                 continue
             # Each additional place needs at least `copies * size` bytes. For allgather and reduce_scatter, `size` is one rank's block.
-            copies = {"allreduce": 2, "broadcast": 1, "reduce": 1, "allgather": ranks, "reduce_scatter": ranks}.get(name, 0)
+            copies = {
+                "allreduce": 2,
+                "broadcast": 1,
+                "reduce": 1,
+                "allgather": ranks,
+                "reduce_scatter": ranks,
+            }.get(name, 0)
             least += copies * size * (len({places[pid] for pid in calls}) - 1)
         return sent, least
 
@@ -673,21 +801,38 @@ class Trace:
         intervals, sizes = defaultdict(list), defaultdict(int)
         for sender, receiver, number, posted, arrived, size in self._receives:
             sent = self._sends.get((sender, receiver, number))
-            if size >= SMALLEST_MESSAGE and sent is not None and sender in places and places[sender] != places[receiver]:
-                if any(overlap(self.freezes.get(pid, ()), max(sent, posted), arrived) for pid in (sender, receiver)):
+            if (
+                size >= SMALLEST_MESSAGE
+                and sent is not None
+                and sender in places
+                and places[sender] != places[receiver]
+            ):
+                if any(
+                    overlap(self.freezes.get(pid, ()), max(sent, posted), arrived)
+                    for pid in (sender, receiver)
+                ):
                     continue
                 pair = places[sender], places[receiver]
                 intervals[pair].append((max(sent, posted), arrived))
                 sizes[pair] += size
         # Links that carry little say nothing about bandwidth.
         min_bytes = max(sizes.values(), default=0) / 10
-        return {pair: Link(sizes[pair], busy, len(intervals[pair])) for pair in sorted(sizes)
-                if sizes[pair] > min_bytes and len(intervals[pair]) >= MIN_MESSAGES and (busy := covered(intervals[pair]))}
+        return {
+            pair: Link(sizes[pair], busy, len(intervals[pair]))
+            for pair in sorted(sizes)
+            if sizes[pair] > min_bytes
+            and len(intervals[pair]) >= MIN_MESSAGES
+            and (busy := covered(intervals[pair]))
+        }
 
     @cached_property
     def uses_network(self):
         """Tells whether collectives send messages. Ranks that use shared memory send only a few, while their group forms."""
-        begin = min(step.gradient_end for step in self.steps[min(self.steps)].values()) if self.steps else -math.inf
+        begin = (
+            min(step.gradient_end for step in self.steps[min(self.steps)].values())
+            if self.steps
+            else -math.inf
+        )
         calls = sum(min(call.start for call in calls.values()) >= begin for calls in self.calls.values())
         return bool(self.links) or sum(posted >= begin for _, _, _, posted, _, _ in self._receives) > calls
 
@@ -702,7 +847,11 @@ def read(path, name):
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
             raise malformed(f"{path}:{line_number}", error) from None
     if unnamed := pids - set(trace.ranks):
-        raise InputError(f"'{path}' does not name the rank of pid {unnamed.pop()}; expected a trace that tutti has written")
+        raise InputError(
+            f"'{path}' does not name the rank of pid {unnamed.pop()}; expected a trace that tutti has written"
+        )
     if not (trace.steps or trace.calls) or trace.total <= 0:
-        raise InputError(f"'{path}' has no steps and no collectives; expected a trace that tutti has written, with one event in each line")
+        raise InputError(
+            f"'{path}' has no steps and no collectives; expected a trace that tutti has written, with one event in each line"
+        )
     return trace

@@ -7,6 +7,7 @@
 processes die and join. `compress()` compresses DDP and FSDP2 gradients. The `operators` module describes `torch.ops.tutti.all_reduce_`,
 the call with the lowest latency. `network()` says how the ranks are connected.
 """
+
 import atexit
 import functools
 import multiprocessing.util
@@ -31,8 +32,22 @@ from .settings import Codec, Method
 from .synchronizer import Synchronizer, synchronize
 from .views import pass_views_to_backend
 
-__all__ = ["Codec", "Compression", "Membership", "Method", "Network", "Synchronizer", "__version__", "compress", "lightning_callback", "network",
-           "register", "symmetric_zeros", "synchronize", "trainer_callback"]
+__all__ = [
+    "Codec",
+    "Compression",
+    "Membership",
+    "Method",
+    "Network",
+    "Synchronizer",
+    "__version__",
+    "compress",
+    "lightning_callback",
+    "network",
+    "register",
+    "symmetric_zeros",
+    "synchronize",
+    "trainer_callback",
+]
 __all__ += catalog.__all__
 
 _inherited_world = None  # in a forked child, the default group of its parent
@@ -49,7 +64,11 @@ def _finish_worker():
     succeeds = error is None or (isinstance(error, SystemExit) and not error.code)
     if not succeeds:
         return
-    others = [thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.current_thread()]
+    others = [
+        thread
+        for thread in threading.enumerate()
+        if not thread.daemon and thread is not threading.current_thread()
+    ]
 
     def finish():
         for thread in others:  # they may still need their groups
@@ -68,27 +87,60 @@ def _finish_worker():
 def _prepare_exit(_process_id):
     """Makes the process complete its operations before it ends, even without destroy_process_group. Runs once in each process."""
     atexit.register(engine.drain_groups)
-    if multiprocessing.parent_process() and not isinstance(multiprocessing.current_process(), multiprocessing.context.SpawnProcess):
+    if multiprocessing.parent_process() and not isinstance(
+        multiprocessing.current_process(), multiprocessing.context.SpawnProcess
+    ):
         multiprocessing.util.Finalize(None, _finish_worker, exitpriority=-1000)
 
 
-def _create_backend(store, rank, size, timeout, name, group_name="", spans_world=False, waits_for_reconfigure=False, is_elastic=False):
+def _create_backend(
+    store,
+    rank,
+    size,
+    timeout,
+    name,
+    group_name="",
+    spans_world=False,
+    waits_for_reconfigure=False,
+    is_elastic=False,
+):
     _prepare_exit(os.getpid())
     pass_views_to_backend()
     engine.watch_interrupts()
-    return engine.Backend(store, rank, size, timeout, host_of(store), name, group_name, spans_world, waits_for_reconfigure, is_elastic)
+    return engine.Backend(
+        store,
+        rank,
+        size,
+        timeout,
+        host_of(store),
+        name,
+        group_name,
+        spans_world,
+        waits_for_reconfigure,
+        is_elastic,
+    )
 
 
 def _create(name, options, _):
     if distributed.is_initialized() and distributed.group.WORLD is _inherited_world:
-        raise RuntimeError(f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
-                           "store it would change; call destroy_process_group and init_process_group here first")
+        raise RuntimeError(
+            f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
+            "store it would change; call destroy_process_group and init_process_group here first"
+        )
     spans_world = not distributed.is_initialized() or options.group_size == distributed.get_world_size()
     waits_for_reconfigure = getattr(options, "enable_reconfigure", False)  # older versions of PyTorch lack it
     if spans_world and not waits_for_reconfigure:
         start_mpi_if_whole_job(options.timeout)
-    return _create_backend(options.store, options.group_rank, options.group_size, options.timeout, name, options.group_id, spans_world,
-                           waits_for_reconfigure)
+    return _create_backend(
+        options.store,
+        options.group_rank,
+        options.group_size,
+        options.timeout,
+        name,
+        options.group_id,
+        spans_world,
+        waits_for_reconfigure,
+    )
 
 
 def register(name: str = "tutti") -> None:
@@ -97,12 +149,16 @@ def register(name: str = "tutti") -> None:
     The backend handles the CPU and PyTorch's accelerator. Call this again if the accelerator becomes available only after `import
     tutti_torch`.
     """
-    accelerator = torch.accelerator.current_accelerator()  # the one that PyTorch is built for; this does not initialize it
+    accelerator = (
+        torch.accelerator.current_accelerator()
+    )  # the one that PyTorch is built for; this does not initialize it
     # Parts of PyTorch move CPU tensors to any other device that a backend claims, so it must exist. Unlike is_available(),
     # torch.cuda.device_count() asks NVML first, which leaves CUDA usable in a forked child.
     is_present = accelerator is not None and torch.get_device_module(accelerator).device_count() > 0
     devices = ["cpu", accelerator.type] if is_present else ["cpu"]
-    distributed.Backend.register_backend(name, functools.partial(_create, name), extended_api=True, devices=devices)
+    distributed.Backend.register_backend(
+        name, functools.partial(_create, name), extended_api=True, devices=devices
+    )
 
 
 os.register_at_fork(after_in_child=_remember_world)

@@ -3,6 +3,7 @@
 compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that PyTorch calls for all
 optimizers checks each whenever another of its groups has momentum. It is installed only once such a codec is in use.
 """
+
 import functools
 import warnings
 import weakref
@@ -12,21 +13,28 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from . import engine
 
 _warning_of = weakref.WeakKeyDictionary()  # for each module that has such a codec
-_checked = weakref.WeakKeyDictionary()  # for each optimizer, the numbers of the groups that had momentum at its last check
+_checked = (
+    weakref.WeakKeyDictionary()
+)  # for each optimizer, the numbers of the groups that had momentum at its last check
 
 
 def watch(caller, codec, module, optimizers=()):
     """Notes that a module has a codec, or none, from now on, and checks the optimizers that are already known."""
     forget(module)
     if any(each.name == codec.partition(":")[0] and not each.keeps_zeros for each in engine.list_codecs()):
-        warnings.warn(f"{caller}: the codec {codec!r} cannot send exact zeros, so it also moves values that no rank changes, such as pruned "
-                      "weights; if the model has some, pass their parameters as skip= of the codec, or use int4", stacklevel=1)
+        warnings.warn(
+            f"{caller}: the codec {codec!r} cannot send exact zeros, so it also moves values that no rank changes, such as pruned "
+            "weights; if the model has some, pass their parameters as skip= of the codec, or use int4",
+            stacklevel=1,
+        )
     advice = engine.codec_advice(codec)
     if not advice.without_momentum:
         return
     rate = "" if advice.rate_factor == 1 else f" and about {advice.rate_factor:g} times the learning rate"
-    warning = (f"{caller}: the codec {codec!r} can slow training down or make it diverge if the optimizer has momentum, because "
-               f"{advice.reason}; use momentum=0{rate}")
+    warning = (
+        f"{caller}: the codec {codec!r} can slow training down or make it diverge if the optimizer has momentum, because "
+        f"{advice.reason}; use momentum=0{rate}"
+    )
     _warning_of[module] = warning
     _checked.clear()
     _install_hook()
@@ -43,7 +51,9 @@ def _check(optimizer, *_):
     if numbers == _checked.get(optimizer, []):
         return
     _checked[optimizer] = numbers
-    with_momentum = {parameter for number in numbers for parameter in optimizer.param_groups[number]["params"]}
+    with_momentum = {
+        parameter for number in numbers for parameter in optimizer.param_groups[number]["params"]
+    }
     for module, warning in list(_warning_of.items()):
         if any(parameter.requires_grad and parameter in with_momentum for parameter in module.parameters()):
             forget(module)  # an optimizer that wraps another one would warn twice

@@ -3,6 +3,7 @@
 The engine copies them between replicas; see buffer_exchange.hpp. This file shows them to the
 engine, tells cheaply which are constant, and copies them inside a replica.
 """
+
 import ctypes
 import warnings
 import weakref
@@ -81,7 +82,7 @@ class Buffer:
             view[:1].fill_(1)
             view = view[1:]
         words = self._words_of(self.get().detach().contiguous())
-        view.copy_(words[max(offset - 1, 0):][:len(view)])
+        view.copy_(words[max(offset - 1, 0) :][: len(view)])
 
     def write(self, offset: int, view: torch.Tensor) -> None:
         """The engine writes a whole buffer, in consecutive chunks."""
@@ -94,7 +95,7 @@ class Buffer:
         with torch.inference_mode(self.get().is_inference()):
             target = self.get().data  # as in DDP, a retained graph must not notice the write
             dense = target.contiguous()
-            self._words_of(dense)[max(offset - 1, 0):][:len(view)].copy_(view)
+            self._words_of(dense)[max(offset - 1, 0) :][: len(view)].copy_(view)
             if dense is not target:
                 assign(target, dense)
 
@@ -189,7 +190,10 @@ class Buffers:
             is_resized = name in self.copied and not self.copied[name].is_intact()
             is_new = is_resized or name not in self._known
             if is_new and key not in module._non_persistent_buffers_set:
-                warnings.warn(f"synchronize: the buffer {name} is new, or has a new size or type, "
-                              "so each rank keeps its own; give the buffer its final form before "
-                              "synchronize(), for example by a forward pass", stacklevel=1)
+                warnings.warn(
+                    f"synchronize: the buffer {name} is new, or has a new size or type, "
+                    "so each rank keeps its own; give the buffer its final form before "
+                    "synchronize(), for example by a forward pass",
+                    stacklevel=1,
+                )
                 return

@@ -3,6 +3,7 @@
 Their users expect the average to be there when backward returns, for example to clip it. So if a method shares the gradient of a step,
 the exchange also takes place in backward. Each class here has remove(), which undoes what it has changed.
 """
+
 import dataclasses
 import enum
 import functools
@@ -28,25 +29,35 @@ def refuse_lost_features(parallelism):
     # DDP lists such parameters as ignored, so they would never leave their replica.
     features = {"delay_all_reduce_named_params=": ddp._delay_all_reduce_params}
     features["optimizers in backward"] = any(
-        hasattr(each, "_in_backward_optimizers") for each in ddp.parameters())
+        hasattr(each, "_in_backward_optimizers") for each in ddp.parameters()
+    )
     if parallelism.across and parallelism.crosses(ddp.process_group):
         features["mixed_precision= (use torch.autocast)"] = ddp.mixed_precision
         features["the Python reducer of torch.compile"] = getattr(ddp, "_use_python_reducer", False)
         features["manual finalization of backward"] = getattr(
-            ddp, "require_manual_backward_finalization", False)
+            ddp, "require_manual_backward_finalization", False
+        )
     for feature, is_used in features.items():
         if is_used:
-            raise ValueError("synchronize: tutti takes over DDP's communication, and cannot keep "
-                             f"{feature}; create DistributedDataParallel without that")
+            raise ValueError(
+                "synchronize: tutti takes over DDP's communication, and cannot keep "
+                f"{feature}; create DistributedDataParallel without that"
+            )
 
 
 def _warn_of_hooks(ddp):
     if ddp._comm_hooks or ddp._get_ddp_logging_data().get("comm_hook"):
-        warnings.warn("synchronize: DDP's communication hook is not called any more, since tutti "
-                      "averages the gradients; to compress them, pass codec=", stacklevel=1)
+        warnings.warn(
+            "synchronize: DDP's communication hook is not called any more, since tutti "
+            "averages the gradients; to compress them, pass codec=",
+            stacklevel=1,
+        )
     if hasattr(ddp, "buffer_hook"):
-        warnings.warn("synchronize: DDP's hook for buffers is not called any more, and all ranks "
-                      "take the buffers of one; combine them in the module instead", stacklevel=1)
+        warnings.warn(
+            "synchronize: DDP's hook for buffers is not called any more, and all ranks "
+            "take the buffers of one; combine them in the module instead",
+            stacklevel=1,
+        )
 
 
 class _BypassedForward:
@@ -56,7 +67,9 @@ class _BypassedForward:
         if _bypass_of(self) is None:
             return super()._pre_forward(*inputs, **keywords)
         if self.device_ids:
-            (inputs,), (keywords,) = _to_kwargs(inputs, keywords, torch.device(self.device_type, self.device_ids[0]), False)
+            (inputs,), (keywords,) = _to_kwargs(
+                inputs, keywords, torch.device(self.device_type, self.device_ids[0]), False
+            )
         return inputs, keywords
 
     def _post_forward(self, output):
@@ -68,13 +81,17 @@ class _BypassedForward:
 
     def register_comm_hook(self, state, hook):
         if _bypass_of(self):
-            raise RuntimeError("synchronize: DDP's communication hook would not be called, since "
-                               "tutti averages the gradients; to compress them, pass codec=")
+            raise RuntimeError(
+                "synchronize: DDP's communication hook would not be called, since "
+                "tutti averages the gradients; to compress them, pass codec="
+            )
         return super().register_comm_hook(state, hook)
 
     def join_hook(self, **keywords):
         if _bypass_of(self):
-            raise RuntimeError("synchronize: ranks may have uneven data anyway, and Join would wait for them forever; remove model.join()")
+            raise RuntimeError(
+                "synchronize: ranks may have uneven data anyway, and Join would wait for them forever; remove model.join()"
+            )
         return super().join_hook(**keywords)
 
 
@@ -125,15 +142,24 @@ class _Bypass:
 
     def __init__(self, model, parameters, hooks):
         self._model, self._type, self._hooks = model, type(model), hooks
-        self._state, self._expected_in = _Backward.IDLE, None  # the step in which each further gradient begins an exchange
+        self._state, self._expected_in = (
+            _Backward.IDLE,
+            None,
+        )  # the step in which each further gradient begins an exchange
         self._is_end_queued = False
         _warn_of_hooks(model)
         is_plain = type(model) is DistributedDataParallel
-        model.__class__ = BypassedDataParallel if is_plain else type(type(model).__name__, (_BypassedForward, type(model)), {})
+        model.__class__ = (
+            BypassedDataParallel
+            if is_plain
+            else type(type(model).__name__, (_BypassedForward, type(model)), {})
+        )
         _bypasses[model] = weakref.ref(self)
         model.reducer = _IdleReducer(model.reducer, lambda outputs: self._expect_backward(True, outputs))
-        self._handles = [parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
-                       for number, parameter in enumerate(parameters)]
+        self._handles = [
+            parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
+            for number, parameter in enumerate(parameters)
+        ]
 
     def remove(self):
         for hook in self._handles:
@@ -163,7 +189,11 @@ class _Bypass:
 
     @torch.compiler.disable
     def _after_gradient(self, number, _):
-        if self._state is _Backward.IDLE and self._expected_in == self._hooks.steps_of_program and self._hooks.wants_backward():
+        if (
+            self._state is _Backward.IDLE
+            and self._expected_in == self._hooks.steps_of_program
+            and self._hooks.wants_backward()
+        ):
             # These two options say that a gradient may be missing, or be added to several times.
             overlaps = not self._model.find_unused_parameters and not self._model.static_graph
             if self._hooks.begin_backward(overlaps):
@@ -188,7 +218,9 @@ class _EndOfBackward:
 
     def request(self):
         """Call it at least once during the last backward pass of a step."""
-        task = torch._C._current_graph_task_id()  # -1 outside of backward, where a pipeline schedule reduces its gradients
+        task = (
+            torch._C._current_graph_task_id()
+        )  # -1 outside of backward, where a pipeline schedule reduces its gradients
         if task not in (-1, self._task) and self._hooks.wants_backward():
             self._task = task
             # A callback that a callback queues runs after those of DDP and FSDP2.
@@ -206,7 +238,9 @@ class NarrowedDdp:
     def __init__(self, parallelism, parameters=(), end=None):
         self._ddp, self._group, self._end = parallelism.ddp, parallelism.ddp.process_group, end
         self._ddp._update_process_group(parallelism.part_inside(self._group))
-        self._handles = [parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters]
+        self._handles = [
+            parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters
+        ]
 
     def _after_gradient(self, _):
         if self._ddp.require_forward_param_sync:  # it is false after a forward pass under no_sync()
@@ -223,9 +257,15 @@ class NarrowedHsdp:
 
     def __init__(self, parallelism, name, unit, end=None):
         if not hasattr(unit, "set_custom_all_reduce") or len(groups_of_unit(unit)) > 1:
-            reason = "has several parameter groups" if len(groups_of_unit(unit)) > 1 else f"has no way to do so in PyTorch {torch.__version__}"
-            raise ValueError(f"{parallelism.call}: HSDP must stop averaging between the replicas, but the unit '{name}' {reason}; shard over "
-                             'the rest of the mesh, as in fully_shard(module, mesh=mesh["shard"]), and pass across=mesh["replicate"]')
+            reason = (
+                "has several parameter groups"
+                if len(groups_of_unit(unit)) > 1
+                else f"has no way to do so in PyTorch {torch.__version__}"
+            )
+            raise ValueError(
+                f"{parallelism.call}: HSDP must stop averaging between the replicas, but the unit '{name}' {reason}; shard over "
+                'the rest of the mesh, as in fully_shard(module, mesh=mesh["shard"]), and pass across=mesh["replicate"]'
+            )
         self._unit, self._inside, self._end = unit, parallelism.part_inside(replicate_group_of(unit)), end
         self._original = groups_of_unit(unit)[0]._all_reduce_comm
         unit.set_custom_all_reduce(self)
@@ -244,8 +284,11 @@ class NarrowedHsdp:
 
 def narrow_hsdp(parallelism, end=None):
     """Returns a NarrowedHsdp for each unit whose allreduce would leave the replica."""
-    units = {groups_of_unit(unit)[0]: (name, unit) for name, unit in parallelism.units.items()
-             if (group := replicate_group_of(unit)) and parallelism.crosses(group)}
+    units = {
+        groups_of_unit(unit)[0]: (name, unit)
+        for name, unit in parallelism.units.items()
+        if (group := replicate_group_of(unit)) and parallelism.crosses(group)
+    }
     return [NarrowedHsdp(parallelism, name, unit, end) for name, unit in units.values()]
 
 

@@ -3,6 +3,7 @@
 Other callbacks may swap weights for an evaluation, as an EMA does, and the order of callbacks is the program's. So the common model is not
 put in place by a callback, but by a wrapper around the framework's whole evaluation.
 """
+
 import contextlib
 import functools
 import inspect
@@ -28,25 +29,43 @@ class _Training:
         self.sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
         self._run, self._undo, self._evaluated = self.sync._run, contextlib.ExitStack(), None
         if self._run.membership:
-            self._run.newcomers.add_schedulers([each for each in schedulers if each is not self._run.schedule.scheduler])
+            self._run.newcomers.add_schedulers(
+                [each for each in schedulers if each is not self._run.schedule.scheduler]
+            )
         self.is_bulk_synchronous = self._run.traits.is_bulk_synchronous
         if self.sync.steps_differ and not self._run.membership:
             self.sync._leave()
-            raise ValueError(f"{framework} has collectives of its own between steps, so it needs a method whose ranks take the same steps: "
-                             f"bsp, local without pace, auto:pace=off, selsync, easgd or gossip:wait=on, but not {self._run.method!r}")
+            raise ValueError(
+                f"{framework} has collectives of its own between steps, so it needs a method whose ranks take the same steps: "
+                f"bsp, local without pace, auto:pace=off, selsync, easgd or gossip:wait=on, but not {self._run.method!r}"
+            )
         if self.sync.steps_differ:
             self.sync._steps.skip_no_further_than(last_step)
         if first_step > 0 and not saved and not self.is_bulk_synchronous:
-            warnings.warn("tutti: the checkpoint has no state of tutti, so all replicas go on from its model, and the method's state begins "
-                          "anew", stacklevel=2)
+            warnings.warn(
+                "tutti: the checkpoint has no state of tutti, so all replicas go on from its model, and the method's state begins "
+                "anew",
+                stacklevel=2,
+            )
         if saved and "shards" in saved:
             inside = self._run.parallelism.inside
-            saved = {**saved["state"], "outer optimizer": saved["shards"][(inside.rank() if inside else 0) % len(saved["shards"])]}
+            saved = {
+                **saved["state"],
+                "outer optimizer": saved["shards"][(inside.rank() if inside else 0) % len(saved["shards"])],
+            }
         if first_step > 0:
             self.sync.load_state_dict(saved or self.sync._state.at_step(first_step))
         # Uncompressed bsp has the result of the framework's DDP, which gives all ranks the buffers of the first before each forward pass.
         ddp = self._run.parallelism.ddp
-        self._ddp = ddp if ddp and self.is_bulk_synchronous and not self._run.codec and not self._run.parallelism.inside and not self._run.membership else None
+        self._ddp = (
+            ddp
+            if ddp
+            and self.is_bulk_synchronous
+            and not self._run.codec
+            and not self._run.parallelism.inside
+            and not self._run.membership
+            else None
+        )
         if self._ddp:
             self._undo.callback(ddp.register_forward_pre_hook(self._before_forward_of_ddp).remove)
 
@@ -89,7 +108,11 @@ class _Training:
 
     def evaluate_between(self, owner, first, last):
         """Puts the common model in place after one method of the framework, and until another."""
-        block, begin, end = self._undo.enter_context(contextlib.ExitStack()), getattr(owner, first), getattr(owner, last)
+        block, begin, end = (
+            self._undo.enter_context(contextlib.ExitStack()),
+            getattr(owner, first),
+            getattr(owner, last),
+        )
 
         def enter():
             begin()
@@ -108,7 +131,10 @@ class _Training:
         if self._run.membership:  # the first rank has all of it
             return state
         outer = state.pop("outer optimizer")
-        return {"state": state, "shards": all_gather_values(outer, inside) if inside and self.sync.replica == 0 else [outer]}
+        return {
+            "state": state,
+            "shards": all_gather_values(outer, inside) if inside and self.sync.replica == 0 else [outer],
+        }
 
     def only_after_exchanges(self, owner, name):
         """Makes a collective that the framework calls in every step run only when the replicas have just waited for each other anyway."""
@@ -150,7 +176,7 @@ class _Training:
 
         def repair():
             rows = run.gather_from_job([not run.replica.has_weights(before)])
-            if not self.is_bulk_synchronous and any(flag for ranks in rows for flag, in ranks):
+            if not self.is_bulk_synchronous and any(flag for ranks in rows for (flag,) in ranks):
                 weights = run.replica.weights()
                 run.copy_from(0, [weights[name] for name in [*run.replica.trained, *run.replica.buffers()]])
 
@@ -191,19 +217,33 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
     is_elastic = isinstance(options.get("across"), Membership)
 
     def file_of(folder, rank=None):
-        return os.path.join(folder, f"tutti_rank_{rank if rank is not None else distributed.get_rank() if distributed.is_initialized() else 0}.pt")
+        return os.path.join(
+            folder,
+            f"tutti_rank_{rank if rank is not None else distributed.get_rank() if distributed.is_initialized() else 0}.pt",
+        )
 
     def load(checkpoint):
         """A rank that the saved job did not have takes the common part from the file of rank 0."""
-        files = [file for file in (file_of(checkpoint), file_of(checkpoint, 0)) if os.path.exists(file)] if checkpoint else []
+        files = (
+            [file for file in (file_of(checkpoint), file_of(checkpoint, 0)) if os.path.exists(file)]
+            if checkpoint
+            else []
+        )
         if files and files[0] != file_of(checkpoint):
-            warnings.warn(f"tutti: {file_of(checkpoint)} does not exist, so this rank continues from the common model. That is expected if the job "
-                          "has more ranks than before; otherwise an earlier checkpoint may be complete", stacklevel=1)
+            warnings.warn(
+                f"tutti: {file_of(checkpoint)} does not exist, so this rank continues from the common model. That is expected if the job "
+                "has more ranks than before; otherwise an earlier checkpoint may be complete",
+                stacklevel=1,
+            )
         return torch.load(files[0], map_location="cpu") if files else None
 
     def schedulers_of(lr_scheduler):
         scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # Accelerate wraps it
-        return [scheduler] if scheduler and not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) else []
+        return (
+            [scheduler]
+            if scheduler and not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
+            else []
+        )
 
     def follow_run(training, state, control, lr_scheduler):
         step = training.follow_run(schedulers_of(lr_scheduler))
@@ -223,18 +263,40 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
             if not distributed.is_initialized() and not is_elastic:
                 return
             if is_elastic and args.load_best_model_at_end:
-                raise ValueError("trainer_callback: load_best_model_at_end cannot be used with a membership, since each process has other "
-                                 "checkpoints; load the best one of a single process after training")
+                raise ValueError(
+                    "trainer_callback: load_best_model_at_end cannot be used with a membership, since each process has other "
+                    "checkpoints; load the best one of a single process after training"
+                )
             trainer, checkpoint = _calling_trainer(transformers.Trainer)
-            self._training = training = _Training("Trainer", trainer.model_wrapped, optimizer, schedulers_of(lr_scheduler), state.global_step,
-                                                  state.max_steps, load(checkpoint), {"method": method, "codec": codec, **options})
+            self._training = training = _Training(
+                "Trainer",
+                trainer.model_wrapped,
+                optimizer,
+                schedulers_of(lr_scheduler),
+                state.global_step,
+                state.max_steps,
+                load(checkpoint),
+                {"method": method, "codec": codec, **options},
+            )
             self.sync = training.sync
-            if args.average_tokens_across_devices and args.world_size > 1 and not training.is_bulk_synchronous and not is_elastic:
+            if (
+                args.average_tokens_across_devices
+                and args.world_size > 1
+                and not training.is_bulk_synchronous
+                and not is_elastic
+            ):
                 training.replace(args, "average_tokens_across_devices", False)
-                warnings.warn("tutti: average_tokens_across_devices is off during training, since it would make the replicas wait for each other "
-                              "in every step; set it to False to confirm that", stacklevel=1)
-            if args.save_on_each_node:  # Transformers 5 would write the weights only on rank 0, so that other hosts could not resume
-                training.replace(trainer.model, "should_save_on_this_rank", lambda is_main_process: is_main_process)
+                warnings.warn(
+                    "tutti: average_tokens_across_devices is off during training, since it would make the replicas wait for each other "
+                    "in every step; set it to False to confirm that",
+                    stacklevel=1,
+                )
+            if (
+                args.save_on_each_node
+            ):  # Transformers 5 would write the weights only on rank 0, so that other hosts could not resume
+                training.replace(
+                    trainer.model, "should_save_on_this_rank", lambda is_main_process: is_main_process
+                )
             training.wrap(trainer, "evaluate", training.evaluating)
             training.wrap(trainer, "predict", training.evaluating)
             training.wrap(trainer, "save_model", training.saving)
@@ -264,8 +326,11 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
                 return
             self._training.finish()  # it keeps the best model, which the Trainer has loaded already
             if is_elastic and self.sync.step < state.max_steps and state.epoch >= state.num_train_epochs:
-                warnings.warn(f"tutti: the run ends after step {self.sync.step} of {state.max_steps}, since failed steps have used up batches "
-                              "of the last epoch", stacklevel=2)
+                warnings.warn(
+                    f"tutti: the run ends after step {self.sync.step} of {state.max_steps}, since failed steps have used up batches "
+                    "of the last epoch",
+                    stacklevel=2,
+                )
             self._training.close()
             self._training = None
 
@@ -288,10 +353,20 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
     is_elastic = isinstance(options.get("across"), Membership)
 
     def follow_run(training, trainer):
-        step = training.follow_run([each.scheduler for each in trainer.lr_scheduler_configs if each.interval == "step" and each.frequency == 1])
+        step = training.follow_run(
+            [
+                each.scheduler
+                for each in trainer.lr_scheduler_configs
+                if each.interval == "step" and each.frequency == 1
+            ]
+        )
         loop = trainer.fit_loop.epoch_loop
         is_automatic = trainer.lightning_module.automatic_optimization
-        progress = loop.automatic_optimization.optim_progress.optimizer.step if is_automatic else loop.manual_optimization.optim_step_progress
+        progress = (
+            loop.automatic_optimization.optim_progress.optimizer.step
+            if is_automatic
+            else loop.manual_optimization.optim_step_progress
+        )
         progress.total.completed = step  # this is global_step
 
     class TuttiCallback(lightning.Callback):
@@ -304,25 +379,43 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
             if not distributed.is_initialized() and not is_elastic:
                 return
             if is_elastic and trainer.max_steps < 0:
-                raise ValueError("lightning_callback: with a membership, sites have different numbers of batches and epochs; give the Trainer "
-                                 "max_steps")
+                raise ValueError(
+                    "lightning_callback: with a membership, sites have different numbers of batches and epochs; give the Trainer "
+                    "max_steps"
+                )
             if len(trainer.optimizers) != 1:
-                raise ValueError(f"tutti needs one optimizer to count steps by, but the module has {len(trainer.optimizers)}")
+                raise ValueError(
+                    f"tutti needs one optimizer to count steps by, but the module has {len(trainer.optimizers)}"
+                )
             last_step = trainer.max_steps if is_elastic else trainer.estimated_stepping_batches
             schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
-            self._training = training = _Training("Lightning", trainer.strategy.model, trainer.optimizers[0], schedulers, trainer.global_step,
-                                                  int(last_step) if math.isfinite(last_step) else 0, self._saved,
-                                                  {"method": method, "codec": codec, **options})
+            self._training = training = _Training(
+                "Lightning",
+                trainer.strategy.model,
+                trainer.optimizers[0],
+                schedulers,
+                trainer.global_step,
+                int(last_step) if math.isfinite(last_step) else 0,
+                self._saved,
+                {"method": method, "codec": codec, **options},
+            )
             self.sync, self._saved = training.sync, None
             validation = trainer.fit_loop.epoch_loop.val_loop
-            if any(isinstance(each, getattr(lightning.callbacks, "WeightAveraging", ())) for each in trainer.callbacks):
-                training.evaluate_between(validation, "on_run_start", "on_run_end")  # for the mean of the averages that it swaps in
+            if any(
+                isinstance(each, getattr(lightning.callbacks, "WeightAveraging", ()))
+                for each in trainer.callbacks
+            ):
+                training.evaluate_between(
+                    validation, "on_run_start", "on_run_end"
+                )  # for the mean of the averages that it swaps in
             else:
                 training.wrap(validation, "run", training.evaluating)
             training.wrap(trainer, "save_checkpoint", training.saving)
             if is_elastic:
                 follow_run(training, trainer)
-            elif not training.is_bulk_synchronous and hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
+            elif not training.is_bulk_synchronous and hasattr(
+                trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"
+            ):
                 training.only_after_exchanges(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor")
 
         def on_train_batch_start(self, trainer, module, *_):
@@ -331,8 +424,12 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
 
         def on_train_batch_end(self, trainer, module, *_):
             if self._training:
-                follow_run(self._training, trainer) if is_elastic else self._training.end_step(trainer.global_step)
-                module.log_dict({name: float(value) for name, value in self._training.metrics().items()}, batch_size=1)
+                follow_run(self._training, trainer) if is_elastic else self._training.end_step(
+                    trainer.global_step
+                )
+                module.log_dict(
+                    {name: float(value) for name, value in self._training.metrics().items()}, batch_size=1
+                )
 
         def on_save_checkpoint(self, trainer, module, checkpoint):
             if self._training:
@@ -345,7 +442,11 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
             training.finish()
             training.close()
             # A later callback may put each rank's own average of weights into the model. The strategy is called last.
-            repair, strategy, original = training.keep_replicas_equal(), trainer.strategy, trainer.strategy.on_train_end
+            repair, strategy, original = (
+                training.keep_replicas_equal(),
+                trainer.strategy,
+                trainer.strategy.on_train_end,
+            )
 
             def on_train_end():
                 del strategy.on_train_end

@@ -1,4 +1,5 @@
 """Puts the mean of the replicas into the model for a while."""
+
 import contextlib
 
 from . import optimizers
@@ -15,7 +16,11 @@ class CommonModel:
         self._ddp_syncs_buffers = getattr(run.parallelism.ddp, "require_forward_param_sync", None)
         # The engine restores what it has replaced. The rest is kept here.
         keeps_all = any(self._modes.values()) or run.parallelism.has_sharers()
-        buffers = [name for name, get in run.replica.buffers().items() if run.parallelism.inside or get().dtype not in FLOATS]
+        buffers = [
+            name
+            for name, get in run.replica.buffers().items()
+            if run.parallelism.inside or get().dtype not in FLOATS
+        ]
         self._own = run.replica.snapshot({*buffers, *(run.replica.changed_names() if keeps_all else ())})
         optimizers.set_modes(dict.fromkeys(self._modes, False))
         run.merge_buffers_in_replica()
@@ -48,7 +53,11 @@ class CommonModel:
         optimizers.set_modes(dict.fromkeys(self._modes, False))
         is_intact = self._run.traits.is_bulk_synchronous or self._replica.has_weights(self._run.evaluated[1])
         # The program had swapped in other weights, such as an EMA, and has already put the trained ones back.
-        trained = self._replica.snapshot(self._replica.trained) if not is_intact and loads.has_weights_of_last_step() else {}
+        trained = (
+            self._replica.snapshot(self._replica.trained)
+            if not is_intact and loads.has_weights_of_last_step()
+            else {}
+        )
         self._use_own_model()
         self._replica.all_gather()
         self._replica.write(trained)

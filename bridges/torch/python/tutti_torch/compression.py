@@ -1,4 +1,5 @@
 """Compression of the gradients of DistributedDataParallel and FSDP2 by the codecs of tutti."""
+
 import contextlib
 import math
 import warnings
@@ -25,7 +26,10 @@ _HEADER = ("step", "ranks", "checksum")
 
 def _to_state_dict(entries):
     """torch.distributed.checkpoint loads only the keys that a new object has, and that has no arrays yet. It takes a tuple as one value."""
-    return {**{name: entries[name] for name in _HEADER}, "entries": tuple(item for item in entries.items() if item[0] not in _HEADER)}
+    return {
+        **{name: entries[name] for name in _HEADER},
+        "entries": tuple(item for item in entries.items() if item[0] not in _HEADER),
+    }
 
 
 def _from_state_dict(state):
@@ -39,12 +43,27 @@ class _Averager:
         """`gradients` has the name of each, a tensor with its shape and type, and whether it is compressed. For `gpu`, see gpu_for()."""
         for name, tensor, _ in gradients:
             if tensor.dtype not in FLOATS:
-                raise ValueError(f"compress: the parameter {name} is {tensor.dtype}; codecs compress at most torch.float32")
+                raise ValueError(
+                    f"compress: the parameter {name} is {tensor.dtype}; codecs compress at most torch.float32"
+                )
         self.group, self._codec, self._wants_gradient = group, codec, False
         # DDP and FSDP keep the parameters equal, so the engine is shown only zeros.
-        tensors = [describe(name, tensor, engine.Role.parameter, is_compressed) for name, tensor, is_compressed in gradients]
-        self.engine = engine.Synchronizer(tutti_backend(group), tensors, method="bsp", codec=codec, steps=0, seed=0, totals=0, uneven_data=False,
-                                          access=lambda _tensor, _offset, view, _writes: view.zero_(), gpu=gpu)
+        tensors = [
+            describe(name, tensor, engine.Role.parameter, is_compressed)
+            for name, tensor, is_compressed in gradients
+        ]
+        self.engine = engine.Synchronizer(
+            tutti_backend(group),
+            tensors,
+            method="bsp",
+            codec=codec,
+            steps=0,
+            seed=0,
+            totals=0,
+            uneven_data=False,
+            access=lambda _tensor, _offset, view, _writes: view.zero_(),
+            gpu=gpu,
+        )
         self.begin_step()
 
     def __reduce__(self):
@@ -63,29 +82,45 @@ class _Averager:
 
     def state_dict(self):
         self.begin_step()
-        entries = self.engine.save(True)  # bsp has no state but that of its codec, which is complete on rank 0 only
-        codec = {name.removeprefix(_CODEC): value for name, value in entries.items() if name.startswith(_CODEC)}
+        entries = self.engine.save(
+            True
+        )  # bsp has no state but that of its codec, which is complete on rank 0 only
+        codec = {
+            name.removeprefix(_CODEC): value for name, value in entries.items() if name.startswith(_CODEC)
+        }
         no_codec = {"step": entries["step"], "ranks": self.group.size(), "checksum": 0}
         return {"codec": self._codec, **_to_state_dict(broadcast_value(codec or no_codec, 0, self.group))}
 
     def load_state_dict(self, state, strict):
         def entries_of(state):
             if "step" not in state:  # see Compression.state_dict()
-                raise ValueError("it is incomplete, or was saved with other replicas or other units of FSDP2; not even strict=False can carry "
-                                 "its unsent gradients over, so continue without loading it")
+                raise ValueError(
+                    "it is incomplete, or was saved with other replicas or other units of FSDP2; not even strict=False can carry "
+                    "its unsent gradients over, so continue without loading it"
+                )
             if strict and (state["codec"], state["ranks"]) != (self._codec, self.group.size()):
-                raise ValueError(f"it is that of the codec {state['codec']!r} on {state['ranks']} ranks, but this is {self._codec!r} on "
-                                 f"{self.group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit")
+                raise ValueError(
+                    f"it is that of the codec {state['codec']!r} on {state['ranks']} ranks, but this is {self._codec!r} on "
+                    f"{self.group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit"
+                )
             codec = _from_state_dict(state) if state["codec"] or state["checksum"] else {}
-            return {"step": state["step"], "ranks_differ": 0, **{_CODEC + name: value for name, value in codec.items()}}
+            return {
+                "step": state["step"],
+                "ranks_differ": 0,
+                **{_CODEC + name: value for name, value in codec.items()},
+            }
 
         self.begin_step()
         try:
             converted = engine.State(entries_of(state))
         except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
             with contextlib.suppress(ValueError):
-                self.engine.restore(engine.State({}))  # the other ranks are waiting to compare their states with this one
-            raise ValueError(f"load_state_dict: this is not a complete and fitting result of state_dict(): {error!r}") from error
+                self.engine.restore(
+                    engine.State({})
+                )  # the other ranks are waiting to compare their states with this one
+            raise ValueError(
+                f"load_state_dict: this is not a complete and fitting result of state_dict(): {error!r}"
+            ) from error
         self.engine.restore(converted)
         self._wants_gradient = False
 
@@ -97,7 +132,9 @@ def _copy_first_replica(parallelism):
             continue
         sharers = parallelism.sharers(tensor) if parallelism.ddp or isinstance(tensor, nn.Parameter) else None
         rows = sharers.rows(local(tensor)) if sharers else local(tensor).detach()
-        on_cpu = rows.cpu().contiguous()  # the group may have another backend for GPUs, which need not reach other sites
+        on_cpu = (
+            rows.cpu().contiguous()
+        )  # the group may have another backend for GPUs, which need not reach other sites
         source = distributed.get_global_rank(parallelism.across, 0)
         for chunk in on_cpu.view(-1).split(1 << 22):  # the timeout limits each broadcast
             distributed.broadcast(chunk, source, parallelism.across)
@@ -115,20 +152,39 @@ class _Buckets(_Averager):
     def __init__(self, parallelism, codec, skipped, offload):
         model = parallelism.ddp
         if getattr(model, "skip_all_reduce_unused_params", False):
-            raise ValueError("compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params")
+            raise ValueError(
+                "compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params"
+            )
         if parallelism.meshes:
-            raise ValueError("compress: DDP cannot hold DTensors; use fully_shard() for data parallelism, or synchronize()")
-        sparse = {module.weight for module in model.modules() if isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse}
-        named = [(name, parameter) for name, parameter in parallelism.trained().items() if parameter not in sparse]
+            raise ValueError(
+                "compress: DDP cannot hold DTensors; use fully_shard() for data parallelism, or synchronize()"
+            )
+        sparse = {
+            module.weight
+            for module in model.modules()
+            if isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse
+        }
+        named = [
+            (name, parameter) for name, parameter in parallelism.trained().items() if parameter not in sparse
+        ]
         if not named:
             raise ValueError("compress: the model has no dense gradients, and sparse ones are not compressed")
-        self._sharers, self.other_dimensions = parallelism.sharers(named[0][1]), list(filter(None, [parallelism.inside]))
+        self._sharers, self.other_dimensions = (
+            parallelism.sharers(named[0][1]),
+            list(filter(None, [parallelism.inside])),
+        )
         has_own_rail = ranks_of(parallelism.across) != ranks_of(model.process_group)
         if has_own_rail and (sparse or model.find_unused_parameters or model.static_graph):
-            raise ValueError("compress: with across=, a model can have neither sparse gradients, nor find_unused_parameters, nor "
-                             "static_graph, since DDP would find the used rows and parameters only inside the replica; use synchronize()")
-        super().__init__(parallelism.across, [(name, parallelism.own_rows(each), each not in skipped) for name, each in named], codec,
-                         gpu_for((each for _, each in named), offload))
+            raise ValueError(
+                "compress: with across=, a model can have neither sparse gradients, nor find_unused_parameters, nor "
+                "static_graph, since DDP would find the used rows and parameters only inside the replica; use synchronize()"
+            )
+        super().__init__(
+            parallelism.across,
+            [(name, parallelism.own_rows(each), each not in skipped) for name, each in named],
+            codec,
+            gpu_for((each for _, each in named), offload),
+        )
         if has_own_rail:
             _copy_first_replica(parallelism)
         if self._sharers and parallelism.crosses(model.process_group):
@@ -148,10 +204,15 @@ class _Buckets(_Averager):
         """
         self.begin_step()
         if bucket.buffer().is_sparse:  # only the rows in use are sent anyway
-            work = distributed.all_reduce(bucket.buffer().div_(self.group.size()), group=self.group, async_op=True)
+            work = distributed.all_reduce(
+                bucket.buffer().div_(self.group.size()), group=self.group, async_op=True
+            )
             future = work.get_future().then(lambda done: done.value()[0])
         else:
-            numbers, gradients = [self._numbers[parameter] for parameter in bucket.parameters()], bucket.gradients()
+            numbers, gradients = (
+                [self._numbers[parameter] for parameter in bucket.parameters()],
+                bucket.gradients(),
+            )
             device = bucket.buffer().device
             future = torch.futures.Future(devices=[] if device.type == "cpu" else [device])
             for gradient in gradients if self._sharers else ():
@@ -183,8 +244,17 @@ class _Unit(_Averager):
         self._sharers = [parallelism.sharers(each.sharded_param) for each in trained]
         names = {parameter: name for name, parameter in parallelism.trained().items()}
         gradients = []
-        for each, rows, shape in zip(trained, self._own_rows(self._split(torch.empty(shards, self._row_size(), device="meta"))), self._shapes):
-            like = torch.empty(rows.numel() // max(math.prod(shape[1:]), 1), *shape[1:], dtype=each.sharded_param.dtype, device="meta")
+        for each, rows, shape in zip(
+            trained,
+            self._own_rows(self._split(torch.empty(shards, self._row_size(), device="meta"))),
+            self._shapes,
+        ):
+            like = torch.empty(
+                rows.numel() // max(math.prod(shape[1:]), 1),
+                *shape[1:],
+                dtype=each.sharded_param.dtype,
+                device="meta",
+            )
             gradients.append((names[each.sharded_param], like, each.sharded_param not in skipped))
         if offload is None:  # the state would undo what sharding or CPU offloading saves
             offload = shards > 1 or any(each.offload_to_cpu for each in trained)
@@ -196,10 +266,17 @@ class _Unit(_Averager):
 
     def _split(self, rows):
         gradients = rows.split([shape.numel() for shape in self._shapes], dim=1)
-        return gradients if self._shards > 1 else [gradient.view(shape) for gradient, shape in zip(gradients, self._shapes)]
+        return (
+            gradients
+            if self._shards > 1
+            else [gradient.view(shape) for gradient, shape in zip(gradients, self._shapes)]
+        )
 
     def _own_rows(self, gradients):
-        return [sharers.rows(gradient) if sharers else gradient for gradient, sharers in zip(gradients, self._sharers)]
+        return [
+            sharers.rows(gradient) if sharers else gradient
+            for gradient, sharers in zip(gradients, self._sharers)
+        ]
 
     def _trained_now(self):
         return [each for each in self._unit.fsdp_params if each.sharded_param.requires_grad]
@@ -208,13 +285,18 @@ class _Unit(_Averager):
         """Each row has one shard of all gradients. Returns false, and does nothing, if these are not the expected gradients."""
         # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to other ones.
         if self._trained_now() != self._trained or rows.shape[1] != self._row_size():
-            warnings.warn("compress: a unit of FSDP2 is sent uncompressed, because a parameter has no gradient, or has been frozen or "
-                          "unfrozen since compress()", stacklevel=1)
+            warnings.warn(
+                "compress: a unit of FSDP2 is sent uncompressed, because a parameter has no gradient, or has been frozen or "
+                "unfrozen since compress()",
+                stacklevel=1,
+            )
             return False
         gradients = self._split(rows)
         numbers, own_rows = range(len(gradients)), self._own_rows(gradients)
         self.begin_step()
-        self.engine.write_gradients(numbers[::-1], own_rows[::-1])  # the order in which the engine fills its buckets
+        self.engine.write_gradients(
+            numbers[::-1], own_rows[::-1]
+        )  # the order in which the engine fills its buckets
         self.exchange()
         self.engine.read_gradients(numbers, own_rows)
         for gradient, sharers in zip(gradients, self._sharers):
@@ -250,7 +332,11 @@ class _ReduceScatter(_Unit):
         rows = input_tensor.view(group.size(), -1)
         if not self._average(rows):
             return distributed.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
-        factor = 1 if op == distributed.ReduceOp.AVG else group.size() * (1 if op == distributed.ReduceOp.SUM else op.factor)
+        factor = (
+            1
+            if op == distributed.ReduceOp.AVG
+            else group.size() * (1 if op == distributed.ReduceOp.SUM else op.factor)
+        )
         torch.mul(rows[group.rank()], factor, out=output_tensor)
         return None
 
@@ -258,8 +344,10 @@ class _ReduceScatter(_Unit):
 def _compress_units(parallelism, codec, skipped, offload):
     """Returns an averager for each unit of FSDP2 that has a reduce-scatter, by the name of its module and the place of its group."""
     if not parallelism.units:
-        raise ValueError("compress: expected a model in DistributedDataParallel or sharded by fully_shard(), but got a "
-                         f"{type(parallelism.model).__name__}; synchronize() takes other models")
+        raise ValueError(
+            "compress: expected a model in DistributedDataParallel or sharded by fully_shard(), but got a "
+            f"{type(parallelism.model).__name__}; synchronize() takes other models"
+        )
     if not all(hasattr(module, "set_custom_reduce_scatter") for module in parallelism.units.values()):
         raise ValueError(f"compress: FSDP2 needs PyTorch 2.9 or later, but this is {torch.__version__}")
     narrow_hsdp(parallelism)
@@ -268,9 +356,13 @@ def _compress_units(parallelism, codec, skipped, offload):
         for unit in groups_of_unit(module):
             if unit not in seen and any(each.sharded_param.requires_grad for each in unit.fsdp_params):
                 seen.add(unit)
-                averager = (_AlongRail if parallelism.across else _ReduceScatter)(unit, parallelism, codec, skipped, offload)
+                averager = (_AlongRail if parallelism.across else _ReduceScatter)(
+                    unit, parallelism, codec, skipped, offload
+                )
                 averagers[f"model.{name}".rstrip(".") + _place_of(averager)] = averager
-                (module.set_all_reduce_hook if parallelism.across else module.set_custom_reduce_scatter)(averager)
+                (module.set_all_reduce_hook if parallelism.across else module.set_custom_reduce_scatter)(
+                    averager
+                )
     if parallelism.across:
         _copy_first_replica(parallelism)
     return averagers
@@ -293,8 +385,13 @@ class Compression:
 
     def __init__(self, model, codec, across, offload):
         if isinstance(across, Membership):
-            raise ValueError('compress: across= cannot be a Membership, since DDP and FSDP2 end when a rank fails; use synchronize() with "bsp"')
-        parallelism, text = Parallelism("compress", model, across, may_be_alone=True), codec_string("compress", codec)
+            raise ValueError(
+                'compress: across= cannot be a Membership, since DDP and FSDP2 end when a rank fails; use synchronize() with "bsp"'
+            )
+        parallelism, text = (
+            Parallelism("compress", model, across, may_be_alone=True),
+            codec_string("compress", codec),
+        )
         skipped = skipped_parameters("compress", codec, parallelism.trained())
         self._buckets = _Buckets(parallelism, text, skipped, offload) if parallelism.ddp else None
         self._units = {} if parallelism.ddp else _compress_units(parallelism, text, skipped, offload)
@@ -309,7 +406,11 @@ class Compression:
         """
         if self._buckets:
             return self._buckets.state_dict()
-        return {key: state for name, unit in self._units.items() for key, state in _gather_from_groups(unit, name, unit.state_dict()).items()}
+        return {
+            key: state
+            for name, unit in self._units.items()
+            for key, state in _gather_from_groups(unit, name, unit.state_dict()).items()
+        }
 
     def load_state_dict(self, state: dict[str, Any], strict: bool = True) -> None:
         """Resumes bit for bit from a result of `state_dict()`. Collective; all ranks pass the same state.
@@ -338,8 +439,13 @@ class Compression:
                 raise ValueError(problem)
 
 
-def compress(model: nn.Module, codec: Codec | str, *, across: DeviceMesh | distributed.ProcessGroup | None = None,
-             offload: bool | None = None) -> Compression:
+def compress(
+    model: nn.Module,
+    codec: Codec | str,
+    *,
+    across: DeviceMesh | distributed.ProcessGroup | None = None,
+    offload: bool | None = None,
+) -> Compression:
     """Compresses a model's gradients. Collective.
 
     Args:

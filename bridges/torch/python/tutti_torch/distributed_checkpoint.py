@@ -7,6 +7,7 @@
 
 PyTorch has no public way to change these defaults, so the methods of its planners are wrapped.
 """
+
 import functools
 import importlib.util
 import re
@@ -14,8 +15,12 @@ import weakref
 
 from .loads import note_load_in_place
 
-_OPTIONAL = re.compile(r"(^|\.)(replica \d+|outer optimizer)\.|(^|\.)loader positions$")  # the keys of state.py that a checkpoint may lack
-_differing = weakref.WeakSet()  # optimizers whose state differs between replicas; it still does after finish()
+_OPTIONAL = re.compile(
+    r"(^|\.)(replica \d+|outer optimizer)\.|(^|\.)loader positions$"
+)  # the keys of state.py that a checkpoint may lack
+_differing = (
+    weakref.WeakSet()
+)  # optimizers whose state differs between replicas; it still does after finish()
 
 
 def _wrap(owner, name, before):
@@ -38,7 +43,9 @@ def _prefer_lowest_rank(planner, _):
 def _prepare_load(planner, _):
     note_load_in_place(planner.state_dict.values())
     saved = planner.metadata.state_dict_metadata
-    planner.state_dict = {key: value for key, value in planner.state_dict.items() if key in saved or not _OPTIONAL.search(key)}
+    planner.state_dict = {
+        key: value for key, value in planner.state_dict.items() if key in saved or not _OPTIONAL.search(key)
+    }
 
 
 @functools.cache
@@ -52,7 +59,9 @@ def install():
     _wrap(checkpoint.DefaultSavePlanner, "create_global_plan", _prefer_lowest_rank)
     _wrap(checkpoint.DefaultLoadPlanner, "create_local_plan", _prepare_load)
     # async_save() may write from a new process, which has none of these wrappers.
-    if executor := getattr(getattr(checkpoint, "_async_process_executor", None), "_ProcessBasedAsyncCheckpointExecutor", None):
+    if executor := getattr(
+        getattr(checkpoint, "_async_process_executor", None), "_ProcessBasedAsyncCheckpointExecutor", None
+    ):
         _wrap(executor, "execute_save", pass_planner_on)
 
 

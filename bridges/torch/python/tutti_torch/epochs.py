@@ -13,6 +13,7 @@ The engine skips steps without returning to Python, so it must know the end of a
 Steps makes the pauses, so a rank also takes part if it is out of data or has left its loop.
 In an elastic run nothing is shared, and each member counts by its own loader.
 """
+
 import collections
 import copy
 import dataclasses
@@ -90,9 +91,11 @@ class Epoch:
         steps = self._run.step() - self._first_step
         has_no_end = not self._run.traits.is_lockstep and not self._has_limit
         if has_no_end and self._run.schedule.scheduler and 0 < self._length < 0.8 * steps:
-            self._warn(f"under {self._run.method!r}, an epoch has advanced the scheduler by more "
-                       "steps than this rank has batches, as happens with a slow rank; pass the "
-                       "last step of each epoch to batches() as until=")
+            self._warn(
+                f"under {self._run.method!r}, an epoch has advanced the scheduler by more "
+                "steps than this rank has batches, as happens with a slow rank; pass the "
+                "last step of each epoch to batches() as until="
+            )
 
     def close(self) -> None:
         self.pause = FOREVER
@@ -110,9 +113,11 @@ class Epoch:
             tensors = [each for each in tree_leaves(batch) if type(each) is torch.Tensor]
             checksums = [checksum_of(each) for each in tensors if each.layout == torch.strided]
             if checksums and checksums == self._first_batch and self._has_limit:
-                self._warn("this rank skips steps, and each call of batches() begins with the "
-                           "same batch, so the rank never reaches the end of its data; pass the "
-                           "loader itself, as in enumerate(sync.batches(loader)), or shuffle it")
+                self._warn(
+                    "this rank skips steps, and each call of batches() begins with the "
+                    "same batch, so the rank never reaches the end of its data; pass the "
+                    "loader itself, as in enumerate(sync.batches(loader)), or shuffle it"
+                )
             self._first_batch = checksums
         self._is_first_batch = False
 
@@ -137,16 +142,20 @@ class Epoch:
     def note_step_outside(self) -> None:
         """Call it for each step that is not in a loop over batches()."""
         if self._has_skipped and not self._is_step_known:
-            self._warn("this rank skips steps to keep its pace, so in a loop over all of its "
-                       "batches it will go on alone while the schedule runs out; write "
-                       "`for batch in sync.batches(loader)`, or end the loop by sync.step")
+            self._warn(
+                "this rank skips steps to keep its pace, so in a loop over all of its "
+                "batches it will go on alone while the schedule runs out; write "
+                "`for batch in sync.batches(loader)`, or end the loop by sync.step"
+            )
 
     def wants_batch(self) -> bool:
         if self._has_skipped and self._length == _NO_LENGTH and not self._has_limit:
-            self._warn("this rank skips steps to keep its pace, and the loader of batches() has "
-                       "no length, so the rank will finish its data alone while the schedule "
-                       "runs on; pass until=, or the loader itself, as in "
-                       "enumerate(sync.batches(loader))")
+            self._warn(
+                "this rank skips steps to keep its pace, and the loader of batches() has "
+                "no length, so the rank will finish its data alone while the schedule "
+                "runs on; pass until=, or the loader itself, as in "
+                "enumerate(sync.batches(loader))"
+            )
         if self._has_jumped and self._length != _NO_LENGTH and self._batches_left <= 0:
             return False
         return not (self.is_over and self._has_skipped)
@@ -155,9 +164,14 @@ class Epoch:
         """Call it when the run has reached `pause`. Collective."""
         self.count_step()
         done = self._run.step() - self._first_step
-        own = _Progress(self._length, self._batches_left, self._last_step - self._first_step,
-                        max(self._step_sizes, default=0), len(set(self._step_sizes)) > 1,
-                        self._has_skipped)
+        own = _Progress(
+            self._length,
+            self._batches_left,
+            self._last_step - self._first_step,
+            max(self._step_sizes, default=0),
+            len(set(self._step_sizes)) > 1,
+            self._has_skipped,
+        )
         # A replica of several ranks ends with its shortest loader.
         replicas = [_Progress(*min(ranks)) for ranks in self._run.gather_from_job(own)]
         if any(each.length == _NO_LENGTH for each in replicas):

@@ -7,6 +7,7 @@ The engine adds up some *totals* beside each gradient. They are, in this order:
   a fixed-point number with one byte in each total, since sums of those are exact;
 - how far the weights have drifted, and 1 if this rank still measures that; see Checks.drift().
 """
+
 import torch
 
 from .groups import local
@@ -34,11 +35,18 @@ class Gradients:
         self._sent_settings = None  # those that went with the gradient
         self._totals = None  # those of the last common gradient
         self._own_settings = None  # those that common ones have replaced
-        self._unsent = None  # during backward with DDP, the numbers of the gradients that the engine does not have yet
+        self._unsent = (
+            None  # during backward with DDP, the numbers of the gradients that the engine does not have yet
+        )
 
     def _settings(self):
-        return [(group, key) for each in self._run.replica.optimizers for group in each.param_groups for key in SCHEDULED
-                if group.get(key) is not None]
+        return [
+            (group, key)
+            for each in self._run.replica.optimizers
+            for group in each.param_groups
+            for key in SCHEDULED
+            if group.get(key) is not None
+        ]
 
     # ---- To the engine
 
@@ -49,17 +57,27 @@ class Gradients:
             totals += int(number * 2**_FRACTION_BITS).to_bytes(_SETTING_BYTES, "little")
         totals += self._checks.drift()
         if len(totals) != self.total_count:
-            raise ValueError("synchronize: the optimizer's parameter groups have changed; call finish(), and synchronize() again")
+            raise ValueError(
+                "synchronize: the optimizer's parameter groups have changed; call finish(), and synchronize() again"
+            )
         self._run.engine.write_totals(totals)
 
     def _write(self, numbers, is_zero=False):
         def own_rows(parameter):
             if is_zero or parameter.grad is None:
                 return None
-            gradient = parameter.grad.redistribute(placements=parameter.placements) if _is_partial(parameter) else parameter.grad
+            gradient = (
+                parameter.grad.redistribute(placements=parameter.placements)
+                if _is_partial(parameter)
+                else parameter.grad
+            )
             return self._run.parallelism.own_rows(parameter, local(gradient).to_dense())
 
-        self._run.timed(self._run.engine.write_gradients, numbers, [own_rows(self._parameters[number]) for number in numbers])
+        self._run.timed(
+            self._run.engine.write_gradients,
+            numbers,
+            [own_rows(self._parameters[number]) for number in numbers],
+        )
 
     def write_all(self, is_zero=False):
         """Writes the gradients that the engine does not have yet, last first."""
@@ -75,8 +93,10 @@ class Gradients:
 
     def write_early(self, number):
         if number not in self._unsent:
-            raise RuntimeError("synchronize: backward has completed a gradient twice, as reentrant checkpointing does; use "
-                               "use_reentrant=False, or static_graph=True for DDP")
+            raise RuntimeError(
+                "synchronize: backward has completed a gradient twice, as reentrant checkpointing does; use "
+                "use_reentrant=False, or static_graph=True for DDP"
+            )
         self._unsent.remove(number)
         self._write([number])
 
@@ -86,7 +106,9 @@ class Gradients:
         if overflow is None:
             return
         if len(self._run.replica.optimizers) > 1:
-            raise ValueError("synchronize: with GradScaler, several optimizers cannot be fused; pass fused=False")
+            raise ValueError(
+                "synchronize: with GradScaler, several optimizers cannot be fused; pass fused=False"
+            )
         optimizer.grad_scale, optimizer.found_inf = None, torch.zeros_like(overflow)
         for gradient in (parameter.grad for parameter in self._parameters if parameter.grad is not None):
             if overflow:
@@ -99,13 +121,19 @@ class Gradients:
     def read(self):
         run, totals = self._run, self._run.engine.read_totals()
         self._totals = totals
-        used = {number: parameter for number, parameter in enumerate(self._parameters) if totals[1 + number] > 0.5}
+        used = {
+            number: parameter for number, parameter in enumerate(self._parameters) if totals[1 + number] > 0.5
+        }
         for number, parameter in enumerate(self._parameters):
             if number not in used:
                 parameter.grad = None
             elif parameter.grad is None or parameter.grad.is_sparse or _is_partial(parameter):
                 parameter.grad = torch.empty_like(parameter)
-        run.timed(run.engine.read_gradients, list(used), [run.parallelism.own_rows(each, each.grad) for each in used.values()])
+        run.timed(
+            run.engine.read_gradients,
+            list(used),
+            [run.parallelism.own_rows(each, each.grad) for each in used.values()],
+        )
         for parameter in used.values():
             if sharers := run.parallelism.sharers(parameter):
                 run.timed(sharers.all_gather, local(parameter.grad))
@@ -124,8 +152,10 @@ class Gradients:
         ranks, at = round(totals[0]), 1 + len(self._parameters)
         self._own_settings = [(group, key, group[key]) for group, key in settings]
         for number, (group, key) in enumerate(settings):
-            digits = totals[at + number * _SETTING_BYTES:][:_SETTING_BYTES]
-            mean = sum(round(digit) << 8 * place for place, digit in enumerate(digits)) / (ranks << _FRACTION_BITS)
+            digits = totals[at + number * _SETTING_BYTES :][:_SETTING_BYTES]
+            mean = sum(round(digit) << 8 * place for place, digit in enumerate(digits)) / (
+                ranks << _FRACTION_BITS
+            )
             if key == "lr":
                 mean *= rate_factor
             own = _scalar_of(group[key])

@@ -1,4 +1,5 @@
 """Small collectives and queries on process groups of any backend."""
+
 import torch
 from torch import distributed
 
@@ -31,9 +32,15 @@ def tutti_backend(group, device="cpu"):
 
 def new_group_like(group, ranks, backend=None):
     """Creates a group with the timeout of another one, and by default with its backends. Only its members call this."""
-    options = getattr(group._get_backend(group._device_types[0]), "options", None)  # not every backend has them
-    return distributed.new_group(sorted(ranks), timeout=getattr(options, "_timeout", None), use_local_synchronization=True,
-                                 backend=backend or distributed.get_backend_config(group))
+    options = getattr(
+        group._get_backend(group._device_types[0]), "options", None
+    )  # not every backend has them
+    return distributed.new_group(
+        sorted(ranks),
+        timeout=getattr(options, "_timeout", None),
+        use_local_synchronization=True,
+        backend=backend or distributed.get_backend_config(group),
+    )
 
 
 def group_of_tutti(group):

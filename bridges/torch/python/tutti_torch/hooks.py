@@ -1,4 +1,5 @@
 """The hooks through which a program's backward(), optimizer.step() and scaler.update() answer the requests of the engine."""
+
 import functools
 import sys
 import warnings
@@ -16,7 +17,10 @@ def _running_steps():
     """Counts the calls of step() with hooks on this thread's stack."""
     frame, count = sys._getframe(), 0
     while frame := frame.f_back:
-        count += frame.f_code.co_name == "wrapper" and frame.f_globals.get("__name__") == torch.optim.Optimizer.__module__
+        count += (
+            frame.f_code.co_name == "wrapper"
+            and frame.f_globals.get("__name__") == torch.optim.Optimizer.__module__
+        )
     return count
 
 
@@ -28,7 +32,9 @@ class Hooks:
         self._run, self._replica, self._steps, self._lifecycle = run, run.replica, steps, lifecycle
         self._gradients, self._checks, self._loads = gradients, checks, loads
         self._depth = 0  # of calls of step(), which a subclass of an optimizer may nest
-        self._steps_on_stack = 0  # in the outermost of them, which may be called by the step of another optimizer
+        self._steps_on_stack = (
+            0  # in the outermost of them, which may be called by the step of another optimizer
+        )
         self._request_of_step = None  # the request that it answers
         self._is_empty_step = False  # whether it only creates the optimizer's state
         self.steps_of_program = self._steps_at_scaler = 0
@@ -36,7 +42,10 @@ class Hooks:
         if run.site and run.parallelism.is_plain():
             self._handles.append(GradientAveraging(run.site, run.replica.parameters))
         for each in run.replica.optimizers:
-            self._handles += [each.register_step_pre_hook(self._before_step), each.register_step_post_hook(self._after_step)]
+            self._handles += [
+                each.register_step_pre_hook(self._before_step),
+                each.register_step_post_hook(self._after_step),
+            ]
         if run.scaler:
             run.scaler.update = functools.partial(self._update_scaler, run.scaler.update)
 
@@ -60,9 +69,12 @@ class Hooks:
         changed = self._replica.buffer_kinds.statistics.intersection(self._replica.changed_names())
         layers = [run.parallelism.module.get_submodule(name.rpartition(".")[0]) for name in changed]
         if not all(isinstance(each, torch.nn.SyncBatchNorm) for each in layers):
-            warnings.warn("synchronize: unlike with DDP, each rank evaluates with its own "
-                          "statistics of batch normalization, so decisions such as early stopping "
-                          "may differ; evaluate in `with sync.common_model():`", stacklevel=1)
+            warnings.warn(
+                "synchronize: unlike with DDP, each rank evaluates with its own "
+                "statistics of batch normalization, so decisions such as early stopping "
+                "may differ; evaluate in `with sync.common_model():`",
+                stacklevel=1,
+            )
 
     def wants_backward(self):
         if not self._run.traits.is_lockstep or self._steps.phase is Phase.COMMON:
@@ -71,9 +83,17 @@ class Hooks:
 
     def begin_backward(self, overlaps):
         """Returns whether end_backward() must follow. If it `overlaps`, write_gradient() must be called for each gradient."""
-        if self._steps.phase is Phase.UPDATING and not self._steps.stepped and not self._run.scaler and self.steps_of_program < 2:
-            warnings.warn("synchronize: each backward pass exchanges the gradients, and this step has several; run all but the last under DDP's "
-                          "no_sync(), or with set_requires_gradient_sync(False) of FSDP2", stacklevel=1)
+        if (
+            self._steps.phase is Phase.UPDATING
+            and not self._steps.stepped
+            and not self._run.scaler
+            and self.steps_of_program < 2
+        ):
+            warnings.warn(
+                "synchronize: each backward pass exchanges the gradients, and this step has several; run all but the last under DDP's "
+                "no_sync(), or with set_requires_gradient_sync(False) of FSDP2",
+                stacklevel=1,
+            )
         with self._replica.keeping_buffers():
             self._steps.complete_update(counts=self._has_failed_step())
         self._lifecycle.open_request(has_computed=True)
@@ -99,8 +119,10 @@ class Hooks:
         self._lifecycle.open_request(has_computed=True)
         self._loads.before_step()
         if not self._steps.request:
-            raise distributed.DistBackendError(f"synchronize: other processes have ended the run after step {self._run.step()}; call "
-                                               "finish(), and end the loop by sync.step instead of by the data")
+            raise distributed.DistBackendError(
+                f"synchronize: other processes have ended the run after step {self._run.step()}; call "
+                "finish(), and end the loop by sync.step instead of by the data"
+            )
         if joins:  # no hook has seen the forward pass, so the gradient belongs to the model from before
             self._steps.drop_step()
         elif self._steps.phase is Phase.COMPUTING:
@@ -138,12 +160,17 @@ class Hooks:
         if closure is None:
             return self._with_gradient(optimizer)
         self._lifecycle.open_request()
-        return arguments[:1], {**keywords, "closure": functools.partial(self._run_closure, optimizer, closure, [])}
+        return arguments[:1], {
+            **keywords,
+            "closure": functools.partial(self._run_closure, optimizer, closure, []),
+        }
 
     def _run_closure(self, optimizer, closure, calls):
         if calls and self._steps.request.shares_gradient:
-            raise ValueError(f"synchronize: {type(optimizer).__name__} computes several gradients in a step, but {self._run.method!r} averages "
-                             "one; use local")
+            raise ValueError(
+                f"synchronize: {type(optimizer).__name__} computes several gradients in a step, but {self._run.method!r} averages "
+                "one; use local"
+            )
         calls.append(None)
         self._checks.before_step()
         loss = closure()
@@ -162,7 +189,10 @@ class Hooks:
             return
         self._gradients.use_own_settings()
         if getattr(optimizer, "found_inf", None) is not None and not self._run.traits.is_lockstep:
-            optimizer.grad_scale, optimizer.found_inf = None, None  # for the steps with gradients of other ranks
+            optimizer.grad_scale, optimizer.found_inf = (
+                None,
+                None,
+            )  # for the steps with gradients of other ranks
         self.steps_of_program += 1
         if not self._run.parallelism.ddp:  # DDP does this in its next forward pass
             self._run.timed(self._replica.buffer_kinds.copy_inside_replica)

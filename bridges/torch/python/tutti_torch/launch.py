@@ -12,6 +12,7 @@ Either way, process groups form through the store as under torchrun, and use the
 The session starts only when it is needed, since a process that merely imports the package may not be a rank: DataLoader workers
 inherit all variables, and MPI can be initialized only once for each rank.
 """
+
 import collections
 import dataclasses
 import errno
@@ -50,13 +51,21 @@ def _export(launcher, size, local_rank, local_size):
         for name in _RANK_VARIABLES:
             os.environ.pop(name, None)
     is_in_blocks = local_size and local_rank is not None and launcher.rank % local_size == local_rank
-    values = launcher.rank, size, local_rank, local_size, launcher.rank // local_size if is_in_blocks else None
+    values = (
+        launcher.rank,
+        size,
+        local_rank,
+        local_size,
+        launcher.rank // local_size if is_in_blocks else None,
+    )
     for name, value in zip(_RANK_VARIABLES, values, strict=True):
         if value is not None:
             os.environ.setdefault(name, str(value))
     os.environ.setdefault(_JOB_VARIABLE, f"{launcher.rank} {size} {launcher.job}")
     if size > 1 and "MASTER_ADDR" not in os.environ and "MASTER_PORT" not in os.environ:
-        os.environ.update({"MASTER_PORT": "0"} | ({"MASTER_ADDR": launcher.master_host} if launcher.master_host else {}))
+        os.environ.update(
+            {"MASTER_PORT": "0"} | ({"MASTER_ADDR": launcher.master_host} if launcher.master_host else {})
+        )
 
 
 def _is_left_to_tutti(port):
@@ -88,10 +97,12 @@ def _start_session(launcher, timeout=None):
     # Without these, the libraries for EFA and Slingshot abort or corrupt memory when a DataLoader forks.
     os.environ.setdefault("FI_EFA_FORK_SAFE", "1")
     os.environ.setdefault("CXI_FORK_SAFE", "1")
-    network, nodes, library = engine.start_session(torch.get_num_threads(), timeout.total_seconds() if timeout else 0)
+    network, nodes, library = engine.start_session(
+        torch.get_num_threads(), timeout.total_seconds() if timeout else 0
+    )
     os.environ[_SESSION_VARIABLE] = str(os.getpid())
     own_node = nodes[launcher.rank]
-    _export(launcher, len(nodes), nodes[:launcher.rank].count(own_node), nodes.count(own_node))
+    _export(launcher, len(nodes), nodes[: launcher.rank].count(own_node), nodes.count(own_node))
     return network, library != "none"
 
 
@@ -108,8 +119,10 @@ def _listen(is_single_host):
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-    raise distributed.DistBackendError(f"tutti: TUTTI_PORTS={ports} has no free port for the store on {socket.gethostname()}; widen it: "
-                                       "each rank needs one port for the job and one for each of its groups, and rank 0 two more")
+    raise distributed.DistBackendError(
+        f"tutti: TUTTI_PORTS={ports} has no free port for the store on {socket.gethostname()}; widen it: "
+        "each rank needs one port for the job and one for each of its groups, and rank 0 two more"
+    )
 
 
 def _serve_store(launcher, network, timeout):
@@ -119,8 +132,15 @@ def _serve_store(launcher, network, timeout):
     listener = _listen(is_single_host)
     port = listener.getsockname()[1]
     # As a tenant, the server also serves a program that opens MASTER_ADDR:MASTER_PORT by itself.
-    _server = distributed.TCPStore("127.0.0.1", port, is_master=True, timeout=timeout, wait_for_workers=False, multi_tenant=True,
-                                   master_listen_fd=listener.detach())
+    _server = distributed.TCPStore(
+        "127.0.0.1",
+        port,
+        is_master=True,
+        timeout=timeout,
+        wait_for_workers=False,
+        multi_tenant=True,
+        master_listen_fd=listener.detach(),
+    )
     host = "127.0.0.1" if is_single_host else network.address or launcher.master_host or network.hosts[0]
     return f"{secrets.token_hex(16)} {port} {host}"
 
@@ -131,9 +151,12 @@ def _store_of_job(launcher, timeout):
         if not _may_start_session():
             raise distributed.DistBackendError(
                 f"tutti: process {os.getpid()} is a child of the rank that {launcher.name} has started, and only that rank can use MPI; "
-                "call init_process_group there first, or pass it an init_method here")
+                "call init_process_group there first, or pass it an init_method here"
+            )
         network, uses_mpi = _start_session(launcher, timeout)
-        os.environ[_STORE_VARIABLE] = engine.broadcast_in_job(_serve_store(launcher, network, timeout) if launcher.rank == 0 else "")
+        os.environ[_STORE_VARIABLE] = engine.broadcast_in_job(
+            _serve_store(launcher, network, timeout) if launcher.rank == 0 else ""
+        )
         if not uses_mpi:
             engine.end_session()
     prefix, port, host = os.environ[_STORE_VARIABLE].split()
@@ -147,7 +170,11 @@ def _size_of_job(launcher, timeout=None):
     """Under PMIx alone, only MPI knows it. A child process inherits WORLD_SIZE."""
     if launcher.size is not None:
         return launcher.size
-    return len(_start_session(launcher, timeout)[0].hosts) if _may_start_session() else int(os.environ["WORLD_SIZE"])
+    return (
+        len(_start_session(launcher, timeout)[0].hosts)
+        if _may_start_session()
+        else int(os.environ["WORLD_SIZE"])
+    )
 
 
 def _rendezvous(default, url, timeout=distributed.constants.default_pg_timeout, **options):
@@ -166,14 +193,21 @@ def _rendezvous(default, url, timeout=distributed.constants.default_pg_timeout, 
     if launcher.kind in _WITHOUT_STORE and parts.scheme != "file" and _is_left_to_tutti(port):
         if (rank, size) == (launcher.rank, job_size):
             return iter([(_store_of_job(launcher, timeout), rank, size)])
-        raise ValueError(f"tutti: {launcher.name} has started this process as rank {launcher.rank} of {job_size}, but init_process_group is "
-                         f"called for rank {rank} of {size}. Give a framework the launcher's numbers of nodes and devices. To form another "
-                         "group on purpose, assign MASTER_ADDR and a MASTER_PORT other than 0")
+        raise ValueError(
+            f"tutti: {launcher.name} has started this process as rank {launcher.rank} of {job_size}, but init_process_group is "
+            f"called for rank {rank} of {size}. Give a framework the launcher's numbers of nodes and devices. To form another "
+            "group on purpose, assign MASTER_ADDR and a MASTER_PORT other than 0"
+        )
     store, rank, size = next(default(url, timeout=timeout, **options))
     if size == job_size and launcher.job:
         store = distributed.PrefixStore(launcher.job, store)
     # All ranks must take part, also one whose wrapper has cut it off from MPI.
-    if size == job_size > 1 and (launcher.offers_mpi or launcher.job) and launcher.name != "torchrun" and _SESSION_VARIABLE not in os.environ:
+    if (
+        size == job_size > 1
+        and (launcher.offers_mpi or launcher.job)
+        and launcher.name != "torchrun"
+        and _SESSION_VARIABLE not in os.environ
+    ):
         _roll_call = store, rank, size
     return iter([(store, rank, size)])
 
@@ -193,8 +227,10 @@ def start_mpi_if_whole_job(timeout):
         waited = time.monotonic() - begin
         if waited > timeout.total_seconds():
             missing = ", ".join(str(each) for each, key in enumerate(keys) if not store.check([key]))
-            raise distributed.DistBackendError(f"tutti: rank {rank} of {size} timed out after {timeout.total_seconds():g} s waiting for rank "
-                                               f"{missing}; check that it was started, by the same {launcher.name} job")
+            raise distributed.DistBackendError(
+                f"tutti: rank {rank} of {size} timed out after {timeout.total_seconds():g} s waiting for rank "
+                f"{missing}; check that it was started, by the same {launcher.name} job"
+            )
         time.sleep(min(0.001 + waited / 8, 1))
     if sorted(map(int, store.multi_get(keys))) != list(range(size)):
         return
@@ -213,7 +249,9 @@ def read_launcher():
     if launcher.size is None:
         # A framework that found no WORLD_SIZE would train alone, so here MPI cannot wait for init_process_group.
         _size_of_job(launcher)
-    elif launcher.kind in _WITHOUT_STORE and (launcher.kind != _Kind.slurm or launcher.size > 1):  # one task of Slurm is often a shell
+    elif launcher.kind in _WITHOUT_STORE and (
+        launcher.kind != _Kind.slurm or launcher.size > 1
+    ):  # one task of Slurm is often a shell
         _export(launcher, launcher.size, launcher.local_rank, launcher.local_size)
     # register_rendezvous_handler() refuses to replace a handler.
     handlers = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
@@ -241,7 +279,10 @@ class Network:
     hosts: dict[str, list[int]]
 
     def __str__(self):
-        hosts = "; ".join(f"{host}: rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" for host, ranks in self.hosts.items())
+        hosts = "; ".join(
+            f"{host}: rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
+            for host, ranks in self.hosts.items()
+        )
         return f"launcher {self.launcher}, transport {self.transport}{f' on {self.interface}' if self.interface else ''}, {hosts}"
 
 
@@ -254,7 +295,9 @@ def network(group: distributed.ProcessGroup | None = None) -> Network:
     group = group or distributed.group.WORLD
     backend = group and tutti_backend(group)
     if backend is None:
-        raise ValueError("tutti: network() needs a process group whose backend for the CPU is tutti; call init_process_group('tutti') first")
+        raise ValueError(
+            "tutti: network() needs a process group whose backend for the CPU is tutti; call init_process_group('tutti') first"
+        )
     found = backend.network()
     hosts = collections.defaultdict(list)
     for rank, host in enumerate(found.hosts):

@@ -2,6 +2,7 @@
 
 Starting and pausing are collective, except with a membership.
 """
+
 import contextlib
 import warnings
 import weakref
@@ -30,7 +31,14 @@ class Lifecycle:
     """Everything that happens between steps."""
 
     def __init__(self, run, steps, state, checks, loads):
-        self._run, self._replica, self._steps, self._state, self._checks, self._loads = run, run.replica, steps, state, checks, loads
+        self._run, self._replica, self._steps, self._state, self._checks, self._loads = (
+            run,
+            run.replica,
+            steps,
+            state,
+            checks,
+            loads,
+        )
         # Rounds, skipped steps and measurements must not begin while the program evaluates or saves, so they wait for a forward pass.
         self._is_lazy = run.steps_differ or run.depends_on_time
         self._forward_hooks, self._common = [], None
@@ -61,7 +69,9 @@ class Lifecycle:
         for module in self._run.parallelism.model.modules():
             if not isinstance(module, torch.jit.ScriptModule):
                 _lifecycles.setdefault(module, weakref.WeakSet()).add(self)
-                self._forward_hooks.append(module.register_forward_pre_hook(hook, prepend=True))  # before FSDP2 gathers the shards
+                self._forward_hooks.append(
+                    module.register_forward_pre_hook(hook, prepend=True)
+                )  # before FSDP2 gathers the shards
 
     def _stop_watching_forward(self):
         for hook in self._forward_hooks:
@@ -69,7 +79,12 @@ class Lifecycle:
         self._forward_hooks = []
 
     def _before_forward(self):
-        if self._forward_hooks and torch.is_grad_enabled() and self._run.parallelism.module.training and self._steps.phase is not Phase.COMMON:
+        if (
+            self._forward_hooks
+            and torch.is_grad_enabled()
+            and self._run.parallelism.module.training
+            and self._steps.phase is not Phase.COMMON
+        ):
             self.open_request()
 
     def _start_if_due(self, has_computed=False):
@@ -107,9 +122,12 @@ class Lifecycle:
         self._replica.clear_gradients()
         self._start_if_due(has_computed)
         if starts and has_computed and not self._run.membership and not self._replica.has_weights(before):
-            warnings.warn("synchronize: no hook has seen the first forward pass, so its gradient belongs to weights that the start of the run "
-                          "has replaced, and is left out; call model.train(), and torch.compile() before synchronize(), or else use the same "
-                          "seed on all ranks, and load the state of tutti last", stacklevel=1)
+            warnings.warn(
+                "synchronize: no hook has seen the first forward pass, so its gradient belongs to weights that the start of the run "
+                "has replaced, and is left out; call model.train(), and torch.compile() before synchronize(), or else use the same "
+                "seed on all ranks, and load the state of tutti last",
+                stacklevel=1,
+            )
             gradients = [each if each is None else torch.zeros_like(each) for each in gradients]
         if not self._steps.advance():  # the program steps beyond the end of batches()
             self._steps.until = FOREVER
@@ -122,7 +140,9 @@ class Lifecycle:
     def _meet(self, reason):
         if self._run.membership and self._steps.phase is Phase.WAITING:
             return
-        if self._run.site and reason is not Meeting.BATCHES:  # one of its ranks may be here alone, so the request stays open
+        if (
+            self._run.site and reason is not Meeting.BATCHES
+        ):  # one of its ranks may be here alone, so the request stays open
             self._run.parallelism.reshard()
             return
         self._start_if_due()
@@ -195,8 +215,10 @@ class Lifecycle:
             is_intact = common.leave(self._loads)
         self._resume()
         if not is_intact:
-            raise RuntimeError("synchronize: weights were changed inside common_model(), and each rank has now got its own replica back "
-                               "instead; load weights outside the block, and undo a swap, such as that of an EMA, in the block that made it")
+            raise RuntimeError(
+                "synchronize: weights were changed inside common_model(), and each rank has now got its own replica back "
+                "instead; load weights outside the block, and undo a swap, such as that of an EMA, in the block that made it"
+            )
 
     def state_dict(self, with_replica=True):
         if self._common:
@@ -216,7 +238,9 @@ class Lifecycle:
 
     def _save(self, with_replica):
         # After a load, the method's state belongs to other weights, and the next step would discard it.
-        has_method_state = self._steps.phase not in (Phase.WAITING, Phase.FINISHED) and not self._loads.has_loaded()
+        has_method_state = (
+            self._steps.phase not in (Phase.WAITING, Phase.FINISHED) and not self._loads.has_loaded()
+        )
         return self._state.save(has_method_state, with_replica)
 
     def restart(self):
@@ -226,7 +250,8 @@ class Lifecycle:
             raise RuntimeError(
                 "synchronize: restart() after this process has joined an elastic run, whose other "
                 "members keep training; to roll the run back, end all members, and start them "
-                "from the checkpoint with a new store")
+                "from the checkpoint with a new store"
+            )
         with self._replica.keeping_weights():  # the meeting may merge steps of other ranks
             self._meet(Meeting.RESTART)
         self._start(has_computed=False)

@@ -6,6 +6,7 @@ program knows what a load means, so the next step raises an error unless restart
 Programs also load an EMA for an evaluation, on any rank, and then put the weights back exactly.
 Such a *swap* needs no restart.
 """
+
 import contextlib
 import weakref
 
@@ -14,7 +15,9 @@ import torch
 from . import optimizers
 from .groups import local
 
-_watches = weakref.WeakKeyDictionary()  # by module, so that a copy of a model, which has the hooks too, has no watch
+_watches = (
+    weakref.WeakKeyDictionary()
+)  # by module, so that a copy of a model, which has the hooks too, has no watch
 
 
 def _watch_of(module):
@@ -54,7 +57,9 @@ class LoadWatch:
         self._has_begun = False
         # Samples and scalars on the device of the model.
         self._after_step = self._before_step = self._movement = self._has_jumped = None
-        self._has_jumped_on_host = self.replica.gpu and torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
+        self._has_jumped_on_host = self.replica.gpu and torch.zeros(
+            (), dtype=torch.bool, device="cpu", pin_memory=True
+        )
         self._steps = 0
         self._hooks = []
 
@@ -62,11 +67,17 @@ class LoadWatch:
         """From now on, each load calls before_load(), and one of the whole module also after_load()."""
         self._before_load, self._after_load = before_load, after_load
         root = self._run.parallelism.module
-        modules = [each for each in root.modules() if each is root or any(one.requires_grad for one in each.parameters(recurse=False))]
+        modules = [
+            each
+            for each in root.modules()
+            if each is root or any(one.requires_grad for one in each.parameters(recurse=False))
+        ]
         modules = [each for each in modules if not isinstance(each, torch.jit.ScriptModule)]
         _watches.update(dict.fromkeys(modules, weakref.ref(self)))
         self._hooks = [each.register_load_state_dict_pre_hook(_load_pre_hook) for each in modules]
-        self._hooks += [each.register_load_state_dict_post_hook(_load_post_hook) for each in modules if each is root]
+        self._hooks += [
+            each.register_load_state_dict_post_hook(_load_post_hook) for each in modules if each is root
+        ]
 
     def remove(self):
         self._after_step = self._replaced = None
@@ -156,7 +167,8 @@ class LoadWatch:
             raise RuntimeError(
                 f"synchronize: other weights were loaded after step {self._run.step()}, and "
                 f"{self._run.method!r} would take that jump for progress; {self._remedy()}. After "
-                "an evaluation of other weights, put this rank's own weights back exactly")
+                "an evaluation of other weights, put this rank's own weights back exactly"
+            )
 
     def _remedy(self):
         if self._run.membership:
@@ -172,7 +184,9 @@ class LoadWatch:
 
     def _is_jump(self, sample):
         jump = sample.to(self._after_step.device) - self._after_step
-        limit = max(0.001, self.replica.rounding()) * self._after_step.norm() + (0 if self._movement is None else 20 * self._movement)
+        limit = max(0.001, self.replica.rounding()) * self._after_step.norm() + (
+            0 if self._movement is None else 20 * self._movement
+        )
         # Clamping and sparse updates change few values, and a projection changes them about as much as a step does. But the first one may
         # be large: in the first forward pass for an embedding with max_norm, and otherwise after the first step.
         fraction = {0: 0.9, 1: 1}.get(self._steps, 0.25)
@@ -193,12 +207,18 @@ class LoadWatch:
         self._has_jumped = has_jumped if self._has_jumped is None else self._has_jumped | has_jumped
         if has_jumped.is_cpu:
             self.require_no_jump()
-        elif self.replica.gpu:  # the engine waits for the GPU in each exchange, so this copy needs no wait of its own
+        elif (
+            self.replica.gpu
+        ):  # the engine waits for the GPU in each exchange, so this copy needs no wait of its own
             self._has_jumped_on_host.copy_(self._has_jumped, non_blocking=True)
 
     def require_no_jump(self):
         """On a GPU, call it only after an exchange."""
-        if self._has_jumped is not None and (self._has_jumped_on_host if self.replica.gpu else self._has_jumped):
+        if self._has_jumped is not None and (
+            self._has_jumped_on_host if self.replica.gpu else self._has_jumped
+        ):
             self._before_step = self._has_jumped = None
-            raise RuntimeError("synchronize: the program has overwritten the weights between two steps, and "
-                               f"{self._run.method!r} would repeat that jump; {self._remedy()}")
+            raise RuntimeError(
+                "synchronize: the program has overwritten the weights between two steps, and "
+                f"{self._run.method!r} would repeat that jump; {self._remedy()}"
+            )

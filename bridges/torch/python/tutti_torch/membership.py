@@ -1,4 +1,5 @@
 """Elastic training: processes die, hang or join, and the others go on. docs/elastic.md tells how."""
+
 import logging
 import os
 import threading
@@ -43,7 +44,9 @@ class _Waiting:
             raise distributed.DistBackendError("tutti: the Membership has been closed")
         if has_too_few and not self.has_warned:
             self.has_warned = True
-            _log.warning("tutti: there are fewer than min_ranks=%d processes; waiting for more", self._min_ranks)
+            _log.warning(
+                "tutti: there are fewer than min_ranks=%d processes; waiting for more", self._min_ranks
+            )
 
 
 class Membership:
@@ -68,15 +71,37 @@ class Membership:
         host_timeout: Seconds of silence after which a host is considered dead. 0 means TUTTI_HOST_TIMEOUT, or 20.
     """
 
-    def __init__(self, store: str | os.PathLike | distributed.Store, min_ranks: int = 1, max_ranks: int = 0, expected_ranks: int = 1, *,
-                 identity: str = "", timeout: float = 0, host_timeout: float = 0):
+    def __init__(
+        self,
+        store: str | os.PathLike | distributed.Store,
+        min_ranks: int = 1,
+        max_ranks: int = 0,
+        expected_ranks: int = 1,
+        *,
+        identity: str = "",
+        timeout: float = 0,
+        host_timeout: float = 0,
+    ):
         if not isinstance(store, (str, os.PathLike, distributed.Store)):
-            raise TypeError(f"Membership: the store is a {type(store).__name__}; expected a folder, an etcd location or a torch.distributed.Store")
+            raise TypeError(
+                f"Membership: the store is a {type(store).__name__}; expected a folder, an etcd location or a torch.distributed.Store"
+            )
         engine.watch_interrupts()
         self._waiting, self._reported, self._of_leader = _Waiting(min_ranks), 0, None
-        self._engine = engine.Membership(store if isinstance(store, distributed.Store) else os.fspath(store), host_of(store), min_ranks,
-                                         max_ranks, expected_ranks, identity, timeout, host_timeout, self._waiting)
-        self._finalizer = weakref.finalize(self, _close, self._engine, self._waiting, store, os.getpid())  # also at exit
+        self._engine = engine.Membership(
+            store if isinstance(store, distributed.Store) else os.fspath(store),
+            host_of(store),
+            min_ranks,
+            max_ranks,
+            expected_ranks,
+            identity,
+            timeout,
+            host_timeout,
+            self._waiting,
+        )
+        self._finalizer = weakref.finalize(
+            self, _close, self._engine, self._waiting, store, os.getpid()
+        )  # also at exit
         # If a cell of a notebook is run again, its earlier Membership would look like a rank that hangs.
         key = id(store) if isinstance(store, distributed.Store) else os.path.abspath(store)
         if earlier := _by_store.get(key):

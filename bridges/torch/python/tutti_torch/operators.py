@@ -8,6 +8,7 @@ a copy of the tensor.
 - `reduce_op`: "sum", "avg", "product", "min", "max", "band", "bor" or "bxor".
 - `group_name`: the name of a process group that uses tutti. Defaults to the oldest such group that spans all ranks.
 """
+
 import math
 from collections.abc import Sequence
 
@@ -35,18 +36,25 @@ effects._register_effectful_op(torch.ops.tutti._all_reduce.default, effects._Eff
 @torch.library.register_fake("tutti::all_reduce_")
 def _check_traced_call(tensor, reduce_op="sum", group_name=""):
     if tensor.requires_grad and torch.is_grad_enabled():
-        raise ValueError("all_reduce_: the tensor requires a gradient, but this operator has no derivative; use torch.no_grad(), or "
-                         "torch.distributed.nn.functional.all_reduce")
+        raise ValueError(
+            "all_reduce_: the tensor requires a gradient, but this operator has no derivative; use torch.no_grad(), or "
+            "torch.distributed.nn.functional.all_reduce"
+        )
 
 
-@torch.ops.tutti.all_reduce_.default.py_impl(torch.DispatchKey.CompositeImplicitAutograd)  # only tracing uses such a kernel
+@torch.ops.tutti.all_reduce_.default.py_impl(
+    torch.DispatchKey.CompositeImplicitAutograd
+)  # only tracing uses such a kernel
 def _decompose(tensor, reduce_op="sum", group_name=""):
     _check_traced_call(tensor)
     tensor.copy_(_all_reduce(tensor, reduce_op, group_name))
 
 
-def symmetric_zeros(shape: int | Sequence[int], dtype: torch.dtype = torch.float32,
-                    group: distributed.ProcessGroup | None = None) -> torch.Tensor:
+def symmetric_zeros(
+    shape: int | Sequence[int],
+    dtype: torch.dtype = torch.float32,
+    group: distributed.ProcessGroup | None = None,
+) -> torch.Tensor:
     """Returns a tensor of zeros that the other ranks on this machine can access directly. Collective over `group`.
 
     Large collectives on that group copy less if all ranks pass such tensors, or contiguous views of them. Allocation takes about a
@@ -63,6 +71,8 @@ def symmetric_zeros(shape: int | Sequence[int], dtype: torch.dtype = torch.float
     group = distributed.group.WORLD if group is None else group
     backend = tutti_backend(group) if isinstance(group, distributed.ProcessGroup) else None
     if backend is None:
-        raise ValueError("symmetric_zeros: expected a process group with the backend tutti, of which this rank is a member")
+        raise ValueError(
+            "symmetric_zeros: expected a process group with the backend tutti, of which this rank is a member"
+        )
     memory = backend.allocate(math.prod(shape) * dtype.itemsize)
     return torch.empty(0, dtype=dtype, device="cpu").set_(memory.untyped_storage(), 0, shape)

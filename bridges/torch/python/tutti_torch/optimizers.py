@@ -1,4 +1,5 @@
 """What tutti knows about the internals of optimizers and schedulers."""
+
 import contextlib
 import copy
 import warnings
@@ -10,19 +11,32 @@ from .groups import local
 # The settings of an optimizer that schedulers change.
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 # The state of torch.optim that accumulates gradients, beyond state_keys(). After a huge gradient it would stop all learning.
-_ACCUMULATORS = ("max_exp_avg_sq", "sum", "square_avg", "acc_delta", "grad_avg", "row_var", "col_var", "variance")
+_ACCUMULATORS = (
+    "max_exp_avg_sq",
+    "sum",
+    "square_avg",
+    "acc_delta",
+    "grad_avg",
+    "row_var",
+    "col_var",
+    "variance",
+)
 
 
 def unwrapped(optimizer):
     """Returns the list of optimizers that do the work. The wrappers of Accelerate, Lightning and torchtitan have no state of their own."""
     if type(optimizer).__module__.startswith("deepspeed.runtime"):
-        raise ValueError("synchronize: DeepSpeed's optimizer exchanges gradients and weights itself; use one of torch.optim instead")
+        raise ValueError(
+            "synchronize: DeepSpeed's optimizer exchanges gradients and weights itself; use one of torch.optim instead"
+        )
     if isinstance(optimizer, (list, tuple)):
         return [inner for each in optimizer for inner in unwrapped(each)]
     if inner := getattr(optimizer, "optimizer", None) or getattr(optimizer, "optimizers", None):
         return unwrapped(inner)
     if not isinstance(optimizer, torch.optim.Optimizer):
-        raise TypeError(f"synchronize: the optimizer is a {type(optimizer).__name__}; expected a torch.optim.Optimizer, or a list of them")
+        raise TypeError(
+            f"synchronize: the optimizer is a {type(optimizer).__name__}; expected a torch.optim.Optimizer, or a list of them"
+        )
     return [optimizer]
 
 
@@ -41,19 +55,28 @@ def state_keys(optimizer):
     settings = optimizer.param_groups[0]
     if "betas" in settings:
         return "exp_avg", "exp_inf" if isinstance(optimizer, torch.optim.Adamax) else "exp_avg_sq"
-    return ("momentum_buffer" if settings.get("momentum") else None), ("square_avg" if isinstance(optimizer, torch.optim.RMSprop) else None)
+    return ("momentum_buffer" if settings.get("momentum") else None), (
+        "square_avg" if isinstance(optimizer, torch.optim.RMSprop) else None
+    )
 
 
 def is_empty_step(optimizer):
     """Whether a step only creates the optimizer's state, as torch.distributed.checkpoint does it: with zero gradients and rate."""
     if optimizer.state or any(float(group.get("lr", 1) or 0) for group in optimizer.param_groups):
         return False
-    return not any(each.grad is not None and local(each.grad).to_dense().any() for each in parameters_of(optimizer))
+    return not any(
+        each.grad is not None and local(each.grad).to_dense().any() for each in parameters_of(optimizer)
+    )
 
 
 def has_trained(optimizer):
     """Whether an optimizer has the state of real steps."""
-    tensors = (local(each) for state in list(optimizer.state.values())[:4] if isinstance(state, dict) for each in state.values())
+    tensors = (
+        local(each)
+        for state in list(optimizer.state.values())[:4]
+        if isinstance(state, dict)
+        for each in state.values()
+    )
     return any(torch.is_tensor(each) and each.dim() > 0 and each.any() for each in tensors)
 
 
@@ -66,7 +89,9 @@ def clear(optimizer, is_shared):
         for key, values in state.items():
             if not torch.is_tensor(values) or not values.is_floating_point():
                 continue
-            if not is_shared(parameter) and (key in _ACCUMULATORS or (key == "step" and is_adam and "exp_avg" in state)):
+            if not is_shared(parameter) and (
+                key in _ACCUMULATORS or (key == "step" and is_adam and "exp_avg" in state)
+            ):
                 values.zero_()
             else:
                 local(values).nan_to_num_(0, 0, 0)
@@ -78,15 +103,24 @@ def load_exactly(optimizer, saved):
     for number, parameter in enumerate(parameters_of(optimizer)):
         loaded = optimizer.state.get(parameter, {})
         for key, values in saved["state"].get(number, {}).items():
-            if torch.is_tensor(values) and torch.is_tensor(loaded.get(key)) and loaded[key].dtype != values.dtype:
+            if (
+                torch.is_tensor(values)
+                and torch.is_tensor(loaded.get(key))
+                and loaded[key].dtype != values.dtype
+            ):
                 loaded[key] = values.to(loaded[key].device, copy=True)
 
 
 # ---- Schedule-free optimizers put other weights into the model for evaluation.
 
+
 def modes_of(optimizers):
     """Returns for each optimizer that has train() and eval() whether it is in training mode."""
-    return {each: each.param_groups[0]["train_mode"] for each in optimizers if hasattr(each, "eval") and "train_mode" in each.param_groups[0]}
+    return {
+        each: each.param_groups[0]["train_mode"]
+        for each in optimizers
+        if hasattr(each, "eval") and "train_mode" in each.param_groups[0]
+    }
 
 
 def set_modes(modes):
@@ -97,12 +131,22 @@ def set_modes(modes):
 
 # ---- Optimizers that keep their own copy of the weights
 
+
 def _end_of_toy_run(optimizer, group, first, shift, gradients):
     twin, toy = object.__new__(type(optimizer)), torch.nn.Parameter(first.clone())
-    settings = copy.deepcopy({key: value for key, value in group.items() if key not in ("params", "param_names")})
+    settings = copy.deepcopy(
+        {key: value for key, value in group.items() if key not in ("params", "param_names")}
+    )
     # A scheduler has replaced `step` by a function that steps the original.
-    vars(twin).update({key: {} if key.endswith("_hooks") else copy.copy(value) for key, value in vars(optimizer).items() if key != "step"},
-                      state=type(optimizer.state)(dict), param_groups=[settings | {"params": [toy], "lr": 1e-3}])
+    vars(twin).update(
+        {
+            key: {} if key.endswith("_hooks") else copy.copy(value)
+            for key, value in vars(optimizer).items()
+            if key != "step"
+        },
+        state=type(optimizer.state)(dict),
+        param_groups=[settings | {"params": [toy], "lr": 1e-3}],
+    )
     set_modes(dict.fromkeys(modes_of([twin]), True))
     with torch.random.fork_rng(devices=[]):
         for number, gradient in enumerate(gradients):
@@ -123,12 +167,21 @@ def kept_of_an_exchange(optimizer):
     kept = []
     for group in optimizer.param_groups[:4]:
         # Master weights exist only for parameters of 16 bits.
-        dtype = min((each.dtype for each in group["params"]), key=lambda each: each.itemsize, default=torch.float32)
-        first, shift, *gradients = torch.randn(7, 16, 16, generator=torch.Generator().manual_seed(0), device="cpu").to(dtype)
+        dtype = min(
+            (each.dtype for each in group["params"]), key=lambda each: each.itemsize, default=torch.float32
+        )
+        first, shift, *gradients = torch.randn(
+            7, 16, 16, generator=torch.Generator().manual_seed(0), device="cpu"
+        ).to(dtype)
         shift = shift * (0.01 if dtype == torch.float32 else 0.1)
-        with contextlib.suppress(Exception), warnings.catch_warnings():  # it may need a closure, a GPU, or the state of its constructor
+        with (
+            contextlib.suppress(Exception),
+            warnings.catch_warnings(),
+        ):  # it may need a closure, a GPU, or the state of its constructor
             warnings.simplefilter("ignore")
-            plain, shifted = (_end_of_toy_run(optimizer, group, first, each, gradients) for each in (0 * shift, shift))
+            plain, shifted = (
+                _end_of_toy_run(optimizer, group, first, each, gradients) for each in (0 * shift, shift)
+            )
             kept.append(float(((shifted - plain) * shift.float()).sum() / shift.float().square().sum()))
     return min(kept, default=None)
 
@@ -138,15 +191,24 @@ class Schedule:
 
     def __init__(self, scheduler, optimizers):
         self.scheduler, self.steps = scheduler, 0
-        self._count, self._increment = None, 1  # by its own counter, which Accelerate advances once for each process
+        self._count, self._increment = (
+            None,
+            1,
+        )  # by its own counter, which Accelerate advances once for each process
         if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-            raise ValueError("synchronize: ReduceLROnPlateau follows a metric, not the step; leave out scheduler=, and step it yourself")
+            raise ValueError(
+                "synchronize: ReduceLROnPlateau follows a metric, not the step; leave out scheduler=, and step it yourself"
+            )
         if hasattr(scheduler, "optimizer") and not set(unwrapped(scheduler.optimizer)) <= set(optimizers):
             raise ValueError("synchronize: scheduler= belongs to another optimizer; pass that one too")
 
     def _own_count(self):
         inner = getattr(self.scheduler, "scheduler", self.scheduler)  # Accelerate wraps it
-        return getattr(getattr(inner, "_schedulers", [inner])[0] if not hasattr(inner, "last_epoch") else inner, "last_epoch", None)
+        return getattr(
+            getattr(inner, "_schedulers", [inner])[0] if not hasattr(inner, "last_epoch") else inner,
+            "last_epoch",
+            None,
+        )
 
     def continue_at(self, step):
         """Notes that the scheduler, as it is now, belongs to this step of the run."""
@@ -165,5 +227,7 @@ class Schedule:
 
     def require_untouched(self):
         if self._count is not None and self._increment and self._own_count() == self._count + self._increment:
-            raise RuntimeError("synchronize: the program steps scheduler= too, so its schedule would run twice as fast; remove the call "
-                               "of scheduler.step(), or leave out scheduler=")
+            raise RuntimeError(
+                "synchronize: the program steps scheduler= too, so its schedule would run twice as fast; remove the call "
+                "of scheduler.step(), or leave out scheduler="
+            )

@@ -7,6 +7,7 @@ group give only the default and the checks, since they cannot tell which link is
 Each rank exchanges its own shards along its rail. A tensor that several ranks of a replica hold alike, as with DDP or tensor parallelism,
 is cut by rows among these *sharers*. So each value leaves a replica once, and the copies inside it keep equal bits.
 """
+
 import collections
 import math
 import sys
@@ -16,7 +17,15 @@ from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from .groups import all_gather_numbers, device_for_numbers, group_of_tutti, is_dtensor, local, new_group_like, ranks_of
+from .groups import (
+    all_gather_numbers,
+    device_for_numbers,
+    group_of_tutti,
+    is_dtensor,
+    local,
+    new_group_like,
+    ranks_of,
+)
 from .membership import Membership
 
 # `replica` is the first rank of the replica, `index` the rank within it, and `size` the number of its ranks.
@@ -26,7 +35,7 @@ _Place = collections.namedtuple("_Place", ["rank", "replica", "index", "size"])
 def _flatten_and_pad(values, length):
     """Returns a flat copy with zeros at its end."""
     result = values.new_zeros(length)
-    result[:values.numel()].view(values.shape).copy_(values)
+    result[: values.numel()].view(values.shape).copy_(values)
     return result
 
 
@@ -48,7 +57,7 @@ class Sharers:
 
     def rows(self, tensor):
         """Returns a view of this rank's rows, as FSDP2 cuts them. The last ranks may get fewer, or none."""
-        return torch.atleast_1d(tensor.detach())[self.first_row(tensor):][:self._rows_per_rank(tensor)]
+        return torch.atleast_1d(tensor.detach())[self.first_row(tensor) :][: self._rows_per_rank(tensor)]
 
     def reduce_scatter(self, tensor):
         """Replaces this rank's rows by their mean over the sharers."""
@@ -57,25 +66,34 @@ class Sharers:
         whole = _flatten_and_pad(tensor.detach(), self.group.size() * size).div_(self.group.size())
         mean, rows = whole.new_empty(size), self.rows(tensor)
         distributed.reduce_scatter_tensor(mean, whole, group=self.group)
-        rows.copy_(mean[:rows.numel()].view(rows.shape))
+        rows.copy_(mean[: rows.numel()].view(rows.shape))
 
     def all_gather(self, tensor):
         """Replaces all rows by those of the rank to which they belong."""
         rows = _flatten_and_pad(self.rows(tensor), self._padded_size(tensor))
         whole = rows.new_empty(self.group.size() * len(rows))
         distributed.all_gather_into_tensor(whole, rows, group=self.group)
-        tensor.detach().copy_(whole[:tensor.numel()].view(tensor.shape))
+        tensor.detach().copy_(whole[: tensor.numel()].view(tensor.shape))
 
 
 def groups_of_unit(unit):
     """Returns the parameter groups of a module of FSDP2. Several modules may share them."""
     state = unit._get_fsdp_state()
-    return state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else list(filter(None, [state._fsdp_param_group]))
+    return (
+        state._fsdp_param_groups
+        if hasattr(state, "_fsdp_param_groups")
+        else list(filter(None, [state._fsdp_param_group]))
+    )
 
 
 def replicate_group_of(unit):
     """Returns the group over which HSDP allreduces the gradients of a module of FSDP2, or None."""
-    return next(filter(None, (getattr(each.mesh_info, "replicate_process_group", None) for each in groups_of_unit(unit))), None)
+    return next(
+        filter(
+            None, (getattr(each.mesh_info, "replicate_process_group", None) for each in groups_of_unit(unit))
+        ),
+        None,
+    )
 
 
 def _layout_of(tensor):
@@ -106,11 +124,17 @@ class Parallelism:
 
     def __init__(self, call, model, across, may_be_alone=False):
         self.call, self.model = call, model
-        self.ddp = next((module for module in model.modules() if isinstance(module, DistributedDataParallel)), None)
+        self.ddp = next(
+            (module for module in model.modules() if isinstance(module, DistributedDataParallel)), None
+        )
         module = self.ddp.module if self.ddp else model
         self.module = getattr(module, "_orig_mod", module)
         self._refuse_other_wrappers()
-        self.units = {name: each for name, each in self.module.named_modules() if hasattr(each, "reshard") and hasattr(each, "unshard")}
+        self.units = {
+            name: each
+            for name, each in self.module.named_modules()
+            if hasattr(each, "reshard") and hasattr(each, "unshard")
+        }
         self.reshard()
         self.ignored = self._ignored_names()
         self._layouts = list(dict.fromkeys(map(_layout_of, self.module.parameters())))
@@ -125,7 +149,10 @@ class Parallelism:
             return
         if not distributed.is_initialized():
             raise ValueError(f'{call}: call torch.distributed.init_process_group("tutti") first')
-        known = [*(group for mesh in self.meshes for group in mesh.get_all_groups()), *([self.ddp.process_group] if self.ddp else [])]
+        known = [
+            *(group for mesh in self.meshes for group in mesh.get_all_groups()),
+            *([self.ddp.process_group] if self.ddp else []),
+        ]
         self._groups = {ranks_of(group): group for group in known}
         rail = self._default_rail(may_be_alone) if across is None else self._as_group(across)
         self._others = ranks_of(rail) - {distributed.get_rank()} if rail else frozenset()
@@ -150,7 +177,11 @@ class Parallelism:
 
     def trained(self):
         """Returns the parameters that ranks train together, by name."""
-        return {name: each for name, each in self.module.named_parameters() if each.requires_grad and name not in self.ignored}
+        return {
+            name: each
+            for name, each in self.module.named_parameters()
+            if each.requires_grad and name not in self.ignored
+        }
 
     def crosses(self, group):
         """Whether a process group has a rank of another replica."""
@@ -178,7 +209,11 @@ class Parallelism:
 
     def position(self, parameter):
         """Returns the index in the whole parameter at which own_rows() begins. A scalar counts as a vector."""
-        offsets = list(parameter.__create_chunk_list__()[0].offsets) if is_dtensor(parameter) else [0] * parameter.dim()
+        offsets = (
+            list(parameter.__create_chunk_list__()[0].offsets)
+            if is_dtensor(parameter)
+            else [0] * parameter.dim()
+        )
         offsets, sharers = offsets or [0], self.sharers(parameter)
         return (offsets[0] + (sharers.first_row(local(parameter)) if sharers else 0), *offsets[1:])
 
@@ -190,10 +225,18 @@ class Parallelism:
 
     def has_only_data_parallelism(self):
         """Whether the ranks of this replica differ only in their data, so that their buffers mean the same."""
-        groups = [getattr(each.mesh_info, name, None) for unit in self.units.values() for each in groups_of_unit(unit)
-                  for name in ("shard_process_group", "replicate_process_group")]
+        groups = [
+            getattr(each.mesh_info, name, None)
+            for unit in self.units.values()
+            for each in groups_of_unit(unit)
+            for name in ("shard_process_group", "replicate_process_group")
+        ]
         of_fsdp = set(map(ranks_of, filter(None, groups)))
-        return all(ranks_of(group) in of_fsdp or group.size() == 1 for mesh in self.meshes for group in mesh.get_all_groups())
+        return all(
+            ranks_of(group) in of_fsdp or group.size() == 1
+            for mesh in self.meshes
+            for group in mesh.get_all_groups()
+        )
 
     # ---- Finding the rail
 
@@ -201,26 +244,38 @@ class Parallelism:
         fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
         for module in self.model.modules():
             if isinstance(module, fsdp1):
-                raise ValueError(f"{self.call}: FullyShardedDataParallel does not tell which shard a rank holds; use its successor, "
-                                 "torch.distributed.fsdp.fully_shard()")
+                raise ValueError(
+                    f"{self.call}: FullyShardedDataParallel does not tell which shard a rank holds; use its successor, "
+                    "torch.distributed.fsdp.fully_shard()"
+                )
             if type(module).__module__.startswith("deepspeed.runtime"):
-                raise ValueError(f"{self.call}: DeepSpeed exchanges gradients and weights itself; use DDP or fully_shard() instead, or "
-                                 "only tutti's backend")
+                raise ValueError(
+                    f"{self.call}: DeepSpeed exchanges gradients and weights itself; use DDP or fully_shard() instead, or "
+                    "only tutti's backend"
+                )
 
     def _require_one_replica(self):
-        ranks = max((mesh.size() for mesh in self.meshes), default=1) * (self.ddp.process_group.size() if self.ddp else 1)
+        ranks = max((mesh.size() for mesh in self.meshes), default=1) * (
+            self.ddp.process_group.size() if self.ddp else 1
+        )
         if not self.is_plain() and ranks < distributed.get_world_size():
-            raise ValueError(f"{self.call}: with a membership, this whole job is one replica, but the model spans only {ranks} of its "
-                             f"{distributed.get_world_size()} ranks; give DDP or fully_shard() all of them, or start a job for each replica")
+            raise ValueError(
+                f"{self.call}: with a membership, this whole job is one replica, but the model spans only {ranks} of its "
+                f"{distributed.get_world_size()} ranks; give DDP or fully_shard() all of them, or start a job for each replica"
+            )
 
     def _as_group(self, across):
         if isinstance(across, DeviceMesh):
             if across.ndim != 1:
-                raise ValueError(f'{self.call}: across= is a mesh of {across.ndim} dimensions; pass the slow one, such as mesh["site"]')
+                raise ValueError(
+                    f'{self.call}: across= is a mesh of {across.ndim} dimensions; pass the slow one, such as mesh["site"]'
+                )
             return across.get_group()
         if not isinstance(across, distributed.ProcessGroup):
-            raise TypeError(f"{self.call}: across= is a {type(across).__name__}; expected a dimension of a DeviceMesh, a ProcessGroup that "
-                            "has this rank, or a tutti_torch.Membership")
+            raise TypeError(
+                f"{self.call}: across= is a {type(across).__name__}; expected a dimension of a DeviceMesh, a ProcessGroup that "
+                "has this rank, or a tutti_torch.Membership"
+            )
         return across
 
     def _default_rail(self, may_be_alone):
@@ -232,22 +287,28 @@ class Parallelism:
             return distributed.group.WORLD
         if may_be_alone:
             return None
-        raise ValueError(f"{self.call}: the model is sharded, and it is not known which ranks hold its other replicas; create a mesh such as "
-                         'init_device_mesh(device, (sites, ranks_per_site), mesh_dim_names=("site", "shard")), shard over mesh["shard"], '
-                         'and pass across=mesh["site"]')
+        raise ValueError(
+            f"{self.call}: the model is sharded, and it is not known which ranks hold its other replicas; create a mesh such as "
+            'init_device_mesh(device, (sites, ranks_per_site), mesh_dim_names=("site", "shard")), shard over mesh["shard"], '
+            'and pass across=mesh["site"]'
+        )
 
     def _refuse_shards_along_rail(self):
         for name, parameter in self.module.named_parameters():
             for dimension, placement in enumerate(getattr(parameter, "placements", ())):
                 if placement.is_partial():
-                    raise ValueError(f"{self.call}: {name} has the placement {placement}; expected Shard or Replicate")
+                    raise ValueError(
+                        f"{self.call}: {name} has the placement {placement}; expected Shard or Replicate"
+                    )
                 if not placement.is_replicate():
                     self._refuse_other_shard(ranks_of(parameter.device_mesh.get_group(dimension)), name)
 
     def _refuse_other_shard(self, ranks, name):
         if ranks & self._others:
-            raise ValueError(f"{self.call}: rank {min(ranks & self._others)} is in across=, but has another shard of {name}; pass the ranks "
-                             'that have the same shard, such as mesh["site"]')
+            raise ValueError(
+                f"{self.call}: rank {min(ranks & self._others)} is in across=, but has another shard of {name}; pass the ranks "
+                'that have the same shard, such as mesh["site"]'
+            )
 
     # ---- Finding the replica
 
@@ -259,8 +320,10 @@ class Parallelism:
         if rail.issuperset(ranks):
             return frozenset([distributed.get_rank()])
         if not rail.issubset(ranks):
-            raise ValueError(f"{self.call}: across= has the ranks {sorted(rail)}, which only partly overlap with the model's group {ranks}; "
-                             "pass one rank of each replica")
+            raise ValueError(
+                f"{self.call}: across= has the ranks {sorted(rail)}, which only partly overlap with the model's group {ranks}; "
+                "pass one rank of each replica"
+            )
         places = all_gather_numbers([self.across.rank()], group)
         return frozenset(rank for rank, (place,) in zip(ranks, places) if place == self.across.rank())
 
@@ -269,15 +332,24 @@ class Parallelism:
         for mesh in self.meshes:
             ranks = mesh.mesh.cpu()
             for dimension, group in enumerate(mesh.get_all_groups()):
-                line = mesh.mesh[tuple(slice(None) if each == dimension else at for each, at in enumerate(mesh.get_coordinate()))].tolist()
-                kept = [index for index, rank in enumerate(line) if rank in self._parts_inside[ranks_of(group)]]
+                line = mesh.mesh[
+                    tuple(
+                        slice(None) if each == dimension else at
+                        for each, at in enumerate(mesh.get_coordinate())
+                    )
+                ].tolist()
+                kept = [
+                    index for index, rank in enumerate(line) if rank in self._parts_inside[ranks_of(group)]
+                ]
                 ranks = ranks.index_select(dimension, torch.tensor(kept, device="cpu"))
             parts.append(frozenset(ranks.flatten().tolist()))
         replica = max(parts, key=len)
         self._refuse_other_shard(replica, "the model")
         if not all(replica >= part for part in parts):
-            raise ValueError(f"{self.call}: neither DDP's group nor the mesh of a parameter has all ranks of this replica; use fully_shard() "
-                             "on a mesh with a dimension for each kind of parallelism")
+            raise ValueError(
+                f"{self.call}: neither DDP's group nor the mesh of a parameter has all ranks of this replica; use fully_shard() "
+                "on a mesh with a dimension for each kind of parallelism"
+            )
         return replica
 
     def _group_of(self, ranks):
@@ -289,22 +361,32 @@ class Parallelism:
 
     def _require_matching_rails(self):
         rank, inside = distributed.get_rank(), self.inside
-        own = _Place(rank, min(ranks_of(inside)), inside.rank(), inside.size()) if inside else _Place(rank, rank, 0, 1)
+        own = (
+            _Place(rank, min(ranks_of(inside)), inside.rank(), inside.size())
+            if inside
+            else _Place(rank, rank, 0, 1)
+        )
         places = [_Place(*row) for row in all_gather_numbers(own, self.across)]
         other = next((place for place in places if (place.index, place.size) != (own.index, own.size)), own)
         # Only some rails may be wrong, so the ranks of a replica tell each other what they have found.
         findings = all_gather_numbers([hash(tuple(place.replica for place in places)), *own, *other], inside)
         for _, *pair in findings:
-            first, second = sorted([_Place(*pair[:len(own)]), _Place(*pair[len(own):])])
+            first, second = sorted([_Place(*pair[: len(own)]), _Place(*pair[len(own) :])])
             if first.size != second.size:
-                raise ValueError(f"{self.call}: the replica of rank {first.rank} has {first.size} ranks, but that of rank {second.rank} has "
-                                 f"{second.size}; all replicas of a job must have the same number of ranks")
+                raise ValueError(
+                    f"{self.call}: the replica of rank {first.rank} has {first.size} ranks, but that of rank {second.rank} has "
+                    f"{second.size}; all replicas of a job must have the same number of ranks"
+                )
             if first.index != second.index:
-                raise ValueError(f"{self.call}: across= joins rank {first.rank}, which is rank {first.index} of its replica, with rank "
-                                 f"{second.rank}, which is rank {second.index} of its replica; pass the ranks that have the same place in each")
+                raise ValueError(
+                    f"{self.call}: across= joins rank {first.rank}, which is rank {first.index} of its replica, with rank "
+                    f"{second.rank}, which is rank {second.index} of its replica; pass the ranks that have the same place in each"
+                )
         if len({finding[0] for finding in findings}) > 1:
-            raise ValueError(f"{self.call}: the ranks {sorted(ranks_of(inside))} are a replica, but their across= join different replicas; "
-                             "pass one rank of each")
+            raise ValueError(
+                f"{self.call}: the ranks {sorted(ranks_of(inside))} are a replica, but their across= join different replicas; "
+                "pass one rank of each"
+            )
 
     def _find_sharers(self):
         """A tensor counts as replicated over the ranks that its mesh does not have. checks.py tests that guess."""
@@ -313,5 +395,7 @@ class Parallelism:
         numbers = all_gather_numbers(list(map(_shard_number, self._layouts)), self.inside)
         ranks, own = distributed.get_process_group_ranks(self.inside), numbers[self.inside.rank()]
         for column, layout in enumerate(self._layouts):
-            group = self._group_of(frozenset(rank for rank, row in zip(ranks, numbers) if row[column] == own[column]))
+            group = self._group_of(
+                frozenset(rank for rank, row in zip(ranks, numbers) if row[column] == own[column])
+            )
             self._sharers[layout] = group and Sharers(group)

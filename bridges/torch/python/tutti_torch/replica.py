@@ -1,4 +1,5 @@
 """The tensors of this rank, as the engine sees them."""
+
 import contextlib
 import functools
 import itertools
@@ -30,7 +31,7 @@ def _is_dense(tensor):
 def sample_of(tensor, count):
     """Returns about `count` elements that are spread over this rank's part of a tensor. They are a view unless it has gaps."""
     values = flat(tensor) if _is_dense(tensor) else local(tensor).detach().reshape(-1)
-    return values[::len(values) // count | 1]  # an odd stride does not stay in one column
+    return values[:: len(values) // count | 1]  # an odd stride does not stay in one column
 
 
 def copy_to_host(tensor):
@@ -43,7 +44,10 @@ def _why_no_kernels(device):
         return "tutti has kernels only for CUDA"
     with torch.cuda.device(device):
         reason = engine.why_no_gpu_kernels()
-    return reason and f"tutti cannot use its kernels: {reason}; reinstall it with an nvcc of CUDA {torch.version.cuda} in PATH"
+    return (
+        reason
+        and f"tutti cannot use its kernels: {reason}; reinstall it with an nvcc of CUDA {torch.version.cuda} in PATH"
+    )
 
 
 def gpu_for(parameters, offload):
@@ -53,15 +57,26 @@ def gpu_for(parameters, offload):
         return None
     if not (reason := "they are on several devices" if len(devices) > 1 else _why_no_kernels(*devices)):
         return devices.pop()
-    warnings.warn("tutti: each exchange copies the parameters or gradients to the CPU and encodes them there, which stalls the device for 2 "
-                  f"to 7 s per billion of them, because {reason}", stacklevel=1)
+    warnings.warn(
+        "tutti: each exchange copies the parameters or gradients to the CPU and encodes them there, which stalls the device for 2 "
+        f"to 7 s per billion of them, because {reason}",
+        stacklevel=1,
+    )
     return None
 
 
 def describe(name, values, role, compress=True, fragment=0, is_direct=False):
     """Describes a tensor to the engine. With `is_direct`, its memory stays the same, so the engine may keep a pointer."""
     is_direct = is_direct and values.is_cpu and values.dtype == torch.float32 and values.is_contiguous()
-    return engine.Tensor(name, values.numel(), len(values) if values.dim() > 1 else 0, role, compress, fragment, values if is_direct else None)
+    return engine.Tensor(
+        name,
+        values.numel(),
+        len(values) if values.dim() > 1 else 0,
+        role,
+        compress,
+        fragment,
+        values if is_direct else None,
+    )
 
 
 class Replica:
@@ -79,24 +94,40 @@ class Replica:
 
     def __init__(self, parallelism, optimizer, method, codec, offload):
         self.parallelism, self.optimizers = parallelism, optimizers.unwrapped(optimizer)
-        self.optimizer_of = {parameter: each for each in self.optimizers for parameter in optimizers.parameters_of(each)}
+        self.optimizer_of = {
+            parameter: each for each in self.optimizers for parameter in optimizers.parameters_of(each)
+        }
         trained = parallelism.trained()
         self._require_supported(trained)
-        fragment_of, skipped = fragments_of(method, trained), skipped_parameters("synchronize", codec, trained)
+        fragment_of, skipped = (
+            fragments_of(method, trained),
+            skipped_parameters("synchronize", codec, trained),
+        )
         self.trained = dict(sorted(trained.items(), key=lambda item: fragment_of[item[1]]))
         self.parameters = list(self.trained.values())
         self.gpu = gpu_for(self.parameters, offload)
         self.treatment = [(fragment_of[each], each in skipped) for each in self.parameters]
-        self.frozen = {name: each for name, each in parallelism.module.named_parameters()
-                       if not each.requires_grad and name not in parallelism.ignored and each.dtype in FLOATS}
+        self.frozen = {
+            name: each
+            for name, each in parallelism.module.named_parameters()
+            if not each.requires_grad and name not in parallelism.ignored and each.dtype in FLOATS
+        }
         self.tensors, self._sources = [], []
         self._is_written = {}  # by the number of each tensor that has sharers, since the last all_gather()
         self._second_moments = {}  # tensor index of a second moment: parameter name; cleared after the first warning
         self._first_fingerprints = {}
         self._sampled = [], []  # the addresses of the parameters, and views of them
         for name, parameter in self.trained.items():
-            self._add(name, engine.Role.parameter, parameter, compress=parameter not in skipped, fragment=fragment_of[parameter],
-                      is_direct=not is_dtensor(parameter) and not parallelism.sharers(parameter) and not parallelism.is_site)
+            self._add(
+                name,
+                engine.Role.parameter,
+                parameter,
+                compress=parameter not in skipped,
+                fragment=fragment_of[parameter],
+                is_direct=not is_dtensor(parameter)
+                and not parallelism.sharers(parameter)
+                and not parallelism.is_site,
+            )
         for name, parameter in self.frozen.items():
             self._add(name, engine.Role.statistic, parameter)
         self.buffer_kinds = Buffers(parallelism)
@@ -105,34 +136,55 @@ class Replica:
         self._add_buffers()
         for name, parameter in self.trained.items():
             optimizer = self.optimizer_of[parameter]
-            for key, role in zip(optimizers.state_keys(optimizer), (engine.Role.momentum, engine.Role.second_moment)):
+            for key, role in zip(
+                optimizers.state_keys(optimizer), (engine.Role.momentum, engine.Role.second_moment)
+            ):
                 if key and role == engine.Role.second_moment:
                     self._second_moments[len(self._sources)] = name
                 if key:
-                    self._add(f"{key} of {name}", role, parameter, functools.partial(self._state_of, optimizer, parameter, key))
+                    self._add(
+                        f"{key} of {name}",
+                        role,
+                        parameter,
+                        functools.partial(self._state_of, optimizer, parameter, key),
+                    )
 
     def _require_supported(self, trained):
         for name, parameter in trained.items():
             if parameter.dtype not in FLOATS:
-                raise ValueError(f"synchronize: the parameter {name} is {parameter.dtype}; expected float32, bfloat16 or float16")
+                raise ValueError(
+                    f"synchronize: the parameter {name} is {parameter.dtype}; expected float32, bfloat16 or float16"
+                )
             if parameter not in self.optimizer_of:
-                raise ValueError(f"synchronize: no optimizer has the parameter {name}; pass a list of all optimizers, which must be created "
-                                 "after fully_shard(), or freeze it with requires_grad_(False)")
+                raise ValueError(
+                    f"synchronize: no optimizer has the parameter {name}; pass a list of all optimizers, which must be created "
+                    "after fully_shard(), or freeze it with requires_grad_(False)"
+                )
         if not set(self.optimizer_of) <= set(self.parallelism.module.parameters()):
-            raise ValueError("synchronize: the optimizer has a parameter that the model does not have; pass a module that contains all")
+            raise ValueError(
+                "synchronize: the optimizer has a parameter that the model does not have; pass a module that contains all"
+            )
         for optimizer in self.optimizers:
             is_sharded = optimizers.holder_of_state(optimizer) is not optimizer
             if is_sharded and self.parallelism.is_site:
-                raise ValueError(f"synchronize: the state of {type(optimizer).__name__} cannot be sent to a newcomer; with a membership, use a "
-                                 "plain optimizer, and fully_shard() to save memory")
-            if is_sharded and (not self.parallelism.across or self.parallelism.crosses(optimizer.process_group)):
-                raise ValueError(f"synchronize: {type(optimizer).__name__} broadcasts the weights between the replicas in every step; use a "
-                                 "plain optimizer, or give it only the ranks of one replica as process_group=")
+                raise ValueError(
+                    f"synchronize: the state of {type(optimizer).__name__} cannot be sent to a newcomer; with a membership, use a "
+                    "plain optimizer, and fully_shard() to save memory"
+                )
+            if is_sharded and (
+                not self.parallelism.across or self.parallelism.crosses(optimizer.process_group)
+            ):
+                raise ValueError(
+                    f"synchronize: {type(optimizer).__name__} broadcasts the weights between the replicas in every step; use a "
+                    "plain optimizer, or give it only the ranks of one replica as process_group="
+                )
 
     @staticmethod
     def _state_of(optimizer, parameter, key):
         values = optimizer.state.get(parameter, {}).get(key)
-        return values if torch.is_tensor(values) and values.shape == parameter.shape else None  # some optimizers factor their moments
+        return (
+            values if torch.is_tensor(values) and values.shape == parameter.shape else None
+        )  # some optimizers factor their moments
 
     def _add(self, name, role, parameter, get=None, **options):
         """get() returns a tensor with the layout of the parameter, or None for an optimizer state that does not exist yet."""
@@ -140,7 +192,9 @@ class Replica:
         if sharers:
             self._is_written[len(self._sources)] = False
         if role == engine.Role.parameter and not _is_dense(rows):
-            raise ValueError(f"synchronize: the rows of {name} are not contiguous; make the parameter contiguous")
+            raise ValueError(
+                f"synchronize: the rows of {name} are not contiguous; make the parameter contiguous"
+            )
         self.tensors.append(describe(name, parameter if self.parallelism.is_site else rows, role, **options))
         self._sources.append((get or (lambda: parameter), sharers))
 
@@ -196,17 +250,23 @@ class Replica:
         if values is None:
             if not writes:
                 view.zero_()
-            elif tensor in self._second_moments and any(each.state for each in self.optimizers) and view.any():
-                warnings.warn(f"synchronize: other ranks train {self._second_moments[tensor]}, but it has had no gradient here. Averaging second "
-                              "moments then shrinks theirs, and enlarges their steps; give it a gradient of zeros, or leave second-moment= out",
-                              stacklevel=1)
+            elif (
+                tensor in self._second_moments and any(each.state for each in self.optimizers) and view.any()
+            ):
+                warnings.warn(
+                    f"synchronize: other ranks train {self._second_moments[tensor]}, but it has had no gradient here. Averaging second "
+                    "moments then shrinks theirs, and enlarges their steps; give it a gradient of zeros, or leave second-moment= out",
+                    stacklevel=1,
+                )
                 self._second_moments.clear()
             return
         if sharers:
             self._is_written[tensor] |= writes
             values = sharers.rows(local(values))
-        dense = values if _is_dense(values) else local(values).contiguous()  # a buffer may be a slice of another tensor
-        part = flat(dense)[offset:offset + len(view)]
+        dense = (
+            values if _is_dense(values) else local(values).contiguous()
+        )  # a buffer may be a slice of another tensor
+        part = flat(dense)[offset : offset + len(view)]
         if not writes:
             view.copy_(part)
             return
@@ -219,7 +279,9 @@ class Replica:
         if not self._is_written:
             return
         # Shards differ in size, so a fragment has other tensors on each rank.
-        for tensor in itertools.compress(self._is_written, self.parallelism.on_any_rank_inside(list(self._is_written.values()))):
+        for tensor in itertools.compress(
+            self._is_written, self.parallelism.on_any_rank_inside(list(self._is_written.values()))
+        ):
             get, sharers = self._sources[tensor]
             sharers.all_gather(local(get()))
         self._is_written = dict.fromkeys(self._is_written, False)
@@ -228,16 +290,20 @@ class Replica:
 
     def buffers(self):
         """Returns a function for each dense buffer that a checkpoint has, by name. Modules may replace their buffers."""
-        return {name: functools.partial(getattr, module, key)
-                for name, module, key in dense_buffers(self.parallelism)
-                if key not in module._non_persistent_buffers_set}
+        return {
+            name: functools.partial(getattr, module, key)
+            for name, module, key in dense_buffers(self.parallelism)
+            if key not in module._non_persistent_buffers_set
+        }
 
     def integer_buffers(self):
         """Returns the counters that the engine lacks, such as that of BatchNorm."""
         kinds = self.buffer_kinds
-        return [get() for name, get in self.buffers().items()
-                if get().dtype not in FLOATS and name not in kinds.copied
-                and name not in kinds.private]
+        return [
+            get()
+            for name, get in self.buffers().items()
+            if get().dtype not in FLOATS and name not in kinds.copied and name not in kinds.private
+        ]
 
     def buffers_outside_engine(self):
         private = self.buffer_kinds.private
@@ -256,7 +322,9 @@ class Replica:
         if addresses != self._sampled[0]:
             self._sampled = addresses, [sample_of(each, 16) for each in self.parameters]
         views = self._sampled[1]
-        return torch.cat([each if each.device == views[0].device else each.to(views[0].device) for each in views]).float()
+        return torch.cat(
+            [each if each.device == views[0].device else each.to(views[0].device) for each in views]
+        ).float()
 
     def rounding(self):
         """Returns the relative error with which a program may put weights back that it has moved by arithmetic."""
@@ -265,28 +333,48 @@ class Replica:
     def has_weights(self, sample):
         """Whether the model has the weights of a sample. A schedule-free optimizer returns from evaluation with a rounding error."""
         now, sample = self.sample().cpu().nan_to_num(), sample.cpu().nan_to_num()
-        return bool((now - sample).norm() <= self.rounding() * sample.norm()) if optimizers.modes_of(self.optimizers) else torch.equal(now, sample)
+        return (
+            bool((now - sample).norm() <= self.rounding() * sample.norm())
+            if optimizers.modes_of(self.optimizers)
+            else torch.equal(now, sample)
+        )
 
     def fingerprints(self):
         """Returns a number for each buffer and frozen parameter. The latter may be most of a model, so they are only sampled."""
-        def fingerprint(values):
-            return int(values.to("cpu", copy=True, memory_format=torch.contiguous_format).view(-1).view(torch.uint8).sum())
 
-        return {name: fingerprint(sample_of(each, 1024) if name in self.frozen else local(each).detach())
-                for name, each in self.weights().items() if name not in self.trained}
+        def fingerprint(values):
+            return int(
+                values.to("cpu", copy=True, memory_format=torch.contiguous_format)
+                .view(-1)
+                .view(torch.uint8)
+                .sum()
+            )
+
+        return {
+            name: fingerprint(sample_of(each, 1024) if name in self.frozen else local(each).detach())
+            for name, each in self.weights().items()
+            if name not in self.trained
+        }
 
     def note_constants(self, changed=()):
         """From now on, changed_names() leaves out the buffers and frozen parameters that keep their values, unless they are `changed`."""
-        self._first_fingerprints = {name: number for name, number in self.fingerprints().items() if name not in changed}
+        self._first_fingerprints = {
+            name: number for name, number in self.fingerprints().items() if name not in changed
+        }
         self.buffer_kinds.assume_constant()
 
     def changed_names(self):
-        return [*self.trained, *(name for name, now in self.fingerprints().items() if now != self._first_fingerprints.get(name))]
+        return [
+            *self.trained,
+            *(name for name, now in self.fingerprints().items() if now != self._first_fingerprints.get(name)),
+        ]
 
     def snapshot(self, names=None):
         """Returns copies in host memory of this rank's tensors, by default of those that training changes."""
         weights = self.weights()
-        return {name: copy_to_host(weights[name]) for name in (self.changed_names() if names is None else names)}
+        return {
+            name: copy_to_host(weights[name]) for name in (self.changed_names() if names is None else names)
+        }
 
     def snapshot_after_load(self):
         """A load may have given a buffer its first values again, so that it seems constant."""

@@ -1,4 +1,5 @@
 """What the parts of a Synchronizer share."""
+
 import contextlib
 import time
 
@@ -61,12 +62,16 @@ class Run:
     def gather_from_rail(self, numbers):
         """Returns the list of integers of each replica."""
         found = list(numbers) if self.membership else self.timed(self.engine.allgather, numbers)
-        return [found[at:at + len(numbers)] for at in range(0, len(found), len(numbers))]
+        return [found[at : at + len(numbers)] for at in range(0, len(found), len(numbers))]
 
     def gather_from_job(self, numbers):
         """Returns the integers of all ranks, as a list for each replica that has a list for each of its ranks."""
-        rails = all_gather_numbers([number for row in self.gather_from_rail(numbers) for number in row], self.parallelism.inside)
-        return [[rail[at:at + len(numbers)] for rail in rails] for at in range(0, len(rails[0]), len(numbers))]
+        rails = all_gather_numbers(
+            [number for row in self.gather_from_rail(numbers) for number in row], self.parallelism.inside
+        )
+        return [
+            [rail[at : at + len(numbers)] for rail in rails] for at in range(0, len(rails[0]), len(numbers))
+        ]
 
     def copy_from(self, replica, tensors):
         """Broadcasts tensors in place along the rail."""
@@ -80,8 +85,11 @@ class Run:
 
     def share_other_parameters(self):
         """Copies frozen parameters of types that the engine lacks, if their samples differ."""
-        found = [each for name, each in self.parallelism.module.named_parameters()
-                 if each.dtype not in FLOATS and name not in self.parallelism.ignored]
+        found = [
+            each
+            for name, each in self.parallelism.module.named_parameters()
+            if each.dtype not in FLOATS and name not in self.parallelism.ignored
+        ]
         if found:
             rows = self.gather_from_rail([checksum_of(sample_of(each, 1024)) for each in found])
             self.copy_from(0, [each for each, *sums in zip(found, *rows) if len(set(sums)) > 1])
@@ -92,12 +100,17 @@ class Run:
         kinds = self.replica.buffer_kinds
         if inside:
             kinds.copy_inside_replica()
-        buffers = {name: get() for name, get in self.replica.buffers().items()
-                   if not is_dtensor(get()) and name in kinds.statistics}
+        buffers = {
+            name: get()
+            for name, get in self.replica.buffers().items()
+            if not is_dtensor(get()) and name in kinds.statistics
+        }
         if not inside or not buffers or not self.parallelism.has_only_data_parallelism():
             return
         changed = set(self.replica.changed_names())
-        for buffer, is_changed in zip(buffers.values(), self.parallelism.on_any_rank_inside([name in changed for name in buffers])):
+        for buffer, is_changed in zip(
+            buffers.values(), self.parallelism.on_any_rank_inside([name in changed for name in buffers])
+        ):
             if not is_changed:
                 continue
             values = buffer.detach().contiguous()

@@ -1,4 +1,5 @@
 """Methods and codecs as typed values. catalog.py creates a class for each; str() turns it into the string that the engine parses."""
+
 import dataclasses
 import numbers
 import pathlib
@@ -26,7 +27,9 @@ def _default_of(option, text):
     if option.kind == _Kind.flag:
         return text == "on"
     try:
-        return text if option.kind == _Kind.choice else int(text) if option.kind == _Kind.number else float(text)
+        return (
+            text if option.kind == _Kind.choice else int(text) if option.kind == _Kind.number else float(text)
+        )
     except ValueError:
         return text
 
@@ -37,7 +40,12 @@ def _type_of(option):
         return f"Literal{[option.fallback, *option.alternatives]}"
     if option.name == "fragments":
         return "int | Iterable[nn.Module | Iterable[nn.Module]]"
-    return {_Kind.number: "int", _Kind.real: "float", _Kind.flag: "bool", _Kind.text: "str | float | Sequence[float]"}[option.kind]
+    return {
+        _Kind.number: "int",
+        _Kind.real: "float",
+        _Kind.flag: "bool",
+        _Kind.text: "str | float | Sequence[float]",
+    }[option.kind]
 
 
 def _has_type(option, value):
@@ -45,14 +53,23 @@ def _has_type(option, value):
         return value in (option.fallback, *option.alternatives)
     if isinstance(value, bool) or option.kind == _Kind.flag:
         return isinstance(value, bool) and option.kind == _Kind.flag
-    return isinstance(value, {_Kind.number: numbers.Integral, _Kind.real: numbers.Real, _Kind.text: (str, numbers.Real, tuple)}[option.kind])
+    return isinstance(
+        value,
+        {_Kind.number: numbers.Integral, _Kind.real: numbers.Real, _Kind.text: (str, numbers.Real, tuple)}[
+            option.kind
+        ],
+    )
 
 
 def _items(values):
     """Returns a tuple of the items of a collection. A module or a tensor stands for itself."""
     if isinstance(values, Mapping):
         return tuple(values.values())
-    return (values,) if isinstance(values, (nn.Module, torch.Tensor, str)) or not isinstance(values, Iterable) else tuple(values)
+    return (
+        (values,)
+        if isinstance(values, (nn.Module, torch.Tensor, str)) or not isinstance(values, Iterable)
+        else tuple(values)
+    )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -67,7 +84,11 @@ class _Setting:
             value = getattr(self, field)
             if option.name == "fragments" and not isinstance(value, (numbers.Number, str)):
                 is_container = isinstance(value, (nn.Sequential, nn.ModuleList, nn.ModuleDict))
-                items = [each for each in value.children() if list(each.parameters())] if is_container else _items(value)
+                items = (
+                    [each for each in value.children() if list(each.parameters())]
+                    if is_container
+                    else _items(value)
+                )
                 object.__setattr__(self, field, tuple(map(_items, items)))
                 continue
             if isinstance(value, list):
@@ -115,8 +136,12 @@ def _class_of(name, entry, base, defaults=()):
     fields = []
     for option in entry.options:
         default = _default_of(option, dict(defaults).get(option.name, option.fallback))
-        fields.append((option.name.replace("-", "_"), _type_of(option) + " | None" * (default is None), default))
-    made = dataclasses.make_dataclass(name, fields, bases=(base,), namespace={"_entry": entry}, frozen=True, kw_only=True)
+        fields.append(
+            (option.name.replace("-", "_"), _type_of(option) + " | None" * (default is None), default)
+        )
+    made = dataclasses.make_dataclass(
+        name, fields, bases=(base,), namespace={"_entry": entry}, frozen=True, kw_only=True
+    )
     made.__module__, made.__doc__ = "tutti_torch.catalog", f"{entry.summary}."
     return made
 
@@ -130,18 +155,37 @@ def make_classes():
             name += base.__name__ * (name in classes)
             classes[name] = _class_of(name, entry, base)
     classes["DiLoCo"] = _class_of("DiLoCo", classes["Local"]._entry, classes["Local"], _DILOCO)
-    classes["DiLoCo"].__doc__ = "`Local` with the outer optimizer of Douillard et al., DiLoCo, 2023: Nesterov momentum."
+    classes[
+        "DiLoCo"
+    ].__doc__ = "`Local` with the outer optimizer of Douillard et al., DiLoCo, 2023: Nesterov momentum."
     return classes
 
 
 def write_stub():
     """Writes catalog.pyi, from which editors and type checkers know these classes. The build calls this."""
     classes = make_classes()
-    lines = ["from collections.abc import Iterable, Sequence", "from dataclasses import dataclass", "from typing import Literal", "",
-             "from torch import nn", "", "from .settings import Codec, Method", "", f"__all__ = {list(classes)}"]
+    lines = [
+        "from collections.abc import Iterable, Sequence",
+        "from dataclasses import dataclass",
+        "from typing import Literal",
+        "",
+        "from torch import nn",
+        "",
+        "from .settings import Codec, Method",
+        "",
+        f"__all__ = {list(classes)}",
+    ]
     for name, each in classes.items():
-        lines += ["", "@dataclass(frozen=True, kw_only=True)", f"class {name}({each.__base__.__name__}):", f'    """{each.__doc__}"""']
-        lines += [f"    {field}: {annotation} = {getattr(each, field)!r}" for field, annotation in each.__annotations__.items()]
+        lines += [
+            "",
+            "@dataclass(frozen=True, kw_only=True)",
+            f"class {name}({each.__base__.__name__}):",
+            f'    """{each.__doc__}"""',
+        ]
+        lines += [
+            f"    {field}: {annotation} = {getattr(each, field)!r}"
+            for field, annotation in each.__annotations__.items()
+        ]
     pathlib.Path(__file__).with_name("catalog.pyi").write_text("\n".join(lines) + "\n")
 
 
@@ -151,7 +195,9 @@ NAMES_IN_ANNOTATIONS = {"Iterable": Iterable, "Literal": Literal, "Sequence": Se
 
 def codec_string(call, codec):
     if not isinstance(codec, (Codec, str, type(None))):
-        raise TypeError(f'{call}: the codec is {codec!r}; expected a string such as "int4", or an object such as tutti_torch.Int4()')
+        raise TypeError(
+            f'{call}: the codec is {codec!r}; expected a string such as "int4", or an object such as tutti_torch.Int4()'
+        )
     return str(codec or "")
 
 
@@ -164,13 +210,19 @@ def parse_method(text):
 def strings_of(method, codec):
     """Returns method and codec as the engine takes them. The codec is empty if there is none."""
     if not isinstance(method, (Method, str)):
-        raise TypeError(f'synchronize: the method is {method!r}; expected a string such as "local", or an object such as tutti_torch.Local()')
+        raise TypeError(
+            f'synchronize: the method is {method!r}; expected a string such as "local", or an object such as tutti_torch.Local()'
+        )
     text, codec = str(method), codec_string("synchronize", codec)
     if not codec:
         text, codec = engine.split_setting(text)
     name, given = parse_method(text)
     if name == "diloco":
-        text = "local" + text.removeprefix(name) + "".join(f":{key}={value}" for key, value in _DILOCO.items() if key not in given)
+        text = (
+            "local"
+            + text.removeprefix(name)
+            + "".join(f":{key}={value}" for key, value in _DILOCO.items() if key not in given)
+        )
     return text, codec
 
 
@@ -182,8 +234,10 @@ def _parameters_in(call, option, items, trained):
             raise TypeError(f"{call}: {option} has a {type(item).__name__}; expected modules or parameters")
         own = trained.intersection(item.parameters() if isinstance(item, nn.Module) else [item])
         if not own:
-            raise ValueError(f"{call}: {option} has a {type(item).__name__} without any trained parameter of this model; pass parts of the "
-                             "model, and take parameters from it after fully_shard()")
+            raise ValueError(
+                f"{call}: {option} has a {type(item).__name__} without any trained parameter of this model; pass parts of the "
+                "model, and take parameters from it after fully_shard()"
+            )
         found |= own
     return found
 
@@ -192,7 +246,9 @@ def skipped_parameters(call, codec, trained):
     """Returns the set of parameters that bypass the codec. `trained` has all by name."""
     skipped = _parameters_in(call, "skip=", getattr(codec, "skip", ()), set(trained.values()))
     if skipped and len(skipped) == len(trained):
-        raise ValueError(f"{call}: skip= has all trained parameters, which leaves nothing to compress; omit the codec")
+        raise ValueError(
+            f"{call}: skip= has all trained parameters, which leaves nothing to compress; omit the codec"
+        )
     return skipped
 
 
@@ -202,7 +258,9 @@ def fragments_of(method, trained):
     for number, modules in enumerate(fragments if isinstance(fragments, tuple) else ()):
         own = _parameters_in("synchronize", "fragments=", modules, set(trained.values())) - chosen.keys()
         if not own:
-            raise ValueError(f"synchronize: item {number} of fragments= has only parameters that earlier items have; leave it out")
+            raise ValueError(
+                f"synchronize: item {number} of fragments= has only parameters that earlier items have; leave it out"
+            )
         chosen |= dict.fromkeys(own, number)
     last = 0
     return {parameter: (last := chosen.get(parameter, last)) for parameter in trained.values()}

@@ -9,6 +9,7 @@ the result. Questions, such as for the step, are answered from that result, so a
 
 Nothing is repaired inside a site. If a rank fails, the leader leaves the run, and the launcher restarts the job as a newcomer.
 """
+
 import collections
 import contextlib
 import datetime
@@ -43,7 +44,9 @@ def placed_like(template, values):
         return values
     from torch.distributed.tensor import Replicate, distribute_tensor
 
-    placements = template.placements if values.shape == template.shape else [Replicate()] * len(template.placements)
+    placements = (
+        template.placements if values.shape == template.shape else [Replicate()] * len(template.placements)
+    )
     return distribute_tensor(values.to(template.device), template.device_mesh, placements, src_data_rank=None)
 
 
@@ -56,20 +59,29 @@ class Site:
         self._group = new_group_like(world, ranks_of(world), "tutti")
         # The leader may wait for other sites for much longer than the timeout of the job. Its own waits have limits.
         self._commands = distributed.new_group(backend="tutti", timeout=datetime.timedelta(days=365))
-        has_gpus = all(has_gpu for has_gpu, in all_gather_numbers([bool(replica.gpu)], self._group))
-        self._device = replica.gpu if has_gpus else "cpu"  # of whole tensors; on GPUs, the job's own backend carries them
+        has_gpus = all(has_gpu for (has_gpu,) in all_gather_numbers([bool(replica.gpu)], self._group))
+        self._device = (
+            replica.gpu if has_gpus else "cpu"
+        )  # of whole tensors; on GPUs, the job's own backend carries them
         self._engine = self._newcomers = self._traits = self._depends_on_time = None
         self._open = None  # the number and the whole values of the sharded tensor that the engine is using
         self._written = set()  # the numbers of tensors that the other ranks have yet to get
-        self._step, self._totals, self._statistics, self._texts = 0, None, _Statistics(*[0] * len(_COUNTS), 1.0, ""), ("", "")
+        self._step, self._totals, self._statistics, self._texts = (
+            0,
+            None,
+            _Statistics(*[0] * len(_COUNTS), 1.0, ""),
+            ("", ""),
+        )
         self._has_begun = False
 
     def attach(self, engine, newcomers, total_count):
         """Each rank has created an engine, so that all have checked the options. Only that of the leader joins the run."""
         identities = all_gather_numbers([int(newcomers.hash_of_identity(), 16)], self._group)
         if other := next((rank for rank, each in enumerate(identities) if each != identities[0]), None):
-            raise ValueError(f"synchronize: with a membership, all ranks of a job hold one model, but rank {other} has other parameters, "
-                             "optimizers or options than rank 0; pipeline stages are not supported")
+            raise ValueError(
+                f"synchronize: with a membership, all ranks of a job hold one model, but rank {other} has other parameters, "
+                "optimizers or options than rank 0; pipeline stages are not supported"
+            )
         self._newcomers, self._totals = newcomers, torch.zeros(total_count, device="cpu")
         self._traits, self._depends_on_time = engine.traits(), engine.depends_on_time()
         if self.is_leader:
@@ -134,8 +146,15 @@ class Site:
         for number, gradient in zip(numbers, gradients):
             parameter = self._replica.parameters[number]
             if gradient is not None and is_dtensor(parameter):
-                gradient = whole(type(parameter).from_local(gradient, parameter.device_mesh, parameter.placements, shape=parameter.shape,
-                                                            stride=parameter.stride()))
+                gradient = whole(
+                    type(parameter).from_local(
+                        gradient,
+                        parameter.device_mesh,
+                        parameter.placements,
+                        shape=parameter.shape,
+                        stride=parameter.stride(),
+                    )
+                )
             if self.is_leader:
                 self._engine.write_gradients([number], [gradient])
 
@@ -164,24 +183,31 @@ class Site:
         """Checks that all ranks are in the same call. Returns the number that each has passed."""
         calls, numbers = zip(*all_gather_numbers([_CALLS.index(name), number], self._group))
         if other := next((rank for rank, each in enumerate(calls) if each != calls[0]), None):
-            raise RuntimeError(f"synchronize: rank 0 of this site is in {_CALLS[calls[0]]}(), but rank {other} is in {_CALLS[calls[other]]}(); all "
-                               "ranks of a site must take the same steps, which `for batch in sync.batches(…)` ensures")
+            raise RuntimeError(
+                f"synchronize: rank 0 of this site is in {_CALLS[calls[0]]}(), but rank {other} is in {_CALLS[calls[other]]}(); all "
+                "ranks of a site must take the same steps, which `for batch in sync.batches(…)` ensures"
+            )
         return numbers
 
     def has_batch(self, has_own):
         """Whether all ranks have a batch. DDP and FSDP2 cannot take a step without one of them, so the shortest ends the loop."""
         found = self.meet("batches", has_own)
         if self.is_leader and 0 < sum(found) < len(found):
-            warnings.warn(f"synchronize: rank {found.index(0)} of this site has run out of data, so batches() ends on all its ranks, and their "
-                          "remaining batches are not used", stacklevel=1)
+            warnings.warn(
+                f"synchronize: rank {found.index(0)} of this site has run out of data, so batches() ends on all its ranks, and their "
+                "remaining batches are not used",
+                stacklevel=1,
+            )
         return all(found)
 
     def _enter(self, name):
         if self._has_begun:
             self.meet(name)
             return
-        text = (f"synchronize: rank {distributed.get_rank()} is waiting for the other ranks of its site, in order to join the run; the first "
-                "read of sync.step joins it, so all ranks must make that read")
+        text = (
+            f"synchronize: rank {distributed.get_rank()} is waiting for the other ranks of its site, in order to join the run; the first "
+            "read of sync.step joins it, so all ranks must make that read"
+        )
         (reminder := threading.Timer(_PATIENCE, warnings.warn, [text])).start()
         try:
             self.meet(name)
@@ -195,7 +221,9 @@ class Site:
 
     def _command(self, command, *numbers):
         """Sends a command on the leader, and returns it on all ranks."""
-        message = torch.tensor([command, *numbers] + [0] * (_NUMBERS - 1 - len(numbers)), dtype=torch.float64, device="cpu")
+        message = torch.tensor(
+            [command, *numbers] + [0] * (_NUMBERS - 1 - len(numbers)), dtype=torch.float64, device="cpu"
+        )
         distributed.broadcast(message, 0, self._commands)
         return message.tolist()
 
@@ -209,10 +237,27 @@ class Site:
             broadcast_value((isinstance(error, ValueError), str(error) or repr(error)), 0, self._group)
             return error
         self._flush()
-        now, (generation, rank, size, change) = self._engine.statistics(), self._membership._engine.generation()
-        fields = (request.wants_gradient, request.shares_gradient, request.step, request.rate_factor) if request else (0, 0, 0, 0)
-        numbers = self._command(_Command.RETURN, request is not None, *fields, self._engine.step(), generation, rank, size, now.pace,
-                                (change, now.plan) != self._texts, *(getattr(now, name) for name in _COUNTS))
+        now, (generation, rank, size, change) = (
+            self._engine.statistics(),
+            self._membership._engine.generation(),
+        )
+        fields = (
+            (request.wants_gradient, request.shares_gradient, request.step, request.rate_factor)
+            if request
+            else (0, 0, 0, 0)
+        )
+        numbers = self._command(
+            _Command.RETURN,
+            request is not None,
+            *fields,
+            self._engine.step(),
+            generation,
+            rank,
+            size,
+            now.pace,
+            (change, now.plan) != self._texts,
+            *(getattr(now, name) for name in _COUNTS),
+        )
         return self._return(numbers[1:], (change, now.plan))
 
     def access(self, number, offset, view, writes):
@@ -223,8 +268,11 @@ class Site:
         else:
             if not self._open or self._open[0] != number:
                 self._flush()
-                self._open = number, self._gather(number, is_overwritten=writes and len(view) == tensor.numel())
-            part = flat(self._open[1])[offset:offset + len(view)]
+                self._open = (
+                    number,
+                    self._gather(number, is_overwritten=writes and len(view) == tensor.numel()),
+                )
+            part = flat(self._open[1])[offset : offset + len(view)]
             if writes:
                 part.copy_(view)
             else:
@@ -275,7 +323,9 @@ class Site:
                 self._newcomers.unpack(packed)
             elif command == _Command.RAISE:
                 is_value_error, text = broadcast_value(None, 0, self._group)
-                return (ValueError if is_value_error else distributed.DistBackendError)(f"on rank 0 of this site: {text}")
+                return (ValueError if is_value_error else distributed.DistBackendError)(
+                    f"on rank 0 of this site: {text}"
+                )
             else:
                 return self._return(numbers)
 
@@ -290,7 +340,11 @@ class Site:
 
     def _scatter(self, tensor, values=None):
         """Gives each rank its part of the leader's whole `values`."""
-        values = values.detach().to(self._device).contiguous() if self.is_leader else torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
+        values = (
+            values.detach().to(self._device).contiguous()
+            if self.is_leader
+            else torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
+        )
         assign(tensor, local(placed_like(tensor, self._broadcast(values))))
 
     def _scatter_written(self, number, values=None):
@@ -305,7 +359,9 @@ class Site:
                 self._scatter(tensor, tensor)
 
     def _return(self, numbers, texts=None):
-        has_request, wants_gradient, shares_gradient, step_of_request, rate_factor, step, *status = numbers[:9]
+        has_request, wants_gradient, shares_gradient, step_of_request, rate_factor, step, *status = numbers[
+            :9
+        ]
         pace, has_new_texts, *counts = numbers[9:]
         if has_new_texts:
             self._texts = tuple(broadcast_value(texts, 0, self._group))
@@ -316,7 +372,11 @@ class Site:
             if self.is_leader:
                 self._totals.copy_(torch.tensor(self._engine.read_totals(), device="cpu"))
             self._broadcast(self._totals)
-        return _Request(bool(wants_gradient), bool(shares_gradient), int(step_of_request), rate_factor) if has_request else None
+        return (
+            _Request(bool(wants_gradient), bool(shares_gradient), int(step_of_request), rate_factor)
+            if has_request
+            else None
+        )
 
 
 class GradientAveraging:
@@ -340,14 +400,31 @@ class GradientAveraging:
     def _average(self):
         self._site.meet("backward")
         absent, dense, sparse = range(3)
-        kinds = torch.tensor([absent if each.grad is None else sparse if each.grad.is_sparse else dense for each in self._parameters],
-                             dtype=torch.uint8, device=self._parameters[0].device)
+        kinds = torch.tensor(
+            [
+                absent if each.grad is None else sparse if each.grad.is_sparse else dense
+                for each in self._parameters
+            ],
+            dtype=torch.uint8,
+            device=self._parameters[0].device,
+        )
         distributed.all_reduce(kinds, distributed.ReduceOp.MAX)
         sums = []
         for parameter, kind in zip(self._parameters, kinds.tolist()):
             if kind != absent:
-                gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
-                sums.append((parameter, kind, gradient, distributed.all_reduce(flat(gradient.div_(distributed.get_world_size())), async_op=True)))
+                gradient = (
+                    torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+                )
+                sums.append(
+                    (
+                        parameter,
+                        kind,
+                        gradient,
+                        distributed.all_reduce(
+                            flat(gradient.div_(distributed.get_world_size())), async_op=True
+                        ),
+                    )
+                )
         for parameter, kind, gradient, work in sums:
             work.wait()
             parameter.grad = gradient.to_sparse(1) if kind == sparse else gradient

@@ -18,6 +18,7 @@ program has loaded it, and from the outer optimizer.
 A site is a single replica, so the program's own checkpoint has its weights. Only its leader has "run" and "outer optimizer", as whole tensors.
 If steps differ, all its ranks have "loader positions", which other replicas keep under "rank R".
 """
+
 import collections
 import contextlib
 import json
@@ -40,7 +41,9 @@ _ABSENCES = "method/absences"
 # A program may resume with other settings. The remaining numbers in a parameter group are state, as in Prodigy.
 _SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
 # What a rank tells the others about its pending state. `step` is -1 if it has none.
-_Offer = collections.namedtuple("_Offer", ["step", "header", "has_own_part", "has_outer_state", "has_other_weights"])
+_Offer = collections.namedtuple(
+    "_Offer", ["step", "header", "has_own_part", "has_outer_state", "has_other_weights"]
+)
 
 
 def _copied(value):
@@ -79,17 +82,34 @@ class State:
         self._is_model_newer = False  # whether the program has loaded weights after it
         self._loaded_common_model = {}  # if this rank's weights have replaced that
         across, inside = run.parallelism.across, run.parallelism.inside
-        self._own_key, self._rank_key = f"replica {across.rank() if across else 0}", f"rank {inside.rank() if inside else 0}"
+        self._own_key, self._rank_key = (
+            f"replica {across.rank() if across else 0}",
+            f"rank {inside.rank() if inside else 0}",
+        )
         has_zero = any(optimizers.holder_of_state(each) is not each for each in run.replica.optimizers)
         self._shard_key = f"shard {self._rank_key if has_zero else run.parallelism.shard}"
-        self._model = short_hash(sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items()))
-        replicas = f"{across.size()} replicas of {inside.size() if inside else 1} ranks" if across else "an elastic run"
-        placements = [(name, str(getattr(each, "placements", "")), tuple(each.device_mesh.shape) if is_dtensor(each) else ())
-                      for name, each in run.replica.trained.items()]
+        self._model = short_hash(
+            sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items())
+        )
+        replicas = (
+            f"{across.size()} replicas of {inside.size() if inside else 1} ranks"
+            if across
+            else "an elastic run"
+        )
+        placements = [
+            (
+                name,
+                str(getattr(each, "placements", "")),
+                tuple(each.device_mesh.shape) if is_dtensor(each) else (),
+            )
+            for name, each in run.replica.trained.items()
+        ]
         self._layout = f"{replicas} with {'+'.join(filter(None, [run.method, run.codec]))} ({short_hash([placements, run.replica.treatment])})"
 
     def _header(self, arrays=(), plan=None, **more):
-        return json.dumps({"model": self._model, "layout": self._layout, "arrays": dict(arrays), "plan": plan, **more})
+        return json.dumps(
+            {"model": self._model, "layout": self._layout, "arrays": dict(arrays), "plan": plan, **more}
+        )
 
     def at_step(self, step):
         """Returns a state that has nothing but a step."""
@@ -120,14 +140,26 @@ class State:
             return {**make(self._run.step()), "scheduler": (scheduler and scheduler.state_dict(),)}
         entries = self._run.timed(self._run.engine.save, False)
         # All arrays that no rank owns have a value for each parameter.
-        arrays = {"center" if name == _CENTER else "momentum": (name, values) for name, values in entries.items()
-                  if torch.is_tensor(values) and not name.startswith("rank/")}
-        names = {key: (name, str(values.dtype).removeprefix("torch.")) for key, (name, values) in arrays.items()}
+        arrays = {
+            "center" if name == _CENTER else "momentum": (name, values)
+            for name, values in entries.items()
+            if torch.is_tensor(values) and not name.startswith("rank/")
+        }
+        names = {
+            key: (name, str(values.dtype).removeprefix("torch.")) for key, (name, values) in arrays.items()
+        }
         has_all_keys = with_replica or self._run.site
         elastic = {"elastic": _progress_of_member(entries)} if self._run.membership else {}
-        state = {"step": self._run.step(), "run": self._header(names, entries.get(_PLAN), **elastic), "scheduler": (scheduler and scheduler.state_dict(),),
-                 "outer optimizer": {key: self._by_parameter(arrays[key][1] if key in arrays else None)
-                                     for key in ("center", "momentum") if key in arrays or (has_all_keys and key in self._expected_arrays())}}
+        state = {
+            "step": self._run.step(),
+            "run": self._header(names, entries.get(_PLAN), **elastic),
+            "scheduler": (scheduler and scheduler.state_dict(),),
+            "outer optimizer": {
+                key: self._by_parameter(arrays[key][1] if key in arrays else None)
+                for key in ("center", "momentum")
+                if key in arrays or (has_all_keys and key in self._expected_arrays())
+            },
+        }
         if with_replica:
             rest = {name: value for name, value in entries.items() if name not in dict(arrays.values())}
             state[self._own_key] = self._save_replica(state, rest)
@@ -135,11 +167,16 @@ class State:
 
     def _expected_arrays(self):
         traits = self._run.traits
-        return ["center"] * (traits.is_lockstep and traits.averages_parameters and traits.remembers_model) + ["momentum"] * traits.has_outer_momentum
+        return ["center"] * (traits.is_lockstep and traits.averages_parameters and traits.remembers_model) + [
+            "momentum"
+        ] * traits.has_outer_momentum
 
     def _without_values(self, step):
-        return {**self.at_step(step), "outer optimizer": {key: self._by_parameter(None) for key in self._expected_arrays()},
-                self._own_key: self._empty_replica()}
+        return {
+            **self.at_step(step),
+            "outer optimizer": {key: self._by_parameter(None) for key in self._expected_arrays()},
+            self._own_key: self._empty_replica(),
+        }
 
     def _empty_replica(self):
         return {self._rank_key: (), self._shard_key: dict.fromkeys(self._replica.trained, ())}
@@ -152,8 +189,12 @@ class State:
                 rows = torch.empty(tuple(parameter.shape) or (1,), device="meta")
             if self._parallelism.inside:
                 position, count = self._parallelism.position(parameter), int(rows.numel() > 0)
-                place = {"global_shape": tuple(parameter.shape) or (1,), "global_offsets": (position,) * count,
-                         "local_offsets": ((0,) * rows.dim(),) * count, "local_sizes": (tuple(rows.shape),) * count}
+                place = {
+                    "global_shape": tuple(parameter.shape) or (1,),
+                    "global_offsets": (position,) * count,
+                    "local_offsets": ((0,) * rows.dim(),) * count,
+                    "local_sizes": (tuple(rows.shape),) * count,
+                }
                 if not distributed_checkpoint.can_shard_plain_tensors():
                     name += f" at {position} of {self._parallelism.inside.size()}"
             yield name, rows, place
@@ -163,8 +204,16 @@ class State:
         found, at = {}, 0
         for name, rows, place in self._parts():
             # DCP would clone a view of a larger storage. DLPack gives each part a storage of its own, on the same memory.
-            values = torch.zeros(rows.numel(), device="cpu") if array is None else torch.from_dlpack(array[at:at + rows.numel()])
-            found[name] = values.view(rows.shape) if rows.is_contiguous() else values.as_strided(rows.shape, rows.stride())
+            values = (
+                torch.zeros(rows.numel(), device="cpu")
+                if array is None
+                else torch.from_dlpack(array[at : at + rows.numel()])
+            )
+            found[name] = (
+                values.view(rows.shape)
+                if rows.is_contiguous()
+                else values.as_strided(rows.shape, rows.stride())
+            )
             vars(found[name]).update(place or {})
             at += rows.numel()
         return found
@@ -172,12 +221,27 @@ class State:
     def _save_replica(self, state, entries):
         replica, own = self._replica, self._empty_replica()
         # The program saves the model of this rank or the common one. These samples recognize them.
-        samples = [replica.sample(), *(sample for step, sample in filter(None, [self._run.evaluated]) if step == state["step"])]
-        rest = {"step": state["step"], "run": state["run"], "engine": entries, "samples": _copied(samples), "optimizers": None,
-                "buffers": replica.snapshot([name for name in replica.changed_names() if name not in replica.trained])}
+        samples = [
+            replica.sample(),
+            *(sample for step, sample in filter(None, [self._run.evaluated]) if step == state["step"]),
+        ]
+        rest = {
+            "step": state["step"],
+            "run": state["run"],
+            "engine": entries,
+            "samples": _copied(samples),
+            "optimizers": None,
+            "buffers": replica.snapshot(
+                [name for name in replica.changed_names() if name not in replica.trained]
+            ),
+        }
         rest["loader positions"] = self.positions.save()
         own[self._rank_key] = (rest,)
-        if self._run.engine.are_replicas_identical() and self._run.traits.is_lockstep and not self._run.traits.averages_parameters:
+        if (
+            self._run.engine.are_replicas_identical()
+            and self._run.traits.is_lockstep
+            and not self._run.traits.averages_parameters
+        ):
             return own  # the program's own checkpoint has the weights and the optimizer of all
         parts = {parameter: {"weights": copy_to_host(parameter)} for parameter in replica.parameters}
         own[self._shard_key] = {name: (parts[parameter],) for name, parameter in replica.trained.items()}
@@ -188,8 +252,14 @@ class State:
             for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
                 if number in states and parameter in parts:
                     parts[parameter]["optimizer"] = _copied(states.pop(number))
-            groups = [{key: value for key, value in group.items() if key not in _SETTINGS and (type(value) in (bool, int, float) or torch.is_tensor(value))}
-                      for group in saved["param_groups"]]
+            groups = [
+                {
+                    key: value
+                    for key, value in group.items()
+                    if key not in _SETTINGS and (type(value) in (bool, int, float) or torch.is_tensor(value))
+                }
+                for group in saved["param_groups"]
+            ]
             rest["optimizers"].append(_copied({"state": states, "groups": groups}))
         return own
 
@@ -203,14 +273,24 @@ class State:
                 state = {**state, "run": self._header(), "outer optimizer": {}}
             missing = [key for key in ("step", "run", "scheduler") if key not in state]
             header = missing or json.loads(state["run"])
-            problem = f"it lacks {missing}" if missing else None if int(state["step"]) >= 0 else f"its step is {state['step']}"
+            problem = (
+                f"it lacks {missing}"
+                if missing
+                else None
+                if int(state["step"]) >= 0
+                else f"its step is {state['step']}"
+            )
         except (TypeError, ValueError) as error:
             problem = repr(error)
         if problem:
-            raise ValueError(f"load_state_dict: this is not a result of the Synchronizer's state_dict(): {problem}")
+            raise ValueError(
+                f"load_state_dict: this is not a result of the Synchronizer's state_dict(): {problem}"
+            )
         if header["model"] != self._model:
-            raise ValueError("load_state_dict: the state is of another model, whose trained parameters have other names or shapes; resume "
-                             "without it")
+            raise ValueError(
+                "load_state_dict: the state is of another model, whose trained parameters have other names or shapes; resume "
+                "without it"
+            )
         self.pending = {"outer optimizer": {}, **state, "step": int(state["step"])}
         self._is_model_newer, self._loaded_common_model = False, {}
         own = self._own_part()
@@ -234,7 +314,13 @@ class State:
     def _has_other_weights(self):
         """Whether the program has loaded weights after the pending state that do not belong to it. Only replica 0 can tell."""
         own = self._own_part()
-        if not own or own["optimizers"] is None or not self._is_model_newer or self._own_key != "replica 0" or self._has_saved_weights():
+        if (
+            not own
+            or own["optimizers"] is None
+            or not self._is_model_newer
+            or self._own_key != "replica 0"
+            or self._has_saved_weights()
+        ):
             return False
         modes = optimizers.modes_of(self._replica.optimizers)  # the program may have switched them since
         with self._replica.keeping_weights() if modes else contextlib.nullcontext():
@@ -246,19 +332,25 @@ class State:
     def _own_part(self):
         """Returns this rank's entry of the pending state if it has one that belongs to this layout, or else None."""
         for own in () if self._run.site else self.pending.get(self._own_key, {}).get(self._rank_key, ()):
-            if (own["step"], own["run"]) == (self.pending["step"], self.pending["run"]) and json.loads(own["run"])["layout"] == self._layout:
+            if (own["step"], own["run"]) == (self.pending["step"], self.pending["run"]) and json.loads(
+                own["run"]
+            )["layout"] == self._layout:
                 return own
         return None
 
     def _saved_parts(self):
         """Returns the weights and the optimizer state in the pending state, by parameter."""
         by_name = self.pending[self._own_key][self._shard_key]
-        return {parameter: part for name, parameter in self._replica.trained.items() for part in by_name[name]}
+        return {
+            parameter: part for name, parameter in self._replica.trained.items() for part in by_name[name]
+        }
 
     def _write_weights(self, with_buffers=True):
         if own := self._own_part():
             self._parallelism.reshard()
-            if any(map(self._replica.has_weights, own["samples"][1:])) and not self._replica.has_weights(own["samples"][0]):
+            if any(map(self._replica.has_weights, own["samples"][1:])) and not self._replica.has_weights(
+                own["samples"][0]
+            ):
                 self._loaded_common_model = self._replica.snapshot([*self._replica.trained, *own["buffers"]])
             for parameter, part in self._saved_parts().items():
                 assign(parameter, part["weights"])
@@ -271,13 +363,20 @@ class State:
             saved = self.pending["outer optimizer"].get(key)
             if saved is None:
                 continue
-            array, at = torch.empty(sum(rows.numel() for _, rows, _ in parts), dtype=getattr(torch, dtype), device="cpu"), 0
+            array, at = (
+                torch.empty(
+                    sum(rows.numel() for _, rows, _ in parts), dtype=getattr(torch, dtype), device="cpu"
+                ),
+                0,
+            )
             for part, rows, place in parts:
                 values = saved.get(part)
                 is_own = own or getattr(values, "global_offsets", None) == (place or {}).get("global_offsets")
                 if values is None or values.shape != rows.shape or not is_own:
                     return None
-                array[at:at + rows.numel()].copy_(flat(torch.empty_like(rows, dtype=values.dtype, device="cpu").copy_(values)))
+                array[at : at + rows.numel()].copy_(
+                    flat(torch.empty_like(rows, dtype=values.dtype, device="cpu").copy_(values))
+                )
                 at += rows.numel()
             entries[name] = array
         is_exact_key = not self._parallelism.inside or distributed_checkpoint.can_shard_plain_tensors()
@@ -292,8 +391,13 @@ class State:
         """
         pending = self.pending
         own, arrays = (self._own_part(), self._outer_arrays()) if pending else (None, None)
-        offer = _Offer(pending["step"] if pending else -1, int(short_hash(pending and pending["run"]), 16), own is not None, arrays is not None,
-                       bool(pending) and self._has_other_weights())
+        offer = _Offer(
+            pending["step"] if pending else -1,
+            int(short_hash(pending and pending["run"]), 16),
+            own is not None,
+            arrays is not None,
+            bool(pending) and self._has_other_weights(),
+        )
         offers = [_Offer(*row) for replica in self._run.gather_from_job(offer) for row in replica]
         is_one_state = len({(each.step, each.header) for each in offers}) == 1 and offer.step >= 0
         has_outer_state = is_one_state and all(each.has_outer_state for each in offers)
@@ -302,14 +406,19 @@ class State:
         try:
             if has_other_weights:  # the center would pull them back
                 self._start_from_first_replica(step, {}, is_one_state)
-                self._log_once("all replicas go on at step %d from the weights that were loaded after the state, which are not those of its "
-                               "checkpoint", step)
+                self._log_once(
+                    "all replicas go on at step %d from the weights that were loaded after the state, which are not those of its "
+                    "checkpoint",
+                    step,
+                )
             elif has_outer_state and all(each.has_own_part for each in offers):
                 self._start_exactly(own, arrays, has_computed)
             else:
                 self._replica.write(self._loaded_common_model)
                 self._start_from_first_replica(step, arrays if has_outer_state else {}, is_one_state)
-                self._report_inexact_start(step, any(each.step >= 0 for each in offers), is_one_state, has_outer_state)
+                self._report_inexact_start(
+                    step, any(each.step >= 0 for each in offers), is_one_state, has_outer_state
+                )
         finally:
             self.pending, self._loaded_common_model = None, {}
         if self._run.schedule.scheduler and pending and pending["scheduler"][0]:
@@ -330,7 +439,9 @@ class State:
             elastic = {name: elastic[name] for name in ("run_id", "method/model_version") if name in elastic}
         if _ABSENCES in elastic:
             elastic[_ABSENCES] = torch.tensor(elastic[_ABSENCES], dtype=torch.uint64, device="cpu")
-        self._restore({"step": step, "ranks_differ": 0, **arrays, **elastic, **({_PLAN: plan} if plan else {})})
+        self._restore(
+            {"step": step, "ranks_differ": 0, **arrays, **elastic, **({_PLAN: plan} if plan else {})}
+        )
         self._run.extra_exchanges = 0
         self._run.share_integer_buffers()
         self._run.share_other_parameters()
@@ -350,16 +461,31 @@ class State:
         if not has_state:
             lost = ["outer momentum"] * traits.has_outer_momentum + ["schedule"] * traits.has_phases
             if lost and step == 0 and any(map(optimizers.has_trained, self._replica.optimizers)):
-                warnings.warn(f"synchronize: the optimizer has been trained before, but {method!r} begins its {' and its '.join(lost)} anew; "
-                              "to continue a run, save sync.state_dict() too, and load it", stacklevel=1)
+                warnings.warn(
+                    f"synchronize: the optimizer has been trained before, but {method!r} begins its {' and its '.join(lost)} anew; "
+                    "to continue a run, save sync.state_dict() too, and load it",
+                    stacklevel=1,
+                )
         elif not has_outer_state:
-            reason = "has other shards of the outer optimizer" if is_one_state else "is missing on some ranks, or of different steps"
-            warnings.warn(f"synchronize: the loaded state {reason}, so training goes on at step {step} from the model of replica 0, without the "
-                          "method's state; save it in the same step on all ranks, with torch.distributed.checkpoint or in a file for each", stacklevel=1)
+            reason = (
+                "has other shards of the outer optimizer"
+                if is_one_state
+                else "is missing on some ranks, or of different steps"
+            )
+            warnings.warn(
+                f"synchronize: the loaded state {reason}, so training goes on at step {step} from the model of replica 0, without the "
+                "method's state; save it in the same step on all ranks, with torch.distributed.checkpoint or in a file for each",
+                stacklevel=1,
+            )
         elif step > 0 and not traits.is_bulk_synchronous and not self._run.site:
             saved = json.loads(self.pending["run"])["layout"]
-            self._log_once("all replicas go on at step %d from the model of replica 0, since %s", step,
-                           "the state does not have the part of each rank" if saved == self._layout else f"the state is of {saved}, but this is {self._layout}")
+            self._log_once(
+                "all replicas go on at step %d from the model of replica 0, since %s",
+                step,
+                "the state does not have the part of each rank"
+                if saved == self._layout
+                else f"the state is of {saved}, but this is {self._layout}",
+            )
 
     def _start_exactly(self, own, arrays, has_computed):
         modes = optimizers.modes_of(self._replica.optimizers)
@@ -376,8 +502,19 @@ class State:
         numbers, weights = self._replica.fingerprints(), self._replica.weights()
         own = {*changed, *self._replica.buffer_kinds.private}
         if numbers:
-            columns = zip(*self._run.gather_from_rail([-1 if name in own else number for name, number in numbers.items()]))
-            self._run.copy_from(0, [weights[name] for name, column in zip(numbers, columns) if -1 not in column and len(set(column)) > 1])
+            columns = zip(
+                *self._run.gather_from_rail(
+                    [-1 if name in own else number for name, number in numbers.items()]
+                )
+            )
+            self._run.copy_from(
+                0,
+                [
+                    weights[name]
+                    for name, column in zip(numbers, columns)
+                    if -1 not in column and len(set(column)) > 1
+                ],
+            )
         self._run.share_other_parameters()
         self._replica.note_constants(changed)
 
@@ -386,8 +523,14 @@ class State:
         for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
             if "optimizer" in parts.get(parameter, {}):
                 present = optimizer.state.get(parameter, {})
-                states[number] = {key: _placed_like(present.get(key, parameter), values) if torch.is_tensor(values) else values
-                                  for key, values in parts[parameter]["optimizer"].items()}
+                states[number] = {
+                    key: _placed_like(present.get(key, parameter), values)
+                    if torch.is_tensor(values)
+                    else values
+                    for key, values in parts[parameter]["optimizer"].items()
+                }
         now = optimizer.state_dict()
-        groups = [group | numbers for group, numbers in zip(now["param_groups"], saved["groups"])] + now["param_groups"][len(saved["groups"]):]
+        groups = [group | numbers for group, numbers in zip(now["param_groups"], saved["groups"])] + now[
+            "param_groups"
+        ][len(saved["groups"]) :]
         optimizers.load_exactly(optimizer, {**now, "state": states, "param_groups": groups})

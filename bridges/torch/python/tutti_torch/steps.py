@@ -6,6 +6,7 @@ completes that. advance() takes any further steps itself, as on a rank without d
 
 Each call that completes a request may wait for other ranks, and may change the model.
 """
+
 import enum
 
 import torch
@@ -50,9 +51,18 @@ class Steps:
     """The open request of this rank, and the ways to complete it."""
 
     def __init__(self, run, gradients, checks, loads):
-        self._run, self._replica, self._gradients, self._checks, self._loads = run, run.replica, gradients, checks, loads
+        self._run, self._replica, self._gradients, self._checks, self._loads = (
+            run,
+            run.replica,
+            gradients,
+            checks,
+            loads,
+        )
         self.phase, self.request = Phase.WAITING, None
-        self.until, self.is_in_batches = FOREVER, False  # the step at which the ranks meet, and whether batches() has set it
+        self.until, self.is_in_batches = (
+            FOREVER,
+            False,
+        )  # the step at which the ranks meet, and whether batches() has set it
         self.epoch = Epoch(run)
         self._joined_at = None  # the step of an elastic run, until the first step or epoch
         self._has_submitted = False
@@ -62,7 +72,9 @@ class Steps:
 
     def require_training(self, call):
         if self.phase in (Phase.FINISHED, Phase.COMMON):
-            raise RuntimeError(f"synchronize: {call} {'inside common_model()' if self.phase is Phase.COMMON else 'after the run has ended'}")
+            raise RuntimeError(
+                f"synchronize: {call} {'inside common_model()' if self.phase is Phase.COMMON else 'after the run has ended'}"
+            )
 
     def _next(self, has_data=True):
         """Gets the next request. Of the pauses of an epoch, the program notices only the last."""
@@ -91,15 +103,27 @@ class Steps:
         if now.drops != self._drops:
             for optimizer in self._replica.optimizers:
                 optimizers.clear(optimizer, self._run.parallelism.sharers)
-        has_exchanged, self._drops, self._exchanges = now.exchanges != self._exchanges, now.drops, now.exchanges
+        has_exchanged, self._drops, self._exchanges = (
+            now.exchanges != self._exchanges,
+            now.drops,
+            now.exchanges,
+        )
         if has_exchanged:
             self._loads.require_no_jump()
 
     def _follow_request(self):
-        self.phase = Phase.MET if not self.request else Phase.COMPUTING if self.request.wants_gradient else Phase.UPDATING
+        self.phase = (
+            Phase.MET
+            if not self.request
+            else Phase.COMPUTING
+            if self.request.wants_gradient
+            else Phase.UPDATING
+        )
 
     def _follow_schedule(self):
-        self._run.schedule.follow(self.request.step - self._run.extra_exchanges if self.request else self._run.step())
+        self._run.schedule.follow(
+            self.request.step - self._run.extra_exchanges if self.request else self._run.step()
+        )
 
     def join(self):
         """Joins an elastic run without a request, for which a slow member would skip steps."""
@@ -192,7 +216,9 @@ class Steps:
         if self.request.shares_gradient:
             self._gradients.use_common_settings(self.request.rate_factor, has_contributed)
         if not self._run.traits.is_lockstep:
-            self._run.engine.set_learning_rate(float(self._replica.optimizers[0].param_groups[0].get("lr") or 0))
+            self._run.engine.set_learning_rate(
+                float(self._replica.optimizers[0].param_groups[0].get("lr") or 0)
+            )
 
     def _step_with_common_gradient(self):
         self._gradients.read()
@@ -208,14 +234,18 @@ class Steps:
 
     # ---- Meetings
 
-    @torch.inference_mode(False)  # a rank without data may take its first optimizer step here, which creates state
+    @torch.inference_mode(
+        False
+    )  # a rank without data may take its first optimizer step here, which creates state
     def meet(self, reason):
         """Takes part in the exchanges of the other ranks until all have called this. With a membership, only finish() waits."""
         run, until = self._run, self.until
         self.complete_update()
         run.parallelism.reshard()
         if run.membership:
-            self.until = FOREVER if reason is Meeting.FINISH else run.step()  # otherwise the open request is just withdrawn
+            self.until = (
+                FOREVER if reason is Meeting.FINISH else run.step()
+            )  # otherwise the open request is just withdrawn
             if self.request or reason is Meeting.FINISH:
                 self.advance(has_data=False)
             else:  # a new request could change the members, and so the model, while the program saves or evaluates it
@@ -223,14 +253,20 @@ class Steps:
             self.until = until
             return
         self.advance(has_data=False)
-        if run.step() >= until:  # the other ranks need not be here, and this one has taken the same steps as they
+        if (
+            run.step() >= until
+        ):  # the other ranks need not be here, and this one has taken the same steps as they
             return
         reasons = list(Meeting)
-        numbers, idle_steps, extra = zip(*run.gather_from_rail([reasons.index(reason), self._steps_without_data, run.extra_exchanges]))
+        numbers, idle_steps, extra = zip(
+            *run.gather_from_rail([reasons.index(reason), self._steps_without_data, run.extra_exchanges])
+        )
         for rank, other in enumerate(numbers):
             if other != numbers[0]:
-                raise RuntimeError(f"synchronize: replica 0 is at {reasons[numbers[0]].value}, but replica {rank} is at {reasons[other].value}; "
-                                   "all ranks must make these calls equally often, for example after each `for batch in sync.batches(…)`")
+                raise RuntimeError(
+                    f"synchronize: replica 0 is at {reasons[numbers[0]].value}, but replica {rank} is at {reasons[other].value}; "
+                    "all ranks must make these calls equally often, for example after each `for batch in sync.batches(…)`"
+                )
         self._steps_without_data, run.extra_exchanges = 0, max(extra)
         if max(idle_steps) > 0:
             self._checks.stop_comparing_drift()
@@ -240,9 +276,17 @@ class Steps:
     def _repair_idle_replicas(self, source):
         """A program may clip the average before a step, or clamp weights after it, which a rank without data has not done."""
         replica, scaler = self._replica, self._run.scaler
-        states = [values for each in replica.parameters for values in replica.optimizer_of[each].state.get(each, {}).values()]
+        states = [
+            values
+            for each in replica.parameters
+            for values in replica.optimizer_of[each].state.get(each, {}).values()
+        ]
         self._run.copy_from(source, [*replica.parameters, *filter(torch.is_tensor, states)])
         if scaler and scaler.is_enabled():
             state = scaler.state_dict()
-            self._run.copy_from(source, [numbers := torch.tensor(list(state.values()), dtype=torch.float64, device="cpu")])
-            scaler.load_state_dict({key: type(state[key])(number) for key, number in zip(state, numbers.tolist())})
+            self._run.copy_from(
+                source, [numbers := torch.tensor(list(state.values()), dtype=torch.float64, device="cpu")]
+            )
+            scaler.load_state_dict(
+                {key: type(state[key])(number) for key, number in zip(state, numbers.tolist())}
+            )

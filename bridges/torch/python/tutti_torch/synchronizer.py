@@ -1,4 +1,5 @@
 """The synchronization methods of tutti for any model and optimizer. This file has the public calls; README.md lists the parts behind them."""
+
 import contextlib
 import functools
 import operator
@@ -38,8 +39,10 @@ def _check_batch_size(batch_size, method):
     if operator.index(batch_size) < 1:
         raise ValueError(f"synchronize: batch_size={batch_size}; expected at least one sample")
     if not method.startswith(("bsp", "local", "auto")):
-        raise ValueError(f"synchronize: {method!r} does not weight replicas by batch_size=; "
-                         "use bsp, local or auto, or leave it out")
+        raise ValueError(
+            f"synchronize: {method!r} does not weight replicas by batch_size=; "
+            "use bsp, local or auto, or leave it out"
+        )
 
 
 class Synchronizer:
@@ -51,7 +54,22 @@ class Synchronizer:
     different numbers of steps. With a membership, only `finish()` meets the others.
     """
 
-    def __init__(self, model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay, offload, batch_size):
+    def __init__(
+        self,
+        model,
+        optimizer,
+        method,
+        codec,
+        across,
+        steps,
+        scheduler,
+        scaler,
+        seed,
+        journal,
+        replay,
+        offload,
+        batch_size,
+    ):
         membership = across if isinstance(across, Membership) else None
         strings = strings_of(method, codec)
         _check_batch_size(batch_size, strings[0])
@@ -62,14 +80,34 @@ class Synchronizer:
         # The garbage collector cannot see references of the engine, so those that lead back to it are weak.
         callbacks = {"access": replica.access, "is_constant": replica.is_constant}
         if membership:
-            run.newcomers, run.site = Newcomers(run), Site(replica, membership) if replica.parallelism.is_site else None
+            run.newcomers, run.site = (
+                Newcomers(run),
+                Site(replica, membership) if replica.parallelism.is_site else None,
+            )
             owner = run.site or run.newcomers
-            names = {"pack_state": "pack", "unpack_state": "unpack", **({"access": "access"} if run.site else {})}
-            callbacks |= {key: functools.partial(getattr(type(owner), name), weakref.proxy(owner)) for key, name in names.items()}
-        created = engine.Synchronizer(membership._engine if membership else tutti_backend(run.parallelism.across), replica.tensors,
-                                      method=run.method, codec=run.codec, steps=steps, seed=seed, totals=gradients.total_count,
-                                      uneven_data=True, gpu=replica.gpu, journal=os.fspath(journal or ""),
-                                      replay=pathlib.Path(replay).read_text() if replay else "", **callbacks)
+            names = {
+                "pack_state": "pack",
+                "unpack_state": "unpack",
+                **({"access": "access"} if run.site else {}),
+            }
+            callbacks |= {
+                key: functools.partial(getattr(type(owner), name), weakref.proxy(owner))
+                for key, name in names.items()
+            }
+        created = engine.Synchronizer(
+            membership._engine if membership else tutti_backend(run.parallelism.across),
+            replica.tensors,
+            method=run.method,
+            codec=run.codec,
+            steps=steps,
+            seed=seed,
+            totals=gradients.total_count,
+            uneven_data=True,
+            gpu=replica.gpu,
+            journal=os.fspath(journal or ""),
+            replay=pathlib.Path(replay).read_text() if replay else "",
+            **callbacks,
+        )
         if membership:
             membership._engine.add_identity(run.newcomers.identity())
             membership._engine.add_identity(f"batch_size= {'set' if batch_size else 'not set'}")
@@ -81,7 +119,9 @@ class Synchronizer:
             run.site.attach(created, run.newcomers, gradients.total_count)
         run.attach(run.site or created)
         if journal and not run.depends_on_time:
-            raise ValueError(f"synchronize: no decision of {run.method!r} depends on timing, so journal= would stay empty; leave it out")
+            raise ValueError(
+                f"synchronize: no decision of {run.method!r} depends on timing, so journal= would stay empty; leave it out"
+            )
         checks.before_run()
         if not membership:
             distributed_checkpoint.install()
@@ -244,21 +284,36 @@ class Synchronizer:
             ValueError: If this is no such state, if it is of another model, or if this process has already joined an elastic run. A
                 damaged state raises it at the next step, on all ranks.
         """
-        if self._steps.phase is Phase.FINISHED:  # the program goes back to its best checkpoint, whose model is all that matters
+        if (
+            self._steps.phase is Phase.FINISHED
+        ):  # the program goes back to its best checkpoint, whose model is all that matters
             return
         self._steps.require_training("load_state_dict()")
         if self._run.membership and self._steps.phase is not Phase.WAITING:
-            raise ValueError("load_state_dict after this process has joined the run; with a membership, load a state before the first step, "
-                             "and before reading sync.step")
+            raise ValueError(
+                "load_state_dict after this process has joined the run; with a membership, load a state before the first step, "
+                "and before reading sync.step"
+            )
         self._state.load(state)
         self._lifecycle.watch_forward()
 
 
-def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], method: Method | str = "bsp",
-                codec: Codec | str | None = None, *, across: DeviceMesh | distributed.ProcessGroup | Membership | None = None,
-                steps: int = 0, scheduler: torch.optim.lr_scheduler.LRScheduler | None = None, scaler: torch.amp.GradScaler | None = None,
-                seed: int = 0, journal: str | os.PathLike | None = None, replay: str | os.PathLike | None = None,
-                offload: bool = False, batch_size: int | None = None) -> Synchronizer:
+def synchronize(
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    method: Method | str = "bsp",
+    codec: Codec | str | None = None,
+    *,
+    across: DeviceMesh | distributed.ProcessGroup | Membership | None = None,
+    steps: int = 0,
+    scheduler: torch.optim.lr_scheduler.LRScheduler | None = None,
+    scaler: torch.amp.GradScaler | None = None,
+    seed: int = 0,
+    journal: str | os.PathLike | None = None,
+    replay: str | os.PathLike | None = None,
+    offload: bool = False,
+    batch_size: int | None = None,
+) -> Synchronizer:
     """Trains a model across ranks with a synchronization method. From now on, `optimizer.step()` exchanges what the method needs.
 
     Collective. It changes no weight: the run starts at the first forward pass in training, or else at the first step. Ranks wait
@@ -300,4 +355,18 @@ def synchronize(model: torch.nn.Module, optimizer: torch.optim.Optimizer | Seque
         ValueError: If an argument is invalid, or cannot act on this model or optimizer.
         DistBackendError: If ranks disagree or fail.
     """
-    return Synchronizer(model, optimizer, method, codec, across, steps, scheduler, scaler, seed, journal, replay, offload, batch_size)
+    return Synchronizer(
+        model,
+        optimizer,
+        method,
+        codec,
+        across,
+        steps,
+        scheduler,
+        scaler,
+        seed,
+        journal,
+        replay,
+        offload,
+        batch_size,
+    )

@@ -1,4 +1,5 @@
 """A process group for torchft, which trains on when replicas fail. Importing this module needs the package torchft."""
+
 import torch
 from torch import distributed
 from torchft.process_group import ProcessGroupWrapper

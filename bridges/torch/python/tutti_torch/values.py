@@ -1,5 +1,6 @@
 """Sends nested tensors, numbers and strings to other ranks. The object collectives of torch.distributed would unpickle what a peer has
 sent, and so let it run any code in this process."""
+
 import collections
 import hashlib
 import io

@@ -3,6 +3,7 @@
 The memory of such a view has other values than the view itself, so PyTorch's dispatcher passes a copy to every operator that is not
 declared to change its arguments. Those of torch.distributed are not, so results would go to the copy and be lost without an error.
 """
+
 import functools
 
 import torch
@@ -20,7 +21,9 @@ def _uses_tutti(argument, device):
 
 def _kernel(operator, key, keys, *arguments):
     device = next(filter(torch.is_tensor, tree_leaves(arguments))).device
-    if not any(_uses_tutti(argument, device) for argument in arguments):  # other backends get copies, as before
+    if not any(
+        _uses_tutti(argument, device) for argument in arguments
+    ):  # other backends get copies, as before
         arguments = tree_map_only(torch.Tensor, lambda tensor: tensor.resolve_conj().resolve_neg(), arguments)
     return operator.redispatch(keys.remove(key), *arguments)
 
