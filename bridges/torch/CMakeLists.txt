@@ -25,10 +25,10 @@ set(TUTTI_TORCH_SAYS "${torch_version} in ${torch}" PARENT_SCOPE)
 
 # The package is complete in this folder, so that programs find it with PYTHONPATH.
 set(package ${PROJECT_BINARY_DIR}/python/tutti_torch)
-file(GLOB files CONFIGURE_DEPENDS python/tutti_torch/*.py python/tutti_torch/py.typed)
-file(MAKE_DIRECTORY ${package})
+set(sources ${CMAKE_CURRENT_SOURCE_DIR}/python/tutti_torch)
+file(GLOB_RECURSE files RELATIVE ${sources} CONFIGURE_DEPENDS ${sources}/*.py ${sources}/*.pyi ${sources}/py.typed)
 foreach(file IN LISTS files)
-  configure_file(${file} ${package}/ COPYONLY)
+  configure_file(${sources}/${file} ${package}/${file} COPYONLY)
 endforeach()
 configure_file(python/tutti_torch/version.py.in ${package}/version.py @ONLY)
 Python_add_library(tutti_torch MODULE WITH_SOABI backend.cpp operation_queue.cpp checks.cpp collectives.cpp engine_stream.cpp group.cpp interruptible_wait.cpp interrupts.cpp
@@ -64,7 +64,8 @@ if(SKBUILD)
   # Libraries from CMAKE_PREFIX_PATH are in folders that the loader does not search.
   set_target_properties(tutti tutti_program ${TUTTI_MPI_MODULES} PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
   install(TARGETS tutti tutti_torch ${TUTTI_MPI_MODULES} DESTINATION tutti_torch COMPONENT python)
-  install(FILES ${files} ${package}/version.py DESTINATION tutti_torch COMPONENT python)
+  install(DIRECTORY ${sources} DESTINATION . COMPONENT python PATTERN __pycache__ EXCLUDE PATTERN *.in EXCLUDE)
+  install(FILES ${package}/version.py DESTINATION tutti_torch COMPONENT python)
   install(FILES ${package}/catalog.pyi DESTINATION tutti_torch COMPONENT python OPTIONAL)
   install(TARGETS tutti_program DESTINATION tutti_program COMPONENT python)
   install(FILES python/tutti_program/__init__.py DESTINATION tutti_program COMPONENT python)

@@ -5,7 +5,7 @@
 #include "tutti/session.hpp"
 
 /// The tutti::Session of a process that mpirun or srun has started. It tells the ranks where their store is,
-/// and lets process groups use MPI. python/tutti_torch/launch.py decides when it starts.
+/// and lets process groups use MPI. python/tutti_torch/_backend/launch.py decides when it starts.
 namespace tutti::pytorch {
 
 /// Starts the session. Collective over the launcher's job. It lasts until the process exits with status 0;

@@ -53,7 +53,7 @@ def test_every_python_export_is_in_the_reference(site):
     )
     definitions = {
         getattr(node, "name", ""): node
-        for file in package.glob("*.py")
+        for file in package.rglob("*.py")
         for node in ast.parse(file.read_text()).body
     }
     shown = text_of([site / "reference/python.html"])

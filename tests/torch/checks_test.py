@@ -16,7 +16,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from tutti_torch import Membership, compress, optimizers, synchronize
+from tutti_torch import Membership, compress, synchronize
+from tutti_torch._model import optimizers
 
 
 @contextlib.contextmanager

@@ -114,7 +114,7 @@ def check_resume(offload):
 def check_without_kernels():
     """A codec without kernels and a build without them both fall back to the host."""
     on_gpu.require_result_of_cpu(GPU, Setup("DDP", codec="blocktopk"))
-    tutti_torch.replica._why_no_kernels.cache_clear()
+    tutti_torch._model.replica._why_no_kernels.cache_clear()
     tutti_torch.engine.why_no_gpu_kernels = lambda: "built without CUDA"
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("default")

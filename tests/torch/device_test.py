@@ -645,7 +645,9 @@ def test_step_keeps_the_timeout_of_the_site():
 
 def test_group_of_another_backend_passes_its_timeout_on():
     def body(_):
-        group = tutti_torch.groups.group_of_tutti(distributed.new_group(backend="gloo", timeout=seconds(77)))
+        group = tutti_torch._backend.groups.group_of_tutti(
+            distributed.new_group(backend="gloo", timeout=seconds(77))
+        )
         assert group._get_backend(CPU).options._timeout == seconds(77)
 
     run_ranks(1, body)

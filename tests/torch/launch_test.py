@@ -17,7 +17,7 @@ from ranks import PATIENCE, PROCESSES, in_forked_child, over_mpi, run_ranks, sec
 from torch import distributed
 
 import tutti_torch
-from tutti_torch import launch
+from tutti_torch._backend import launch
 
 JOB = [sys.executable, ROOT / "tests/torch/job_program.py"]
 OPEN_MPI = {"TUTTI_TEST_MPI": "openmpi"}

@@ -219,8 +219,8 @@ def test_constant_buffers_and_statistics_are_neither_read_nor_sent():
             train(model, optimizer, sync.replica, range(36))  # reads are now over 8 steps apart
             before = sync.statistics()["sent_bytes"]
             with pytest.MonkeyPatch.context() as patch:
-                patch.delattr(tutti_torch.buffers, "checksum_of")
-                patch.delattr(tutti_torch.buffers.Buffer, "read")
+                patch.delattr(tutti_torch._model.buffers, "checksum_of")
+                patch.delattr(tutti_torch._model.buffers.Buffer, "read")
                 train(model, optimizer, sync.replica, range(8))
             return sync.statistics()["sent_bytes"] - before
 

@@ -432,7 +432,7 @@ def test_batches_end_with_the_shortest_rank_of_a_site(tmp_path, kind, method):
 
 
 def test_a_rank_that_leaves_its_site_behind_is_told(tmp_path, monkeypatch):
-    monkeypatch.setattr("tutti_torch.site._PATIENCE", 0)
+    monkeypatch.setattr("tutti_torch._sync.site._PATIENCE", 0)
     is_warned = PROCESSES.Event()
 
     def body(rank):

@@ -12,7 +12,7 @@ from ranks import run_ranks
 from torch import distributed
 
 import tutti_torch
-from tutti_torch import values
+from tutti_torch._backend import values
 
 
 def test_the_package_unpickles_nothing_of_a_peer():

@@ -25,12 +25,12 @@ from . import catalog, engine
 from .callbacks import lightning_callback, trainer_callback
 from .catalog import *  # noqa: F403
 from .compression import Compression, compress
-from .launch import Network, network, read_launcher, start_mpi_if_whole_job
+from ._backend.launch import Network, network, read_launcher, start_mpi_if_whole_job
 from .membership import Membership, host_of
-from .operators import symmetric_zeros
+from ._backend.operators import symmetric_zeros
 from .settings import Codec, Method
 from .synchronizer import Synchronizer, synchronize
-from .views import pass_views_to_backend
+from ._backend.views import pass_views_to_backend
 
 __all__ = [
     "Codec",

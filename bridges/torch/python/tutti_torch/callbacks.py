@@ -15,10 +15,10 @@ from typing import Any
 import torch
 from torch import distributed
 
+from ._backend.values import all_gather_values
 from .membership import Membership
 from .settings import Codec, Method
 from .synchronizer import synchronize
-from .values import all_gather_values
 
 
 class _Training:

@@ -10,15 +10,15 @@ from torch import distributed, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from . import advice, engine
-from .buffers import FLOATS
-from .bypass import NarrowedDdp, narrow_hsdp
-from .groups import assign, group_of_tutti, local, ranks_of, tutti_backend
+from ._backend.groups import assign, group_of_tutti, local, ranks_of, tutti_backend
+from ._backend.values import all_gather_values, broadcast_value
+from ._model.buffers import FLOATS
+from ._model.bypass import NarrowedDdp, narrow_hsdp
+from ._model.parallelism import Parallelism, groups_of_unit
+from ._model.replica import describe, gpu_for
+from ._sync.run import FOREVER
 from .membership import Membership
-from .parallelism import Parallelism, groups_of_unit
-from .replica import describe, gpu_for
-from .run import FOREVER
 from .settings import Codec, codec_string, skipped_parameters
-from .values import all_gather_values, broadcast_value
 
 _CODEC = "gathered_codec/"  # see tutti::Synchronizer::save()
 _HEADER = ("step", "ranks", "checksum")

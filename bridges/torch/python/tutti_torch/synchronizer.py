@@ -13,22 +13,23 @@ import torch
 from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 
-from . import advice, distributed_checkpoint, engine
-from .checks import Checks
-from .gradients import Gradients
-from .groups import tutti_backend
-from .hooks import Hooks
-from .lifecycle import Lifecycle
-from .loads import LoadWatch
+from . import advice, engine
+from ._backend.groups import tutti_backend
+from ._model.parallelism import Parallelism
+from ._model.replica import Replica
+from ._sync import distributed_checkpoint
+from ._sync.checks import Checks
+from ._sync.gradients import Gradients
+from ._sync.hooks import Hooks
+from ._sync.lifecycle import Lifecycle
+from ._sync.loads import LoadWatch
+from ._sync.newcomers import Newcomers
+from ._sync.run import FOREVER, Run
+from ._sync.site import Site
+from ._sync.state import State
+from ._sync.steps import Phase, Steps
 from .membership import Membership
-from .newcomers import Newcomers
-from .parallelism import Parallelism
-from .replica import Replica
-from .run import FOREVER, Run
 from .settings import Codec, Method, strings_of
-from .site import Site
-from .state import State
-from .steps import Phase, Steps
 
 _Batch = TypeVar("_Batch")
 

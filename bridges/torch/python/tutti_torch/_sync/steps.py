@@ -11,7 +11,7 @@ import enum
 
 import torch
 
-from . import optimizers
+from .._model import optimizers
 from .epochs import Epoch
 from .run import FOREVER
 

@@ -29,7 +29,7 @@ from urllib.parse import parse_qs, urlparse
 import torch
 from torch import distributed
 
-from . import engine
+from .. import engine
 from .groups import tutti_backend
 
 _log = logging.getLogger("tutti")

@@ -10,8 +10,8 @@ The engine adds up some *totals* beside each gradient. They are, in this order:
 
 import torch
 
-from .groups import local
-from .optimizers import SCHEDULED
+from .._backend.groups import local
+from .._model.optimizers import SCHEDULED
 
 _SETTING_BYTES, _FRACTION_BITS = 14, 96
 

@@ -7,10 +7,11 @@ import warnings
 
 import torch
 
-from . import engine, optimizers
+from .. import engine
+from .._backend.groups import assign, is_dtensor, local
+from ..settings import fragments_of, skipped_parameters
+from . import optimizers
 from .buffers import FLOATS, Buffers, dense_buffers
-from .groups import assign, is_dtensor, local
-from .settings import fragments_of, skipped_parameters
 
 
 def flat(tensor):

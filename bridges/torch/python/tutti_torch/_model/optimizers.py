@@ -6,7 +6,7 @@ import warnings
 
 import torch
 
-from .groups import local
+from .._backend.groups import local
 
 # The settings of an optimizer that schedulers change.
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")

@@ -20,9 +20,17 @@ import warnings
 import torch
 from torch import distributed
 
-from .groups import all_gather_numbers, assign, is_dtensor, local, new_group_like, ranks_of, tutti_backend
-from .replica import flat
-from .values import broadcast_value
+from .._backend.groups import (
+    all_gather_numbers,
+    assign,
+    is_dtensor,
+    local,
+    new_group_like,
+    ranks_of,
+    tutti_backend,
+)
+from .._backend.values import broadcast_value
+from .._model.replica import flat
 
 _Request = collections.namedtuple("_Request", ["wants_gradient", "shares_gradient", "step", "rate_factor"])
 _COUNTS = ("exchanges", "exchanges_due", "exchanges_dropped", "sent_bytes", "drops")

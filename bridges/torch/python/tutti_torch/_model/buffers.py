@@ -13,7 +13,7 @@ import torch
 from torch import distributed
 from torch.nn.modules.batchnorm import _NormBase
 
-from .groups import all_gather_numbers, assign, group_of_tutti, is_dtensor, local
+from .._backend.groups import all_gather_numbers, assign, group_of_tutti, is_dtensor, local
 
 FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 

@@ -5,10 +5,10 @@ import time
 
 import torch
 
-from . import optimizers
-from .buffers import FLOATS, checksum_of
-from .groups import all_gather_numbers, assign, is_dtensor, local
-from .replica import sample_of
+from .._backend.groups import all_gather_numbers, assign, is_dtensor, local
+from .._model import optimizers
+from .._model.buffers import FLOATS, checksum_of
+from .._model.replica import sample_of
 
 FOREVER = 2**64 - 1
 

@@ -29,11 +29,13 @@ import warnings
 import torch
 from torch.utils._pytree import tree_map_only
 
-from . import distributed_checkpoint, engine, optimizers
+from .. import engine
+from .._backend.groups import assign, is_dtensor, local
+from .._backend.values import short_hash
+from .._model import optimizers
+from .._model.replica import copy_to_host, flat
+from . import distributed_checkpoint
 from .epochs import Positions
-from .groups import assign, is_dtensor, local
-from .replica import copy_to_host, flat
-from .values import short_hash
 
 _log = logging.getLogger("tutti")
 _CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronizer::save()

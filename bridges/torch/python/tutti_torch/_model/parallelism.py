@@ -17,7 +17,7 @@ from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from .groups import (
+from .._backend.groups import (
     all_gather_numbers,
     device_for_numbers,
     group_of_tutti,
@@ -26,7 +26,7 @@ from .groups import (
     new_group_like,
     ranks_of,
 )
-from .membership import Membership
+from ..membership import Membership
 
 # `replica` is the first rank of the replica, `index` the rank within it, and `size` the number of its ranks.
 _Place = collections.namedtuple("_Place", ["rank", "replica", "index", "size"])

@@ -3,7 +3,7 @@
 import torch
 from torch import distributed
 
-from .engine import Backend
+from ..engine import Backend
 
 
 def local(tensor):

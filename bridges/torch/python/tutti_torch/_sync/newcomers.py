@@ -7,11 +7,11 @@ import warnings
 import torch
 from torch.utils._pytree import tree_map_only
 
-from . import optimizers
-from .buffers import FLOATS
-from .groups import assign, is_dtensor, local
+from .._backend.groups import assign, is_dtensor, local
+from .._backend.values import pack, short_hash, unpack
+from .._model import optimizers
+from .._model.buffers import FLOATS
 from .site import placed_like, whole
-from .values import pack, short_hash, unpack
 
 _CHECKED_STEPS = 4  # after joining
 _MAX_LAG = 8  # steps by which the rate that a newcomer has received may be out of date

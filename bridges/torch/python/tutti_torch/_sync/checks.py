@@ -13,12 +13,12 @@ import weakref
 import torch
 from torch import distributed
 
-from . import optimizers
-from .bypass import refuse_lost_features
-from .groups import all_gather_numbers, local
-from .replica import sample_of
-from .settings import parse_method
-from .values import short_hash
+from .._backend.groups import all_gather_numbers, local
+from .._backend.values import short_hash
+from .._model import optimizers
+from .._model.bypass import refuse_lost_features
+from .._model.replica import sample_of
+from ..settings import parse_method
 
 _CHECKED_STEPS = 8
 _REPEATS = 3  # an event in this many consecutive steps is assumed to occur in every step
@@ -44,7 +44,7 @@ def _calling_line():
         sys._getframe(1),
         ["contextlib.py", *(f"site-packages{os.sep}{name}{os.sep}" for name in ("accelerate", "lightning"))],
     )
-    libraries += [os.path.dirname(file) + os.sep for file in (torch.__file__, __file__)]
+    libraries += [os.path.dirname(file) + os.sep for file in (torch.__file__, os.path.dirname(__file__))]
     while frame.f_back and any(name in frame.f_code.co_filename for name in libraries):
         frame = frame.f_back
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -27,7 +27,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .buffers import checksum_of
+from .._model.buffers import checksum_of
 from .run import FOREVER
 
 _NO_LENGTH = -1

@@ -7,8 +7,8 @@ import warnings
 import torch
 from torch import distributed
 
-from . import optimizers
-from .bypass import keep_gradients_in_replica
+from .._model import optimizers
+from .._model.bypass import keep_gradients_in_replica
 from .site import GradientAveraging
 from .steps import Phase
 

@@ -2,8 +2,8 @@
 
 import contextlib
 
-from . import optimizers
-from .buffers import FLOATS
+from .._model import optimizers
+from .._model.buffers import FLOATS
 
 
 class CommonModel:

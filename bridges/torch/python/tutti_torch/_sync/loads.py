@@ -12,8 +12,8 @@ import weakref
 
 import torch
 
-from . import optimizers
-from .groups import local
+from .._backend.groups import local
+from .._model import optimizers
 
 _watches = (
     weakref.WeakKeyDictionary()

@@ -1,0 +1,1 @@
+"""The backend of torch.distributed: its start, its operators, and small collectives."""

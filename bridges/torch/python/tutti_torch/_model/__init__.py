@@ -1,0 +1,1 @@
+"""The program's model and optimizers, as the engine sees them."""
