@@ -6,7 +6,7 @@
 #include "base/bits.hpp"
 #include "base/error.hpp"
 #include "reducer/layout.hpp"
-#include "synchronizer/planning.hpp"
+#include "synchronizer/lockstep/auto.hpp"
 
 namespace tutti::prediction {
 namespace {

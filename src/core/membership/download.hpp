@@ -17,7 +17,7 @@
 #include "net/handshake.hpp"
 
 /// Lets a newcomer follow a rank that goes on training: it gets a *snapshot*, and then a *record* of each
-/// later change. What these contain is the business of synchronizer/catch_up.hpp.
+/// later change. What these contain is the business of synchronizer/lockstep/catch_up.hpp.
 ///
 /// A session is a byte stream of messages, each after its length. The reader tells the source how many bytes
 /// it has, and the source keeps the rest. So a broken connection is resumed where it has stopped. The reader

@@ -1,4 +1,8 @@
-tutti_layer(synchronizer SOURCES advice.cpp background.cpp buffer_exchange.cpp catalog.cpp catch_up.cpp change_exchange.cpp checks.cpp driver.cpp elastic.cpp fragment_sum.cpp lockstep.cpp
-                                 lockstep_gradients.cpp lockstep_parameters.cpp moment_exchange.cpp planning.cpp quorum.cpp
-                                 registry.cpp replay.cpp replica_check.cpp site.cpp state_transfer.cpp stepper.cpp synchronizer.cpp tensors.cpp
-                                 rounds/neighbor_exchange.cpp rounds/quorum_rounds.cpp rounds/round_members.cpp weights.cpp)
+tutti_layer(synchronizer SOURCES
+  advice.cpp buffer_exchange.cpp catalog.cpp checks.cpp driver.cpp replay.cpp stepper.cpp synchronizer.cpp tensors.cpp
+  asynchronous/background.cpp asynchronous/quorum.cpp asynchronous/registry.cpp
+  elastic/elastic.cpp elastic/site.cpp elastic/state_transfer.cpp
+  lockstep/auto.cpp lockstep/catch_up.cpp lockstep/delta_exchange.cpp lockstep/fragment_sum.cpp lockstep/gradients.cpp
+  lockstep/local_sgd.cpp lockstep/lockstep.cpp lockstep/moment_exchange.cpp lockstep/replica_check.cpp
+  lockstep/weights.cpp
+  rounds/neighbor_exchange.cpp rounds/participants.cpp rounds/quorum_rounds.cpp)

@@ -6,8 +6,8 @@
 #include "base/error.hpp"
 #include "base/fork.hpp"
 #include "synchronizer/driver.hpp"
-#include "synchronizer/elastic.hpp"
-#include "synchronizer/site.hpp"
+#include "synchronizer/elastic/elastic.hpp"
+#include "synchronizer/elastic/site.hpp"
 
 namespace tutti {
 

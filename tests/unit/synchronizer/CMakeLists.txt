@@ -1,4 +1,4 @@
-tutti_test(test_synchronizer SLOW_CASES SOURCES elastic_test.cpp sites_test.cpp local_test.cpp lockstep_test.cpp methods_test.cpp misuse_test.cpp own_codec_test.cpp planning_test.cpp
+tutti_test(test_synchronizer SLOW_CASES SOURCES elastic_test.cpp sites_test.cpp local_test.cpp lockstep_test.cpp methods_test.cpp misuse_test.cpp own_codec_test.cpp auto_test.cpp
            replay_test.cpp rounds_test.cpp state_test.cpp buffers_test.cpp
            rounds/contribution_slot_test.cpp rounds/neighbor_exchange_test.cpp rounds/quorum_rounds_test.cpp rounds/round_members_test.cpp
            LAYERS synchronizer LIBRARIES tutti_test_support)

@@ -9,7 +9,7 @@
 #include "simd/arithmetic/half.hpp"
 #include "support/codecs.hpp"
 #include "support/shapes.hpp"
-#include "synchronizer/weights.hpp"
+#include "synchronizer/lockstep/weights.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;

@@ -9,7 +9,7 @@
 #include "support/folder.hpp"
 #include "support/variable.hpp"
 #include "synchronizer/driver.hpp"
-#include "synchronizer/state_transfer.hpp"
+#include "synchronizer/elastic/state_transfer.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;

@@ -14,7 +14,7 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "base/scheduler.hpp"
-#include "synchronizer/rounds/round_members.hpp"
+#include "synchronizer/rounds/participants.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::synchronizer {

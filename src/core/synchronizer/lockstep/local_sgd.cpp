@@ -6,12 +6,12 @@
 #include <vector>
 
 #include "collectives/communicator/state.hpp"
-#include "synchronizer/catch_up.hpp"
-#include "synchronizer/change_exchange.hpp"
 #include "synchronizer/diverged_alone.hpp"
-#include "synchronizer/lockstep.hpp"
+#include "synchronizer/lockstep/catch_up.hpp"
+#include "synchronizer/lockstep/delta_exchange.hpp"
+#include "synchronizer/lockstep/lockstep.hpp"
+#include "synchronizer/lockstep/weights.hpp"
 #include "synchronizer/rounds/neighbor_exchange.hpp"
-#include "synchronizer/weights.hpp"
 
 namespace tutti::synchronizer {
 namespace {

@@ -1,4 +1,4 @@
-#include "synchronizer/change_exchange.hpp"
+#include "synchronizer/lockstep/delta_exchange.hpp"
 
 #include <fmt/format.h>
 
@@ -12,7 +12,7 @@
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
-#include "synchronizer/catch_up.hpp"
+#include "synchronizer/lockstep/catch_up.hpp"
 
 namespace tutti::synchronizer {
 namespace {

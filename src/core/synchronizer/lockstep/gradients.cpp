@@ -6,7 +6,7 @@
 
 #include "base/error.hpp"
 #include "collectives/communicator/internal.hpp"
-#include "synchronizer/lockstep.hpp"
+#include "synchronizer/lockstep/lockstep.hpp"
 
 namespace tutti::synchronizer {
 namespace {

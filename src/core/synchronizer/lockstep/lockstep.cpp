@@ -1,4 +1,4 @@
-#include "synchronizer/lockstep.hpp"
+#include "synchronizer/lockstep/lockstep.hpp"
 
 #include <algorithm>
 

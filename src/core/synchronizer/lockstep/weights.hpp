@@ -4,7 +4,7 @@
 #include <span>
 #include <vector>
 
-#include "synchronizer/replica_check.hpp"
+#include "synchronizer/lockstep/replica_check.hpp"
 
 /// How much a replica counts in an exchange. The mean of the changes is
 ///

@@ -10,11 +10,11 @@
 
 #include "base/range.hpp"
 #include "methods/policies/policy.hpp"
-#include "synchronizer/fragment_sum.hpp"
-#include "synchronizer/moment_exchange.hpp"
-#include "synchronizer/replica_check.hpp"
+#include "synchronizer/lockstep/fragment_sum.hpp"
+#include "synchronizer/lockstep/moment_exchange.hpp"
+#include "synchronizer/lockstep/replica_check.hpp"
+#include "synchronizer/lockstep/weights.hpp"
 #include "synchronizer/stepper.hpp"
-#include "synchronizer/weights.hpp"
 
 namespace tutti::synchronizer {
 

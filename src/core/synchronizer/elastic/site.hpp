@@ -10,7 +10,7 @@
 
 #include "base/non_copyable.hpp"
 #include "collectives/communicator/internal.hpp"
-#include "synchronizer/elastic.hpp"
+#include "synchronizer/elastic/elastic.hpp"
 
 namespace tutti::synchronizer {
 

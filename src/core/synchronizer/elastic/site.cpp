@@ -1,4 +1,4 @@
-#include "synchronizer/site.hpp"
+#include "synchronizer/elastic/site.hpp"
 
 #include <algorithm>
 #include <array>

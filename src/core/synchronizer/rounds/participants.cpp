@@ -1,4 +1,4 @@
-#include "synchronizer/rounds/round_members.hpp"
+#include "synchronizer/rounds/participants.hpp"
 
 #include <algorithm>
 #include <cstring>

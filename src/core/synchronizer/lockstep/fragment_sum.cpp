@@ -1,4 +1,4 @@
-#include "synchronizer/fragment_sum.hpp"
+#include "synchronizer/lockstep/fragment_sum.hpp"
 
 #include <fmt/format.h>
 

@@ -1,4 +1,4 @@
-#include "synchronizer/planning.hpp"
+#include "synchronizer/lockstep/auto.hpp"
 
 #include <fmt/format.h>
 
@@ -19,8 +19,8 @@
 #include "membership/download.hpp"
 #include "reducer/buckets.hpp"
 #include "reducer/cost.hpp"
-#include "synchronizer/catch_up.hpp"
-#include "synchronizer/fragment_sum.hpp"
+#include "synchronizer/lockstep/catch_up.hpp"
+#include "synchronizer/lockstep/fragment_sum.hpp"
 #include "synchronizer/stepper.hpp"
 #include "tutti/catalog.hpp"
 

@@ -1,4 +1,4 @@
-#include "synchronizer/state_transfer.hpp"
+#include "synchronizer/elastic/state_transfer.hpp"
 
 #include <algorithm>
 #include <cmath>
@@ -12,8 +12,8 @@
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
-#include "synchronizer/catch_up.hpp"
-#include "synchronizer/change_exchange.hpp"
+#include "synchronizer/lockstep/catch_up.hpp"
+#include "synchronizer/lockstep/delta_exchange.hpp"
 
 namespace tutti::synchronizer {
 namespace {

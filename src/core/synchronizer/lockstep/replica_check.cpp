@@ -1,4 +1,4 @@
-#include "synchronizer/replica_check.hpp"
+#include "synchronizer/lockstep/replica_check.hpp"
 
 #include <fmt/format.h>
 

@@ -1,4 +1,4 @@
-#include "synchronizer/elastic.hpp"
+#include "synchronizer/elastic/elastic.hpp"
 
 #include <fmt/format.h>
 

@@ -1,4 +1,4 @@
-#include "synchronizer/catch_up.hpp"
+#include "synchronizer/lockstep/catch_up.hpp"
 
 #include <algorithm>
 #include <bit>
@@ -10,7 +10,7 @@
 #include "base/error.hpp"
 #include "codecs/codec.hpp"
 #include "membership/download.hpp"
-#include "synchronizer/fragment_sum.hpp"
+#include "synchronizer/lockstep/fragment_sum.hpp"
 
 namespace tutti::synchronizer {
 namespace {

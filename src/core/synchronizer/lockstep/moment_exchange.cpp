@@ -1,4 +1,4 @@
-#include "synchronizer/moment_exchange.hpp"
+#include "synchronizer/lockstep/moment_exchange.hpp"
 
 #include <algorithm>
 #include <cmath>

@@ -10,9 +10,9 @@
 
 #include "base/non_copyable.hpp"
 #include "membership/member.hpp"
-#include "synchronizer/catch_up.hpp"
 #include "synchronizer/driver.hpp"
-#include "synchronizer/state_transfer.hpp"
+#include "synchronizer/elastic/state_transfer.hpp"
+#include "synchronizer/lockstep/catch_up.hpp"
 #include "tutti/membership.hpp"
 
 namespace tutti::synchronizer {

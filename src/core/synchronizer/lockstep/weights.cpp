@@ -1,4 +1,4 @@
-#include "synchronizer/weights.hpp"
+#include "synchronizer/lockstep/weights.hpp"
 
 #include <algorithm>
 #include <cmath>
