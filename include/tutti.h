@@ -484,7 +484,7 @@ tutti_result_t tutti_membership_change(tutti_membership_t membership, const char
 // Evaluate, save and call collectives only after TUTTI_DONE. Until then, ranks may be at different steps.
 
 /// Roles of tensors. All ranks take a buffer, such as a codebook, from one rank. A statistic, such as a
-/// running variance, is averaged for the common model only. See tutti::Synchronizer::Role.
+/// running variance, is averaged for the averaged model only. See tutti::Synchronizer::Role.
 enum {
   TUTTI_PARAMETER = 0,
   TUTTI_BUFFER = 1,
@@ -653,17 +653,17 @@ tutti_result_t tutti_sync_replicas(tutti_sync_t sync, int32_t* replicas);
 tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t* statistics);
 /// Writes one model for all ranks to the tensors, to evaluate it. Collective, after TUTTI_DONE. In an
 /// elastic run, it leaves the tensors unchanged.
-tutti_result_t tutti_sync_use_common_model(tutti_sync_t sync);
+tutti_result_t tutti_sync_use_averaged_model(tutti_sync_t sync);
 /// Gives this rank its own replica back. Call it before the run continues.
 tutti_result_t tutti_sync_use_own_model(tutti_sync_t sync);
-/// Ends the run, and leaves the common model in the tensors of all ranks. Collective.
+/// Ends the run, and leaves the averaged model in the tensors of all ranks. Collective.
 tutti_result_t tutti_sync_finish(tutti_sync_t sync);
 /// Returns the state that this rank stores beside its model and optimizer. Collective, after TUTTI_DONE. The
 /// bytes are a safetensors file; see tutti::State. They belong to the synchronizer, and are valid until it
 /// saves again.
 ///
 /// With `portable`, rank 0's state can be restored on any number of ranks and with any method. It omits
-/// per-rank state, so save it with the model from tutti_sync_use_common_model().
+/// per-rank state, so save it with the model from tutti_sync_use_averaged_model().
 tutti_result_t tutti_sync_save(tutti_sync_t sync, int32_t portable, const void** state, size_t* bytes);
 /// Resumes from a saved state. Create the synchronizer and load the model and optimizer first. Collective. If
 /// any state is corrupt or does not match this run, all ranks get TUTTI_INVALID_ARGUMENT.

@@ -45,7 +45,7 @@ with tutti_torch.synchronize(
         optimizer.step()
         if sync.step % 20 == 0:
             dcp.save(state(), checkpoint_id=folder)
-            with sync.common_model(), torch.no_grad():  # new
+            with sync.averaged_model(), torch.no_grad():  # new
                 loss = loss_of(0).item()
             if distributed.get_rank() == 0:
                 print(f"step {sync.step}: held-out loss {loss:.6f}")

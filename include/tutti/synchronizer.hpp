@@ -185,8 +185,9 @@ class TUTTI_API Synchronizer {
   enum class Role : std::uint8_t {
     parameter,  ///< has a gradient
     /// Has no gradient, but acts on training, such as a codebook. As in PyTorch's DDP, all ranks take the
-    /// values of one rank: after the first step, in each step of bsp or once in a period, and for the common
-    /// model. See "Buffers" in docs/methods.md. It never passes through a codec, and may be infinite.
+    /// values of one rank: after the first step, in each step of bsp or once in a period, and for the
+    /// averaged model. See "Buffers" in docs/methods.md. It never passes through a codec, and may be
+    /// infinite.
     buffer,
     /// Optimizer state: SGD's momentum buffer, or Adam's `exp_avg`. A method's `momentum=` option says how it
     /// is synchronized. It is also sent to ranks that join an elastic run.
@@ -195,7 +196,7 @@ class TUTTI_API Synchronizer {
     /// average it across ranks. It is also sent to ranks that join an elastic run.
     second_moment,
     /// A buffer that does not act on training, such as the running variance of batch normalization, or that
-    /// is constant. Exchanges neither read nor send it, and the common model has the mean of all ranks.
+    /// is constant. Exchanges neither read nor send it, and the averaged model has the mean of all ranks.
     statistic
   };
 
@@ -260,7 +261,7 @@ class TUTTI_API Synchronizer {
   ///   while the others train. It begins at the center, and keeps its own optimizer state and
   ///   Request::update.
   /// - Only next() and finish() communicate. Ranks do not synchronize at `until`, and may pass different
-  ///   values. use_common_model() does not average: the tensors keep this rank's replica.
+  ///   values. use_averaged_model() does not average: the tensors keep this rank's replica.
   ///   The result of save() omits codec state and in-flight exchanges, so any process can load it. Pass it to
   ///   restore() before the first next(); the run resumes from the newest state that any process has. A
   ///   state has the ID of its run, and next() throws InvalidArgument if another run is training.
@@ -348,7 +349,7 @@ class TUTTI_API Synchronizer {
   /// Writes one model for all ranks to the tensors, to evaluate or save it: the mean of the replicas. With a
   /// codec of under 16 bits per value, their changes are sent as int4. Training is not affected.
   /// Collective. Call it after next() has returned nullopt.
-  void use_common_model();
+  void use_averaged_model();
   /// Restores this rank's own replica, so that the run continues bit for bit. Call it before next().
   void use_own_model();
 

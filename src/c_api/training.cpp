@@ -443,8 +443,8 @@ tutti_result_t tutti_sync_request_stop(tutti_sync_t sync) {
   return guard(__func__, [&] { find<SyncObject>(sync)->sync.request_stop(); });
 }
 
-tutti_result_t tutti_sync_use_common_model(tutti_sync_t sync) {
-  return guard(__func__, [&] { find<SyncObject>(sync)->sync.use_common_model(); });
+tutti_result_t tutti_sync_use_averaged_model(tutti_sync_t sync) {
+  return guard(__func__, [&] { find<SyncObject>(sync)->sync.use_averaged_model(); });
 }
 
 tutti_result_t tutti_sync_use_own_model(tutti_sync_t sync) {

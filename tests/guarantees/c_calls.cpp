@@ -163,7 +163,7 @@ class CProgram final : public Subject {
         {"sync_next", [=] { return train(3); }},
         {"", [this] { return tutti_sync_save(sync_, 0, &state_, &state_bytes_); }},
         {"sync_restore", [this] { return tutti_sync_restore(sync_, state_, state_bytes_); }},
-        {"sync_use_common_model", [this] { return tutti_sync_use_common_model(sync_); }},
+        {"sync_use_averaged_model", [this] { return tutti_sync_use_averaged_model(sync_); }},
         {"", [this] { return tutti_sync_use_own_model(sync_); }},
         {"sync_finish", [this] { return tutti_sync_finish(sync_); }}};
   }
@@ -193,7 +193,7 @@ std::unique_ptr<Subject> prepare_c_collective(Job& job, Communicator& group, con
 void add_c_calls(std::vector<Call>& all) {
   for (const std::string function :
        {"alloc", "comm_split", "reducer_create", "reducer_finish", "reducer_restore", "sync_create",
-        "sync_next", "sync_restore", "sync_use_common_model", "sync_finish"}) {
+        "sync_next", "sync_restore", "sync_use_averaged_model", "sync_finish"}) {
     const auto prepare = [function](Job&, Communicator& group, const conformance::Case& test) {
       return std::make_unique<CProgram>(group, test, function);
     };

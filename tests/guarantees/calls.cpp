@@ -347,7 +347,7 @@ class SynchronizerSubject final : public Subject {
   Work start() override {
     switch (kind_) {
       case Kind::construct: construct(); break;
-      case Kind::common: sync_->use_common_model(); break;
+      case Kind::common: sync_->use_averaged_model(); break;
       case Kind::finish: sync_->finish(); break;
       case Kind::save: state_ = sync_->save(true); break;
       case Kind::restore: sync_->restore(state_); break;
@@ -519,7 +519,7 @@ std::vector<Call> list_calls() {
   add_step("next+delay", Step::delayed, true);
   add_step("next+buffers", Step::buffers, true);
   add_step("next_without_data", Step::without_data, false);
-  add_step("use_common_model", Step::common, true);
+  add_step("use_averaged_model", Step::common, true);
   add_step("finish", Step::finish, true);
   add_step("save", Step::save, false);
   add_step("restore", Step::restore, false);

@@ -164,7 +164,7 @@ def test_the_example_of_the_guide_resumes_to_the_bit(tmp_path):
     )
 
 
-def test_dcp_takes_one_replica_also_after_finish_and_in_common_model(tmp_path):
+def test_dcp_takes_one_replica_also_after_finish_and_in_averaged_model(tmp_path):
     def body(_):
         model = create()
         optimizer = torch.optim.SGD(
@@ -172,7 +172,7 @@ def test_dcp_takes_one_replica_also_after_finish_and_in_common_model(tmp_path):
         )  # it has no state, so get_state_dict() takes an empty step each time
         with synchronize(model, optimizer, "local") as sync:
             train(model, optimizer, range(3))
-            with sync.common_model():
+            with sync.averaged_model():
                 get_state_dict(model, optimizer)
             get_state_dict(model, optimizer)
             assert sync.step == 3
@@ -225,7 +225,7 @@ def test_parts_may_be_loaded_in_any_order_and_frozen_weights_are_not_saved(forwa
         with synchronize(model, optimizer, STREAMING, "int4") as sync:
             train(getattr(model, forward), optimizer, range(SAVED))
             files = [saved_files(model, optimizer, sync)]
-            with sync.common_model():
+            with sync.averaged_model():
                 files.append(saved_files(model, optimizer, sync))
             torch.save(sync.state_dict(), file := io.BytesIO())
             assert len(file.getvalue()) < model.frozen.weight.nbytes / 4
@@ -305,7 +305,7 @@ def test_a_program_returns_to_its_best_checkpoint_of_rank_0():
         for finishes_first in (False, True):
             sync = synchronize(model := create(), optimizer := adam(model), STREAMING, "int4")
             train(model, optimizer, range(5))
-            with sync.common_model():
+            with sync.averaged_model():
                 distributed.broadcast_object_list(files := [saved_files(model, optimizer, sync)])
                 best = whole(model)
             train(model, optimizer, range(5, 12))
@@ -369,7 +369,7 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
             with synchronize(model, optimizer, method, codec) as sync:
                 train(model, optimizer, range(before))
                 load(model)
-                with sync.common_model() if before == 5 else contextlib.nullcontext():
+                with sync.averaged_model() if before == 5 else contextlib.nullcontext():
                     assert torch.equal(whole(model), whole(other))
                 if before and after:
                     sync.restart()
@@ -387,7 +387,7 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
                         model.load_state_dict(other.state_dict())
                         model.load_state_dict(own)
                     if swaps:
-                        with sync.common_model():  # an EMA inside the block
+                        with sync.averaged_model():  # an EMA inside the block
                             common = copy.deepcopy(model.state_dict())
                             model.load_state_dict(other.state_dict())
                             model.load_state_dict(common)
@@ -396,7 +396,7 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
                         )
                         model.load_state_dict(copied.state_dict())
                         with (
-                            sync.common_model()
+                            sync.averaged_model()
                         ):  # an EMA that was swapped in before it, and is swapped out inside
                             assert (whole(model) - whole(other) - 0.5).abs().max() < 0.5
                             model.load_state_dict(own)
@@ -406,7 +406,10 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
         with synchronize(model := create(), optimizer := adam(model), method, codec) as sync:
             train(model, optimizer, range(3))
             own = whole(model)
-            with pytest.raises(RuntimeError, match=r"changed inside common_model\(\)"), sync.common_model():
+            with (
+                pytest.raises(RuntimeError, match=r"changed inside averaged_model\(\)"),
+                sync.averaged_model(),
+            ):
                 model.load_state_dict(other.state_dict())
             assert torch.equal(whole(model), own)
 
@@ -578,7 +581,7 @@ def test_an_evaluation_may_overlap_with_an_asynchronous_save(tmp_path):
                 saving = dcp.async_save(
                     {"model": model.state_dict(), "sync": sync}, checkpoint_id=tmp_path / str(step)
                 )
-                with sync.common_model():
+                with sync.averaged_model():
                     pass
                 saving.result()
 

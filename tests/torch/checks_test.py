@@ -123,7 +123,7 @@ def test_a_schedule_free_optimizer_evaluates_the_mean_of_what_it_evaluates_alone
                     twin = copy.deepcopy((model, optimizer))
                     twin[1].eval()
                     distributed.all_reduce(expected := whole(twin[0]), distributed.ReduceOp.AVG)
-                    with sync.common_model():
+                    with sync.averaged_model():
                         optimizer.eval()  # as the Trainer does it, which calls train() only in the next step
                         torch.testing.assert_close(whole(model), expected)
                         if step % 2:
@@ -275,7 +275,7 @@ def test_unusual_buffers_and_layers_that_change_their_own_weights_raise_no_alarm
                     model(tokens).sum().backward()
                 optimizer.step()
                 model.slice += 1 + rank
-                with sync.common_model():
+                with sync.averaged_model():
                     sync.state_dict()
         assert model.slice.eq(3).all()
 
@@ -461,7 +461,7 @@ def test_values_that_no_rank_changes_stay_or_the_codec_says_so():
                         model, optimizer := torch.optim.SGD(model.parameters(), 0.01), method, codec
                     ) as sync:
                         train(model, optimizer, range(7))
-                        with sync.common_model():
+                        with sync.averaged_model():
                             stays = torch.equal(model[2].weight[~mask], first[~mask])
                 assert (stays and torch.equal(model[2].weight[~mask], first[~mask])) != any(
                     "exact zeros" in str(each.message) for each in seen

@@ -480,11 +480,11 @@ def check_averages_of_sites():
         )
 
 
-def check_common_model_and_bytes():
+def check_averaged_model_and_bytes():
     model, optimizer, sync = prepare(CPU, Setup("DDP", method="local:period=9", has_sites=True))
     take_steps(model, optimizer, CPU, range(4))
     own, sent_before = flat_parameters(model), sync.statistics()["sent_bytes"]
-    with sync.common_model():
+    with sync.averaged_model():
         common = flat_parameters(model)
     assert torch.equal(flat_parameters(model), own)
     assert (
@@ -607,7 +607,7 @@ def check_gradient_before_the_step():
 def test_sites():
     def body(_):
         check_averages_of_sites()
-        check_common_model_and_bytes()
+        check_averaged_model_and_bytes()
         check_resumed_sites()
         check_refusals_of_sites()
         check_wrong_rails()

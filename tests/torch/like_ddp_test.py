@@ -110,7 +110,7 @@ def test_buffers_of_every_kind_give_the_result_of_ddp_in_every_shape():
                 optimizer = sgd(model)
                 with no_warning(), synchronize(model, optimizer, method, across=across) as sync:
                     train(model, optimizer, rank, range(3))
-                    with sync.common_model():
+                    with sync.averaged_model():
                         state = sync.state_dict()
                     sync.load_state_dict(state)
                     train(model, optimizer, rank, range(3, STEPS))
@@ -338,7 +338,7 @@ def test_what_stays_with_each_rank_is_warned_of():
                     model(torch.randn(4, 2)).sum().backward()
                     module.codebook += 1
                     optimizer.step()
-            with torch.no_grad(), no_warning(), sync.common_model():
+            with torch.no_grad(), no_warning(), sync.averaged_model():
                 model.eval()(torch.ones(4, 2))
             with torch.no_grad(), pytest.warns(UserWarning, match="its own statistics"):
                 model.eval()(torch.ones(4, 2))

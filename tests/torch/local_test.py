@@ -40,7 +40,7 @@ def test_a_slow_rank_skips_steps_follows_the_schedule_and_resumes_to_the_bit():
             model, optimizer, sync = start(wrap)
             assert sync.steps_differ and not sync.depends_on_time and sync.statistics()["drops"] == 0
             assert run(model, optimizer, sync, 21) == ([4, 9, 14, 19] if rank == 2 else list(range(21)))
-            with sync.common_model():
+            with sync.averaged_model():
                 require_equal_replicas(model)
             assert sync.step == 21
             saved = copy.deepcopy((sync.state_dict(), model.state_dict(), optimizer.state_dict()))

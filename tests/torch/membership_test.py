@@ -260,7 +260,7 @@ def test_without_failures_a_membership_changes_no_bit(processes, tmp_path, metho
 
     def look(program):  # one rank alone may evaluate and save
         if program.members.rank == 1 and program.sync.step % 7 == 3:
-            with program.sync.common_model():
+            with program.sync.averaged_model():
                 pass
             program.sync.state_dict()
 
@@ -484,7 +484,7 @@ def test_a_newcomer_changes_nothing_while_a_program_saves_or_evaluates(processes
 
     def look(program):
         before = program.parameters()
-        with program.sync.common_model():
+        with program.sync.averaged_model():
             pass
         program.sync.state_dict()
         assert program.members.generation == 1 and program.parameters() == before

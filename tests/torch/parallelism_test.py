@@ -130,7 +130,7 @@ def test_hsdp_and_ddp_stay_in_their_replica_and_have_the_bits_of_a_layout_cut_by
     run_ranks(4, body)
 
 
-def test_the_common_model_has_the_statistics_of_all_ranks():
+def test_the_averaged_model_has_the_statistics_of_all_ranks():
     def body(rank):
         mesh = mesh_of(2, 2)
         for wrap in (lambda model: fully_shard(model, mesh=mesh), DistributedDataParallel):
@@ -139,7 +139,7 @@ def test_the_common_model_has_the_statistics_of_all_ranks():
                 train(model, optimizer, range(3))
                 own = norm.running_mean.clone()
                 distributed.all_reduce(mean := own.clone(), distributed.ReduceOp.AVG)
-                with sync.common_model():
+                with sync.averaged_model():
                     torch.testing.assert_close(norm.running_mean, mean)
                 assert torch.equal(norm.running_mean, own)
             torch.testing.assert_close(norm.running_mean, mean)

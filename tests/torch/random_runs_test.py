@@ -166,7 +166,7 @@ class Record:
     computed: set = dataclasses.field(default_factory=set)  # steps
     present: set = dataclasses.field(default_factory=set)  # steps with data, also skipped ones
     exchanges: int = 0
-    evaluated: float = None  # the loss of the common model
+    evaluated: float = None  # the loss of the averaged model
     values: list = None
 
 
@@ -266,7 +266,7 @@ class Program:
     # ---- Events
 
     def evaluate(self):
-        with self.sync.common_model(), torch.no_grad():
+        with self.sync.averaged_model(), torch.no_grad():
             self.record.evaluated = self.model(samples_of(0, 0).to(tensor_device())).item()
 
     def swap(self):

@@ -357,7 +357,7 @@ def test_a_site_resumes_with_another_size_and_any_rank_saves_alone(tmp_path, kin
     def save(rank):
         job = Job("fsdp").join(tmp_path / "store", "diloco:period=4").train(6)
         if rank == 1:
-            with job.sync.common_model():
+            with job.sync.averaged_model():
                 assert job.sync.state_dict()["step"] == 6
         if rank == 0:
             assert job.sync.state_dict()["outer optimizer"]["momentum"]["0.weight"].shape == (18, 8)

@@ -232,7 +232,7 @@ def test_saving_and_evaluating_change_no_bit_and_neither_does_resuming(dtype):
                     (sync.state_dict(), model.state_dict(), optimizer.state_dict()), file := io.BytesIO()
                 )
                 files.append(file.getvalue())
-                with sync.common_model():
+                with sync.averaged_model():
                     require_equal_replicas(model)
                 train(model, optimizer, [number], dtype=dtype)
             sync.finish()
@@ -446,7 +446,7 @@ def test_meetings_inside_batches_and_after_uneven_steps():
             for number in sync.batches(itertools.count(), until=12):
                 train(model, optimizer, [number])
                 if number == 3:
-                    with sync.common_model():
+                    with sync.averaged_model():
                         pass
             assert sync.step == 12
             train(model, optimizer, range(1 + 2 * rank))
@@ -496,7 +496,7 @@ def test_unusual_tensors():
                 [{"params": [model.unused], "lr": 0.5}, {"params": list(model.parameters())[1:]}], 0.01
             )
             sync = synchronize(model, optimizer, method, codec)
-            with sync.common_model():
+            with sync.averaged_model():
                 require_equal_replicas(model)
             train(model, optimizer, range(14))
             sync.finish()
@@ -530,7 +530,7 @@ def test_fsdp2_exchanges_each_shard_within_its_group():
                 sync = synchronize(model, optimizer, method, codec, across=group)
                 train(model, optimizer, range(20))
                 if evaluates:
-                    with sync.common_model(), torch.no_grad():
+                    with sync.averaged_model(), torch.no_grad():
                         output = model(torch.ones(8))
                         distributed.broadcast(first := output.clone(), 0)
                         assert first == output
@@ -599,7 +599,7 @@ def test_mistakes_are_explained():
             optimizer.step(lambda: (loss := loss_of(model, 0), loss.backward())[0])
 
         model, optimizer, sync = start()
-        with sync.common_model(), pytest.raises(RuntimeError, match="inside common_model"):
+        with sync.averaged_model(), pytest.raises(RuntimeError, match="inside averaged_model"):
             train(model, optimizer, [0])
 
         def child():

@@ -172,8 +172,8 @@ def hsdp(group, width, compresses):
     require_mean(model.weight.grad.to_local(), width)
 
 
-def use_common_model(sync):
-    with sync.common_model():
+def use_averaged_model(sync):
+    with sync.averaged_model():
         pass
 
 
@@ -215,10 +215,10 @@ ROWS = {
     "step that sends some changes exactly": skip_codec,
     "step that averages second moments": second_moments,
     "step that chooses a plan": functools.partial(synchronize, method="auto:overhead=1e12"),
-    "common_model from changes": functools.partial(
-        synchronize, method="local:period=9", codec=LOSSLESS, call=use_common_model
+    "averaged_model from changes": functools.partial(
+        synchronize, method="local:period=9", codec=LOSSLESS, call=use_averaged_model
     ),
-    "common_model": functools.partial(synchronize, method="local:period=9", call=use_common_model),
+    "averaged_model": functools.partial(synchronize, method="local:period=9", call=use_averaged_model),
     "state_dict that meets": functools.partial(
         synchronize, method="local:period=9:pace=auto", call=tutti_torch.Synchronizer.state_dict
     ),

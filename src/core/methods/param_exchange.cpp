@@ -5,9 +5,9 @@
 namespace tutti::methods {
 namespace {
 
-/// The common model is the mean of the latest parameters of every rank. A rank takes a step from there on its
-/// own data, and the result replaces its previous parameters in the mean. So slow ranks have the same weight
-/// as fast ones. If each gradient uses all data of its rank, the limit is that of synchronous gradient
+/// The averaged model is the mean of the latest parameters of every rank. A rank takes a step from there on
+/// its own data, and the result replaces its previous parameters in the mean. So slow ranks have the same
+/// weight as fast ones. If each gradient uses all data of its rank, the limit is that of synchronous gradient
 /// descent, whatever the delays.
 ///
 /// By default, a new mean needs new parameters of three quarters of the ranks. With quorum=1, which is fully

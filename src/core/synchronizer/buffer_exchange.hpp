@@ -49,7 +49,7 @@ Candidate candidate_of(const Run& run, bool is_healthy);
 
 /// Returns the ranks whose statistics count: the healthy ones that have trained lately. The statistics of the
 /// others belong to older parameters. Collective.
-CommonModel recent_trainers(Communicator& world, const Candidate& own);
+AveragedModel recent_trainers(Communicator& world, const Candidate& own);
 
 /// Which buffers are to be sent, and by whom.
 struct BufferPlan {

@@ -47,7 +47,8 @@ Driver& Driver::usable(std::string_view call) {
 }
 
 void Driver::require_own_model(std::string_view call) const {
-  base::require(!own_model_, "{} while the tensors hold the common model; call use_own_model() first", call);
+  base::require(!own_model_, "{} while the tensors hold the averaged model; call use_own_model() first",
+                call);
 }
 
 std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
@@ -165,9 +166,9 @@ SyncStatistics Driver::statistics() const {
   return statistics;
 }
 
-void Driver::use_common_model() {
+void Driver::use_averaged_model() {
   base::require(!request_,
-                "use_common_model() while a request is open; call it after next() or "
+                "use_averaged_model() while a request is open; call it after next() or "
                 "next_without_data() has returned nothing");
   if (own_model_) return;
   OwnModel own;
@@ -488,13 +489,13 @@ void Driver::make_model_common(OwnModel* own) {
   };
   const auto keep_parameters = [&] { keep(run_.parameters, std::array{run_.parameters.all()}); };
   const bool replicas_differ = stepper_ && run_.replicas == Replicas::parameters_differ;
-  const CommonModel common =
-      replicas_differ ? stepper_->write_common_parameters(keep_parameters) : CommonModel();
-  const auto average_differing = [&](const Tensors& tensors, const CommonModel& of) {
+  const AveragedModel common =
+      replicas_differ ? stepper_->write_averaged_parameters(keep_parameters) : AveragedModel();
+  const auto average_differing = [&](const Tensors& tensors, const AveragedModel& of) {
     const std::vector<base::Range> ranges = differing_ranges(run_.world, tensors);
     keep(tensors, ranges);
-    if (of.left_out == 0) return average(run_.world, tensors, ranges, run_.sum_of("common model"));
-    average_of_some(run_.world, tensors, ranges, run_.sum_of("common model"), of.includes_this_rank,
+    if (of.left_out == 0) return average(run_.world, tensors, ranges, run_.sum_of("averaged model"));
+    average_of_some(run_.world, tensors, ranges, run_.sum_of("averaged model"), of.includes_this_rank,
                     run_.world.size() - of.left_out);
   };
   if (!common.has_parameters) average_differing(run_.parameters, common);
@@ -506,7 +507,7 @@ void Driver::make_model_common(OwnModel* own) {
   const BufferPlan plan = compare_buffers(run_.world, hashes, candidate_of(run_, common.includes_this_rank));
   const std::vector<base::Range> ranges = plan.ranges_in(run_.copied_buffers);
   keep(run_.copied_buffers, ranges);
-  broadcast(run_.world, run_.copied_buffers, ranges, "common model", plan.source);
+  broadcast(run_.world, run_.copied_buffers, ranges, "averaged model", plan.source);
 }
 
 }  // namespace tutti::synchronizer

@@ -81,7 +81,7 @@ class Driver {
   std::span<const methods::Phase> phases() const { return phases_; }
 
   SyncStatistics statistics() const;
-  void use_common_model();
+  void use_averaged_model();
   void use_own_model();
   void finish();
   State save(bool gathers_codec);
@@ -103,7 +103,7 @@ class Driver {
   /// Marks a state of the first step of a phase whose change of momentum has been applied.
   static constexpr const char* phase_has_begun = "phase_has_begun";
 
-  /// Values of this rank that the common model has replaced.
+  /// Values of this rank that the averaged model has replaced.
   using OwnModel = std::vector<TensorValues>;
 
   /// Runs `body`. If it throws, later calls fail too, since the ranks' collectives may no longer match.
@@ -159,7 +159,8 @@ class Driver {
   void create_stepper(bool may_begin_phase);
   void begin_journal();
 
-  /// Writes the common model to the tensors, and saves the old values in `own` unless it is null. Collective.
+  /// Writes the averaged model to the tensors, and saves the old values in `own` unless it is null.
+  /// Collective.
   void make_model_common(OwnModel* own);
   /// Broadcasts rank 0's parameters and buffers, skipping those that already match on all ranks. Collective.
   void broadcast_model();
@@ -188,7 +189,7 @@ class Driver {
   bool has_met_ = false;         ///< whether next() last returned nothing
   bool has_failed_ = false;
   bool is_finished_ = false;
-  std::optional<OwnModel> own_model_;  ///< set while the tensors hold the common model
+  std::optional<OwnModel> own_model_;  ///< set while the tensors hold the averaged model
 };
 
 }  // namespace tutti::synchronizer

@@ -281,8 +281,8 @@ void load_center(const State& state, methods::Center& center);
 /// Returns the entries of a method's state that save_center() has written.
 State center_in(const State& method);
 
-/// How the replicas make up the common model.
-struct CommonModel {
+/// How the replicas make up the averaged model.
+struct AveragedModel {
   bool has_parameters = false;  ///< whether the stepper has written them; otherwise they are to be averaged
   bool includes_this_rank = true;
   Rank left_out = 0;  ///< number of bad replicas
@@ -321,9 +321,12 @@ class Stepper : private base::NonCopyable {
   /// Passes Run::stop_requested on, if the other ranks can learn it before the next exchange.
   virtual void request_stop() {}
 
-  /// Finds the replicas that count for the common model. If the method has a way of its own to average their
-  /// parameters, it writes that mean, and calls `before_writing` first. Collective, after all ranks have met.
-  virtual CommonModel write_common_parameters(const std::function<void()>& /*before_writing*/) { return {}; }
+  /// Finds the replicas that count for the averaged model. If the method has a way of its own to average
+  /// their parameters, it writes that mean, and calls `before_writing` first. Collective, after all ranks
+  /// have met.
+  virtual AveragedModel write_averaged_parameters(const std::function<void()>& /*before_writing*/) {
+    return {};
+  }
 
   /// Flushes changes that have not been exchanged yet. Collective, after all ranks have met.
   virtual void finish() {}

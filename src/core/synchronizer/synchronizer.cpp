@@ -170,8 +170,8 @@ SyncStatistics Synchronizer::statistics() const {
   return impl_->visit([&](auto& self) { return self.statistics(); });
 }
 
-void Synchronizer::use_common_model() {
-  impl_->driver().usable("Synchronizer::use_common_model").use_common_model();
+void Synchronizer::use_averaged_model() {
+  impl_->driver().usable("Synchronizer::use_averaged_model").use_averaged_model();
 }
 
 void Synchronizer::use_own_model() {

@@ -80,7 +80,7 @@ sync = tutti_torch.synchronize(
     trainer.model_parts[0], trainer.optimizers, "local:period=8:fragments=2:delay=2", "int4"
 )  # new
 trainer.checkpointer.states["sync"] = sync  # new
-trainer.validator.validate = sync.common_model()(trainer.validator.validate)  # new
+trainer.validator.validate = sync.averaged_model()(trainer.validator.validate)  # new
 trainer.train()
 sync.finish()  # new
 trainer.close()

@@ -172,7 +172,7 @@ Floats trace_of_run(
   Floats trace;
   const auto note_model = [&] { std::ranges::copy(program.model(), std::back_inserter(trace)); };
   program.train(3, last_with_data);
-  program.sync->use_common_model();
+  program.sync->use_averaged_model();
   note_model();
   program.sync->use_own_model();
   program.train(7, last_with_data);

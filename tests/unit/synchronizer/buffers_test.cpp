@@ -157,7 +157,7 @@ TEST_CASE("an evaluation and a checkpoint in every step change no buffer") {
     diary.first_entry = first;
     for (std::uint64_t step = 0; step < diary_steps; ++step) {
       diary.train(step + 1);
-      diary.sync.use_common_model();
+      diary.sync.use_averaged_model();
       require_of_diary(step < first || diary.entries[step] == 1, "the common buffers of rank 0");
       diary.sync.use_own_model();
       diary.sync.restore(State::decode(diary.sync.save().encode()));

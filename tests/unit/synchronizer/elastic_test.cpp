@@ -167,7 +167,7 @@ TEST_CASE("with shards, an elastic Synchronizer has the undisturbed bits after a
     // A newcomer passes through the top of its loop, and the others know nothing of its `until`.
     for (std::uint64_t until = 3; until <= 30; until += 3) {
       process.train(until);
-      process.sync.use_common_model();
+      process.sync.use_averaged_model();
       process.sync.use_own_model();
     }
   });

@@ -232,7 +232,7 @@ TEST_CASE("what a codec has not sent stays in the replicas, in every shape", "[s
   }
 }
 
-TEST_CASE("the common model is the mean of the replicas, and changes no later result") {
+TEST_CASE("the averaged model is the mean of the replicas, and changes no later result") {
   const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3");
   const std::string method =
       GENERATE("local:period=8:fragments=2:delay=3", "local:period=8:fragments=2:delay=3+int4",
@@ -248,7 +248,7 @@ TEST_CASE("the common model is the mean of the replicas, and changes no later re
       program.train(step);
       Values mean = program.w;
       world.allreduce(mean, Op::average);
-      program.sync.use_common_model();
+      program.sync.use_averaged_model();
       error = std::max(error, largest_difference(program.w, mean));
       program.sync.use_own_model();
     }
@@ -353,7 +353,7 @@ TEST_CASE("one rank may save alone with an exchange in flight, and such states r
   CHECK(found == std::vector(found.size(), std::pair(true, true)));
 }
 
-TEST_CASE("a deferred broadcast takes place in restore(), and equal replicas are their own common model") {
+TEST_CASE("a deferred broadcast takes place in restore(), and equal replicas are their own averaged model") {
   const auto found = on_shape("a1:2 a2:1", [](Communicator& world) {
     Values w(100, static_cast<float>(world.rank() + 1));
     Synchronizer sync(world, {{.name = "w", .values = w}},
@@ -366,7 +366,7 @@ TEST_CASE("a deferred broadcast takes place in restore(), and equal replicas are
     const float after = w[0];
     while (sync.next(3)) std::iota(w.begin(), w.end(), 0.5F);
     const Values loaded = w;
-    sync.use_common_model();
+    sync.use_averaged_model();
     const bool is_exact = w == loaded;
     sync.finish();
     return std::pair(before - after, is_exact ? 1 : 0);
@@ -409,7 +409,7 @@ TEST_CASE("one bad value costs one drop, whenever it occurs", "[slow]") {
       const auto found = on_shape(shape, [&](Communicator& world) {
         Program program(world, {.method = method}, 0.3F);
         Fault{value, step}.train(program, step + 1);
-        program.sync.use_common_model();
+        program.sync.use_averaged_model();
         const float evaluated = largest_difference(program.w, Values(model_size, 1));
         program.sync.use_own_model();
         program.train(steps);
@@ -499,7 +499,7 @@ TEST_CASE("a replica that stays bad is named in an error, and one that recovers 
   }
 }
 
-TEST_CASE("the buffers of a bad replica do not reach the common model") {
+TEST_CASE("the buffers of a bad replica do not reach the averaged model") {
   const std::string method = GENERATE("local:period=4", "local:period=4:delay=2+int8");
   const std::uint64_t steps = GENERATE(6U, 9U, 10U, 20U);
   const Role role = GENERATE(Role::buffer, Role::statistic);
@@ -512,7 +512,7 @@ TEST_CASE("the buffers of a bad replica do not reach the common model") {
     while (const auto request = sync.next(steps)) {
       if (world.rank() == 0 && request->step == 5 && request->wants_gradient) w[0] = running_mean[0] = NAN;
     }
-    sync.use_common_model();
+    sync.use_averaged_model();
     const Values evaluated = running_mean;
     sync.use_own_model();
     sync.finish();
@@ -872,7 +872,7 @@ TEST_CASE("an evaluation after a drop changes no later buffer") {
           sum[0] += static_cast<float>(world.rank());
           if (world.rank() == 1 && request->step == 5) w[0] = NAN;
         }
-        sync.use_common_model();
+        sync.use_averaged_model();
         sync.use_own_model();
       }
       return sum;

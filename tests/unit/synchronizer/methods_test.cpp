@@ -197,7 +197,7 @@ TEST_CASE("all ranks begin with the model of rank 0, and equal tensors are not s
   });
 }
 
-TEST_CASE("statistics are averaged for the common model only, without codec and outer step") {
+TEST_CASE("statistics are averaged for the averaged model only, without codec and outer step") {
   run_local(2, local_options(), [](Communicator& world) {
     Values w(8);
     Values buffer{1, -INFINITY};
@@ -208,8 +208,8 @@ TEST_CASE("statistics are averaged for the common model only, without codec and 
     const Values own = buffer;
     while (const auto request = sync.next(6)) w[0] += request->wants_gradient ? 0.0F : 1.0F;
     if (buffer != own) throw Error("an exchange has changed a buffer");
-    sync.use_common_model();
-    if (buffer != Values{0.1875F, -INFINITY}) throw Error("the common model lacks the mean of the buffers");
+    sync.use_averaged_model();
+    if (buffer != Values{0.1875F, -INFINITY}) throw Error("the averaged model lacks the mean of the buffers");
     sync.use_own_model();
     if (buffer != own) throw Error("the rank has not got its buffer back");
     sync.finish();

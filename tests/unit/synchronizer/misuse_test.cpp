@@ -80,8 +80,8 @@ TEST_CASE("calls in the wrong order are refused") {
   refuses({}, "after ready()",
           [](Synchronizer& sync) { sync.next(), sync.ready(2), sync.next_without_data(); });
   refuses({}, "middle of a step", [](Synchronizer& sync) { sync.next(), sync.next(), sync.save(); });
-  refuses({}, "request is open", [](Synchronizer& sync) { sync.next(), sync.use_common_model(); });
-  refuses({}, "use_own_model() first", [](Synchronizer& sync) { sync.use_common_model(), sync.next(); });
+  refuses({}, "request is open", [](Synchronizer& sync) { sync.next(), sync.use_averaged_model(); });
+  refuses({}, "use_own_model() first", [](Synchronizer& sync) { sync.use_averaged_model(), sync.next(); });
   refuses({}, "after finish()", [](Synchronizer& sync) { sync.finish(), sync.next(); });
   refuses({.uneven_data = false}, "needs SyncOptions::uneven_data",
           [](Synchronizer& sync) { sync.next_without_data(); });

@@ -1,4 +1,4 @@
-// Saving, resuming and the common model change no result.
+// Saving, resuming and the averaged model change no result.
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
@@ -55,10 +55,10 @@ TEST_CASE("a run that is saved and evaluated after every step keeps its bits, an
       for (std::uint64_t step = 0; step <= 14; ++step) {
         program.train(step);
         checkpoints.push_back({program.w, program.velocity, program.sync.save(step % 2 == 1)});
-        program.sync.use_common_model();
+        program.sync.use_averaged_model();
         Values first = program.w;
         world.broadcast(first, 0);
-        if (first != program.w) wrong += " common model";
+        if (first != program.w) wrong += " averaged model";
         program.sync.use_own_model();
       }
       program.sync.finish();

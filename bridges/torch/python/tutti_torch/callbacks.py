@@ -1,6 +1,6 @@
 """Callbacks that call synchronize() for the Trainer of Hugging Face and for Lightning. Both packages are imported on first use.
 
-Other callbacks may swap weights for an evaluation, as an EMA does, and the order of callbacks is the program's. So the common model is not
+Other callbacks may swap weights for an evaluation, as an EMA does, and the order of callbacks is the program's. So the averaged model is not
 put in place by a callback, but by a wrapper around the framework's whole evaluation.
 """
 
@@ -95,7 +95,7 @@ class _Training:
     @contextlib.contextmanager
     def evaluating(self, is_for_checkpoint=True):
         self._share_buffers()
-        with self.sync.common_model():
+        with self.sync.averaged_model():
             if is_for_checkpoint and not self.is_bulk_synchronous and not self._run.membership:
                 self._evaluated = self._run.replica.snapshot()
             yield
@@ -107,7 +107,7 @@ class _Training:
             yield
 
     def evaluate_between(self, owner, first, last):
-        """Puts the common model in place after one method of the framework, and until another."""
+        """Puts the averaged model in place after one method of the framework, and until another."""
         block, begin, end = (
             self._undo.enter_context(contextlib.ExitStack()),
             getattr(owner, first),
@@ -204,7 +204,7 @@ def _calling_trainer(trainer_type):
 def trainer_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
     """Returns a callback for the Hugging Face Trainer. It passes its arguments to `synchronize()`, and keeps the result in `sync`.
 
-    Evaluations use the common model, and so does a checkpoint of the same step. Other checkpoints have the model of replica 0. Each rank
+    Evaluations use the averaged model, and so does a checkpoint of the same step. Other checkpoints have the model of replica 0. Each rank
     adds its `sync.state_dict()` to the checkpoint folder, so a resumed run is bit-identical to an uninterrupted one. The logs get
     `tutti/sent_bytes` and `tutti/waiting_seconds`, the totals of the logging rank. In a single process, the callback does nothing.
 
@@ -231,7 +231,7 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
         )
         if files and files[0] != file_of(checkpoint):
             warnings.warn(
-                f"tutti: {file_of(checkpoint)} does not exist, so this rank continues from the common model. That is expected if the job "
+                f"tutti: {file_of(checkpoint)} does not exist, so this rank continues from the averaged model. That is expected if the job "
                 "has more ranks than before; otherwise an earlier checkpoint may be complete",
                 stacklevel=1,
             )

@@ -188,7 +188,7 @@ class Synchronizer:
 
     @property
     def steps_differ(self) -> bool:
-        """Whether ranks may take different steps. Then call collectives only after `batches()` and inside `common_model()`."""
+        """Whether ranks may take different steps. Then call collectives only after `batches()` and inside `averaged_model()`."""
         return self._run.steps_differ
 
     @property
@@ -227,7 +227,7 @@ class Synchronizer:
             raise ValueError(f"batches: until={until} is out of range; expected a number of steps")
         return self._lifecycle.batches(loader, until)
 
-    def common_model(self) -> contextlib.AbstractContextManager[None]:
+    def averaged_model(self) -> contextlib.AbstractContextManager[None]:
         """A context manager in which all ranks have the mean of the replicas, to evaluate or export it. Meets the other ranks.
 
         On exit, each rank gets its own replica back, so no later result changes. With a codec, the changes are sent once as int4. A
@@ -236,7 +236,7 @@ class Synchronizer:
         Raises:
             RuntimeError: On exit, if the block has left other weights in the model.
         """
-        return self._lifecycle.common_model()
+        return self._lifecycle.averaged_model()
 
     def restart(self) -> None:
         """Continues training from the weights that are now in the model. Meets the other ranks.
@@ -267,7 +267,7 @@ class Synchronizer:
         It has the step, the outer optimizer and the state of `scheduler=`, and under keys of its own this rank's trained weights, optimizer
         state and residuals. Save it with torch.distributed.checkpoint, in a file for each rank, or on rank 0 alone.
 
-        Any rank may call it alone, also inside `common_model()`. Only if `steps_differ`, it meets the other ranks, which may update the
+        Any rank may call it alone, also inside `averaged_model()`. Only if `steps_differ`, it meets the other ranks, which may update the
         model. After the end of the run, it has only the step and the scheduler.
         """
         return self._lifecycle.state_dict()

@@ -248,7 +248,7 @@ void Elastic::regroup() {
       waiting_state_ = &own;
       Communicator* const group = members_.next(own.integer("step"));
       waiting_state_ = nullptr;
-      // MembershipOptions::on_wait may have created a Driver through driver(), and left the common model in
+      // MembershipOptions::on_wait may have created a Driver through driver(), and left the averaged model in
       // place.
       if (driver_) driver_->use_own_model();
       drop_driver();

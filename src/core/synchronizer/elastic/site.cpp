@@ -183,7 +183,7 @@ void Site::finish() {
     meet(false, true);
     const Run& run = driver().run();
     if (run.averaged_buffers.size() > 0) {
-      const CommonModel recent = recent_trainers(steps_, {.last_gradient_step = last_gradient_step_});
+      const AveragedModel recent = recent_trainers(steps_, {.last_gradient_step = last_gradient_step_});
       average_of_some(steps_, run.averaged_buffers, differing_ranges(steps_, run.averaged_buffers),
                       run.sum_of("buffers of a site"), recent.includes_this_rank,
                       steps_.size() - recent.left_out);

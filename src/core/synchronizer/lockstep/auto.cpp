@@ -194,8 +194,8 @@ class PlanningStepper final : public Stepper {
 
   bool is_sending() const override { return stepper_ && stepper_->is_sending(); }
 
-  CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
-    return stepper_ ? stepper_->write_common_parameters(before_writing) : CommonModel();
+  AveragedModel write_averaged_parameters(const std::function<void()>& before_writing) override {
+    return stepper_ ? stepper_->write_averaged_parameters(before_writing) : AveragedModel();
   }
 
   void finish() override {

@@ -454,12 +454,12 @@ void ChangeExchange::finish() {
   check_.repair_buffers();
 }
 
-CommonModel ChangeExchange::write_mean(const std::function<void()>& before_writing) {
+AveragedModel ChangeExchange::write_mean(const std::function<void()>& before_writing) {
   await();
   Array<float> buffer(workspace_);  // `sum_` may hold a fragment that is not due yet
   const Survey found = survey(buffer);
   // Bad buffers are left out, since a repair at this step would change the run.
-  const CommonModel common = common_model_of(run_, check_.with_sound_buffers(found.is_sound), true);
+  const AveragedModel common = averaged_model_of(run_, check_.with_sound_buffers(found.is_sound), true);
   // Identical replicas, as after loading a checkpoint, need no allreduce. It would only add quantization
   // error.
   if (found.are_equally_changed() && differing_ranges(run_.world, run_.parameters).empty()) return common;

@@ -28,7 +28,7 @@ inline constexpr const char* fastest_seconds_name = "fastest_seconds";
 /// missed.
 std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t fragment, std::uint64_t step);
 
-/// Averages replicas by exchanging their changes since the last common model, the center. Changes are small
+/// Averages replicas by exchanging their changes since the center. Changes are small
 /// and add up, so a codec can compress them, which it cannot do with parameters.
 ///
 /// The model is cut into fragments, of which at most one is in flight. With x for the replica,
@@ -88,9 +88,9 @@ class ChangeExchange : private base::NonCopyable {
   /// Merges what is in flight, and then moves the center to the mean of the replicas, without the outer
   /// optimizer. With a codec, that is one exchange of all values and residuals as int8. Collective.
   void finish();
-  /// See Stepper::write_common_parameters(). It computes the mean as finish() does, but as int4 and without
+  /// See Stepper::write_averaged_parameters(). It computes the mean as finish() does, but as int4 and without
   /// the residuals, and changes no state.
-  CommonModel write_mean(const std::function<void()>& before_writing);
+  AveragedModel write_mean(const std::function<void()>& before_writing);
 
   /// Not collective.
   void save(State& own);

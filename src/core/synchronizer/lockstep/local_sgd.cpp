@@ -114,16 +114,16 @@ class ParameterStepper final : public LockstepStepper {
     return payload_.empty() ? payload_.assign_zeros(Payload::size_for(run_)) : payload_.span();
   }
 
-  CommonModel write_common_parameters(const std::function<void()>& before_writing) override {
+  AveragedModel write_averaged_parameters(const std::function<void()>& before_writing) override {
     if (changes_) return changes_->write_mean(before_writing);
     if (!check_.drops()) return {};
     const std::vector<Report> reports = gather_reports();
     const std::vector<bool> is_sound = judge(reports);
     check_.require_any_sound(is_sound);
-    if (!needs_weights(reports)) return common_model_of(run_, is_sound, false);
+    if (!needs_weights(reports)) return averaged_model_of(run_, is_sound, false);
     before_writing();
     run_.parameters.write(0, mean_of(reports, contributors(reports, is_sound)), workspace_);
-    return common_model_of(run_, is_sound, true);
+    return averaged_model_of(run_, is_sound, true);
   }
 
   void finish() override {

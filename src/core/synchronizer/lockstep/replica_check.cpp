@@ -91,7 +91,7 @@ std::vector<bool> judge(std::span<const Report> reports) {
   return is_sound;
 }
 
-CommonModel common_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters) {
+AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters) {
   return {.has_parameters = has_parameters,
           .includes_this_rank = is_sound[static_cast<std::size_t>(run.world.rank())],
           .left_out = static_cast<Rank>(std::ranges::count(is_sound, false))};
@@ -186,7 +186,8 @@ void ReplicaCheck::require_recoverable(std::span<const Report> reports,
       stays_bad(static_cast<std::size_t>(run_.world.rank()))
           ? fmt::format(
                 "this replica has diverged {} times within a few exchanges: it was not finite or far from "
-                "the others, although it had been reset to the common model; check the hardware and the data "
+                "the others, although it had been reset to the averaged model; check the hardware and the "
+                "data "
                 "of this rank{}",
                 max_drops,
                 run_.optimizer.size() == 0
@@ -244,7 +245,7 @@ void ReplicaCheck::warn_of_bad(std::span<const Report> reports, const std::vecto
     collectives::log_of(run_.world)(
         base::Level::warning,
         "step {}: the replica of {} {}; it was dropped from this exchange, and "
-        "restarts from the common model",
+        "restarts from the averaged model",
         step, collectives::state_of(run_.world).detector().transport().describe(rank),
         reason_to_drop(reports[static_cast<std::size_t>(rank)], reports, is_sound));
   }

@@ -37,14 +37,14 @@ struct Report {
 /// Returns for each rank whether its change is sound; see ReplicaCheck.
 std::vector<bool> judge(std::span<const Report> reports);
 
-/// Describes a common model of the sound replicas.
-CommonModel common_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters);
+/// Describes an averaged model of the sound replicas.
+AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters);
 
 /// The entry of a saved state that counts a replica's drops. A newcomer does not inherit it.
 inline constexpr const char* drops_name = "drops";
 
 /// Finds bad replicas, such as one whose GPU has produced a NaN or a huge value, and keeps them out of the
-/// common model.
+/// averaged model.
 ///
 /// A change is bad if it is not finite, or if its norm is more than 30 times both
 /// - that of recent exchanges, which a rank checks by itself, and

@@ -16,7 +16,7 @@ constexpr std::string_view usual_deadlock =
     "A rank that waits in a collective of the program takes no part in rounds: with this method, call "
     "collectives "
     "only after Synchronizer::next() has returned nothing, or in PyTorch after sync.batches() or inside "
-    "sync.common_model()";
+    "sync.averaged_model()";
 
 Communicator own_communicator(Communicator& world) {
   base::require(

@@ -148,7 +148,8 @@ void Checkpointer::write(TrainingStepper& stepper, Metrics& metrics, std::size_t
     states.emplace(setup_.world(), whole_arrays(*setup_.placement(), setup_.model()));
   if (setup_.world().rank() == 0) {
     common.set_real("test_loss", test_loss);
-    if (!metrics.common_model().empty()) common.borrow_array("parameters", std::span(metrics.common_model()));
+    if (!metrics.averaged_model().empty())
+      common.borrow_array("parameters", std::span(metrics.averaged_model()));
     const base::StreamedArrays streamed = states ? states->add_to(common) : base::StreamedArrays();
     setup_.output().save(std::move(common), last, setup_.environment().stop_requested, streamed);
   }

@@ -22,7 +22,7 @@ std::uint64_t Metrics::take_sent_bytes(const TrainingStepper& stepper) {
 
 void Metrics::add_step(StepResult result, std::size_t steps, double seconds, const TrainingStepper& stepper) {
   test_.reset();
-  common_model_ = std::vector<float>();
+  averaged_model_ = std::vector<float>();
   step_seconds_.push_back(seconds);
   epoch_.seconds += seconds;
   epoch_.steps += static_cast<double>(steps);
@@ -40,9 +40,9 @@ void Metrics::add_step(StepResult result, std::size_t steps, double seconds, con
 const Metrics::Test& Metrics::test(TrainingStepper& stepper) {
   if (test_) return *test_;
   const StepContext& context = setup_.context();
-  if (!stepper.replicas_equal()) common_model_ = stepper.common_model(context);
+  if (!stepper.replicas_equal()) averaged_model_ = stepper.averaged_model(context);
   context.compute_lock->acquire();
-  const SampleTotals part = context.replica.test(common_model_);
+  const SampleTotals part = context.replica.test(averaged_model_);
   context.compute_lock->release();
   const SampleTotals all = sum_over(context.world, part);
   const auto samples = static_cast<double>(context.replica.data().test.samples());
@@ -52,7 +52,8 @@ const Metrics::Test& Metrics::test(TrainingStepper& stepper) {
 std::uint64_t Metrics::replica_hash() {
   setup_.replica().executor().save();
   if (setup_.placement() != nullptr) return verify_parts(setup_.world(), *setup_.placement(), setup_.model());
-  return verify_replicas(setup_.world(), common_model_.empty() ? setup_.model().parameters : common_model_);
+  return verify_replicas(setup_.world(),
+                         averaged_model_.empty() ? setup_.model().parameters : averaged_model_);
 }
 
 void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {

@@ -51,7 +51,7 @@ class Metrics {
   const Test& test(TrainingStepper& stepper);
 
   /// The model that test() has used, if replicas differ. Otherwise empty.
-  std::span<const float> common_model() const { return common_model_; }
+  std::span<const float> averaged_model() const { return averaged_model_; }
 
   /// Compares the model that all ranks have in common, and returns its hash. Collective.
   std::uint64_t replica_hash();
@@ -69,7 +69,7 @@ class Metrics {
   Setup& setup_;
   Summary summary_;
   std::optional<Test> test_;
-  std::vector<float> common_model_;
+  std::vector<float> averaged_model_;
   std::uint64_t sent_bytes_ = 0;
 
   OpenEpoch epoch_;                   ///< without the totals that the stepper still has

@@ -54,7 +54,7 @@ class DistillationStepper final : public TrainingStepper {
 
   bool replicas_equal() const override { return false; }
 
-  std::vector<float> common_model(const StepContext& context) override {
+  std::vector<float> averaged_model(const StepContext& context) override {
     std::vector<float> first = context.replica.model().parameters;
     context.world.broadcast(first, 0, {.name = "model of the first group"});
     return first;

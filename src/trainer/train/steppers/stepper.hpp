@@ -66,7 +66,7 @@ class TrainingStepper : private base::NonCopyable {
   virtual bool replicas_equal() const = 0;
 
   /// Returns one model for all replicas. Collective. It is called only if replicas may differ.
-  virtual std::vector<float> common_model(const StepContext& context) {
+  virtual std::vector<float> averaged_model(const StepContext& context) {
     return context.replica.model().parameters;
   }
 

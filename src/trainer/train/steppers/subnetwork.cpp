@@ -82,7 +82,7 @@ class SubnetworkStepper final : public TrainingStepper {
 
   bool replicas_equal() const override { return has_whole_model_ || !divided(); }
 
-  std::vector<float> common_model(const StepContext& context) override {
+  std::vector<float> averaged_model(const StepContext& context) override {
     std::vector<float> model = assemble(context.replica.model().parameters);
     scale_outgoing(model, fraction());
     return model;

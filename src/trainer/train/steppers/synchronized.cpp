@@ -133,8 +133,8 @@ class SynchronizedStepper final : public TrainingStepper {
     return elastic_ || sync_.replicas() != Synchronizer::Replicas::parameters_differ;  // it tests alone
   }
 
-  std::vector<float> common_model(const StepContext& context) override {
-    sync_.use_common_model();
+  std::vector<float> averaged_model(const StepContext& context) override {
+    sync_.use_averaged_model();
     std::vector<float> common = context.replica.model().parameters;
     sync_.use_own_model();
     return common;

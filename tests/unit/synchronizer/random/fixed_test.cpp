@@ -109,7 +109,7 @@ void run_fixed_trial(Trial& trial, Dice& dice) {
       rank.train(until);
       const bool is_portable = until <= last_portable;
       const State state = rank.sync->save(is_portable);
-      rank.sync->use_common_model();
+      rank.sync->use_averaged_model();
       rank.agreed_model();
       if (rank.world.rank() == 0 && is_portable) portable = rank.trainee.checkpoint(state.common());
       rank.sync->use_own_model();

@@ -156,8 +156,8 @@ class TrainingProgram {
       finish();
       end_journal();
     } else if (interval().pause == Pause::evaluate) {
-      sync_->use_common_model();
-      own_record().common_model = model_;
+      sync_->use_averaged_model();
+      own_record().averaged_model = model_;
       sync_->use_own_model();
     } else if (interval().pause != Pause::none) {
       const auto state = sync_->save();
@@ -174,7 +174,7 @@ class TrainingProgram {
 
   void finish() {
     sync_->finish();
-    own_record().common_model = model_;
+    own_record().averaged_model = model_;
   }
 
   void end_journal() {

@@ -34,7 +34,7 @@ struct RankRecord {
   bool is_stopped = false;
   bool may_differ = false;  ///< see Synchronizer::replicas()
   Model own_model;
-  Model common_model;  ///< empty unless the pause has asked for it, or called finish()
+  Model averaged_model;  ///< empty unless the pause has asked for it, or called finish()
   friend bool operator==(const RankRecord&, const RankRecord&) = default;
 };
 

@@ -92,7 +92,7 @@ class Referee {
               "interval {} ended at step {} (stopped: {}) on rank {}, but at step {} ({}) on rank 0", index_,
               own.step, own.is_stopped, rank, first.step, first.is_stopped);
       require(base::all_finite(own.own_model) && (own.may_differ || own.own_model == first.own_model) &&
-                  own.common_model == first.common_model,
+                  own.averaged_model == first.averaged_model,
               "after interval {}, rank {} has another model than rank 0", index_, rank);
     }
   }
@@ -261,7 +261,7 @@ void check_replay(const Scenario& scenario, const Record& record) {
       const RankRecord& second = repeated[i].ranks[rank];
       require(second.step == first.step, "the replay of interval {} ended at step {} instead of {}", i,
               second.step, first.step);
-      require(second.own_model == first.own_model && second.common_model == first.common_model,
+      require(second.own_model == first.own_model && second.averaged_model == first.averaged_model,
               "after interval {} of the replay, rank {} has another model", i, rank);
     }
   }

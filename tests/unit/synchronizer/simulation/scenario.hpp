@@ -14,7 +14,7 @@ namespace tutti::simulation {
 /// What the program does after next() has returned nothing. The last three begin a new journal.
 enum class Pause : std::uint8_t {
   none,
-  evaluate,  ///< uses the common model
+  evaluate,  ///< uses the averaged model
   save,
   restore,  ///< saves, and restores that state in the same Synchronizer
   resume,   ///< saves, finishes, and restores that state in a new Synchronizer

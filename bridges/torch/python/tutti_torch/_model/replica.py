@@ -396,7 +396,7 @@ class Replica:
 
     @contextlib.contextmanager
     def holding(self, snapshot):
-        """A context in which the model has a snapshot of the common model, and schedule-free optimizers are in the mode for that."""
+        """A context in which the model has a snapshot of the averaged model, and schedule-free optimizers are in the mode for that."""
         self.parallelism.reshard()
         own, modes = self.snapshot(snapshot), optimizers.modes_of(self.optimizers)
         optimizers.set_modes(dict.fromkeys(modes, False))

@@ -72,7 +72,7 @@ class Hooks:
             warnings.warn(
                 "synchronize: unlike with DDP, each rank evaluates with its own "
                 "statistics of batch normalization, so decisions such as early stopping "
-                "may differ; evaluate in `with sync.common_model():`",
+                "may differ; evaluate in `with sync.averaged_model():`",
                 stacklevel=1,
             )
 

@@ -9,7 +9,7 @@ import weakref
 
 import torch
 
-from .common_model import CommonModel
+from .averaged_model import AveragedModel
 from .run import FOREVER
 from .steps import Meeting, Phase
 
@@ -201,12 +201,12 @@ class Lifecycle:
                 epoch.count_step()
 
     @contextlib.contextmanager
-    def common_model(self):
+    def averaged_model(self):
         if self._steps.phase in (Phase.FINISHED, Phase.COMMON):
             yield
             return
-        self._meet(Meeting.COMMON_MODEL)
-        self._common, phase, self._steps.phase = CommonModel(self._run), self._steps.phase, Phase.COMMON
+        self._meet(Meeting.AVERAGED_MODEL)
+        self._common, phase, self._steps.phase = AveragedModel(self._run), self._steps.phase, Phase.COMMON
         try:
             with self._loads.paused():
                 yield
@@ -216,7 +216,7 @@ class Lifecycle:
         self._resume()
         if not is_intact:
             raise RuntimeError(
-                "synchronize: weights were changed inside common_model(), and each rank has now got its own replica back "
+                "synchronize: weights were changed inside averaged_model(), and each rank has now got its own replica back "
                 "instead; load weights outside the block, and undo a swap, such as that of an EMA, in the block that made it"
             )
 

@@ -113,7 +113,7 @@ class LoadWatch:
 
     @contextlib.contextmanager
     def paused(self):
-        """A context for common_model(), which checks the loads inside its block itself."""
+        """A context for averaged_model(), which checks the loads inside its block itself."""
         self._is_paused = True
         try:
             yield

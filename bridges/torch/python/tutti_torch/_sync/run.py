@@ -24,7 +24,7 @@ class Run:
         # The engine counts each exchange of gradients as a step. With DDP, a step of the program may have several.
         self.extra_exchanges = 0
         self.last_step = None  # set when the run has ended
-        self.evaluated = None  # the step and a sample of the latest common model
+        self.evaluated = None  # the step and a sample of the latest averaged model
         self.engine = self.traits = self.newcomers = None
         self.site = None  # also the engine, if the ranks of this job are one member together
         self.depends_on_time = self.steps_differ = False

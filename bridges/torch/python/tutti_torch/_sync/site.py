@@ -127,7 +127,7 @@ class Site:
     def save(self, gathers_codec):
         return self._engine.save(gathers_codec) if self.is_leader else {}
 
-    def use_common_model(self):
+    def use_averaged_model(self):
         """In an elastic run, that is the site's own replica."""
 
     def use_own_model(self):

@@ -82,7 +82,7 @@ class State:
         self.positions = Positions()
         self._is_follower = bool(run.site) and not run.site.is_leader
         self._is_model_newer = False  # whether the program has loaded weights after it
-        self._loaded_common_model = {}  # if this rank's weights have replaced that
+        self._loaded_averaged_model = {}  # if this rank's weights have replaced that
         across, inside = run.parallelism.across, run.parallelism.inside
         self._own_key, self._rank_key = (
             f"replica {across.rank() if across else 0}",
@@ -294,7 +294,7 @@ class State:
                 "without it"
             )
         self.pending = {"outer optimizer": {}, **state, "step": int(state["step"])}
-        self._is_model_newer, self._loaded_common_model = False, {}
+        self._is_model_newer, self._loaded_averaged_model = False, {}
         own = self._own_part()
         [positions_of_site] = state.get("loader positions", [{}])
         self.positions.load(own.get("loader positions", {}) if own else positions_of_site)
@@ -353,7 +353,9 @@ class State:
             if any(map(self._replica.has_weights, own["samples"][1:])) and not self._replica.has_weights(
                 own["samples"][0]
             ):
-                self._loaded_common_model = self._replica.snapshot([*self._replica.trained, *own["buffers"]])
+                self._loaded_averaged_model = self._replica.snapshot(
+                    [*self._replica.trained, *own["buffers"]]
+                )
             for parameter, part in self._saved_parts().items():
                 assign(parameter, part["weights"])
             self._replica.write(own["buffers"] if with_buffers else {})
@@ -416,13 +418,13 @@ class State:
             elif has_outer_state and all(each.has_own_part for each in offers):
                 self._start_exactly(own, arrays, has_computed)
             else:
-                self._replica.write(self._loaded_common_model)
+                self._replica.write(self._loaded_averaged_model)
                 self._start_from_first_replica(step, arrays if has_outer_state else {}, is_one_state)
                 self._report_inexact_start(
                     step, any(each.step >= 0 for each in offers), is_one_state, has_outer_state
                 )
         finally:
-            self.pending, self._loaded_common_model = None, {}
+            self.pending, self._loaded_averaged_model = None, {}
         if self._run.schedule.scheduler and pending and pending["scheduler"][0]:
             self._run.schedule.scheduler.load_state_dict(pending["scheduler"][0])
         self._run.schedule.continue_at(pending["step"] if pending else step)

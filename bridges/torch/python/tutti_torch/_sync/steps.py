@@ -33,7 +33,7 @@ class Phase(enum.Enum):
     COMPUTING = enum.auto()  # the engine waits for a gradient
     UPDATING = enum.auto()  # it waits for the optimizer step
     DROPPED = enum.auto()  # the members have changed since the gradient was computed, so the current optimizer step must do nothing
-    COMMON = enum.auto()  # inside common_model()
+    COMMON = enum.auto()  # inside averaged_model()
     FINISHED = enum.auto()
 
 
@@ -41,7 +41,7 @@ class Meeting(enum.Enum):
     """Why ranks wait for each other. All must have the same reason."""
 
     BATCHES = "the end of batches()"
-    COMMON_MODEL = "common_model()"
+    AVERAGED_MODEL = "averaged_model()"
     STATE = "state_dict()"
     FINISH = "finish()"
     RESTART = "restart(), or the first step after load_state_dict()"
@@ -73,7 +73,7 @@ class Steps:
     def require_training(self, call):
         if self.phase in (Phase.FINISHED, Phase.COMMON):
             raise RuntimeError(
-                f"synchronize: {call} {'inside common_model()' if self.phase is Phase.COMMON else 'after the run has ended'}"
+                f"synchronize: {call} {'inside averaged_model()' if self.phase is Phase.COMMON else 'after the run has ended'}"
             )
 
     def _next(self, has_data=True):

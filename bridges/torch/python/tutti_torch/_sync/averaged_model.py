@@ -6,8 +6,8 @@ from .._model import optimizers
 from .._model.buffers import FLOATS
 
 
-class CommonModel:
-    """The time during which the tensors hold the common model. The ranks have met. The constructor and leave() are collective."""
+class AveragedModel:
+    """The time during which the tensors hold the averaged model. The ranks have met. The constructor and leave() are collective."""
 
     def __init__(self, run):
         self._run, self._replica = run, run.replica
@@ -24,7 +24,7 @@ class CommonModel:
         self._own = run.replica.snapshot({*buffers, *(run.replica.changed_names() if keeps_all else ())})
         optimizers.set_modes(dict.fromkeys(self._modes, False))
         run.merge_buffers_in_replica()
-        run.change_model(run.engine.use_common_model)
+        run.change_model(run.engine.use_averaged_model)
         run.share_integer_buffers()
         run.evaluated = run.step(), run.replica.sample()
 
