@@ -9,6 +9,7 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <cmath>
 #include <csignal>
 #include <cstdint>
 #include <cstring>
@@ -21,9 +22,11 @@
 #include "base/error.hpp"
 #include "base/launcher.hpp"
 #include "base/options.hpp"
+#include "membership/member.hpp"
 #include "net/handshake.hpp"
 #include "net/socket.hpp"
 #include "tools/process.hpp"
+#include "tools/stop_signal.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -64,6 +67,7 @@ class Ranks {
       : processes_(static_cast<std::size_t>(ranks), 0), is_elastic_(is_elastic) {
     sigemptyset(&signals_);
     sigaddset(&signals_, SIGCHLD);
+    if (is_elastic_) sigaddset(&signals_, SIGALRM);
     for (const int signal : forwarded_signals) sigaddset(&signals_, signal);
     pthread_sigmask(SIG_BLOCK, &signals_, &original_mask_);
     int error = 0;
@@ -74,13 +78,20 @@ class Ranks {
   }
 
   /// Waits until all have ended, and passes signals on. Returns 0, or the status of the first one that
-  /// failed; in an elastic run, of the last one.
+  /// failed. In an elastic run, failures before the first success do not count; without a success, the
+  /// status is that of the last process.
   int wait() {
     while (std::ranges::any_of(processes_, is_running)) {
       const int signal = sigwaitinfo(&signals_, nullptr);
       if (signal == SIGCHLD) {
         reap();
-        if (status_ != 0 && !is_elastic_) kill_if_all_suspended();
+        if (is_elastic_ ? is_complete_ : status_ != 0) kill_if_all_suspended();
+      } else if (signal == SIGALRM && is_complete_) {
+        fmt::print(stderr,
+                   "tutti: killing the processes that still run {:g} s after the end of training; if one was "
+                   "saving the final model, raise TUTTI_TIMEOUT\n",
+                   membership::collective_timeout({}).count());
+        kill_all();
       } else if (signal > 0) {
         replacements_left_ = 0;
         send(signal);
@@ -100,10 +111,15 @@ class Ranks {
            info.si_pid != 0;
   }
 
-  /// After a failure, running ranks may be saving a checkpoint, but suspended ones would never exit.
-  void kill_if_all_suspended() const {
+  /// After training has ended, running ranks may be saving a checkpoint, but suspended ones would never exit.
+  void kill_if_all_suspended() {
     const auto is_active = [](pid_t process) { return is_running(process) && !is_suspended(process); };
-    if (std::ranges::none_of(processes_, is_active)) send(SIGKILL);
+    if (std::ranges::none_of(processes_, is_active)) kill_all();
+  }
+
+  void kill_all() {
+    is_decided_ = true;
+    send(SIGKILL);
   }
 
   /// Returns 0 or an errno value.
@@ -143,15 +159,28 @@ class Ranks {
                    is_elastic_ ? "a process" : fmt::format("rank {}", rank), process,
                    strsignal(WTERMSIG(result)), is_replaced ? "; a new one replaces it" : "");
       }
-      if (status_ == 0 || is_elastic_) status_ = status;
-      // Two exits end the job early. After a usage error, rank 0 has printed the message and the others would
-      // only repeat it. After an elastic run has succeeded, the model is saved and a hung process would never
-      // exit.
-      const bool is_usage_error = rank == 0 && status == usage_error_status;
-      const bool elastic_run_succeeded = is_elastic_ && status == 0;
-      is_decided_ = is_usage_error || elastic_run_succeeded;
-      if (is_decided_) send(SIGKILL);
+      if (is_elastic_)
+        note_elastic_exit(status);
+      else if (status_ == 0)
+        status_ = status;
+      // After a usage error, rank 0 has printed the message, and the others would only repeat it.
+      if (rank == 0 && status == usage_error_status && !is_complete_) kill_all();
     }
+  }
+
+  /// The first process that succeeds has only learned that training is complete. Rank 0 of the last
+  /// generation still tests and saves the final model, so the launcher waits for all processes. The timeout
+  /// ends those that hang, and that the run has left behind.
+  void note_elastic_exit(int status) {
+    if (is_complete_) {
+      if (status_ == 0 && status != stopped_early) status_ = status;
+      return;
+    }
+    status_ = status;
+    if (status != 0) return;
+    is_complete_ = true;
+    replacements_left_ = 0;
+    alarm(static_cast<unsigned>(std::min(std::ceil(membership::collective_timeout({}).count()), 1e9)));
   }
 
   static constexpr int usage_error_status = 2;
@@ -164,6 +193,7 @@ class Ranks {
   std::string token_ = net::make_token();
   net::Socket port_ = net::Socket::reserve({"127.0.0.1", 0}, false);  ///< for rank 0
   int status_ = 0;
+  bool is_complete_ = false;  ///< whether a process of an elastic run has succeeded
   bool is_decided_ = false;  ///< whether the status is final, and the remaining processes are killed
 };
 

@@ -1,6 +1,7 @@
 """Tests `tutti train --elastic`: processes are killed, frozen and added, and the run ends with the hash of an undisturbed one."""
 
 import contextlib
+import filecmp
 import json
 import os
 import random
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 from jobs import Job, hash_in, saved_step, train, wait_for
 from launchers import free_port
+from programs import TUTTI
 
 SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
@@ -341,6 +343,18 @@ def test_a_complete_run_is_not_trained_again_unless_it_gets_more_steps(tmp_path)
         )
         assert run.add("--steps", 20).wait() == [0, 0, 0] and run.generations()[-1]["step"] == 10
         assert hash_in(run.log) == hash_in(plain(tmp_path, 20, "--output-dir", "", *SHARDS))
+
+
+def test_the_launcher_waits_for_the_final_model(tmp_path):
+    """The model is so large that rank 0 still tests and saves it when the other process has exited."""
+    options = ("--ranks", 2, "--sync", "local", "--model", "1024,2048")
+    with Run(tmp_path, *options, steps=2) as run:
+        assert run.add().wait() == [0], run.log
+        assert "bit-identical on 2 ranks" in run.log, run.log
+    plain(tmp_path, 2, "--output-dir", "fixed", *options)
+    for folder in ("run", "fixed"):
+        subprocess.check_call([TUTTI, "export", folder, f"{folder}.safetensors"], cwd=tmp_path)
+    assert filecmp.cmp(tmp_path / "run.safetensors", tmp_path / "fixed.safetensors", shallow=False)
 
 
 @long

@@ -77,12 +77,6 @@ base::NetworkOptions network_options(const MembershipOptions& options) {
   return network;
 }
 
-Seconds collective_timeout(const MembershipOptions& options) {
-  const Seconds given =
-      options.timeout > 0 ? Seconds(options.timeout) : base::CoreOptions::from_environment().timeout;
-  return given > Seconds(0) ? given : default_timeout;
-}
-
 /// A process with another version or other library options could never join, but its entry would spoil every
 /// generation.
 std::string complete_identity(const std::string& identity, const base::NetworkOptions& network) {
@@ -114,6 +108,12 @@ Seconds probe_interval(const Decision& decision) {
 }
 
 }  // namespace
+
+Seconds collective_timeout(const MembershipOptions& options) {
+  const Seconds given =
+      options.timeout > 0 ? Seconds(options.timeout) : base::CoreOptions::from_environment().timeout;
+  return given > Seconds(0) ? given : default_timeout;
+}
 
 bool is_failure_of_peer(const std::exception& error, Rank own_rank) {
   if (const auto* const agreed = dynamic_cast<const base::AgreedError*>(&error))

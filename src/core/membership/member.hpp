@@ -32,6 +32,9 @@ class Admission;
 /// Whether the error of a collective is the fault of another rank, so that the next generation may succeed.
 bool is_failure_of_peer(const std::exception& error, Rank own_rank);
 
+/// Returns the timeout of an elastic run: from the options, or else from TUTTI_TIMEOUT, or else the default.
+Seconds collective_timeout(const MembershipOptions& options);
+
 /// Implements Membership, whose functions of the same names are documented there. The others are for the
 /// Synchronizer and the trainer. The protocol is explained in member.cpp.
 class Member : private base::NonCopyable {
