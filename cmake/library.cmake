@@ -20,7 +20,7 @@ target_sources(tutti PUBLIC FILE_SET HEADERS BASE_DIRS ${PROJECT_SOURCE_DIR}/inc
 add_library(tutti_c SHARED $<TARGET_OBJECTS:tutti_c_api>)
 add_library(tutti::c ALIAS tutti_c)
 set(tutti_c_symbols ${PROJECT_SOURCE_DIR}/src/c_api/tutti_c.map)
-set_target_properties(tutti_c PROPERTIES VERSION 1.${PROJECT_VERSION} SOVERSION 1 EXPORT_NAME c LINKER_LANGUAGE CXX LINK_DEPENDS ${tutti_c_symbols})
+set_target_properties(tutti_c PROPERTIES VERSION 2.${PROJECT_VERSION} SOVERSION 2 EXPORT_NAME c LINKER_LANGUAGE CXX LINK_DEPENDS ${tutti_c_symbols})
 target_link_libraries(tutti_c PRIVATE tutti fmt::fmt Threads::Threads)
 # dlclose() must not unload it while threads of tutti run.
 target_link_options(tutti_c PRIVATE LINKER:--version-script=${tutti_c_symbols} LINKER:-z,nodelete)

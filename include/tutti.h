@@ -21,7 +21,7 @@
 ///   the calling function then fails. The reducer or synchronizer cannot continue training afterwards.
 ///   Callbacks must not use longjmp.
 /// - **Threads.** Only one thread at a time may use a handle, unless its function says otherwise.
-/// - **The ABI is stable.** Later versions of libtutti_c.so.1 only add functions and constants, and append
+/// - **The ABI is stable.** Later versions of libtutti_c.so.2 only add functions and constants, and append
 ///   fields to structs. An older library refuses a field that it does not know, unless that is zero.
 
 // NOLINTBEGIN(modernize-*, readability-identifier-naming): this is C
@@ -351,26 +351,20 @@ typedef struct {
   int32_t missing_gradients;  ///< TUTTI_MISSING_…
   int32_t uneven_inputs;      ///< permits tutti_reducer_finish_without_data()
   int32_t reserved;
-  /// Called on rank 0 with a line of JSON for each decision of the codec "auto".
-  tutti_result_t (*on_codec_decision)(void* user, const char* line);
-  void* user;
 } tutti_reducer_config_t;
 
 #define TUTTI_REDUCER_CONFIG_INIT \
-  { sizeof(tutti_reducer_config_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_reducer_config_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// Creates a reducer for `count` parameters, listed in forward-pass order. Collective.
 tutti_result_t tutti_reducer_create(tutti_comm_t comm, const tutti_parameter_t* parameters, size_t count,
                                     const tutti_reducer_config_t* config, tutti_reducer_t* reducer);
 /// Frees the reducer, including its gradient buffers.
 tutti_result_t tutti_reducer_free(tutti_reducer_t* reducer);
-/// Returns a parameter's gradient buffer. Buckets may be rebuilt after the first step, so fetch the pointer
-/// again after tutti_reducer_finish().
+/// Returns a parameter's gradient buffer, which is valid until tutti_reducer_free().
 tutti_result_t tutti_reducer_gradient(tutti_reducer_t reducer, size_t parameter, float** values);
-/// All gradients that are not sparse, in the order of the buckets.
+/// All gradients that are not sparse, in the order of the parameters.
 tutti_result_t tutti_reducer_buffer(tutti_reducer_t reducer, float** values, size_t* count);
-/// A number that increases when the gradients have moved.
-tutti_result_t tutti_reducer_layout_version(tutti_reducer_t reducer, uint64_t* version);
 /// Sets all gradients to zero, for a step that accumulates them.
 tutti_result_t tutti_reducer_clear(tutti_reducer_t reducer);
 /// Marks a gradient as ready. Do not access it until tutti_reducer_finish() returns.

@@ -251,8 +251,6 @@ prediction::Training training_of(const ExplainArguments& options) {
                                 .first_bucket_bytes = options.first_bucket_size,
                                 .local_steps = options.local_steps};
   if (options.codec.empty()) return training;
-  base::require(!options.codec.starts_with("auto"), "--codec {}: a prediction needs one codec, such as int8",
-                options.codec);
   training.codec = {.spec = options.codec, .codec = codecs::make_codec(options.codec)};
   reducer::measure_codec(training.codec);
   return training;

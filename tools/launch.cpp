@@ -194,7 +194,7 @@ class Ranks {
   net::Socket port_ = net::Socket::reserve({"127.0.0.1", 0}, false);  ///< for rank 0
   int status_ = 0;
   bool is_complete_ = false;  ///< whether a process of an elastic run has succeeded
-  bool is_decided_ = false;  ///< whether the status is final, and the remaining processes are killed
+  bool is_decided_ = false;   ///< whether the status is final, and the remaining processes are killed
 };
 
 }  // namespace

@@ -13,7 +13,8 @@ namespace tutti::tools {
 /// all ranks. If a rank dies, the others are not killed, so that they can save the model.
 ///
 /// If `is_elastic` returns true once the options are read, a process that is killed is replaced, and the job
-/// succeeds if one process does and none fails afterwards. `factor` multiplies the number of ranks; it is called then, too.
+/// succeeds if one process does and none fails afterwards. `factor` multiplies the number of ranks; it is
+/// called then, too.
 Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic = {},
                       std::function<Rank()> factor = {});
 

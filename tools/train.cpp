@@ -21,7 +21,6 @@
 #include "codecs/codec.hpp"
 #include "methods/policies/policy.hpp"
 #include "model/shape.hpp"
-#include "reducer/codec_autotuner.hpp"
 #include "synchronizer/stepper.hpp"
 #include "tools/command_line.hpp"
 #include "tools/device.hpp"
@@ -66,8 +65,6 @@ int list_codecs() {
     if (!codec.keeps_zeros) print_note("Also moves values that no rank changes, such as pruned weights");
     if (codecs::make_codec(codec.name)->device_format() == nullptr) print_note("Not on GPUs");
   }
-  print_entry("auto", reducer::autotuning_summary, reducer::read_error_class, {});
-  print_note("Not on GPUs");
   fmt::print("\nExample: tutti train --codec int8:block=128\n");
   return 0;
 }

@@ -8,7 +8,7 @@ from ctypes import CDLL, byref, c_char_p, c_int32, c_size_t, c_void_p
 
 import numpy as np
 
-tutti = CDLL(sys.argv[1] if len(sys.argv) > 1 else "libtutti_c.so.1")
+tutti = CDLL(sys.argv[1] if len(sys.argv) > 1 else "libtutti_c.so.2")
 tutti.tutti_last_error.restype = c_char_p
 Array = np.ctypeslib.ndpointer(flags=("C_CONTIGUOUS", "WRITEABLE"))
 tutti.tutti_allreduce.argtypes = [Array, Array, c_size_t, c_int32, c_int32, c_void_p, c_void_p]

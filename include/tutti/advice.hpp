@@ -26,7 +26,7 @@ struct Advice {
 };
 
 /// Returns the advice for a value of ReducerOptions::codec. It also holds if the codec compresses parameter
-/// changes. For "auto", it suits every codec that may be selected. The result is valid until the process
+/// changes. The result is valid until the process
 /// ends. Thread-safe. Throws InvalidArgument if the codec or one of its options is unknown.
 TUTTI_API const Advice& codec_advice(std::string_view codec);
 

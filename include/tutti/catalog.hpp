@@ -24,7 +24,7 @@ struct CatalogEntry {
 /// Returns the methods that a Synchronizer accepts.
 TUTTI_API std::vector<CatalogEntry> list_methods();
 
-/// Returns the built-in codecs, and "auto".
+/// Returns the built-in codecs.
 TUTTI_API std::vector<CatalogEntry> list_codecs();
 
 /// Returns why ReducerOptions::stream cannot be used on the current GPU, for example because this build has

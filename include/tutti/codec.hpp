@@ -38,15 +38,6 @@ enum class Aggregation : std::uint8_t {
   allgather,  ///< allgather: every rank receives all encodings and adds them
 };
 
-/// Error classes, from the smallest to the largest. `auto:error=CLASS` chooses among codecs up to that
-/// class.
-enum class ErrorClass : std::uint8_t {
-  exact,     ///< no error
-  cast,      ///< every value is rounded to a shorter floating-point type
-  bounded,   ///< the error of a value is bounded by the largest value of its block
-  feedback,  ///< values may be dropped or round to zero; only error feedback corrects that
-};
-
 /// Identifies the values that are encoded: consecutive elements of one parameter, in one step, on one rank.
 /// If nodes or sites add up their gradients first (see ReducerOptions::order), `rank` and `ranks` count them.
 struct TensorSlice {
@@ -124,8 +115,6 @@ class TUTTI_API Codec {
 
   /// Returns how the ranks combine their encodings. Only a LinearCodec may return Aggregation::allreduce.
   virtual Aggregation aggregation() const = 0;
-  /// Returns how much accuracy an encoding loses.
-  virtual ErrorClass error_class() const = 0;
   /// Returns whether the codec has error feedback: it keeps what it did not send as a residual, and adds that
   /// to the next values.
   virtual bool has_feedback() const = 0;
@@ -218,8 +207,6 @@ class TUTTI_API ScalarBlocks : public Codec {
  public:
   Aggregation aggregation() const final { return Aggregation::by_owner; }
 
-  ErrorClass error_class() const final { return bits_ > 2 ? ErrorClass::bounded : ErrorClass::feedback; }
-
   bool has_feedback() const final { return has_feedback_; }
 
   std::size_t block() const final { return block_; }
@@ -298,9 +285,6 @@ struct CodecDescriptor {
   /// Whether a value that is zero on all ranks, in all steps, is decoded as zero. Otherwise the codec also
   /// moves weights that no rank trains, such as pruned ones.
   bool keeps_zeros = true;
-  /// For built-in codecs: whether "auto" may select it. It must need as few steps as uncompressed gradients,
-  /// and differ in cost from the other candidates.
-  bool is_automatic = false;
   /// For the tests of built-in codecs: options that run other code than the defaults, such as "block=128".
   /// Slow tests may try only the last one that suits them.
   std::vector<std::string> variants = {};
@@ -313,8 +297,8 @@ struct CodecDescriptor {
 /// collective. Every rank must register it before it is used; otherwise the constructor of the Reducer or
 /// Synchronizer throws InvalidArgument on all ranks.
 ///
-/// Throws InvalidArgument if the name is malformed or taken, if `make` is null or fails with the default
-/// options, or if `is_automatic` is set.
+/// Throws InvalidArgument if the name is malformed or taken, or if `make` is null or fails with the default
+/// options.
 TUTTI_API void register_codec(CodecDescriptor descriptor);
 
 }  // namespace tutti

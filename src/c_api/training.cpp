@@ -36,8 +36,7 @@ ReducerOptions reducer_options(const tutti_reducer_config_t* config, const char*
       .uneven_inputs = given.uneven_inputs != 0,
       .stream = stream_from(given.stream, given.has_stream),
       .codec = or_empty(given.codec),
-      .seed = given.seed,
-      .on_codec_decision = line_callback(given.on_codec_decision, given.user, "on_codec_decision")};
+      .seed = given.seed};
   if (given.first_bucket_bytes != 0) options.first_bucket_bytes = given.first_bucket_bytes;
   return options;
 }
@@ -252,10 +251,6 @@ tutti_result_t tutti_reducer_finish(tutti_reducer_t reducer) {
 tutti_result_t tutti_reducer_finish_without_data(tutti_reducer_t reducer, int32_t* has_result) {
   return guard(__func__, has_result,
                [&] { return find<ReducerObject>(reducer)->reducer.finish_without_data(); });
-}
-
-tutti_result_t tutti_reducer_layout_version(tutti_reducer_t reducer, uint64_t* version) {
-  return guard(__func__, version, [&] { return find<ReducerObject>(reducer)->reducer.layout_version(); });
 }
 
 tutti_result_t tutti_reducer_active_ranks(tutti_reducer_t reducer, int32_t* ranks) {

@@ -56,7 +56,7 @@ def test_the_library_exports_exactly_the_recorded_functions():
     assert exported == {"TUTTI_1"} | {
         f"{line.split()[1]}@@TUTTI_1" for line in RECORD if line.startswith("function")
     }
-    assert "soname: [libtutti_c.so.1]" in run("readelf", "-d", LIBRARY)
+    assert "soname: [libtutti_c.so.2]" in run("readelf", "-d", LIBRARY)
 
 
 @pytest.mark.parametrize("name", STRUCTS)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 from programs import BUILD, ROOT
 
-LIBRARY = BUILD / "libtutti_c.so.1"
+LIBRARY = BUILD / "libtutti_c.so.2"
 HEADER = " ".join(re.sub(r"//.*", "", (ROOT / "include/tutti.h").read_text()).split())
 HANDLES = re.findall(r"typedef struct \w+\* (\w+);", HEADER)
 SCALARS = {

@@ -46,7 +46,7 @@ KNOWN_FAULTS = {}
 WITHOUT_ROW = {
     "they do not communicate": "rank size node_count node_of local_rank traffic network set_timeout world info find_launcher"
     " shards_of_rank name_of dtype_from op_from order_from why_no_gpu_kernels Communicator Work"
-    " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
+    " Reducer::gradient Reducer::buffer Reducer::clear Reducer::active_ranks Reducer::has_gradient"
     " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"
     + "".join(
         f" Synchronizer::{name}"

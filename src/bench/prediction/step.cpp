@@ -23,7 +23,7 @@ struct BucketCost {
   double delay = 0;  ///< until its last bytes have arrived; the next bucket need not wait for that
 };
 
-/// The constants that reducer::measure() would find on these ranks.
+/// Fits the linear model of communication to the predicted allreduces of these ranks.
 reducer::CollectiveCost network_cost(AllreducePredictor& allreduce) {
   constexpr std::uint64_t long_bytes = reducer::chunk_elements * sizeof(float);
   const double latency = allreduce.selected(sizeof(float)).seconds;
@@ -62,8 +62,7 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
   const std::vector kinds(counts.size(), codec ? reducer::BucketKind::encoded : reducer::BucketKind::exact);
   const bool overlaps = training.local_steps == 0;
   const reducer::Layout layout =
-      reducer::lay_out(counts, kinds, reducer::GradientOrder(counts.size()).parameters(),
-                       overlaps ? training.first_bucket_bytes : ~std::size_t{0},
+      reducer::lay_out(counts, kinds, overlaps ? training.first_bucket_bytes : ~std::size_t{0},
                        reducer::bucket_bytes_or_default(training.bucket_bytes, false));
   const reducer::CollectiveCost network = codec ? network_cost(allreduce) : reducer::CollectiveCost{};
   // Compressed chunks follow each other without a pause, so only the last one adds the latency of the link.

@@ -7,7 +7,6 @@ CodecDescriptor describe_bf16() {
   return {.name = "bf16",
           .summary = "Half precision with the range of fp32 (bfloat16)",
           .make = [](OptionParser& /*options*/) { return make_cast(DType::bf16); },
-          .is_automatic = true,
           .max_error = 0.005};
 }
 

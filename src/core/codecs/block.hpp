@@ -10,8 +10,7 @@ namespace tutti::codecs {
 
 /// Properties in which block codecs differ, apart from the encoding itself.
 struct BlockTraits {
-  bool feedback = false;  ///< whether the codec has error feedback
-  ErrorClass error_class = ErrorClass::bounded;
+  bool feedback = false;          ///< whether the codec has error feedback
   std::uint64_t exact_steps = 0;  ///< uncompressed steps at the start
 };
 
@@ -30,8 +29,6 @@ class BlockCodec final : public Codec {
   BlockCodec(const BlockShape& shape, const BlockTraits& traits);
 
   Aggregation aggregation() const override { return Aggregation::by_owner; }
-
-  ErrorClass error_class() const override { return traits_.error_class; }
 
   bool has_feedback() const override { return traits_.feedback; }
 

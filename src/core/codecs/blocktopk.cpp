@@ -68,8 +68,6 @@ class BlockTopK final : public Codec {
     return has_owners_ ? Aggregation::by_owner : Aggregation::allgather;
   }
 
-  ErrorClass error_class() const override { return ErrorClass::feedback; }
-
   bool has_feedback() const override { return true; }
 
   bool is_cache(std::string_view array) const override { return array == thresholds_name; }

@@ -18,8 +18,6 @@ class Cast final : public Codec {
 
   Aggregation aggregation() const override { return Aggregation::by_owner; }
 
-  ErrorClass error_class() const override { return ErrorClass::cast; }
-
   bool has_feedback() const override { return false; }
 
   const DeviceFormat* device_format() const override { return &device_format_; }

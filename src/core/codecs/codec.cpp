@@ -114,13 +114,10 @@ void register_codec(CodecDescriptor descriptor) {
       is_codec_name(name),
       "invalid codec name '{}': expected a lowercase letter, then lowercase letters, digits and hyphens",
       name);
-  // Reducer reads the first, and reports uncompressed buckets as the second.
+  // "auto" would be mistaken for the method, and reports show uncompressed buckets as "dense".
   base::require(name != "auto" && name != "dense" && !codecs::is_built_in(name),
                 "the codec name '{}' belongs to tutti; choose another one", name);
   base::require(descriptor.make != nullptr, "codec '{}' has no factory; set CodecDescriptor::make", name);
-  base::require(!descriptor.is_automatic,
-                "codec '{}' cannot be automatic: auto selects only built-in codecs, which every rank has",
-                name);
   const double factor = descriptor.advice.rate_factor;
   base::require(std::isfinite(factor) && factor > 0,
                 "codec '{}' advises a rate_factor of {}; expected a positive number", name, factor);
@@ -164,7 +161,9 @@ const CodecDescriptor& find_codec(std::string_view spec) {
     if (omitted.name == name)
       base::fail<InvalidArgument>("unknown codec '{}'; use '{}' instead", name, omitted.replacement);
   }
-  names.emplace_back("auto");  // Reducer handles it before it calls this function
+  base::require(
+      name != "auto",
+      "unknown codec 'auto'; name a codec, such as int8, or use the method auto, which chooses one");
   base::fail<InvalidArgument>("unknown codec '{}'; expected one of {}{}", name, fmt::join(names, ", "),
                               base::suggestion(name, names));
 }

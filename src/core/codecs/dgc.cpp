@@ -40,8 +40,6 @@ class Dgc final : public Codec {
 
   Aggregation aggregation() const override { return Aggregation::allgather; }
 
-  ErrorClass error_class() const override { return ErrorClass::feedback; }
-
   bool has_feedback() const override { return !selection_.corrects_gradients(); }
 
   const DeviceFormat* device_format() const override { return &device_format_; }

@@ -25,7 +25,6 @@ CodecDescriptor describe_int4() {
   return {.name = "int4",
           .summary = "4-bit integers with one scale per block, as in ZeRO++ (qgZ)",
           .make = make_int4,
-          .is_automatic = true,
           .variants = {"block=128", "feedback=off", "rounding=stochastic"},
           .max_error = 0.25};
 }

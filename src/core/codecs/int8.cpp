@@ -24,7 +24,6 @@ CodecDescriptor describe_int8() {
   return {.name = "int8",
           .summary = "8-bit integers with one scale per block, as in ZeRO++ (qgZ)",
           .make = make_int8,
-          .is_automatic = true,
           .variants = {"rounding=stochastic", "block=64", "feedback=on", "feedback=on:rounding=stochastic"},
           .max_error = 0.02};
 }

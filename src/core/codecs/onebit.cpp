@@ -24,7 +24,6 @@ std::unique_ptr<Codec> make_onebit(OptionParser& options) {
                          .block = options.number("block", 64, 64, max_block_size)};
   return std::make_unique<BlockCodec>(shape,
                                       BlockTraits{.feedback = options.flag("feedback", true),
-                                                  .error_class = ErrorClass::feedback,
                                                   .exact_steps = options.number("warmup", 0, 0, max_steps)});
 }
 

@@ -90,8 +90,6 @@ class PowerSgd final : public LinearCodec {
   PowerSgd(std::size_t rank, std::uint64_t warmup)
       : rank_(rank), warmup_(warmup), device_format_{Factorization{rank}} {}
 
-  ErrorClass error_class() const override { return ErrorClass::feedback; }
-
   bool has_feedback() const override { return true; }
 
   std::uint64_t uncompressed_steps() const override { return warmup_; }
@@ -220,7 +218,6 @@ CodecDescriptor describe_powersgd() {
           .summary = "Low-rank matrices. Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019",
           .make = make_powersgd,
           .keeps_zeros = false,
-          .is_automatic = true,
           .variants = {"warmup=1", "rank=1", "rank=5:warmup=1", "rank=2"},
           .max_error = 0.999};
 }

@@ -56,8 +56,6 @@ class RandomK final : public LinearCodec {
  public:
   RandomK(double density, bool feedback) : density_(density), feedback_(feedback) {}
 
-  ErrorClass error_class() const override { return ErrorClass::feedback; }
-
   bool has_feedback() const override { return feedback_; }
 
   std::size_t max_bytes(std::size_t count) const override {

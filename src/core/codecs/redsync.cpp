@@ -60,8 +60,6 @@ class RedSync final : public Codec {
 
   Aggregation aggregation() const override { return Aggregation::allgather; }
 
-  ErrorClass error_class() const override { return ErrorClass::feedback; }
-
   bool has_feedback() const override { return true; }
 
   std::size_t max_bytes(std::size_t count) const override {

@@ -17,8 +17,7 @@ namespace {
 /// is more accurate. Uncompressed gradients are faster inside a node, and on networks from about 5 GB/s for
 /// each core that encodes.
 std::unique_ptr<Codec> make_ternary(OptionParser& options) {
-  return make_block_codec(BlockFormat::ternary, 256, {.feedback = true, .error_class = ErrorClass::feedback},
-                          options);
+  return make_block_codec(BlockFormat::ternary, 256, {.feedback = true}, options);
 }
 
 }  // namespace

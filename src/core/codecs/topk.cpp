@@ -37,8 +37,6 @@ class TopK final : public Codec {
 
   Aggregation aggregation() const override { return Aggregation::allgather; }
 
-  ErrorClass error_class() const override { return ErrorClass::feedback; }
-
   bool has_feedback() const override { return true; }
 
   const DeviceFormat* device_format() const override { return &device_format_; }
@@ -116,7 +114,6 @@ CodecDescriptor describe_topk() {
           "2022",
       .make = make_topk,
       .advice = delayed_gradient_advice(),
-      .is_automatic = true,
       .variants = {"density=0.05", "density=0.05:values=bf16", "density=0.05:reuse=2",
                    "density=0.05:values=bf16:reuse=4"},
       .max_error = 0.999};

@@ -93,11 +93,6 @@ Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks)
 Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
                       const collectives::Topology& topology);
 
-/// Sends the residuals of owners to the new owners after slices have changed. `owned_slices` lists the slices
-/// that this rank now owns, in all buckets. Collective, between steps.
-void hand_over(Communicator& communicator, const Codec& codec, std::span<ParameterCodecState* const> states,
-               std::span<const ParameterSlice> owned_slices);
-
 /// How a compressed allreduce on GPUs uses NCCL.
 enum class UseOfNccl : std::uint8_t {
   none,       ///< point-to-point messages instead of NCCL, so that the launch never blocks on a peer

@@ -6,7 +6,6 @@
 #include <vector>
 
 #include "base/error.hpp"
-#include "base/named_options.hpp"
 
 namespace tutti::compressed_allreduce {
 
@@ -24,8 +23,7 @@ std::unique_ptr<workspace::Workspace> make_gpu_workspace(Communicator& communica
 }
 
 bool has_kernels(std::string_view codec) {
-  return codec.empty() ||
-         (base::split_spec(codec).first != "auto" && codecs::make_codec(codec)->device_format() != nullptr);
+  return codec.empty() || codecs::make_codec(codec)->device_format() != nullptr;
 }
 
 void require_kernels(std::string_view codec) {

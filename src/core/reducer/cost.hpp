@@ -13,7 +13,7 @@
 
 namespace tutti::reducer {
 
-/// A codec that buckets may use, and its cost on this machine. Without a codec, buckets are sent
+/// A codec and its cost on this machine. Without a codec, buckets are sent
 /// uncompressed.
 struct CodecCandidate {
   std::string spec;  ///< argument of make_codec(); "dense" without a codec
@@ -46,20 +46,13 @@ double work_with_owners(const CodecCandidate& candidate, Rank ranks);
 
 /// Predicts the seconds that the allreduce of a bucket takes if nothing else runs.
 ///
-/// It adds the times of encoding and communication, although they overlap in long buckets. Predictions only
-/// decide which codecs are worth trying; real steps decide which is fastest. `ranks` is the number of
+/// It adds the times of encoding and communication, although they overlap in long buckets.
+/// `ranks` is the number of
 /// those that encode each value: in levels, that of the members.
 double predict(const CollectiveCost& network, const CodecCandidate& candidate, Rank ranks,
                std::span<const compressed_allreduce::ParameterSlice> bucket);
 
-/// Returns all candidates up to an error class. The first one is uncompressed.
-std::vector<CodecCandidate> candidates_of(ErrorClass max_error);
-
 /// Measures the speed and the bytes of a candidate that has a codec, on this rank.
 void measure_codec(CodecCandidate& candidate);
-
-/// Collective. Measures the network, and the speed of the candidates, which it updates. All ranks receive the
-/// values of the slowest one. It takes some tenths of a second, and longer if a transfer of 1 MiB does.
-CollectiveCost measure(Communicator& communicator, std::span<CodecCandidate> candidates, Order order);
 
 }  // namespace tutti::reducer

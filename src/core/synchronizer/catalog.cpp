@@ -8,7 +8,6 @@
 #include "codecs/codec.hpp"
 #include "cuda/open_system.hpp"
 #include "methods/policies/policy.hpp"
-#include "reducer/codec_autotuner.hpp"
 
 namespace tutti {
 
@@ -33,8 +32,6 @@ std::vector<CatalogEntry> list_codecs() {
   std::vector<CatalogEntry> all;
   for (const CodecDescriptor& codec : codecs::codec_table())
     all.push_back({codec.name, codec.summary, base::all_options(codec.make), codec.keeps_zeros});
-  all.push_back(
-      {"auto", std::string(reducer::autotuning_summary), base::all_options(reducer::read_error_class)});
   return all;
 }
 

@@ -11,9 +11,9 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "base/state.hpp"
+#include "codecs/codec.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
-#include "reducer/codec_autotuner.hpp"
 #include "reducer/states.hpp"
 #include "tutti/catalog.hpp"
 
@@ -119,10 +119,8 @@ void require_valid_options(const SyncOptions& options, std::span<const methods::
   };
   refuse("a model of the program", methods::why_only_built_in(phases));
   if (!reducer.codec.empty()) {
-    const bool is_measured = reducer::autotuning_error_class(reducer.codec).has_value();  // checks the spec
-    const std::string what = fmt::format("the codec '{}'", reducer.codec);
-    refuse(what, methods::why_no_codec(phases));
-    if (is_measured) refuse(what, methods::why_no_measured_codec(phases));
+    codecs::make_codec(reducer.codec);  // checks the spec
+    refuse(fmt::format("the codec '{}'", reducer.codec), methods::why_no_codec(phases));
   }
   if (!options.replay.empty()) refuse("a replay", methods::why_no_replay(phases));
   if (options.uneven_data)

@@ -76,8 +76,6 @@ std::optional<Stages> parse_stages(std::string_view text, Rank ranks, const mode
   OptionParser options("--layout pipeline", others.substr(std::min(name.size() + 1, others.size())));
   result.subspace = options.number("subspace", 0, 0, 1 << 20);
   if (result.subspace > 0) model::Subspace(whole, result.subspace, 0);  // throws if it does not fit the model
-  base::require(!result.codec.starts_with("auto"),
-                "--layout {}: name a codec, such as code=int8; auto works only for gradients", text);
   if (!result.codec.empty()) {
     constexpr std::size_t example = 1 << 16;
     base::require(codecs::make_codec(result.codec)->max_bytes(example) < example * sizeof(float),

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "codecs/codec.hpp"
 #include "methods/policies/policy.hpp"
-#include "reducer/codec_autotuner.hpp"
 
 namespace tutti::train {
 namespace {
@@ -26,8 +26,6 @@ struct Setting {
 };
 
 constexpr Setting any_codec{"--codec", "", [](const TrainOptions& o) { return !o.codec.empty(); }};
-constexpr Setting measured_codec{"--codec", "auto",
-                                 [](const TrainOptions& o) { return o.codec.starts_with("auto"); }};
 constexpr Setting any_layout{"--layout", "", [](const TrainOptions& o) { return o.layout != "data"; }};
 constexpr Setting any_shards{"--shards", "", [](const TrainOptions& o) { return o.shards > 0; }};
 constexpr Setting any_interleave{"--interleave", "",
@@ -93,7 +91,6 @@ struct MethodConflict {
 
 constexpr std::array method_conflicts{
     MethodConflict{any_codec, methods::why_no_codec},
-    MethodConflict{measured_codec, methods::why_no_measured_codec},
     MethodConflict{any_replay, methods::why_no_replay},
     MethodConflict{any_layout,
                    [](std::span<const methods::Phase> phases) -> std::string_view {
@@ -157,7 +154,7 @@ std::vector<std::string> listed_methods() {
 
 void require_combinable(const TrainOptions& options, Rank ranks) {
   try {
-    reducer::autotuning_error_class(options.codec);
+    if (!options.codec.empty()) codecs::make_codec(options.codec);
   } catch (const InvalidArgument& error) {
     base::fail<InvalidArgument>("--codec {} (see --list-codecs): {}", options.codec, error.what());
   }

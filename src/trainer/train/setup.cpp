@@ -36,9 +36,9 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
   place_model(memory, first_step);
   agreed(world_, [&] { create_model(memory); });
   agreed(world_, [&] { replica_->select_device(environment_.device, !methods::is_bsp(phases_)); });
-  context_.emplace(StepContext{
-      world_, options_, environment_.clock, *replica_, output_.logs(), &environment_.reporter,
-      placement_.get(), std::make_shared<ComputeLock>(world_, options_.interleave, environment_.clock)});
+  context_.emplace(
+      StepContext{world_, options_, environment_.clock, *replica_, output_.logs(), placement_.get(),
+                  std::make_shared<ComputeLock>(world_, options_.interleave, environment_.clock)});
 }
 
 void Setup::load_data(const MemoryCheck& memory) {

@@ -351,9 +351,9 @@ TEST_CASE("a call on a stream that captures a graph is refused, and the communic
 TEST_CASE("by default, no model has so many buckets that ready() waits for the GPU") {
   for (const std::size_t layers : {10, 300, 3000}) {
     const std::vector<std::size_t> counts(layers, 30 << 20);
-    const reducer::Layout layout = reducer::lay_out(
-        counts, std::vector(layers, reducer::BucketKind::exact), reducer::GradientOrder(layers).parameters(),
-        1 << 20, reducer::bucket_bytes_or_default(0, true, layers * counts.front()));
+    const reducer::Layout layout =
+        reducer::lay_out(counts, std::vector(layers, reducer::BucketKind::exact), 1 << 20,
+                         reducer::bucket_bytes_or_default(0, true, layers * counts.front()));
     CHECK(layout.buckets.size() >= 10);
     CHECK(layout.buckets.size() <= 50);
   }

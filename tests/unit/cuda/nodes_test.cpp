@@ -256,7 +256,8 @@ TEST_CASE("in canonical order, codecs on several nodes have the bits of the host
 
 TEST_CASE("codecs in two levels continue to the bit, in whatever order gradients become ready") {
   using namespace reducer_runs;
-  for (const std::string codec : {"int8:feedback=on", "dgc:density=0.1:clip=1", "powersgd:rank=1"}) {
+  for (const std::string codec :
+       {"int8:feedback=on", "dgc:density=0.1:clip=1", "powersgd:rank=1", "topk:density=0.1:reuse=3"}) {
     Cluster cluster(even_nodes(2, 2));
     cluster.run([&](Communicator& world) {
       const auto device = cluster.devices[static_cast<std::size_t>(world.rank())];

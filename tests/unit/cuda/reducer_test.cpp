@@ -87,7 +87,7 @@ TEST_CASE("a bucket of many parameters needs few kernel launches") {
         ReducerOptions options{.codec = codec};
         options.stream = stream.get();
         Reducer reducer(world, parameters_of(scenario), options);
-        reducer.finish();  // fixes the order of the buckets
+        reducer.finish();
         const std::uint64_t before = setup.device(world.rank()).launches();
         reducer.finish();
         if (reducer.bucket_count() != 1) throw Error("more than one bucket");
@@ -161,7 +161,7 @@ TEST_CASE("the current device matters only while a Reducer is constructed") {
     api->use(world.rank() + 1);
     const cuda::Memory tensor(api, cuda::Memory::Kind::device, scenario.counts[0] * sizeof(float));
     auto* const values = reinterpret_cast<float*>(tensor.data());
-    for (int step = 0; step < 2; ++step) {  // the first step changes the order, so the buffer is rearranged
+    for (int step = 0; step < 2; ++step) {
       reducer.pack(std::vector<Reducer::Source>{{0, values}});
       reducer.finish();
       reducer.unpack(std::vector<Reducer::Target>{{0, values}});
@@ -222,8 +222,8 @@ TEST_CASE("a Reducer for gradients on devices refuses unsupported options") {
     CHECK_THROWS_WITH(make({.stream = nullptr}), ContainsSubstring("this process has no device"));
     CHECK_THROWS_WITH(make({.uneven_inputs = true, .stream = nullptr}),
                       ContainsSubstring("neither ReducerOptions::uneven_inputs"));
-    CHECK_THROWS_WITH(make({.stream = nullptr, .codec = "auto"}),
-                      ContainsSubstring("codec 'auto' cannot run on a GPU"));
+    CHECK_THROWS_WITH(make({.stream = nullptr, .codec = "blocktopk"}),
+                      ContainsSubstring("codec 'blocktopk' cannot run on a GPU"));
     for (const std::string& codec :
          all_codec_specs([](const Codec& each) { return each.device_format() == nullptr; })) {
       CHECK_THROWS_WITH(make({.stream = nullptr, .codec = codec}),

@@ -35,7 +35,7 @@ TEST_CASE("a bucket has the same result with and without start(), step after ste
     std::vector<float> values(bucket_elements);
     const std::unique_ptr<Codec> codec = codecs::make_codec("fp16");
     CodecStates states(world, one_parameter, Op::sum);
-    states.assign(0, codec.get(), "fp16");
+    states.assign(0, *codec, "fp16");
     const std::uint64_t step = 0;
     const compressed_allreduce::ParameterSlice whole{.count = bucket_elements, .size = bucket_elements};
     DenseBucket dense(settings, values);

@@ -34,15 +34,6 @@ TEST_CASE("a gradient buffer in host memory is zero at first, and its parts can 
   });
 }
 
-TEST_CASE("parts of a gradient buffer can exchange their places") {
-  run_local(1, {}, [](Communicator& world) {
-    const auto buffer = make_gradient_buffer(world, 5, {});
-    for (std::size_t i = 0; i < 5; ++i) buffer->all()[i] = static_cast<float>(i);
-    buffer->rearrange({{.from = 0, .to = 3, .count = 2}, {.from = 2, .to = 0, .count = 3}, {}});
-    CHECK(std::ranges::equal(buffer->all(), std::vector<float>{2, 3, 4, 0, 1}));
-  });
-}
-
 TEST_CASE("a gradient buffer is in memory that the ranks of a node share") {
   run_local(2, {.shared_memory = true}, [](Communicator& world) {
     const auto buffer = make_gradient_buffer(world, 1000, {});

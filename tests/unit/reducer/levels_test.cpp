@@ -38,7 +38,7 @@ struct Training {
   std::vector<Reducer::Parameter> parameters = small_model;
   Op op = Op::sum;
   std::uint64_t steps = 2;
-  bool shuffles = false;  ///< whether gradients become ready in an order that rearranges the buckets
+  bool shuffles = false;  ///< whether gradients become ready in another order than that of the buckets
   std::optional<Order> order = {};
   State state = {};                ///< from save(), to begin with
   std::vector<State> locals = {};  ///< from save_local(), to begin with
@@ -151,8 +151,6 @@ class Remembering final : public Codec {
   explicit Remembering(bool counts_calls) : counts_calls_(counts_calls) {}
 
   Aggregation aggregation() const override { return Aggregation::by_owner; }
-
-  ErrorClass error_class() const override { return ErrorClass::bounded; }
 
   bool has_feedback() const override { return false; }
 

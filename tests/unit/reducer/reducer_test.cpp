@@ -151,31 +151,31 @@ TEST_CASE("averages and sums are right, and gradients can be accumulated over se
   });
 }
 
-TEST_CASE("rank 0's first step fixes the order of the buckets, and the new layout keeps all values") {
-  run_local(2, {}, [](Communicator& world) {
-    ReducerOptions options;
-    options.bucket_bytes = options.first_bucket_bytes = 40;
-    Reducer reducer(world, {{"a", 10}, {"b", 10}, {"c", 10}}, options);
-    const auto step = [&](const std::vector<std::size_t>& order) {
-      for (const std::size_t i : order) {
-        for (float& x : reducer.gradient(i))
-          x = static_cast<float>(10 * i) + static_cast<float>(world.rank());
-        reducer.ready(i);
-      }
-      reducer.finish();
-      for (std::size_t i = 0; i < 3; ++i) {
-        for (const float x : reducer.gradient(i))
-          base::require(x == static_cast<float>(10 * i) + 0.5F, "parameter {} is {}", i, x);
-      }
-    };
-    step(world.rank() == 0 ? std::vector<std::size_t>{1, 0, 2} : std::vector<std::size_t>{2, 1, 0});
-    base::require(reducer.layout_version() == 1, "layout version {}", reducer.layout_version());
-    base::require(reducer.gradient(2).data() == reducer.buffer().data(),
-                  "the parameter that is ready last must be first in the buffer");
-    step({1, 0, 2});
-    step({2, 0, 1});
-    base::require(reducer.layout_version() == 1, "the layout changed a second time");
-  });
+TEST_CASE("a view stays the gradient of its parameter, in whatever order gradients become ready") {
+  // restore() and the end of a warm-up replace the buckets in the middle of the run.
+  for (const char* codec : {"", "bf16", "onebit:warmup=2"}) {
+    run_local(2, {}, [&](Communicator& world) {
+      Reducer reducer(world, {{"a", 10}, {"b", 20}, {"c", 30}},
+                      {.bucket_bytes = 40, .first_bucket_bytes = 40, .codec = codec});
+      const std::vector views{reducer.gradient(0), reducer.gradient(1), reducer.gradient(2)};
+      std::vector<std::size_t> order{0, 1, 2};
+      do {
+        for (const std::size_t position : order) {
+          const std::size_t i = world.rank() == 0 ? position : 2 - position;
+          std::ranges::fill(views[i], static_cast<float>(10 * i) + static_cast<float>(world.rank()));
+          reducer.ready(i);
+        }
+        reducer.finish();
+        reducer.restore(reducer.save());
+        for (std::size_t i = 0; i < views.size(); ++i) {
+          base::require(reducer.gradient(i).data() == views[i].data(), "the view of parameter {} has moved",
+                        i);
+          for (const float x : views[i])
+            base::require(x == static_cast<float>(10 * i) + 0.5F, "'{}': parameter {} is {}", codec, i, x);
+        }
+      } while (std::ranges::next_permutation(order).found);
+    });
+  }
 }
 
 TEST_CASE("missing gradients count as zero, are skipped or are an error, as configured") {

@@ -265,8 +265,7 @@ TEST_CASE("advice is that of the descriptor, and for auto that of the codecs tha
   }
   for (const methods::Method& method : methods::all_methods())
     CHECK(&method_advice(specs_of(method).back()) == &method.advice);
-  CHECK(codec_advice("auto:error=feedback").without_momentum);
-  for (const char* codec : {"", "auto", "auto:error=bounded"}) CHECK(codec_advice(codec).reason.empty());
+  for (const char* codec : {"", "int8"}) CHECK(codec_advice(codec).reason.empty());
   CHECK_THROWS_AS(codec_advice("zip"), InvalidArgument);
   CHECK_THROWS_AS(codec_advice("topk:density=2"), InvalidArgument);
   CHECK_THROWS_AS(method_advice("diloco"), InvalidArgument);

@@ -26,8 +26,6 @@ std::atomic<CodecFault> codec_fault = CodecFault::none;
 template <class Base>
 class Halving : public Base {
  public:
-  ErrorClass error_class() const override { return ErrorClass::feedback; }
-
   bool has_feedback() const override { return true; }
 
   std::size_t max_bytes(std::size_t count) const override { return count * sizeof(float); }
@@ -153,7 +151,6 @@ TEST_CASE("register_codec() refuses a descriptor that cannot work, and keeps not
            .make = [](OptionParser&) { return std::make_unique<HalvingWith>(Aggregation::allreduce); }},
           "derives from LinearCodec");
   refuses({.name = "bad", .make = make_halving, .advice = {.rate_factor = 0}}, "rate_factor of 0");
-  refuses({.name = "bad", .make = make_halving, .is_automatic = true}, "cannot be automatic");
   CHECK_THROWS_WITH(codec_advice("bad"),
                     ContainsSubstring("unknown codec 'bad'") && ContainsSubstring("halving"));
 }

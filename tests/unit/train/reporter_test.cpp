@@ -18,12 +18,6 @@ TEST_CASE("the summary table contains accuracy, equality of replicas and file na
   CHECK_THAT(table_of(summary), ContainsSubstring("48210, in the unit of the target"));
 }
 
-TEST_CASE("a decision of --codec auto is described to people, and other lines of the journal are not") {
-  CHECK(codec_decision(R"({"event":"codec_choice","step":40,"bucket_codecs":["dense","int8","int8"]})") ==
-        "--codec auto: no compression or int8 from step 41 on");
-  CHECK(codec_decision(R"({"event":"codec_benchmark","step":0})").empty());
-}
-
 TEST_CASE("metrics are written as one JSON object per line") {
   EpochMetrics metrics{.epoch = 3, .step = 69, .train_loss = 0.5, .test_accuracy = 0.9};
   const std::string line = json_of(metrics, true);

@@ -181,15 +181,6 @@ std::string_view why_no_codec(std::span<const Phase> phases) {
          "for; try local";
 }
 
-std::string_view why_no_measured_codec(std::span<const Phase> phases) {
-  if (std::ranges::any_of(phases, has<PlanningPolicy>)) return {};  // why_no_codec() has the reason
-  const auto is_measurable = [](const Phase& phase) {
-    return phase.adds_gradients() && !has<QuorumPolicy>(phase);
-  };
-  if (std::ranges::all_of(phases, is_measurable)) return {};
-  return "auto measures steps in which all ranks add up gradients together; name a codec, such as int8";
-}
-
 std::string_view why_no_replay(std::span<const Phase> phases) {
   if (std::ranges::none_of(phases, &Phase::depends_on_time)) return "its results do not depend on time";
   if (std::ranges::any_of(phases, has<RegistryPolicy>)) return "runs with a registry cannot be replayed";

@@ -323,7 +323,6 @@ void require_pace_of_known_ranks(std::span<const Phase> phases, Rank ranks);
 /// These functions say why a method cannot be combined with something. They return nothing if it can. Errors
 /// of the Synchronizer and the table of conflicts of `tutti train` use them.
 std::string_view why_no_codec(std::span<const Phase> phases);
-std::string_view why_no_measured_codec(std::span<const Phase> phases);  ///< the codec "auto"
 std::string_view why_no_replay(std::span<const Phase> phases);
 std::string_view why_no_uneven_data(std::span<const Phase> phases);
 std::string_view why_only_built_in(std::span<const Phase> phases);  ///< the model of another program

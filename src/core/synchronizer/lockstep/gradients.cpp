@@ -11,31 +11,6 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Passes gradients to a Reducer last tensor first, in whatever order backward completes them. Its buffer
-/// then keeps the order of the tensors, and every slice keeps its owner, so each rank can save its residuals
-/// alone.
-class ReverseOrder {
- public:
-  explicit ReverseOrder(std::size_t parameters) : is_ready_(parameters), unsent_(parameters) {}
-
-  /// Whether no gradient of a backward pass is ready yet. With shards, a step has several passes.
-  bool is_between_passes() const { return ready_count_ == 0; }
-
-  bool is_ready(std::size_t parameter) const { return is_ready_[parameter]; }
-
-  void ready(std::size_t parameter, Reducer& reducer) {
-    is_ready_[parameter] = true;
-    ++ready_count_;
-    while (unsent_ > 0 && is_ready_[unsent_ - 1]) reducer.ready(--unsent_);
-    if (unsent_ == 0) *this = ReverseOrder(is_ready_.size());
-  }
-
- private:
-  std::vector<bool> is_ready_;
-  std::size_t unsent_;  ///< parameters that the Reducer has not been given
-  std::size_t ready_count_ = 0;
-};
-
 /// Adds up the gradients of all ranks in the steps that have an exchange.
 ///
 /// If ranks cannot run out of data, these steps need no announcement, since the Payload has the Control.
@@ -44,7 +19,7 @@ class GradientStepper final : public LockstepStepper {
   GradientStepper(Run& run, methods::LockstepPolicy& policy)
       : LockstepStepper(run, policy),
         reducer_(make_gradient_reducer(run, run.world)),
-        order_(run.parameters.entries().size()),
+        is_ready_(run.parameters.entries().size()),
         finite_(run.workspace()) {}
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
@@ -110,10 +85,9 @@ class GradientStepper final : public LockstepStepper {
   }
 
   void send(std::size_t parameter) {
-    base::require(!order_.is_ready(parameter),
-                  "the gradient of '{}' is ready for the second time in this step",
+    base::require(!is_ready_[parameter], "the gradient of '{}' is ready for the second time in this step",
                   run_.parameters.entries()[parameter].tensor.name);
-    if (order_.is_between_passes()) {
+    if (ready_count_ == 0) {
       run_.exchanges.add_due(run_.step + 1);
       // The host cannot write the Control into a payload on a GPU, so it is announced instead.
       if (!is_announced_ && (may_run_out_ || run_.options.reducer.stream || buffers_.is_enabled()))
@@ -127,7 +101,12 @@ class GradientStepper final : public LockstepStepper {
     const std::span<float> gradient = payload().subspan(entry.first, entry.tensor.count);
     if (has_batch_means() && has_data_ && weight() != 1) run_.workspace().scale(gradient, weight());
     finite_.add(gradient, static_cast<std::uint32_t>(parameter));
-    order_.ready(parameter, *reducer_);
+    is_ready_[parameter] = true;
+    if (++ready_count_ == is_ready_.size()) {
+      is_ready_.assign(is_ready_.size(), false);
+      ready_count_ = 0;
+    }
+    reducer_->ready(parameter);
   }
 
   /// The sum does not tell where a NaN came from, and one step later all ranks have it. So each rank checks
@@ -145,8 +124,8 @@ class GradientStepper final : public LockstepStepper {
   Request reduce() {
     // Calling ready() is optional, so send whatever is still missing.
     for (std::size_t i = run_.parameters.entries().size(); i-- > 0;) {
-      const bool is_complete = passes_ > 0 && order_.is_between_passes();
-      if (!is_complete && !order_.is_ready(i)) send(i);
+      const bool is_complete = passes_ > 0 && ready_count_ == 0;
+      if (!is_complete && !is_ready_[i]) send(i);
     }
     passes_ = 0;
     if (run_.options.reducer.stream) {
@@ -176,7 +155,9 @@ class GradientStepper final : public LockstepStepper {
   }
 
   std::unique_ptr<Reducer> reducer_;
-  ReverseOrder order_;
+  /// Which gradients of the current backward pass are ready. With shards, a step has several passes.
+  std::vector<bool> is_ready_;
+  std::size_t ready_count_ = 0;
   workspace::FiniteCheck finite_;  ///< of this rank's gradients
   std::uint64_t bad_steps_ = 0;
 

@@ -7,7 +7,6 @@
 #include "base/host.hpp"
 #include "codecs/codec.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
-#include "reducer/codec_autotuner.hpp"
 #include "synchronizer/stepper.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/run_state.hpp"
@@ -126,8 +125,7 @@ std::uint64_t Checkpointer::extra_checkpoint_bytes() {
   const methods::Footprint footprint = setup_.footprint();
   double models = footprint.centers + footprint.replicas * with_optimizer;
   const std::string& codec = setup_.options().codec;
-  const bool has_fixed_codec = !codec.empty() && !reducer::autotuning_error_class(codec);
-  if (has_fixed_codec && codecs::make_codec(codec)->has_feedback()) models += setup_.world().size();
+  if (!codec.empty() && codecs::make_codec(codec)->has_feedback()) models += setup_.world().size();
   const auto own = static_cast<double>(setup_.model().parameters.size());
   // snapshot() has only the block of this rank.
   const double missing = (static_cast<double>(setup_.replica().parameter_count()) - own) * with_optimizer;

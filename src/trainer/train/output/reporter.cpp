@@ -43,18 +43,6 @@ void add_exchanges(base::Json& json, const std::optional<Exchanges>& exchanges) 
 
 }  // namespace
 
-std::string codec_decision(std::string_view line) {
-  const base::Json json = base::Json::parse(line);
-  if (json.at("event").get<std::string>() != "codec_choice") return "";
-  std::vector<std::string> used;
-  for (const auto& codec : json.at("bucket_codecs").get<std::vector<std::string>>()) {
-    const std::string name = codec == "dense" ? "no compression" : codec;
-    if (std::ranges::find(used, name) == used.end()) used.push_back(name);
-  }
-  return fmt::format("--codec auto: {} from step {} on", fmt::join(used, " or "),
-                     json.at("step").get<std::uint64_t>() + 1);
-}
-
 std::string table_of(const Summary& summary) {
   std::string text = fmt::format("\n{:<24}{}\n", "ranks", summary.ranks);
   const auto row = [&text](std::string_view name, const std::string& value) {

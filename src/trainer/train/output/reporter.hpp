@@ -79,7 +79,7 @@ class Reporter : private base::NonCopyable {
   /// An epoch has ended. `epochs` is their total number.
   virtual void epoch(const EpochMetrics& /*metrics*/, std::size_t /*epochs*/, bool /*classification*/) {}
 
-  /// Announces a run-time decision, such as the choice of --codec auto.
+  /// Announces a run-time decision, such as the choice of --layout auto.
   virtual void decided(const std::string& /*text*/) {}
 
   /// Training has failed, and `error` will be thrown after the model is saved. Unlike the other events, this
@@ -89,8 +89,6 @@ class Reporter : private base::NonCopyable {
   virtual void finished(const Summary& /*summary*/) {}
 };
 
-/// Turns a line of journal.jsonl into a message for the user. Empty unless it records a codec choice.
-std::string codec_decision(std::string_view line);
 /// The table printed at the end of a run.
 std::string table_of(const Summary& summary);
 /// Formats the results of an epoch, or of the run, as a line of metrics.jsonl.

@@ -35,7 +35,6 @@ Reducer& CompressedSum::reducer_of(Communicator& ranks, std::size_t count) {
 
 std::function<void()> CompressedSum::start(Communicator& ranks, std::span<float> values) {
   Reducer& reducer = reducer_of(ranks, values.size());
-  // The reducer never rearranges its buffer, because ready() is always called in the order that it expects.
   std::ranges::copy(values, reducer.buffer().begin());
   const std::size_t parameters = values.size() == count_ ? parameters_.size() : 1;
   for (std::size_t i = parameters; i-- > 0;) reducer.ready(i);

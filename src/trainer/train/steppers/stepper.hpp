@@ -29,7 +29,6 @@ struct StepContext {
   const base::Clock& clock;
   Replica& replica;
   RunLog& run_log;
-  Reporter* reporter = nullptr;              ///< receives the decisions of --codec auto; may be null
   parallel::Placement* placement = nullptr;  ///< null if each rank has the whole model
   /// Acquired before computing, and released before ranks wait for each other.
   std::shared_ptr<ComputeLock> compute_lock = std::make_shared<ComputeLock>();

@@ -43,12 +43,6 @@ SyncOptions sync_options(const StepContext& context, const std::string& method, 
       .replay = std::move(replay),
       .measures_distance = context.options.log_steps && context.world.rank() == 0};
   options.reducer.stream = context.replica.executor().stream();
-  options.reducer.on_codec_decision = [&log = context.run_log,
-                                       reporter = context.reporter](std::string_view line) {
-    log.journal(line);
-    const std::string text = codec_decision(line);
-    if (reporter != nullptr && !text.empty()) reporter->decided(text);
-  };
   // The trainer has written the first line itself, with all options of the run.
   options.on_journal = [&log = context.run_log, is_first = true](std::string_view line) mutable {
     if (!std::exchange(is_first, false)) log.journal(line);
