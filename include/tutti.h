@@ -569,7 +569,7 @@ typedef struct {
   double staleness;     ///< age in steps of what was merged last; NaN if it is not known
   double distance;      ///< |replica - mean| / |mean| before the last merge; NaN unless it is measured
   double pace;          ///< the fraction of the run's steps that this rank now takes
-  uint64_t drops;       ///< how often this rank's replica was found bad, and reset to the center
+  uint64_t drops;       ///< how often this rank's replica has diverged, and was reset to the global model
   const char* plan;     ///< what the method "auto" now runs, or ""; valid until the next call for statistics
   uint64_t exchanges_due;      ///< how many exchanges the method has called for
   uint64_t exchanges_dropped;  ///< how often one was broken off or spoiled

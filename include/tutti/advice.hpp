@@ -25,9 +25,9 @@ struct Advice {
   std::string reason = {};  ///< a clause for messages; empty if nothing needs to change
 };
 
-/// Returns the advice for a value of ReducerOptions::codec. It also holds if the codec compresses parameter
-/// changes. The result is valid until the process
-/// ends. Thread-safe. Throws InvalidArgument if the codec or one of its options is unknown.
+/// Returns the advice for a value of ReducerOptions::codec. It also holds if the codec compresses deltas.
+/// The result is valid until the process ends. Thread-safe. Throws InvalidArgument if the codec or one of its
+/// options is unknown.
 TUTTI_API const Advice& codec_advice(std::string_view codec);
 
 /// Returns the advice for a value of SyncOptions::method, whose options are ignored. Its factor applies in

@@ -31,7 +31,7 @@ namespace tutti {
 /// Named arrays and strings: what Reducer::save() and Synchronizer::save() return, and what the checkpoints
 /// of `tutti train` and `tutti registry` contain.
 ///
-/// Names are paths, such as "method/center". An entry whose name begins with "rank/3/" is owned by rank 3.
+/// Names are paths, such as "method/plan". An entry whose name begins with "rank/3/" is owned by rank 3.
 /// All other entries are common to all ranks. A number is an array without dimensions.
 ///
 /// Arrays are read-only, and copies of a State share them, so copying is cheap. Several threads may read a

@@ -45,7 +45,7 @@ struct SyncOptions {
   /// account when it chooses how often to synchronize.
   std::uint64_t steps = 0;
   /// Codec, buckets, order of additions and seed. The codec compresses what the method sends: gradients or
-  /// parameter changes. Methods that send whole replicas reject a codec.
+  /// deltas. Methods that send whole replicas reject a codec.
   ///
   /// With Op::average, a gradient is the mean over the rank's own batch. With Op::sum, it is already divided
   /// by the global batch size, and is always stored in gradient(). `shards` requires the bsp method.
@@ -106,7 +106,7 @@ struct SyncOptions {
 struct SyncStatistics {
   std::uint64_t exchanges = 0;  ///< how often gradients or parameters of other ranks were merged
   /// How many exchanges the method has called for. After finish(), it exceeds `exchanges` only by those that
-  /// a bad replica has spoiled, whose changes went with a later exchange.
+  /// a diverged replica has spoiled, whose deltas went with a later exchange.
   std::uint64_t exchanges_due = 0;
   /// How often an exchange was spoiled, or broken off by a failure or a change of members; the next
   /// generation repeats the latter. Each gives a warning with its cause.
@@ -120,7 +120,7 @@ struct SyncStatistics {
   /// |replica - mean| / |mean| before the last merge of parameters; see SyncOptions::measures_distance.
   std::optional<double> distance = {};
   double pace = 1;          ///< the fraction of the run's steps that this rank now takes
-  std::uint64_t drops = 0;  ///< how often this rank's replica was found bad, and reset to the center
+  std::uint64_t drops = 0;  ///< how often this rank's replica has diverged, and was reset to the global model
   std::string plan = {};    ///< what the method "auto" now runs, as METHOD+CODEC; empty before the first step
 };
 
@@ -132,8 +132,8 @@ struct SyncTraits {
   bool is_lockstep = false;
   /// Whether slow ranks of such a method may skip steps, as with local:pace=… and auto.
   bool skips_steps = false;
-  /// Whether the method may keep state that began as the model, such as a center. Weights that are loaded
-  /// after the first next() then need Synchronizer::restore().
+  /// Whether the method may keep state that began as the model, such as a global model. Weights that are
+  /// loaded after the first next() then need Synchronizer::restore().
   bool remembers_model = false;
   /// Whether it writes to the parameters. An optimizer with its own copy of them would undo that.
   bool averages_parameters = false;
@@ -150,8 +150,9 @@ struct SyncTraits {
 /// request for the steps that it skips, so Request::step jumps, while Request::batch goes through all of its
 /// data. Evaluate and save at the steps that you pass to next(), not at those with `step % n == 0`.
 ///
-/// **Center.** Methods with local steps keep the last model that all ranks had in common, the *center*. A
-/// replica's *change* is its difference from the center: the negative of DiLoCo's pseudo-gradient.
+/// **Global model.** Methods with local steps keep the model that the last exchange has produced, the *global
+/// model*. A replica's *delta* is the replica minus the global model: the negative of DiLoCo's
+/// pseudo-gradient.
 ///
 /// **Your own collectives** are safe after next() or next_without_data() has returned nullopt. They are also
 /// safe between any two requests if traits() has `is_lockstep` but not `skips_steps`, and all ranks have the
@@ -166,12 +167,12 @@ struct SyncTraits {
 /// no rank takes a step or transfers data. The timeout must exceed the longest step, evaluation and
 /// checkpoint.
 ///
-/// **Bad replicas.** The method local drops a replica from an exchange if it is not finite, or has moved far
-/// more than the others. It warns, resets the replica to the center, clears the tensors with an optimizer
-/// role, and restarts Request::update. The third drop within a few periods throws InvalidArgument on every
-/// rank; with a Membership, it throws Error on that rank only. If all replicas are bad, or in other methods
-/// if any is not finite, the exchange throws InvalidArgument on every rank, or in gossip an Error on the
-/// ranks that see it.
+/// **Diverged replicas.** The method local drops a replica from an exchange if it is not finite, or has moved
+/// far more than the others. It warns, resets the replica to the global model, clears the tensors with an
+/// optimizer role, and restarts Request::update. The third drop within a few periods throws InvalidArgument
+/// on every rank; with a Membership, it throws Error on that rank only. If all replicas are bad, or in other
+/// methods if any is not finite, the exchange throws InvalidArgument on every rank, or in gossip an Error on
+/// the ranks that see it.
 ///
 /// Only one thread at a time may use a Synchronizer. Its communicator and its tensors' memory must outlive
 /// it. If it is destroyed without finish() while other ranks are still training, they get an error, at the
@@ -257,8 +258,9 @@ class TUTTI_API Synchronizer {
   ///   may be dropped, giving two gradient requests in a row, and the step may jump. Select each batch by
   ///   Request::batch, Membership::rank() and Membership::size(), and end the loop based on the step. An
   ///   exchange that has failed is repeated, and a replica counts only for the steps that it was there for.
-  /// - With local steps and more than 2^17 parameters, a newcomer downloads the center and the outer momentum
-  ///   while the others train. It begins at the center, and keeps its own optimizer state and
+  /// - With local steps and more than 2^17 parameters, a newcomer downloads the global model and the outer
+  /// momentum
+  ///   while the others train. It begins at the global model, and keeps its own optimizer state and
   ///   Request::update.
   /// - Only next() and finish() communicate. Ranks do not synchronize at `until`, and may pass different
   ///   values. use_averaged_model() does not average: the tensors keep this rank's replica.
@@ -347,14 +349,14 @@ class TUTTI_API Synchronizer {
   SyncStatistics statistics() const;
 
   /// Writes one model for all ranks to the tensors, to evaluate or save it: the mean of the replicas. With a
-  /// codec of under 16 bits per value, their changes are sent as int4. Training is not affected.
+  /// codec of under 16 bits per value, their deltas are sent as int4. Training is not affected.
   /// Collective. Call it after next() has returned nullopt.
   void use_averaged_model();
   /// Restores this rank's own replica, so that the run continues bit for bit. Call it before next().
   void use_own_model();
 
   /// Ends the run, and leaves the mean of the replicas in every rank's tensors. A last allreduce averages the
-  /// changes that have not been sent yet; with a codec of under 16 bits per value, it uses int8. Collective.
+  /// deltas that have not been sent yet; with a codec of under 16 bits per value, it uses int8. Collective.
   /// Throws InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
   void finish();
 
@@ -368,7 +370,7 @@ class TUTTI_API Synchronizer {
   /// | `ranks_differ` | 1 if ranks have different parameters or optimizer states, otherwise 0 |
   /// | `model_hash` | hash of the parameters' names and shapes |
   /// | `run_id` | with a Membership, a random number that identifies the run |
-  /// | `method/…` | such as the center of an outer optimizer |
+  /// | `method/…` | such as the global model of an outer optimizer |
   /// | `gathered_codec/…` | with `gathers_codec`, the result of Reducer::save(), for any number of ranks |
   ///
   /// | this rank's entries | |

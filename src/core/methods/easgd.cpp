@@ -16,7 +16,7 @@ std::vector<Phase> make_easgd(Setup& setup) {
   return {{.policy = LockstepPolicy{.payload = Payload::parameters,
                                     .exchanges = every(period),
                                     .momentum = momentum_from(setup.options),
-                                    .center = Center({.rate = beta, .pull = alpha})}}};
+                                    .global_model = GlobalModel({.rate = beta, .pull = alpha})}}};
 }
 
 }  // namespace

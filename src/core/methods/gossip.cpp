@@ -20,7 +20,7 @@ std::string note_on(const std::string& graph, std::uint64_t seed, Rank ranks) {
 }
 
 /// Gossip: each replica becomes the mean of itself and the replicas of a few peers, x = (x + x') / 2 with one
-/// peer. There is no center and no allreduce. The result of training is the mean of all replicas.
+/// peer. There is no global model and no allreduce. The result of training is the mean of all replicas.
 ///
 /// wait=off is our reconstruction of asynchronous gossiping SGD (Jin et al., 2016), to which graph=pull is
 /// closest. Rank 0 coordinates its rounds. Each rank uses the latest replica that its peer has sent, so a

@@ -7,7 +7,7 @@
 namespace tutti::methods {
 namespace {
 
-Center::Options outer_optimizer_from(OptionParser& options, std::uint64_t period) {
+GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t period) {
   const auto rate = static_cast<float>(options.real("outer-lr", 1, 0, 100));
   const std::string momentum = options.text("outer-momentum", "0");
   const bool nesterov = options.flag("nesterov", false);
@@ -34,8 +34,8 @@ Center::Options outer_optimizer_from(OptionParser& options, std::uint64_t period
 /// turns at even intervals, which lowers the peak bandwidth. With `delay`, an exchange runs behind that many
 /// further steps. Both are from Streaming DiLoCo, and results still do not depend on time.
 ///
-/// outer-momentum=auto is the rule that Center describes. With `pace`, slow ranks skip steps; see pace.hpp.
-/// second-moment=N also averages Adam's second moments, in one of N periods; see MomentExchange.
+/// outer-momentum=auto is the rule that GlobalModel describes. With `pace`, slow ranks skip steps; see
+/// pace.hpp. second-moment=N also averages Adam's second moments, in one of N periods; see MomentExchange.
 std::vector<Phase> make_local(Setup& setup) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
   constexpr std::uint64_t max_fragments = 1024;
@@ -43,8 +43,8 @@ std::vector<Phase> make_local(Setup& setup) {
   const std::uint64_t warmup = setup.options.number("warmup", 0, 0, max_steps);
   LockstepPolicy policy{.payload = Payload::parameters,
                         .exchanges = every(period, warmup),
-                        .center = Center(outer_optimizer_from(setup.options, period)),
-                        .drops_bad_replicas = true};
+                        .global_model = GlobalModel(outer_optimizer_from(setup.options, period)),
+                        .drops_diverged_replicas = true};
   policy.momentum = momentum_from(setup.options);
   policy.second_moment_interval = setup.options.number("second-moment", 0, 0, max_steps);
   base::require(

@@ -27,12 +27,12 @@ namespace {
 /// With max-staleness=0 and alpha=1, it gives exactly the results of bsp with payload=parameters.
 std::vector<Phase> make_shadow(Setup& setup) {
   const std::string merge = setup.options.choice("merge", {"average", "bmuf", "easgd"});
-  Center::Options center;
+  GlobalModel::Options center;
   center.pull = static_cast<float>(setup.options.real("alpha", 0.5, 1e-6, 1));
   if (merge != "average")
     center.rate = static_cast<float>(setup.options.real("rate", merge == "easgd" ? 0.5 : 1, 1e-6, 10));
   if (merge == "bmuf") center.momentum = static_cast<float>(setup.options.real("block", 0.5, 0, 0.9999));
-  BackgroundPolicy policy{.center = Center(center)};
+  BackgroundPolicy policy{.global_model = GlobalModel(center)};
   policy.max_staleness = setup.options.number("max-staleness", 16, 0, 1'000'000'000);
   // A round for each single step would keep the processor busy, and replicas would follow one rank.
   policy.quorum = policy.max_staleness == 0 ? setup.ranks : (setup.ranks + 1) / 2;

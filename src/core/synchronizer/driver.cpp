@@ -208,7 +208,7 @@ void Driver::close() {
   // Programs go on to evaluate or generate, and keep the Synchronizer for its statistics.
   for (methods::Phase& phase : phases_) {
     if (auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy))
-      lockstep->center.release();
+      lockstep->global_model.release();
   }
   run_.last_merge = {};
   run_.last_sum.release();

@@ -202,24 +202,24 @@ std::vector<base::Range> absences_in(const State& method) {
   return absences;
 }
 
-void save_center(State& state, methods::Center& center) {
-  save_arrays(state, center.state(), center.workspace());
-  if (const std::span<const bfloat16> velocity = center.automatic_velocity(); !velocity.empty())
-    state.set_array(automatic_velocity_name, center.workspace().download(velocity));
+void save_global_model(State& state, methods::GlobalModel& global_model) {
+  save_arrays(state, global_model.state(), global_model.workspace());
+  if (const std::span<const bfloat16> velocity = global_model.automatic_velocity(); !velocity.empty())
+    state.set_array(automatic_velocity_name, global_model.workspace().download(velocity));
 }
 
-void load_center(const State& state, methods::Center& center) {
-  for (const methods::StateArray& array : center.state()) {
-    if (state.contains(array.name)) load_array(state, array.name, array.values, center.workspace());
+void load_global_model(const State& state, methods::GlobalModel& global_model) {
+  for (const methods::StateArray& array : global_model.state()) {
+    if (state.contains(array.name)) load_array(state, array.name, array.values, global_model.workspace());
   }
-  if (center.is_automatic() && state.contains(automatic_velocity_name))
-    load_array(state, automatic_velocity_name, center.automatic_velocity(), center.workspace());
+  if (global_model.is_automatic() && state.contains(automatic_velocity_name))
+    load_array(state, automatic_velocity_name, global_model.automatic_velocity(), global_model.workspace());
 }
 
-State center_in(const State& method) {
+State global_model_in(const State& method) {
   State found;
   for (const auto& [name, value] : method.entries()) {
-    if (name.ends_with(methods::center_name)) found.set(name, value);
+    if (name.ends_with(methods::global_model_name)) found.set(name, value);
   }
   return found;
 }

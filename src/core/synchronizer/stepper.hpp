@@ -47,7 +47,7 @@ struct ExchangeCounts {
   std::uint64_t due = 0;
   std::uint64_t made = 0;
   std::uint64_t interrupted = 0;  ///< attempts that the end of a generation has broken off
-  std::uint64_t spoiled = 0;      ///< sums that were discarded, since a bad replica was in them
+  std::uint64_t spoiled = 0;      ///< sums that were discarded, since a diverged replica was in them
   std::uint64_t last_due_step = 0;
 
   /// Counts the exchange after this many steps as due, unless an earlier generation has done so.
@@ -83,7 +83,7 @@ struct Run : private base::NonCopyable {
   float batch_fraction() const;
   /// Returns this rank's samples in a step, relative to the mean over the ranks.
   float relative_batch() const;
-  /// Whether the steps of a replica grow with its batch, so that its change needs no further weight. That is
+  /// Whether the steps of a replica grow with its batch, so that its delta needs no further weight. That is
   /// so with Op::sum, except between unequal sites, whose steps would differ too much in length.
   bool has_weighted_steps() const;
 
@@ -139,7 +139,7 @@ struct Run : private base::NonCopyable {
   base::Trace* const trace;  ///< null without one
   Seconds call_began{0};     ///< if calls are timed, when the program last called the Synchronizer
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
-  /// The streams to newcomers that download the center from this rank; null outside of a generation.
+  /// The streams to newcomers that download the global model from this rank; null outside of a generation.
   membership::Uploads* uploads = nullptr;
   std::uint64_t id = 0;  ///< of an elastic run; 0 if unknown
 
@@ -274,18 +274,18 @@ void load_arrays(const Run& run, const State& state, std::span<const methods::St
 void save_absences(State& method, std::span<const base::Range> absences, std::uint64_t after_step = 0);
 std::vector<base::Range> absences_in(const State& method);
 
-/// Adds copies of the arrays of a center and its outer momentum to a state.
-void save_center(State& state, methods::Center& center);
+/// Adds copies of the arrays of a global model and its outer momentum to a state.
+void save_global_model(State& state, methods::GlobalModel& global_model);
 /// Loads those that the state has. Throws InvalidArgument if one has another size.
-void load_center(const State& state, methods::Center& center);
-/// Returns the entries of a method's state that save_center() has written.
-State center_in(const State& method);
+void load_global_model(const State& state, methods::GlobalModel& global_model);
+/// Returns the entries of a method's state that save_global_model() has written.
+State global_model_in(const State& method);
 
 /// How the replicas make up the averaged model.
 struct AveragedModel {
   bool has_parameters = false;  ///< whether the stepper has written them; otherwise they are to be averaged
   bool includes_this_rank = true;
-  Rank left_out = 0;  ///< number of bad replicas
+  Rank left_out = 0;  ///< number of diverged replicas
 };
 
 /// Runs the policy of one phase. A step has at most one gradient and then at most one update, so
@@ -328,7 +328,7 @@ class Stepper : private base::NonCopyable {
     return {};
   }
 
-  /// Flushes changes that have not been exchanged yet. Collective, after all ranks have met.
+  /// Flushes deltas that have not been exchanged yet. Collective, after all ranks have met.
   virtual void finish() {}
 
   /// Ends the rounds in the background without using their results, so that the stepper can be destroyed.
@@ -368,9 +368,9 @@ std::unique_ptr<Stepper> make_stepper(Run& run, methods::BackgroundPolicy& polic
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::RegistryPolicy& policy);
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::PlanningPolicy& policy);
 
-/// Gives all ranks the parameters of the first one with data, or else of rank 0, before they become a center.
-/// The program may have made them differ, for example by clipping the common gradient only on ranks with
-/// data. Collective.
+/// Gives all ranks the parameters of the first one with data, or else of rank 0, before they become a global
+/// model. The program may have made them differ, for example by clipping the common gradient only on ranks
+/// with data. Collective.
 void make_replicas_equal(const Run& run, bool has_data);
 
 /// Returns how many results of rounds a slow rank may leave in its queue; see SyncOptions::max_queued_bytes.

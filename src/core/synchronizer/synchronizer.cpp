@@ -148,12 +148,12 @@ SyncTraits Synchronizer::traits() const {
   const bool has_codec = !driver.run().options.reducer.codec.empty();
   for (const methods::Phase& phase : driver.phases()) {
     const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);
-    traits.remembers_model |= lockstep == nullptr || lockstep->exchanges || lockstep->center.arrays() > 0 ||
-                              lockstep->sends_changes(has_codec);
+    traits.remembers_model |= lockstep == nullptr || lockstep->exchanges ||
+                              lockstep->global_model.arrays() > 0 || lockstep->sends_deltas(has_codec);
     const bool is_planned = methods::has<methods::PlanningPolicy>(phase);
     traits.averages_parameters |=
         is_planned || !phase.adds_gradients() || methods::has<methods::RegistryPolicy>(phase);
-    traits.has_outer_momentum |= is_planned || (lockstep != nullptr && lockstep->center.has_momentum());
+    traits.has_outer_momentum |= is_planned || (lockstep != nullptr && lockstep->global_model.has_momentum());
     traits.depends_on_gradients |= lockstep != nullptr && lockstep->vote;
     traits.changes_momentum |= phase.momentum != methods::MomentumPolicy::keep ||
                                (lockstep != nullptr && lockstep->momentum != methods::MomentumPolicy::keep);

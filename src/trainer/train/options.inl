@@ -78,7 +78,7 @@ TUTTI_OPTION(std::string, layout, "data", "LAYOUT", "Communication", replay,
              "pipeline:stages=2 (some of the layers on each rank)")
 TUTTI_OPTION(
     std::string, codec, "", "CODEC", "Communication", replay,
-    "Compress gradients, or the changes that --sync local sends, for example int8:block=128. See --list-codecs")
+    "Compress gradients, or the deltas that --sync local sends, for example int8:block=128. See --list-codecs")
 TUTTI_OPTION(std::size_t, bucket_size, 0, "BYTES", "Communication", replay,
              "Reduce gradients in buckets of about this size during the backward pass; 0 means 4M, or 25M on GPUs")
 TUTTI_OPTION(std::size_t, first_bucket_size, 1 << 20, "BYTES", "Communication", replay,

@@ -76,7 +76,7 @@ methods::Footprint Setup::footprint() const {
   for (const methods::Phase& phase : phases_) {
     const methods::Footprint one = phase.footprint(world_.size(), !options_.codec.empty());
     largest = {.models = std::max(largest.models, one.models),
-               .centers = std::max(largest.centers, one.centers),
+               .global_models = std::max(largest.global_models, one.global_models),
                .replicas = std::max(largest.replicas, one.replicas)};
   }
   return largest;

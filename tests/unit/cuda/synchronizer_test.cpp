@@ -232,7 +232,7 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
   });
 }
 
-TEST_CASE("GPUs treat ranks without data and bad replicas as the host does") {
+TEST_CASE("GPUs treat ranks without data and diverged replicas as the host does") {
   const char* const method = GENERATE(as<const char*>(), "bsp+int8", "local:period=2", streaming);
   const bool has_nan = GENERATE(false, true);
   if (has_nan && std::string_view(method).starts_with("bsp")) return;
@@ -318,8 +318,8 @@ TEST_CASE("only encoded bytes leave a GPU, and the host waits twice in an exchan
     expect(pinned > 1 && pinned < 1.2, "{} bytes for each parameter have crossed PCIe", pinned);
     expect(waits == (is_bsp ? 0 : 2 * (program.sync->statistics().exchanges - exchanges)), "{} waits", waits);
     expect(gpu->releases() == releases, "memory was freed");
-    // Center, sum, what was sent and the gradient take 4 bytes each, the momentum and the owners' residual 2.
-    // In so small a model, the arrays for one chunk have its whole size.
+    // GlobalModel, sum, what was sent and the gradient take 4 bytes each, the momentum and the owners'
+    // residual 2. In so small a model, the arrays for one chunk have its whole size.
     expect(gpu->allocated() - memory_before < 32 * size, "{} bytes of memory",
            gpu->allocated() - memory_before);
   });

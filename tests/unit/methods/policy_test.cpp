@@ -171,14 +171,14 @@ TEST_CASE("move_towards() moves a replica to the mean, completely or in part") {
 }
 
 TEST_CASE("outer steps use momentum, and start from the result of the previous one") {
-  Center center({.momentum = 0.5F});
-  center.start(1)[0] = 0;
+  GlobalModel global_model({.momentum = 0.5F});
+  global_model.start(1)[0] = 0;
   std::vector<float> replica{0};
-  center.merge(replica, std::vector<float>{1});  // moved by 1: u = 1
+  global_model.merge(replica, std::vector<float>{1});  // moved by 1: u = 1
   CHECK(replica[0] == 1);
-  center.merge(replica, std::vector<float>{2});  // moved by 1 more: u = 0.5 + 1
+  global_model.merge(replica, std::vector<float>{2});  // moved by 1 more: u = 0.5 + 1
   CHECK(replica[0] == 2.5F);
-  Center nesterov({.momentum = 0.5F, .nesterov = true});
+  GlobalModel nesterov({.momentum = 0.5F, .nesterov = true});
   nesterov.start(1)[0] = 0;
   nesterov.merge(replica, std::vector<float>{1});
   CHECK(replica[0] == 1.5F);
@@ -188,7 +188,7 @@ TEST_CASE("outer steps use momentum, and start from the result of the previous o
   REQUIRE(late.size() == 2);
   CHECK(late[1].first_step == 3);
   replica = {10};
-  auto& outer = std::get<LockstepPolicy>(late[1].policy).center;
+  auto& outer = std::get<LockstepPolicy>(late[1].policy).global_model;
   outer.start(1)[0] = replica[0];
   outer.merge(replica, std::vector<float>{12});
   CHECK(replica[0] == 11);

@@ -1,4 +1,5 @@
-// Local SGD on many unequal replicas: its formulas, what a codec leaves unsent, own pace, and bad replicas.
+// Local SGD on many unequal replicas: its formulas, what a codec leaves unsent, own pace, and diverged
+// replicas.
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 #include <malloc.h>
@@ -30,12 +31,12 @@ double factor_of(std::uint64_t every) {
 }
 
 /// The denominator of the mean change, for replicas at paces of 1 / `every`.
-double divisor_of(const std::vector<Values>& replicas, const Values& center,
+double divisor_of(const std::vector<Values>& replicas, const Values& global_model,
                   const std::vector<std::uint64_t>& every) {
   std::vector<double> squares(replicas.size());
   for (std::size_t r = 0; r < replicas.size(); ++r) {
     for (std::size_t i = 0; i < model_size; ++i)
-      squares[r] += std::pow(static_cast<double>(replicas[r][i] - center[i]), 2);
+      squares[r] += std::pow(static_cast<double>(replicas[r][i] - global_model[i]), 2);
   }
   double divisor = 0;
   double factors = 0;
@@ -56,7 +57,7 @@ std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, s
   for (const std::uint64_t each : every) replicas += 1.0 / static_cast<double>(each);
   std::vector<Values> w(every.size(), Values(model_size));
   std::vector<Values> sent = w;
-  Values center(model_size);
+  Values global_model(model_size);
   Values velocity(model_size);
   for (std::uint64_t step = 1; step <= steps; ++step) {
     for (std::size_t r = 0; r < w.size(); ++r) {
@@ -64,16 +65,16 @@ std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, s
     }
     if (step % period == 0) sent = w;
     if (step < period + delay || (step - delay) % period != 0) continue;
-    const double divisor = divisor_of(sent, center, every);
+    const double divisor = divisor_of(sent, global_model, every);
     for (std::size_t i = 0; i < model_size; ++i) {
       double mean = 0;
       for (std::size_t r = 0; r < w.size(); ++r)
-        mean += factor_of(every[r]) * static_cast<double>(sent[r][i] - center[i]) / divisor;
+        mean += factor_of(every[r]) * static_cast<double>(sent[r][i] - global_model[i]) / divisor;
       const double u = (1 - h / std::sqrt(replicas)) * static_cast<double>(velocity[i]) +
                        h * (1 - 1 / replicas) * std::min(1.0, static_cast<double>(step - delay) / 500) * mean;
       velocity[i] = simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(u)));
-      center[i] += static_cast<float>(mean + u);
-      for (std::size_t r = 0; r < w.size(); ++r) w[r][i] += center[i] - sent[r][i];
+      global_model[i] += static_cast<float>(mean + u);
+      for (std::size_t r = 0; r < w.size(); ++r) w[r][i] += global_model[i] - sent[r][i];
     }
   }
   return w;
@@ -256,7 +257,7 @@ TEST_CASE("the averaged model is the mean of the replicas, and changes no later 
     return std::pair(error, program.w == plain.w);
   });
   for (const auto& [error, is_same] : found) {
-    // The center would be 0.5 away. Changes reach 1, and int4 rounds twice by a fourteenth of that.
+    // The global model would be 0.5 away. Changes reach 1, and int4 rounds twice by a fourteenth of that.
     CHECK(error < (method.find('+') == std::string::npos ? 1e-6F : 0.14F));
     CHECK(is_same);
   }
@@ -428,7 +429,7 @@ TEST_CASE("one bad value costs one drop, whenever it occurs", "[slow]") {
   }
 }
 
-TEST_CASE("an exchange without the bad replica is the mean of the others") {
+TEST_CASE("an exchange without the diverged replica is the mean of the others") {
   const float value = GENERATE(INFINITY, -1e6F);
   const std::string method = GENERATE("local:period=2", "local:period=2:outer-momentum=auto");
   const auto found = on_ranks(3, [&](Communicator& world) {
@@ -499,7 +500,7 @@ TEST_CASE("a replica that stays bad is named in an error, and one that recovers 
   }
 }
 
-TEST_CASE("the buffers of a bad replica do not reach the averaged model") {
+TEST_CASE("the buffers of a diverged replica do not reach the averaged model") {
   const std::string method = GENERATE("local:period=4", "local:period=4:delay=2+int8");
   const std::uint64_t steps = GENERATE(6U, 9U, 10U, 20U);
   const Role role = GENERATE(Role::buffer, Role::statistic);
@@ -811,7 +812,7 @@ TEST_CASE("second-moment= is refused without second moments") {
                     ContainsSubstring("needs an optimizer with second moments"));
 }
 
-TEST_CASE("a bad replica is dropped also without a witness, or with a bad one") {
+TEST_CASE("a diverged replica is dropped also without a witness, or with a bad one") {
   const std::string method = GENERATE("local:period=4", "local:period=4:delay=1+int4");
   const std::uint64_t steps = GENERATE(43U, 60U);
   const bool others_train = GENERATE(false, true);

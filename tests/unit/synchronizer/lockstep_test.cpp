@@ -35,7 +35,7 @@ struct Streaming {
 std::vector<Values> streamed_replicas(const Streaming& how, std::uint64_t steps) {
   std::vector<Values> w(2, Values(model_size));
   std::vector<Values> sent = w;
-  Values center(model_size);
+  Values global_model(model_size);
   Values velocity(model_size);
   // Fragments begin at rows of the matrix, which have 16 elements.
   const auto start_of = [&](std::size_t fragment) {
@@ -55,9 +55,9 @@ std::vector<Values> streamed_replicas(const Streaming& how, std::uint64_t steps)
         };
         if (how.delay == 0) send();
         if (step >= how.delay && is_sent_after(fragment, step - how.delay)) {
-          velocity[i] = how.outer_momentum * velocity[i] + ((sent[0][i] + sent[1][i]) / 2 - center[i]);
-          center[i] += how.outer_rate * velocity[i];
-          for (const std::size_t r : {0, 1}) w[r][i] = center[i] + (w[r][i] - sent[r][i]);
+          velocity[i] = how.outer_momentum * velocity[i] + ((sent[0][i] + sent[1][i]) / 2 - global_model[i]);
+          global_model[i] += how.outer_rate * velocity[i];
+          for (const std::size_t r : {0, 1}) w[r][i] = global_model[i] + (w[r][i] - sent[r][i]);
         }
         send();
       }
@@ -266,8 +266,8 @@ TEST_CASE("a step without an exchange touches no tensor") {
 }
 
 TEST_CASE("the rounding of the model's type does not count as a change") {
-  // The first change leaves a center that bf16 cannot hold. With outer-lr > 2, its error would grow without
-  // bound.
+  // The first change leaves a global model that bf16 cannot hold. With outer-lr > 2, its error would grow
+  // without bound.
   for (const char* method :
        {"local:period=1:fragments=1:delay=1:outer-lr=3", "local:period=2:fragments=2:outer-lr=3"}) {
     INFO(method);

@@ -149,7 +149,7 @@ TEST_CASE("sites of unequal size end with one model, although any of their ranks
   CHECK(largest_error(models.front()) < 0.02F);
 }
 
-TEST_CASE("a newcomer gets the center while the others train, and no tensor when it joins", "[slow]") {
+TEST_CASE("a newcomer gets the global model while the others train, and no tensor when it joins", "[slow]") {
   const std::string method = GENERATE(
       "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4", "local:period=2:outer-momentum=0.3+int8",
       "local:period=2:outer-momentum=0.3", "local:period=2+topk:density=0.25");
@@ -194,7 +194,7 @@ TEST_CASE("a newcomer gets the center while the others train, and no tensor when
   CHECK(all_equal(models));
   CHECK(largest_error(models.front()) < 0.05F);
   CHECK(full_transfers == 0);
-  // That step may have an exchange, which without a codec is as large as the center.
+  // That step may have an exchange, which without a codec is as large as the global model.
   CHECK(bytes_for_newcomer < large_model * (method.find('+') == std::string::npos ? 6 : 3));
 }
 
@@ -298,11 +298,11 @@ TEST_CASE("a newer checkpoint brings its model, whatever number of exchanges has
   CHECK(found == saved);
 }
 
-TEST_CASE("a rank on which the last exchange has failed gets its record, and not the center") {
+TEST_CASE("a rank on which the last exchange has failed gets its record, and not the global model") {
   using namespace synchronizer;
   const Variable messages("TUTTI_SHM", "off");
   const SyncOptions options{.method = "local:period=2:outer-momentum=0.3+int4"};
-  std::vector<Values> centers(3);
+  std::vector<Values> global_models(3);
   std::atomic<std::uint64_t> bytes = 0;
   run_local(3, {}, [&](Communicator& world) {
     Values w(large_model);
@@ -321,11 +321,11 @@ TEST_CASE("a rank on which the last exchange has failed gets its record, and not
     const Transfer transfer = transfer_state(
         after.run(), own, {.last_merge = world.rank() == 0 ? LastMerge() : before.run().last_merge});
     bytes += transfer.sent_bytes + world.traffic().bytes - sent;
-    const std::span<const float> center = own.array<float>("method/center");
-    centers[static_cast<std::size_t>(world.rank())].assign(center.begin(), center.end());
+    const std::span<const float> global_model = own.array<float>("method/center");
+    global_models[static_cast<std::size_t>(world.rank())].assign(global_model.begin(), global_model.end());
   });
-  CHECK(all_equal(centers));
-  CHECK(bytes < 2 * large_model);  // center and momentum have 8 bytes for each parameter
+  CHECK(all_equal(global_models));
+  CHECK(bytes < 2 * large_model);  // global model and momentum have 8 bytes for each parameter
 }
 
 TEST_CASE("the ranks of a site may have unequal data and buffers") {

@@ -184,7 +184,7 @@ TEST_CASE("an array of a method with a wrong size is refused on all ranks, also 
   }
 }
 
-TEST_CASE("a run that gains a codec when it is resumed agrees on a center first") {
+TEST_CASE("a run that gains a codec when it is resumed agrees on a global model first") {
   const std::vector<Saved> saved = on_ranks(2, [&](Communicator& world) {
     Program program(world, {.method = "local"}, 0.5F);
     program.train(5);

@@ -124,7 +124,7 @@ TEST_CASE("a long transfer is reported with its name, its size and the time left
   const auto [method, name, seconds_per_model] =
       GENERATE(table<std::string, std::string, double>({{"", "model of rank 0", 80},
                                                         {"bsp", "gradients", 80},
-                                                        {"local:period=1+fp16", "changes", 160},
+                                                        {"local:period=1+fp16", "deltas", 160},
                                                         {"gossip:wait=on", "neighbor exchange", 80}}));
   INFO(method);
   const SyncOptions options{.method = method.empty() ? "bsp" : method};

@@ -17,20 +17,21 @@ using workspace::Formula;
 
 Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
-  const bool keeps_center = policy.sends_changes(has_codec) || policy.drops_bad_replicas;
-  const double centers =
-      static_cast<double>(std::max<std::size_t>(policy.center.arrays(), keeps_center ? 1 : 0)) +
-      (policy.center.is_automatic() ? 0.5 : 0);
+  const bool keeps_global_model = policy.sends_deltas(has_codec) || policy.drops_diverged_replicas;
+  const double global_models =
+      static_cast<double>(std::max<std::size_t>(policy.global_model.arrays(), keeps_global_model ? 1 : 0)) +
+      (policy.global_model.is_automatic() ? 0.5 : 0);
   const double buffers = policy.second_moment_interval > 0 ? 2.5 : 2;
-  return {.models = centers + buffers / static_cast<double>(policy.schedule.fragments),
-          .centers = centers,
+  return {.models = global_models + buffers / static_cast<double>(policy.schedule.fragments),
+          .global_models = global_models,
           .replicas = static_cast<double>(ranks)};
 }
 
 /// That of the largest plan: local SGD with one fragment.
 Footprint space_of(const PlanningPolicy& /*policy*/, Rank ranks, bool /*has_codec*/) {
-  return space_of(LockstepPolicy{.payload = Payload::parameters, .center = Center({.automatic_period = 1})},
-                  ranks, true);
+  return space_of(
+      LockstepPolicy{.payload = Payload::parameters, .global_model = GlobalModel({.automatic_period = 1})},
+      ranks, true);
 }
 
 /// Besides the buffers of a round, a slow rank queues at least four results.
@@ -39,8 +40,10 @@ Footprint space_of(const QuorumPolicy& policy, Rank ranks, bool /*has_codec*/) {
 }
 
 Footprint space_of(const BackgroundPolicy& policy, Rank ranks, bool /*has_codec*/) {
-  const auto centers = static_cast<double>(policy.center.arrays());
-  return {.models = 11 + centers, .centers = centers * ranks, .replicas = static_cast<double>(ranks)};
+  const auto global_models = static_cast<double>(policy.global_model.arrays());
+  return {.models = 11 + global_models,
+          .global_models = global_models * ranks,
+          .replicas = static_cast<double>(ranks)};
 }
 
 Footprint space_of(const RegistryPolicy& policy, Rank ranks, bool /*has_codec*/) {
@@ -60,16 +63,16 @@ Footprint space_of(const DistillationPolicy& policy, Rank /*ranks*/, bool /*has_
 
 }  // namespace
 
-std::span<float> Center::start(std::size_t count, bool is_kept, Workspace& where) {
-  center_ = velocity_ = Array<float>(where);
+std::span<float> GlobalModel::start(std::size_t count, bool is_kept, Workspace& where) {
+  global_model_ = velocity_ = Array<float>(where);
   automatic_velocity_ = Array<bfloat16>(where);
   if (arrays() > 1) velocity_.assign_zeros(count);
   if (is_automatic()) automatic_velocity_.assign_zeros(count);
-  return center_.resize(arrays() > 0 || is_kept ? count : 0);
+  return global_model_.resize(arrays() > 0 || is_kept ? count : 0);
 }
 
-void Center::merge(std::span<float> replica, std::span<const float> mean, std::size_t first) {
-  if (center_.empty()) return workspace().move_towards(replica, mean, options_.pull);
+void GlobalModel::merge(std::span<float> replica, std::span<const float> mean, std::size_t first) {
+  if (global_model_.empty()) return workspace().move_towards(replica, mean, options_.pull);
   if (velocity_.empty())
     workspace().move_towards(values().subspan(first, mean.size()), mean, options_.rate);
   else
@@ -77,30 +80,30 @@ void Center::merge(std::span<float> replica, std::span<const float> mean, std::s
   workspace().move_towards(replica, values().subspan(first, replica.size()), options_.pull);
 }
 
-void Center::move_by(std::size_t first, std::span<const float> change, const Exchange& exchange) {
+void GlobalModel::move_by(std::size_t first, std::span<const float> delta, const Exchange& exchange) {
   if (is_automatic()) {
     constexpr double lag = 32;    // steps
-    constexpr double ramp = 500;  // steps; early changes are large, and their directions do not last
+    constexpr double ramp = 500;  // steps; early deltas are large, and their directions do not last
     const auto period = static_cast<double>(options_.automatic_period);
     const double h = period / (period + lag);
     const auto kept = static_cast<float>(1 - h / std::sqrt(exchange.replicas));
     const auto added = static_cast<float>(h * (1 - 1 / exchange.replicas) *
                                           std::min(1.0, static_cast<double>(exchange.step) / ramp));
     workspace().apply({.formula = Formula::lookahead,
-                       .count = change.size(),
+                       .count = delta.size(),
                        .y = values().data() + first,
-                       .x = change.data(),
+                       .x = delta.data(),
                        .z = automatic_velocity().data() + first,
                        .a = added,
                        .b = kept});
   } else if (velocity_.empty()) {
-    workspace().add(values().subspan(first), change, options_.rate);
+    workspace().add(values().subspan(first), delta, options_.rate);
   } else {
-    accelerate(first, change, false);
+    accelerate(first, delta, false);
   }
 }
 
-void Center::accelerate(std::size_t first, std::span<const float> x, bool is_mean) {
+void GlobalModel::accelerate(std::size_t first, std::span<const float> x, bool is_mean) {
   workspace().apply({.formula = options_.nesterov ? Formula::nesterov : Formula::momentum,
                      .count = x.size(),
                      .y = values().data() + first,
@@ -111,9 +114,9 @@ void Center::accelerate(std::size_t first, std::span<const float> x, bool is_mea
                      .is_relative = is_mean});
 }
 
-std::vector<StateArray> Center::state() {
+std::vector<StateArray> GlobalModel::state() {
   std::vector<StateArray> arrays;
-  if (!center_.empty()) arrays.push_back({std::string(center_name), center_.span()});
+  if (!global_model_.empty()) arrays.push_back({std::string(global_model_name), global_model_.span()});
   if (!velocity_.empty()) arrays.push_back({"velocity of the center", velocity_.span()});
   return arrays;
 }
@@ -173,10 +176,10 @@ std::string_view why_no_codec(std::span<const Phase> phases) {
   if (std::ranges::any_of(phases, has<PlanningPolicy>)) return "it chooses the codec itself";
   const auto is_compressed = [](const Phase& phase) {
     const auto* const lockstep = std::get_if<LockstepPolicy>(&phase.policy);
-    return phase.adds_gradients() || (lockstep != nullptr && lockstep->sends_changes(true));
+    return phase.adds_gradients() || (lockstep != nullptr && lockstep->sends_deltas(true));
   };
   if (std::ranges::all_of(phases, is_compressed)) return {};
-  return "it sends whole replicas, and codecs compress only gradients and changes, whose errors later steps "
+  return "it sends whole replicas, and codecs compress only gradients and deltas, whose errors later steps "
          "make up "
          "for; try local";
 }

@@ -64,24 +64,25 @@ struct StateArray {
   std::span<float> values;
 };
 
-inline constexpr std::string_view center_name = "center";
+inline constexpr std::string_view global_model_name = "center";
 
-/// Merges a replica with the mean of all replicas. Both move towards a center, which follows the mean:
-/// - velocity = momentum · velocity + (mean - center)
-/// - center += rate · velocity, or with Nesterov momentum, rate · (momentum · velocity + mean - center)
-/// - replica += pull · (center - replica)
+/// Merges a replica with the mean of all replicas. Both move towards a global model, which follows the mean:
+/// - velocity = momentum · velocity + (mean - global model)
+/// - global model += rate · velocity, or with Nesterov momentum, rate · (momentum · velocity + mean - global
+/// model)
+/// - replica += pull · (global model - replica)
 ///
 /// By default, the replica becomes the mean.
 ///
 /// **Automatic momentum** replaces the first two lines. With n replicas, a period H and h = H / (H + 32):
-/// - velocity = (1 - h / √n) · velocity + h · (1 - 1 / n) · min(1, step / 500) · (mean - center)
-/// - center = mean + velocity
+/// - velocity = (1 - h / √n) · velocity + h · (1 - 1 / n) · min(1, step / 500) · (mean - global model)
+/// - global model = mean + velocity
 ///
 /// The mean of n replicas has less noise than one, so it can take a longer step. This rule lengthens only
 /// directions that last, by 1 + √n · (1 - 1 / n), and remembers them for about √n · (H + 32) steps. Nesterov
 /// momentum also amplifies the noise, which ruins runs with a short period or a constant learning rate. The
 /// constants were chosen on two small tasks; docs/methods.md has the results on others.
-class Center {
+class GlobalModel {
  public:
   struct Options {
     float rate = 1;
@@ -99,29 +100,30 @@ class Center {
     std::uint64_t step = 0;
   };
 
-  Center() = default;
+  GlobalModel() = default;
 
-  explicit Center(const Options& options) : options_(options) {}
+  explicit GlobalModel(const Options& options) : options_(options) {}
 
-  /// Allocates the center, and returns it. The caller sets it to the parameters with which all ranks begin.
-  /// If it is always the mean, it is stored only with `is_kept`, and otherwise empty. All arrays of the other
-  /// functions are in the same workspace.
+  /// Allocates the global model, and returns it. The caller sets it to the parameters with which all ranks
+  /// begin. If it is always the mean, it is stored only with `is_kept`, and otherwise empty. All arrays of
+  /// the other functions are in the same workspace.
   std::span<float> start(std::size_t count, bool is_kept = false,
                          Workspace& where = tutti::workspace::host());
 
   /// Frees all arrays.
-  void release() { *this = Center(options_); }
+  void release() { *this = GlobalModel(options_); }
 
   /// Merges a part of the model, which begins at element `first`.
   void merge(std::span<float> replica, std::span<const float> mean, std::size_t first = 0);
 
-  /// Moves a center that is stored, and leaves the replica to the caller. `change` is mean - center.
-  void move_by(std::size_t first, std::span<const float> change, const Exchange& exchange);
+  /// Moves a global model that is stored, and leaves the replica to the caller. `delta` is mean - global
+  /// model.
+  void move_by(std::size_t first, std::span<const float> delta, const Exchange& exchange);
 
-  /// Empty unless the center is stored.
-  std::span<float> values() const { return center_.span(); }
+  /// Empty unless the global model is stored.
+  std::span<float> values() const { return global_model_.span(); }
 
-  Workspace& workspace() const { return center_.workspace(); }
+  Workspace& workspace() const { return global_model_.workspace(); }
 
   const Options& options() const { return options_; }
 
@@ -131,7 +133,8 @@ class Center {
 
   bool has_momentum() const { return is_automatic() || options_.momentum > 0; }
 
-  /// Number of arrays with the size of the model. With a rate of 1 and no momentum, the center is the mean.
+  /// Number of arrays with the size of the model. With a rate of 1 and no momentum, the global model is the
+  /// mean.
   std::size_t arrays() const { return options_.momentum > 0 ? 2 : options_.rate == 1 ? 0 : 1; }
 
   /// The arrays in fp32.
@@ -141,11 +144,11 @@ class Center {
   std::span<bfloat16> automatic_velocity() { return automatic_velocity_.span(); }
 
  private:
-  /// Moves a part of a center that has a velocity. `x` is the change, or with `is_mean` the mean.
+  /// Moves a part of a global model that has a velocity. `x` is the delta, or with `is_mean` the mean.
   void accelerate(std::size_t first, std::span<const float> x, bool is_mean);
 
   Options options_;
-  Array<float> center_;
+  Array<float> global_model_;
   Array<float> velocity_;
   /// A small part of each step, so its precision hardly matters.
   Array<bfloat16> automatic_velocity_;
@@ -162,7 +165,7 @@ struct LockstepPolicy {
   /// do not vote.
   std::function<bool(std::span<const float> gradient)> vote = {};
   MomentumPolicy momentum = MomentumPolicy::keep;
-  Center center = {};
+  GlobalModel global_model = {};
   Graph graph = {};                         ///< if it is null, replicas are averaged over all ranks
   std::vector<StateArray> vote_state = {};  ///< the only captured state that checkpoints restore
   /// Each exchange sends one fragment of the model. The delay is at most the distance to the next exchange.
@@ -172,15 +175,15 @@ struct LockstepPolicy {
   Pace pace = {};
   /// Whether a replica that is not finite, or far from the others, is left out. Otherwise the first is an
   /// error.
-  bool drops_bad_replicas = false;
+  bool drops_diverged_replicas = false;
   /// The second moments of the optimizer are averaged in one of this many periods; 0 for never.
   std::uint64_t second_moment_interval = 0;
 
-  /// Whether ranks send their changes since the center, instead of their parameters.
-  bool sends_changes(bool has_codec) const {
+  /// Whether ranks send their deltas, instead of their parameters.
+  bool sends_deltas(bool has_codec) const {
     return payload == Payload::parameters && !graph &&
            (has_codec || schedule.fragments > 1 || schedule.delay > 0 || pace.is_uneven ||
-            center.is_automatic() || second_moment_interval > 0);
+            global_model.is_automatic() || second_moment_interval > 0);
   }
 };
 
@@ -229,7 +232,7 @@ struct QuorumPolicy {
 
 /// Ranks train independently, while their replicas are averaged in the background.
 struct BackgroundPolicy {
-  Center center = {};
+  GlobalModel global_model = {};
   Graph graph = {};  ///< if it is null, replicas are averaged over all ranks
   /// True for sparse topologies such as a ring, where updates reach some ranks only over multiple hops.
   bool needs_relays = false;
@@ -277,9 +280,9 @@ using Policy = std::variant<LockstepPolicy, PlanningPolicy, QuorumPolicy, Backgr
 
 /// The memory and checkpoint space that a policy needs on top of bsp's.
 struct Footprint {
-  double models = 0;    ///< number of models without optimizer state in the memory of a rank
-  double centers = 0;   ///< number of models without optimizer state in a checkpoint
-  double replicas = 0;  ///< number of models with optimizer state in a checkpoint
+  double models = 0;         ///< number of models without optimizer state in the memory of a rank
+  double global_models = 0;  ///< number of models without optimizer state in a checkpoint
+  double replicas = 0;       ///< number of models with optimizer state in a checkpoint
 };
 
 /// A part of a run in which steps are taken in the same way. It ends when the next one begins.

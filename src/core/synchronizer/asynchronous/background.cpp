@@ -66,7 +66,8 @@ class BackgroundStepper final : public Stepper {
         graph_(graph_from_step(policy.graph, run.step)),
         offer_size_(run.parameters.size() + 1),
         max_queued_(max_queued_rounds(run)) {
-    if (policy.center.arrays() > 0) run.parameters.read(0, policy.center.start(run.parameters.size()));
+    if (policy.global_model.arrays() > 0)
+      run.parameters.read(0, policy.global_model.start(run.parameters.size()));
     if (run.world.size() > 1) run.replicas = Replicas::parameters_differ;
   }
 
@@ -123,11 +124,11 @@ class BackgroundStepper final : public Stepper {
     rounds_.reset();
   }
 
-  /// Each rank merges at its own pace, so each has its own center.
-  void save(State& /*common*/, State& own) override { save_arrays(own, policy_.center.state()); }
+  /// Each rank merges at its own pace, so each has its own global model.
+  void save(State& /*common*/, State& own) override { save_arrays(own, policy_.global_model.state()); }
 
   void restore(const State& state) override {
-    load_arrays(run_, state, policy_.center.state());
+    load_arrays(run_, state, policy_.global_model.state());
     // A straggler may already be at the staleness bound, which checkpoints do not record. So the first round
     // after a restore waits for all ranks, except at step 0.
     needs_full_round_ = run_.step > 0;
@@ -253,7 +254,7 @@ class BackgroundStepper final : public Stepper {
         for (std::size_t i = 0; is_offered_ && i < base.size(); ++i) offered_[first + i] += sign * base[i];
       };
       add_base(-1);
-      policy_.center.merge(base, mean.subspan(first, base.size()), first);
+      policy_.global_model.merge(base, mean.subspan(first, base.size()), first);
       add_base(1);
     });
   }

@@ -271,7 +271,7 @@ void Elastic::regroup() {
 
 void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge) {
   member_.complete_download();
-  const State downloaded = catch_up_ ? catch_up_->take_center() : State();
+  const State downloaded = catch_up_ ? catch_up_->take_global_model() : State();
   create_driver(group);
   driver_->set_uploads(member_.uploads());
   // If the program states the global batch, its own part is that of the last generation, or not known yet.

@@ -90,7 +90,7 @@ class Elastic : private base::NonCopyable {
   /// Whether this rank should leave the generation now, before it computes the gradient of this request.
   bool leaves_before(const Request& request);
   Meeting meet();
-  /// Gives newcomers that wait for it a snapshot of the center. Call it between steps.
+  /// Gives newcomers that wait for it a snapshot of the global model. Call it between steps.
   void serve_newcomers();
   /// One attempt of finish(). Returns whether the run has ended.
   bool try_to_finish(bool is_complete);

@@ -25,11 +25,11 @@ struct Summary {
   std::uint64_t step = 0;
   std::uint64_t updates = 0;
   std::uint64_t ranks_differ = 0;
-  std::uint64_t fingerprint = 0;  ///< equal on ranks that can go on together with their own replicas
-  double distance = 0;            ///< of its replica from its center, if it has one
-  std::uint64_t counters = 0;     ///< hash of counters_of()
-  std::uint64_t center = 0;       ///< hash of its center and outer momentum; 0 without a center
-  std::uint64_t downloaded = 0;   ///< the same for those that it has downloaded
+  std::uint64_t fingerprint = 0;   ///< equal on ranks that can go on together with their own replicas
+  double distance = 0;             ///< of its replica from its global model, if it has one
+  std::uint64_t counters = 0;      ///< hash of counters_of()
+  std::uint64_t global_model = 0;  ///< hash of its global model and outer momentum; 0 without a global model
+  std::uint64_t downloaded = 0;    ///< the same for those that it has downloaded
   std::uint64_t samples = 1;
   double pace = 0;             ///< 0 unless the pace follows the speed
   std::uint64_t absences = 0;  ///< how many it has from earlier generations
@@ -39,8 +39,8 @@ struct Summary {
   std::uint32_t may_use_gpu = 0;
 };
 
-std::uint64_t hash_of_center(const State& method) {
-  return method.contains(methods::center_name) ? base::hash_of(center_in(method)) | 1U : 0;
+std::uint64_t hash_of_global_model(const State& method) {
+  return method.contains(methods::global_model_name) ? base::hash_of(global_model_in(method)) | 1U : 0;
 }
 
 /// Returns the integers in the state of a method that all ranks must agree on.
@@ -59,17 +59,17 @@ Summary summary_of(const Run& run, const State& state) {
                   .updates = state.integer("updates"),
                   .ranks_differ = state.integer("ranks_differ")};
   summary.pace = method.find_real(pace_name).value_or(0);
-  summary.center = hash_of_center(method);
-  std::uint64_t hash = base::mix(summary.version) ^ summary.center;
-  if (summary.center != 0) {
-    const std::span<const float> center = method.array<float>(methods::center_name);
+  summary.global_model = hash_of_global_model(method);
+  std::uint64_t hash = base::mix(summary.version) ^ summary.global_model;
+  if (summary.global_model != 0) {
+    const std::span<const float> global_model = method.array<float>(methods::global_model_name);
     Array<float> unused;
-    if (center.size() == run.parameters.size())
-      summary.distance = distance(run.parameters, 0, center, unused);
+    if (global_model.size() == run.parameters.size())
+      summary.distance = distance(run.parameters, 0, global_model, unused);
   }
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
-  // Around a center, replicas may differ whatever a checkpoint says, since each member saves its own.
-  if (summary.ranks_differ == 0 && summary.center == 0) {
+  // Around a global model, replicas may differ whatever a checkpoint says, since each member saves its own.
+  if (summary.ranks_differ == 0 && summary.global_model == 0) {
     hash = base::mix(hash + summary.step);
     for (const std::uint64_t tensor : run.parameters.hashes()) hash = base::mix(hash ^ tensor);
   }
@@ -78,8 +78,8 @@ Summary summary_of(const Run& run, const State& state) {
 }
 
 /// Chooses the rank whose state the others copy. Among those with the newest version, it prefers replicas
-/// near the center: if a diverged replica were copied, the ranks would agree, and none would be seen as an
-/// outlier.
+/// near the global model: if a diverged replica were copied, the ranks would agree, and none would be seen as
+/// an outlier.
 const Summary& choose_source(std::span<const Summary> all) {
   const auto is_near = [&](const Summary& own) {
     constexpr double max_distance_ratio = 8;
@@ -175,7 +175,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   const State own_counters = counters_of(method);
   Summary own_summary = arrival.counts ? summary_of(run, own) : Summary{};
   own_summary.counters = base::hash_of(own_counters);
-  own_summary.downloaded = hash_of_center(arrival.downloaded);
+  own_summary.downloaded = hash_of_global_model(arrival.downloaded);
   own_summary.samples = arrival.samples;
   own_summary.absences = absences_in(method).size();
   own_summary.exchanges = arrival.exchanges;
@@ -186,20 +186,20 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
   const auto source = static_cast<Rank>(&choose_source(all) - all.data());
   const Summary newest = all[static_cast<std::size_t>(source)];
-  const State own_center = center_in(method);
+  const State own_global_model = global_model_in(method);
 
   // An exchange may have completed on the source and failed elsewhere. Its record is much smaller than the
-  // center.
+  // global model.
   State downloaded = arrival.downloaded;
   const auto lacks_last_merge = [&](const Summary& each) {
-    return each.center != 0 && each.version == newest.version_of_record;
+    return each.global_model != 0 && each.version == newest.version_of_record;
   };
   if (std::ranges::any_of(all, lacks_last_merge)) {
     std::string record = collectives::broadcast_string(
         world, world.rank() == source ? arrival.last_merge.record() : "", source);
     if (lacks_last_merge(own_summary)) {
-      downloaded = center_after(std::move(record), own_center, run.parameters.size());
-      own_summary.downloaded = hash_of_center(downloaded);
+      downloaded = global_model_after(std::move(record), own_global_model, run.parameters.size());
+      own_summary.downloaded = hash_of_global_model(downloaded);
     }
     all = world.allgather_value(own_summary, {.name = "state: summary"});
   }
@@ -210,11 +210,11 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   };
   const auto any = [&](const auto& condition) { return std::ranges::any_of(all, condition); };
   const bool receives = needs_state(all[static_cast<std::size_t>(world.rank())]);
-  const bool with_replica = newest.center == 0 || !is_worth_downloading(run);
-  const bool with_center =
-      with_replica || any([&](const Summary& each) {
-        return needs_state(each) && each.downloaded != newest.center && each.center != newest.center;
-      });
+  const bool with_replica = newest.global_model == 0 || !is_worth_downloading(run);
+  const bool with_global_model = with_replica || any([&](const Summary& each) {
+                                   return needs_state(each) && each.downloaded != newest.global_model &&
+                                          each.global_model != newest.global_model;
+                                 });
 
   // The counters of the method decide which collectives a rank makes, so all ranks need those of the source.
   const bool counters_differ =
@@ -243,8 +243,8 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   }
   Received received;
   if (any(needs_state)) {
-    for (const auto& [name, value] : own_center.entries()) {
-      if (!with_center) method.erase(name);
+    for (const auto& [name, value] : own_global_model.entries()) {
+      if (!with_global_model) method.erase(name);
     }
     const bool takes_part = receives || world.rank() == source;
     if (source == 0 && std::ranges::count_if(all, needs_state) == world.size() - 1) {
@@ -262,9 +262,10 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     State next;
     next.set_integer("updates", with_replica ? newest.updates : own.integer("updates"));
     next.add(method_prefix, received.state.part(method_prefix));
-    if (!with_center)
-      next.add(method_prefix, own_summary.downloaded == newest.center ? downloaded : own_center);
-    if (!with_replica) run.parameters.write(0, next.part(method_prefix).array<float>(methods::center_name));
+    if (!with_global_model)
+      next.add(method_prefix, own_summary.downloaded == newest.global_model ? downloaded : own_global_model);
+    if (!with_replica)
+      run.parameters.write(0, next.part(method_prefix).array<float>(methods::global_model_name));
     for (const TensorValues& chunk : received.tensors) chunk.write();
     const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
     if (run.options.unpack_state)
@@ -275,7 +276,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     own.add(method_prefix, counters);
   }
   for (const char* const name : {"step", "batch"}) own.set_integer(name, step);
-  own.set_integer("ranks_differ", newest.center != 0 && world.size() > 1 ? 1 : newest.ranks_differ);
+  own.set_integer("ranks_differ", newest.global_model != 0 && world.size() > 1 ? 1 : newest.ranks_differ);
   if (highest_pace > 0) rescale_pace(own, highest_pace);
   State absences;
   save_absences(absences, transfer.attendance[static_cast<std::size_t>(world.rank())].absences);

@@ -11,7 +11,7 @@ namespace tutti::synchronizer {
 struct Arrival {
   bool counts = true;      ///< false if its state is from elsewhere, so that it is a newcomer
   bool is_ending = false;  ///< whether it is in Synchronizer::finish(), or knows of a rank that is
-  State downloaded = {};   ///< see CatchUp::take_center()
+  State downloaded = {};   ///< see CatchUp::take_global_model()
   LastMerge last_merge = {};
   std::uint64_t samples = 1;  ///< see Attendance
   ExchangeCounts exchanges = {};
@@ -34,15 +34,15 @@ struct Transfer {
 /// second one if the members have already changed in this period.
 ///
 /// The *source* is the rank with the highest Run::version, and among those the one with the highest
-/// step whose replica looks sound. Ranks can differ in that, because a collective that fails on some of them
-/// may complete on others. A rank keeps its own replica, optimizer and residuals if it has merged what the
-/// source has merged. In bsp, that means the same parameters. All other ranks, such as newcomers, receive the
-/// state of the source. The run continues at the highest step of any rank, so the step of a program never
+/// step whose replica looks healthy. Ranks can differ in that, because a collective that fails on some of
+/// them may complete on others. A rank keeps its own replica, optimizer and residuals if it has merged what
+/// the source has merged. In bsp, that means the same parameters. All other ranks, such as newcomers, receive
+/// the state of the source. The run continues at the highest step of any rank, so the step of a program never
 /// goes back. Steps that a replica lacks after all this are its absences, and it gets no weight for them.
 ///
-/// If the source has a center and the model is large, they get neither its replica nor its optimizer state,
-/// which are three quarters of the bytes with Adam. They begin at the center, which they may have downloaded,
-/// or can compute from the record of the one exchange that they lack.
+/// If the source has a global model and the model is large, they get neither its replica nor its optimizer
+/// state, which are three quarters of the bytes with Adam. They begin at the global model, which they may
+/// have downloaded, or can compute from the record of the one exchange that they lack.
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival);
 
 /// Gives all ranks what SyncOptions::pack_state returns for the final model of rank 0. Collective.

@@ -135,10 +135,10 @@ class Watch {
 /// All ranks see the flag after the same step. Rank 0 then chooses the plan, and logs it in the journal.
 ///
 /// **A newcomer** that downloads from a rank counts with its link already. So a slow one makes the run leave
-/// bsp, which has no center to download, and choose exchanges that are small enough for it to catch up. It is
-/// held back until a review has done that.
+/// bsp, which has no global model to download, and choose exchanges that are small enough for it to catch up.
+/// It is held back until a review has done that.
 ///
-/// **A change of plan** merges what is in flight, and keeps center, outer momentum and residuals.
+/// **A change of plan** merges what is in flight, and keeps global model, outer momentum and residuals.
 class PlanningStepper final : public Stepper {
  public:
   PlanningStepper(Run& run, const methods::PlanningPolicy& policy) : run_(run), policy_(policy) {
@@ -404,7 +404,7 @@ class PlanningStepper final : public Stepper {
     if (plan == run_.statistics.plan) return;
     State method;
     State residuals;
-    const bool had_no_center = gradient_reducer() != nullptr;
+    const bool had_no_global_model = gradient_reducer() != nullptr;
     if (Reducer* const reducer = gradient_reducer()) {
       if (run_.has_codec_state) residuals = reducer->save_local();
       make_replicas_equal(run_, has_data);
@@ -417,9 +417,9 @@ class PlanningStepper final : public Stepper {
     stepper_->restore(method);
     if (Reducer* const reducer = gradient_reducer(); reducer != nullptr && !residuals.empty())
       reducer->restore_local(residuals);
-    if (had_no_center && gradient_reducer() == nullptr && run_.is_elastic) {
+    if (had_no_global_model && gradient_reducer() == nullptr && run_.is_elastic) {
       stepper_->save_portable(method, method);
-      upload_first_center(run_, method);
+      upload_first_global_model(run_, method);
     }
     run_.journal(plan_journal_line(run_.step, plan));
     // The plan is no warning, but whoever sees those should see it.

@@ -63,12 +63,12 @@ void decode_pieces(const Codec& codec, std::span<const std::uint64_t> bounds,
   }
 }
 
-bool is_followed(const Run& run, const methods::Center& center) {
-  return run.uploads != nullptr && run.uploads->has_readers() && !center.values().empty();
+bool is_followed(const Run& run, const methods::GlobalModel& global_model) {
+  return run.uploads != nullptr && run.uploads->has_readers() && !global_model.values().empty();
 }
 
-State record_for(const methods::Center& center, std::size_t first, std::size_t count) {
-  const methods::Center::Options& options = center.options();
+State record_for(const methods::GlobalModel& global_model, std::size_t first, std::size_t count) {
+  const methods::GlobalModel::Options& options = global_model.options();
   State record;
   record.set_array("options",
                    std::vector{options.rate, options.momentum, options.nesterov ? 1.0F : 0.0F, options.pull});
@@ -103,7 +103,7 @@ std::string record_of_sum(State record, std::span<const float> sum, std::span<co
   return record.encode();
 }
 
-methods::Center::Options options_in(const State& record) {
+methods::GlobalModel::Options options_in(const State& record) {
   const std::span<const float> numbers = record.array<float>("options");
   base::require(numbers.size() == 4, "a record has invalid options");
   return {numbers[0], numbers[1], numbers[2] != 0, numbers[3], record.integer("automatic_period")};
@@ -112,29 +112,32 @@ methods::Center::Options options_in(const State& record) {
 }  // namespace
 
 void upload_snapshot(const Run& run, const State& method) {
-  State snapshot = center_in(method);
-  if (snapshot.empty()) snapshot.set_array(std::string(methods::center_name), run.parameters.read_all());
+  State snapshot = global_model_in(method);
+  if (snapshot.empty())
+    snapshot.set_array(std::string(methods::global_model_name), run.parameters.read_all());
   run.uploads->begin(snapshot.encode(), max_backlog_in_models * run.parameters.size() * sizeof(float));
 }
 
-void upload_first_center(const Run& run, const State& method) {
-  if (run.uploads != nullptr && run.uploads->has_readers()) run.uploads->append(center_in(method).encode());
+void upload_first_global_model(const Run& run, const State& method) {
+  if (run.uploads != nullptr && run.uploads->has_readers())
+    run.uploads->append(global_model_in(method).encode());
 }
 
-void upload_mean(const Run& run, const methods::Center& center, std::span<const float> mean) {
-  if (!is_followed(run, center)) return;
-  State record = record_for(center, 0, mean.size());
-  record.set_array("mean", center.workspace().download(mean));
+void upload_mean(const Run& run, const methods::GlobalModel& global_model, std::span<const float> mean) {
+  if (!is_followed(run, global_model)) return;
+  State record = record_for(global_model, 0, mean.size());
+  record.set_array("mean", global_model.workspace().download(mean));
   run.uploads->append(record.encode());
 }
 
-void upload_changes(Run& run, const methods::Center& center, const FragmentSum& fragment,
-                    std::span<const float> sum, double divisor, const methods::Center::Exchange& exchange) {
+void upload_deltas(Run& run, const methods::GlobalModel& global_model, const FragmentSum& fragment,
+                   std::span<const float> sum, double divisor,
+                   const methods::GlobalModel::Exchange& exchange) {
   // Of two ranks, no pair survives a failure. Without a codec, a record is no smaller than the fragment.
   const bool is_kept =
       run.is_elastic && run.world.size() > 2 && !run.codec.empty() && is_worth_downloading(run);
-  if (!is_kept && !is_followed(run, center)) return;
-  State header = record_for(center, fragment.range().first, sum.size());
+  if (!is_kept && !is_followed(run, global_model)) return;
+  State header = record_for(global_model, fragment.range().first, sum.size());
   header.set_real("divisor", divisor);
   header.set_real("replicas", exchange.replicas);
   header.set_integer("step", exchange.step);
@@ -142,8 +145,8 @@ void upload_changes(Run& run, const methods::Center& center, const FragmentSum& 
                           codec = run.codec](std::span<const float> values) {
     return record_of_sum(header, values, pieces, codec);
   };
-  Workspace& where = center.workspace();
-  if (where.stream() && !is_followed(run, center)) {
+  Workspace& where = global_model.workspace();
+  if (where.stream() && !is_followed(run, global_model)) {
     // Most records are never needed, so the sum stays on the GPU until one is.
     where.copy(run.last_sum.resize(sum.size()), sum);
     run.last_merge = {run.version, [record_of, kept = run.last_sum.span(), &where] {
@@ -152,55 +155,55 @@ void upload_changes(Run& run, const methods::Center& center, const FragmentSum& 
     return;
   }
   std::string message = where.stream() ? record_of(where.download(sum)) : record_of(sum);
-  if (is_followed(run, center)) run.uploads->append(message);
+  if (is_followed(run, global_model)) run.uploads->append(message);
   if (is_kept) run.last_merge = {run.version, [bytes = std::move(message)] { return bytes; }};
 }
 
-State center_after(std::string record, const State& center, std::size_t parameters) {
-  CatchUp catch_up(parameters, center);
+State global_model_after(std::string record, const State& global_model, std::size_t parameters) {
+  CatchUp catch_up(parameters, global_model);
   catch_up.receive(std::move(record));
-  return catch_up.take_center();
+  return catch_up.take_global_model();
 }
 
 void CatchUp::receive(std::string message) {
-  const State record = State::decode(std::move(message), "the download of the center");
-  if (record.contains(methods::center_name)) {
-    center_.reset();
+  const State record = State::decode(std::move(message), "the download of the global model");
+  if (record.contains(methods::global_model_name)) {
+    global_model_.reset();
     snapshot_ = record;
     return;
   }
   const std::uint64_t first = record.integer("first");
   const std::uint64_t count = record.integer("count");
   base::require(count <= parameters_ && first <= parameters_ - count, "a record exceeds the model");
-  methods::Center& center = center_with(options_in(record));
+  methods::GlobalModel& global_model = global_model_with(options_in(record));
   std::vector<float> values(count);
   if (record.contains("mean")) {
     load_array<float>(record, "mean", values);
-    return center.merge({}, values, first);
+    return global_model.merge({}, values, first);
   }
   if (record.contains("codec"))
     decode_pieces(*codecs::make_codec(record.text("codec")), record.array<std::uint64_t>("pieces"),
                   std::as_bytes(record.array<std::uint8_t>("encoded")), values);
   apply_correction(record.array<std::uint32_t>("correction"), values);
   workspace::host().divide(values, record.real("divisor"));
-  center.move_by(first, values, {.replicas = record.real("replicas"), .step = record.integer("step")});
+  global_model.move_by(first, values, {.replicas = record.real("replicas"), .step = record.integer("step")});
 }
 
-methods::Center& CatchUp::center_with(const methods::Center::Options& options) {
-  if (center_ && center_->options() == options) return *center_;
-  const State arrays = take_center();
-  const std::span<const float> values = arrays.array<float>(methods::center_name);
-  base::require(values.size() == parameters_, "the downloaded center has {} values; expected {}",
+methods::GlobalModel& CatchUp::global_model_with(const methods::GlobalModel::Options& options) {
+  if (global_model_ && global_model_->options() == options) return *global_model_;
+  const State arrays = take_global_model();
+  const std::span<const float> values = arrays.array<float>(methods::global_model_name);
+  base::require(values.size() == parameters_, "the downloaded global model has {} values; expected {}",
                 values.size(), parameters_);
-  center_.emplace(options).start(values.size(), true);
-  load_center(arrays, *center_);
-  return *center_;
+  global_model_.emplace(options).start(values.size(), true);
+  load_global_model(arrays, *global_model_);
+  return *global_model_;
 }
 
-State CatchUp::take_center() {
+State CatchUp::take_global_model() {
   State arrays = std::exchange(snapshot_, {});
-  if (center_) save_center(arrays, *center_);
-  center_.reset();
+  if (global_model_) save_global_model(arrays, *global_model_);
+  global_model_.reset();
   return arrays;
 }
 

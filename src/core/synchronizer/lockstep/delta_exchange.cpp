@@ -56,16 +56,16 @@ DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
   return stored == as_fp16 || stored == 1 + 0x1p-9F ? DType::f16 : DType::f32;
 }
 
-/// Returns for each rank whether its change is in the sum.
+/// Returns for each rank whether its delta is in the sum.
 std::vector<bool> senders_in(std::span<const Report> reports) {
   std::vector<bool> has_sent;
   for (const Report& report : reports) has_sent.push_back(report.size != Report::Size::outlier);
   return has_sent;
 }
 
-/// Whether a bad change is in the sum.
-bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_sound) {
-  return !std::ranges::equal(has_sent, is_sound, [](bool sent, bool sound) { return !sent || sound; });
+/// Whether a bad delta is in the sum.
+bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_healthy) {
+  return !std::ranges::equal(has_sent, is_healthy, [](bool sent, bool healthy) { return !sent || healthy; });
 }
 
 /// Between exchanges, a slow rank cannot know that the faster ones have run out of data.
@@ -82,11 +82,11 @@ void warn_of_untaken_steps(const Run& run, std::span<const Report> reports) {
                                       advice);
 }
 
-/// All changes were finite, but their sum is not. Collective.
+/// All deltas were finite, but their sum is not. Collective.
 [[noreturn]] void throw_overflow(const Run& run, const Codec* codec) {
   if (codec == nullptr || !codecs::has_small_range(*codec)) throw_divergence(run);
   throw base::AgreedError(
-      fmt::format("the sum of the changes is too large for codec '{}', whose limit is {:g}; use codec "
+      fmt::format("the sum of the deltas is too large for codec '{}', whose limit is {:g}; use codec "
                   "'bf16', which has the range of fp32, or a smaller learning rate",
                   run.codec, codec->max_value()));
 }
@@ -122,8 +122,8 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
   return step;
 }
 
-ChangeExchange::ChangeExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check,
-                               const OwnSteps& own_steps)
+DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check,
+                             const OwnSteps& own_steps)
     : run_(run),
       workspace_(run.workspace()),
       policy_(policy),
@@ -156,9 +156,9 @@ ChangeExchange::ChangeExchange(Run& run, methods::LockstepPolicy& policy, Replic
   }
 }
 
-// The rounding error of the center would otherwise count as a change of every replica.
-void ChangeExchange::apply_with_center(std::size_t first, Formula formula, std::span<float> y, float factor,
-                                       float* z) const {
+// The rounding error of the global model would otherwise count as a delta of every replica.
+void DeltaExchange::apply_with_global_model(std::size_t first, Formula formula, std::span<float> y,
+                                            float factor, float* z) const {
   const std::size_t last = first + y.size();
   auto part =
       std::ranges::upper_bound(roundings_, first, {}, [](const Rounding& each) { return each.range.last; });
@@ -167,41 +167,41 @@ void ChangeExchange::apply_with_center(std::size_t first, Formula formula, std::
     workspace_.apply({.formula = formula,
                       .count = std::min(last, part->range.last) - begin,
                       .y = y.data() + (begin - first),
-                      .x = policy_.center.values().data() + begin,
+                      .x = policy_.global_model.values().data() + begin,
                       .z = z == nullptr ? z : z + (begin - first),
                       .a = factor,
                       .rounding = part->type});
   }
 }
 
-std::span<float> ChangeExchange::read_change(const Fragment& fragment, Array<float>& buffer) const {
-  const std::span<float> change = buffer.resize(fragment.range.size());
-  run_.parameters.read(fragment.range.first, change, workspace_);
-  apply_with_center(fragment.range.first, Formula::add, change, -1);
-  return change;
+std::span<float> DeltaExchange::read_delta(const Fragment& fragment, Array<float>& buffer) const {
+  const std::span<float> delta = buffer.resize(fragment.range.size());
+  run_.parameters.read(fragment.range.first, delta, workspace_);
+  apply_with_global_model(fragment.range.first, Formula::add, delta, -1);
+  return delta;
 }
 
-Report ChangeExchange::report(std::size_t fragment, std::span<const float> change) {
+Report DeltaExchange::report(std::size_t fragment, std::span<const float> delta) {
   const Fragment& part = fragments_[fragment];
   Report own = check_.report(
-      fragment, [&] { return workspace_.norm(change); },
-      policy_.center.values().subspan(part.range.first, change.size()),
+      fragment, [&] { return workspace_.norm(delta); },
+      policy_.global_model.values().subspan(part.range.first, delta.size()),
       own_steps_.last_with_data > part.sent_at);
   set_weight(own, run_, own_steps_, part.sent_at);
   return own;
 }
 
-void ChangeExchange::apply_factor(std::span<float> change, const Report& own) const {
-  if (own.factor != 1) workspace_.scale(change, own.factor);
+void DeltaExchange::apply_factor(std::span<float> delta, const Report& own) const {
+  if (own.factor != 1) workspace_.scale(delta, own.factor);
 }
 
-std::uint64_t ChangeExchange::oldest_exchange() const {
+std::uint64_t DeltaExchange::oldest_exchange() const {
   return std::ranges::min_element(fragments_, {}, &Fragment::sent_at)->sent_at;
 }
 
 // ---- An exchange
 
-void ChangeExchange::start(std::uint64_t scheduled, std::uint64_t due) {
+void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
   const std::size_t fragment = fragment_after(policy_, scheduled);
   check_.repair_buffers();
   // Each fragment is sent once in any `period` consecutive steps.
@@ -209,14 +209,14 @@ void ChangeExchange::start(std::uint64_t scheduled, std::uint64_t due) {
     moments_->start(fragment, sum_);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (i != fragment && check_.lacks_norm(i))
-      check_.set_norm(i, workspace_.norm(read_change(fragments_[i], sum_)));
+      check_.set_norm(i, workspace_.norm(read_delta(fragments_[i], sum_)));
   }
   const Fragment& part = fragments_[fragment];
-  own_report_ = report(fragment, read_change(part, sum_));
+  own_report_ = report(fragment, read_delta(part, sum_));
   // A non-finite replica is always dropped, so reset it now. With FSDP2, the NaN would otherwise spread to
   // the other shards during the delay, and back to this one after its reset.
   if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
-  const std::span<float> change = sum_.resize(part.range.size());
+  const std::span<float> delta = sum_.resize(part.range.size());
   const bool has_new_time = std::exchange(timed_steps_, run_.timer.steps()) != run_.timer.steps();
   // A straggler that a new generation has moved ahead has not run out of data.
   if (own_report_.presence == 1)
@@ -226,10 +226,10 @@ void ChangeExchange::start(std::uint64_t scheduled, std::uint64_t due) {
       timed_steps_ >= min_timed_steps)
     own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
   const bool withholds = own_report_.size == Report::Size::outlier;
-  if (withholds) workspace_.zero(change);
-  apply_factor(change, own_report_);
+  if (withholds) workspace_.zero(delta);
+  apply_factor(delta, own_report_);
   if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
-    workspace_.copy(sent_.resize(change.size()), change);
+    workspace_.copy(sent_.resize(delta.size()), delta);
   else
     sent_.resize(0);
 
@@ -239,13 +239,12 @@ void ChangeExchange::start(std::uint64_t scheduled, std::uint64_t due) {
                    .due = due,
                    .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
                    .began = run_.call_began};
-  flight_->gathering =
-      run_.world.allgather_async(own_report_, flight_->reports, {.name = "sizes of changes"});
-  part.sum->start(change, sent_.span(), part.exchanges);
+  flight_->gathering = run_.world.allgather_async(own_report_, flight_->reports, {.name = "sizes of deltas"});
+  part.sum->start(delta, sent_.span(), part.exchanges);
   is_flushed_ = false;
 }
 
-void ChangeExchange::receive() {
+void DeltaExchange::receive() {
   if (!flight_ || flight_->stage != Flight::Stage::in_transit) return;
   if (!flight_->gathering) base::fail<Error>("the exchange after step {} has failed", flight_->sent_at);
   std::exchange(flight_->gathering, std::nullopt)->wait();
@@ -254,7 +253,7 @@ void ChangeExchange::receive() {
   flight_->stage = Flight::Stage::received;
 }
 
-void ChangeExchange::await() {
+void DeltaExchange::await() {
   receive();
   if (!flight_ || flight_->stage == Flight::Stage::checked) return;
   flight_->stage = Flight::Stage::in_transit;  // after an error below, receive() refuses to go on
@@ -264,91 +263,91 @@ void ChangeExchange::await() {
   for (std::size_t rank = 0; rank < has_sent.size(); ++rank)
     factors.push_back(has_sent[rank] ? flight_->reports[rank].factor : 0);
   sum.share_unsent(factors);
-  const std::vector<bool> is_sound = judge(flight_->reports);
-  check_.require_recoverable(flight_->reports, is_sound);
-  if (is_spoiled(has_sent, is_sound))
+  const std::vector<bool> is_healthy = judge(flight_->reports);
+  check_.require_recoverable(flight_->reports, is_healthy);
+  if (is_spoiled(has_sent, is_healthy))
     sum.reset();
   else if (!workspace_.all_finite(sum_.span()))
     throw_overflow(run_, codec_.get());
   flight_->stage = Flight::Stage::checked;
 }
 
-void ChangeExchange::merge() {
+void DeltaExchange::merge() {
   if (!flight_) return;
   await();
   const Flight flight = *std::exchange(flight_, std::nullopt);
   Fragment& part = fragments_[flight.fragment];
   const std::vector<bool> has_sent = senders_in(flight.reports);
-  const std::vector<bool> is_sound = judge(flight.reports);
+  const std::vector<bool> is_healthy = judge(flight.reports);
   const auto own = static_cast<std::size_t>(run_.world.rank());
-  if (is_spoiled(has_sent, is_sound)) {
+  if (is_spoiled(has_sent, is_healthy)) {
     ++run_.exchanges.spoiled;
     if (own == 0)
       collectives::log_of(run_.world)(base::Level::warning,
-                                      "the exchange after step {} was dropped, since a bad replica has "
-                                      "spoiled its sum; the next one sends its changes too",
+                                      "the exchange after step {} was dropped, since a diverged replica has "
+                                      "spoiled its sum; the next one sends its deltas too",
                                       flight.sent_at);
   } else {
     const Weights weights = weights_of(flight.reports, has_sent);
     if (weights.ranks > 0) part.divisor = weights.divisor;
-    const methods::Center::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
-                                             .step = flight.sent_at};
+    const methods::GlobalModel::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
+                                                  .step = flight.sent_at};
     const std::span<float> sum = sum_.span();
-    upload_changes(run_, policy_.center, *part.sum, sum, part.divisor, exchange);
+    upload_deltas(run_, policy_.global_model, *part.sum, sum, part.divisor, exchange);
     workspace_.divide(sum, part.divisor);
     if (const float factor = flight.reports[own].factor; factor != 1 && !sent_.empty())
       workspace_.divide(sent_.span(), static_cast<double>(factor));
     keep_unsent(part.range);
-    policy_.center.move_by(part.range.first, sum, exchange);
-    const std::optional<double> distance =
-        run_.distance_to(policy_.center.values().subspan(part.range.first, sum.size()), part.range.first);
+    policy_.global_model.move_by(part.range.first, sum, exchange);
+    const std::optional<double> distance = run_.distance_to(
+        policy_.global_model.values().subspan(part.range.first, sum.size()), part.range.first);
     move_replica(part.range);
     part.sent_at = flight.sent_at;
     run_.count_exchange({}, distance, ExchangeStart{flight.sent_at, flight.began.value_or(run_.call_began)});
   }
   // The moments of a dropped replica are in the mean, and cannot be trusted either.
-  if (moments_ && std::ranges::count(is_sound, false) > 0) moments_->discard();
+  if (moments_ && std::ranges::count(is_healthy, false) > 0) moments_->discard();
   if (moments_) moments_->merge(sum_);
   ++part.exchanges;
   completed_until_ = flight.scheduled;
-  check_.record(flight.fragment, flight.reports, is_sound);
-  check_.warn_of_bad(flight.reports, is_sound, flight.sent_at);
-  if (!is_sound[own] && std::isfinite(flight.reports[own].norm)) restart_replica();
+  check_.record(flight.fragment, flight.reports, is_healthy);
+  check_.warn_of_bad(flight.reports, is_healthy, flight.sent_at);
+  if (!is_healthy[own] && std::isfinite(flight.reports[own].norm)) restart_replica();
   if (own == 0) warn_of_untaken_steps(run_, flight.reports);
   if (policy_.pace.follows_speed) adapt_pace(flight);
 }
 
-void ChangeExchange::keep_unsent(base::Range range) {
+void DeltaExchange::keep_unsent(base::Range range) {
   if (sent_.empty()) return;
   const auto subtract = [&](std::size_t first, std::span<float> replica) {
-    apply_with_center(first, Formula::remainder, sent_.span().subspan(first - range.first, replica.size()), 1,
-                      replica.data());
+    apply_with_global_model(first, Formula::remainder,
+                            sent_.span().subspan(first - range.first, replica.size()), 1, replica.data());
   };
   run_.parameters.inspect(range, subtract, workspace_);
 }
 
-void ChangeExchange::move_replica(base::Range range) {
+void DeltaExchange::move_replica(base::Range range) {
   const std::span<float> target = sent_.empty() ? sum_.span() : sent_.span();
-  apply_with_center(range.first, sent_.empty() ? Formula::assign : Formula::add, target);
-  if (policy_.center.pull() == 1) return run_.parameters.write(range.first, target, workspace_);
+  apply_with_global_model(range.first, sent_.empty() ? Formula::assign : Formula::add, target);
+  if (policy_.global_model.pull() == 1) return run_.parameters.write(range.first, target, workspace_);
   const auto pull = [&](std::size_t first, std::span<float> replica) {
-    workspace_.move_towards(replica, target.subspan(first - range.first), policy_.center.pull());
+    workspace_.move_towards(replica, target.subspan(first - range.first), policy_.global_model.pull());
   };
   run_.parameters.update(range, pull, workspace_);
 }
 
-void ChangeExchange::restart_replica() {
+void DeltaExchange::restart_replica() {
   check_.restart();
-  for (const Fragment& part : fragments_) write_center(part.range);
+  for (const Fragment& part : fragments_) write_global_model(part.range);
 }
 
-void ChangeExchange::write_center(base::Range range) {
-  apply_with_center(range.first, Formula::assign, sum_.resize(range.size()));
+void DeltaExchange::write_global_model(base::Range range) {
+  apply_with_global_model(range.first, Formula::assign, sum_.resize(range.size()));
   run_.parameters.write(range.first, sum_.span(), workspace_);
 }
 
 // Every rank needs only its own pace. Rank 0 computes all, for the journal.
-void ChangeExchange::adapt_pace(const Flight& flight) {
+void DeltaExchange::adapt_pace(const Flight& flight) {
   const auto own = static_cast<std::size_t>(run_.world.rank());
   if (run_.replay) {
     run_.statistics.pace =
@@ -383,7 +382,7 @@ void ChangeExchange::adapt_pace(const Flight& flight) {
 // A slow rank that has just joined would stall the others until its step time is exchanged. Elastic runs are
 // never replayed, so it can lower its pace without a journal entry. The fastest rank keeps its pace even if
 // its first steps are slow, so that every step is taken by some rank.
-void ChangeExchange::adapt_first_steps() {
+void DeltaExchange::adapt_first_steps() {
   const bool is_new = run_.is_elastic && run_.timer.steps() <= min_timed_steps;
   if (!is_new || was_fastest_ || !policy_.pace.follows_speed || fastest_seconds_ == 0) return;
   run_.statistics.pace = methods::pace_for(run_.timer.step_time().count() / fastest_seconds_,
@@ -392,74 +391,75 @@ void ChangeExchange::adapt_first_steps() {
 
 // ---- The mean of all replicas
 
-ChangeExchange::Survey ChangeExchange::survey(Array<float>& buffer) {
+DeltaExchange::Survey DeltaExchange::survey(Array<float>& buffer) {
   const auto ranks = static_cast<std::size_t>(run_.world.size());
   std::vector<Report> own;
   for (std::size_t i = 0; i < fragments_.size(); ++i)
-    own.push_back(report(i, read_change(fragments_[i], buffer)));
+    own.push_back(report(i, read_delta(fragments_[i], buffer)));
   const float largest = std::ranges::max(own, {}, &Report::largest_norm).largest_norm;
   for (Report& each : own) each.largest_norm = largest;
   std::vector<Report> all(own.size() * ranks);
-  run_.world.allgather(own, all, {.name = "sizes of changes"});
-  Survey found{.reports = std::vector<std::vector<Report>>(own.size()), .is_sound = std::vector(ranks, true)};
+  run_.world.allgather(own, all, {.name = "sizes of deltas"});
+  Survey found{.reports = std::vector<std::vector<Report>>(own.size()),
+               .is_healthy = std::vector(ranks, true)};
   for (std::size_t i = 0; i < all.size(); ++i) found.reports[i % own.size()].push_back(all[i]);
   for (const std::vector<Report>& reports : found.reports) {
-    const std::vector<bool> is_sound = judge(reports);
+    const std::vector<bool> is_healthy = judge(reports);
     for (std::size_t rank = 0; rank < ranks; ++rank)
-      found.is_sound[rank] = found.is_sound[rank] && is_sound[rank];
+      found.is_healthy[rank] = found.is_healthy[rank] && is_healthy[rank];
   }
-  check_.require_any_sound(found.is_sound);
+  check_.require_any_healthy(found.is_healthy);
   return found;
 }
 
-void ChangeExchange::average(std::size_t fragment, const Survey& survey, std::span<float> change,
-                             std::string_view codec) {
+void DeltaExchange::average(std::size_t fragment, const Survey& survey, std::span<float> delta,
+                            std::string_view codec) {
   const Fragment& part = fragments_[fragment];
   const std::unique_ptr<Codec> rounding =
       codec_ && !is_precise(*codec_) && run_.world.size() > 1 ? codecs::make_codec(codec) : nullptr;
   FragmentSum sum(run_, part.range, rounding.get(), 0, residuals_);
-  sum.start(change, {}, 0);
+  sum.start(delta, {}, 0);
   sum.wait();
   // If no rank has had data since the last exchange, only its compression error is left, so reuse its
   // divisor.
-  const Weights weights = weights_of(survey.reports[fragment], survey.is_sound);
-  workspace_.divide(change, weights.ranks > 0 ? weights.divisor : part.divisor);
+  const Weights weights = weights_of(survey.reports[fragment], survey.is_healthy);
+  workspace_.divide(delta, weights.ranks > 0 ? weights.divisor : part.divisor);
 }
 
-void ChangeExchange::finish() {
+void DeltaExchange::finish() {
   merge();
   // Ranks that have restored one model, and have taken no step since, have nothing to average.
   if (run_.replicas == Replicas::identical && run_.world.size() > 1) return;
   check_.repair_all_buffers();
   const Survey found = survey(sum_);
   const auto own = static_cast<std::size_t>(run_.world.rank());
-  const bool is_sound = found.is_sound[own];
+  const bool is_healthy = found.is_healthy[own];
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (found.is_unchanged(i) && (!codec_ || is_flushed_)) continue;
     Fragment& part = fragments_[i];
-    const std::span<float> change = read_change(part, sum_);
-    if (!is_sound) workspace_.zero(change);
-    apply_factor(change, found.reports[i][own]);
-    part.sum->flush_residuals(change);
-    average(i, found, change, "int8:feedback=off");
-    workspace_.add(policy_.center.values().subspan(part.range.first), change);
-    write_center(part.range);
+    const std::span<float> delta = read_delta(part, sum_);
+    if (!is_healthy) workspace_.zero(delta);
+    apply_factor(delta, found.reports[i][own]);
+    part.sum->flush_residuals(delta);
+    average(i, found, delta, "int8:feedback=off");
+    workspace_.add(policy_.global_model.values().subspan(part.range.first), delta);
+    write_global_model(part.range);
     part.sent_at = run_.step;
     ++run_.exchanges.due;
     run_.count_exchange({}, {});
   }
   is_flushed_ = true;
-  check_.warn_of_bad(found.reports.front(), found.is_sound, run_.step);
-  if (!is_sound) check_.restart();
+  check_.warn_of_bad(found.reports.front(), found.is_healthy, run_.step);
+  if (!is_healthy) check_.restart();
   check_.repair_buffers();
 }
 
-AveragedModel ChangeExchange::write_mean(const std::function<void()>& before_writing) {
+AveragedModel DeltaExchange::write_mean(const std::function<void()>& before_writing) {
   await();
   Array<float> buffer(workspace_);  // `sum_` may hold a fragment that is not due yet
   const Survey found = survey(buffer);
   // Bad buffers are left out, since a repair at this step would change the run.
-  const AveragedModel common = averaged_model_of(run_, check_.with_sound_buffers(found.is_sound), true);
+  const AveragedModel common = averaged_model_of(run_, check_.with_healthy_buffers(found.is_healthy), true);
   // Identical replicas, as after loading a checkpoint, need no allreduce. It would only add quantization
   // error.
   if (found.are_equally_changed() && differing_ranges(run_.world, run_.parameters).empty()) return common;
@@ -468,22 +468,22 @@ AveragedModel ChangeExchange::write_mean(const std::function<void()>& before_wri
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (found.is_unchanged(i)) continue;
     const Fragment& part = fragments_[i];
-    const std::span<float> change = read_change(part, buffer);
-    if (!found.is_sound[own]) workspace_.zero(change);
-    apply_factor(change, found.reports[i][own]);
-    average(i, found, change, "int4:feedback=off");
-    workspace_.add(change, policy_.center.values().subspan(part.range.first, change.size()));
+    const std::span<float> delta = read_delta(part, buffer);
+    if (!found.is_healthy[own]) workspace_.zero(delta);
+    apply_factor(delta, found.reports[i][own]);
+    average(i, found, delta, "int4:feedback=off");
+    workspace_.add(delta, policy_.global_model.values().subspan(part.range.first, delta.size()));
     if (!std::exchange(has_written, true)) before_writing();
-    run_.parameters.write(part.range.first, change, workspace_);
+    run_.parameters.write(part.range.first, delta, workspace_);
   }
   return common;
 }
 
-bool ChangeExchange::Survey::is_unchanged(std::size_t fragment) const {
+bool DeltaExchange::Survey::is_unchanged(std::size_t fragment) const {
   return std::ranges::all_of(reports[fragment], [](const Report& report) { return report.norm == 0; });
 }
 
-bool ChangeExchange::Survey::are_equally_changed() const {
+bool DeltaExchange::Survey::are_equally_changed() const {
   const bool is_changed = std::ranges::any_of(reports, [](const auto& all) { return all.front().norm != 0; });
   return is_changed && std::ranges::all_of(reports, [](const std::vector<Report>& all) {
            return std::ranges::all_of(all,
@@ -493,7 +493,7 @@ bool ChangeExchange::Survey::are_equally_changed() const {
 
 // ---- Saved state
 
-void ChangeExchange::save_progress(State& own, std::optional<std::size_t> in_flight) const {
+void DeltaExchange::save_progress(State& own, std::optional<std::size_t> in_flight) const {
   State codecs;
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     own.set_integer(name_in(i, "sent_at"), fragments_[i].sent_at);
@@ -508,12 +508,12 @@ void ChangeExchange::save_progress(State& own, std::optional<std::size_t> in_fli
   own.set_real(fastest_seconds_name, fastest_seconds_);
 }
 
-void ChangeExchange::save_portable(State& own) const {
+void DeltaExchange::save_portable(State& own) const {
   save_progress(own, flight_ ? std::optional(flight_->fragment) : std::nullopt);
   own.set_integer(completed_name(), completed_until_);
 }
 
-void ChangeExchange::save(State& own) {
+void DeltaExchange::save(State& own) {
   receive();
   save_progress(own, {});
   if (!flight_) return;
@@ -524,15 +524,15 @@ void ChangeExchange::save(State& own) {
   own.set_integer(name_in(i, "due"), flight_->due);
   own.set_integer(name_in(i, "is_checked"), flight_->stage == Flight::Stage::checked ? 1 : 0);
   own.set_array(name_in(i, "reports"), std::move(reports));
-  own.set_array(name_in(i, "sum_of_changes"), workspace_.download(sum_.span()));
+  own.set_array(name_in(i, "sum_of_deltas"), workspace_.download(sum_.span()));
   own.set_array(name_in(i, "sent"), workspace_.download(sent_.span()));
   if (moments_) moments_->save(own, name_in(i, "second_moments"));
 }
 
-void ChangeExchange::restore(const State& state) {
+void DeltaExchange::restore(const State& state) {
   // Sums are divided by about the number of ranks, so this keeps the weight of a residual if that changes.
   const double growth = run_.world.size() / state.find_real("ranks").value_or(run_.world.size());
-  // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its changes.
+  // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its deltas.
   if (growth != 1 && !run_.is_elastic) return;
   fastest_seconds_ = state.find_real(fastest_seconds_name).value_or(0);
   completed_until_ = state.find_integer(completed_name()).value_or(run_.step);
@@ -543,7 +543,7 @@ void ChangeExchange::restore(const State& state) {
     Fragment& part = fragments_[i];
     const std::optional<std::uint64_t> sent_at = state.find_integer(name_in(i, "sent_at"));
     part.sent_at = std::min(sent_at.value_or(run_.step), run_.step);
-    if (!sent_at && run_.is_elastic && state.contains(methods::center_name))
+    if (!sent_at && run_.is_elastic && state.contains(methods::global_model_name))
       part.sent_at = last_scheduled(policy_, i, run_.step);
     part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
     // The divisor must match on all ranks. In an elastic job they may restore different states, so skip it.
@@ -561,7 +561,7 @@ void ChangeExchange::restore(const State& state) {
     std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
     load_array<std::uint8_t>(state, name_in(i, "reports"), reports);
     std::memcpy(flight_->reports.data(), reports.data(), reports.size());
-    load_array(state, name_in(i, "sum_of_changes"), sum_.resize(part.range.size()), workspace_);
+    load_array(state, name_in(i, "sum_of_deltas"), sum_.resize(part.range.size()), workspace_);
     load_array(state, name_in(i, "sent"), sent_.resize(part.range.size()), workspace_);
     if (moments_) moments_->restore(state, name_in(i, "second_moments"), i);
     if (flight_->stage == Flight::Stage::received) part.sum->resume(sent_.span(), part.exchanges);

@@ -24,15 +24,15 @@ inline constexpr const char* pace_name = "pace";
 inline constexpr const char* fastest_seconds_name = "fastest_seconds";
 
 /// The step after which a policy has last had an exchange of a fragment, up to `step`; 0 if never. The state
-/// of a fixed job or of another plan does not say which steps its center lacks, and so which a newcomer has
-/// missed.
+/// of a fixed job or of another plan does not say which steps its global model lacks, and so which a newcomer
+/// has missed.
 std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t fragment, std::uint64_t step);
 
-/// Averages replicas by exchanging their changes since the center. Changes are small
+/// Averages replicas by exchanging their deltas, the differences from the global model. Deltas are small
 /// and add up, so a codec can compress them, which it cannot do with parameters.
 ///
 /// The model is cut into fragments, of which at most one is in flight. With x for the replica,
-/// c for the center, and R for the rounding of the program's tensors:
+/// c for the global model, and R for the rounding of the program's tensors:
 /// 1. start() sends q, which is x - R(c) as the codec encodes it, and a Report. It leaves x alone.
 /// 2. The program goes on training for `delay` steps.
 /// 3. merge() passes the weighted mean of all q (weights.hpp) to the outer optimizer, which
@@ -40,28 +40,28 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
 ///
 /// So the steps since start() stay in the replica, and so does all that the codec has not sent. That takes
 /// the place of error feedback, as in CSER (Xie et al., 2020). It saves an array, and later steps correct an
-/// outdated change instead of repeating it. On several nodes, the changes of each node or site are summed
+/// outdated delta instead of repeating it. On several nodes, the deltas of each node or site are summed
 /// before compression, and the compression error is split among its ranks.
 ///
 /// start() must not block on the other ranks' reports, so it decides what to send from its own Report::size:
 ///
-///     size      sent     if it is found sound                      if it is found bad
+///     size      sent     if it is found healthy                      if it is found bad
 ///     usual     yes      it is merged                              (never)
 ///     unknown   yes      it is merged                              the sum is discarded, the replica reset
 ///     outlier   zeros    it stays in the replica until next time   the replica is reset
 ///
 /// All arrays are in Run::workspace(). If that is a GPU, the host waits for it twice: in start() for the size
-/// of the change, and in await() to learn that the sum is finite.
+/// of the delta, and in await() to learn that the sum is finite.
 ///
-/// Invariant: all ranks have the same center, since it is computed from reduced values only.
+/// Invariant: all ranks have the same global model, since it is computed from reduced values only.
 ///
-/// Fragments and delay are those of Streaming DiLoCo (Douillard et al., 2025), which mixes the center with
-/// the replica instead of keeping the steps.
-class ChangeExchange : private base::NonCopyable {
+/// Fragments and delay are those of Streaming DiLoCo (Douillard et al., 2025), which mixes the global model
+/// with the replica instead of keeping the steps.
+class DeltaExchange : private base::NonCopyable {
  public:
-  /// The center of `policy` must have been started with its own copy of the parameters. The caller keeps
-  /// `own_steps` up to date. Collective.
-  ChangeExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check, const OwnSteps& own_steps);
+  /// The global model of `policy` must have been started with its own copy of the parameters. The caller
+  /// keeps `own_steps` up to date. Collective.
+  DeltaExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check, const OwnSteps& own_steps);
 
   /// Starts the exchange that the schedule has after `scheduled` steps, which is now unless it is overdue. It
   /// is to be merged after the step `due`. Collective.
@@ -70,7 +70,7 @@ class ChangeExchange : private base::NonCopyable {
   /// All exchanges that the schedule has up to this step are complete.
   std::uint64_t completed_until() const { return completed_until_; }
 
-  /// The center has all steps up to this one, in every fragment.
+  /// The global model has all steps up to this one, in every fragment.
   std::uint64_t oldest_exchange() const;
 
   /// The step after which the fragment in flight is to be merged. Empty if there is none.
@@ -85,7 +85,7 @@ class ChangeExchange : private base::NonCopyable {
   /// Call it after each optimizer step. It sets the pace of a rank that has just entered a generation.
   void adapt_first_steps();
 
-  /// Merges what is in flight, and then moves the center to the mean of the replicas, without the outer
+  /// Merges what is in flight, and then moves the global model to the mean of the replicas, without the outer
   /// optimizer. With a codec, that is one exchange of all values and residuals as int8. Collective.
   void finish();
   /// See Stepper::write_averaged_parameters(). It computes the mean as finish() does, but as int4 and without
@@ -94,7 +94,7 @@ class ChangeExchange : private base::NonCopyable {
 
   /// Not collective.
   void save(State& own);
-  /// See Stepper::save_portable(). The replica still contains the change of a fragment in flight, so only the
+  /// See Stepper::save_portable(). The replica still contains the delta of a fragment in flight, so only the
   /// owners' residual of that fragment is lost.
   void save_portable(State& own) const;
   void restore(const State& state);
@@ -134,11 +134,11 @@ class ChangeExchange : private base::NonCopyable {
   /// What all ranks have found out about their whole replicas.
   struct Survey {
     std::vector<std::vector<Report>> reports;  ///< for each fragment
-    std::vector<bool> is_sound;                ///< in all fragments
+    std::vector<bool> is_healthy;              ///< in all fragments
 
-    /// Whether all replicas equal the center in a fragment.
+    /// Whether all replicas equal the global model in a fragment.
     bool is_unchanged(std::size_t fragment) const;
-    /// Whether all replicas differ from the center, and by the same distance in each fragment.
+    /// Whether all replicas differ from the global model, and by the same distance in each fragment.
     bool are_equally_changed() const;
   };
 
@@ -146,26 +146,26 @@ class ChangeExchange : private base::NonCopyable {
   void receive();
 
   /// Computes a formula for some elements, with R(c) as its x. `y` and `z` begin at the element `first`.
-  void apply_with_center(std::size_t first, workspace::Formula formula, std::span<float> y, float factor = 1,
-                         float* z = nullptr) const;
+  void apply_with_global_model(std::size_t first, workspace::Formula formula, std::span<float> y,
+                               float factor = 1, float* z = nullptr) const;
   /// Returns x - R(c) in `buffer`.
-  std::span<float> read_change(const Fragment& fragment, Array<float>& buffer) const;
-  Report report(std::size_t fragment, std::span<const float> change);
-  /// Multiplies this rank's change by the factor in its report.
-  void apply_factor(std::span<float> change, const Report& own) const;
-  /// Replaces q in `sent_` by x - R(c) - q, before the center moves.
+  std::span<float> read_delta(const Fragment& fragment, Array<float>& buffer) const;
+  Report report(std::size_t fragment, std::span<const float> delta);
+  /// Multiplies this rank's delta by the factor in its report.
+  void apply_factor(std::span<float> delta, const Report& own) const;
+  /// Replaces q in `sent_` by x - R(c) - q, before the global model moves.
   void keep_unsent(base::Range range);
-  /// Sets the replica to the new center plus the remainder that keep_unsent() has left in `sent_`.
+  /// Sets the replica to the new global model plus the remainder that keep_unsent() has left in `sent_`.
   void move_replica(base::Range range);
   void restart_replica();
   /// Overwrites a range of the replica with R(c). It uses `sum_` as scratch space.
-  void write_center(base::Range range);
+  void write_global_model(base::Range range);
   void adapt_pace(const Flight& flight);
 
   Survey survey(Array<float>& buffer);
-  /// Replaces this rank's weighted change by the mean of all, which travels through `codec` if the run has a
+  /// Replaces this rank's weighted delta by the mean of all, which travels through `codec` if the run has a
   /// coarse one.
-  void average(std::size_t fragment, const Survey& survey, std::span<float> change, std::string_view codec);
+  void average(std::size_t fragment, const Survey& survey, std::span<float> delta, std::string_view codec);
 
   void save_progress(State& own, std::optional<std::size_t> in_flight) const;
 

@@ -189,13 +189,13 @@ void FragmentSum::cut_into_pieces() {
 void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
   if (values.empty()) return;  // the fragment is then empty on all ranks
   add_leftovers(values);
-  CallOptions options = run_.sum_of("changes", workspace_);
+  CallOptions options = run_.sum_of("deltas", workspace_);
   options.algorithm = nccl_ == UseOfNccl::none ? "mpi" : run_.algorithm();
   if (!is_compressed(number)) {
     works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
     return;
   }
-  collectives::monitor_of(run_.world)->expect(values.size_bytes(), "changes");
+  collectives::monitor_of(run_.world)->expect(values.size_bytes(), "deltas");
   for (const base::Range& range : exact_)
     works_.push_back(run_.world.allreduce_async(values.subspan(range.first, range.size()), Op::sum, options));
   if (codec_->has_feedback()) sent_ = sent;

@@ -17,7 +17,7 @@
 
 namespace tutti::synchronizer {
 
-/// Adds up the changes of one fragment over all ranks, exactly or through a codec.
+/// Adds up the deltas of one fragment over all ranks, exactly or through a codec.
 ///
 /// Unlike a Reducer, it keeps no array of the fragment's size between calls. The sender's residual is handed
 /// back to the caller, who leaves it in the replica. An owner keeps only the residual of its own slices:

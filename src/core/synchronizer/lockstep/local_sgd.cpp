@@ -17,8 +17,7 @@ namespace tutti::synchronizer {
 namespace {
 
 /// Every step is a local one, which a slow rank may skip. After those that have an exchange, the ranks
-/// average their replicas: with all others or with their peers, and as parameters or as changes since the
-/// center.
+/// average their replicas: with all others or with their peers, and as parameters or as deltas.
 class ParameterStepper final : public LockstepStepper {
  public:
   ParameterStepper(Run& run, methods::LockstepPolicy& policy)
@@ -28,13 +27,14 @@ class ParameterStepper final : public LockstepStepper {
         mean_(workspace_),
         own_steps_{.last_with_data = run.step},
         last_exchange_(run.step),
-        check_(run, policy.schedule.fragments, policy.drops_bad_replicas) {
+        check_(run, policy.schedule.fragments, policy.drops_diverged_replicas) {
     run.statistics.pace = policy.pace.own;
-    const bool sends_changes = policy.sends_changes(!run.codec.empty());
-    const bool keeps_center = sends_changes || check_.drops();
-    run.parameters.read(0, policy.center.start(run.parameters.size(), keeps_center, workspace_), workspace_);
-    if (run.step > 0) check_.assume_earlier_changes(policy.center.values());
-    if (sends_changes) changes_.emplace(run, policy, check_, own_steps_);
+    const bool sends_deltas = policy.sends_deltas(!run.codec.empty());
+    const bool keeps_global_model = sends_deltas || check_.drops();
+    run.parameters.read(0, policy.global_model.start(run.parameters.size(), keeps_global_model, workspace_),
+                        workspace_);
+    if (run.step > 0) check_.assume_earlier_deltas(policy.global_model.values());
+    if (sends_deltas) deltas_.emplace(run, policy, check_, own_steps_);
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
@@ -64,13 +64,13 @@ class ParameterStepper final : public LockstepStepper {
     mark_replicas_different();
     // A slow rank keeps the batch of a step that it skips, or it might skip the same ones in every epoch.
     if (has_stepped_ || !has_data_) ++run_.batch;
-    if (std::exchange(has_stepped_, false) && changes_) changes_->adapt_first_steps();
+    if (std::exchange(has_stepped_, false) && deltas_) deltas_->adapt_first_steps();
     // Count the step before any collective. After a failure, the next generation would otherwise repeat a
     // step that the replica already has.
     const bool merges = is_merge_due();
     ++run_.step;
     if (has_exchange_) run_.exchanges.add_due(run_.step);
-    if (merges) changes_->merge();
+    if (merges) deltas_->merge();
     merge_buffers_after(run_.step);
     const bool equalizes_buffers = buffers_.is_first_step(run_.step - 1);
 
@@ -94,7 +94,7 @@ class ParameterStepper final : public LockstepStepper {
   // membership's limit on generations without a step.
   void make_overdue_exchanges() override {
     const std::uint64_t delay = policy_.schedule.delay;
-    const std::uint64_t completed = changes_ ? changes_->completed_until() : last_exchange_;
+    const std::uint64_t completed = deltas_ ? deltas_->completed_until() : last_exchange_;
     const std::uint64_t oldest = std::max(completed + 1, run_.step - std::min(run_.step, 2 * delay));
     for (std::uint64_t scheduled = oldest; scheduled <= run_.step; ++scheduled) {
       if (!exchanges_in(scheduled - 1)) continue;
@@ -115,19 +115,19 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   AveragedModel write_averaged_parameters(const std::function<void()>& before_writing) override {
-    if (changes_) return changes_->write_mean(before_writing);
+    if (deltas_) return deltas_->write_mean(before_writing);
     if (!check_.drops()) return {};
     const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_sound = judge(reports);
-    check_.require_any_sound(is_sound);
-    if (!needs_weights(reports)) return averaged_model_of(run_, is_sound, false);
+    const std::vector<bool> is_healthy = judge(reports);
+    check_.require_any_healthy(is_healthy);
+    if (!needs_weights(reports)) return averaged_model_of(run_, is_healthy, false);
     before_writing();
-    run_.parameters.write(0, mean_of(reports, contributors(reports, is_sound)), workspace_);
-    return averaged_model_of(run_, is_sound, true);
+    run_.parameters.write(0, mean_of(reports, contributors(reports, is_healthy)), workspace_);
+    return averaged_model_of(run_, is_healthy, true);
   }
 
   void finish() override {
-    if (changes_) return changes_->finish();
+    if (deltas_) return deltas_->finish();
     if (check_.drops()) return leave_out_bad_replicas();
     if (!may_run_out_ || policy_.graph) return;
     // The final model is the mean of the replicas. Those without data since the last exchange are left out.
@@ -139,22 +139,22 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   void save(State& common, State& own) override {
-    if (changes_) changes_->save(own);
+    if (deltas_) deltas_->save(own);
     if (policy_.schedule.delay > 0) receive_buffers();
     buffers_.save(own);
     save_progress(common, own);
   }
 
   void drain() override {
-    if (changes_) changes_->merge();
+    if (deltas_) deltas_->merge();
     LockstepStepper::drain();
   }
 
   void save_portable(State& common, State& own) override {
     save_progress(common, own);
-    if (changes_) changes_->save_portable(own);
+    if (deltas_) deltas_->save_portable(own);
     if (run_.is_elastic)
-      save_absences(own, own_absences(), changes_ ? changes_->oldest_exchange() : last_exchange_);
+      save_absences(own, own_absences(), deltas_ ? deltas_->oldest_exchange() : last_exchange_);
   }
 
   void restore(const State& state) override {
@@ -165,21 +165,21 @@ class ParameterStepper final : public LockstepStepper {
       own_steps_.batch = static_cast<float>(state.find_real("relative_batch").value_or(0));
     if (const std::optional<std::uint64_t> saved = state.find_integer("last_exchange"))
       last_exchange_ = *saved;
-    else if (run_.is_elastic && state.contains(methods::center_name))
+    else if (run_.is_elastic && state.contains(methods::global_model_name))
       last_exchange_ = last_scheduled(policy_, 0, run_.step);
     else if (!run_.is_elastic && run_.replicas == Replicas::parameters_differ)
       last_exchange_ = 0;  // each replica has steps of its own, even if it takes no more
     if (run_.is_elastic) own_absences() = absences_in(state);
     run_.check([&] {
       check_.restore(state);
-      if (changes_) changes_->restore(state);
+      if (deltas_) deltas_->restore(state);
     });
     // The change of members may have cancelled a round of buffers.
     if (run_.is_elastic) buffers_.equalize(!check_.has_bad_buffers());
   }
 
  private:
-  /// Saves all but the state of `changes_`.
+  /// Saves all but the state of `deltas_`.
   void save_progress(State& common, State& own) {
     save_policy(common, own);
     own.set_integer(last_own_step_name, own_steps_.last_with_data);
@@ -201,11 +201,11 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   void await_exchange() override {
-    if (changes_) changes_->await();
+    if (deltas_) deltas_->await();
   }
 
   void skip_to(std::uint64_t step) override {
-    if (changes_ && changes_->due() && *changes_->due() <= step) changes_->merge();
+    if (deltas_ && deltas_->due() && *deltas_->due() <= step) deltas_->merge();
     merge_buffers_after(step);
     LockstepStepper::skip_to(step);
   }
@@ -220,20 +220,20 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   /// Whether a delayed exchange is merged at the end of the current step.
-  bool is_merge_due() const { return changes_ && changes_->due() == run_.step + 1; }
+  bool is_merge_due() const { return deltas_ && deltas_->due() == run_.step + 1; }
 
   /// Whether this rank has had data since the last exchange.
   bool has_changed() const { return own_steps_.last_with_data > last_exchange_; }
 
-  /// The arguments are those of ChangeExchange::start().
+  /// The arguments are those of DeltaExchange::start().
   void exchange_replicas(std::uint64_t scheduled, std::uint64_t due) {
-    if (changes_) {
-      changes_->start(scheduled, due);
-      if (due <= run_.step) changes_->merge();
+    if (deltas_) {
+      deltas_->start(scheduled, due);
+      if (due <= run_.step) deltas_->merge();
     } else if (policy_.graph) {
       merge(mean_with_peers());
     } else if (check_.drops()) {
-      exchange_sound_replicas();
+      exchange_healthy_replicas();
     } else {
       merge(mean_of_changed());
     }
@@ -246,9 +246,9 @@ class ParameterStepper final : public LockstepStepper {
 
   void merge(std::span<const float> mean) {
     run_.count_exchange({}, run_.distance_to(mean));
-    upload_mean(run_, policy_.center, mean);
+    upload_mean(run_, policy_.global_model, mean);
     const auto merge_part = [&](std::size_t first, std::span<float> replica) {
-      policy_.center.merge(replica, mean.subspan(first, replica.size()), first);
+      policy_.global_model.merge(replica, mean.subspan(first, replica.size()), first);
     };
     run_.parameters.update(run_.parameters.all(), merge_part, workspace_);
   }
@@ -277,19 +277,19 @@ class ParameterStepper final : public LockstepStepper {
   // ---- Blocking average of whole replicas, with the check for bad ones before it
 
   std::vector<Report> gather_reports() {
-    const std::span<const float> center = policy_.center.values();
+    const std::span<const float> global_model = policy_.global_model.values();
     Report own = check_.report(
-        0, [&] { return distance(run_.parameters, 0, center, mean_); }, center, has_changed());
+        0, [&] { return distance(run_.parameters, 0, global_model, mean_); }, global_model, has_changed());
     set_weight(own, run_, own_steps_, last_exchange_);
-    return run_.world.allgather_value(own, {.name = "sizes of changes"});
+    return run_.world.allgather_value(own, {.name = "sizes of deltas"});
   }
 
-  /// Returns which replicas make up the mean: the sound ones that have changed, or else all sound ones.
-  static std::vector<bool> contributors(std::span<const Report> reports, std::vector<bool> is_sound) {
-    if (weights_of(reports, is_sound).ranks == 0) return is_sound;
+  /// Returns which replicas make up the mean: the healthy ones that have changed, or else all healthy ones.
+  static std::vector<bool> contributors(std::span<const Report> reports, std::vector<bool> is_healthy) {
+    if (weights_of(reports, is_healthy).ranks == 0) return is_healthy;
     for (std::size_t rank = 0; rank < reports.size(); ++rank)
-      is_sound[rank] = is_sound[rank] && reports[rank].has_data;
-    return is_sound;
+      is_healthy[rank] = is_healthy[rank] && reports[rank].has_data;
+    return is_healthy;
   }
 
   /// Whether the plain mean of the replicas would be wrong.
@@ -309,46 +309,46 @@ class ParameterStepper final : public LockstepStepper {
     const double divisor = weights.ranks > 0 ? weights.divisor : factors;
     const auto own = static_cast<std::size_t>(run_.world.rank());
     const std::span<float> mean = sum_of(is_included[own] ? reports[own].factor : 0);
-    // The weights are those of changes. Each replica also contains the center, which must count once.
+    // The weights are those of deltas. Each replica also contains the global model, which must count once.
     if (divisor != factors)
-      workspace_.add(mean, policy_.center.values(), static_cast<float>(divisor - factors));
+      workspace_.add(mean, policy_.global_model.values(), static_cast<float>(divisor - factors));
     workspace_.divide(mean, divisor);
     return mean;
   }
 
-  /// The bad replicas have the mean already.
-  void drop_bad(std::span<const Report> reports, const std::vector<bool>& is_sound) {
-    check_.warn_of_bad(reports, is_sound, run_.step);
-    if (!is_sound[static_cast<std::size_t>(run_.world.rank())]) check_.restart();
+  /// The diverged replicas have the mean already.
+  void drop_bad(std::span<const Report> reports, const std::vector<bool>& is_healthy) {
+    check_.warn_of_bad(reports, is_healthy, run_.step);
+    if (!is_healthy[static_cast<std::size_t>(run_.world.rank())]) check_.restart();
     check_.repair_buffers();
   }
 
-  void exchange_sound_replicas() {
+  void exchange_healthy_replicas() {
     const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_sound = judge(reports);
-    check_.require_recoverable(reports, is_sound);
-    merge(mean_of(reports, contributors(reports, is_sound)));
-    check_.record(0, reports, is_sound);
-    drop_bad(reports, is_sound);
+    const std::vector<bool> is_healthy = judge(reports);
+    check_.require_recoverable(reports, is_healthy);
+    merge(mean_of(reports, contributors(reports, is_healthy)));
+    check_.record(0, reports, is_healthy);
+    drop_bad(reports, is_healthy);
   }
 
   /// Leaves only replicas that count for the final model, or copies of their mean.
   void leave_out_bad_replicas() {
     const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_sound = judge(reports);
-    check_.require_any_sound(is_sound);
-    const std::vector<bool> is_included = contributors(reports, is_sound);
+    const std::vector<bool> is_healthy = judge(reports);
+    check_.require_any_healthy(is_healthy);
+    const std::vector<bool> is_included = contributors(reports, is_healthy);
     if (std::ranges::count(is_included, false) == 0 && !needs_weights(reports)) return;
     const std::span<const float> mean = mean_of(reports, is_included);
     run_.parameters.write(0, mean, workspace_);
     if (needs_weights(reports)) {
       // The mean has all steps, so it must not be weighted again, also not after a failure.
-      workspace_.copy(policy_.center.values(), mean);
+      workspace_.copy(policy_.global_model.values(), mean);
       last_exchange_ = run_.step;
       ++run_.exchanges.due;
       run_.count_exchange({}, {});
     }
-    drop_bad(reports, is_sound);
+    drop_bad(reports, is_healthy);
   }
 
   /// Returns the mean of this replica and those of its peers. They are added in rank order, so both ranks of
@@ -379,7 +379,7 @@ class ParameterStepper final : public LockstepStepper {
   bool has_stepped_ = false;     ///< whether this rank has taken the current step
   ReplicaCheck check_;
   std::uint64_t drops_before_buffers_ = 0;  ///< when their last round started
-  std::optional<ChangeExchange> changes_;
+  std::optional<DeltaExchange> deltas_;
 };
 
 }  // namespace

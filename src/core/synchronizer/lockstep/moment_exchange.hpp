@@ -13,7 +13,7 @@
 
 namespace tutti::synchronizer {
 
-/// Averages the second moments of an optimizer such as Adam, beside an exchange of changes.
+/// Averages the second moments of an optimizer such as Adam, beside an exchange of deltas.
 ///
 /// Adam divides each step by the root of the second moment. If ranks have different data, their own moments
 /// shrink the large gradients that should outvote the other ranks, and magnify the small ones. The mean of

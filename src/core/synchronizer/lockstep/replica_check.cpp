@@ -21,10 +21,10 @@ namespace tutti::synchronizer {
 namespace {
 
 constexpr double max_ratio = 30;
-/// A change below this fraction of the model's norm does no harm. Without this bound, the rounding of bf16
-/// or one hard sample late in training would stand out among changes that are nearly 0.
+/// A delta below this fraction of the model's norm does no harm. Without this bound, the rounding of bf16
+/// or one hard sample late in training would stand out among deltas that are nearly 0.
 constexpr double negligible = 1.0 / 64;
-/// A replica that is dropped this often stays bad, unless it was sound for two periods in between.
+/// A replica that is dropped this often stays bad, unless it was healthy for two periods in between.
 constexpr std::uint8_t max_drops = 3;
 /// Values of the optimizer's state that are checked in an exchange.
 constexpr std::size_t max_sample = 256;
@@ -36,19 +36,19 @@ double median_of(std::vector<double> values, bool is_upper) {
   return *middle;
 }
 
-/// Whether a report tells how large the changes of a healthy rank are.
+/// Whether a report tells how large the deltas of a healthy rank are.
 bool is_reference(const Report& report) {
   return report.steps > 0 && report.presence > 0 && report.largest_norm > 0 &&
          std::isfinite(report.largest_norm);
 }
 
-/// Returns the norm that the other ranks lead one to expect of a change. Empty if none has taken a step.
+/// Returns the norm that the other ranks lead one to expect of a delta. Empty if none has taken a step.
 std::optional<double> expected_norm(const Report& own, std::span<const Report> reports,
-                                    const std::vector<bool>& is_sound) {
+                                    const std::vector<bool>& is_healthy) {
   std::vector<double> others;
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
     const Report& other = reports[rank];
-    if (&other == &own || !is_sound[rank] || !is_reference(other)) continue;
+    if (&other == &own || !is_healthy[rank] || !is_reference(other)) continue;
     const double more_steps =
         std::max({1.0, 1.0 * own.steps / other.steps, static_cast<double>(own.presence / other.presence)});
     if (own.size == Report::Size::familiar && more_steps > 1) continue;
@@ -65,9 +65,9 @@ float to_float(double norm) {
 }
 
 std::string reason_to_drop(const Report& own, std::span<const Report> reports,
-                           const std::vector<bool>& is_sound) {
+                           const std::vector<bool>& is_healthy) {
   if (!std::isfinite(own.norm)) return "or its optimizer state is not finite";
-  const std::optional<double> expected = expected_norm(own, reports, is_sound);
+  const std::optional<double> expected = expected_norm(own, reports, is_healthy);
   if (!expected || static_cast<double>(own.norm) <= max_ratio * *expected)
     return "has moved far more than before";
   return fmt::format("has moved by {:.3g}, and the others by {:.3g}", own.norm, *expected);
@@ -76,25 +76,25 @@ std::string reason_to_drop(const Report& own, std::span<const Report> reports,
 }  // namespace
 
 std::vector<bool> judge(std::span<const Report> reports) {
-  std::vector<bool> is_sound(reports.size(), true);
+  std::vector<bool> is_healthy(reports.size(), true);
   // A bad rank must not serve as a reference, so repeat the test without it until nothing changes.
-  for (std::vector<bool> witnesses; witnesses != is_sound;) {
-    witnesses = is_sound;
+  for (std::vector<bool> witnesses; witnesses != is_healthy;) {
+    witnesses = is_healthy;
     for (std::size_t rank = 0; rank < reports.size(); ++rank) {
       const Report& own = reports[rank];
-      if (own.size == Report::Size::usual || !is_sound[rank]) continue;
+      if (own.size == Report::Size::usual || !is_healthy[rank]) continue;
       const std::optional<double> expected = expected_norm(own, reports, witnesses);
-      is_sound[rank] = expected ? static_cast<double>(own.norm) <= max_ratio * *expected
-                                : own.size != Report::Size::outlier;
+      is_healthy[rank] = expected ? static_cast<double>(own.norm) <= max_ratio * *expected
+                                  : own.size != Report::Size::outlier;
     }
   }
-  return is_sound;
+  return is_healthy;
 }
 
-AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters) {
+AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_healthy, bool has_parameters) {
   return {.has_parameters = has_parameters,
-          .includes_this_rank = is_sound[static_cast<std::size_t>(run.world.rank())],
-          .left_out = static_cast<Rank>(std::ranges::count(is_sound, false))};
+          .includes_this_rank = is_healthy[static_cast<std::size_t>(run.world.rank())],
+          .left_out = static_cast<Rank>(std::ranges::count(is_healthy, false))};
 }
 
 ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
@@ -104,9 +104,9 @@ ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
       sample_(run.optimizer.home().stream() ? run.workspace() : workspace::host(), max_sample),
       sample_check_(sample_.workspace()) {}
 
-void ReplicaCheck::assume_earlier_changes(std::span<const float> center) {
+void ReplicaCheck::assume_earlier_deltas(std::span<const float> global_model) {
   constexpr double fraction_of_model = 1.0 / 8;  // early in training, a period may change this much
-  if (drops_) peak_norm_ = to_float(fraction_of_model * run_.workspace().norm(center));
+  if (drops_) peak_norm_ = to_float(fraction_of_model * run_.workspace().norm(global_model));
 }
 
 void ReplicaCheck::count_step() {
@@ -141,7 +141,7 @@ bool ReplicaCheck::has_frozen_optimizer() {
 }
 
 Report ReplicaCheck::report(std::size_t fragment, const std::function<double()>& measure,
-                            std::span<const float> center, bool has_data) {
+                            std::span<const float> global_model, bool has_data) {
   sample_optimizer();
   const double norm = measure();
   constexpr float max_steps = std::numeric_limits<std::uint8_t>::max();
@@ -158,7 +158,7 @@ Report ReplicaCheck::report(std::size_t fragment, const std::function<double()>&
   if (!std::isfinite(own.norm)) {
     own.size = Report::Size::outlier;
   } else if (drops_ && run_.world.size() > 1 && norm > max_ratio * usual) {
-    const double model = run_.workspace().norm(center);
+    const double model = run_.workspace().norm(global_model);
     const double reference = usual > 0 ? static_cast<double>(peak_norm_) : model;
     const bool is_outlier = reference > 0 && norm > max_ratio * reference;
     if (norm <= negligible * model) return own;
@@ -168,16 +168,16 @@ Report ReplicaCheck::report(std::size_t fragment, const std::function<double()>&
   return own;
 }
 
-void ReplicaCheck::require_any_sound(const std::vector<bool>& is_sound) const {
-  const auto bad = std::ranges::count(is_sound, false);
-  if (bad == std::ssize(is_sound) || (bad > 0 && !drops_)) throw_divergence(run_);
+void ReplicaCheck::require_any_healthy(const std::vector<bool>& is_healthy) const {
+  const auto bad = std::ranges::count(is_healthy, false);
+  if (bad == std::ssize(is_healthy) || (bad > 0 && !drops_)) throw_divergence(run_);
 }
 
 void ReplicaCheck::require_recoverable(std::span<const Report> reports,
-                                       const std::vector<bool>& is_sound) const {
-  require_any_sound(is_sound);
+                                       const std::vector<bool>& is_healthy) const {
+  require_any_healthy(is_healthy);
   const auto stays_bad = [&](std::size_t rank) {
-    return !is_sound[rank] && reports[rank].drops + 1 >= max_drops;
+    return !is_healthy[rank] && reports[rank].drops + 1 >= max_drops;
   };
   bool any_stays_bad = false;
   for (std::size_t rank = 0; rank < reports.size(); ++rank) any_stays_bad = any_stays_bad || stays_bad(rank);
@@ -200,7 +200,7 @@ void ReplicaCheck::require_recoverable(std::span<const Report> reports,
 }
 
 void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
-                          const std::vector<bool>& is_sound) {
+                          const std::vector<bool>& is_healthy) {
   const auto rank = static_cast<std::size_t>(run_.world.rank());
   const Report& own = reports[rank];
   const auto exchanges_per_period = static_cast<float>(fragments_.size());
@@ -209,36 +209,37 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
   part.steps = own.steps == std::numeric_limits<std::uint8_t>::max()
                    ? 0
                    : std::max(0.0F, part.steps - static_cast<float>(own.steps));
-  if (is_sound[rank] && own.steps > 0 && ++sound_exchanges_ >= 2 * exchanges_per_period) recent_drops_ = 0;
+  if (is_healthy[rank] && own.steps > 0 && ++healthy_exchanges_ >= 2 * exchanges_per_period)
+    recent_drops_ = 0;
   for (std::size_t i = 0; i < reports.size(); ++i) {
-    if (is_sound[i]) peak_norm_ = std::max(peak_norm_, reports[i].norm);
+    if (is_healthy[i]) peak_norm_ = std::max(peak_norm_, reports[i].norm);
   }
 
   // With no other rank's update to compare with, a large norm may just mean a higher learning rate. Raise the
   // outlier threshold, so that this does not end the run.
-  if (!is_sound[rank] && std::isfinite(own.norm) && !expected_norm(own, reports, is_sound)) {
+  if (!is_healthy[rank] && std::isfinite(own.norm) && !expected_norm(own, reports, is_healthy)) {
     usual_norm_ *= static_cast<float>(max_ratio);
     return;
   }
   std::vector<double> norms;
   for (std::size_t i = 0; i < reports.size(); ++i) {
-    if (is_sound[i] && is_reference(reports[i]) && (i == rank || reports[i].size != Report::Size::outlier))
+    if (is_healthy[i] && is_reference(reports[i]) && (i == rank || reports[i].size != Report::Size::outlier))
       norms.push_back(static_cast<double>(reports[i].largest_norm));
   }
   if (norms.empty()) return;
-  // The reference norm is at most halved per period, so that one small change does not lower the threshold.
+  // The reference norm is at most halved per period, so that one small delta does not lower the threshold.
   usual_norm_ = std::max(usual_norm_ / std::exp2(1 / exchanges_per_period),
                          static_cast<float>(median_of(std::move(norms), false)));
-  if (!is_sound[rank] || own.steps == 0) return;
+  if (!is_healthy[rank] || own.steps == 0) return;
   part.norm = own.norm;
   usual_norm_ = std::max(usual_norm_, own.norm);
 }
 
-void ReplicaCheck::warn_of_bad(std::span<const Report> reports, const std::vector<bool>& is_sound,
+void ReplicaCheck::warn_of_bad(std::span<const Report> reports, const std::vector<bool>& is_healthy,
                                std::uint64_t step) {
   const Rank own = run_.world.rank();
   for (Rank rank = 0; rank < run_.world.size(); ++rank) {
-    if (is_sound[static_cast<std::size_t>(rank)]) continue;
+    if (is_healthy[static_cast<std::size_t>(rank)]) continue;
     ++seen_drops_;
     needs_repair_ = run_.buffers.size() > 0;
     if (own != rank && own != 0) continue;
@@ -247,14 +248,14 @@ void ReplicaCheck::warn_of_bad(std::span<const Report> reports, const std::vecto
         "step {}: the replica of {} {}; it was dropped from this exchange, and "
         "restarts from the averaged model",
         step, collectives::state_of(run_.world).detector().transport().describe(rank),
-        reason_to_drop(reports[static_cast<std::size_t>(rank)], reports, is_sound));
+        reason_to_drop(reports[static_cast<std::size_t>(rank)], reports, is_healthy));
   }
 }
 
 void ReplicaCheck::restart() {
   ++run_.statistics.drops;
   ++recent_drops_;
-  sound_exchanges_ = 0;
+  healthy_exchanges_ = 0;
   has_bad_buffers_ = run_.buffers.size() > 0;
   std::ranges::fill(fragments_, Fragment{.norm = 0});
   if (run_.optimizer.size() == 0) return;
@@ -278,11 +279,11 @@ void ReplicaCheck::repair_all_buffers() {
   repair_buffers();
 }
 
-std::vector<bool> ReplicaCheck::with_sound_buffers(const std::vector<bool>& is_sound) const {
-  if (run_.buffers.size() == 0) return is_sound;
-  const bool own = is_sound[static_cast<std::size_t>(run_.world.rank())] && !has_bad_buffers_;
+std::vector<bool> ReplicaCheck::with_healthy_buffers(const std::vector<bool>& is_healthy) const {
+  if (run_.buffers.size() == 0) return is_healthy;
+  const bool own = is_healthy[static_cast<std::size_t>(run_.world.rank())] && !has_bad_buffers_;
   const std::vector<int> all = run_.world.allgather_value(own ? 1 : 0, {.name = "health of buffers"});
-  return std::ranges::max(all) == 0 ? is_sound : std::vector<bool>(all.begin(), all.end());
+  return std::ranges::max(all) == 0 ? is_healthy : std::vector<bool>(all.begin(), all.end());
 }
 
 // Integers must be equal on all ranks of an elastic run, so the counts of a rank are floats.
@@ -291,7 +292,7 @@ void ReplicaCheck::save(State& common, State& own) const {
   for (std::size_t i = 0; i < fragments_.size(); ++i)
     own.set_array(fmt::format("{}{}/change", fragments_prefix, i),
                   std::vector{fragments_[i].steps, fragments_[i].norm});
-  own.set_array(drops_name, std::vector{recent_drops_, sound_exchanges_});
+  own.set_array(drops_name, std::vector{recent_drops_, healthy_exchanges_});
   own.set_real("usual_norm", static_cast<double>(usual_norm_));
   own.set_real("has_bad_buffers", has_bad_buffers_ ? 1 : 0);
   own.set_integer("needs_repair", needs_repair_ ? 1 : 0);
@@ -305,7 +306,7 @@ void ReplicaCheck::restore(const State& state) {
   };
   for (std::size_t i = 0; i < fragments_.size(); ++i)
     load(fmt::format("{}{}/change", fragments_prefix, i), fragments_[i].steps, fragments_[i].norm);
-  load(drops_name, recent_drops_, sound_exchanges_);
+  load(drops_name, recent_drops_, healthy_exchanges_);
   usual_norm_ = static_cast<float>(state.find_real("usual_norm").value_or(0));
   peak_norm_ = static_cast<float>(state.find_real("peak_norm").value_or(peak_norm_));
   has_bad_buffers_ = state.find_real("has_bad_buffers").value_or(0) != 0;

@@ -10,9 +10,9 @@
 
 namespace tutti::synchronizer {
 
-/// What a rank tells all others about its change of one fragment.
+/// What a rank tells all others about its delta of one fragment.
 struct Report {
-  /// How the change compares with those of earlier exchanges.
+  /// How the delta compares with those of earlier exchanges.
   enum class Size : std::uint8_t {
     usual,
     unknown,  ///< there is no earlier exchange, or it is larger than all, but not far larger than old ones
@@ -24,7 +24,7 @@ struct Report {
   /// The largest norm among this rank's fragments, as last measured. Its data may not touch this one.
   float largest_norm = 0;
   float pace = 1;
-  float factor = 1;  ///< by which the change is multiplied in the sum; see weights.hpp
+  float factor = 1;  ///< by which the delta is multiplied in the sum; see weights.hpp
   float presence = 1;
   float step_seconds = 0;        ///< 0 unless the pace follows it, and there is a new measurement
   std::uint32_t idle_steps = 0;  ///< of the run, since the rank has run out of data
@@ -34,75 +34,76 @@ struct Report {
   Size size = Size::usual;
 };
 
-/// Returns for each rank whether its change is sound; see ReplicaCheck.
+/// Returns for each rank whether its delta is healthy; see ReplicaCheck.
 std::vector<bool> judge(std::span<const Report> reports);
 
-/// Describes an averaged model of the sound replicas.
-AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_sound, bool has_parameters);
+/// Describes an averaged model of the healthy replicas.
+AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_healthy, bool has_parameters);
 
 /// The entry of a saved state that counts a replica's drops. A newcomer does not inherit it.
 inline constexpr const char* drops_name = "drops";
 
-/// Finds bad replicas, such as one whose GPU has produced a NaN or a huge value, and keeps them out of the
-/// averaged model.
+/// Finds diverged replicas, such as one whose GPU has produced a NaN or a huge value, and keeps them out of
+/// the averaged model.
 ///
-/// A change is bad if it is not finite, or if its norm is more than 30 times both
+/// A delta is bad if it is not finite, or if its norm is more than 30 times both
 /// - that of recent exchanges, which a rank checks by itself, and
 /// - the median of the other ranks that have taken a step, scaled up if they have taken fewer.
 ///
 /// Both refer to the fragment that changes most, since the data of some ranks may not touch an embedding or
-/// an expert. Healthy runs reach a factor of about 13, with very uneven paces and data. A change that is tiny
+/// an expert. Healthy runs reach a factor of about 13, with very uneven paces and data. A delta that is tiny
 /// beside the model is never bad. Without another rank to compare with, neither is one of a size that the run
 /// has had before, as at a warm restart of the learning rate. A rank with fewer steps may not have felt such
-/// a restart yet, so it is no witness against a familiar change. All ranks judge the same Reports, so they
+/// a restart yet, so it is no witness against a familiar delta. All ranks judge the same Reports, so they
 /// agree without another message.
 ///
-/// A bad replica restarts from the center, with a cleared optimizer. This stops accidents, but neither a slow
-/// divergence nor an adversary.
+/// A diverged replica restarts from the global model, with a cleared optimizer. This stops accidents, but
+/// neither a slow divergence nor an adversary.
 class ReplicaCheck {
  public:
-  /// Unless it `drops`, changes of any size are accepted, and one that is not finite is an error.
+  /// Unless it `drops`, deltas of any size are accepted, and one that is not finite is an error.
   ReplicaCheck(Run& run, std::size_t fragments, bool drops);
 
   bool drops() const { return drops_; }
 
-  /// The run has taken steps of another method, whose changes were not measured. `center` has all parameters.
-  void assume_earlier_changes(std::span<const float> center);
+  /// The run has taken steps of another method, whose deltas were not measured. `global_model` has all
+  /// parameters.
+  void assume_earlier_deltas(std::span<const float> global_model);
 
   /// This rank has taken an optimizer step.
   void count_step();
 
-  /// Whether the norm of a fragment's change has never been measured, although this rank has taken a step.
+  /// Whether the norm of a fragment's delta has never been measured, although this rank has taken a step.
   bool lacks_norm(std::size_t fragment) const;
   void set_norm(std::size_t fragment, double norm);
 
-  /// Describes this rank's change, whose norm `measure` returns after waiting for Run::workspace(). `center`
-  /// is what that is measured from.
-  Report report(std::size_t fragment, const std::function<double()>& measure, std::span<const float> center,
-                bool has_data);
+  /// Describes this rank's delta, whose norm `measure` returns after waiting for Run::workspace().
+  /// `global_model` is what that is measured from.
+  Report report(std::size_t fragment, const std::function<double()>& measure,
+                std::span<const float> global_model, bool has_data);
 
-  /// Throws on all ranks if no replica is sound. Collective if it throws.
-  void require_any_sound(const std::vector<bool>& is_sound) const;
+  /// Throws on all ranks if no replica is healthy. Collective if it throws.
+  void require_any_healthy(const std::vector<bool>& is_healthy) const;
   /// Also throws if a replica stays bad. In an elastic run only its rank does, and the others go on.
-  void require_recoverable(std::span<const Report> reports, const std::vector<bool>& is_sound) const;
+  void require_recoverable(std::span<const Report> reports, const std::vector<bool>& is_healthy) const;
 
   /// Records a completed exchange of a fragment.
-  void record(std::size_t fragment, std::span<const Report> reports, const std::vector<bool>& is_sound);
+  void record(std::size_t fragment, std::span<const Report> reports, const std::vector<bool>& is_healthy);
 
-  /// Warns about the replicas that are not sound.
-  void warn_of_bad(std::span<const Report> reports, const std::vector<bool>& is_sound, std::uint64_t step);
+  /// Warns about the replicas that are not healthy.
+  void warn_of_bad(std::span<const Report> reports, const std::vector<bool>& is_healthy, std::uint64_t step);
   /// Counts a drop of this rank's replica, and clears its optimizer. The caller replaces the parameters.
   void restart();
 
-  /// Gives replicas that were dropped the buffers of a sound one, since a NaN stays in a running mean
+  /// Gives replicas that were dropped the buffers of a healthy one, since a NaN stays in a running mean
   /// forever. Collective. It cannot run in warn_of_bad(): ranks without data call that later, so collectives
   /// would be mismatched.
   void repair_buffers();
   /// The same, also for a restart that the other ranks have not learned of yet.
   void repair_all_buffers();
-  /// Returns for each rank whether it is sound, and has no buffers that await a repair. If no rank is like
-  /// that, it returns `is_sound`. Collective.
-  std::vector<bool> with_sound_buffers(const std::vector<bool>& is_sound) const;
+  /// Returns for each rank whether it is healthy, and has no buffers that await a repair. If no rank is like
+  /// that, it returns `is_healthy`. Collective.
+  std::vector<bool> with_healthy_buffers(const std::vector<bool>& is_healthy) const;
 
   bool has_bad_buffers() const { return has_bad_buffers_; }
 
@@ -115,7 +116,7 @@ class ReplicaCheck {
  private:
   struct Fragment {
     float steps = 0;  ///< of this rank, since the last exchange
-    float norm = -1;  ///< of this rank's last change; negative if it was never measured
+    float norm = -1;  ///< of this rank's last delta; negative if it was never measured
   };
 
   /// Starts checking a sample of the optimizer's second moments for infinite values and NaNs.
@@ -132,7 +133,7 @@ class ReplicaCheck {
   float peak_norm_ = 0;   ///< of all exchanges so far; the same on all ranks
   std::uint64_t seen_drops_ = 0;
   float recent_drops_ = 0;
-  float sound_exchanges_ = 0;     ///< with own steps, since the last drop
+  float healthy_exchanges_ = 0;   ///< with own steps, since the last drop
   bool has_bad_buffers_ = false;  ///< on this rank
   bool needs_repair_ = false;     ///< on any rank
 };

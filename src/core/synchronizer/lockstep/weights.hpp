@@ -6,34 +6,34 @@
 
 #include "synchronizer/lockstep/replica_check.hpp"
 
-/// How much a replica counts in an exchange. The mean of the changes is
+/// How much a replica counts in an exchange. The mean of the deltas is
 ///
-///     Σ factor · change  /  Σ factor · presence · √pace
+///     Σ factor · delta  /  Σ factor · presence · √pace
 ///
 /// - The *factor* is the replica's part of the samples in the steps that it was present for, times the number
-///   of ranks. So it is 1 in a fixed job with equal batches. A rank multiplies its change by it before
+///   of ranks. So it is 1 in a fixed job with equal batches. A rank multiplies its delta by it before
 ///   sending.
 /// - The *presence* is the fraction of the steps since the last exchange that the replica was there for. A
-///   newcomer that begins at the center lacks the earlier steps, and a straggler those that a new generation
-///   has jumped over.
+///   newcomer that begins at the global model lacks the earlier steps, and a straggler those that a new
+///   generation has jumped over.
 /// - The *pace* is relative to the fastest rank. Without it, slow ranks would dilute the steps of the others.
-///   Without the root, the noise of many short changes would be amplified.
+///   Without the root, the noise of many short deltas would be amplified.
 ///
 /// So each step of the run counts once, and the replicas that were present share it by their samples, as in
 /// bsp. Dividing by the presences alone would give the same distance. But it would multiply the first few
 /// steps of n newcomers by up to n, and those steps are the longest.
 ///
-/// The denominator assumes that fewer steps make a shorter change. That is false along directions of high
+/// The denominator assumes that fewer steps make a shorter delta. That is false along directions of high
 /// curvature, where every replica reaches the minimum within a few steps, and the mean overshoots. Two lower
 /// bounds on the denominator prevent that:
 /// 1. Paces lengthen the mean by at most 4/3, the largest gain that is stable with any Nesterov momentum.
 ///    Many slow ranks would then dilute a fast one, so below a pace of 0.2, the factor falls in proportion.
-/// 2. The squared norm of a random walk grows with its steps, so a change counts as at least the steps that
+/// 2. The squared norm of a random walk grows with its steps, so a delta counts as at least the steps that
 ///    its norm implies. The presence is raised, up to 1 / √pace, until
 ///
 ///        presence · pace  ≥  (norm / largest norm)² · the largest presence · pace of any replica
 ///
-///    Equally long changes thus get their plain weighted mean. That matters in the last exchange of a run,
+///    Equally long deltas thus get their plain weighted mean. That matters in the last exchange of a run,
 ///    whose overshoot nothing corrects.
 namespace tutti::synchronizer {
 
@@ -60,7 +60,7 @@ struct Weights {
   Rank ranks = 0;       ///< those of them that have had data
   double replicas = 0;  ///< how many of them have taken an average step
   /// The denominator of the formula. A rank without data counts by the size of what its codec has left to
-  /// send, relative to the median change.
+  /// send, relative to the median delta.
   double divisor = 0;
 };
 

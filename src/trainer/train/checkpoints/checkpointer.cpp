@@ -123,7 +123,7 @@ void Checkpointer::open_output(const std::optional<Resumed>& resumed, std::size_
 std::uint64_t Checkpointer::extra_checkpoint_bytes() {
   const auto with_optimizer = static_cast<double>(1 + setup_.model().optimizer->state().size());
   const methods::Footprint footprint = setup_.footprint();
-  double models = footprint.centers + footprint.replicas * with_optimizer;
+  double models = footprint.global_models + footprint.replicas * with_optimizer;
   const std::string& codec = setup_.options().codec;
   if (!codec.empty() && codecs::make_codec(codec)->has_feedback()) models += setup_.world().size();
   const auto own = static_cast<double>(setup_.model().parameters.size());

@@ -135,9 +135,9 @@ class SynchronizedStepper final : public TrainingStepper {
   }
 
   void finish() override {
-    // The final model takes the place of the center.
+    // The final model takes the place of the global model.
     State saved = sync_.save();
-    saved.erase(fmt::format("{}{}", method_prefix, methods::center_name));
+    saved.erase(fmt::format("{}{}", method_prefix, methods::global_model_name));
     sync_.finish();
     request_.reset();
     saved.set_integer("step", sync_.step());

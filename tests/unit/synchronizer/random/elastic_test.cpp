@@ -165,7 +165,7 @@ class ElasticTrial {
     options.unpack_state = [&member, is_leader](std::string_view bytes) {
       if (!is_leader) return;
       member.arrival.source = std::stoul(std::string(bytes));
-      member.arrival.begins_at_center = bytes.ends_with("false");
+      member.arrival.begins_at_global_model = bytes.ends_with("false");
     };
     return options;
   }

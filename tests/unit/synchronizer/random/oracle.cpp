@@ -54,7 +54,7 @@ class LocalSgd {
   LocalSgd(const Trial& trial, const Vector& start)
       : trial_(trial),
         fresh_{.weights = start,
-               .center = start,
+               .global_model = start,
                .sent_at = std::vector(trial.fragments, trial.warmup),
                .step = trial.warmup,
                .merged = trial.warmup} {}
@@ -68,8 +68,8 @@ class LocalSgd {
     for (const auto& [id, stint] : generation) {
       Replica& replica = replicas_[id];
       if (stint.source) replica = replicas_.at(*stint.source);
-      if (stint.begins_at_center) {
-        replica.weights = replica.center;
+      if (stint.begins_at_global_model) {
+        replica.weights = replica.global_model;
         replica.present.clear();
       }
       started = replica.merged;
@@ -95,7 +95,7 @@ class LocalSgd {
   }
 
   Vector finish(const Generation& last) {
-    Vector model = replicas_[last.begin()->first].center;
+    Vector model = replicas_[last.begin()->first].global_model;
     for (std::size_t fragment = 0; fragment < trial_.fragments; ++fragment) {
       start(last, fragment, trial_.steps);
       for (std::size_t i = 0; i < trained_weights; ++i) model[i] += is_in_flight(i) ? mean_[i] : 0;
@@ -110,7 +110,7 @@ class LocalSgd {
  private:
   struct Replica {
     Vector weights;
-    Vector center;
+    Vector global_model;
     Vector velocity = Vector(trained_weights);
     Vector sent = {};  ///< empty unless an exchange awaits its merge
     std::vector<std::uint64_t> sent_at;
@@ -151,7 +151,7 @@ class LocalSgd {
     for (const auto& [id, stint] : generation) {
       Replica& replica = replicas_[id];
       for (std::size_t i = 0; i < trained_weights; ++i) {
-        replica.sent.push_back(replica.weights[i] - replica.center[i]);
+        replica.sent.push_back(replica.weights[i] - replica.global_model[i]);
         squares[id] += is_in_flight(i) ? replica.sent[i] * replica.sent[i] : 0;
       }
       if (!shares.contains(id)) continue;
@@ -181,7 +181,7 @@ class LocalSgd {
       if (!is_in_flight(i)) continue;
       replica.velocity[i] = momentum * replica.velocity[i] + mean_[i];
       const double move = rate * (momentum * replica.velocity[i] + mean_[i]);
-      replica.center[i] += move;
+      replica.global_model[i] += move;
       replica.weights[i] += move - replica.sent[i];
     }
     replica.sent.clear();
@@ -223,20 +223,20 @@ double lost_residuals(const Trial& trial, const History& history) {
   for (const auto& [number, generation] : history) {
     std::uint64_t first = trial.steps;
     double samples = 0;
-    double samples_at_center = 0;
+    double samples_at_global_model = 0;
     for (const auto& [id, stint] : generation) {
       if (!stint.steps.empty()) first = std::min(first, stint.steps.begin()->first);
       samples += samples_of(stint.ranks, 0);
-      samples_at_center += stint.begins_at_center ? samples_of(stint.ranks, 0) : 0;
+      samples_at_global_model += stint.begins_at_global_model ? samples_of(stint.ranks, 0) : 0;
     }
     // With bsp, a failed step or a resume loses the residuals. At a density of 0.15, a value is sent in every
     // seventh step, so they hold three steps on average.
     if (trial.method == "bsp" && trial.codec.starts_with("blocktopk"))
       lost += path_until(trial, first) - path_until(trial, first - std::min<std::uint64_t>(first, 3));
-    // A newcomer that begins at the center lacks what the others have not sent. With onebit that is nearly
-    // all, since the gradient of the large model is mostly 0.
+    // A newcomer that begins at the global model lacks what the others have not sent. With onebit that is
+    // nearly all, since the gradient of the large model is mostly 0.
     if (trial.codec.starts_with("onebit"))
-      lost += (path_until(trial, first) - lost) * samples_at_center / samples;
+      lost += (path_until(trial, first) - lost) * samples_at_global_model / samples;
   }
   return lost / path_until(trial, trial.steps);
 }

@@ -12,7 +12,7 @@ namespace tutti::random_runs {
 struct Stint {
   std::vector<Data> ranks;
   std::optional<std::size_t> source = {};  ///< the replica whose state it has received at the start
-  bool begins_at_center = false;           ///< of that source
+  bool begins_at_global_model = false;     ///< of that source
   double pace = 1;
   std::map<std::uint64_t, std::uint64_t> steps =
       {};                       ///< those that it has taken, with the exchanges before each

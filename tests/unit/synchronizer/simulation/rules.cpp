@@ -111,7 +111,7 @@ class Referee {
     // A codec may hold a contribution back, a graph passes it to some ranks only, and a mean that replaces
     // the replica can overwrite the one before it.
     if (!scenario_.options.reducer.codec.empty() ||
-        (background_ != nullptr && (background_->graph || background_->center.pull() == 1)))
+        (background_ != nullptr && (background_->graph || background_->global_model.pull() == 1)))
       return;
     for (std::size_t to = 0; to < ranks_; ++to) {
       const RankRecord& own = now().ranks[to];
