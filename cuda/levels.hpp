@@ -12,8 +12,8 @@
 /// each; the sums of the same slice then meet in the next level. The results return through the same levels.
 ///
 /// They are the levels of collectives/topology.hpp, with a long rail divided further. So the peers of a rank
-/// grow with the logarithm of the number of members. That matters to NCCL, which takes time and GPU memory
-/// for every pair that it connects.
+/// grow with the logarithm of the number of top-level groups. That matters to NCCL, which takes time and GPU
+/// memory for every pair that it connects.
 namespace tutti::cuda {
 
 using collectives::Level;

@@ -81,7 +81,7 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
   const double on_link = min_link_bytes(options.collective, state.topology(), bytes);
   return {on_link * rate.seconds_per_byte,
           fmt::format("network: {:.3g} times the message through the link of each of {} {}, at {}",
-                      on_link / bytes, state.topology().members(),
+                      on_link / bytes, state.topology().top_groups(),
                       state.topology().sites > 1 ? "sites" : "nodes", rate.source)};
 }
 

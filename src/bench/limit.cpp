@@ -90,11 +90,12 @@ LinkRate link_rate(Communicator& world, double bytes_per_second) {
 
 double min_link_bytes(schedule::Collective collective, const collectives::Topology& topology, double bytes) {
   if (topology.nodes() == 1) return 0;
-  if (!schedule::is_by_rank(collective)) return bus_factor(collective, topology.members()) * bytes;
-  // A member needs the blocks of all other ranks. In an alltoall, each of its ranks needs different ones.
+  if (!schedule::is_by_rank(collective)) return bus_factor(collective, topology.top_groups()) * bytes;
+  // A top-level group needs the blocks of all other ranks. In an alltoall, each of its ranks needs different
+  // ones.
   const double block = bytes / topology.ranks();
   double blocks = 0;
-  for (const double size : topology.member_sizes)
+  for (const double size : topology.top_group_sizes)
     blocks = std::max(blocks,
                       (topology.ranks() - size) * (collective == schedule::Collective::alltoall ? size : 1));
   return blocks * block;
@@ -107,15 +108,15 @@ std::uint64_t count_link_bytes(Communicator& world, const std::function<void()>&
   action();
   const std::vector<std::uint64_t> after = state.bytes_sent_by_peer();
   if (topology.nodes() == 1) return 0;
-  // What each member has sent, and then what each has received.
-  const auto members = static_cast<std::size_t>(topology.members());
-  const auto own = static_cast<std::size_t>(topology.member_of(world.rank()));
-  std::vector<std::uint64_t> links(2 * members);
+  // What each top-level group has sent, and then what each has received.
+  const auto top_groups = static_cast<std::size_t>(topology.top_groups());
+  const auto own = static_cast<std::size_t>(topology.top_group_of(world.rank()));
+  std::vector<std::uint64_t> links(2 * top_groups);
   for (std::size_t peer = 0; peer < after.size(); ++peer) {
-    const auto other = static_cast<std::size_t>(topology.member_of(static_cast<Rank>(peer)));
+    const auto other = static_cast<std::size_t>(topology.top_group_of(static_cast<Rank>(peer)));
     if (other == own) continue;
     links[own] += after[peer] - before[peer];
-    links[members + other] += after[peer] - before[peer];
+    links[top_groups + other] += after[peer] - before[peer];
   }
   world.allreduce(links, Op::sum, {.name = "bytes on links"});
   return std::ranges::max(links);

@@ -87,7 +87,7 @@ void measure_links(Communicator& world, const base::Clock& clock, collectives::T
   const collectives::Topology& topology = collectives::state_of(world).topology();
   for (Rank peer = 1; peer < world.size(); ++peer) {
     const bool is_local = world.node_of(peer) == 0;
-    const bool is_in_site = topology.sites == 1 || topology.member_of(peer) == 0;
+    const bool is_in_site = topology.sites == 1 || topology.top_group_of(peer) == 0;
     std::optional<schedule::LinkCost>& link = is_local ? profile.local : profile.remote;
     if (is_in_site && !link) link = link_to(world, peer, clock, gamma);
   }

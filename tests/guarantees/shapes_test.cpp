@@ -56,25 +56,25 @@ class Links {
  public:
   /// With `of_nodes`, it counts those of the nodes instead, also in sites.
   explicit Links(std::string_view text, bool of_nodes = false)
-      : shape_(text), ends_(of_nodes ? shape_.nodes : shape_.members()), all_ranks_(shape_.ranks()) {}
+      : shape_(text), ends_(of_nodes ? shape_.nodes : shape_.top_groups()), all_ranks_(shape_.ranks()) {}
 
   const Shape& shape() const { return shape_; }
 
-  double members() const { return static_cast<double>(shape_.member_sizes().size()); }
+  double top_groups() const { return static_cast<double>(shape_.top_group_sizes().size()); }
 
   /// The fewest bytes of an allreduce, in each direction of a link.
-  double allreduce_minimum(double bytes) const { return 2 * (members() - 1) / members() * bytes; }
+  double allreduce_minimum(double bytes) const { return 2 * (top_groups() - 1) / top_groups() * bytes; }
 
   void run(bool shared_memory, const std::function<void(Communicator&)>& body) {
     LocalOptions options = shape_.options();
     options.shared_memory = shared_memory;
     options.background_thread = true;
     options.on_send = [this](Rank from, Rank to, std::size_t bytes) {
-      const auto member = [this](Rank rank) { return ends_[static_cast<std::size_t>(rank)]; };
-      if (member(from) == member(to)) return;
+      const auto top_group = [this](Rank rank) { return ends_[static_cast<std::size_t>(rank)]; };
+      if (top_group(from) == top_group(to)) return;
       const std::scoped_lock lock(mutex_);
-      bytes_[{member(from), true}] += static_cast<double>(bytes);
-      bytes_[{member(to), false}] += static_cast<double>(bytes);
+      bytes_[{top_group(from), true}] += static_cast<double>(bytes);
+      bytes_[{top_group(to), false}] += static_cast<double>(bytes);
     };
     run_local(shape_.ranks(), options, [&](Communicator& world) {
       try {
@@ -107,7 +107,7 @@ class Links {
   std::vector<std::int32_t> ends_;
   std::barrier<> all_ranks_;
   std::mutex mutex_;
-  std::map<std::pair<std::int32_t, bool>, double> bytes_;  ///< by member, and whether they leave it
+  std::map<std::pair<std::int32_t, bool>, double> bytes_;  ///< by top-level group, and whether they leave it
 };
 
 /// Less than the minimum would mean that the count is wrong.
@@ -126,7 +126,7 @@ void check_collectives(std::string_view text, bool shared_memory) {
     std::vector<float> own(block);
     const auto bytes = static_cast<double>(all.size() * sizeof(float));
     Rank smallest = world.size();
-    for (const auto& [member, size] : links.shape().member_sizes()) smallest = std::min(smallest, size);
+    for (const auto& [top_group, size] : links.shape().top_group_sizes()) smallest = std::min(smallest, size);
     const double of_others = bytes * (world.size() - smallest) / world.size();
     const auto check = [&](std::string_view what, double minimum, const std::function<void()>& call) {
       require_near(links.during(world, call), minimum, what);
@@ -143,18 +143,19 @@ void check_collectives(std::string_view text, bool shared_memory) {
     counts[ranks / 2] = all.size();
     const std::vector<float> given(counts[static_cast<std::size_t>(world.rank())]);
     check("allgatherv", bytes, [&] { world.allgatherv(given, all, counts); });
-    // Blocks of different sizes. A member needs those of all others, and must send its own.
+    // Blocks of different sizes. A top-level group needs those of all others, and must send its own.
     for (const bool is_random : {true, false}) {
-      std::map<std::int32_t, double> of_members;
+      std::map<std::int32_t, double> of_top_groups;
       for (std::size_t rank = 0; rank < ranks; ++rank) {
         counts[rank] = is_random ? block + block * (base::mix(rank) % 16) / 4 : 1 + rank % 2 * 3 * block;
-        of_members[links.shape().members()[rank]] += static_cast<double>(counts[rank] * sizeof(float));
+        of_top_groups[links.shape().top_groups()[rank]] += static_cast<double>(counts[rank] * sizeof(float));
       }
       own.resize(counts[static_cast<std::size_t>(world.rank())]);
       all.resize(std::accumulate(counts.begin(), counts.end(), std::size_t{0}));
       double needed = 0;
-      for (const auto& [member, of_member] : of_members)
-        needed = std::max({needed, of_member, static_cast<double>(all.size() * sizeof(float)) - of_member});
+      for (const auto& [top_group, of_top_group] : of_top_groups)
+        needed =
+            std::max({needed, of_top_group, static_cast<double>(all.size() * sizeof(float)) - of_top_group});
       check("uneven allgatherv", needed, [&] { world.allgatherv(own, all, counts); });
     }
   });
@@ -182,11 +183,11 @@ double bytes_of_codec(Links& links, const std::string& codec) {
   return bytes;
 }
 
-/// The same members, each with a single rank.
+/// The same top-level groups, each with a single rank.
 std::string single_ranks_like(const Links& links) {
   std::string text;
-  for (int member = 0; member < static_cast<int>(links.members()); ++member)
-    text += fmt::format("a{} ", member);
+  for (int top_group = 0; top_group < static_cast<int>(links.top_groups()); ++top_group)
+    text += fmt::format("a{} ", top_group);
   return text;
 }
 
@@ -254,7 +255,7 @@ TEST_CASE("the link of a node carries a few buffers, however much larger its sit
   }
 }
 
-TEST_CASE("large reductions among unequal members have the bits of small ones") {
+TEST_CASE("large reductions among unequal top-level groups have the bits of small ones") {
   for (const std::string_view text :
        {"a1 a2:5 a3 a4:3", "a1:2 b1 c1:2 a2:3 b1 d1:2", "a1 a2 b1 b2 b3 b4 b5 b6 b7"}) {
     INFO(text);

@@ -40,7 +40,7 @@ def bytes_of_a_repeat(hosts, run_job, more, rate):
 
 
 @pytest.mark.parametrize(
-    "shape, places, members",
+    "shape, places, top_groups",
     [
         ("2+1/3", None, 2),
         long("6+6", None, 2),
@@ -51,8 +51,8 @@ def bytes_of_a_repeat(hosts, run_job, more, rate):
         long("1+1/1+1/1+1", (1, 3, 5, 2, 4, 6), 3),
     ],
 )
-def test_the_slowest_link_carries_the_minimum_as_bench_reports(shape, places, members):
-    minimum = 2 * (members - 1) / members * SIZE
+def test_the_slowest_link_carries_the_minimum_as_bench_reports(shape, places, top_groups):
+    minimum = 2 * (top_groups - 1) / top_groups * SIZE
 
     def bench(iterations):
         options = ["-b", SIZE, "-e", SIZE, "-n", iterations, "-w", 0, "-c", 1]

@@ -33,14 +33,14 @@ struct Shape {
   Rank ranks() const { return static_cast<Rank>(nodes.size()); }
 
   /// Tells apart the ends of the slowest links: the sites if there are several, or else the nodes.
-  const std::vector<std::int32_t>& members() const {
+  const std::vector<std::int32_t>& top_groups() const {
     return std::ranges::count(sites, sites.front()) == ranks() ? nodes : sites;
   }
 
   /// The number of ranks of each of them.
-  std::map<std::int32_t, Rank> member_sizes() const {
+  std::map<std::int32_t, Rank> top_group_sizes() const {
     std::map<std::int32_t, Rank> sizes;
-    for (const std::int32_t member : members()) ++sizes[member];
+    for (const std::int32_t top_group : top_groups()) ++sizes[top_group];
     return sizes;
   }
 

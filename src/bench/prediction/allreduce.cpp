@@ -96,14 +96,15 @@ bool is_quadratic(const schedule::Schedule& schedule) {
   return sends >= schedule.ranks() - 1;
 }
 
-/// The time of the fastest broadcast of an empty message to all members (Karp et al., Optimal broadcast and
-/// summation in the LogP model, 1993): each rank of a member that has it passes it on as often as it can.
+/// The time of the fastest broadcast of an empty message to all top-level groups (Karp et al., Optimal
+/// broadcast and summation in the LogP model, 1993): each rank of a top-level group that has it passes it on
+/// as often as it can.
 double fastest_broadcast(const collectives::Topology& topology, const schedule::LinkCost& link) {
   std::priority_queue<double, std::vector<double>, std::greater<>> next_sends;
   double arrival = 0;
-  const Rank ranks_per_member = std::ranges::max(topology.member_sizes);
-  for (Rank member = 1; member < topology.members(); ++member) {
-    for (Rank rank = 0; rank < ranks_per_member; ++rank) next_sends.push(arrival);
+  const Rank ranks_per_top_group = std::ranges::max(topology.top_group_sizes);
+  for (Rank top_group = 1; top_group < topology.top_groups(); ++top_group) {
+    for (Rank rank = 0; rank < ranks_per_top_group; ++rank) next_sends.push(arrival);
     const double send = next_sends.top();
     next_sends.pop();
     next_sends.push(send + link.further_message * link.latency_s);
@@ -118,7 +119,7 @@ AllreducePredictor::AllreducePredictor(const Cluster& cluster, Rank ranks)
     : runtime_(runtime_of(cluster)),
       topology_(consecutive_ranks(cluster, ranks)),
       all_(runtime_, ranks, std::min(ranks, max_proved_ranks)),
-      rail_(runtime_, topology_.members(), std::min(topology_.members(), max_proved_ranks)) {
+      rail_(runtime_, topology_.top_groups(), std::min(topology_.top_groups(), max_proved_ranks)) {
   const schedule::LinkCost slowest = runtime_.slowest_link(topology_.sites);
   if (topology_.nodes() > 1) all_.set_remote(slowest, topology_.consecutive_ranks());
   rail_.set_remote(slowest);
@@ -145,8 +146,8 @@ Estimate AllreducePredictor::estimate(const Call& call, bool on_rails, const Alg
   const AlgorithmSelector& selector = on_rails ? rail_ : all_;
   Call named = on_rails ? calls.call : call;
   named.algorithm = choice;
-  const schedule::GeneratedSchedule schedule(*choice.algorithm, on_rails ? topology_.members() : ranks(), 0,
-                                             choice.radix);
+  const schedule::GeneratedSchedule schedule(*choice.algorithm, on_rails ? topology_.top_groups() : ranks(),
+                                             0, choice.radix);
   const schedule::NetworkModel network = selector.network_for(named);
   schedule::Segments segments = selector.segments_of(schedule, named);
   if (on_rails) {
@@ -221,8 +222,9 @@ double AllreducePredictor::inner_seconds(std::uint64_t bytes) const {
 
 double AllreducePredictor::lower_bound(std::uint64_t bytes) const {
   if (topology_.nodes() == 1) return 0;
-  const double members = topology_.members();
-  const double transfer = 2 * (members - 1) / members * static_cast<double>(bytes) * link().seconds_per_byte;
+  const double top_groups = topology_.top_groups();
+  const double transfer =
+      2 * (top_groups - 1) / top_groups * static_cast<double>(bytes) * link().seconds_per_byte;
   return std::max(transfer, fastest_broadcast(topology_, link()));
 }
 

@@ -41,7 +41,7 @@ class AllreducePredictor : private base::NonCopyable {
 
   const collectives::Topology& topology() const { return topology_; }
 
-  /// Whether codecs compress the sums of the members of the top level.
+  /// Whether codecs compress the sums of the top-level groups.
   bool compresses_in_levels() const {
     return topology_.has_levels() && runtime_.options.order != Order::canonical;
   }
@@ -61,7 +61,7 @@ class AllreducePredictor : private base::NonCopyable {
   double inner_seconds(std::uint64_t bytes) const;
 
   /// A lower bound in seconds for any algorithm in this model; 0 on a single node. It is the larger of the
-  /// latency bound (a broadcast to all n members of the top level) and the bandwidth bound (2 (n - 1) / n of
+  /// latency bound (a broadcast to all n top-level groups) and the bandwidth bound (2 (n - 1) / n of
   /// the buffer per link).
   double lower_bound(std::uint64_t bytes) const;
 

@@ -33,15 +33,15 @@ reducer::CollectiveCost network_cost(AllreducePredictor& allreduce) {
   const schedule::LinkCost& link = allreduce.link();
   const collectives::Topology& topology = allreduce.topology();
   if (allreduce.compresses_in_levels()) {
-    cost.message_latency = link.latency_s * (1 + link.further_message * (topology.members() - 2));
+    cost.message_latency = link.latency_s * (1 + link.further_message * (topology.top_groups() - 2));
     cost.message_per_byte = link.seconds_per_byte;
     cost.shares = static_cast<double>(topology.shares());
     // The sums of linear codecs use only the rails.
-    cost.dense_per_byte = 2 * link.seconds_per_byte * (topology.members() - 1) / topology.members();
+    cost.dense_per_byte = 2 * link.seconds_per_byte * (topology.top_groups() - 1) / topology.top_groups();
     return cost;
   }
-  // Each rank sends to every other, over the link of its member.
-  const double neighbors = std::ranges::max(topology.member_sizes);
+  // Each rank sends to every other, over the link of its top-level group.
+  const double neighbors = std::ranges::max(topology.top_group_sizes);
   const double remote_peers = allreduce.ranks() - neighbors;
   cost.message_latency = link.latency_s * (1 + link.further_message * (remote_peers - 1));
   cost.message_per_byte = link.seconds_per_byte * neighbors * remote_peers / (allreduce.ranks() - 1);
@@ -75,7 +75,7 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
     const std::size_t count = layout.buckets[bucket].count;
     if (codec == nullptr) return {.seconds = allreduce.selected(count * sizeof(float)).seconds};
     const bool in_levels = allreduce.compresses_in_levels();
-    const Rank encoders = in_levels ? allreduce.topology().members() : allreduce.ranks();
+    const Rank encoders = in_levels ? allreduce.topology().top_groups() : allreduce.ranks();
     BucketCost cost;
     double chunks = 0;
     // Chunks do not depend on the number of ranks; only their slices do, which are not needed here.

@@ -55,7 +55,7 @@ bool levels_add_in_canonical_order(const Topology& topology) {
     for (const std::vector<Rank>& units : level.units) of_groups.push_back(tree_of(sums, units));
     sums = std::move(of_groups);
   }
-  return tree_of(sums, all_ranks(topology.members())) == canonical;
+  return tree_of(sums, all_ranks(topology.top_groups())) == canonical;
 }
 
 /// Returns "1 node", "3 nodes" or "2 to 4 nodes".
@@ -92,9 +92,9 @@ bool Topology::has_share(Rank rank) const {
 }
 
 Rank Topology::consecutive_ranks() const {
-  const Rank k = member_sizes.front();
+  const Rank k = top_group_sizes.front();
   for (Rank rank = 0; rank < ranks(); ++rank) {
-    if (member_of(rank) != rank / k) return 1;
+    if (top_group_of(rank) != rank / k) return 1;
   }
   return k;
 }
@@ -123,9 +123,9 @@ Topology topology_of(const std::vector<std::int32_t>& nodes, const std::vector<s
   }
   std::erase_if(topology.inner,
                 [](const Grouping& level) { return level.units.size() == 1 || level.largest() == 1; });
-  topology.member_sizes.resize(static_cast<std::size_t>(topology.members()));
+  topology.top_group_sizes.resize(static_cast<std::size_t>(topology.top_groups()));
   for (Rank rank = 0; rank < topology.ranks(); ++rank)
-    ++topology.member_sizes[static_cast<std::size_t>(topology.member_of(rank))];
+    ++topology.top_group_sizes[static_cast<std::size_t>(topology.top_group_of(rank))];
   topology.canonical = levels_add_in_canonical_order(topology);
   return topology;
 }
@@ -160,7 +160,7 @@ Levels levels_of(const Topology& topology, Rank own) {
     if (!level.is_owner()) return levels;
     std::erase_if(same_slice, [&](Rank rank) { return grouping.index(rank) != level.own; });
   }
-  std::ranges::sort(same_slice, {}, [&](Rank rank) { return topology.member_of(rank); });
+  std::ranges::sort(same_slice, {}, [&](Rank rank) { return topology.top_group_of(rank); });
   levels.push_back(level_of(std::move(same_slice), own));
   return levels;
 }

@@ -12,9 +12,10 @@
 ///
 /// A reduction goes *down* the inner levels: each group adds up its contributions, and leaves one slice of
 /// the sum with each of its *owners*. What an owner of the last inner level has is a *share* of the buffer.
-/// The groups of that level are the *members* of the top level, and the ranks that have the same share in all
-/// members form a *rail*. Only rails use the slowest links, so each value crosses them once. The results then
-/// go *up* through the inner levels to all ranks. Without inner levels, the ranks themselves are the members.
+/// The groups of that level are the *top-level groups*, and the ranks that have the same share in all
+/// top-level groups form a *rail*. Only rails use the slowest links, so each value crosses them once. The
+/// results then go *up* through the inner levels to all ranks. Without inner levels, the ranks themselves are
+/// the top-level groups.
 ///
 /// For example, take a site with the nodes {0, 1} and {2, 3, 4}, and one with {5, 6} and {7, 8}. The smallest
 /// node has two ranks, so every node has two owners; likewise every site has two owner nodes. That makes four
@@ -61,8 +62,8 @@ struct Topology {
   std::vector<Rank> node_of;        ///< node of each rank
   std::vector<Rank> local_rank_of;  ///< number of each rank within its node
   Rank sites = 1;
-  std::vector<Grouping> inner;     ///< the inner levels, the fastest first
-  std::vector<Rank> member_sizes;  ///< ranks per member of the top level
+  std::vector<Grouping> inner;        ///< the inner levels, the fastest first
+  std::vector<Rank> top_group_sizes;  ///< ranks per top-level group
   /// Whether Order::levels and Order::canonical are the same tree.
   bool canonical = true;
 
@@ -75,10 +76,10 @@ struct Topology {
 
   bool has_levels() const { return !inner.empty(); }
 
-  /// The number of members of the top level.
-  Rank members() const { return has_levels() ? static_cast<Rank>(inner.back().units.size()) : ranks(); }
+  /// The number of top-level groups.
+  Rank top_groups() const { return has_levels() ? static_cast<Rank>(inner.back().units.size()) : ranks(); }
 
-  Rank member_of(Rank rank) const {
+  Rank top_group_of(Rank rank) const {
     return has_levels() ? static_cast<Rank>(inner.back().group(rank)) : rank;
   }
 
@@ -93,8 +94,8 @@ struct Topology {
   /// Whether a rank is an owner on all inner levels, and so belongs to a rail.
   bool has_share(Rank rank) const;
 
-  /// The number k if member i has the ranks from i k on, so that only the last one may have fewer than k. For
-  /// all other distributions it is 1.
+  /// The number k if top-level group i has the ranks from i k on, so that only the last one may have fewer
+  /// than k. For all other distributions it is 1.
   Rank consecutive_ranks() const;
 
   /// Describes the levels, for example "2 sites of 3 nodes of 4 to 8 ranks".

@@ -15,8 +15,8 @@ class CodecCall {
   /// For a whole chunk, in place.
   CodecCall(const CompressedAllreduce& request, Rank rank, Rank ranks);
   /// For one share, whose values are in `sums`. The results go to the bucket.
-  CodecCall(const CompressedAllreduce& request, std::size_t share, std::span<float> sums, Rank member,
-            Rank members, const Scaling& scaling);
+  CodecCall(const CompressedAllreduce& request, std::size_t share, std::span<float> sums, Rank top_group,
+            Rank top_groups, const Scaling& scaling);
 
   Codec& codec() const { return *request_.codec; }
 

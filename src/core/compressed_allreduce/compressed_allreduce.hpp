@@ -73,14 +73,14 @@ struct Chunk {
   /// if each rank encodes its own gradients.
   std::vector<std::vector<ParameterSlice>> shares = {};
   /// For Aggregation::by_owner, the parts of `runs` that each rank owns. In levels, they are in the order of
-  /// the shares, and of the members within each.
+  /// the shares, and of the top-level groups within each.
   std::vector<std::vector<ParameterSlice>> slices = {};
 
   /// The element range of this chunk within the bucket.
   base::Range range() const;
   /// Element offsets of the shares in the bucket, followed by the end offset.
   std::vector<std::size_t> bounds() const;
-  /// The part of `slices` that belongs to the members of one rail.
+  /// The part of `slices` that belongs to the top-level groups of one rail.
   std::span<const std::vector<ParameterSlice>> slices_of_share(std::size_t share) const;
   /// What a rank owns. Empty if the codec has no owners, or if the rank is on no rail.
   std::span<const ParameterSlice> slice_of(Rank rank, const collectives::Topology& topology) const;
@@ -88,8 +88,8 @@ struct Chunk {
 
 /// Returns a chunk in which each of `ranks` ranks encodes its own gradients.
 Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks);
-/// Returns a chunk whose rails encode the sums of their members. Codecs without owners need whole parameters,
-/// so their shares can be uneven.
+/// Returns a chunk whose rails encode the sums of their top-level groups. Codecs without owners need whole
+/// parameters, so their shares can be uneven.
 Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
                       const collectives::Topology& topology);
 
@@ -123,18 +123,18 @@ struct CompressedAllreduce {
   bool is_in_levels() const { return !chunk->shares.empty(); }
 };
 
-/// The scale of a member's values on the rails.
+/// The scale of a top-level group's values on the rails.
 struct Scaling {
-  std::uint64_t before = 0;  ///< divides the sum of a member before it is encoded; 0 for no division
-  std::uint64_t after = 0;   ///< divides the sum of all members; 0 for no division
+  std::uint64_t before = 0;  ///< divides the sum of a top-level group before it is encoded; 0 for no division
+  std::uint64_t after = 0;   ///< divides the sum of all top-level groups; 0 for no division
   double weight = 1;         ///< see TensorSlice::weight
 };
 
 Scaling scaling_of(const CompressedAllreduce& request, const collectives::Topology& topology, Rank rank);
 
-/// Replaces `values` by their sum over the ranks of this rank's member. Nothing crosses the slowest links.
-/// Collective over all ranks of a communicator that has levels.
-void add_within_member(Communicator& communicator, std::span<float> values);
+/// Replaces `values` by their sum over the ranks of this rank's top-level group. Nothing crosses the slowest
+/// links. Collective over all ranks of a communicator that has levels.
+void add_within_top_group(Communicator& communicator, std::span<float> values);
 
 /// Describes a slice for the codec. `rank` selects the random numbers.
 ///
@@ -155,9 +155,10 @@ TensorSlice tensor_slice_of(const CompressedAllreduce& request, const ParameterS
 /// adds them in rank order. p · applied + local residuals = sum of gradients.
 /// - allreduce: The encodings are added by an allreduce in canonical order, once for each round of the codec.
 ///
-/// In levels, each member first adds up its gradients exactly, and the rails then do the above with these
-/// sums, as if the members were ranks. So a residual belongs to a member, and each of its ranks has the part
-/// for its share. It is a part of a sum of gradients in both cases, so saved states fit both.
+/// In levels, each top-level group first adds up its gradients exactly, and the rails then do the above with
+/// these sums, as if the top-level groups were ranks. So a residual belongs to a top-level group, and each of
+/// its ranks has the part for its share. It is a part of a sum of gradients in both cases, so saved states
+/// fit both.
 ///
 /// Everything that the request refers to must outlive the operation. Throws the errors of the communicator.
 std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(

@@ -54,7 +54,7 @@ std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
                                .output = values.data(),
                                .count = values.size(),
                                .algorithm = {.backend = nccl == UseOfNccl::none ? "mpi" : ""},
-                               .name = "shares of a member",
+                               .name = "shares of a top-level group",
                                .parent_signature = 1,
                                .stream = stream};
   DeviceCodecs& device = codecs_of(communicator, call.operation());

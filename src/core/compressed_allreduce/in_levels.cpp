@@ -69,7 +69,7 @@ class CodecOnRails final : public collectives::SegmentedTask {
 
 /// An allreduce within each site or node. It runs the hierarchical allreduce, but skips the exchange on the
 /// rails.
-class SumOfMember final : public collectives::SegmentedTask {
+class SumOfTopGroup final : public collectives::SegmentedTask {
  public:
   using SegmentedTask::SegmentedTask;
 
@@ -82,12 +82,12 @@ class SumOfMember final : public collectives::SegmentedTask {
 
 }  // namespace
 
-// The sum of a member could exceed the range of fp16 although the average does not. So a factor of the rank
-// count, no smaller than any member, is divided out first. Codecs with error feedback are left alone: their
-// residuals must keep the scale of a sum, so that a saved state fits any placement.
+// The sum of a top-level group could exceed the range of fp16 although the average does not. So a factor of
+// the rank count, no smaller than any top-level group, is divided out first. Codecs with error feedback are
+// left alone: their residuals must keep the scale of a sum, so that a saved state fits any placement.
 Scaling scaling_of(const CompressedAllreduce& request, const collectives::Topology& topology, Rank rank) {
-  const std::vector<Rank>& sizes = topology.member_sizes;
-  const double own_size = sizes[static_cast<std::size_t>(topology.member_of(rank))];
+  const std::vector<Rank>& sizes = topology.top_group_sizes;
+  const double own_size = sizes[static_cast<std::size_t>(topology.top_group_of(rank))];
   if (request.op != Op::average) return {.weight = own_size};
   const auto ranks = static_cast<std::uint64_t>(topology.ranks());
   if (!codecs::has_small_range(*request.codec) || request.codec->has_feedback())
@@ -103,12 +103,12 @@ std::unique_ptr<collectives::Task> make_task_in_levels(const CompressedAllreduce
   return std::make_unique<CodecOnRails>(request, communicator, call, sequence);
 }
 
-void add_within_member(Communicator& communicator, std::span<float> values) {
+void add_within_top_group(Communicator& communicator, std::span<float> values) {
   CommunicatorState& state = collectives::state_of(communicator);
   const Call call{
       .input = values.data(), .output = values.data(), .count = values.size(), .name = "codec state"};
   Work(state.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
-    return std::make_unique<SumOfMember>(state.hierarchy(), call, sequence);
+    return std::make_unique<SumOfTopGroup>(state.hierarchy(), call, sequence);
   })).wait();
 }
 

@@ -65,16 +65,16 @@ std::vector<std::size_t> Chunk::bounds() const {
 }
 
 std::span<const std::vector<ParameterSlice>> Chunk::slices_of_share(std::size_t share) const {
-  const std::size_t members = slices.size() / shares.size();
-  return std::span(slices).subspan(share * members, members);
+  const std::size_t top_groups = slices.size() / shares.size();
+  return std::span(slices).subspan(share * top_groups, top_groups);
 }
 
 std::span<const ParameterSlice> Chunk::slice_of(Rank rank, const collectives::Topology& topology) const {
   if (slices.empty()) return {};
   if (shares.empty()) return slices[static_cast<std::size_t>(rank)];
   if (!topology.has_share(rank)) return {};
-  return slices_of_share(
-      topology.first_share(rank, topology.inner.size()))[static_cast<std::size_t>(topology.member_of(rank))];
+  return slices_of_share(topology.first_share(
+      rank, topology.inner.size()))[static_cast<std::size_t>(topology.top_group_of(rank))];
 }
 
 Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks) {
@@ -91,9 +91,9 @@ Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
   chunk.shares = slices_of(chunk.runs, static_cast<Rank>(topology.shares()),
                            has_owners ? codec.block() : collectives::max_elements);
   if (!has_owners) return chunk;
-  // With many rails and members, a slice has a block or none. If all shares were rounded alike, the same
-  // members would own all blocks, and their links would carry several times the minimum. So the shares round
-  // at different points, which also differ from chunk to chunk.
+  // With many rails and top-level groups, a slice has a block or none. If all shares were rounded alike, the
+  // same top-level groups would own all blocks, and their links would carry several times the minimum. So the
+  // shares round at different points, which also differ from chunk to chunk.
   const std::size_t phase =
       chunk.runs.empty()
           ? 0
@@ -101,7 +101,7 @@ Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
   for (std::size_t share = 0; share < chunk.shares.size(); ++share) {
     const std::size_t shift = (share * codec.block() + phase) / chunk.shares.size();
     for (std::vector<ParameterSlice>& slice :
-         shifted_slices(chunk.shares[share], topology.members(), codec.block(), shift))
+         shifted_slices(chunk.shares[share], topology.top_groups(), codec.block(), shift))
       chunk.slices.push_back(std::move(slice));
   }
   return chunk;

@@ -36,9 +36,9 @@ std::vector<Phase> make_shadow(Setup& setup) {
   policy.max_staleness = setup.options.number("max-staleness", 16, 0, 1'000'000'000);
   // A round for each single step would keep the processor busy, and replicas would follow one rank.
   policy.quorum = policy.max_staleness == 0 ? setup.ranks : (setup.ranks + 1) / 2;
-  // The members of a round merge it after their current step, and offer again after the next. If the others
-  // began without them, two halves would take turns, and every offer would wait for two rounds. This wait
-  // must not use up the staleness that is meant for the network.
+  // The participants of a round merge it after their current step, and offer again after the next. If the
+  // others began without them, two halves would take turns, and every offer would wait for two rounds. This
+  // wait must not use up the staleness that is meant for the network.
   policy.patience = std::min(2.5, static_cast<double>(policy.max_staleness) / 4);
   return {{.policy = std::move(policy)}};
 }

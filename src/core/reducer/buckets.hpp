@@ -20,7 +20,7 @@
 
 namespace tutti::reducer {
 
-/// Whether codecs encode the sums of the members of the top level, instead of the gradients of each rank.
+/// Whether codecs encode the sums of the top-level groups, instead of the gradients of each rank.
 /// Results then depend on the placement, so canonical order rules it out.
 bool compresses_in_levels(Communicator& communicator, std::optional<Order> order);
 

@@ -30,8 +30,8 @@ struct CollectiveCost {
   double dense_per_byte = 0;    ///< seconds for each byte of the buffer, in an fp32 allreduce
   double message_latency = 0;   ///< seconds of a round in which every rank sends to every other
   double message_per_byte = 0;  ///< seconds for each byte that a rank sends in such a round
-  /// In levels, the number of ranks of a member that divide the work of a codec. The messages above are then
-  /// those between members, and their bytes those of all rails.
+  /// In levels, the number of ranks of a top-level group that divide the work of a codec. The messages above
+  /// are then those between top-level groups, and their bytes those of all rails.
   double shares = 1;
 };
 
@@ -48,7 +48,7 @@ double work_with_owners(const CodecCandidate& candidate, Rank ranks);
 ///
 /// It adds the times of encoding and communication, although they overlap in long buckets.
 /// `ranks` is the number of
-/// those that encode each value: in levels, that of the members.
+/// those that encode each value: in levels, that of the top-level groups.
 double predict(const CollectiveCost& network, const CodecCandidate& candidate, Rank ranks,
                std::span<const compressed_allreduce::ParameterSlice> bucket);
 

@@ -172,7 +172,7 @@ void Driver::use_averaged_model() {
                 "next_without_data() has returned nothing");
   if (own_model_) return;
   OwnModel own;
-  if (!run_.is_elastic) guarded([&] { make_model_common(&own); });
+  if (!run_.is_elastic) guarded([&] { average_model(&own); });
   own_model_ = std::move(own);
 }
 
@@ -198,7 +198,7 @@ void Driver::make_final_model() {
   guarded([&] {
     if (stepper_) stepper_->finish();
     if (stepper_) stepper_->close();
-    make_model_common(nullptr);
+    average_model(nullptr);
   });
 }
 
@@ -480,7 +480,7 @@ void Driver::begin_journal() {
   run_.journal(journal_line(header));
 }
 
-void Driver::make_model_common(OwnModel* own) {
+void Driver::average_model(OwnModel* own) {
   const auto keep = [own](const Tensors& tensors, std::span<const base::Range> ranges) {
     for (std::size_t i = 0; own != nullptr && i < ranges.size(); ++i) {
       own->push_back({&tensors, ranges[i].first, std::vector<float>(ranges[i].size())});

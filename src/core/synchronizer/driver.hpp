@@ -87,8 +87,8 @@ class Driver {
   State save(bool gathers_codec);
   void restore(const State& saved);
 
-  /// The two parts of finish() that follow the meeting of all ranks. The first is collective, and can be
-  /// repeated in another generation.
+  /// The two parts of finish() that follow the last synchronization point. The first is collective, and can
+  /// be repeated in another generation.
   void make_final_model();
   void close();
 
@@ -137,8 +137,8 @@ class Driver {
   void time_gpu();
   std::size_t parameter_of(std::size_t tensor) const;
 
-  /// The step at which ranks meet. In an elastic run they do not meet at `until`, which a newcomer cannot
-  /// know.
+  /// The step at which ranks synchronize. In an elastic run they do not synchronize at `until`, which a
+  /// newcomer cannot know.
   std::uint64_t limit() const { return run_.is_elastic ? run_.boundary : std::min(until_, run_.boundary); }
 
   bool is_between_steps() const { return !request_ || (request_->wants_gradient && !stepper_->is_sending()); }
@@ -161,7 +161,7 @@ class Driver {
 
   /// Writes the averaged model to the tensors, and saves the old values in `own` unless it is null.
   /// Collective.
-  void make_model_common(OwnModel* own);
+  void average_model(OwnModel* own);
   /// Broadcasts rank 0's parameters and buffers, skipping those that already match on all ranks. Collective.
   void broadcast_model();
 

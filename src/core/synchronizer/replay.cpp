@@ -14,7 +14,7 @@ namespace tutti::synchronizer {
 namespace {
 
 /// The version of the file format. It changes when another version of tutti could misread a journal.
-constexpr int journal_format = 3;
+constexpr int journal_format = 4;
 
 /// Describes the first option that differs from the recorded run; empty if all match.
 std::string difference(const base::Json& begin, const JournalHeader& expected) {
@@ -67,17 +67,17 @@ std::string journal_line(const JournalHeader& header) {
 }
 
 std::string journal_line(const Round& round) {
-  std::vector<int> members;
+  std::vector<int> participants;
   std::vector<std::uint64_t> versions;
   std::vector<std::uint64_t> batches;
-  for (std::size_t rank = 0; rank < round.members.size(); ++rank) {
-    if (round.members[rank] != 0) members.push_back(static_cast<int>(rank));
+  for (std::size_t rank = 0; rank < round.participants.size(); ++rank) {
+    if (round.participants[rank] != 0) participants.push_back(static_cast<int>(rank));
     versions.push_back(round.reports[rank].contribution.version);
     batches.push_back(round.reports[rank].contribution.batch);
   }
   return base::Json{{"event", "round"},
                     {"round", round.number},
-                    {"members", members},
+                    {"participants", participants},
                     {"versions", versions},
                     {"batches", batches}}
       .dump();
@@ -175,10 +175,11 @@ void Replay::add_round(const base::Json& json) {
   base::require(batches.size() == contributions_.size() && versions.size() == contributions_.size(),
                 "it has {} ranks", batches.size());
   const auto round = json.at("round").get<std::uint64_t>();
-  std::vector<std::uint8_t> members(contributions_.size());
-  for (const auto member : json.at("members").get<std::vector<std::size_t>>()) members.at(member) = 1;
+  std::vector<std::uint8_t> participants(contributions_.size());
+  for (const auto participant : json.at("participants").get<std::vector<std::size_t>>())
+    participants.at(participant) = 1;
   for (std::size_t rank = 0; rank < contributions_.size(); ++rank) {
-    const bool in_time = members[rank] != 0;
+    const bool in_time = participants[rank] != 0;
     const Contribution made{.round = round, .batch = batches[rank], .in_time = in_time};
     // An older version belongs to an earlier round, whose line contains that contribution.
     if (in_time)
@@ -186,7 +187,7 @@ void Replay::add_round(const base::Json& json) {
     else if (versions[rank] + 1 == round)
       contributions_[rank].try_emplace(versions[rank], made);
   }
-  rounds_[round] = std::move(members);
+  rounds_[round] = std::move(participants);
 }
 
 void Replay::add_paces(const base::Json& json) {
@@ -235,7 +236,7 @@ std::uint64_t Replay::count_contributions(std::uint64_t from) const {
   return last == 0 ? 0 : all;
 }
 
-std::vector<std::uint8_t> Replay::members(std::uint64_t round) const {
+std::vector<std::uint8_t> Replay::participants(std::uint64_t round) const {
   const auto found = rounds_.find(round);
   return found == rounds_.end() ? std::vector<std::uint8_t>{} : found->second;
 }

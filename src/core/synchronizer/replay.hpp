@@ -43,7 +43,7 @@ class Replay {
 
   /// For each rank, 1 if it contributed to the round and 0 if not. Empty if the journal does not contain the
   /// round.
-  std::vector<std::uint8_t> members(std::uint64_t round) const;
+  std::vector<std::uint8_t> participants(std::uint64_t round) const;
 
   /// The last round before the run ended or was stopped.
   std::uint64_t last_round() const { return rounds_.rbegin()->first; }
@@ -84,7 +84,8 @@ class Replay {
   void add_round(const base::Json& json);
   void add_paces(const base::Json& json);
 
-  std::map<std::uint64_t, std::vector<std::uint8_t>> rounds_;  ///< the members of each round; see members()
+  std::map<std::uint64_t, std::vector<std::uint8_t>>
+      rounds_;  ///< the participants of each round; see participants()
   std::vector<std::map<std::uint64_t, Contribution>> contributions_;  ///< for each rank, by version
   /// Number of merged rounds of each rank, by interval and step.
   std::vector<std::map<std::pair<std::size_t, std::uint64_t>, std::size_t>> merged_;

@@ -322,13 +322,13 @@ class Stepper : private base::NonCopyable {
   virtual void request_stop() {}
 
   /// Finds the replicas that count for the averaged model. If the method has a way of its own to average
-  /// their parameters, it writes that mean, and calls `before_writing` first. Collective, after all ranks
-  /// have met.
+  /// their parameters, it writes that mean, and calls `before_writing` first. Collective, at a
+  /// synchronization point.
   virtual AveragedModel write_averaged_parameters(const std::function<void()>& /*before_writing*/) {
     return {};
   }
 
-  /// Flushes deltas that have not been exchanged yet. Collective, after all ranks have met.
+  /// Flushes deltas that have not been exchanged yet. Collective, at a synchronization point.
   virtual void finish() {}
 
   /// Ends the rounds in the background without using their results, so that the stepper can be destroyed.

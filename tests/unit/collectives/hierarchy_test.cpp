@@ -37,17 +37,18 @@ TEST_CASE("levels with one group, or with groups of one, are left out") {
   const auto levels = [](std::string_view text) {
     const Shape shape(text);
     const Topology topology = topology_of(shape.nodes, shape.sites);
-    return fmt::format("{}: {} inner, {} members, {} shares", topology.describe(), topology.inner.size(),
-                       topology.members(), topology.shares());
+    return fmt::format("{}: {} inner, {} top-level groups, {} shares", topology.describe(),
+                       topology.inner.size(), topology.top_groups(), topology.shares());
   };
-  CHECK(levels("a1:4") == "1 node of 4 ranks: 0 inner, 4 members, 1 shares");
-  CHECK(levels("a1 a2 a3") == "3 nodes of 1 rank: 0 inner, 3 members, 1 shares");
-  CHECK(levels("a1 b1") == "2 sites of 1 node of 1 rank: 0 inner, 2 members, 1 shares");
-  CHECK(levels("a1:6 a2:4") == "2 nodes of 4 to 6 ranks: 1 inner, 2 members, 4 shares");
-  CHECK(levels("a1:3 b1:3") == "2 sites of 1 node of 3 ranks: 1 inner, 2 members, 3 shares");
-  CHECK(levels("a1 b1 a2 b2 a3") == "2 sites of 2 to 3 nodes of 1 rank: 1 inner, 2 members, 2 shares");
+  CHECK(levels("a1:4") == "1 node of 4 ranks: 0 inner, 4 top-level groups, 1 shares");
+  CHECK(levels("a1 a2 a3") == "3 nodes of 1 rank: 0 inner, 3 top-level groups, 1 shares");
+  CHECK(levels("a1 b1") == "2 sites of 1 node of 1 rank: 0 inner, 2 top-level groups, 1 shares");
+  CHECK(levels("a1:6 a2:4") == "2 nodes of 4 to 6 ranks: 1 inner, 2 top-level groups, 4 shares");
+  CHECK(levels("a1:3 b1:3") == "2 sites of 1 node of 3 ranks: 1 inner, 2 top-level groups, 3 shares");
+  CHECK(levels("a1 b1 a2 b2 a3") ==
+        "2 sites of 2 to 3 nodes of 1 rank: 1 inner, 2 top-level groups, 2 shares");
   CHECK(levels("a1:4 a2:4 a3:4 b1:4 b2:4 b3:4") ==
-        "2 sites of 3 nodes of 4 ranks: 2 inner, 2 members, 12 shares");
+        "2 sites of 3 nodes of 4 ranks: 2 inner, 2 top-level groups, 12 shares");
 }
 
 TEST_CASE("the ranks of a level are in the order of their units, and only owners go on") {

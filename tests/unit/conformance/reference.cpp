@@ -197,7 +197,7 @@ Placement placement_of(Communicator& world, const Case& test) {
   const collectives::Topology& topology = collectives::state_of(world).topology();
   std::map<Rank, std::map<Rank, std::vector<Rank>>> sites;
   for (Rank rank = 0; rank < world.size(); ++rank)
-    sites[topology.sites > 1 ? topology.member_of(rank) : 0][world.node_of(rank)].push_back(rank);
+    sites[topology.sites > 1 ? topology.top_group_of(rank) : 0][world.node_of(rank)].push_back(rank);
   Placement placement;
   for (const auto& [site, nodes] : sites) {
     placement.emplace_back();

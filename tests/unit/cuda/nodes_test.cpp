@@ -395,7 +395,7 @@ TEST_CASE("a GPU keeps residuals only for its share and its slices") {
     const Reducer reducer(world, parameters, {.stream = any.stream(), .codec = codec});
     bytes += cluster.device(world.rank()).allocated() - before;
   });
-  // Whole models: the gradients of each rank, the residual of each member, and one for all owners.
+  // Whole models: the gradients of each rank, the residual of each top-level group, and one for all owners.
   const int models = nodes * gpus + (nodes > 1 ? nodes : gpus) + (codec == "int4" ? 1 : 0);
   CHECK(bytes / (4 * count * sizeof(float)) == static_cast<std::size_t>(models));
 }

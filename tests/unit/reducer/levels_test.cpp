@@ -1,4 +1,5 @@
-// Tests codecs in levels: that members behave as ranks do, and that their state moves between placements.
+// Tests codecs in levels: that top-level groups behave as ranks do, and that their state moves between
+// placements.
 #include <fmt/format.h>
 
 #include <cmath>
@@ -42,7 +43,8 @@ struct Training {
   std::optional<Order> order = {};
   State state = {};                ///< from save(), to begin with
   std::vector<State> locals = {};  ///< from save_local(), to begin with
-  /// If given, rank r stands for all ranks of member r of this shape, and has the sum of their gradients.
+  /// If given, rank r stands for all ranks of top-level group r of this shape, and has the sum of their
+  /// gradients.
   std::optional<Shape> stands_for = {};
 };
 
@@ -55,12 +57,12 @@ struct Outcome {
 /// The ranks whose gradients a rank adds up.
 std::vector<Rank> sources_of(Rank rank, const std::optional<Shape>& shape) {
   if (!shape) return {rank};
-  std::vector<std::int32_t> members;
+  std::vector<std::int32_t> top_groups;
   std::vector<Rank> sources;
   for (Rank each = 0; each < shape->ranks(); ++each) {
-    const std::int32_t member = shape->members()[static_cast<std::size_t>(each)];
-    if (std::ranges::count(members, member) == 0) members.push_back(member);
-    if (std::ranges::find(members, member) - members.begin() == rank) sources.push_back(each);
+    const std::int32_t top_group = shape->top_groups()[static_cast<std::size_t>(each)];
+    if (std::ranges::count(top_groups, top_group) == 0) top_groups.push_back(top_group);
+    if (std::ranges::find(top_groups, top_group) - top_groups.begin() == rank) sources.push_back(each);
   }
   return sources;
 }
@@ -140,8 +142,8 @@ double largest_loss(const Training& training, const std::vector<Rank>& ranks,
   return largest;
 }
 
-Shape one_rank_for_each_member(const Shape& shape) {
-  return Shape(fmt::format("a1:{}", shape.member_sizes().size()));
+Shape one_rank_for_each_top_group(const Shape& shape) {
+  return Shape(fmt::format("a1:{}", shape.top_group_sizes().size()));
 }
 
 /// A codec of a user whose encodings depend on every kind of state: with a value for each element, for each
@@ -186,8 +188,9 @@ class Remembering final : public Codec {
 
 }  // namespace
 
-TEST_CASE("the members of a job in levels compute what as many ranks compute from their sums, to the bit",
-          "[slow]") {
+TEST_CASE(
+    "the top-level groups of a job in levels compute what as many ranks compute from their sums, to the bit",
+    "[slow]") {
   std::size_t turn = 0;
   for (const std::string& spec : some_codec_specs()) {
     const std::string codec = spec.substr(0, spec.find(":clip="));  // it applies to means; see the next test
@@ -201,12 +204,13 @@ TEST_CASE("the members of a job in levels compute what as many ranks compute fro
                         .shuffles = i % 2 == 0};
       const Outcome in_levels = train(shape, training);
       training.stands_for = shape;
-      CHECK((in_levels.results == train(one_rank_for_each_member(shape), training).results));
+      CHECK((in_levels.results == train(one_rank_for_each_top_group(shape), training).results));
     }
   }
 }
 
-TEST_CASE("with equal gradients, no codec has a result that depends on the number of ranks in a member") {
+TEST_CASE(
+    "with equal gradients, no codec has a result that depends on the number of ranks in a top-level group") {
   const auto average = [](const Shape& shape, const std::string& codec) {
     Values result;
     run_on(shape, [&](Communicator& world) {
@@ -231,7 +235,7 @@ TEST_CASE("in canonical order, codecs have the same bits on any nodes") {
   }
 }
 
-TEST_CASE("with the same members, a run in levels continues to the bit", "[slow]") {
+TEST_CASE("with the same top-level groups, a run in levels continues to the bit", "[slow]") {
   std::size_t turn = 0;
   for (const std::string& codec : some_codec_specs()) {
     const std::string_view text = small_shapes[turn++ % std::size(small_shapes)];
@@ -254,8 +258,10 @@ TEST_CASE("with the same members, a run in levels continues to the bit", "[slow]
   }
 }
 
-TEST_CASE("the state of a user's codec is saved whole, although several ranks of a member have parts of it",
-          "[slow]") {
+TEST_CASE(
+    "the state of a user's codec is saved whole, although several ranks of a top-level group have parts of "
+    "it",
+    "[slow]") {
   register_codec({.name = "remembering", .make = [](OptionParser& options) -> std::unique_ptr<Codec> {
                     return std::make_unique<Remembering>(options.flag("counts", false));
                   }});
@@ -271,23 +277,23 @@ TEST_CASE("the state of a user's codec is saved whole, although several ranks of
       CHECK((train(Shape(text), training).results == std::vector(whole.begin() + 2, whole.end())));
     }
   }
-  // On other ranks, each member continues the state of one saved member.
+  // On other ranks, each top-level group continues the state of one saved top-level group.
   for (const auto& [from, to] : {std::pair("a1:4 a2:4", "a1:2 a2:2"), std::pair("a1:2 a2:3", "a1:3 a2:2")}) {
     INFO(from << " to " << to);
     Training training{.codec = "remembering:counts=on"};
     training.state = train(Shape(from), training).state;
     training.steps = 0;
     const State moved = train(Shape(to), training).state;
-    const auto of_second_member = [](const State& state, const Shape& shape) {
+    const auto of_second_top_group = [](const State& state, const Shape& shape) {
       return state.array<float>(
-          fmt::format("rank/{}/local/elements/small", shape.member_sizes().begin()->second));
+          fmt::format("rank/{}/local/elements/small", shape.top_group_sizes().begin()->second));
     };
-    CHECK(std::ranges::equal(of_second_member(moved, Shape(to)),
-                             of_second_member(training.state, Shape(from))));
+    CHECK(std::ranges::equal(of_second_top_group(moved, Shape(to)),
+                             of_second_top_group(training.state, Shape(from))));
   }
 }
 
-TEST_CASE("a saved state fits other owners of the same members", "[slow]") {
+TEST_CASE("a saved state fits other owners of the same top-level groups", "[slow]") {
   for (const std::string codec : {"int4", "dgc:density=0.1", "topk:density=0.1:reuse=3", "powersgd:rank=1"}) {
     INFO(codec);
     // These gradients add up exactly, so the order within a site does not matter.
@@ -325,7 +331,8 @@ TEST_CASE("no gradient is lost when a run moves from placement to placement", "[
   }
 }
 
-TEST_CASE("the sum of a member does not overflow fp16, and all ranks learn of a gradient that does") {
+TEST_CASE(
+    "the sum of a top-level group does not overflow fp16, and all ranks learn of a gradient that does") {
   for (const std::string_view text : {"a1:3 a2:3", "a1:3 a2:2 b1:2"}) {
     run_on(Shape(text), [](Communicator& world) {
       Reducer reducer(world, {{.name = "w", .count = 1000}}, {.codec = "fp16"});

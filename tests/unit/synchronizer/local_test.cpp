@@ -222,10 +222,10 @@ TEST_CASE("what a codec has not sent stays in the replicas, in every shape", "[s
       const auto& [replica, own_kept, last] = found[rank];
       kept += own_kept;
       CHECK(largest_difference(last, mean) < 0.02F * rate);  // two roundings to int8
-      // The replicas of a member are one sender.
+      // The replicas of a node or site are one sender.
       const auto first =
-          std::ranges::find(placed.members(), placed.members()[rank]) - placed.members().begin();
-      if (placed.member_sizes().size() > 1)
+          std::ranges::find(placed.top_groups(), placed.top_groups()[rank]) - placed.top_groups().begin();
+      if (placed.top_group_sizes().size() > 1)
         CHECK(largest_difference(replica, std::get<0>(found[static_cast<std::size_t>(first)])) < 1e-6F);
     }
     // All ranks together keep one residual: that of the owners.

@@ -196,12 +196,12 @@ TEST_CASE("with a graph, a replica becomes the mean of itself and its peers") {
   const auto models = replicas_after(3, {.method = method}, 1);
   for (Rank rank = 0; rank < 3; ++rank) {
     const auto phases = methods::make_phases(method, rank, 3, 0, 0);
-    std::vector<Rank> members = std::get<methods::LockstepPolicy>(phases[0].policy).graph(1).from;
-    members.push_back(rank);
+    std::vector<Rank> peers = std::get<methods::LockstepPolicy>(phases[0].policy).graph(1).from;
+    peers.push_back(rank);
     Values mean(model_size);
-    for (const Rank member : members) {
+    for (const Rank peer : peers) {
       for (std::size_t i = 0; i < model_size; ++i)
-        mean[i] += rate * sample(member, 0, i) / static_cast<float>(members.size());
+        mean[i] += rate * sample(peer, 0, i) / static_cast<float>(peers.size());
     }
     CHECK(largest_difference(models[static_cast<std::size_t>(rank)], mean) < few_roundings);
   }

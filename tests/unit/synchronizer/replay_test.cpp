@@ -6,16 +6,16 @@
 using namespace tutti;
 using namespace tutti::synchronizer;
 
-TEST_CASE("a journal contains the members and contributions of each round, and which were late") {
+TEST_CASE("a journal contains the participants and contributions of each round, and which were late") {
   synchronizer::Round round{
-      .number = 3, .members = {1, 0, 0}, .reports = std::vector<synchronizer::RankReport>(3)};
+      .number = 3, .participants = {1, 0, 0}, .reports = std::vector<synchronizer::RankReport>(3)};
   round.reports[0].contribution = {.version = 1, .batch = 7};  // computed with older parameters
   round.reports[1].contribution = {.version = 2, .batch = 8};  // still computing for this round
   round.reports[2].contribution = {.version = 0, .batch = 5};  // still computing for an older round
   const std::string line = journal_line(round);
   const Replay replay("{\"event\":\"other\"}\n" + line + "\n{\"event\":\"ro", 3);
-  CHECK(replay.members(3) == std::vector<std::uint8_t>{1, 0, 0});
-  CHECK(replay.members(4).empty());
+  CHECK(replay.participants(3) == std::vector<std::uint8_t>{1, 0, 0});
+  CHECK(replay.participants(4).empty());
   CHECK(replay.contribution(0, 1)->batch == 7);
   CHECK(replay.contribution(0, 1)->in_time);
   CHECK(replay.contribution(1, 2)->batch == 8);
@@ -28,7 +28,7 @@ TEST_CASE("a journal contains the members and contributions of each round, and w
 
 TEST_CASE("a replay that begins at another step than the recorded run is told where that one began") {
   const synchronizer::Round round{
-      .number = 1, .members = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
+      .number = 1, .participants = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
   const auto header = [](std::size_t step) { return journal_header(step, "async", ""); };
   const std::string rounds = "\n" + journal_line(round) + "\n";
   const std::string lines = journal_line(header(0)) + rounds + journal_line(header(40)) + rounds;
@@ -41,12 +41,12 @@ TEST_CASE("a replay that begins at another step than the recorded run is told wh
 
 TEST_CASE("a contribution that was used stays so in the replay, whatever its rank did later") {
   synchronizer::Round round{
-      .number = 5, .members = {1, 0}, .reports = std::vector<synchronizer::RankReport>(2)};
+      .number = 5, .participants = {1, 0}, .reports = std::vector<synchronizer::RankReport>(2)};
   round.reports[0].contribution = {.version = 7,
                                    .batch = 7};  // in the background, this counts steps instead of rounds
   std::string lines = journal_line(round) + "\n";
   round.number = 6;
-  round.members = {0, 1};
+  round.participants = {0, 1};
   lines += journal_line(round) + "\n";
   const Replay replay(lines, 2);
   REQUIRE(replay.contribution(0, 7));
@@ -58,7 +58,8 @@ TEST_CASE("a contribution that was used stays so in the replay, whatever its ran
 }
 
 TEST_CASE("a journal that lacks a round is refused, since its replay would wait for it") {
-  synchronizer::Round round{.number = 1, .members = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
+  synchronizer::Round round{
+      .number = 1, .participants = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
   std::string lines = journal_line(round) + "\n";
   round.number = 3;
   lines += journal_line(round) + "\n";
@@ -70,7 +71,7 @@ TEST_CASE("in a journal of several runs, the one with the same first step and op
     std::string lines;
     for (std::uint64_t number = 1; number <= last; ++number) {
       const synchronizer::Round round{
-          .number = number, .members = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
+          .number = number, .participants = {1}, .reports = std::vector<synchronizer::RankReport>(1)};
       lines += journal_line(round) + "\n";
     }
     return lines;
@@ -86,5 +87,5 @@ TEST_CASE("in a journal of several runs, the one with the same first step and op
   CHECK_THROWS_WITH(Replay(journal, 1, header(0, "backup")),
                     ContainsSubstring("method 'async'") && ContainsSubstring("'backup'"));
   CHECK_THROWS_WITH(Replay("{\"event\":\"begin\",\"step\":0,\"format\":9}\n", 1),
-                    ContainsSubstring("it has format 9, but this version of tutti reads format 3 only"));
+                    ContainsSubstring("it has format 9, but this version of tutti reads format 4 only"));
 }

@@ -145,11 +145,11 @@ namespace {
 std::string taking_turns(const TrainOptions& options, std::uint64_t rounds, std::size_t step = 0) {
   std::string journal = journal_line(journal_header(options, data::load({}).identity(), step)) + "\n";
   for (std::uint64_t number = 1; number <= rounds; ++number) {
-    const std::size_t member = (number - 1) % 2;
+    const std::size_t participant = (number - 1) % 2;
     synchronizer::Round round{
-        .number = number, .members = {0, 0}, .reports = std::vector<synchronizer::RankReport>(2)};
-    round.members[member] = 1;
-    round.reports[member].contribution = {.version = number - 1, .batch = step + (number - 1) / 2};
+        .number = number, .participants = {0, 0}, .reports = std::vector<synchronizer::RankReport>(2)};
+    round.participants[participant] = 1;
+    round.reports[participant].contribution = {.version = number - 1, .batch = step + (number - 1) / 2};
     journal += synchronizer::journal_line(round) + "\n";
   }
   return journal;
@@ -189,7 +189,7 @@ TEST_CASE("a rank that has all samples of a short batch contributes its whole gr
   std::string journal = journal_line(journal_header(options, data::load({}).identity(), 0)) + "\n";
   for (std::uint64_t number = 1; number <= 10; ++number) {
     synchronizer::Round round{
-        .number = number, .members = {0, 1}, .reports = std::vector<synchronizer::RankReport>(2)};
+        .number = number, .participants = {0, 1}, .reports = std::vector<synchronizer::RankReport>(2)};
     round.reports[1].contribution = {.version = number - 1, .batch = number - 1};
     journal += synchronizer::journal_line(round) + "\n";
   }

@@ -83,7 +83,7 @@ std::size_t segment_count(const Call& call, const Topology& topology, std::size_
 RailCalls::RailCalls(const Call& whole, const Topology& topology, std::size_t segment_bytes) : call(whole) {
   const std::uint64_t bytes = message_bytes(whole, topology.ranks());
   call.algorithm = {};
-  call.root = topology.member_of(whole.root);
+  call.root = topology.top_group_of(whole.root);
   call.counts = {};
   if (bytes >= large_call_bytes) call.link_use.is_of_large_call = true;
   const bool has_blocks = schedule::is_by_rank(whole.collective);
@@ -92,7 +92,7 @@ RailCalls::RailCalls(const Call& whole, const Topology& topology, std::size_t se
   const std::size_t longest = has_blocks ? part_bytes_of_blocks(segment_bytes) / whole.element_bytes()
                                          : segment_count(whole, topology, segment_bytes);
   call.count = std::min(elements, longest) / topology.shares();
-  if (has_blocks) call.count /= static_cast<std::size_t>(topology.members());
+  if (has_blocks) call.count /= static_cast<std::size_t>(topology.top_groups());
   count = std::max(1.0, static_cast<double>(elements) / static_cast<double>(longest));
   call.link_use.rails = static_cast<std::uint32_t>(topology.shares());
   // The cost model lets only the calls of an allreduce overlap.
@@ -125,7 +125,7 @@ std::size_t HierarchicalBackend::segment_bytes_for(const AlgorithmSelector& sele
   if (factor == 1) {
     const schedule::LinkCost& link = selector.remote_link();
     const double needed = (4 * link.latency_s + slow_link_segment_seconds) / link.seconds_per_byte;
-    const double for_peers = static_cast<double>(min_segment_bytes) * (topology.members() - 1);
+    const double for_peers = static_cast<double>(min_segment_bytes) * (topology.top_groups() - 1);
     bytes = static_cast<std::size_t>(std::min<double>(std::max(needed, for_peers), short_link_segment_bytes));
   }
   return std::max(bytes, min_share_bytes * topology.shares());
@@ -166,15 +166,15 @@ std::string HierarchicalBackend::connection() const {
 
 /// Builds an AlgorithmSelector equivalent to the rails' own, since this rank may not belong to a rail.
 AlgorithmSelector HierarchicalBackend::rail_selector() const {
-  AlgorithmSelector selector(communicator_.runtime(), topology().members());
+  AlgorithmSelector selector(communicator_.runtime(), topology().top_groups());
   selector.set_remote(communicator_.runtime().slowest_link(topology().sites));
   return selector;
 }
 
 std::string HierarchicalBackend::describe_schedule(const Call& call, std::string_view /*where*/) {
   return rail_selector().describe(RailCalls(call, topology(), segment_bytes_).call,
-                                  topology().member_of(rank()),
-                                  fmt::format(" on each rail of {} ranks", topology().members()));
+                                  topology().top_group_of(rank()),
+                                  fmt::format(" on each rail of {} ranks", topology().top_groups()));
 }
 
 Seconds HierarchicalBackend::predict(const Call& call) {

@@ -49,10 +49,10 @@ std::size_t sum_before(std::span<const std::size_t> counts, std::size_t index) {
 
 /// Cuts the block of each rank into a piece for each part. Usually these are equal.
 ///
-/// A fixed-order reduce_scatter uses the direct algorithm, in which each member receives its blocks from all
-/// others. That overloads the link of a member with many ranks. So the *common* parts cap each member's data,
-/// and the excess goes into extra parts. On the rails, an extra part is a reduce to that member, which
-/// spreads the traffic over all links.
+/// A fixed-order reduce_scatter uses the direct algorithm, in which each top-level group receives its blocks
+/// from all others. That overloads the link of a top-level group with many ranks. So the *common* parts cap
+/// each top-level group's data, and the excess goes into extra parts. On the rails, an extra part is a reduce
+/// to that top-level group, which spreads the traffic over all links.
 class Pieces {
  public:
   Pieces(const HierarchicalBackend& hierarchy, const Call& call)
@@ -60,13 +60,13 @@ class Pieces {
     const auto ranks = static_cast<std::size_t>(topology_.ranks());
     if (call.collective == Collective::allgather || message_bytes(call, topology_.ranks()) < large_call_bytes)
       return;
-    const std::vector<Rank>& sizes = topology_.member_sizes;
+    const std::vector<Rank>& sizes = topology_.top_group_sizes;
     const auto limit = static_cast<std::size_t>(common_size(sizes));
     for (const Rank each : sizes) {
       const auto size = static_cast<std::size_t>(each);
       const std::size_t common = std::min(size, limit);
       const std::size_t own_parts = base::ceil_div((size - common) * common_parts_, ranks);
-      members_.push_back(
+      top_groups_.push_back(
           {.common_count = call.count * common / size, .own_parts = {parts_, parts_ + own_parts}});
       parts_ += own_parts;
     }
@@ -76,8 +76,9 @@ class Pieces {
 
   /// The elements of a rank's block, which has `count` of them, that belong to a part.
   base::Range of(std::size_t part, Rank rank, std::size_t count) const {
-    if (members_.empty()) return base::part_of(count, part, parts_);
-    const auto& [common_count, own_parts] = members_[static_cast<std::size_t>(topology_.member_of(rank))];
+    if (top_groups_.empty()) return base::part_of(count, part, parts_);
+    const auto& [common_count, own_parts] =
+        top_groups_[static_cast<std::size_t>(topology_.top_group_of(rank))];
     if (part < common_parts_) return base::part_of(common_count, part, common_parts_);
     if (part < own_parts.first || part >= own_parts.last) return {};
     const base::Range rest = base::part_of(count - common_count, part - own_parts.first, own_parts.size());
@@ -85,22 +86,22 @@ class Pieces {
   }
 
  private:
-  /// Returns the largest number of blocks that a member may have in the common parts. More parts cost more
-  /// messages, so some bytes above the minimum are accepted.
+  /// Returns the largest number of blocks that a top-level group may have in the common parts. More parts
+  /// cost more messages, so some bytes above the minimum are accepted.
   static Rank common_size(std::vector<Rank> sizes) {
     constexpr double max_excess = 1.15;
     std::ranges::sort(sizes, std::greater());
     const double minimum = std::accumulate(sizes.begin(), sizes.end(), 0.0) - sizes.back();
-    double of_larger = 0;  // the blocks of the members before the i-th
+    double of_larger = 0;  // the blocks of the top-level groups before the i-th
     std::size_t i = 0;
-    // With the cap at sizes[i], a member receives that many blocks from each peer, plus the excess of all
-    // larger members.
+    // With the cap at sizes[i], a top-level group receives that many blocks from each peer, plus the excess
+    // of all larger top-level groups.
     while (static_cast<double>(sizes.size() - 1 - i) * sizes[i] + of_larger > max_excess * minimum)
       of_larger += sizes[i++];
     return sizes[i];
   }
 
-  struct Member {
+  struct TopGroup {
     std::size_t common_count = 0;  ///< elements of each of its blocks
     base::Range own_parts;
   };
@@ -108,7 +109,7 @@ class Pieces {
   const Topology& topology_;
   std::size_t parts_;
   std::size_t common_parts_;
-  std::vector<Member> members_;  ///< empty if all pieces are equal
+  std::vector<TopGroup> top_groups_;  ///< empty if all pieces are equal
 };
 
 class BlocksTask final : public HierarchicalTask {
@@ -166,7 +167,7 @@ class BlocksTask final : public HierarchicalTask {
     std::vector<std::size_t> counts(static_cast<std::size_t>(ranks.size()));
     for (const Rank each : order_) {
       if (share_of_block(topology(), each, top()) == share)
-        counts[static_cast<std::size_t>(topology().member_of(each))] += piece(part, each).size();
+        counts[static_cast<std::size_t>(topology().top_group_of(each))] += piece(part, each).size();
     }
     const auto own = static_cast<std::size_t>(ranks.rank());
     Call call = call_on(top(), call_.collective);
@@ -184,11 +185,11 @@ class BlocksTask final : public HierarchicalTask {
   }
 
   /// Rails select algorithms independently, so in an allgatherv their hot spots can coincide on one link.
-  /// With few members, that breaks the `bytes` guarantee. A ring loads all links evenly, whatever the counts.
-  /// If only one member has data, the call becomes a broadcast instead.
+  /// With few top-level groups, that breaks the `bytes` guarantee. A ring loads all links evenly, whatever
+  /// the counts. If only one top-level group has data, the call becomes a broadcast instead.
   bool needs_ring(const Call& on_rail, std::span<const std::size_t> counts) const {
-    constexpr std::size_t few_members = 6;
-    return !call_.counts.empty() && on_rail.link_use.is_of_large_call && counts.size() <= few_members &&
+    constexpr std::size_t few_top_groups = 6;
+    return !call_.counts.empty() && on_rail.link_use.is_of_large_call && counts.size() <= few_top_groups &&
            std::ranges::max(counts) < sum_before(counts, counts.size());
   }
 
@@ -241,7 +242,7 @@ class BlocksTask final : public HierarchicalTask {
 std::vector<Rank> order_of_blocks(const Topology& topology) {
   std::vector<Rank> ranks = all_ranks(topology.ranks());
   std::ranges::stable_sort(ranks, {}, [&](Rank rank) {
-    return std::tuple(share_of_block(topology, rank, topology.inner.size()), topology.member_of(rank),
+    return std::tuple(share_of_block(topology, rank, topology.inner.size()), topology.top_group_of(rank),
                       topology.node_of[static_cast<std::size_t>(rank)]);
   });
   return ranks;

@@ -61,7 +61,7 @@ std::unique_ptr<Operation> SegmentedTask::along_rail(Part& part, BackendContext&
   call.output = part.whole != nullptr ? place_on(part, top()) : nullptr;
   call.input = call_.collective == Collective::broadcast ? call.output : part.data;
   call.count = range_on(part, top()).size();
-  call.root = topology().member_of(call_.root);
+  call.root = topology().top_group_of(call_.root);
   return start_on_rail(call, ranks);
 }
 

@@ -126,7 +126,7 @@ class SegmentedTask : public HierarchicalTask {
                 std::vector<std::size_t> bounds, std::size_t calls_per_part);
 
   /// Starts the call that this rank's rail makes for its share. For a reduction, the input has the sums of
-  /// this rank's member, and may be overwritten.
+  /// this rank's top-level group, and may be overwritten.
   virtual std::unique_ptr<Operation> start_on_rail(const Call& share, BackendContext& rail);
 
  private:
@@ -145,7 +145,7 @@ class SegmentedTask : public HierarchicalTask {
 };
 
 /// Returns all ranks, sorted by the share that their block takes in an allgather or a reduce_scatter, and
-/// then by member and node.
+/// then by top-level group and node.
 std::vector<Rank> order_of_blocks(const Topology& topology);
 /// Creates the task of an allgather or a reduce_scatter.
 std::unique_ptr<Task> make_blocks_task(HierarchicalBackend& hierarchy, const Call& call,

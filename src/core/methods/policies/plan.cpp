@@ -82,11 +82,11 @@ class LocalPlans {
     const std::uint64_t max_period = std::clamp<std::uint64_t>(
         policy_.steps > 0 ? std::bit_floor(policy_.steps / min_periods) : 1024, 16, 1024);
     constexpr std::uint64_t max_fragments = 16;
-    constexpr double min_slice = 512;  // parameters for each member; in fewer, headers outweigh the values
+    constexpr double min_slice = 512;  // parameters for each sender; in fewer, headers outweigh the values
     constexpr std::array densities{0.3, usual_density, 0.08, 0.04, 0.02, 0.01};
     for (std::uint64_t period = 4; period <= max_period; period *= 2) {
       for (std::uint64_t fragments = 1; fragments <= std::min(period, max_fragments); fragments *= 2) {
-        if (fragments > 1 && job_.parameters < min_slice * job_.members * static_cast<double>(fragments))
+        if (fragments > 1 && job_.parameters < min_slice * job_.senders * static_cast<double>(fragments))
           break;
         // Without a codec, the whole exchange must be short, since int4 learns as well.
         if (job_.allreduce_seconds(4) <= policy_.overhead * seconds_of(period))
@@ -109,17 +109,17 @@ class LocalPlans {
 
   double seconds_of(std::uint64_t steps) const { return static_cast<double>(steps) * step_; }
 
-  /// Between two members, owners would select a second time, and save no bytes. Among more, each needs a few
+  /// Between two senders, owners would select a second time, and save no bytes. Among more, each needs a few
   /// blocks of a fragment, or the links of some would carry most of it.
   Encoding sparse(double density, std::uint64_t fragments) const {
     constexpr std::uint64_t min_block = 256;
-    const auto slice = static_cast<std::uint64_t>(job_.parameters / job_.members) / fragments;
+    const auto slice = static_cast<std::uint64_t>(job_.parameters / job_.senders) / fragments;
     const std::uint64_t block =
-        job_.members <= 2 ? usual_block : std::clamp(std::bit_floor(slice / 4), min_block, usual_block);
+        job_.senders <= 2 ? usual_block : std::clamp(std::bit_floor(slice / 4), min_block, usual_block);
     return {
         .suffix = fmt::format("+blocktopk:values=2bit:density={}{}{}", density,
                               block < usual_block ? fmt::format(":block={}", block) : "",
-                              job_.members == 2 ? ":sum=everywhere" : ""),
+                              job_.senders == 2 ? ":sum=everywhere" : ""),
         .cost = {job_.sparse.bytes * sparse_bits(density, block) / sparse_bits(usual_density, usual_block),
                  job_.sparse.seconds},
         .harm = 1.55 * std::pow(usual_density / density, density > usual_density ? 0.3 : 0.85)};

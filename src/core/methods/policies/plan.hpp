@@ -22,7 +22,7 @@ struct CodecCost {
 
 struct Job {
   double parameters = 0;
-  Rank members = 1;                       ///< the senders: sites, or else nodes, or else ranks
+  Rank senders = 1;                       ///< sites, or else nodes, or else ranks
   std::vector<double> step_seconds = {};  ///< without communication; one for each rank that has a measurement
   double latency = 0;                     ///< seconds of an allreduce of one value
   double seconds_per_byte = 0;            ///< of an allreduce, for each further byte of its buffer

@@ -64,19 +64,20 @@ struct StateArray {
   std::span<float> values;
 };
 
+/// The key of the global model in saved states. "Center" is the word of the EASGD paper.
 inline constexpr std::string_view global_model_name = "center";
 
-/// Merges a replica with the mean of all replicas. Both move towards a global model, which follows the mean:
-/// - velocity = momentum · velocity + (mean - global model)
-/// - global model += rate · velocity, or with Nesterov momentum, rate · (momentum · velocity + mean - global
-/// model)
-/// - replica += pull · (global model - replica)
+/// Merges a replica with the mean of all replicas. The replica moves towards the global model g, which
+/// follows the mean:
+/// - velocity = momentum · velocity + (mean - g)
+/// - g += rate · velocity, or with Nesterov momentum, rate · (momentum · velocity + mean - g)
+/// - replica += pull · (g - replica)
 ///
 /// By default, the replica becomes the mean.
 ///
 /// **Automatic momentum** replaces the first two lines. With n replicas, a period H and h = H / (H + 32):
-/// - velocity = (1 - h / √n) · velocity + h · (1 - 1 / n) · min(1, step / 500) · (mean - global model)
-/// - global model = mean + velocity
+/// - velocity = (1 - h / √n) · velocity + h · (1 - 1 / n) · min(1, step / 500) · (mean - g)
+/// - g = mean + velocity
 ///
 /// The mean of n replicas has less noise than one, so it can take a longer step. This rule lengthens only
 /// directions that last, by 1 + √n · (1 - 1 / n), and remembers them for about √n · (H + 32) steps. Nesterov

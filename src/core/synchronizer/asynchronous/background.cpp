@@ -169,7 +169,7 @@ class BackgroundStepper final : public Stepper {
         RoundRule round_rule;
         if (round != full_round) round_rule.limit.quorum = quorum;
         round_rule.limit.patience = patience * median_step(reports);
-        if (replay) round_rule.replayed_members = replay->members(round);
+        if (replay) round_rule.replayed_participants = replay->participants(round);
         return round_rule;
       };
     }
@@ -204,7 +204,7 @@ class BackgroundStepper final : public Stepper {
       const auto recorded = run_.replay->contribution(run_.world.rank(), run_.batch);
       if (!recorded || !recorded->in_time) return;
       // The previous offer must have reached its round, or this one would replace it.
-      while (!rounds_->await_members(round_of_offer_, Seconds(1))) {
+      while (!rounds_->await_participants(round_of_offer_, Seconds(1))) {
       }
       round_of_offer_ = recorded->round;
     } else if (is_offered_) {
@@ -223,7 +223,7 @@ class BackgroundStepper final : public Stepper {
     ++merged_since_step_;
     merges_.push_back(run_.batch);
     std::optional<double> staleness;
-    if (round.is_member) {
+    if (round.is_participant) {
       last_merged_batch_ = run_.batch;
       std::swap(base_, offered_);  // the updates up to this offer are now part of the mean
       is_offered_ = false;

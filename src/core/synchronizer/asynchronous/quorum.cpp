@@ -31,7 +31,7 @@ std::optional<double> mean_staleness(const Round& round) {
   if (round.reports.empty()) return {};
   double sum = 0;
   for (std::size_t rank = 0; rank < round.reports.size(); ++rank) {
-    if (round.members[rank] != 0)
+    if (round.participants[rank] != 0)
       sum += static_cast<double>(round.number - 1 - round.reports[rank].contribution.version);
   }
   return sum / static_cast<double>(round.count);
@@ -80,7 +80,7 @@ class CompressedRounds {
 /// 3. Apply the results of rounds, one per call, until the offer is settled (see settle_offer()) and the
 ///    replica is recent enough for a new contribution to be in time.
 ///
-/// A round with K members counts as K / ranks of a step, so a run uses as many gradients as in lockstep.
+/// A round with K participants counts as K / ranks of a step, so a run uses as many gradients as in lockstep.
 /// Run::step is derived from the rounds alone, so all ranks reach `until` after the same round.
 ///
 /// Rounds normally go on across `until`, where all ranks have applied the same ones. In two cases they end
@@ -139,7 +139,7 @@ class QuorumStepper final : public Stepper {
   std::optional<bool> is_late(Seconds wait) override {
     // Abandoning a gradient pays only if it would be dropped, and a replay must not depend on time.
     if (policy_.late != LatePolicy::drop || run_.replay) return {};
-    return rounds_->await_members(run_.rounds + 1, wait);
+    return rounds_->await_participants(run_.rounds + 1, wait);
   }
 
   void request_stop() override {
@@ -207,9 +207,9 @@ class QuorumStepper final : public Stepper {
                         steps = run_.options.steps](std::uint64_t round, std::uint64_t so_far,
                                                     std::span<const RankReport> reports) {
       RoundRule round_rule;
-      if (replay) round_rule.replayed_members = replay->members(round);
+      if (replay) round_rule.replayed_participants = replay->participants(round);
       const methods::StepInfo info{.step = (before + so_far) / ranks, .steps = steps};
-      if (round_rule.replayed_members.empty()) round_rule.limit = rule(info, progress_of(reports));
+      if (round_rule.replayed_participants.empty()) round_rule.limit = rule(info, progress_of(reports));
       return round_rule;
     };
     return options;
@@ -253,7 +253,7 @@ class QuorumStepper final : public Stepper {
   /// - stale: it stays open.
   void settle_offer(const Round& round) {
     if (!is_offered_) return;
-    if (round.is_member) {
+    if (round.is_participant) {
       carried_.clear();
       is_offered_ = false;
     } else if (policy_.late == LatePolicy::drop) {
@@ -277,7 +277,7 @@ class QuorumStepper final : public Stepper {
     return {};
   }
 
-  /// Replaces the replica by the mean of every rank's latest parameters, including those of non-members.
+  /// Replaces the replica by the mean of every rank's latest parameters, including those of non-participants.
   void adopt_mean(Round& round) {
     base::require(has_data_ || !run_.replay,
                   "param-exchange cannot be replayed beyond the end of one rank's data, since the journal "

@@ -198,8 +198,8 @@ class JobClientStepper final : public Stepper {
 ///
 /// The version of the registry counts the visits of all clients, which tells each of them how far the run has
 /// come. So all together take as many steps as in lockstep, and fast ones take more. When the run reaches
-/// `until`, the ranks meet and all take the model of the registry. A client that would not visit before then
-/// knows only its own steps, and takes them all.
+/// `until`, the ranks synchronize and all take the model of the registry. A client that would not visit
+/// before then knows only its own steps, and takes them all.
 class RankClientStepper final : public Stepper {
  public:
   RankClientStepper(Run& run, const methods::RegistryPolicy& policy)
@@ -211,7 +211,8 @@ class RankClientStepper final : public Stepper {
     begin_interval();
   }
 
-  /// If this rank leaves in the middle of an interval, the others come to a meeting, whose error names it.
+  /// If this rank leaves in the middle of an interval, the others reach a synchronization point, whose error
+  /// names it.
   ~RankClientStepper() override {
     try {
       if (has_begun_interval_) signal_stop();
@@ -225,7 +226,7 @@ class RankClientStepper final : public Stepper {
     has_begun_interval_ = true;
     if (has_data) return Request{.wants_gradient = true, .batch = run_.batch, .step = run_.step};
     if (link_.has_unsent_steps()) visit(until);
-    meet(estimated_step(until), until);
+    reach_sync_point(estimated_step(until), until);
     return {};
   }
 
@@ -243,8 +244,9 @@ class RankClientStepper final : public Stepper {
     const bool stops = run_.stop_requested || stop_signal_.test();
     if (has_taken_all || stops || run_.batch % policy_.period == 0) visit(until);
     run_.step = estimated_step(until);
-    if (has_taken_all || (shares_steps && steps_in_registry() >= length)) return meet(until, until);
-    if (stops) meet(run_.step, until);
+    if (has_taken_all || (shares_steps && steps_in_registry() >= length))
+      return reach_sync_point(until, until);
+    if (stops) reach_sync_point(run_.step, until);
   }
 
   std::span<float> payload() override {
@@ -254,18 +256,18 @@ class RankClientStepper final : public Stepper {
 
  private:
   /// The registry lives in the Synchronizer of rank 0, so it ends if that rank fails. This rank then goes to
-  /// the meeting, whose error names the rank that failed first.
+  /// the synchronization point, whose error names the rank that failed first.
   void visit(std::uint64_t until) {
     try {
       link_.visit();
     } catch (const PeerLostError&) {
-      meet(run_.step, until);
+      reach_sync_point(run_.step, until);
       throw;
     }
   }
 
-  /// Clients hear nothing of each other until they meet, so one that stops early sends a message to all. Its
-  /// tag is the number of the interval, so that a late one does no harm.
+  /// Clients hear nothing of each other until they synchronize, so one that stops early sends a message to
+  /// all. Its tag is the number of the interval, so that a late one does no harm.
   void begin_interval() {
     first_step_ = run_.step;
     first_batch_ = run_.batch;
@@ -295,7 +297,7 @@ class RankClientStepper final : public Stepper {
   }
 
   /// `step` is how far the run has come in the view of this rank.
-  void meet(std::uint64_t step, std::uint64_t until) {
+  void reach_sync_point(std::uint64_t step, std::uint64_t until) {
     if (run_.stop_requested) signal_stop();
     std::array<std::uint64_t, 2> step_and_stop{step, run_.stop_requested ? 1U : 0U};
     run_.world.allreduce(step_and_stop, Op::max, {.name = "clients of the registry"});

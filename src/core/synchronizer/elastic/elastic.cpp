@@ -55,9 +55,9 @@ Elastic::Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors,
 }
 
 Elastic::~Elastic() {
-  // Without the abort, the Driver would wait for its exchanges. After a meeting it has none, and an abort
-  // could fail the collective of that meeting on a slower rank.
-  if (!meeting_) members_.abort(reason_to_abort);
+  // Without the abort, the Driver would wait for its exchanges. After a synchronization point it has none,
+  // and an abort could fail the collective of that synchronization point on a slower rank.
+  if (!sync_point_) members_.abort(reason_to_abort);
 }
 
 template <class Body>
@@ -110,19 +110,19 @@ std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
     if (regroups) regroup();
     if (is_ending_ && !is_finishing_) {  // another rank is in finish(), so this program must stop too
       is_stopped_ = true;
-      meeting_ = Meeting::stop;
+      sync_point_ = SyncPoint::stop;
       return {};
     }
     std::optional<Request> request;
     const bool has_survived = survives([&] {
       request = has_data ? driver_->next(until, true) : follow(until);
-      const bool meets = !request && (driver_->run().stopped || driver_->run().out_of_data);
-      meeting_ = meets ? std::optional(meet()) : std::nullopt;
+      const bool is_sync_point = !request && (driver_->run().stopped || driver_->run().out_of_data);
+      sync_point_ = is_sync_point ? std::optional(reach_sync_point()) : std::nullopt;
     });
-    if (!has_survived || meeting_ == Meeting::regroup) continue;
+    if (!has_survived || sync_point_ == SyncPoint::regroup) continue;
     if (request && leaves_before(*request)) continue;
     if (!request || request->wants_gradient) serve_newcomers();
-    is_stopped_ = meeting_ == Meeting::stop;
+    is_stopped_ = sync_point_ == SyncPoint::stop;
     if (is_stopped_) wants_stop_ = false;
     return request;
   }
@@ -152,16 +152,17 @@ void Elastic::serve_newcomers() {
     upload_snapshot(driver_->run(), driver_->save_portable().part(method_prefix));
 }
 
-Elastic::Meeting Elastic::meet() {
+Elastic::SyncPoint Elastic::reach_sync_point() {
   const Run& run = driver_->run();
-  // A request that came after the last exchange has not caused this meeting, and is left for the next one.
+  // A request that came after the last exchange has not caused this synchronization point, and is left for
+  // the next one.
   const bool has_caused_stop = wants_stop_ && run.stopped;
   std::array<int, 2> any{has_caused_stop ? 1 : 0, is_finishing_ ? 0 : 1};
-  run.world.allreduce(any, Op::max, {.name = "reason for a meeting"});
+  run.world.allreduce(any, Op::max, {.name = "reason for a synchronization point"});
   const auto [stops, goes_on] = any;
-  if (run.out_of_data && goes_on == 0) return Meeting::finish;
-  if (stops != 0) return Meeting::stop;
-  return run.out_of_data ? Meeting::pause : Meeting::regroup;
+  if (run.out_of_data && goes_on == 0) return SyncPoint::finish;
+  if (stops != 0) return SyncPoint::stop;
+  return run.out_of_data ? SyncPoint::pause : SyncPoint::regroup;
 }
 
 void Elastic::ready(std::size_t tensor) {
@@ -197,7 +198,7 @@ void Elastic::restore(const State& state) {
 void Elastic::finish() {
   driver_->use_own_model();
   const bool is_complete = !is_stopped_ || is_ending_;
-  const bool was_ending = std::exchange(is_ending_, is_ending_ || meeting_);
+  const bool was_ending = std::exchange(is_ending_, is_ending_ || sync_point_);
   is_finishing_ = true;
   try {
     while (!try_to_finish(is_complete)) has_failed_ = true;  // makes the next attempt regroup
@@ -217,7 +218,7 @@ void Elastic::finish() {
 bool Elastic::try_to_finish(bool is_complete) {
   do {
     base::require(!next(Synchronizer::forever, false), "{}", finish_too_early);
-  } while (meeting_ != Meeting::finish);
+  } while (sync_point_ != SyncPoint::finish);
   bool has_ended = false;
   survives([&] {
     driver_->make_final_model();
@@ -241,7 +242,7 @@ void Elastic::regroup() {
   LastMerge last_merge = driver_->run().last_merge;
   // The record must outlive the Driver.
   if (last_merge.record) last_merge.record = [bytes = last_merge.record()] { return bytes; };
-  meeting_.reset();
+  sync_point_.reset();
   try {
     for (bool has_entered = false; !has_entered;) {
       drop_driver();

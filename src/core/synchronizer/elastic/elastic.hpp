@@ -23,7 +23,8 @@ namespace tutti::synchronizer {
 ///
 /// **A failure** can hit ranks at different points of their programs, and a newcomer starts from the top. So
 /// no collective may depend on where the program is. Ranks communicate only in steps, where the step number
-/// determines the collectives, and after a stop or the end of the data, where meet() agrees on what follows.
+/// determines the collectives, and after a stop or the end of the data, where reach_sync_point() agrees on
+/// what follows.
 ///
 /// **A newcomer** first downloads what it can while the others train; see CatchUp. Then it interrupts the
 /// generation. If ranks add up gradients, the request travels as a request to
@@ -63,7 +64,7 @@ class Elastic : private base::NonCopyable {
 
  private:
   /// What ranks decide when the Driver has stopped, or has run out of data.
-  enum class Meeting : std::uint8_t {
+  enum class SyncPoint : std::uint8_t {
     regroup,  ///< the stop was only to admit a newcomer, and the program does not see it
     pause,    ///< no rank has data, but some have not called finish()
     stop,     ///< a program has requested the stop
@@ -89,7 +90,7 @@ class Elastic : private base::NonCopyable {
   std::optional<Request> follow(std::uint64_t until);
   /// Whether this rank should leave the generation now, before it computes the gradient of this request.
   bool leaves_before(const Request& request);
-  Meeting meet();
+  SyncPoint reach_sync_point();
   /// Gives newcomers that wait for it a snapshot of the global model. Call it between steps.
   void serve_newcomers();
   /// One attempt of finish(). Returns whether the run has ended.
@@ -121,10 +122,10 @@ class Elastic : private base::NonCopyable {
 
   bool wants_stop_ = false;  ///< whether the program has asked for a stop that has not come yet
   bool is_stopped_ = false;
-  std::optional<Meeting> meeting_;  ///< why next() last returned nothing; empty if it reached `until`
+  std::optional<SyncPoint> sync_point_;  ///< why next() last returned nothing; empty if it reached `until`
   bool is_finishing_ = false;
-  /// Whether a rank has called finish() after a meeting. It can take no more optimizer steps, so nobody may
-  /// train any more, not even a newcomer or a rank that has failed in that meeting.
+  /// Whether a rank has called finish() after a synchronization point. It can take no more optimizer steps,
+  /// so nobody may train any more, not even a newcomer or a rank that has failed at that point.
   bool is_ending_ = false;
   std::uint64_t final_generation_ = 0;  ///< the last one in which this rank has received the final model
 };

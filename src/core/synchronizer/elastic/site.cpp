@@ -123,7 +123,7 @@ void Site::set_batch_size(std::uint64_t own, std::uint64_t global) {
   batch_size_ = {own, global};
 }
 
-Site::WithData Site::meet(bool has_data, bool finishes) {
+Site::WithData Site::reach_sync_point(bool has_data, bool finishes) {
   // Until its optimizer step, a program may still use what it has counted in a buffer.
   const bool is_before_update = !finishes && outcome_.has_request && outcome_.request.wants_gradient;
   if (is_before_update && has_data) last_gradient_step_ = outcome_.request.step + 1;
@@ -169,7 +169,7 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
   guarded([&] {
     // A rank without data adds zeros to the gradients of the others, and takes the optimizer steps with them.
     do {
-      const WithData with_data = meet(has_data, false);
+      const WithData with_data = reach_sync_point(has_data, false);
       if (with_data.ranks > 0 && wants_gradient()) reduce_gradient(has_data, with_data);
       share(is_leader() ? elastic_.next(until, with_data.ranks > 0) : std::nullopt);
     } while (!has_data && wants_gradient());
@@ -180,7 +180,7 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
 void Site::finish() {
   driver().use_own_model();
   guarded([&] {
-    meet(false, true);
+    reach_sync_point(false, true);
     const Run& run = driver().run();
     if (run.averaged_buffers.size() > 0) {
       const AveragedModel recent = recent_trainers(steps_, {.last_gradient_step = last_gradient_step_});

@@ -93,7 +93,7 @@ class Site : private base::NonCopyable {
 
   /// Agrees on the call with an allreduce within the site.
   /// If any rank has changed a buffer, it also makes the buffers equal.
-  WithData meet(bool has_data, bool finishes);
+  WithData reach_sync_point(bool has_data, bool finishes);
   void reduce_gradient(bool has_data, WithData all);
   /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
   void share(const std::optional<Request>& request);

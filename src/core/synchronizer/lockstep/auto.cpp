@@ -480,13 +480,13 @@ class PlanningStepper final : public Stepper {
 }  // namespace
 
 void add_codec_costs(methods::Job& job, const collectives::Topology& topology, bool in_levels) {
-  job.members = in_levels ? topology.members() : topology.ranks();
+  job.senders = in_levels ? topology.top_groups() : topology.ranks();
   const auto cost_of = [&](std::string_view spec) {
     reducer::CodecCandidate codec{.spec = std::string(spec), .codec = codecs::make_codec(spec)};
     reducer::measure_codec(codec);
     const double shares = in_levels ? static_cast<double>(topology.shares()) : 1;
     return methods::CodecCost{.bytes = codec.bytes,
-                              .seconds = reducer::work_with_owners(codec, job.members) / shares};
+                              .seconds = reducer::work_with_owners(codec, job.senders) / shares};
   };
   job.int8 = cost_of("int8");
   job.int4 = cost_of("int4");

@@ -311,7 +311,7 @@ void DeltaExchange::merge() {
   ++part.exchanges;
   completed_until_ = flight.scheduled;
   check_.record(flight.fragment, flight.reports, is_healthy);
-  check_.warn_of_bad(flight.reports, is_healthy, flight.sent_at);
+  check_.warn_of_diverged(flight.reports, is_healthy, flight.sent_at);
   if (!is_healthy[own] && std::isfinite(flight.reports[own].norm)) restart_replica();
   if (own == 0) warn_of_untaken_steps(run_, flight.reports);
   if (policy_.pace.follows_speed) adapt_pace(flight);
@@ -449,7 +449,7 @@ void DeltaExchange::finish() {
     run_.count_exchange({}, {});
   }
   is_flushed_ = true;
-  check_.warn_of_bad(found.reports.front(), found.is_healthy, run_.step);
+  check_.warn_of_diverged(found.reports.front(), found.is_healthy, run_.step);
   if (!is_healthy) check_.restart();
   check_.repair_buffers();
 }

@@ -262,7 +262,7 @@ std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Ch
                                                       *workspace_.stream(), nccl_))
         .wait();
   else
-    compressed_allreduce::add_within_member(run_.world, unsent);
+    compressed_allreduce::add_within_top_group(run_.world, unsent);
   return unsent;
 }
 
@@ -272,17 +272,17 @@ void FragmentSum::share_unsent(std::span<const float> weights) {
   const collectives::Topology& topology = collectives::state_of(run_.world).topology();
   const Rank own = run_.world.rank();
   const float own_weight = weights[static_cast<std::size_t>(own)];
-  float weight_of_member = 0;
+  float weight_of_top_group = 0;
   for (Rank rank = 0; rank < topology.ranks(); ++rank) {
-    if (topology.member_of(rank) == topology.member_of(own))
-      weight_of_member += weights[static_cast<std::size_t>(rank)];
+    if (topology.top_group_of(rank) == topology.top_group_of(own))
+      weight_of_top_group += weights[static_cast<std::size_t>(rank)];
   }
   for (const compressed_allreduce::Chunk& chunk : chunks_) {
     const base::Range range = chunk.range();
     const std::span<float> buffer =
         is_on_gpu() ? residuals_.span().subspan(lent_) : residuals_.resize(range.size());
     const std::span<const float> unsent = gather_unsent(chunk, buffer);
-    if (own_weight > 0) workspace_.add(sent.subspan(range.first), unsent, -own_weight / weight_of_member);
+    if (own_weight > 0) workspace_.add(sent.subspan(range.first), unsent, -own_weight / weight_of_top_group);
   }
   await_gpu_collectives(run_.world, workspace_);
 }

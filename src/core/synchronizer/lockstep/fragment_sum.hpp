@@ -59,8 +59,8 @@ class FragmentSum : private base::NonCopyable {
   /// Adds this rank's codec state. Entries are named by their elements among all parameters.
   void save(State& codecs);
   /// Takes the entries that lie in this fragment. Residuals are multiplied by `weight`. Those that this rank
-  /// no longer owns, since fragments, members or the codec have changed, are added to its next values. Other
-  /// state is restored only for the same pieces, and only with `is_same_run`.
+  /// no longer owns, since fragments, top-level groups or the codec have changed, are added to its next
+  /// values. Other state is restored only for the same pieces, and only with `is_same_run`.
   void restore(const State& codecs, float weight, bool is_same_run);
 
  private:
@@ -98,7 +98,7 @@ class FragmentSum : private base::NonCopyable {
   void lend_residuals();
   /// Returns the sender's residual of a piece, in the workspace. It may be empty.
   std::span<const float> unsent_of(const Piece& piece) const;
-  /// Returns the residuals of all ranks of the member for a chunk, in `buffer`. Collective.
+  /// Returns the residuals of all ranks of the top-level group for a chunk, in `buffer`. Collective.
   std::span<const float> gather_unsent(const compressed_allreduce::Chunk& chunk, std::span<float> buffer);
 
   const Run& run_;

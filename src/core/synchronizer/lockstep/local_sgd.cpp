@@ -274,7 +274,7 @@ class ParameterStepper final : public LockstepStepper {
     return mean;
   }
 
-  // ---- Blocking average of whole replicas, with the check for bad ones before it
+  // ---- Blocking average of whole replicas, with the check for diverged ones before it
 
   std::vector<Report> gather_reports() {
     const std::span<const float> global_model = policy_.global_model.values();
@@ -317,8 +317,8 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   /// The diverged replicas have the mean already.
-  void drop_bad(std::span<const Report> reports, const std::vector<bool>& is_healthy) {
-    check_.warn_of_bad(reports, is_healthy, run_.step);
+  void drop_diverged(std::span<const Report> reports, const std::vector<bool>& is_healthy) {
+    check_.warn_of_diverged(reports, is_healthy, run_.step);
     if (!is_healthy[static_cast<std::size_t>(run_.world.rank())]) check_.restart();
     check_.repair_buffers();
   }
@@ -329,7 +329,7 @@ class ParameterStepper final : public LockstepStepper {
     check_.require_recoverable(reports, is_healthy);
     merge(mean_of(reports, contributors(reports, is_healthy)));
     check_.record(0, reports, is_healthy);
-    drop_bad(reports, is_healthy);
+    drop_diverged(reports, is_healthy);
   }
 
   /// Leaves only replicas that count for the final model, or copies of their mean.
@@ -348,7 +348,7 @@ class ParameterStepper final : public LockstepStepper {
       ++run_.exchanges.due;
       run_.count_exchange({}, {});
     }
-    drop_bad(reports, is_healthy);
+    drop_diverged(reports, is_healthy);
   }
 
   /// Returns the mean of this replica and those of its peers. They are added in rank order, so both ranks of

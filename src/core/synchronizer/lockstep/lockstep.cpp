@@ -24,7 +24,7 @@ bool LockstepStepper::open_step(std::uint64_t until, bool has_data) {
   }
   const Control all = announce().wait();
   if (all.has_data == 0) {
-    meet();
+    reach_sync_point();
     return false;
   }
   base::require(
@@ -88,7 +88,7 @@ void LockstepStepper::skip_to(std::uint64_t step) {
   run_.step = step;
 }
 
-void LockstepStepper::meet() {
+void LockstepStepper::reach_sync_point() {
   std::uint64_t last = run_.step;
   run_.world.allreduce(last, Op::max, {.name = "last step"});
   skip_to(last);

@@ -45,8 +45,8 @@ class Announcement : private base::NonCopyable {
 ///
 /// **Announcements.** Before an exchange, each rank starts an allreduce of its Control. Ranks with data
 /// continue at once. A rank without data waits for the sum. If any rank still has data, it skips ahead to
-/// that exchange and takes part; otherwise all ranks meet. A policy's vote travels in an announcement, and a
-/// step that ends at `until` has one too, as has the first step of a model with buffers.
+/// that exchange and takes part; otherwise all ranks synchronize. A policy's vote travels in an announcement,
+/// and a step that ends at `until` has one too, as has the first step of a model with buffers.
 ///
 /// Invariant: all ranks call the same collectives in the same order, with or without data.
 ///
@@ -130,7 +130,7 @@ class LockstepStepper : public Stepper {
   /// Returns whether one had a vote.
   bool read_announcements(std::size_t kept);
   /// No rank has data. They may have run out in different steps since the last exchange.
-  void meet();
+  void reach_sync_point();
 
   std::deque<Announcement> unread_;  ///< oldest first
   Control last_read_;

@@ -235,8 +235,8 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
   usual_norm_ = std::max(usual_norm_, own.norm);
 }
 
-void ReplicaCheck::warn_of_bad(std::span<const Report> reports, const std::vector<bool>& is_healthy,
-                               std::uint64_t step) {
+void ReplicaCheck::warn_of_diverged(std::span<const Report> reports, const std::vector<bool>& is_healthy,
+                                    std::uint64_t step) {
   const Rank own = run_.world.rank();
   for (Rank rank = 0; rank < run_.world.size(); ++rank) {
     if (is_healthy[static_cast<std::size_t>(rank)]) continue;

@@ -91,13 +91,14 @@ class ReplicaCheck {
   void record(std::size_t fragment, std::span<const Report> reports, const std::vector<bool>& is_healthy);
 
   /// Warns about the replicas that are not healthy.
-  void warn_of_bad(std::span<const Report> reports, const std::vector<bool>& is_healthy, std::uint64_t step);
+  void warn_of_diverged(std::span<const Report> reports, const std::vector<bool>& is_healthy,
+                        std::uint64_t step);
   /// Counts a drop of this rank's replica, and clears its optimizer. The caller replaces the parameters.
   void restart();
 
   /// Gives replicas that were dropped the buffers of a healthy one, since a NaN stays in a running mean
-  /// forever. Collective. It cannot run in warn_of_bad(): ranks without data call that later, so collectives
-  /// would be mismatched.
+  /// forever. Collective. It cannot run in warn_of_diverged(): ranks without data call that later, so
+  /// collectives would be mismatched.
   void repair_buffers();
   /// The same, also for a restart that the other ranks have not learned of yet.
   void repair_all_buffers();

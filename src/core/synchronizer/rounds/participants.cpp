@@ -29,9 +29,10 @@ struct DecisionHeader {
 };
 
 /// Common parts of the tasks of rank 0 and of all other ranks.
-class MemberDecision : public collectives::Task {
+class ParticipantDecision : public collectives::Task {
  public:
-  MemberDecision(RoundMembersRequest request, collectives::FailureDetector& detector, std::uint32_t sequence)
+  ParticipantDecision(RoundParticipantsRequest request, collectives::FailureDetector& detector,
+                      std::uint32_t sequence)
       : request_(std::move(request)),
         buffers_(std::make_shared<MessageBuffers>()),
         ranks_(detector.transport().size()),
@@ -62,10 +63,11 @@ class MemberDecision : public collectives::Task {
     std::memcpy(&header, buffers_->decision.data(), sizeof header);
     request_.result->flags = header.flags;
     request_.result->first_to_leave = header.first_to_leave;
-    request_.result->members.assign(buffers_->decision.begin() + sizeof header, buffers_->decision.end());
+    request_.result->participants.assign(buffers_->decision.begin() + sizeof header,
+                                         buffers_->decision.end());
   }
 
-  RoundMembersRequest request_;
+  RoundParticipantsRequest request_;
   std::shared_ptr<MessageBuffers> buffers_;
   Rank ranks_;
 
@@ -75,9 +77,9 @@ class MemberDecision : public collectives::Task {
 };
 
 /// The task of every rank except 0. It sends a report to rank 0 and receives the decision.
-class Member final : public MemberDecision {
+class Participant final : public ParticipantDecision {
  public:
-  using MemberDecision::MemberDecision;
+  using ParticipantDecision::ParticipantDecision;
 
   Status advance() override {
     if (!decision_) {
@@ -107,12 +109,13 @@ class Member final : public MemberDecision {
   std::unique_ptr<PeerMessages> report_;
 };
 
-/// The task of rank 0. It collects reports, decides who is a member, and sends the decision to all ranks.
-class Coordinator final : public MemberDecision {
+/// The task of rank 0. It collects reports, decides who is a participant, and sends the decision to all
+/// ranks.
+class Coordinator final : public ParticipantDecision {
  public:
-  Coordinator(RoundMembersRequest request, const base::Clock& clock, collectives::FailureDetector& detector,
-              std::uint32_t sequence)
-      : MemberDecision(std::move(request), detector, sequence),
+  Coordinator(RoundParticipantsRequest request, const base::Clock& clock,
+              collectives::FailureDetector& detector, std::uint32_t sequence)
+      : ParticipantDecision(std::move(request), detector, sequence),
         clock_(clock),
         reported_(static_cast<std::size_t>(ranks_)) {}
 
@@ -164,9 +167,9 @@ class Coordinator final : public MemberDecision {
   /// Until this is true, the transport may still be writing to the rank's entry in `buffers_`.
   bool has_report(std::size_t rank) const { return rank == 0 || reported_[rank] != 0; }
 
-  /// Outside a replay, any rank may become a member.
+  /// Outside a replay, any rank may become a participant.
   bool is_eligible(std::size_t rank) const {
-    return request_.replayed_members == nullptr || (*request_.replayed_members)[rank] != 0;
+    return request_.replayed_participants == nullptr || (*request_.replayed_participants)[rank] != 0;
   }
 
   bool has_offer_from(std::size_t rank) const {
@@ -192,7 +195,7 @@ class Coordinator final : public MemberDecision {
       if (has_offer || may_still_offer(rank)) ++possible_offers;
       if (!has_offer && is_eligible(rank)) has_all_eligible = false;
     }
-    if (request_.replayed_members != nullptr) return has_all_eligible;
+    if (request_.replayed_participants != nullptr) return has_all_eligible;
     for (const Rank rank : request_.overdue) {
       if (may_still_offer(static_cast<std::size_t>(rank))) return false;
     }
@@ -200,7 +203,7 @@ class Coordinator final : public MemberDecision {
     // Only a decision tells a straggler that the budget is spent, and rank 0 may have nothing more to offer.
     if (skips_sum()) return true;
 
-    // The quorum shrinks as ranks finish. Once all are done, the round closes without members.
+    // The quorum shrinks as ranks finish. Once all are done, the round closes without participants.
     const methods::RoundLimit& limit = request_.limit;
     const Seconds elapsed = clock_.now() - start_time_;
     if (offers == possible_offers || (offers >= limit.quorum && elapsed >= limit.patience)) return true;
@@ -224,10 +227,10 @@ class Coordinator final : public MemberDecision {
 
   void decide() {
     DecisionHeader header{request_.flags, -1};
-    const bool has_members = !skips_sum();
-    std::uint8_t* const members = buffers_->decision.data() + sizeof header;
+    const bool has_participants = !skips_sum();
+    std::uint8_t* const participants = buffers_->decision.data() + sizeof header;
     for (std::size_t rank = reported_.size(); rank-- > 0;) {
-      members[rank] = has_offer_from(rank) && is_eligible(rank) && has_members ? 1 : 0;
+      participants[rank] = has_offer_from(rank) && is_eligible(rank) && has_participants ? 1 : 0;
       header.flags |= flags_of(rank);
       if ((flags_of(rank) & flag_leave) != 0) header.first_to_leave = static_cast<std::int32_t>(rank);
     }
@@ -249,18 +252,18 @@ class Coordinator final : public MemberDecision {
 
 }  // namespace
 
-std::shared_ptr<collectives::AsyncOperation> start_member_decision(
-    collectives::CommunicatorState& communicator, const RoundMembersRequest& request,
+std::shared_ptr<collectives::AsyncOperation> start_participant_decision(
+    collectives::CommunicatorState& communicator, const RoundParticipantsRequest& request,
     const base::Clock& clock) {
   const collectives::Call call{.collective = schedule::Collective::allreduce,
                                .count = 0,
                                .type = DType::u8,
                                .op = Op::max,
-                               .name = "members of a round",
+                               .name = "participants of a round",
                                .parent_signature = request.round};
   const auto make = [&](collectives::FailureDetector& detector,
                         std::uint32_t sequence) -> std::unique_ptr<collectives::Task> {
-    if (detector.transport().rank() != 0) return std::make_unique<Member>(request, detector, sequence);
+    if (detector.transport().rank() != 0) return std::make_unique<Participant>(request, detector, sequence);
     return std::make_unique<Coordinator>(request, clock, detector, sequence);
   };
   return communicator.start(call, make, Seconds(0));  // no timeout, because a rank may compute indefinitely

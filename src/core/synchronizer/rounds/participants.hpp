@@ -44,7 +44,7 @@ enum RoundFlag : std::uint32_t {
 ///
 /// Invariant: a round sums exactly the offer that was reported to rank 0, since the journal records that
 /// report. So commit() reserves the offer, and a newer one waits in `next_offer_`. The reservation ends in
-/// take() if the rank became a member, and otherwise with its first report for the next round.
+/// take() if the rank became a participant, and otherwise with its first report for the next round.
 class ContributionSlot {
  public:
   ContributionSlot(std::size_t count, const base::Clock& clock) : clock_(clock) {
@@ -68,7 +68,7 @@ class ContributionSlot {
   /// parameters count, too.
   RankReport report(std::uint64_t round, bool accepts_stale);
   /// Like report(), but also reserves the offered contribution for this round: later offers do not replace it
-  /// before the round has ended. `closed` says that the members of the round are decided.
+  /// before the round has ended. `closed` says that the participants of the round are decided.
   RankReport commit(std::uint64_t round, bool accepts_stale, bool closed);
   /// Copies the contribution that the last commit() has reserved.
   void take(std::span<float> to);
@@ -102,33 +102,35 @@ class ContributionSlot {
 };
 
 /// The ranks whose contributions are in a round. Rank 0 decides, and all ranks get the same result.
-struct RoundMembers {
-  std::vector<std::uint8_t> members;  ///< for each rank, 1 if it is a member
-  std::uint32_t flags = 0;            ///< bits of RoundFlag that any rank has set
-  Rank first_to_leave = -1;           ///< the lowest rank that has set flag_leave; -1 if none has
-  std::vector<RankReport> reports;    ///< one for each rank, on rank 0 only
+struct RoundParticipants {
+  std::vector<std::uint8_t> participants;  ///< for each rank, 1 if it is a participant
+  std::uint32_t flags = 0;                 ///< bits of RoundFlag that any rank has set
+  Rank first_to_leave = -1;                ///< the lowest rank that has set flag_leave; -1 if none has
+  std::vector<RankReport> reports;         ///< one for each rank, on rank 0 only
 };
 
-/// The arguments of start_member_decision(). Rank 0 alone uses `limit`, `replayed_members`, `budget`,
-/// `computed`, `flags` and `overdue`.
-struct RoundMembersRequest {
+/// The arguments of start_participant_decision(). Rank 0 alone uses `limit`, `replayed_participants`,
+/// `budget`, `computed`, `flags` and `overdue`.
+struct RoundParticipantsRequest {
   std::uint64_t round = 0;
   bool accepts_stale = false;  ///< whether contributions with older parameters count, too
   methods::RoundLimit limit;   ///< when the round ends
-  const std::vector<std::uint8_t>* replayed_members;  ///< prescribed members in a replay; otherwise null
+  const std::vector<std::uint8_t>*
+      replayed_participants;  ///< prescribed participants in a replay; otherwise null
   std::shared_ptr<ContributionSlot> slot;
   std::uint64_t budget = 0;             ///< see RoundsOptions::budget
   std::vector<std::uint64_t> computed;  ///< number of contributions of each rank in its last report
-  std::shared_ptr<RoundMembers> result;
+  std::shared_ptr<RoundParticipants> result;
   std::uint32_t flags = 0;         ///< RoundFlag bits that arrived too late for the previous round
   std::vector<Rank> overdue = {};  ///< ranks that the round waits for, regardless of `limit`
 };
 
-/// Starts the agreement on a round's members:
+/// Starts the agreement on a round's participants:
 /// 1. A rank reports to rank 0 as soon as it has an offer, is done, or is leaving.
 /// 2. Rank 0 waits for the quorum or the deadline, and for overdue ranks. All offers it knows of by then
-///    become members, so there may be more than the quorum. It sends this decision to every rank.
-/// 3. A straggler that gets the decision first reports in reply. It is not a member, but its timings feed the
+///    become participants, so there may be more than the quorum. It sends this decision to every rank.
+/// 3. A straggler that gets the decision first reports in reply. It is not a participant, but its timings
+/// feed the
 ///    next round's rule.
 ///
 /// Invariant: in each round, every other rank sends one report and receives one decision. No message is left
@@ -136,8 +138,8 @@ struct RoundMembersRequest {
 ///
 /// The progress thread replies while a straggler computes, so it delays nobody. `clock` must outlive the
 /// operation.
-std::shared_ptr<collectives::AsyncOperation> start_member_decision(
-    collectives::CommunicatorState& communicator, const RoundMembersRequest& request,
+std::shared_ptr<collectives::AsyncOperation> start_participant_decision(
+    collectives::CommunicatorState& communicator, const RoundParticipantsRequest& request,
     const base::Clock& clock);
 
 }  // namespace tutti::synchronizer

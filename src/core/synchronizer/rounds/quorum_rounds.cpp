@@ -65,7 +65,7 @@ bool QuorumRounds::ready() const {
   return !results_.empty() || error_;
 }
 
-bool QuorumRounds::await_members(std::uint64_t round, Seconds timeout) const {
+bool QuorumRounds::await_participants(std::uint64_t round, Seconds timeout) const {
   if (last_decided() >= round) return true;
   if (timeout == Seconds(0)) return false;
   std::unique_lock lock(mutex_);
@@ -158,36 +158,37 @@ std::vector<Rank> QuorumRounds::overdue_ranks(std::uint64_t number) const {
   return overdue;
 }
 
-std::shared_ptr<RoundMembers> QuorumRounds::decide_members(std::uint64_t number) {
+std::shared_ptr<RoundParticipants> QuorumRounds::decide_participants(std::uint64_t number) {
   RoundRule round_rule;
   if (communicator_.rank() == 0 && options_.rule_for)
     round_rule = options_.rule_for(number, contributions_, reports_);
-  auto result = std::make_shared<RoundMembers>();
-  const RoundMembersRequest request{
-      .round = number,
-      .accepts_stale = options_.accepts_stale,
-      .limit = round_rule.limit,
-      .replayed_members = round_rule.replayed_members.empty() ? nullptr : &round_rule.replayed_members,
-      .slot = slot_,
-      .budget = options_.budget,
-      .computed = computed_per_rank(),
-      .result = result,
-      .flags = late_flags_,
-      .overdue = overdue_ranks(number)};
-  Work(start_member_decision(collectives::state_of(communicator_), request, scheduler_)).wait();
+  auto result = std::make_shared<RoundParticipants>();
+  const RoundParticipantsRequest request{.round = number,
+                                         .accepts_stale = options_.accepts_stale,
+                                         .limit = round_rule.limit,
+                                         .replayed_participants = round_rule.replayed_participants.empty()
+                                                                      ? nullptr
+                                                                      : &round_rule.replayed_participants,
+                                         .slot = slot_,
+                                         .budget = options_.budget,
+                                         .computed = computed_per_rank(),
+                                         .result = result,
+                                         .flags = late_flags_,
+                                         .overdue = overdue_ranks(number)};
+  Work(start_participant_decision(collectives::state_of(communicator_), request, scheduler_)).wait();
   return result;
 }
 
 /// Runs a round. Returns false if it was the last one.
 bool QuorumRounds::serve_round(std::uint64_t number) {
-  const std::shared_ptr<RoundMembers> decision = decide_members(number);
+  const std::shared_ptr<RoundParticipants> decision = decide_participants(number);
   if (decision->first_to_leave >= 0) {
     base::fail<PeerLostError>("rank {} has left in round {}, before all were complete; see its error message",
                               decision->first_to_leave, number);
   }
-  Round round{.number = number, .members = decision->members, .reports = decision->reports};
-  round.count = static_cast<Rank>(std::ranges::count(round.members, std::uint8_t{1}));
-  round.is_member = round.members[static_cast<std::size_t>(communicator_.rank())] != 0;
+  Round round{.number = number, .participants = decision->participants, .reports = decision->reports};
+  round.count = static_cast<Rank>(std::ranges::count(round.participants, std::uint8_t{1}));
+  round.is_participant = round.participants[static_cast<std::size_t>(communicator_.rank())] != 0;
   {
     const std::scoped_lock lock(mutex_);
     last_decided_.store(number, std::memory_order_release);
@@ -198,8 +199,9 @@ bool QuorumRounds::serve_round(std::uint64_t number) {
   if (communicator_.rank() == 0) {
     reports_ = round.reports;
     for (std::size_t rank = 0; rank < missed_rounds_.size(); ++rank)
-      missed_rounds_[rank] = round.members[rank] != 0 ? 0 : missed_rounds_[rank] + 1;
-    // A straggler may report after the members were decided. Its stop request then counts in the next round.
+      missed_rounds_[rank] = round.participants[rank] != 0 ? 0 : missed_rounds_[rank] + 1;
+    // A straggler may report after the participants were decided. Its stop request then counts in the next
+    // round.
     for (const RankReport& report : reports_) late_flags_ |= report.flags & flag_stop;
   }
   contributions_ += static_cast<std::uint64_t>(round.count);
@@ -220,7 +222,7 @@ void QuorumRounds::add_up(Round& round) {
   const std::span<float> values = buffer_.span();
   // If there is an initial contribution, its vector goes on to hold this rank's latest one.
   std::vector<float>& latest = options_.initial_contribution;
-  if (round.is_member)
+  if (round.is_participant)
     slot_->take(latest.empty() ? values : std::span(latest));
   else if (latest.empty())
     std::ranges::fill(values, 0.0F);
@@ -240,7 +242,7 @@ void QuorumRounds::add_up(Round& round) {
 
 void QuorumRounds::add_peers(Round& round) {
   methods::Peers peers = options_.graph(round.number);
-  for (const Rank peer : peers.from) round.parts += round.members[static_cast<std::size_t>(peer)];
+  for (const Rank peer : peers.from) round.parts += round.participants[static_cast<std::size_t>(peer)];
   const auto models = std::make_shared<NeighborModels>();
   models->own.assign(buffer_.span().begin(), buffer_.span().end());
   Work(start_neighbor_exchange(collectives::state_of(communicator_), round.number, std::move(peers), models))

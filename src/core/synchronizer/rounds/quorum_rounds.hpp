@@ -22,22 +22,22 @@ namespace tutti::synchronizer {
 /// A round that has ended.
 struct Round {
   std::uint64_t number = 0;  ///< from 1
-  /// Sum over the members. With RoundsOptions::initial_contribution, it is the sum over all ranks.
+  /// Sum over the participants. With RoundsOptions::initial_contribution, it is the sum over all ranks.
   std::vector<float> sum;
-  std::vector<std::uint8_t> members;  ///< for each rank, 1 if it is a member
-  Rank count = 0;                     ///< number of members
-  bool is_member = false;             ///< whether this rank is a member
-  bool last = false;                  ///< whether no other round follows
-  bool stopped = false;               ///< whether the rounds end because a rank was asked to stop
-  std::size_t parts = 0;              ///< number of contributions in `sum`
-  std::vector<RankReport> reports;    ///< one for each rank, on rank 0 only
-  std::uint64_t sent_bytes = 0;       ///< payload that this rank has sent since the round before
+  std::vector<std::uint8_t> participants;  ///< for each rank, 1 if it is a participant
+  Rank count = 0;                          ///< number of participants
+  bool is_participant = false;             ///< whether this rank is a participant
+  bool last = false;                       ///< whether no other round follows
+  bool stopped = false;                    ///< whether the rounds end because a rank was asked to stop
+  std::size_t parts = 0;                   ///< number of contributions in `sum`
+  std::vector<RankReport> reports;         ///< one for each rank, on rank 0 only
+  std::uint64_t sent_bytes = 0;            ///< payload that this rank has sent since the round before
 };
 
-/// How rank 0 chooses the members of one round.
+/// How rank 0 chooses the participants of one round.
 struct RoundRule {
   methods::RoundLimit limit = {};
-  std::vector<std::uint8_t> replayed_members = {};  ///< replaces `limit` in a replay; otherwise empty
+  std::vector<std::uint8_t> replayed_participants = {};  ///< replaces `limit` in a replay; otherwise empty
 };
 
 struct RoundsOptions {
@@ -47,15 +47,16 @@ struct RoundsOptions {
   /// first. After `flag_done` it adds the last mean instead, so that it does not hold the others back. If
   /// this is empty, such a rank adds nothing.
   std::vector<float> initial_contribution = {};
-  /// Each rank gets the sum over the members among its peers in this graph, without its own contribution. If
-  /// it is null, all ranks get the sum over all. It cannot be used with `initial_contribution`.
+  /// Each rank gets the sum over the participants among its peers in this graph, without its own
+  /// contribution. If it is null, all ranks get the sum over all. It cannot be used with
+  /// `initial_contribution`.
   methods::Graph graph = {};
   std::uint64_t first = 1;  ///< number of the first round
   /// Number of contributions after which the rounds end. If it is 0, they end when all ranks have set
   /// flag_done.
   std::uint64_t max_contributions = 0;
   /// Number of computed contributions after which await_budget() returns true on every rank. Unused ones
-  /// count, too. 0 means never. If a round does not need all ranks, the one after them has no members.
+  /// count, too. 0 means never. If a round does not need all ranks, the one after them has no participants.
   std::uint64_t budget = 0;
   /// Max number of results that a rank may leave untaken. Beyond that, all ranks wait for it.
   std::size_t max_queued = 32;
@@ -63,8 +64,8 @@ struct RoundsOptions {
   bool allows_starvation = true;
   std::optional<Order> order = {};  ///< see CallOptions::order
 
-  /// Reduces the contributions of all ranks in place; non-members pass zeros. If it is null, an allreduce
-  /// adds them. Called by the rounds thread.
+  /// Reduces the contributions of all ranks in place; non-participants pass zeros. If it is null, an
+  /// allreduce adds them. Called by the rounds thread.
   std::function<void(std::span<float>)> reduce = {};
 
   /// Called before each round, on rank 0 only, by the rounds thread. `so_far` is the number of
@@ -75,13 +76,13 @@ struct RoundsOptions {
 
 /// Sums the contributions of whichever ranks are ready, round after round. Each rank has a rounds thread with
 /// a private communicator, which repeats three steps:
-/// 1. Agree on the round's members; see start_member_decision().
+/// 1. Agree on the round's participants; see start_participant_decision().
 /// 2. Reduce. Every rank takes part, a straggler with zeros, so this is an ordinary collective.
 /// 3. Queue the result for take(). A full queue blocks this thread, and with it the next round on all ranks,
 ///    which bounds how far a straggler falls behind.
 ///
-/// Invariant: all ranks see the same rounds with the same members, and agree on which is the last. That is
-/// the first one that is empty, carries flag_stop, or reaches `max_contributions`.
+/// Invariant: all ranks see the same rounds with the same participants, and agree on which is the last. That
+/// is the first one that is empty, carries flag_stop, or reaches `max_contributions`.
 ///
 /// First come, first served would starve some ranks. So a round also waits for overdue ranks, even after it
 /// has reached its quorum. A rank is overdue in three cases:
@@ -122,11 +123,11 @@ class QuorumRounds : private base::NonCopyable {
     slot_->raise_flag(bits);
   }
 
-  /// Returns the last round whose members are decided. Its result may not be complete yet.
+  /// Returns the last round whose participants are decided. Its result may not be complete yet.
   std::uint64_t last_decided() const { return last_decided_.load(std::memory_order_acquire); }
 
-  /// Waits until the members of a round are decided. Returns false on timeout.
-  bool await_members(std::uint64_t round, Seconds timeout) const;
+  /// Waits until the participants of a round are decided. Returns false on timeout.
+  bool await_participants(std::uint64_t round, Seconds timeout) const;
 
   /// Waits until RoundsOptions::budget is spent or a rank was asked to stop. Returns false on timeout.
   bool await_budget(Seconds timeout) const;
@@ -143,7 +144,7 @@ class QuorumRounds : private base::NonCopyable {
   void leave();
   void serve();
   bool serve_round(std::uint64_t number);
-  std::shared_ptr<RoundMembers> decide_members(std::uint64_t number);
+  std::shared_ptr<RoundParticipants> decide_participants(std::uint64_t number);
   std::vector<std::uint64_t> computed_per_rank() const;
   std::vector<Rank> overdue_ranks(std::uint64_t number) const;
   void add_up(Round& round);

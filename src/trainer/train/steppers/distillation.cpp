@@ -27,7 +27,7 @@ class DistillationStepper final : public TrainingStepper {
         group_(group_of(context.world.rank())),
         group_comm_(collectives::split_internally(context.world, static_cast<int>(group_))),
         leader_comm_(collectives::split_internally(context.world, is_leader() ? 0 : 1)) {
-    context.replica.set_reducing_ranks(members(group_));
+    context.replica.set_reducing_ranks(ranks_in(group_));
     Model& model = context.replica.model();
     if (step == 0 && group_ > 0)
       model.sequential->initialize(model.parameters, base::mix(context.options.seed) + group_);
@@ -94,17 +94,17 @@ class DistillationStepper final : public TrainingStepper {
   }
 
  private:
-  base::Range members(std::size_t group) const {
+  base::Range ranks_in(std::size_t group) const {
     return base::part_of(static_cast<std::size_t>(context_.world.size()), group, policy_.groups);
   }
 
   std::size_t group_of(Rank rank) const {
     std::size_t group = 0;
-    while (members(group).last <= static_cast<std::size_t>(rank)) ++group;
+    while (ranks_in(group).last <= static_cast<std::size_t>(rank)) ++group;
     return group;
   }
 
-  bool is_leader() const { return members(group_).first == static_cast<std::size_t>(context_.world.rank()); }
+  bool is_leader() const { return ranks_in(group_).first == static_cast<std::size_t>(context_.world.rank()); }
 
   /// Takes a step of this group, or only counts it if the group has failed. The result is returned, not
   /// assigned: GCC 12 lets a call write into the variable that it is assigned to even if the call then

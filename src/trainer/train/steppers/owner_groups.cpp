@@ -22,14 +22,14 @@ OwnerGroups::OwnerGroups(Communicator& world, const std::vector<OwnedRange>& run
     }
   }
   for (Set& set : sets_) {
-    const bool member = std::ranges::binary_search(set.owners, world.rank());
+    const bool is_owner = std::ranges::binary_search(set.owners, world.rank());
     const std::size_t size = set.owners.size();
     if (size > 1 && size < sent_ranges_.size()) {
-      // The split is collective, so non-members call it too and discard their half.
-      Communicator part(collectives::split_internally(world, member ? 0 : 1));
-      if (member) set.own.emplace(std::move(part));
+      // The split is collective, so the other ranks call it too and discard their half.
+      Communicator part(collectives::split_internally(world, is_owner ? 0 : 1));
+      if (is_owner) set.own.emplace(std::move(part));
     }
-    if (!member || size == 1) continue;
+    if (!is_owner || size == 1) continue;
     set.packed = communicator(set).allocate<float>(set.count);
     shared_sets_.push_back(&set);
   }

@@ -67,7 +67,7 @@ TEST_CASE("a reserved contribution is not replaced before its round has ended") 
   CHECK(taken(slot) == 4);
 }
 
-TEST_CASE("a contribution is not begun if the members of its round are decided") {
+TEST_CASE("a contribution is not begun if the participants of its round are decided") {
   const SetClock clock;
   ContributionSlot slot(1, clock);
   CHECK(slot.begin_in_time({.version = 0}));

@@ -49,7 +49,7 @@ TEST_CASE("a round of all ranks has the bits of an allreduce") {
         CHECK(round.number == number);
         CHECK(round.sum == expected);
         CHECK(round.count == ranks);
-        CHECK(round.is_member);
+        CHECK(round.is_participant);
         CHECK(round.last == (number == 3));
         if (world.rank() == 0)
           CHECK(round.reports.back().contribution == synchronizer::ContributionId{number - 1, number});
@@ -67,11 +67,11 @@ TEST_CASE("a round does not wait for a slow rank, which receives the result with
     const float mine = power_of_ten(world.rank());
     for (std::uint64_t number = 1; number <= 2; ++number) {
       rounds.begin({.version = number - 1});
-      if (world.rank() == 2) rounds.await_members(2, Seconds(10));
+      if (world.rank() == 2) rounds.await_participants(2, Seconds(10));
       rounds.offer(std::span(&mine, 1));
       const Round round = rounds.take();
       CHECK(round.sum[0] == 1011);
-      CHECK(round.is_member == (world.rank() != 2));
+      CHECK(round.is_participant == (world.rank() != 2));
     }
   });
 }
@@ -84,7 +84,7 @@ TEST_CASE("a late contribution can be part of the next round") {
     QuorumRounds rounds(world,
                         {.count = 1, .accepts_stale = true, .max_contributions = 5, .rule_for = rule_for});
     const float mine = power_of_ten(world.rank());
-    if (world.rank() == 1) rounds.await_members(1, Seconds(10));
+    if (world.rank() == 1) rounds.await_participants(1, Seconds(10));
     rounds.offer(std::span(&mine, 1));
     const Round first = rounds.take();
     CHECK(first.sum[0] == 101);
@@ -107,12 +107,13 @@ TEST_CASE("rounds wait for a rank that only takes results, unless it may starve"
         const float mine = 1;
         for (std::uint64_t number = 1; number <= 2 * (max_missed + 1); ++number) {
           const bool is_overdue = !allows_starvation && number % (max_missed + 1) == 0;
-          if (world.rank() == lagging && is_overdue) CHECK_FALSE(rounds.await_members(number, Seconds(0.05)));
+          if (world.rank() == lagging && is_overdue)
+            CHECK_FALSE(rounds.await_participants(number, Seconds(0.05)));
           if (world.rank() != lagging || is_overdue) {
             rounds.begin({.version = number - 1});
             rounds.offer(std::span(&mine, 1));
           }
-          CHECK(rounds.take().members[static_cast<std::size_t>(lagging)] == (is_overdue ? 1 : 0));
+          CHECK(rounds.take().participants[static_cast<std::size_t>(lagging)] == (is_overdue ? 1 : 0));
         }
         rounds.drain();
       });
@@ -203,11 +204,11 @@ TEST_CASE("the timeout applies only to ranks that wait for a round") {
   CHECK_THAT(errors[0] + errors[1], ContainsSubstring("round 2 did not get enough ranks within"));
 }
 
-TEST_CASE("the members of a round can be prescribed, to replay a run") {
+TEST_CASE("the participants of a round can be prescribed, to replay a run") {
   run_simulated(3, {}, [](Communicator& world) {
     const auto rule_for = [](std::uint64_t number, std::uint64_t, std::span<const synchronizer::RankReport>) {
       RoundRule rule;
-      rule.replayed_members =
+      rule.replayed_participants =
           number == 1 ? std::vector<std::uint8_t>{0, 1, 0} : std::vector<std::uint8_t>{1, 0, 1};
       return rule;
     };

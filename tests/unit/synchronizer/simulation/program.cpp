@@ -28,7 +28,7 @@ struct Recorder {
     if (event != "round") return;
     RoundRecord& round = interval.rounds.emplace_back();
     round.offered.resize(offer_times.size());
-    for (const std::size_t rank : json.at("members").get<std::vector<std::size_t>>())
+    for (const std::size_t rank : json.at("participants").get<std::vector<std::size_t>>())
       round.offered[rank] = offer_times[rank][json.at("batches").at(rank).get<std::uint64_t>()];
   }
 
@@ -205,7 +205,7 @@ Record run_programs(const Scenario& scenario, const Record* original) {
 
 }  // namespace
 
-std::size_t RoundRecord::members() const {
+std::size_t RoundRecord::participants() const {
   return offered.size() - static_cast<std::size_t>(std::ranges::count(offered, std::optional<Seconds>()));
 }
 

@@ -14,12 +14,12 @@ using Model = std::vector<float>;
 
 /// A line of the journal.
 struct RoundRecord {
-  /// For each member, when its program completed the contribution; empty for other ranks.
+  /// For each participant, when its program completed the contribution; empty for other ranks.
   std::vector<std::optional<Seconds>> offered;
 
   bool has(std::size_t rank) const { return offered[rank].has_value(); }
 
-  std::size_t members() const;
+  std::size_t participants() const;
   friend bool operator==(const RoundRecord&, const RoundRecord&) = default;
 };
 

@@ -34,7 +34,7 @@ class Referee {
     for (index_ = 0; index_ < record_.size(); ++index_) {
       ranks_end_alike();
       step_advances();
-      members_move_the_models();
+      participants_move_the_models();
       if (quorum_ != nullptr) check_quorum_rounds();
       if (background_ != nullptr) check_background_rounds();
       first_step_ = now().ranks[0].step;
@@ -107,7 +107,7 @@ class Referee {
             "interval {} began at step {} and ended at step {}", index_, first_step_, first.step);
   }
 
-  void members_move_the_models() const {
+  void participants_move_the_models() const {
     // A codec may hold a contribution back, a graph passes it to some ranks only, and a mean that replaces
     // the replica can overwrite the one before it.
     if (!scenario_.options.reducer.codec.empty() ||
@@ -125,13 +125,13 @@ class Referee {
 
   void contributions_add_up_to_steps() {
     if (is_restored()) contributions_ = first_step_ * ranks_;
-    for (const RoundRecord& round : now().rounds) contributions_ += round.members();
+    for (const RoundRecord& round : now().rounds) contributions_ += round.participants();
     require(now().ranks[0].step == contributions_ / ranks_,
             "after interval {}, {} contributions count as {} steps", index_, contributions_,
             now().ranks[0].step);
   }
 
-  /// A round is decided after its members have made their offers. If that is later than another rank's
+  /// A round is decided after its participants have made their offers. If that is later than another rank's
   /// offer, then the next round must have that one.
   void late_offer_is_in_next_round() const {
     const std::vector<RoundRecord>& rounds = now().rounds;
@@ -153,7 +153,7 @@ class Referee {
     for (std::size_t rank = 0; rank < ranks_; ++rank) {
       std::size_t missed = 0;
       for (const RoundRecord& round : now().rounds) {
-        if (round.members() > 0) missed = round.has(rank) ? 0 : missed + 1;
+        if (round.participants() > 0) missed = round.has(rank) ? 0 : missed + 1;
         require(missed <= limit || now().ranks[rank].ran_out,
                 "in interval {}, rank {} missed {} rounds in a row", index_, rank, missed);
       }
