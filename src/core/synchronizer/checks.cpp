@@ -15,6 +15,7 @@
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 #include "reducer/states.hpp"
+#include "synchronizer/saved_state.hpp"
 #include "tutti/catalog.hpp"
 
 namespace tutti::synchronizer {

@@ -13,6 +13,8 @@
 #include "compressed_allreduce/device.hpp"
 #include "reducer/states.hpp"
 #include "synchronizer/checks.hpp"
+#include "synchronizer/payload.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 

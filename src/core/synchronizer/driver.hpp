@@ -15,6 +15,7 @@
 #include "base/fork.hpp"
 #include "collectives/progress_monitor.hpp"
 #include "synchronizer/buffer_exchange.hpp"
+#include "synchronizer/payload.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {

@@ -8,6 +8,7 @@
 #include "synchronizer/driver.hpp"
 #include "synchronizer/elastic/elastic.hpp"
 #include "synchronizer/elastic/site.hpp"
+#include "synchronizer/payload.hpp"
 
 namespace tutti {
 

@@ -6,7 +6,7 @@
 #include <utility>
 #include <vector>
 
-#include "synchronizer/stepper.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::train {
 

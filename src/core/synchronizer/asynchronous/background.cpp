@@ -7,7 +7,9 @@
 #include "base/finite.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/diverged_alone.hpp"
+#include "synchronizer/payload.hpp"
 #include "synchronizer/rounds/quorum_rounds.hpp"
+#include "synchronizer/saved_state.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {

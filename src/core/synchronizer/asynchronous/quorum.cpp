@@ -8,6 +8,7 @@
 #include "base/finite.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "simd/simd.hpp"
+#include "synchronizer/payload.hpp"
 #include "synchronizer/rounds/quorum_rounds.hpp"
 #include "synchronizer/stepper.hpp"
 

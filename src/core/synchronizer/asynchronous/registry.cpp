@@ -16,6 +16,7 @@
 #include "registry/client.hpp"
 #include "registry/server.hpp"
 #include "synchronizer/checks.hpp"
+#include "synchronizer/payload.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {

@@ -13,6 +13,7 @@
 #include "session/world.hpp"
 #include "synchronizer/checks.hpp"
 #include "synchronizer/diverged_alone.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 namespace {

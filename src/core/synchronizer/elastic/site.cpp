@@ -8,6 +8,7 @@
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "synchronizer/checks.hpp"
+#include "synchronizer/payload.hpp"
 
 namespace tutti::synchronizer {
 namespace {

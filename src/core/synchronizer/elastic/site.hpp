@@ -11,6 +11,7 @@
 #include "base/non_copyable.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "synchronizer/elastic/elastic.hpp"
+#include "synchronizer/payload.hpp"
 
 namespace tutti::synchronizer {
 

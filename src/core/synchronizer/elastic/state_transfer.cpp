@@ -14,6 +14,7 @@
 #include "collectives/communicator/state.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/lockstep/delta_exchange.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 namespace {

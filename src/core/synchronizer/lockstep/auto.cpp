@@ -21,6 +21,8 @@
 #include "reducer/cost.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/lockstep/fragment_sum.hpp"
+#include "synchronizer/payload.hpp"
+#include "synchronizer/saved_state.hpp"
 #include "synchronizer/stepper.hpp"
 #include "tutti/catalog.hpp"
 

@@ -11,6 +11,7 @@
 #include "codecs/codec.hpp"
 #include "membership/download.hpp"
 #include "synchronizer/lockstep/fragment_sum.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 namespace {

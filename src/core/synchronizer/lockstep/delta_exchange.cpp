@@ -13,6 +13,7 @@
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 namespace {

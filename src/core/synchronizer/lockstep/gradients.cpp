@@ -7,6 +7,7 @@
 #include "base/error.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "synchronizer/lockstep/lockstep.hpp"
+#include "synchronizer/payload.hpp"
 
 namespace tutti::synchronizer {
 namespace {

@@ -11,7 +11,9 @@
 #include "synchronizer/lockstep/delta_exchange.hpp"
 #include "synchronizer/lockstep/lockstep.hpp"
 #include "synchronizer/lockstep/weights.hpp"
+#include "synchronizer/payload.hpp"
 #include "synchronizer/rounds/neighbor_exchange.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 namespace {

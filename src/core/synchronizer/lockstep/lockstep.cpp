@@ -3,6 +3,8 @@
 #include <algorithm>
 
 #include "base/error.hpp"
+#include "synchronizer/payload.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 

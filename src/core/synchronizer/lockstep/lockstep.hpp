@@ -7,6 +7,7 @@
 #include <span>
 
 #include "synchronizer/buffer_exchange.hpp"
+#include "synchronizer/payload.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {

@@ -10,6 +10,7 @@
 #include "base/random.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 namespace {

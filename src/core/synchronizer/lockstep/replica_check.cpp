@@ -16,6 +16,7 @@
 #include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
 #include "synchronizer/diverged_alone.hpp"
+#include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
 namespace {

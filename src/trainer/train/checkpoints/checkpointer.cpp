@@ -7,7 +7,7 @@
 #include "base/host.hpp"
 #include "codecs/codec.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
-#include "synchronizer/stepper.hpp"
+#include "synchronizer/saved_state.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/run_state.hpp"
 #include "train/checkpoints/survivors.hpp"

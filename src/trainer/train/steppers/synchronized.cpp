@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "reducer/states.hpp"
-#include "synchronizer/stepper.hpp"
+#include "synchronizer/saved_state.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 #include "train/steppers/stepper.hpp"
 

@@ -1,0 +1,116 @@
+#include "synchronizer/run.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <tuple>
+
+#include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/state.hpp"
+#include "tutti/catalog.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+SyncOptions with_codec_of_method(SyncOptions options) {
+  if (options.reducer.codec.empty())
+    std::tie(options.method, options.reducer.codec) = split_setting(options.method);
+  return options;
+}
+
+}  // namespace
+
+Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, const SyncOptions& given,
+         bool elastic)
+    : world(communicator),
+      gpu(gpu_of_program(communicator, tensors, given)),
+      options(with_codec_of_method(given)),
+      parameters(tensors, {Tensors::Role::parameter}, options, world, gpu.get()),
+      buffers(tensors, {Tensors::Role::buffer, Tensors::Role::statistic}, options, world, gpu.get()),
+      copied_buffers(tensors, {Tensors::Role::buffer}, options, world, gpu.get()),
+      averaged_buffers(tensors, {Tensors::Role::statistic}, options, world, gpu.get()),
+      optimizer(tensors, {Tensors::Role::momentum, Tensors::Role::second_moment}, options, world, gpu.get()),
+      second_moments(tensors, {Tensors::Role::second_moment}, options, world, gpu.get()),
+      is_elastic(elastic),
+      clock(collectives::state_of(communicator).runtime().progress->scheduler()),
+      trace(collectives::state_of(communicator).trace()),
+      last_sum(gpu ? *gpu : workspace::host()),
+      codec(options.reducer.codec),
+      has_codec_state(!codec.empty()),
+      global_samples(static_cast<std::uint64_t>(communicator.size())),
+      attendance(elastic ? static_cast<std::size_t>(communicator.size()) : 0) {}
+
+void Run::journal(std::string_view line) const {
+  if (world.rank() == 0 && options.on_journal) options.on_journal(line);
+}
+
+void Run::check(const std::function<void()>& body) const {
+  if (is_elastic && world.size() > 1) return body();
+  collectives::agreed(world, body);
+}
+
+void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
+  world.allreduce(values, op, sum_of(name, workspace()));
+  await_gpu_collectives(world, workspace());
+  // On a slow link, the last bytes stay in the socket for seconds. If this member exited meanwhile, the
+  // others would lose the whole sum.
+  if (is_elastic && values.size_bytes() >= collectives::large_call_bytes) world.barrier();
+}
+
+std::string_view Run::algorithm() const {
+  const std::string_view name = options.reducer.algorithm;
+  return gpu && !options.reducer.stream && (name == "nccl" || name == "host") ? std::string_view() : name;
+}
+
+CallOptions Run::sum_of(std::string_view name, const Workspace& where, bool is_delayed) const {
+  CallOptions call{.name = name, .order = options.reducer.order, .stream = where.stream()};
+  // For GPU buffers, the algorithm name selects NCCL or point-to-point messages ("mpi").
+  if (call.stream) call.algorithm = is_delayed && algorithm().empty() ? "mpi" : algorithm();
+  return call;
+}
+
+void Run::wait_for(std::vector<Work>& works, const Workspace& where) const {
+  for (Work& work : works) work.wait();
+  works.clear();
+  await_gpu_collectives(world, where);
+}
+
+float Run::batch_fraction() const {
+  if (options.reducer.op == Op::average) return 1.0F / static_cast<float>(world.size());
+  return static_cast<float>(static_cast<double>(own_samples) / static_cast<double>(global_samples));
+}
+
+float Run::relative_batch() const {
+  return static_cast<float>(static_cast<double>(own_samples) * world.size() /
+                            static_cast<double>(global_samples));
+}
+
+bool Run::has_weighted_steps() const {
+  const auto is_like_first = [this](const Attendance& each) {
+    return each.samples == attendance.front().samples;
+  };
+  return options.reducer.op == Op::sum && std::ranges::all_of(attendance, is_like_first);
+}
+
+void Run::count_exchange(std::optional<double> staleness, std::optional<double> distance,
+                         std::optional<ExchangeStart> delayed) {
+  ++exchanges.made;
+  exchanges.due = std::max(exchanges.due, exchanges.made);  // methods that do not wait have no schedule
+  if (trace != nullptr)
+    trace->add(
+        {base::TraceCategory::exchange, "exchange", delayed ? delayed->time : call_began, clock.now(),
+         fmt::format(R"("step":{},"method":{},"due":{},"made":{},"dropped":{})", step,
+                     base::json_string(options.method), exchanges.due, exchanges.made, exchanges.dropped())});
+  version = std::max(version + 1, delayed ? delayed->step : step);
+  statistics.staleness = staleness;
+  statistics.distance = distance;
+}
+
+std::optional<double> Run::distance_to(std::span<const float> reference, std::size_t first) const {
+  if (!options.measures_distance) return {};
+  Array<float> scratch(workspace());
+  const double norm = workspace().norm(reference);
+  return norm > 0 ? distance(parameters, first, reference, scratch) / norm : 0;
+}
+
+}  // namespace tutti::synchronizer
