@@ -109,7 +109,7 @@ BufferPlan equalize_buffers(Communicator& world, BufferHashes& hashes, const Can
 
 // A generation of an elastic run begins with equalize(), so only the first step of the whole run is special.
 BufferExchange::BufferExchange(Run& run)
-    : run_(run), hashes_(run.copied_buffers, run.options), first_step_(run.is_elastic ? 0 : run.step) {
+    : run_(run), hashes_(run.copied_buffers, run.options), first_step_(run.elastic ? 0 : run.step) {
   if (is_enabled()) hashes_.update();
 }
 

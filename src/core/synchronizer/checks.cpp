@@ -56,7 +56,7 @@ std::uint64_t checksum_of(State state, const Run& run) {
   state.add(gathered_codec_prefix, gathered);
   state.set("checksum",
             fmt::format("{} {} {} {} {}", run.options.method, run.options.reducer.codec, run.state_owner(),
-                        run.is_elastic ? 0 : run.world.size(), hash_of_layout(run.parameters)));
+                        run.elastic ? 0 : run.world.size(), hash_of_layout(run.parameters)));
   return base::hash_of(state);
 }
 
@@ -172,7 +172,7 @@ base::Settings settings_of(const Run& run) {
 }
 
 std::vector<methods::Phase> checked_phases(const Run& run) {
-  if (!run.is_elastic) require_same_settings(run);  // a membership has compared them before the roll call
+  if (!run.elastic) require_same_settings(run);  // a membership has compared them before the roll call
   std::vector<methods::Phase> phases;
   run.check([&] {
     require_valid_tensors(run);
@@ -183,7 +183,7 @@ std::vector<methods::Phase> checked_phases(const Run& run) {
                                   run.options.reducer.seed);
     require_valid_options(run.options, phases);
     require_valid_fragments(run, phases);
-    if (run.is_elastic)
+    if (run.elastic)
       require_valid_for_membership(run.options);
     else
       methods::require_pace_of_known_ranks(phases, run.world.size());
@@ -213,7 +213,7 @@ void seal(State& state, const Run& run, bool with_parameters) {
 void require_restorable(const State& state, const Run& run, bool with_parameters) {
   const bool has_step = state.contains("step") && base::is_number(state.entries().at("step"), DType::u64);
   std::uint64_t reference = has_step ? state.integer("step") : 0;
-  if (!run.is_elastic) run.world.broadcast(reference, 0, {.name = "state: step"});
+  if (!run.elastic) run.world.broadcast(reference, 0, {.name = "state: step"});
   run.check([&] {
     const State own = state.for_rank(run.state_owner());
     base::require(own.integer("step") == reference,
@@ -226,15 +226,14 @@ void require_restorable(const State& state, const Run& run, bool with_parameters
     const auto has = [&](std::string_view name, const auto& value) {
       return !own.contains(name) || own.integer(name) == value();
     };
-    const std::string saver = run.is_elastic
-                                  ? "a process of an elastic run"
-                                  : fmt::format("rank {} of {}", run.world.rank(), run.world.size());
+    const std::string saver = run.elastic ? "a process of an elastic run"
+                                          : fmt::format("rank {} of {}", run.world.rank(), run.world.size());
     base::require(
         !is_of_others && has("checksum", [&] { return checksum_of(own, run); }),
         "the saved state is incomplete, or was not saved by {} with the method '{}', the codec '{}' "
         "and these parameters{}",
         saver, run.options.method, run.options.reducer.codec,
-        run.is_elastic ? "" : "; each rank must load its own state");
+        run.elastic ? "" : "; each rank must load its own state");
     base::require(has("model_hash", [&] { return hash_of_layout(run.parameters); }),
                   "the saved state is of another model: its parameters have other names or shapes");
     base::require(

@@ -132,15 +132,14 @@ void Driver::ready(std::size_t tensor) {
 }
 
 void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
-  const bool sums_members = run_.is_elastic && global == 0;
+  const bool sums_members = run_.elastic && global == 0;
   base::require(sums_members || (global > 0 && own <= global),
                 "invalid batch size: {} samples on this rank, {} in all; expected a positive global size, "
                 "and no more on one rank",
                 own, global);
-  run_.own_samples = own;
-  run_.global_samples = global;
+  run_.batch_size = {own, global};
   if (!sums_members) return;
-  for (const Attendance& member : run_.attendance) run_.global_samples += member.samples;
+  for (const Attendance& member : run_.elastic->attendance) run_.batch_size.global += member.samples;
 }
 
 bool Driver::is_late(double wait_seconds) {
@@ -174,7 +173,7 @@ void Driver::use_averaged_model() {
                 "next_without_data() has returned nothing");
   if (own_model_) return;
   OwnModel own;
-  if (!run_.is_elastic) guarded([&] { average_model(&own); });
+  if (!run_.elastic) guarded([&] { average_model(&own); });
   own_model_ = std::move(own);
 }
 
@@ -212,8 +211,10 @@ void Driver::close() {
     if (auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy))
       lockstep->global_model.release();
   }
-  run_.last_merge = {};
-  run_.last_sum.release();
+  if (run_.elastic) {
+    run_.elastic->last_merge = {};
+    run_.elastic->last_sum.release();
+  }
   staged_payload_.release();
 }
 
@@ -226,15 +227,15 @@ std::pair<State, State> Driver::save_run() {
   State own_method;
   const bool is_at_phase_switch = stepper_ && run_.step > 0 && run_.step == phase_->first_step;
   if (is_at_phase_switch) own_method.set_integer(phase_has_begun, 1);
-  if (run_.is_elastic) own_method.set_integer(version_name, run_.version);
-  if (stepper_ && run_.is_elastic) stepper_->save_portable(common_method, own_method);
-  if (stepper_ && !run_.is_elastic) stepper_->save(common_method, own_method);
+  if (run_.elastic) own_method.set_integer(version_name, run_.version);
+  if (stepper_ && run_.elastic) stepper_->save_portable(common_method, own_method);
+  if (stepper_ && !run_.elastic) stepper_->save(common_method, own_method);
   // Each phase begins its rounds of buffers anew.
   if (phase_ != &methods::phase_at(phases_, run_.step)) own_method.erase(buffers_prefix);
   State common;
   common.set_integer("step", run_.step);
   common.set_integer("ranks_differ", run_.replicas == Replicas::identical ? 0 : 1);
-  if (run_.id != 0) common.set_integer(run_id_name, run_.id);
+  if (run_.elastic && run_.elastic->id != 0) common.set_integer(run_id_name, run_.elastic->id);
   common.add(method_prefix, common_method);
   State own;
   own.set_integer("updates", run_.updates);
@@ -264,7 +265,7 @@ State Driver::save(bool gathers_codec) {
   base::require(is_between_steps() || has_failed_, "save() in the middle of a step; call next() first");
   const Seconds began = run_.clock.now();
   auto [state, own] = save_run();
-  if (run_.is_elastic) {
+  if (run_.elastic) {
     erase_codecs(own);
   } else if (Reducer* const reducer = reducer_with_state()) {
     if (gathers_codec)
@@ -276,7 +277,7 @@ State Driver::save(bool gathers_codec) {
   // A member may be a site whose ranks must all take part in SyncOptions::read, but any of them may save
   // alone.
   const bool may_be_site =
-      run_.is_elastic && std::ranges::any_of(run_.parameters.entries(), &Tensors::Entry::has_callbacks);
+      run_.elastic && std::ranges::any_of(run_.parameters.entries(), &Tensors::Entry::has_callbacks);
   seal(state, run_, is_lockstep() && !may_be_site);
   if (run_.trace != nullptr)
     run_.trace->add({base::TraceCategory::pause, "checkpoint", began, run_.clock.now()});
@@ -300,17 +301,17 @@ void Driver::restore(const State& saved) {
     stepper_.reset();
     request_.reset();
     is_given_up_ = false;
-    if (run_.options.defers_broadcast && !run_.is_elastic && saved.owners().empty()) broadcast_model();
+    if (run_.options.defers_broadcast && !run_.elastic && saved.owners().empty()) broadcast_model();
     run_.step = state.integer("step");
     run_.updates = state.find_integer("updates").value_or(run_.step);
     run_.batch = state.find_integer("batch").value_or(run_.step);
-    run_.id = run_.is_elastic ? state.find_integer(run_id_name).value_or(0) : 0;
+    if (run_.elastic) run_.elastic->id = state.find_integer(run_id_name).value_or(0);
     run_.rounds = 0;
     run_.last_gradient_step = state.find_integer("last_gradient_step").value_or(0);
     run_.replay.reset();
     has_begun_ = false;
-    may_be_overdue_ = run_.is_elastic;
-    if (!run_.is_elastic) {  // the run may go back, and an exchange in flight belongs to the replaced model
+    may_be_overdue_ = run_.elastic.has_value();
+    if (!run_.elastic) {  // the run may go back, and an exchange in flight belongs to the replaced model
       run_.exchanges.due = run_.exchanges.made + run_.exchanges.spoiled;
       run_.exchanges.last_due_step = 0;
     }
@@ -329,7 +330,7 @@ void Driver::restore_codec(const State& gathered, const State& local) {
   if (reducer == nullptr) return;
   if (!gathered.empty()) {
     reducer->restore(gathered);
-  } else if (run_.is_elastic && run_.has_codec_state) {
+  } else if (run_.elastic && run_.has_codec_state) {
     // Codecs depend on their step, so it must be the same on ranks with and without residuals.
     reducer->restore_local(reducer::adopt_residuals(local, run_.step, run_.world, run_.options.reducer.op));
   } else if (!local.empty()) {
@@ -356,7 +357,7 @@ void Driver::place_steppers(bool all_may_use_gpu) {
   run_.may_use_gpu = false;
   run_.options.reducer.stream.reset();
   const bool is_affected = has_gpu_gradients_ || (run_.gpu && !methods::is_bsp(phases_));
-  if (is_affected && (run_.world.rank() == 0 || run_.is_elastic))
+  if (is_affected && (run_.world.rank() == 0 || run_.elastic))
     collectives::log_of(run_.world)
         .once(base::Level::warning,
               "the method '{}' exchanges tensors of GPUs through host memory, which is slow: {}",

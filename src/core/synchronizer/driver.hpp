@@ -67,10 +67,12 @@ class Driver {
   /// if every rank has set Run::may_use_gpu. In an elastic run, call it before restore().
   void place_steppers(bool all_may_use_gpu);
 
-  void set_uploads(membership::Uploads& uploads) { run_.uploads = &uploads; }
+  void set_uploads(membership::Uploads& uploads) { run_.elastic->uploads = &uploads; }
 
   /// Takes over what the ranks of a generation have agreed on. Call it before restore().
-  void set_attendance(std::vector<Attendance> attendance) { run_.attendance = std::move(attendance); }
+  void set_attendance(std::vector<Attendance> attendance) {
+    run_.elastic->attendance = std::move(attendance);
+  }
 
   /// Continues the counts of an earlier generation.
   void set_exchanges(const ExchangeCounts& counts) { run_.exchanges = counts; }
@@ -140,7 +142,7 @@ class Driver {
 
   /// The step at which ranks synchronize. In an elastic run they do not synchronize at `until`, which a
   /// newcomer cannot know.
-  std::uint64_t limit() const { return run_.is_elastic ? run_.boundary : std::min(until_, run_.boundary); }
+  std::uint64_t limit() const { return run_.elastic ? run_.boundary : std::min(until_, run_.boundary); }
 
   bool is_between_steps() const { return !request_ || (request_->wants_gradient && !stepper_->is_sending()); }
 

@@ -26,7 +26,7 @@ void Payload::clear() const {
 
 void Payload::scale_for_own_step() const {
   if (run_.options.reducer.op != Op::sum) return;
-  const float batch = run_.has_weighted_steps() || run_.own_samples == 0 ? 1 : run_.relative_batch();
+  const float batch = run_.has_weighted_steps() || run_.batch_size.own == 0 ? 1 : run_.relative_batch();
   run_.workspace().scale(gradients(), static_cast<float>(run_.world.size()) / batch);
 }
 

@@ -21,7 +21,7 @@ SyncOptions with_codec_of_method(SyncOptions options) {
 }  // namespace
 
 Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, const SyncOptions& given,
-         bool elastic)
+         bool is_elastic)
     : world(communicator),
       gpu(gpu_of_program(communicator, tensors, given)),
       options(with_codec_of_method(given)),
@@ -31,21 +31,22 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
       averaged_buffers(tensors, {Tensors::Role::statistic}, options, world, gpu.get()),
       optimizer(tensors, {Tensors::Role::momentum, Tensors::Role::second_moment}, options, world, gpu.get()),
       second_moments(tensors, {Tensors::Role::second_moment}, options, world, gpu.get()),
-      is_elastic(elastic),
       clock(collectives::state_of(communicator).runtime().progress->scheduler()),
       trace(collectives::state_of(communicator).trace()),
-      last_sum(gpu ? *gpu : workspace::host()),
       codec(options.reducer.codec),
       has_codec_state(!codec.empty()),
-      global_samples(static_cast<std::uint64_t>(communicator.size())),
-      attendance(elastic ? static_cast<std::size_t>(communicator.size()) : 0) {}
+      batch_size{.global = static_cast<std::uint64_t>(world.size())} {
+  if (!is_elastic) return;
+  elastic = ElasticRun{.attendance = std::vector<Attendance>(static_cast<std::size_t>(world.size())),
+                       .last_sum = Array<float>(gpu ? *gpu : workspace::host())};
+}
 
 void Run::journal(std::string_view line) const {
   if (world.rank() == 0 && options.on_journal) options.on_journal(line);
 }
 
 void Run::check(const std::function<void()>& body) const {
-  if (is_elastic && world.size() > 1) return body();
+  if (elastic && world.size() > 1) return body();
   collectives::agreed(world, body);
 }
 
@@ -54,7 +55,7 @@ void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
   await_gpu_collectives(world, workspace());
   // On a slow link, the last bytes stay in the socket for seconds. If this member exited meanwhile, the
   // others would lose the whole sum.
-  if (is_elastic && values.size_bytes() >= collectives::large_call_bytes) world.barrier();
+  if (elastic && values.size_bytes() >= collectives::large_call_bytes) world.barrier();
 }
 
 std::string_view Run::algorithm() const {
@@ -77,19 +78,20 @@ void Run::wait_for(std::vector<Work>& works, const Workspace& where) const {
 
 float Run::batch_fraction() const {
   if (options.reducer.op == Op::average) return 1.0F / static_cast<float>(world.size());
-  return static_cast<float>(static_cast<double>(own_samples) / static_cast<double>(global_samples));
+  return static_cast<float>(static_cast<double>(batch_size.own) / static_cast<double>(batch_size.global));
 }
 
 float Run::relative_batch() const {
-  return static_cast<float>(static_cast<double>(own_samples) * world.size() /
-                            static_cast<double>(global_samples));
+  return static_cast<float>(static_cast<double>(batch_size.own) * world.size() /
+                            static_cast<double>(batch_size.global));
 }
 
 bool Run::has_weighted_steps() const {
   const auto is_like_first = [this](const Attendance& each) {
-    return each.samples == attendance.front().samples;
+    return each.samples == elastic->attendance.front().samples;
   };
-  return options.reducer.op == Op::sum && std::ranges::all_of(attendance, is_like_first);
+  return options.reducer.op == Op::sum &&
+         (!elastic || std::ranges::all_of(elastic->attendance, is_like_first));
 }
 
 void Run::count_exchange(std::optional<double> staleness, std::optional<double> distance,

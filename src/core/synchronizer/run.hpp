@@ -68,13 +68,38 @@ struct Attendance {
       {};  ///< steps that it lacks; those before its last exchanges may be omitted
 };
 
-/// What the steppers of one Synchronizer share, and hand on from phase to phase.
+/// What a Run has only if its communicator is a generation of an elastic run.
+struct ElasticRun {
+  std::uint64_t id = 0;                ///< the same in all generations; 0 if unknown
+  std::vector<Attendance> attendance;  ///< for each rank
+  /// The streams to newcomers that download the global model from this rank; null between generations.
+  membership::Uploads* uploads = nullptr;
+  LastMerge last_merge = {};
+  Array<float> last_sum;  ///< on a GPU, the last sum, kept until `last_merge` needs it for a newcomer
+};
+
+/// The samples in a step; see Synchronizer::set_batch_size().
+struct BatchSize {
+  std::uint64_t own = 1;
+  std::uint64_t global = 0;
+};
+
+/// How the method `auto` asks all ranks to measure the job again. The stepper of its plan carries the vote.
+struct ReviewVote {
+  bool is_wanted = false;  ///< by this rank
+  bool is_due = false;     ///< whether all ranks know that some rank wants a review
+};
+
+/// What the steppers of one Synchronizer share, and hand on from phase to phase. The Driver owns the Run.
 struct Run : private base::NonCopyable {
   Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, const SyncOptions& given,
-      bool elastic);
+      bool is_elastic);
 
   /// Where the current stepper has its arrays and computes. It is the same on all ranks.
   Workspace& workspace() const { return options.reducer.stream ? *gpu : workspace::host(); }
+
+  /// See ElasticRun::uploads. Null in a fixed job.
+  membership::Uploads* uploads() const { return elastic ? elastic->uploads : nullptr; }
 
   /// Passes a line to the journal, on rank 0.
   void journal(std::string_view line) const;
@@ -111,7 +136,7 @@ struct Run : private base::NonCopyable {
 
   /// The rank number in the checkpoint keys of this process's per-rank state. It is always 0 in an elastic
   /// run, where rank numbers change, so that any process can load the checkpoint.
-  Rank state_owner() const { return is_elastic ? 0 : world.rank(); }
+  Rank state_owner() const { return elastic ? 0 : world.rank(); }
 
   /// Counts an exchange in the statistics, and records it in the trace. Unless it is `delayed`, it has begun
   /// in this call.
@@ -132,15 +157,12 @@ struct Run : private base::NonCopyable {
   const Tensors averaged_buffers;  ///< Role::statistic
   const Tensors optimizer;         ///< momentum and second moments
   const Tensors second_moments;
-  /// Whether `world` is a generation of an elastic run. Ranks then communicate only in steps and to finish.
-  const bool is_elastic;
   base::Scheduler& clock;    ///< that of `world`
   base::Trace* const trace;  ///< null without one
   Seconds call_began{0};     ///< if calls are timed, when the program last called the Synchronizer
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
-  /// The streams to newcomers that download the global model from this rank; null outside of a generation.
-  membership::Uploads* uploads = nullptr;
-  std::uint64_t id = 0;  ///< of an elastic run; 0 if unknown
+  /// Empty in a fixed job. The ranks of an elastic run communicate only in steps and to finish.
+  std::optional<ElasticRun> elastic;
 
   std::uint64_t step = 0;     ///< completed steps of the run
   std::uint64_t updates = 0;  ///< optimizer steps so far
@@ -151,23 +173,18 @@ struct Run : private base::NonCopyable {
   /// checkpoints with different histories.
   std::uint64_t version = 0;
   std::uint64_t last_gradient_step = 0;  ///< the last step, from 1, in which this rank computed a gradient
-  LastMerge last_merge;
-  Array<float> last_sum;  ///< on a GPU, the last sum, kept until `last_merge` needs it for a newcomer
   /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.
   std::uint64_t boundary = Synchronizer::forever;
   std::string codec;     ///< that of the options, or of the current plan
   bool has_codec_state;  ///< whether gradients have a codec, or residuals of the codec of an earlier run
   Replicas replicas = Replicas::identical;
-  bool stop_requested = false;    ///< on this rank
-  bool stopped = false;           ///< whether all ranks know of a stop request
-  bool out_of_data = false;       ///< whether all ranks know that none has data
-  bool votes_for_review = false;  ///< whether this rank wants the method `auto` to measure again
-  bool is_review_due = false;     ///< whether all ranks know of such a vote
-  StepTimer timer;                ///< runs only if a lockstep method depends on time
+  bool stop_requested = false;  ///< on this rank
+  bool stopped = false;         ///< whether all ranks know of a stop request
+  bool out_of_data = false;     ///< whether all ranks know that none has data
+  ReviewVote review;
+  StepTimer timer;  ///< runs only if a lockstep method depends on time
 
-  std::uint64_t own_samples = 1;
-  std::uint64_t global_samples;
-  std::vector<Attendance> attendance;  ///< for each rank of an elastic run; otherwise empty
+  BatchSize batch_size;
   std::optional<float> learning_rate;
   ExchangeCounts exchanges;
   SyncStatistics statistics;  ///< without the counts of `exchanges`, and without the traffic on `world`

@@ -16,7 +16,7 @@ inline constexpr std::string_view method_prefix = "method/";
 inline constexpr std::string_view codec_prefix = "codec/";
 inline constexpr std::string_view gathered_codec_prefix = "gathered_codec/";
 
-/// The name of Run::id in a saved state.
+/// The name of ElasticRun::id in a saved state.
 inline constexpr const char* run_id_name = "run_id";
 /// The name under which the state of a method has Run::version, in an elastic run.
 inline constexpr const char* version_name = "model_version";

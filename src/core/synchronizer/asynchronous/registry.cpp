@@ -80,7 +80,7 @@ class RegistryLink {
   /// Applies the proximal term after an optimizer step: x -= rate · proximal · (x - last model of the
   /// registry).
   void after_update() {
-    samples_ += std::max<std::uint64_t>(run_.global_samples, 1);
+    samples_ += std::max<std::uint64_t>(run_.batch_size.global, 1);
     if (policy_.proximal == 0) return;
     base::require(
         run_.learning_rate.has_value(),

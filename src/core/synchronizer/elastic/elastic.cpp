@@ -193,7 +193,7 @@ void Elastic::restore(const State& state) {
       "restore() after this process has joined the run; with a membership, restore a state before the "
       "first step");
   driver_->restore(state);
-  member_.resume_run(driver_->run().id);
+  member_.resume_run(driver_->run().elastic->id);
 }
 
 void Elastic::finish() {
@@ -240,7 +240,7 @@ void Elastic::regroup() {
     if (has_dropped_exchange_) ++exchanges_.interrupted;
   }
   State own = driver_->save_portable();
-  LastMerge last_merge = driver_->run().last_merge;
+  LastMerge last_merge = driver_->run().elastic->last_merge;
   // The record must outlive the Driver.
   if (last_merge.record) last_merge.record = [bytes = last_merge.record()] { return bytes; };
   sync_point_.reset();

@@ -147,7 +147,7 @@ class PlanningStepper final : public Stepper {
     place("");
     first_payload_ = Array<float>(run.workspace());
     run.statistics.plan.clear();
-    run.votes_for_review = run.is_review_due = false;
+    run.review = {};
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
@@ -167,10 +167,10 @@ class PlanningStepper final : public Stepper {
     if (run_.replay) {
       if (const auto plan = run_.replay->plan(run_.step)) adopt(*plan, has_data, "as recorded");
     } else {
-      if (run_.is_review_due) review(has_data);
-      if (run_.uploads != nullptr && std::exchange(announced_limit_, newcomer_limit()) != newcomer_limit())
-        run_.uploads->hold_back_slower_than(newcomer_limit() / newcomer_reserve);
-      run_.votes_for_review = wants_review();
+      if (run_.review.is_due) review(has_data);
+      if (run_.uploads() != nullptr && std::exchange(announced_limit_, newcomer_limit()) != newcomer_limit())
+        run_.uploads()->hold_back_slower_than(newcomer_limit() / newcomer_reserve);
+      run_.review.is_wanted = wants_review();
     }
     if (run_.stopped) return {};  // the review has read a stop request
     return stepper_->begin_step(until, has_data);
@@ -266,7 +266,7 @@ class PlanningStepper final : public Stepper {
   bool is_in_bsp() const { return run_.statistics.plan.starts_with("bsp"); }
 
   double newcomer_seconds_per_byte() const {
-    return run_.uploads != nullptr ? newcomer_reserve * run_.uploads->seconds_per_byte() : 0;
+    return run_.uploads() != nullptr ? newcomer_reserve * run_.uploads()->seconds_per_byte() : 0;
   }
 
   /// The plan suits newcomers whose links take up to this time for a byte.
@@ -274,7 +274,7 @@ class PlanningStepper final : public Stepper {
 
   void review(bool has_data) {
     if (stepper_) stepper_->await();
-    run_.votes_for_review = run_.is_review_due = false;
+    run_.review = {};
     methods::Job job = measure_steps(has_data);
     if (job.step_seconds.empty()) return;
     first_step_seconds_ = stepper_ ? std::nullopt : std::optional(job.step_seconds.front());
@@ -331,7 +331,7 @@ class PlanningStepper final : public Stepper {
   /// times or a joining rank's link, already shows that the plan must change.
   void add_link(methods::Job& job) {
     double newcomers = newcomer_seconds_per_byte();
-    if (run_.is_elastic) run_.world.allreduce(newcomers, Op::max, {.name = "links of newcomers"});
+    if (run_.elastic) run_.world.allreduce(newcomers, Op::max, {.name = "links of newcomers"});
     job.may_be_sparse = newcomers == 0;
     const auto apply = [&](const Link& link) {
       job.latency = link.latency;
@@ -419,7 +419,7 @@ class PlanningStepper final : public Stepper {
     stepper_->restore(method);
     if (Reducer* const reducer = gradient_reducer(); reducer != nullptr && !residuals.empty())
       reducer->restore_local(residuals);
-    if (had_no_global_model && gradient_reducer() == nullptr && run_.is_elastic) {
+    if (had_no_global_model && gradient_reducer() == nullptr && run_.elastic) {
       stepper_->save_portable(method, method);
       upload_first_global_model(run_, method);
     }

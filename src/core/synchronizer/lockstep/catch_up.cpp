@@ -65,7 +65,7 @@ void decode_pieces(const Codec& codec, std::span<const std::uint64_t> bounds,
 }
 
 bool is_followed(const Run& run, const methods::GlobalModel& global_model) {
-  return run.uploads != nullptr && run.uploads->has_readers() && !global_model.values().empty();
+  return run.uploads() != nullptr && run.uploads()->has_readers() && !global_model.values().empty();
 }
 
 State record_for(const methods::GlobalModel& global_model, std::size_t first, std::size_t count) {
@@ -116,27 +116,26 @@ void upload_snapshot(const Run& run, const State& method) {
   State snapshot = global_model_in(method);
   if (snapshot.empty())
     snapshot.set_array(std::string(methods::global_model_name), run.parameters.read_all());
-  run.uploads->begin(snapshot.encode(), max_backlog_in_models * run.parameters.size() * sizeof(float));
+  run.uploads()->begin(snapshot.encode(), max_backlog_in_models * run.parameters.size() * sizeof(float));
 }
 
 void upload_first_global_model(const Run& run, const State& method) {
-  if (run.uploads != nullptr && run.uploads->has_readers())
-    run.uploads->append(global_model_in(method).encode());
+  if (run.uploads() != nullptr && run.uploads()->has_readers())
+    run.uploads()->append(global_model_in(method).encode());
 }
 
 void upload_mean(const Run& run, const methods::GlobalModel& global_model, std::span<const float> mean) {
   if (!is_followed(run, global_model)) return;
   State record = record_for(global_model, 0, mean.size());
   record.set_array("mean", global_model.workspace().download(mean));
-  run.uploads->append(record.encode());
+  run.uploads()->append(record.encode());
 }
 
 void upload_deltas(Run& run, const methods::GlobalModel& global_model, const FragmentSum& fragment,
                    std::span<const float> sum, double divisor,
                    const methods::GlobalModel::Exchange& exchange) {
   // Of two ranks, no pair survives a failure. Without a codec, a record is no smaller than the fragment.
-  const bool is_kept =
-      run.is_elastic && run.world.size() > 2 && !run.codec.empty() && is_worth_downloading(run);
+  const bool is_kept = run.elastic && run.world.size() > 2 && !run.codec.empty() && is_worth_downloading(run);
   if (!is_kept && !is_followed(run, global_model)) return;
   State header = record_for(global_model, fragment.range().first, sum.size());
   header.set_real("divisor", divisor);
@@ -149,15 +148,15 @@ void upload_deltas(Run& run, const methods::GlobalModel& global_model, const Fra
   Workspace& where = global_model.workspace();
   if (where.stream() && !is_followed(run, global_model)) {
     // Most records are never needed, so the sum stays on the GPU until one is.
-    where.copy(run.last_sum.resize(sum.size()), sum);
-    run.last_merge = {run.version, [record_of, kept = run.last_sum.span(), &where] {
-                        return record_of(where.download(kept));
-                      }};
+    where.copy(run.elastic->last_sum.resize(sum.size()), sum);
+    run.elastic->last_merge = {run.version, [record_of, kept = run.elastic->last_sum.span(), &where] {
+                                 return record_of(where.download(kept));
+                               }};
     return;
   }
   std::string message = where.stream() ? record_of(where.download(sum)) : record_of(sum);
-  if (is_followed(run, global_model)) run.uploads->append(message);
-  if (is_kept) run.last_merge = {run.version, [bytes = std::move(message)] { return bytes; }};
+  if (is_followed(run, global_model)) run.uploads()->append(message);
+  if (is_kept) run.elastic->last_merge = {run.version, [bytes = std::move(message)] { return bytes; }};
 }
 
 State global_model_after(std::string record, const State& global_model, std::size_t parameters) {

@@ -35,7 +35,7 @@ void upload_snapshot(const Run& run, const State& method);
 /// Gives the newcomers that follow this rank a new snapshot, since the run has just got a global model.
 void upload_first_global_model(const Run& run, const State& method);
 /// Call these before GlobalModel::merge() and GlobalModel::move_by(). `sum` is the result of `fragment`, and
-/// not yet divided. They make a record only if a newcomer follows this rank, or for Run::last_merge.
+/// not yet divided. They make a record only if a newcomer follows this rank, or for ElasticRun::last_merge.
 void upload_mean(const Run& run, const methods::GlobalModel& global_model, std::span<const float> mean);
 void upload_deltas(Run& run, const methods::GlobalModel& global_model, const FragmentSum& fragment,
                    std::span<const float> sum, double divisor,

@@ -384,7 +384,7 @@ void DeltaExchange::adapt_pace(const Flight& flight) {
 // never replayed, so it can lower its pace without a journal entry. The fastest rank keeps its pace even if
 // its first steps are slow, so that every step is taken by some rank.
 void DeltaExchange::adapt_first_steps() {
-  const bool is_new = run_.is_elastic && run_.timer.steps() <= min_timed_steps;
+  const bool is_new = run_.elastic && run_.timer.steps() <= min_timed_steps;
   if (!is_new || was_fastest_ || !policy_.pace.follows_speed || fastest_seconds_ == 0) return;
   run_.statistics.pace = methods::pace_for(run_.timer.step_time().count() / fastest_seconds_,
                                            policy_.schedule, run_.statistics.pace);
@@ -534,7 +534,7 @@ void DeltaExchange::restore(const State& state) {
   // Sums are divided by about the number of ranks, so this keeps the weight of a residual if that changes.
   const double growth = run_.world.size() / state.find_real("ranks").value_or(run_.world.size());
   // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its deltas.
-  if (growth != 1 && !run_.is_elastic) return;
+  if (growth != 1 && !run_.elastic) return;
   fastest_seconds_ = state.find_real(fastest_seconds_name).value_or(0);
   completed_until_ = state.find_integer(completed_name()).value_or(run_.step);
   const State codecs = state.part(method_codecs_prefix);
@@ -544,12 +544,12 @@ void DeltaExchange::restore(const State& state) {
     Fragment& part = fragments_[i];
     const std::optional<std::uint64_t> sent_at = state.find_integer(name_in(i, "sent_at"));
     part.sent_at = std::min(sent_at.value_or(run_.step), run_.step);
-    if (!sent_at && run_.is_elastic && state.contains(methods::global_model_name))
+    if (!sent_at && run_.elastic && state.contains(methods::global_model_name))
       part.sent_at = last_scheduled(policy_, i, run_.step);
     part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
     // The divisor must match on all ranks. In an elastic job they may restore different states, so skip it.
-    if (!run_.is_elastic) part.divisor = state.find_real(name_in(i, "divisor")).value_or(part.divisor);
-    part.sum->restore(codecs, static_cast<float>(growth), sent_at && !run_.is_elastic);
+    if (!run_.elastic) part.divisor = state.find_real(name_in(i, "divisor")).value_or(part.divisor);
+    part.sum->restore(codecs, static_cast<float>(growth), sent_at && !run_.elastic);
     const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));
     if (!due) continue;
     flight_ = Flight{.fragment = i,

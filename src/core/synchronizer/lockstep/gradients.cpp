@@ -69,7 +69,7 @@ class GradientStepper final : public LockstepStepper {
   void restore(const State& state) override {
     LockstepStepper::restore(state);
     // The ranks may have changed their buffers in a step that a failure has cancelled.
-    if (run_.is_elastic) buffers_.equalize(true);
+    if (run_.elastic) buffers_.equalize(true);
   }
 
   Reducer* gradient_reducer() override { return reducer_.get(); }
@@ -146,7 +146,7 @@ class GradientStepper final : public LockstepStepper {
     } else if (is_announced_ && all.has_data < ranks) {
       sum.scale_for_fraction(all.weight);
     }
-    if (!is_announced_ && all.vote > 0) run_.is_review_due = true;
+    if (!is_announced_ && all.vote > 0) run_.review.is_due = true;
     payload_asks_to_stop_ = !is_announced_ && all.stop > 0;
     run_.count_exchange({}, {});
     return {.shares_gradient = true,

@@ -155,7 +155,7 @@ class ParameterStepper final : public LockstepStepper {
   void save_portable(State& common, State& own) override {
     save_progress(common, own);
     if (deltas_) deltas_->save_portable(own);
-    if (run_.is_elastic)
+    if (run_.elastic)
       save_absences(own, own_absences(), deltas_ ? deltas_->oldest_exchange() : last_exchange_);
   }
 
@@ -163,21 +163,20 @@ class ParameterStepper final : public LockstepStepper {
     LockstepStepper::restore(state);
     own_steps_.last_with_data = state.find_integer(last_own_step_name).value_or(run_.step);
     // The mean batch of other members means nothing in a new generation.
-    if (!run_.is_elastic)
-      own_steps_.batch = static_cast<float>(state.find_real("relative_batch").value_or(0));
+    if (!run_.elastic) own_steps_.batch = static_cast<float>(state.find_real("relative_batch").value_or(0));
     if (const std::optional<std::uint64_t> saved = state.find_integer("last_exchange"))
       last_exchange_ = *saved;
-    else if (run_.is_elastic && state.contains(methods::global_model_name))
+    else if (run_.elastic && state.contains(methods::global_model_name))
       last_exchange_ = last_scheduled(policy_, 0, run_.step);
-    else if (!run_.is_elastic && run_.replicas == Replicas::parameters_differ)
+    else if (!run_.elastic && run_.replicas == Replicas::parameters_differ)
       last_exchange_ = 0;  // each replica has steps of its own, even if it takes no more
-    if (run_.is_elastic) own_absences() = absences_in(state);
+    if (run_.elastic) own_absences() = absences_in(state);
     run_.check([&] {
       check_.restore(state);
       if (deltas_) deltas_->restore(state);
     });
     // The change of members may have cancelled a round of buffers.
-    if (run_.is_elastic) buffers_.equalize(!check_.has_bad_buffers());
+    if (run_.elastic) buffers_.equalize(!check_.has_bad_buffers());
   }
 
  private:
@@ -193,11 +192,11 @@ class ParameterStepper final : public LockstepStepper {
   float weight() const override { return has_data_ || has_changed() ? own_steps_.weight(run_) : 0; }
 
   std::vector<base::Range>& own_absences() {
-    return run_.attendance[static_cast<std::size_t>(run_.world.rank())].absences;
+    return run_.elastic->attendance[static_cast<std::size_t>(run_.world.rank())].absences;
   }
 
   void record_batch() {
-    if (run_.own_samples == 0) return;
+    if (run_.batch_size.own == 0) return;
     const auto memory = static_cast<float>(own_steps_.batch > 0 ? policy_.schedule.period : 1);
     own_steps_.batch += (run_.relative_batch() - own_steps_.batch) / memory;
   }

@@ -60,7 +60,7 @@ Request LockstepStepper::local_update(bool blocks) {
 }
 
 void LockstepStepper::close_step(bool is_last) {
-  if (is_announced_ && read_announcements(is_last ? 0 : lag())) run_.is_review_due = true;
+  if (is_announced_ && read_announcements(is_last ? 0 : lag())) run_.review.is_due = true;
 }
 
 void LockstepStepper::await() {
@@ -104,7 +104,7 @@ Control LockstepStepper::own_control() const {
   return {.has_data = has_data_ ? 1.0F : 0.0F,
           .weight = weight(),
           .stop = run_.stop_requested ? 1.0F : 0.0F,
-          .vote = run_.votes_for_review ? 1.0F : 0.0F};
+          .vote = run_.review.is_wanted ? 1.0F : 0.0F};
 }
 
 Announcement& LockstepStepper::announce(bool vote) {

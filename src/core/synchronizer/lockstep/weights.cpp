@@ -20,8 +20,8 @@ bool has_step(const Attendance& replica, std::size_t step) {
 void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since) {
   report.factor =
       own_steps.weight(run) * static_cast<float>(std::min(1.0, run.statistics.pace / lowest_full_pace));
-  if (!run.is_elastic || since >= run.step) return;
-  const std::vector<Attendance>& all = run.attendance;
+  if (!run.elastic || since >= run.step) return;
+  const std::vector<Attendance>& all = run.elastic->attendance;
   const Attendance& own = all[static_cast<std::size_t>(run.world.rank())];
   const base::Range steps{since, run.step};
   std::set<std::size_t> ends{steps.last};  // of the stretches in which the same replicas were present

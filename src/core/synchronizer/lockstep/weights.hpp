@@ -47,7 +47,7 @@ struct OwnSteps {
   float weight(const Run& run) const {
     if (run.has_weighted_steps()) return 1;
     if (batch > 0) return batch;
-    return run.own_samples > 0 ? run.relative_batch() : 1;
+    return run.batch_size.own > 0 ? run.relative_batch() : 1;
   }
 };
 
