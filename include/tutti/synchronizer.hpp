@@ -193,8 +193,8 @@ class TUTTI_API Synchronizer {
     /// Optimizer state: SGD's momentum buffer, or Adam's `exp_avg`. A method's `momentum=` option says how it
     /// is synchronized. It is also sent to ranks that join an elastic run.
     momentum,
-    /// Optimizer state: Adam's `exp_avg_sq`. The method options `momentum=average` and `second-moment=N`
-    /// average it across ranks. It is also sent to ranks that join an elastic run.
+    /// Optimizer state: Adam's `exp_avg_sq`. The method options `optimizer-state=average` and
+    /// `second-moment=N` average it across ranks. It is also sent to ranks that join an elastic run.
     second_moment,
     /// A buffer that does not act on training, such as the running variance of batch normalization, or that
     /// is constant. Exchanges neither read nor send it, and the averaged model has the mean of all ranks.

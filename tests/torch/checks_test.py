@@ -376,7 +376,7 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
             (
                 "momentum= .* would do nothing",
                 torch.optim.SGD(model.parameters()),
-                {"method": "local:momentum=average"},
+                {"method": "local:optimizer-state=average"},
             ),
             (
                 "centered=True",
@@ -406,7 +406,7 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
         synchronize(
             model := create(),
             optimizer := OtherKeys(model.parameters(), {"betas": (0.9, 0.99)}),
-            "local:momentum=reset",
+            "local:optimizer-state=reset",
         )
         with pytest.raises(ValueError, match="OtherKeys has no momentum"):
             train(model, optimizer, [0])

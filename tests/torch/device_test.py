@@ -466,7 +466,7 @@ def check_averages_of_sites():
     periods = {
         Setup("DDP", codec=LOSSLESS, has_sites=True): 1,
         Setup("DDP", method="bsp", has_sites=True): 1,
-        Setup("DDP", method="local:period=1:momentum=average", has_sites=True): 1,
+        Setup("DDP", method="local:period=1:optimizer-state=average", has_sites=True): 1,
         Setup("DDP", method="local:period=2", has_sites=True): 2,
         Setup("DDP", method="local:period=2", codec=LOSSLESS, has_sites=True): 2,
     }

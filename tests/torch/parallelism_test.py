@@ -184,7 +184,7 @@ def test_what_tensor_parallelism_replicates_takes_one_rail_and_keeps_equal_bits(
             ("local:period=4:fragments=4:delay=1", "int4"),
             ("local:period=4:fragments=4:delay=1:second-moment=1", None),
             ("bsp", "topk:density=0.1"),
-            ("local:period=2:momentum=average", None),
+            ("local:period=2:optimizer-state=average", None),
         ):
             model = tensor_parallel(create(2001), mesh["tp"])
             optimizer = adam(model)

@@ -219,7 +219,7 @@ def test_saving_and_evaluating_change_no_bit_and_neither_does_resuming(dtype):
     def body(_):
         for setting in [
             (STREAMING, "int4", WRAPPERS[0]),
-            ("local:warmup=4:period=3:momentum=average", None, WRAPPERS[1]),
+            ("local:warmup=4:period=3:optimizer-state=average", None, WRAPPERS[1]),
             ("bsp", "topk:density=0.1", WRAPPERS[1]),
         ]:
             model, optimizer, sync = start(*setting)

@@ -49,14 +49,14 @@ std::vector<Phase> make_local(Setup& setup) {
   policy.second_moment_interval = setup.options.number("second-moment", 0, 0, max_steps);
   base::require(
       policy.second_moment_interval == 0 || policy.momentum != MomentumPolicy::average,
-      "local: momentum=average already averages the second moments; omit one of it and second-moment");
+      "local: optimizer-state=average already averages the second moments; omit one of it and second-moment");
   const std::uint64_t fragments = setup.options.number("fragments", 1, 1, std::min(period, max_fragments));
   const std::uint64_t delay = setup.options.number("delay", 0, 0, period / fragments);
   policy.schedule = {period, fragments, delay};
   policy.pace = pace_from(setup.options, setup.rank, setup.ranks);
   base::require(
       policy.momentum == MomentumPolicy::keep || (fragments == 1 && delay == 0),
-      "local: fragments and delay need momentum=keep, since there is no step after which all of the "
+      "local: fragments and delay need optimizer-state=keep, since there is no step after which all of the "
       "model is merged");
   if (fragments > 1) {
     // The fragments that have been due after some steps: one more at each period / fragments, rounded up.

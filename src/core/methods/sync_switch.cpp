@@ -59,21 +59,22 @@ class StragglerPolicyRule {
 /// async.cpp). After the switch, each gradient counts as that of a single worker, which corresponds to the
 /// paper's learning rate. With reverse=on, the asynchronous part is first.
 ///
-/// `momentum` says what happens to the optimizer's state at the switch. The options are among those that the
-/// authors tried; in their released data, `keep` was best. `policy` is the reaction to slow ranks during the
-/// synchronous part; see StragglerPolicy. With switch-at=1, it gives exactly the results of bsp as long as no
-/// rank is slow.
+/// `optimizer-state` says what happens to the optimizer's state at the switch. The options are among those
+/// that the authors tried; in their released data, `keep` was best. `policy` is the reaction to slow ranks
+/// during the synchronous part; see StragglerPolicy. With switch-at=1, it gives exactly the results of bsp as
+/// long as no rank is slow.
 std::vector<Phase> make_sync_switch(Setup& setup) {
   const double at = setup.options.real("switch-at", 0.25, 0, 1);
   const bool reverse = setup.options.flag("reverse", false);
   const auto step = static_cast<std::uint64_t>(
       std::llround(at * static_cast<double>(required_steps(setup, "sync-switch"))));
   constexpr std::array policies{MomentumPolicy::keep, MomentumPolicy::reset, MomentumPolicy::rescale};
-  const MomentumPolicy momentum = policies[setup.options.index("momentum", {"keep", "reset", "rescale"})];
+  const MomentumPolicy momentum =
+      policies[setup.options.index("optimizer-state", {"keep", "reset", "rescale"})];
   const std::vector<std::string_view> reactions{"none", "elastic", "greedy"};
   const std::size_t policy = setup.options.index("policy", reactions);
   base::require(policy == 0 || (!reverse && momentum == MomentumPolicy::keep),
-                "sync-switch: policy={} requires reverse=off and momentum=keep", reactions[policy]);
+                "sync-switch: policy={} requires reverse=off and optimizer-state=keep", reactions[policy]);
   QuorumPolicy async{.late = LatePolicy::stale, .sum = true, .rule = always({1})};
   if (policy != 0) {
     async.rule = StragglerPolicyRule(static_cast<StragglerPolicy>(policy), step);

@@ -68,9 +68,9 @@ TEST_CASE("errors name what is wrong with a method's name or options") {
   CHECK_THROWS_WITH(make("local:momentum=lose"), ContainsSubstring("keep or average or reset"));
   // Options without an effect are refused.
   for (const char* idle :
-       {"bsp:momentum=reset", "selsync:payload=gradient:momentum=reset", "gossip:period=4", "shadow:rate=1",
-        "shadow:merge=easgd:block=0.5", "cutoff:min-fraction=1", "cutoff:predictor=kalman:deviations=2",
-        "registry:address=host:1:alpha=1", "registry:secret=file"}) {
+       {"bsp:optimizer-state=reset", "selsync:payload=gradient:optimizer-state=reset", "gossip:period=4",
+        "shadow:rate=1", "shadow:merge=easgd:block=0.5", "cutoff:min-fraction=1",
+        "cutoff:predictor=kalman:deviations=2", "registry:address=host:1:alpha=1", "registry:secret=file"}) {
     INFO(idle);
     CHECK_THROWS_WITH(make(idle), ContainsSubstring("no option"));
   }

@@ -175,9 +175,9 @@ TEST_CASE("with shards, an elastic Synchronizer has the undisturbed bits after a
 }
 
 TEST_CASE("an elastic run ends with equal replicas whichever step a rank dies in, also before finish()") {
-  const SyncOptions options =
-      GENERATE(SyncOptions(with_shards), SyncOptions{.method = "local:period=3:warmup=2:momentum=average"},
-               SyncOptions{.method = streaming, .steps = 9, .reducer = {.codec = "int8"}});
+  const SyncOptions options = GENERATE(
+      SyncOptions(with_shards), SyncOptions{.method = "local:period=3:warmup=2:optimizer-state=average"},
+      SyncOptions{.method = streaming, .steps = 9, .reducer = {.codec = "int8"}});
   const std::uint64_t death =
       GENERATE(range(std::uint64_t{0}, std::uint64_t{10}, std::uint64_t{is_long_test() ? 1U : 3U}));
   CAPTURE(options.method, death);

@@ -226,7 +226,7 @@ TEST_CASE("the vote of one rank lets all ranks exchange") {
 TEST_CASE("momentum is kept, averaged or reset when replicas are averaged") {
   for (const std::string policy : {"keep", "average", "reset"}) {
     const auto velocities = on_ranks(2, [&](Communicator& world) {
-      Program program(world, {.method = "local:period=1:momentum=" + policy}, 0.9F);
+      Program program(world, {.method = "local:period=1:optimizer-state=" + policy}, 0.9F);
       program.train(1);
       return program.velocity;
     });

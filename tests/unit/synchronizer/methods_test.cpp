@@ -250,11 +250,11 @@ TEST_CASE("the traits of a method follow its options and its codec") {
   };
   CHECK(traits_of("bsp", "int4") == Traits{true, false, false, false});
   CHECK(traits_of("bsp:payload=gradient") == Traits{true, false, false, false});
-  CHECK(traits_of("bsp:payload=parameters:momentum=average") == Traits{false, false, false, true});
+  CHECK(traits_of("bsp:payload=parameters:optimizer-state=average") == Traits{false, false, false, true});
   CHECK(traits_of("bsp:payload=parameters", "int4") == Traits{false, true, false, false});
   CHECK(traits_of("local") == Traits{false, true, false, false});
   CHECK(traits_of("selsync") == Traits{false, true, true, false});
-  CHECK(traits_of("sync-switch:momentum=rescale") == Traits{false, true, false, true});
+  CHECK(traits_of("sync-switch:optimizer-state=rescale") == Traits{false, true, false, true});
 }
 
 TEST_CASE("advice is that of the descriptor, and for auto that of the codecs that it may select") {

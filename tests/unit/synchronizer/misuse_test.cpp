@@ -12,7 +12,7 @@ TEST_CASE("invalid options are refused on all ranks") {
   };
   refuses({.method = "locl"}, "local");
   refuses({.method = "local:period=8:fragments=2:delay=5"}, "from 0 to 4");
-  refuses({.method = "local:fragments=2:momentum=reset"}, "need momentum=keep");
+  refuses({.method = "local:fragments=2:optimizer-state=reset"}, "need optimizer-state=keep");
   refuses({.method = "subnet"}, "only tutti train offers it");
   refuses({.method = "codistill"}, "only tutti train offers it");
   refuses({.method = "sync-switch"}, "needs the number of steps");

@@ -12,7 +12,7 @@ std::vector<SyncOptions> repeatable_settings() {
   for (const auto& [method, codec] : std::vector<std::pair<std::string, std::string>>{
            {"bsp", "int4:rounding=stochastic"},
            {"bsp", "powersgd:rank=2"},
-           {"local:period=3:warmup=2:outer-momentum=0.5:momentum=reset", ""},
+           {"local:period=3:warmup=2:outer-momentum=0.5:optimizer-state=reset", ""},
            {"local:period=6:fragments=2:delay=2:outer-momentum=0.5", "int4:rounding=stochastic"},
            {"local:period=4:delay=4", "blocktopk:density=0.2:block=32:values=2bit:decay=0.9"},
            {"local:period=4:fragments=2:warmup=3", "powersgd:rank=2"},
@@ -101,7 +101,7 @@ TEST_CASE("in lockstep, a state can be saved before any gradient, and sends no a
 }
 
 TEST_CASE("momentum is rescaled once at a switch, wherever the run is saved") {
-  const SyncOptions options{.method = "sync-switch:switch-at=0.5:momentum=reset", .steps = 4};
+  const SyncOptions options{.method = "sync-switch:switch-at=0.5:optimizer-state=reset", .steps = 4};
   run_local(1, local_options(), [&](Communicator& world) {
     Program program(world, options, 0.5F);
     program.train(2);

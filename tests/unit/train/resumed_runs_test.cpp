@@ -36,7 +36,7 @@ std::vector<Setting> settings() {
                            {"selsync:delta=0.05:window=5:payload=gradient"},
                            {"backup:backup=0", "topk:density=0.05"},
                            {"shadow:max-staleness=0:merge=bmuf"},
-                           {"easgd:momentum=average"},
+                           {"easgd:optimizer-state=average"},
                            {"gossip:wait=on:graph=ring"},
                            {"subnet:masking=backward"},
                            {"subnet", "topk:density=0.05"},

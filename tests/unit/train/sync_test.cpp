@@ -331,14 +331,14 @@ TEST_CASE("steps.jsonl contains staleness and distance of replicas for the metho
 TEST_CASE("sync-switch keeps, rescales or resets momentum when its phase changes") {
   // Asynchronous steps depend on time, so this test uses one rank, which does not wait for others.
   const auto hash = [](const std::string& momentum) {
-    return run(1, options_of("sync-switch:switch-at=0.5:momentum=" + momentum, 40)).replica_hash;
+    return run(1, options_of("sync-switch:switch-at=0.5:optimizer-state=" + momentum, 40)).replica_hash;
   };
   CHECK(hash("keep") == run(1, options_of("bsp", 40)).replica_hash);
   CHECK(hash("rescale") == hash("keep"));  // the factor is the number of ranks
   CHECK(hash("reset") != hash("keep"));
   // The same holds for a run that resumes at the change.
   const Folder folder;
-  TrainOptions options = options_of("sync-switch:switch-at=0.5:momentum=reset", 40);
+  TrainOptions options = options_of("sync-switch:switch-at=0.5:optimizer-state=reset", 40);
   options.output_dir = folder.path("first");
   CHECK(run(1, options, 20).steps == 20);
   options.resume = folder.path("first/checkpoint.tutti");

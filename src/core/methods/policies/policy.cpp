@@ -268,7 +268,7 @@ std::uint64_t required_steps(const Setup& setup, std::string_view method) {
 }
 
 MomentumPolicy momentum_from(OptionParser& options) {
-  return static_cast<MomentumPolicy>(options.index("momentum", {"keep", "average", "reset"}));
+  return static_cast<MomentumPolicy>(options.index("optimizer-state", {"keep", "average", "reset"}));
 }
 
 LatePolicy late_policy_from(OptionParser& options) {

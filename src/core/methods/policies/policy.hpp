@@ -387,7 +387,7 @@ Advice stale_step_advice();
 /// Returns the number of steps of the run. Throws InvalidArgument if it is unknown.
 std::uint64_t required_steps(const Setup& setup, std::string_view method);
 
-/// Reads the option "momentum=keep|average|reset".
+/// Reads the option "optimizer-state=keep|average|reset".
 MomentumPolicy momentum_from(OptionParser& options);
 /// Reads the option "late=drop|carry|stale".
 LatePolicy late_policy_from(OptionParser& options);

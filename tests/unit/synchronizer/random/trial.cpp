@@ -49,8 +49,8 @@ void Trial::choose_method(Dice& dice) {
     return;
   }
   if (!is_elastic && dice.one_in(5)) {
-    method = dice.any_of({"easgd", "easgd:momentum=average", "selsync", "selsync:payload=gradient", "gossip",
-                          "gossip:wait=on", "gossip:wait=on:graph=ring:period=3", "backup",
+    method = dice.any_of({"easgd", "easgd:optimizer-state=average", "selsync", "selsync:payload=gradient",
+                          "gossip", "gossip:wait=on", "gossip:wait=on:graph=ring:period=3", "backup",
                           "backup:late=carry", "cutoff", "async", "param-exchange", "shadow",
                           "shadow:merge=bmuf", "sync-switch", "sync-switch:reverse=on", "smooth-switch"});
     return;
@@ -64,7 +64,7 @@ void Trial::choose_method(Dice& dice) {
       dice.any_of({"", "", "", "", ":outer-momentum=auto", ":outer-lr=0.7:outer-momentum=0.3:nesterov=on"});
   method += dice.any_of({"", "", "", "", "", ":pace=1,0.5", ":pace=0.25,1", ":pace=auto"});
   if (fragments == 1 && delay == 0 && dice.one_in(4))
-    method += dice.any_of({":momentum=average", ":momentum=reset"});
+    method += dice.any_of({":optimizer-state=average", ":optimizer-state=reset"});
   else if (task == Task::adam)
     method += dice.any_of({"", ":second-moment=1", ":second-moment=3"});
 }

@@ -80,7 +80,7 @@ void choose_method_options(Scenario& scenario, Dice& dice) {
       {"switch-at", dice.one_of({"0", "0.6"})},
       {"policy", dice.one_of({"elastic", "greedy"})},
       {"reverse", "on"},
-      {"momentum", dice.one_of({"reset", "rescale"})},
+      {"optimizer-state", dice.one_of({"reset", "rescale"})},
   }};
   std::string& method = scenario.options.method;
   for (const auto& [name, value] : drawn) {
