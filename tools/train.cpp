@@ -69,18 +69,25 @@ int list_codecs() {
   return 0;
 }
 
+void print_method(const methods::Method& method) {
+  print_entry(method.name, method.summary, methods::options_reader(method), method.advice);
+  const auto phases = [](std::string_view spec) {
+    return methods::make_phases(spec, 0, methods::listed_ranks, 1, 0);
+  };
+  const bool adds_gradients =
+      phases(methods::neutral_spec(method, methods::listed_ranks)).front().adds_gradients();
+  print_note(
+      fmt::format("Equals {} with {}", adds_gradients ? "bsp" : "bsp:payload=parameters", method.neutral));
+  if (!methods::why_only_built_in(phases(method.name)).empty()) print_note("Only in tutti train");
+  print_note(fmt::format("Source: {}", method.source));
+}
+
 int list_sync() {
+  fmt::print("Main methods, which combine with codecs and --elastic:\n");
+  for (const std::string_view name : methods::main_methods) print_method(methods::find_method(name));
+  fmt::print("\nReproductions of papers, for comparisons; see --list-conflicts for their limits:\n");
   for (const methods::Method& method : methods::all_methods()) {
-    print_entry(method.name, method.summary, methods::options_reader(method), method.advice);
-    const auto phases = [](std::string_view spec) {
-      return methods::make_phases(spec, 0, methods::listed_ranks, 1, 0);
-    };
-    const bool adds_gradients =
-        phases(methods::neutral_spec(method, methods::listed_ranks)).front().adds_gradients();
-    print_note(
-        fmt::format("Equals {} with {}", adds_gradients ? "bsp" : "bsp:payload=parameters", method.neutral));
-    if (!methods::why_only_built_in(phases(method.name)).empty()) print_note("Only in tutti train");
-    print_note(fmt::format("Source: {}", method.source));
+    if (!method.is_main()) print_method(method);
   }
   fmt::print(
       "\nThe defaults are those for {} ranks, and # is the number of ranks.\nExample: tutti train --sync "

@@ -33,7 +33,7 @@ constexpr std::array commands{
             tools::describe_tune},
     Command{"report", "Turn runs, traces and measurements into a page with findings and plots",
             tools::describe_report},
-    Command{"registry", "Serve one shared model to independent training jobs", tools::describe_registry},
+    Command{"registry", "Run a parameter server for independent training jobs", tools::describe_registry},
     Command{"feed", "Serve augmented images to the training jobs on this machine", tools::describe_feed},
     Command{"info", "Show the features of this build and of this machine", tools::describe_info},
     Command{"verify", "Prove every collective algorithm for every rank count", tools::describe_verify},

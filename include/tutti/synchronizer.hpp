@@ -18,9 +18,10 @@
 #include "tutti/reducer.hpp"
 #include "tutti/state.hpp"
 
-/// Trains your own model with a synchronization method: local SGD, DiLoCo, gossip, backup workers or any
-/// other in docs/methods.md. The program keeps its loop, model, optimizer and data, and asks what to do next.
-/// There are two answers: compute a gradient, or take an optimizer step.
+/// Trains your own model with a synchronization method: `bsp` (synchronous SGD), `local` (local SGD, with its
+/// variant `diloco`), or `auto`, which chooses between them. docs/methods.md also has reproductions of
+/// papers. The program keeps its loop, model, optimizer and data, and asks what to do next. There are two
+/// answers: compute a gradient, or take an optimizer step.
 ///
 ///     tutti::Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = "local:period=16"});
 ///     while (const auto request = sync.next(1000)) {  // until the run has completed 1000 steps

@@ -334,11 +334,9 @@ TEST_CASE("on many large nodes, no link carries much more than its part of a cod
 TEST_CASE("each exchange of a method sends nearly the minimum over the slowest links") {
   const std::vector<std::string_view> shapes = real_shapes();
   // With their defaults, these methods would not exchange within so few steps, or auto might not.
-  const std::map<std::string, std::string> in_every_step{{"auto", ":overhead=1e12"},
-                                                         {"local", ":period=1"},
-                                                         {"easgd", ":period=1"},
-                                                         {"selsync", ":delta=0"},
-                                                         {"shadow", ":max-staleness=0"}};
+  const std::map<std::string, std::string> in_every_step{
+      {"auto", ":overhead=1e12"}, {"local", ":period=1"},  {"diloco", ":period=1"},
+      {"easgd", ":period=1"},     {"selsync", ":delta=0"}, {"shadow", ":max-staleness=0"}};
   std::size_t turn = 0;
   for (const methods::Method& method : methods::all_methods()) {
     const std::string name(method.name);

@@ -63,6 +63,24 @@ def upward_includes_in_collectives(sources):
                 yield f"{path} may not use collectives/{used}; see src/core/collectives/README.md"
 
 
+def includes_across_families(sources):
+    """Yields the includes that the README of src/core/synchronizer forbids."""
+    allowed = {("elastic", "lockstep"), ("synchronizer.cpp", "elastic")}
+    for path, text in sources.items():
+        if layer_of(path) != "synchronizer":
+            continue
+        own = path.removeprefix("src/core/synchronizer/").split("/")[0]
+        for used in re.findall(r'#include "synchronizer/(\w+)/', text):
+            if used not in (own, "rounds") and (own, used) not in allowed:
+                yield f"{path} may not use synchronizer/{used}; see src/core/synchronizer/README.md"
+
+
+def test_the_families_of_steppers_stay_apart():
+    assert list(includes_across_families(SOURCES)) == []
+    planted = {"src/core/synchronizer/lockstep/auto.cpp": '#include "synchronizer/elastic/site.hpp"'}
+    assert len(list(includes_across_families(planted))) == 1
+
+
 def private_names(text):
     """Yields the names that the anonymous namespaces of a file define. It relies on clang-format, which does not indent them."""
     for body in re.findall(r"^namespace \{\n(.*?)^\}  // namespace$", text, re.MULTILINE | re.DOTALL):

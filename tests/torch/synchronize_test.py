@@ -568,7 +568,7 @@ def test_mistakes_are_explained():
             return model, optimizer, synchronize(model, optimizer, method, **options)
 
         for message, arguments in (
-            ("known are", {"method": "fedavg"}),
+            ("expected bsp, local, diloco, auto", {"method": "fedavg"}),
             ("only tutti train", {"method": "subnet"}),
             ("number of steps", {"method": "sync-switch"}),
             ("whole replicas", {"method": "gossip", "codec": "int8"}),

@@ -1,19 +1,22 @@
+#include "methods/policies/local_sgd.hpp"
+
 #include <algorithm>
 #include <utility>
 
 #include "base/error.hpp"
-#include "methods/policies/policy.hpp"
 
 namespace tutti::methods {
 namespace {
 
-GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t period) {
-  const auto rate = static_cast<float>(options.real("outer-lr", 1, 0, 100));
-  const std::string momentum = options.text("outer-momentum", "0");
-  const bool nesterov = options.flag("nesterov", false);
+GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t period,
+                                          const OuterDefaults& defaults) {
+  const auto rate = static_cast<float>(options.real("outer-lr", defaults.rate, 0, 100));
+  const std::string momentum = options.text("outer-momentum", defaults.momentum);
+  const bool nesterov = options.flag("nesterov", defaults.nesterov);
   if (momentum == "auto") {
     base::require(rate == 1 && !nesterov,
-                  "local: outer-momentum=auto is a whole outer optimizer; omit outer-lr and nesterov");
+                  "outer-momentum=auto is a whole outer optimizer; use the method local, and omit outer-lr "
+                  "and nesterov");
     return {.automatic_period = period};
   }
   double factor = 0;
@@ -22,11 +25,13 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
   return {.rate = rate, .momentum = static_cast<float>(factor), .nesterov = nesterov};
 }
 
+}  // namespace
+
 /// Local SGD: each rank takes `period` local steps, and then the replicas are averaged. The first
 /// `warmup` steps are those of bsp (post-local SGD).
 ///
 /// With outer-lr != 1 or outer-momentum > 0, the mean of the replicas defines the direction of an outer step
-/// from the previous common parameters x: u = outer-momentum · u + (mean - x), x += outer-lr · u. This is
+/// from the global model x: u = outer-momentum · u + (mean - x), x += outer-lr · u. This is
 /// SlowMo, and with nesterov=on the outer step of DiLoCo. period=1 gives exactly the results of bsp with
 /// payload=parameters.
 ///
@@ -36,14 +41,14 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
 ///
 /// outer-momentum=auto is the rule that GlobalModel describes. With `pace`, slow ranks skip steps; see
 /// pace.hpp. second-moment=N also averages Adam's second moments, in one of N periods; see MomentExchange.
-std::vector<Phase> make_local(Setup& setup) {
+std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
   constexpr std::uint64_t max_fragments = 1024;
   const std::uint64_t period = setup.options.number("period", 8, 1, max_steps);
   const std::uint64_t warmup = setup.options.number("warmup", 0, 0, max_steps);
   LockstepPolicy policy{.payload = Payload::parameters,
                         .exchanges = every(period, warmup),
-                        .global_model = GlobalModel(outer_optimizer_from(setup.options, period)),
+                        .global_model = GlobalModel(outer_optimizer_from(setup.options, period, defaults)),
                         .drops_diverged_replicas = true};
   policy.momentum = momentum_from(setup.options);
   policy.second_moment_interval = setup.options.number("second-moment", 0, 0, max_steps);
@@ -69,15 +74,13 @@ std::vector<Phase> make_local(Setup& setup) {
   return {Phase{.policy = LockstepPolicy{}}, averaging};
 }
 
-}  // namespace
-
 Method describe_local() {
   return {.name = "local",
-          .summary = "Average the replicas after several steps (local SGD, SlowMo, DiLoCo)",
+          .summary = "Average the replicas after several steps (local SGD, SlowMo)",
           .source =
               "Stich, Local SGD, ICLR 2019; Lin et al., post-local SGD, ICLR 2020; Wang et al., SlowMo, ICLR "
               "2020; Douillard et al., Streaming DiLoCo, 2025",
-          .make = make_local,
+          .make = [](Setup& setup) { return make_local_sgd(setup, {}); },
           .neutral = "period=1",
           .variants = {"warmup=5", "period=6:fragments=3:delay=2:outer-momentum=auto"},
           .supports_membership = true};

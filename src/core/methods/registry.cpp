@@ -37,7 +37,7 @@ std::vector<Phase> make_registry(Setup& setup) {
 
 Method describe_registry() {
   return {.name = "registry",
-          .summary = "Train independently, and exchange models with a registry (see tutti registry)",
+          .summary = "Train independently, and exchange models with a parameter server (see tutti registry)",
           .source = "our reconstruction of Tuor et al., 2022, based on Xie et al., FedAsync, 2019",
           .make = make_registry,
           .neutral = "client=job:alpha=1:staleness=none:period=1",

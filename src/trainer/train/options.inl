@@ -71,7 +71,7 @@ TUTTI_OPTION(std::string, interleave, "", "FILE", "Training", ranks,
              "for gradients, another computes")
 
 TUTTI_OPTION(std::string, sync, "bsp", "METHOD", "Communication", replay,
-             "Choose how replicas are synchronized, for example local:period=8. See --list-sync")
+             "Choose how replicas are synchronized: bsp in every step, local:period=N or diloco:period=N in every Nth, or auto to let tutti choose. See --list-sync")
 TUTTI_OPTION(std::string, layout, "data", "LAYOUT", "Communication", replay,
              "Place the model on the ranks: data (each rank has all of it), tensor:grid=2x1 (grids of 2 × 1 "
              "ranks, with a block of each layer on each rank), auto (the fastest of these, layer by layer), or "

@@ -72,6 +72,23 @@ TEST_CASE("in its neutral setting, every method has the bits of bsp after 100 st
   }
 }
 
+TEST_CASE("diloco is local with the outer optimizer of its paper, whose options can be changed") {
+  const auto hash = [](const char* method) { return run(3, options_of(method, 14)).replica_hash; };
+  CHECK(hash("diloco:period=4") == hash("local:period=4:outer-lr=0.7:outer-momentum=0.9:nesterov=on"));
+  CHECK(hash("diloco:period=4:outer-lr=0.4") ==
+        hash("local:period=4:outer-lr=0.4:outer-momentum=0.9:nesterov=on"));
+  CHECK(hash("diloco:period=4") != hash("local:period=4"));
+}
+
+TEST_CASE("the main methods combine with codecs and elastic runs") {
+  for (const std::string_view name : methods::main_methods) {
+    INFO(name);
+    CHECK(methods::find_method(name).supports_membership);
+    // auto chooses its codec itself.
+    CHECK((methods::why_no_codec(phases_of(name)).empty() || methods::may_compress(phases_of(name), "")));
+  }
+}
+
 TEST_CASE("every method learns, and ends with equal replicas") {
   for (const methods::Method& method : methods::all_methods()) {
     INFO(method.name);

@@ -180,8 +180,7 @@ std::string_view why_no_codec(std::span<const Phase> phases) {
   };
   if (std::ranges::all_of(phases, is_compressed)) return {};
   return "it sends whole replicas, and codecs compress only gradients and deltas, whose errors later steps "
-         "make up "
-         "for; try local";
+         "make up for; try local";
 }
 
 std::string_view why_no_replay(std::span<const Phase> phases) {
@@ -213,14 +212,21 @@ Phase& phase_at(std::span<Phase> phases, std::uint64_t step) {
                                [step](const Phase& phase) { return phase.first_step <= step; });
 }
 
+bool Method::is_main() const {
+  return std::ranges::count(main_methods, name) > 0;
+}
+
 const Method& find_method(std::string_view spec, std::string_view label) {
   const std::string_view name = base::split_spec(spec).first;
   std::vector<std::string_view> names;
+  std::vector<std::string_view> reproductions;
   for (const Method& method : all_methods()) {
     if (method.name == name) return method;
     names.push_back(method.name);
+    if (!method.is_main()) reproductions.push_back(method.name);
   }
-  base::fail<InvalidArgument>("{} '{}': unknown method; known are {}{}", label, name, fmt::join(names, ", "),
+  base::fail<InvalidArgument>("{} '{}': unknown method; expected {}, or the reproduction of a paper: {}{}",
+                              label, name, fmt::join(main_methods, ", "), fmt::join(reproductions, ", "),
                               base::suggestion(name, names));
 }
 

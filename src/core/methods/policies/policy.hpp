@@ -1,5 +1,6 @@
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -340,6 +341,10 @@ struct Setup {
   std::uint64_t seed;
 };
 
+/// The methods that users should choose from, in the order in which listings show them. The others reproduce
+/// papers, and need not support every feature.
+inline constexpr std::array<std::string_view, 4> main_methods{"bsp", "local", "diloco", "auto"};
+
 /// Everything that tutti knows about a method, apart from what follows from its phases.
 struct Method {
   std::string_view name;
@@ -354,6 +359,8 @@ struct Method {
   Advice advice = {};
   /// Whether an elastic run can transfer its state, and continue from any step with other ranks.
   bool supports_membership = false;
+
+  bool is_main() const;
 };
 
 /// Returns all methods, in the order of their file names. CMake generates this function.

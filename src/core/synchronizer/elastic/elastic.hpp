@@ -103,9 +103,9 @@ class Elastic : private base::NonCopyable {
   const std::vector<Synchronizer::Tensor> tensors_;
   const SyncOptions options_;
   const std::uint64_t ranks_;
-  std::pair<std::uint64_t, std::uint64_t> batch_size_{ranks_, 0};  ///< the arguments of set_batch_size()
-  SyncStatistics past_statistics_;                                 ///< drops and bytes of earlier generations
-  ExchangeCounts exchanges_;  ///< when this rank last left or entered a generation
+  BatchSize batch_size_{.own = ranks_};  ///< the arguments of set_batch_size()
+  SyncStatistics past_statistics_;       ///< drops and bytes of earlier generations
+  ExchangeCounts exchanges_;             ///< when this rank last left or entered a generation
 
   std::optional<Communicator> solo_comm_;  ///< empty inside a generation
   std::unique_ptr<Driver> driver_;

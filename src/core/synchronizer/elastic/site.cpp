@@ -128,7 +128,7 @@ Site::WithData Site::reach_sync_point(bool has_data, bool finishes) {
   // Until its optimizer step, a program may still use what it has counted in a buffer.
   const bool is_before_update = !finishes && outcome_.has_request && outcome_.request.wants_gradient;
   if (is_before_update && has_data) last_gradient_step_ = outcome_.request.step + 1;
-  std::array<std::uint64_t, 5> sums{has_data ? 1U : 0U, has_data ? batch_size_.first : 0,
+  std::array<std::uint64_t, 5> sums{has_data ? 1U : 0U, has_data ? batch_size_.own : 0,
                                     std::exchange(wants_stop_, false) ? 1U : 0U, finishes ? 1U : 0U,
                                     !is_before_update && buffer_hashes_.update() ? 1U : 0U};
   steps_.allreduce(sums, Op::sum, {.name = "call of a site"});
@@ -142,7 +142,7 @@ Site::WithData Site::reach_sync_point(bool has_data, bool finishes) {
     equalize_buffers(steps_, buffer_hashes_, {.last_gradient_step = last_gradient_step_});
     buffer_hashes_.update();
   }
-  if (is_leader() && with_data > 0) elastic_.set_batch_size(samples, batch_size_.second);
+  if (is_leader() && with_data > 0) elastic_.set_batch_size(samples, batch_size_.global);
   if (is_leader() && stops > 0) elastic_.request_stop();
   return {with_data, samples};
 }
@@ -151,7 +151,7 @@ void Site::reduce_gradient(bool has_data, WithData all) {
   const bool averages = options_.reducer.op == Op::average;
   if (!has_data)
     workspace_.zero(payload_.span());
-  else if (const std::uint64_t scaled = batch_size_.first * all.ranks; averages && scaled != all.samples)
+  else if (const std::uint64_t scaled = batch_size_.own * all.ranks; averages && scaled != all.samples)
     workspace_.scale(payload().gradients(), static_cast<float>(scaled) / static_cast<float>(all.samples));
   steps_.allreduce(payload_.span(), Op::sum, driver().run().sum_of("gradients of a site", workspace_));
   await_gpu_collectives(steps_, workspace_);

@@ -120,8 +120,8 @@ class Site : private base::NonCopyable {
   Array<float> payload_;
   Outcome outcome_;
   std::string plan_;
-  std::pair<std::uint64_t, std::uint64_t> batch_size_{1, 0};  ///< the arguments of set_batch_size()
-  std::uint64_t last_gradient_step_ = 0;                      ///< of this rank; see Run
+  BatchSize batch_size_;                  ///< the arguments of set_batch_size()
+  std::uint64_t last_gradient_step_ = 0;  ///< of this rank; see Run
   bool wants_stop_ = false;
   bool has_failed_ = false;
   bool is_finished_ = false;

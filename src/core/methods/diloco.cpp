@@ -1,0 +1,22 @@
+#include "methods/policies/local_sgd.hpp"
+
+namespace tutti::methods {
+namespace {
+
+/// Local SGD whose outer optimizer is SGD with Nesterov momentum, with the constants of the paper.
+std::vector<Phase> make_diloco(Setup& setup) {
+  return make_local_sgd(setup, {.rate = 0.7, .momentum = "0.9", .nesterov = true});
+}
+
+}  // namespace
+
+Method describe_diloco() {
+  return {.name = "diloco",
+          .summary = "The method local, with Nesterov momentum as its outer optimizer",
+          .source = "Douillard et al., DiLoCo, 2023",
+          .make = make_diloco,
+          .neutral = "period=1:outer-lr=1:outer-momentum=0:nesterov=off",
+          .supports_membership = true};
+}
+
+}  // namespace tutti::methods

@@ -1,0 +1,20 @@
+#pragma once
+
+#include <vector>
+
+#include "methods/policies/policy.hpp"
+
+namespace tutti::methods {
+
+/// The defaults of the options outer-lr, outer-momentum and nesterov. Only these distinguish `diloco` from
+/// `local`.
+struct OuterDefaults {
+  double rate = 1;
+  const char* momentum = "0";
+  bool nesterov = false;
+};
+
+/// Defined and described in methods/local.cpp.
+std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults);
+
+}  // namespace tutti::methods
