@@ -21,9 +21,9 @@
 #include "base/error.hpp"
 #include "base/launcher.hpp"
 #include "base/options.hpp"
+#include "base/process.hpp"
 #include "net/handshake.hpp"
 #include "net/socket.hpp"
-#include "tools/process.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -112,7 +112,7 @@ class Ranks {
     posix_spawnattr_init(&attributes);
     posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETSIGMASK);
     posix_spawnattr_setsigmask(&attributes, &original_mask_);
-    std::vector<std::string> arguments = Process::self().arguments();
+    std::vector<std::string> arguments = base::Process::self().arguments();
     std::vector<std::string> environment =
         environment_of(static_cast<Rank>(rank), static_cast<Rank>(processes_.size()), port_.local(), token_);
     const int error = posix_spawn(&processes_[rank], "/proc/self/exe", nullptr, &attributes,
@@ -171,7 +171,7 @@ class Ranks {
 
 bool is_extra_copy() {
   if (find_launcher().rank == 0) return false;
-  const Process parent = Process::with_id(Process::self().parent);
+  const base::Process parent = base::Process::with_id(base::Process::self().parent);
   return parent.is_mpi_launcher() || parent.name == "slurmstepd";
 }
 

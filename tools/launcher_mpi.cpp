@@ -8,11 +8,13 @@
 #include <filesystem>
 
 #include "base/error.hpp"
-#include "tools/process.hpp"
+#include "base/process.hpp"
 #include "tutti/launcher.hpp"
 
 namespace tutti::tools {
 namespace {
+
+using base::Process;
 
 /// Returns the nearest ancestor that belongs to Hydra or to the launcher of Open MPI. Its id is 0 under other
 /// launchers, such as srun, which have no library of their own.

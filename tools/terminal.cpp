@@ -15,11 +15,13 @@
 #include <vector>
 
 #include "base/options.hpp"
-#include "tools/process.hpp"
+#include "base/process.hpp"
 #include "tutti/launcher.hpp"
 
 namespace tutti::tools {
 namespace {
+
+using base::Process;
 
 bool has_open(const Process& process, const std::filesystem::path& target) {
   std::error_code error;

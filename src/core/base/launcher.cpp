@@ -16,6 +16,7 @@
 #include "base/error.hpp"
 #include "base/named_options.hpp"
 #include "base/options.hpp"
+#include "base/process.hpp"
 
 namespace tutti {
 namespace base {
@@ -139,28 +140,17 @@ bool can_reach_pmi() {
   return getsockopt(pmi_socket(), SOL_SOCKET, SO_PRIORITY, &priority, &size) == 0 && priority != mark_of_pmi;
 }
 
-/// Returns the parent of a process, or 0.
-int parent_of(int process) {
-  std::ifstream status(fmt::format("/proc/{}/status", process));
-  int parent = 0;
-  for (std::string line; std::getline(status, line);) {
-    if (line.starts_with("PPid:")) std::istringstream(line.substr(line.find(':') + 1)) >> parent;
-  }
-  return parent;
-}
-
 /// Hydra exports no job ID, so this uses the --control-port argument of its proxy, which is the same on all
 /// hosts. The proxy is the peer of PMI_FD, or an ancestor process if a wrapper has closed that socket. If no
 /// proxy is found, the PID of the PMI server identifies a single-host job.
 std::string job_of_hydra(bool is_single_host) {
   const int server = pmi_server();
-  for (int process = server != 0 ? server : getppid(); process > 0; process = parent_of(process)) {
-    std::ifstream arguments(fmt::format("/proc/{}/cmdline", process));
-    std::string word;
-    if (!std::getline(arguments, word, '\0') || !word.ends_with("pmi_proxy")) continue;
-    while (std::getline(arguments, word, '\0')) {
-      if (word == "--control-port" && std::getline(arguments, word, '\0'))
-        return fmt::format("Hydra {}", word);
+  Process process = Process::with_id(server != 0 ? server : getppid());
+  for (; process.id != 0; process = Process::with_id(process.parent)) {
+    const std::vector<std::string> arguments = process.arguments();
+    if (arguments.empty() || !arguments.front().ends_with("pmi_proxy")) continue;
+    for (std::size_t i = 1; i + 1 < arguments.size(); ++i) {
+      if (arguments[i] == "--control-port") return fmt::format("Hydra {}", arguments[i + 1]);
     }
   }
   return is_single_host && server != 0 ? fmt::format("PMI {}", server) : "";

@@ -1,11 +1,11 @@
-#include "tools/process.hpp"
+#include "base/process.hpp"
 
 #include <fmt/format.h>
 
 #include <fstream>
 #include <sstream>
 
-namespace tutti::tools {
+namespace tutti::base {
 
 Process Process::with_id(pid_t id) {
   // The line is "ID (NAME) STATE PARENT GROUP SESSION TERMINAL FOREGROUND_GROUP …"; a name may contain ')'.
@@ -63,4 +63,4 @@ bool Process::is_mpi_launcher() const {
   return is_mpirun() || is_hydra_proxy() || name == "orted" || name == "prted";
 }
 
-}  // namespace tutti::tools
+}  // namespace tutti::base

@@ -6,7 +6,7 @@
 #include <string>
 #include <vector>
 
-namespace tutti::tools {
+namespace tutti::base {
 
 /// What /proc says about a process of this machine.
 struct Process {
@@ -34,4 +34,4 @@ struct Process {
   bool is_mpi_launcher() const;
 };
 
-}  // namespace tutti::tools
+}  // namespace tutti::base
