@@ -66,6 +66,10 @@ std::optional<Launcher> torch_variables() {
                   .local_size = number_in("LOCAL_WORLD_SIZE")};
 }
 
+bool sets_torch_variables(const Launcher& launcher) {
+  return launcher.kind == Kind::torchrun || launcher.kind == Kind::tutti;
+}
+
 std::optional<Launcher> own_launcher() {
   std::optional<Launcher> launcher = torch_variables();
   if (!launcher || !has_value(launch_token_variable)) return std::nullopt;
@@ -85,6 +89,10 @@ std::optional<Launcher> torchrun() {
   // "none" is the default of --rdzv-id. The restart count cannot be used, since it may differ between nodes.
   if (!run.empty() && run != "none") launcher->job = "torchrun " + run;
   return launcher;
+}
+
+bool is_mpi_turned_off() {
+  return text_in("TUTTI_MPI") == "off";
 }
 
 // Open MPI 4 and PMI let each rank initialize MPI only once, and abort the job at the second attempt. So the
@@ -302,7 +310,7 @@ Launcher innermost_launcher() {
 }  // namespace
 
 void require_usable_variables(const Launcher& launcher) {
-  const bool has_set_them = launcher.kind == Kind::torchrun || launcher.kind == Kind::tutti;
+  const bool has_set_them = sets_torch_variables(launcher);
   if (!has_set_them && are_ranks_exported()) return;
   if ((!has_set_them && launcher.may_have_peers()) || (!has_value("RANK") && !has_value("WORLD_SIZE")))
     return;
@@ -330,6 +338,14 @@ void note_start_of_mpi() {
   static_cast<void>(setsockopt(pmi_socket(), SOL_SOCKET, SO_PRIORITY, &mark_of_pmi, sizeof mark_of_pmi));
 }
 
+MissingMpi why_no_mpi(const Launcher& launcher) {
+  if (is_mpi_turned_off()) return {.reason = "TUTTI_MPI is off"};
+  return {.reason =
+              "an earlier program or the parent of this one has used MPI, which each rank can initialize "
+              "only once; start each program with an mpirun of its own",
+          .is_unexpected = launcher.kind == Kind::open_mpi || launcher.kind == Kind::mpich};
+}
+
 void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, std::string_view mpi_library) {
   // An MPI singleton is fine under a single-task launcher without PMI, such as an interactive Slurm shell.
   if (!launcher.offers_mpi && !launcher.may_have_peers()) return;
@@ -349,9 +365,8 @@ void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, st
 
 Launcher find_launcher() {
   Launcher launcher = base::innermost_launcher();
-  if (base::text_in("TUTTI_MPI") == "off") launcher.offers_mpi = false;
-  const bool has_set_address =
-      launcher.kind == Launcher::Kind::torchrun || launcher.kind == Launcher::Kind::tutti;
+  if (base::is_mpi_turned_off()) launcher.offers_mpi = false;
+  const bool has_set_address = base::sets_torch_variables(launcher);
   if (has_set_address || !base::is_address_exported()) {
     if (base::has_value("MASTER_ADDR"))
       launcher.master_host = base::without_brackets(base::text_in("MASTER_ADDR"));

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <optional>
+#include <string>
 #include <string_view>
 
 #include "tutti/launcher.hpp"
@@ -18,6 +19,15 @@ void require_usable_variables(const Launcher& launcher);
 /// Notes that this process uses MPI. Where a rank can initialize it only once, Launcher::offers_mpi is then
 /// false in its children and in later programs.
 void note_start_of_mpi();
+
+/// Why a job does not use MPI.
+struct MissingMpi {
+  std::string reason;
+  bool is_unexpected = false;  ///< whether the user has asked for MPI, and should get a warning
+};
+
+/// Explains why Launcher::offers_mpi is false.
+MissingMpi why_no_mpi(const Launcher& launcher);
 
 /// Throws AgreedError if MPI may see fewer processes than the launcher has started, which is the usual sign
 /// of a launcher that belongs to another MPI library. `mpi_size` is empty if MPI has found no launcher.

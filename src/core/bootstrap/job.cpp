@@ -179,31 +179,29 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
   if (program_uses_mpi()) return start_mpi(options);
   const Launcher launcher = find_launcher();
   base::require_usable_variables(launcher);
-  const bool is_of_mpi = launcher.offers_mpi || launcher.kind == Launcher::Kind::open_mpi ||
-                         launcher.kind == Launcher::Kind::mpich;
-  std::string problem =
-      "an earlier program or the parent of this one has used MPI, which each rank can initialize only once; "
-      "start each program with an mpirun of its own";
-  const bool is_turned_off = base::environment("TUTTI_MPI") == "off";
-  if (is_turned_off) problem = "TUTTI_MPI is off";
+  base::MissingMpi missing;
   if (launcher.offers_mpi) {
     const std::string modules = load_mpi_module();
     if (modules.empty()) return start_mpi(options);
-    problem =
+    missing.reason =
         "tutti cannot load its MPI library; install that with its headers and build tutti again:" + modules;
+    missing.is_unexpected = true;
+  } else {
+    missing = base::why_no_mpi(launcher);
   }
   if (!can_meet_without_mpi(launcher))
     base::fail<base::AgreedError>(
-        "{} has started this process as rank {} of a job, but {}{}", launcher.name, launcher.rank, problem,
+        "{} has started this process as rank {} of a job, but {}{}", launcher.name, launcher.rank,
+        missing.reason,
         launcher.size
             ? "\nTo use TCP instead, set MASTER_ADDR to the host of rank 0 and MASTER_PORT to a free port"
             : "");
   const Seconds timeout = options.arrival_timeout > Seconds(0) ? options.arrival_timeout : options.timeout;
   std::unique_ptr<Job> job = start_tcp_job(launcher, timeout, options.on_wait);
   // Within a host, ranks use shared memory anyway.
-  if (is_of_mpi && !is_turned_off && job->rank() == 0 && !job->has_one_node())
+  if (missing.is_unexpected && job->rank() == 0 && !job->has_one_node())
     job->make_log()(base::Level::warning, "messages between hosts use TCP: {} has started this job, but {}",
-                    launcher.name, problem);
+                    launcher.name, missing.reason);
   return job;
 }
 

@@ -64,9 +64,8 @@ MPI_Comm intracommunicator(int fortran_handle) {
 
 /// Open MPI 4 recognizes only its own mpirun and Slurm. Under prterun or the mpirun of Open MPI 5 it starts
 /// as a singleton, although it could use their PMIx server. This disables that launcher detection.
-void accept_any_pmix_launcher() {
+void accept_any_pmix_launcher([[maybe_unused]] Launcher::Kind kind) {
 #if defined(OPEN_MPI) && OMPI_MAJOR_VERSION < 5
-  const Launcher::Kind kind = find_launcher().kind;
   const bool is_own_launcher = base::environment("OMPI_MCA_orte_local_daemon_uri").has_value();
   if (!is_own_launcher && base::environment("PMIX_NAMESPACE") &&
       (kind == Launcher::Kind::pmix || kind == Launcher::Kind::open_mpi))
@@ -77,9 +76,9 @@ void accept_any_pmix_launcher() {
 /// Initializes MPI, and returns the thread level. MPI_Init waits for all ranks, and cannot be interrupted. So
 /// another thread reports a long wait, and ends the process at the timeout.
 int initialize(const StartOptions& options) {
-  accept_any_pmix_launcher();
-  const base::Log log(base::Level::warning,
-                      fmt::format("rank {}, {}", find_launcher().rank, base::host_name()));
+  const Launcher launcher = find_launcher();
+  accept_any_pmix_launcher(launcher.kind);
+  const base::Log log(base::Level::warning, fmt::format("rank {}, {}", launcher.rank, base::host_name()));
   const auto watch = [&log, timeout = options.arrival_timeout](const std::future<void>& has_returned) {
     const auto is_late = [&](Seconds time) {
       return has_returned.wait_for(time) == std::future_status::timeout;
