@@ -114,10 +114,17 @@ int Job::allreduce_min_value(int local) const {
 }
 
 std::vector<std::int64_t> Job::allgather(std::int64_t local) const {
+  return allgather_with_id(local, 0).values;
+}
+
+Gathered Job::allgather_with_id(std::int64_t local, std::uint64_t proposed_id) const {
   std::vector<std::int64_t> all(static_cast<std::size_t>(size_), std::numeric_limits<std::int64_t>::max());
   all[static_cast<std::size_t>(rank_)] = local;
+  all.push_back(static_cast<std::int64_t>(proposed_id));
   allreduce_min(all);
-  return all;
+  const auto id = static_cast<std::uint64_t>(all.back());
+  all.pop_back();
+  return {std::move(all), id};
 }
 
 std::string Job::first_error(const std::string& local) const {

@@ -46,6 +46,12 @@ struct NetworkCosts {
   const std::optional<NetworkCost>& slowest() const { return between_sites ? between_sites : between_nodes; }
 };
 
+/// The result of Job::allgather_with_id().
+struct Gathered {
+  std::vector<std::int64_t> values;  ///< by rank
+  std::uint64_t id = 0;
+};
+
 /// The processes of a job, of which this is one. The destructor leaves the job. It finalizes MPI if
 /// start_job() has initialized it.
 class Job : private base::NonCopyable {
@@ -136,6 +142,8 @@ class Job : private base::NonCopyable {
   int allreduce_min_value(int local) const;
   /// Returns the values of all ranks. Collective.
   std::vector<std::int64_t> allgather(std::int64_t local) const;
+  /// Like allgather(), and in the same round agrees on an ID, which is one of the proposals. Collective.
+  Gathered allgather_with_id(std::int64_t local, std::uint64_t proposed_id) const;
   /// Returns the root's string. Collective.
   virtual std::string broadcast(const std::string& local, Rank root = 0) const = 0;
 

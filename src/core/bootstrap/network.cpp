@@ -1,6 +1,5 @@
 #include "bootstrap/network.hpp"
 
-#include <limits>
 #include <string>
 #include <utility>
 #include <vector>
@@ -100,15 +99,10 @@ Network connect_group(const Job& group, const EnclosingJob& enclosing) {
   const bool may_use_tcp =
       enclosing.prefers_tcp && group.any_watch()->outside_address() == job.any_watch()->outside_address();
   const bool all_may_use_tcp = group.all_true(may_use_tcp);
-  // An allgather of the ranks in the job. The last value is the identity, and the smallest proposal wins.
-  std::vector<std::int64_t> values(static_cast<std::size_t>(group.size()) + 1,
-                                   std::numeric_limits<std::int64_t>::max());
-  values[static_cast<std::size_t>(group.rank())] = job.rank();
-  values.back() = static_cast<std::int64_t>(base::hash_string(net::make_token()));
-  group.allreduce_min(values);
-  const auto identity = static_cast<std::uint64_t>(values.back());
+  const auto [claimed_ranks, identity] =
+      group.allgather_with_id(job.rank(), base::hash_string(net::make_token()));
   std::vector<Rank> members;
-  for (const std::int64_t rank : std::span(values).first(values.size() - 1)) {
+  for (const std::int64_t rank : claimed_ranks) {
     base::require(rank >= 0 && rank < job.size(),
                   "a member of the group claims to be rank {} of a job with {}", rank, job.size());
     members.push_back(static_cast<Rank>(rank));

@@ -168,20 +168,14 @@ std::shared_ptr<const transport::TracedGroup> start(const bootstrap::Job& job, R
     extend_trace(job, root, own_path, rank, job.all_true(is_first_group), log);
 
   Trace& trace = active_writer()->trace();
-  // An allgather: the last value is the ID of the group, and the smallest proposal wins.
-  std::vector<std::int64_t> values(static_cast<std::size_t>(job.size()) + 1, INT64_MAX);
-  values[static_cast<std::size_t>(job.rank())] = trace.process();
-  values.back() = static_cast<std::int64_t>(random_id());
-  job.allreduce_min(values);
-  const auto id = static_cast<std::uint64_t>(values.back());
-  values.pop_back();
+  const auto [processes, id] = job.allgather_with_id(trace.process(), random_id());
   const std::string args = fmt::format(R"("group":{})", id);
   trace.add_metadata("tutti_group_created",
                      fmt::format(R"({},"transport":{},"interface":{})", args,
                                  base::Json(network.transport).dump(), base::Json(network.interface).dump()));
   // A program may end by _exit() after it has destroyed its group, as the children of Python's
   // multiprocessing do.
-  return {new transport::TracedGroup{trace, id, 0, {values.begin(), values.end()}},
+  return {new transport::TracedGroup{trace, id, 0, {processes.begin(), processes.end()}},
           [args](const transport::TracedGroup* group) {
             delete group;
             if (TraceWriter* const writer = active_writer())
