@@ -57,6 +57,7 @@ struct Runtime {
   std::optional<schedule::LinkCost> site_link = {};
   NetworkInfo network = {};                         ///< of the communicator of all ranks
   bool uses_mpi = false;                            ///< whether any of its messages go by MPI
+  bool uses_tcp = false;                            ///< whether any go by tutti's own TCP connections
   unsigned processors = base::usable_processors();  ///< number that the ranks of this node may use together
   SizeThresholds thresholds = SizeThresholds::for_this_processor();
   std::shared_ptr<Devices> devices = {};           ///< null if there is no GPU
@@ -66,8 +67,9 @@ struct Runtime {
   std::function<std::pair<std::shared_ptr<Devices>, std::string>()> open_devices = {};
   std::shared_ptr<OpenCommunicators> communicators = std::make_shared<OpenCommunicators>();
 
-  /// The cost of messages between nodes, from the best source: measurement at the start, tuning profile,
-  /// emulated link, or default_remote_link.
+  /// The cost of messages between nodes, as measured at the start, or else for the tuning profile.
+  std::optional<schedule::LinkCost> measured_link_between_nodes() const;
+  /// The measured cost if there is one, or else the cost of the emulated link, or default_remote_link.
   schedule::LinkCost link_between_nodes() const;
 
   /// The cost of the slowest link of a communicator that spans `sites` sites.
@@ -76,11 +78,15 @@ struct Runtime {
   }
 };
 
+inline std::optional<schedule::LinkCost> Runtime::measured_link_between_nodes() const {
+  // Prefer the new measurement: a profile recorded before TUTTI_SITE was set may have the rate of the
+  // inter-site link.
+  if (node_link) return node_link;
+  return profile ? profile->remote : std::nullopt;
+}
+
 inline schedule::LinkCost Runtime::link_between_nodes() const {
-  // Prefer the measurement: a profile recorded before TUTTI_SITE was set may have the rate of the inter-site
-  // link.
-  if (node_link) return *node_link;
-  if (profile && profile->remote) return *profile->remote;
+  if (const auto measured = measured_link_between_nodes()) return *measured;
   schedule::LinkCost link = default_remote_link;
   if (options.link) {
     link.latency_s += options.link->delay.count();

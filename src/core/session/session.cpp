@@ -23,6 +23,7 @@
 #include "session/world.hpp"
 #include "tracing/tracing.hpp"
 #include "transport/tcp/process_watch.hpp"
+#include "tutti/launcher.hpp"
 
 namespace tutti {
 namespace {
@@ -42,6 +43,11 @@ bootstrap::StartOptions start_options(int* argc, char*** argv, const SessionOpti
   } catch (const InvalidArgument&) {  // NOLINT(bugprone-empty-catch): make_world() reports it on all ranks
   }
   return start;
+}
+
+WorldOptions world_options(const SessionOptions& options) {
+  // If the launcher offers MPI and the job does not use it, start_job() has already said why.
+  return {.session = options, .warns_of_idle_fabric = !find_launcher().offers_mpi};
 }
 
 void require_valid(const Rendezvous& rendezvous, const JoinOptions& options) {
@@ -125,7 +131,7 @@ class Session::Impl {
   Impl(int* argc, char*** argv, const SessionOptions& options)
       : job_(bootstrap::start_job(start_options(argc, argv, options))),
         exceptions_(std::uncaught_exceptions()),
-        world_(std::make_unique<Communicator>(make_world(*job_, {.session = options}))) {
+        world_(std::make_unique<Communicator>(make_world(*job_, world_options(options)))) {
     const collectives::CommunicatorState& state = collectives::state_of(*world_);
     runtimes_.add(state.shared_runtime());
     guard_calls(true);
@@ -177,7 +183,10 @@ class Session::Impl {
   /// Forms a group that may use the MPI library of this session; see JoinOptions::session.
   Communicator form_group(const bootstrap::Job& group, WorldOptions options) {
     const bootstrap::EnclosingJob enclosing = as_enclosing_job(*job_, *world_);
-    if (!process_.is_inherited() && !has_ended_) options.enclosing = &enclosing;
+    if (!process_.is_inherited() && !has_ended_) {
+      options.enclosing = &enclosing;
+      options.warns_of_idle_fabric = false;  // that was up to this session
+    }
     Communicator communicator = make_world(group, options);
     collectives::CommunicatorState& state = collectives::state_of(communicator);
     if (state.runtime().uses_mpi) runtimes_.add(state.shared_runtime());
@@ -248,7 +257,8 @@ Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {
   require_valid(rendezvous, options);
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rendezvous.rank, rendezvous.size));
   const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, options, log);
-  const WorldOptions world{.timeout = Seconds(options.timeout), .is_session = false};
+  const WorldOptions world{
+      .timeout = Seconds(options.timeout), .is_session = false, .warns_of_idle_fabric = true};
   Communicator group =
       options.session != nullptr ? options.session->impl_->form_group(*job, world) : make_world(*job, world);
   if (job->rank() == 0 && options.compute_threads > 0)

@@ -24,7 +24,6 @@
 #include "tracing/tracing.hpp"
 #include "transport/emulated_link.hpp"
 #include "transport/shared_memory.hpp"
-#include "tutti/launcher.hpp"
 
 namespace tutti {
 namespace {
@@ -302,6 +301,7 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   runtime->network = bootstrap::describe_network(job, network, enclosing);
   runtime->network.hosts = job.host_names();
   runtime->uses_mpi = network.uses_mpi;
+  runtime->uses_tcp = network.connections != nullptr;
   runtime->progress->set_poll_library(with_mpi.poll());
   if (network.connections) use_connections(*runtime->progress, network.connections, with_mpi.poll());
   if (with_mpi.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
@@ -362,11 +362,9 @@ std::pair<collectives::ProgressMode, std::string> select_progress(const bootstra
 
 bootstrap::EnclosingJob as_enclosing_job(const bootstrap::Job& job, Communicator& world) {
   const collectives::Runtime& runtime = collectives::state_of(world).runtime();
-  const bool is_tuned = !runtime.node_link && runtime.profile;
-  return {job,
-          runtime.network.transport.starts_with("TCP"),
-          {network_cost(is_tuned ? runtime.profile->remote : runtime.node_link),
-           network_cost(runtime.site_link)}};
+  return {.job = job,
+          .prefers_tcp = runtime.uses_tcp,
+          .costs = {network_cost(runtime.measured_link_between_nodes()), network_cost(runtime.site_link)}};
 }
 
 base::Settings common_options() {
@@ -384,11 +382,7 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
                                    ? bootstrap::connect_group(job, *options.enclosing)
                                    : bootstrap::connect_ranks(job, sites, settings.may_use_tcp, log);
   auto runtime = make_runtime(job, options, settings, log, network, sites);
-  // Elastic runs cannot use MPI. A session under an MPI launcher has said why it does not, if so.
-  const bool is_elastic = options.is_generation || !options.may_trace;
-  const bool is_explained =
-      options.enclosing != nullptr || (options.is_session && find_launcher().offers_mpi);
-  if (!network.uses_mpi && !is_elastic && !is_explained && job.rank() == 0 && !job.has_one_node())
+  if (options.warns_of_idle_fabric && !network.uses_mpi && job.rank() == 0 && !job.has_one_node())
     warn_of_idle_fabric(runtime->network, log);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
   Rank node = job.node_leader();
