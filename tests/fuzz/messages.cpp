@@ -149,7 +149,7 @@ std::vector<Input> examples() {
     add({control(ControlMessage::Kind::answer, "2 0.5"), control(ControlMessage::Kind::inquiry, "", 5),
          control(ControlMessage::Kind::inquiry, "2 0.1", 1)});
     add({control(ControlMessage::Kind::closed, "", 9), control(ControlMessage::Kind::timeout, "too late")});
-    add({control(ControlMessage::Kind::closed, "2too late", 9)});
+    add({control(ControlMessage::Kind::closed, "another call", 9)});
   }
   all.push_back({encrypts, all[1].steps});
   return all;

@@ -23,19 +23,6 @@ constexpr Seconds time_for_last_messages{0.1};
 
 constexpr std::size_t max_unread_messages = 1000;
 
-/// Encodes a failure as the payload of a `closed` message. Format: ControlMessage::Kind as one decimal digit,
-/// followed by the error message.
-std::string encode_failure(const ControlMessage& failure) {
-  return fmt::format("{}{}", static_cast<int>(failure.kind), failure.text);
-}
-
-std::optional<ControlMessage> decode_failure(const std::string& text) {
-  if (text.empty()) return std::nullopt;
-  const ControlMessage failure{.kind = static_cast<ControlMessage::Kind>(text[0] - '0'),
-                               .text = text.substr(1)};
-  return failure.is_failure() ? std::optional(failure) : std::nullopt;
-}
-
 }  // namespace
 
 ControlMessage::Kind failure_kind(const std::exception& error) {
@@ -102,7 +89,8 @@ void FailureDetector::receive_messages() {
       note_absence(message);
     } else if (message.kind == ControlMessage::Kind::closed) {
       closed_.emplace_back(message.from, message.sequence);
-      if (const auto failure = decode_failure(message.text)) note_failure(*failure);
+      const ControlMessage failure{.kind = message.cause, .text = message.text};
+      if (!failure.text.empty() && failure.is_failure()) note_failure(failure);
     } else {
       note_failure({.kind = message.kind,
                     .text = fmt::format("{} reports: {}", transport_.describe(message.from), message.text)});
@@ -160,9 +148,12 @@ std::string FailureDetector::silence_of(std::optional<Rank> peer) {
 }
 
 void FailureDetector::announce_end() noexcept {
-  transport_.send_control({.kind = ControlMessage::Kind::closed,
-                           .sequence = calls_.next(),
-                           .text = failure_ ? encode_failure(*failure_) : ""});
+  ControlMessage closed{.kind = ControlMessage::Kind::closed, .sequence = calls_.next()};
+  if (failure_) {
+    closed.cause = failure_->kind;
+    closed.text = failure_->text;
+  }
+  transport_.send_control(closed);
 }
 
 void FailureDetector::check_operation(std::uint32_t sequence, Seconds idle, Seconds& next_inquiry,

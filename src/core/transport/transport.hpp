@@ -64,7 +64,7 @@ class WrongOperationError : public MismatchError {
 ///
 /// - `mismatch`, `peer_lost` and `timeout` broadcast the reason why an operation failed.
 /// - `closed` is broadcast when a rank destroys its communicator. `sequence` is the rank's first unused
-///   sequence number. `text` carries the communicator's error, if any.
+///   sequence number. If the communicator has failed, `text` is the error, and `cause` is its kind.
 /// - `inquiry` and `answer` are the point-to-point request and reply of the FailureDetector.
 /// - `heartbeat` tells a neighbor that some rank makes progress; see collectives::ProgressMonitor.
 struct ControlMessage {
@@ -82,6 +82,7 @@ struct ControlMessage {
   Signature signature = {};     ///< signature of the operation
   std::string text = {};        ///< the error message of a failure
   std::optional<Rank> to = {};  ///< the receiver; empty for all other ranks
+  Kind cause = {};              ///< only for a `closed` message with a text
 
   bool is_failure() const { return kind <= Kind::timeout; }
 };

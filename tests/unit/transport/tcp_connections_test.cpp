@@ -150,11 +150,15 @@ TEST_CASE("a failure reaches all members at once, and only members, although the
 
 TEST_CASE("a rank that was never connected learns that another one has closed, or has left", "[slow]") {
   Transports all = connect_transports(3);
-  all[1]->send_control({.kind = ControlMessage::Kind::closed, .sequence = 7});
+  all[1]->send_control({.kind = ControlMessage::Kind::closed,
+                        .sequence = 7,
+                        .text = "too late",
+                        .cause = ControlMessage::Kind::timeout});
   CHECK_FALSE(all[2]->has_left(1));
   std::optional<ControlMessage> heard;
   REQUIRE(eventually([&] { return (heard = all[2]->receive_control()).has_value(); }));
   CHECK((heard->kind == ControlMessage::Kind::closed && heard->from == 1 && heard->sequence == 7));
+  CHECK((heard->cause == ControlMessage::Kind::timeout && heard->text == "too late"));
   all[1].reset();
   for (const std::size_t rank : {0, 2}) {
     CHECK(eventually([&] { return all[rank]->has_left(1); }));

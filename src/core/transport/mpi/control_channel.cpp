@@ -17,6 +17,7 @@ constexpr std::size_t max_arrived = 10'000;
 struct ControlChannel::Data {
   std::uint64_t identity = 0;  ///< identifies the communicator
   ControlMessage::Kind kind = ControlMessage::Kind::mismatch;
+  ControlMessage::Kind cause = {};
   Rank from = -1;
   std::uint32_t sequence = 0;
   Signature signature;
@@ -52,6 +53,7 @@ void ControlChannel::send(const std::vector<Rank>& to, std::uint64_t identity,
   auto data = std::make_shared<Data>();
   data->identity = identity;
   data->kind = message.kind;
+  data->cause = message.cause;
   data->from = message.from;
   data->sequence = message.sequence;
   data->signature = message.signature;
@@ -78,8 +80,12 @@ void ControlChannel::receive_all() {
     mpi_check(MPI_Recv(&data, sizeof data, MPI_BYTE, status.MPI_SOURCE, 0, comm_, MPI_STATUS_IGNORE),
               "MPI_Recv");
     ++received_count_;
-    arrived_.emplace_back(
-        data.identity, ControlMessage{data.kind, data.from, data.sequence, data.signature, data.text.data()});
+    arrived_.emplace_back(data.identity, ControlMessage{.kind = data.kind,
+                                                        .from = data.from,
+                                                        .sequence = data.sequence,
+                                                        .signature = data.signature,
+                                                        .text = data.text.data(),
+                                                        .cause = data.cause});
     if (arrived_.size() > max_arrived) arrived_.pop_front();
   }
 }

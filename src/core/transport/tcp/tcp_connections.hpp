@@ -60,7 +60,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     std::uint64_t bytes = 0;
     Kind kind = Kind::payload;
     ControlMessage::Kind control = {};
-    std::uint16_t unused = 0;  ///< instead of padding, which would send stray bytes of memory
+    ControlMessage::Kind cause = {};
+    std::uint8_t unused = 0;  ///< instead of padding, which would send stray bytes of memory
     /// A ControlMessage's sequence, a UserMessage's tag, or the number of lanes that get a goodbye.
     std::uint32_t sequence = 0;
     Signature signature = {};

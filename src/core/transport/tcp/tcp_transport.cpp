@@ -95,6 +95,7 @@ class TcpTransport final : public Transport {
     const TcpConnections::Header header{.key = number_ << tag_bits,
                                         .kind = TcpConnections::Kind::control,
                                         .control = message.kind,
+                                        .cause = message.cause,
                                         .sequence = message.sequence,
                                         .signature = message.signature};
     try {
@@ -118,7 +119,8 @@ class TcpTransport final : public Transport {
                           .from = rank_of(found->peer),
                           .sequence = found->header.sequence,
                           .signature = found->header.signature,
-                          .text = {reinterpret_cast<const char*>(found->data), found->header.bytes}};
+                          .text = {reinterpret_cast<const char*>(found->data), found->header.bytes},
+                          .cause = found->header.cause};
   }
 
   std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
