@@ -133,14 +133,12 @@ void record_exchange(CommandList& commands, const CompressedExchange& exchange) 
 }
 
 /// Returns the slices of the owners in the group of a level. `bounds` are those of the shares.
-std::vector<ByteRange> slices_on(std::size_t level, std::span<const std::size_t> bounds, const Level& group,
+std::vector<ByteRange> slices_on(std::size_t level, std::span<const std::size_t> bounds,
                                  const collectives::Topology& topology, Rank rank) {
-  const std::size_t shares = topology.shares(level + 1);
   std::vector<ByteRange> slices;
-  for (std::size_t owner = 0; owner < group.owners; ++owner) {
-    const std::size_t first = topology.first_share(rank, level) + owner * shares;
-    slices.push_back(
-        {bounds[first] * sizeof(float), (bounds[first + shares] - bounds[first]) * sizeof(float)});
+  for (std::size_t owner = 0; owner < topology.inner[level].owners; ++owner) {
+    const base::Range slice = topology.slice_of(owner, rank, level, bounds);
+    slices.push_back({slice.first * sizeof(float), slice.size() * sizeof(float)});
   }
   return slices;
 }
@@ -162,7 +160,7 @@ class RecorderInLevels {
   void record(std::size_t level = 0) {
     if (level == topology_.inner.size()) return exchange_share();
     const Level& group = levels_[level];
-    const std::vector<ByteRange> slices = slices_on(level, bounds_, levels_[level], topology_, rank_);
+    const std::vector<ByteRange> slices = slices_on(level, bounds_, topology_, rank_);
     auto* const bucket = reinterpret_cast<std::byte*>(request_.bucket.data());
     if (const auto contributions = send_to_owners(commands_, group, bucket, slices); !contributions.empty()) {
       const bool is_last = level + 1 == topology_.inner.size();
@@ -237,7 +235,7 @@ void record_gathering_of_shares(CommandList& commands, float* values,
   while (count < topology.inner.size() && (count == 0 || levels[count - 1].is_owner())) ++count;
   for (std::size_t level = count; level-- > 0;) {
     gather_from_owners(commands, levels[level], reinterpret_cast<std::byte*>(values),
-                       slices_on(level, bounds, levels[level], topology, rank));
+                       slices_on(level, bounds, topology, rank));
     commands.end_round();
   }
 }

@@ -86,6 +86,13 @@ std::size_t Topology::first_share(Rank rank, std::size_t level) const {
   return first;
 }
 
+base::Range Topology::slice_of(std::size_t owner, Rank rank, std::size_t level,
+                               std::span<const std::size_t> bounds) const {
+  const std::size_t count = shares(level + 1);
+  const std::size_t first = first_share(rank, level) + owner * count;
+  return {bounds[first], bounds[first + count]};
+}
+
 bool Topology::has_share(Rank rank) const {
   return std::ranges::all_of(inner,
                              [rank](const Grouping& level) { return level.index(rank) < level.owners; });

@@ -2,9 +2,11 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <span>
 #include <string>
 #include <vector>
 
+#include "base/range.hpp"
 #include "tutti/types.hpp"
 
 /// Ranks form nodes, and nodes form sites. Each of these groupings is a *level*, with slower links than the
@@ -89,6 +91,11 @@ struct Topology {
   /// The first of these shares. On the top level, whose number is inner.size(), it is the share of the rank.
   /// The rank must be an owner on all levels below.
   std::size_t first_share(Rank rank, std::size_t level) const;
+
+  /// The elements that an owner in the group of `rank` reduces on an inner level. Share i has the elements
+  /// from bounds[i] to bounds[i + 1] - 1.
+  base::Range slice_of(std::size_t owner, Rank rank, std::size_t level,
+                       std::span<const std::size_t> bounds) const;
 
   /// Whether a rank is an owner on all inner levels, and so belongs to a rail.
   bool has_share(Rank rank) const;

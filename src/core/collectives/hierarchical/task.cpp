@@ -155,11 +155,9 @@ Call HierarchicalTask::call_on(std::size_t level, Collective collective) const {
 /// Returns the element count for each rank of this rank's group; 0 for non-owners.
 std::vector<std::size_t> HierarchicalTask::slice_counts(const Part& part, std::size_t level) const {
   const Grouping& grouping = topology().inner[level];
-  const std::size_t first = topology().first_share(rank(), level);
-  const std::size_t shares = topology().shares(level + 1);
   std::vector<std::size_t> counts(grouping.size_around(rank()));
   for (std::size_t owner = 0; owner < grouping.owners; ++owner)
-    counts[owner] = part.bounds[first + (owner + 1) * shares] - part.bounds[first + owner * shares];
+    counts[owner] = topology().slice_of(owner, rank(), level, part.bounds).size();
   return counts;
 }
 
