@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/median.hpp"
 #include "base/options.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
@@ -214,8 +215,7 @@ class Checks {
       time_of_step(sync);  // makes the connections
       std::vector<double> times;
       for (int run = 0; run < repetitions_; ++run) times.push_back(time_of_step(sync));
-      std::ranges::sort(times);
-      say("| {} | {:.2f} |\n", name, times[times.size() / 2]);
+      say("| {} | {:.2f} |\n", name, base::median(times));
     }
   }
 
@@ -272,9 +272,8 @@ class Checks {
         }
       }
       const auto median = [&](Way way) {
-        std::vector<double>& all = times[static_cast<std::size_t>(way)];
-        if (!std::isnan(all.front())) std::ranges::sort(all);
-        return all[all.size() / 2];
+        const std::vector<double>& all = times[static_cast<std::size_t>(way)];
+        return std::isnan(all.front()) ? all.front() : base::median(all);
       };
       say("| {} | {:.1f} | {:.1f} | {:.2f} | {:.1f} | {:.2f} |\n", count * sizeof(float), median(Way::plain),
           median(Way::standard), median(Way::standard) / median(Way::plain), median(Way::canonical),

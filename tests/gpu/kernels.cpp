@@ -10,6 +10,7 @@
 #include <string>
 #include <vector>
 
+#include "base/median.hpp"
 #include "base/random.hpp"
 #include "codecs/loops/block.hpp"
 #include "codecs/selection.hpp"
@@ -88,7 +89,7 @@ class Table {
   /// Returns the median time of several runs.
   double seconds(const std::function<void(std::size_t)>& launch, std::size_t elements) {
     launch(elements);
-    std::array<double, 5> times{};
+    std::vector<double> times(5);
     for (double& time : times) {
       time = api_->time(stream(),
                         [&] {
@@ -97,8 +98,7 @@ class Table {
                  .count() /
              launches_;
     }
-    std::ranges::sort(times);
-    return times[times.size() / 2];
+    return base::median(times);
   }
 
   void row(const std::string& name, double bytes, const std::function<void(std::size_t)>& launch) {

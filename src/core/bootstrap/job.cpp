@@ -11,6 +11,7 @@
 #include "base/host.hpp"
 #include "base/launcher.hpp"
 #include "base/log.hpp"
+#include "base/median.hpp"
 #include "base/options.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "transport/setup_collectives.hpp"
@@ -19,7 +20,7 @@ namespace tutti::bootstrap {
 namespace {
 
 /// Measures an exchange in which every rank sends `messages` messages of `bytes` bytes to the next rank, all
-/// at once. All processors and links are busy, as in a collective. Returns the samples in ascending order.
+/// at once. All processors and links are busy, as in a collective. Returns the samples.
 ///
 /// Each sample is the mean of `row` exchanges. A single one would be too short for a rank that starts late,
 /// since its messages have already arrived.
@@ -44,7 +45,6 @@ std::vector<Seconds> time_exchange(transport::SetupCollectives& ranks, std::size
     times.push_back((now - begin) / static_cast<double>(row));
     begin = now;
   }
-  std::ranges::sort(times);
   return times;
 }
 
@@ -64,8 +64,8 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks) {
   time_exchange(ranks, 8, 1, 1);  // the first messages establish connections
   const Seconds rough = extremes(time_exchange(ranks, 8, 1, 1, 4).front()).first;
   const bool is_far = rough > Seconds(5e-3);
-  const Seconds latency = is_far ? rough : time_exchange(ranks, 8, 1, 7, 8)[3];
-  const Seconds three = is_far ? latency : time_exchange(ranks, 8, 3, 5, 4)[2];
+  const Seconds latency = is_far ? rough : base::median(time_exchange(ranks, 8, 1, 7, 8));
+  const Seconds three = is_far ? latency : base::median(time_exchange(ranks, 8, 3, 5, 4));
   Seconds long_time = time_exchange(ranks, message_bytes, messages, 1).front();
   if (!is_far) {
     const auto [shortest, longest] = extremes(long_time);
@@ -73,7 +73,7 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks) {
     if (has_slow_link)
       long_time = longest;
     else if (shortest <= Seconds(0.02))
-      long_time = time_exchange(ranks, message_bytes, messages, 4).front();
+      long_time = std::ranges::min(time_exchange(ranks, message_bytes, messages, 4));
   }
   return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0),
           base::time_for_bytes(long_time.count(), latency.count()) / (message_bytes * messages)};

@@ -76,4 +76,9 @@ std::string text_of(const AlgorithmChoice& choice) {
   return text;
 }
 
+bool names_gpu_algorithm(std::string_view text, bool has_stream) {
+  return std::ranges::count(DeviceBackend::choice_names, text) > 0 &&
+         (has_stream || std::ranges::count(host_backend_names, text) == 0);
+}
+
 }  // namespace tutti::collectives

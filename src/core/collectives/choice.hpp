@@ -31,5 +31,8 @@ struct AlgorithmChoice {
 AlgorithmChoice parse_choice(schedule::Collective collective, std::string_view text, bool on_device = false);
 /// The inverse of parse_choice(). An automatic choice gives "automatic".
 std::string text_of(const AlgorithmChoice& choice);
+/// Whether a text selects an algorithm for GPU buffers. A name that the host has too counts only in a call
+/// with a CUDA stream.
+bool names_gpu_algorithm(std::string_view text, bool has_stream);
 
 }  // namespace tutti::collectives

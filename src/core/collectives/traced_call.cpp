@@ -79,8 +79,7 @@ TracedCall::TracedCall(const TracedGroup& group, const Call& call, std::uint32_t
       sequence_(sequence),
       name_(call.operation()),
       args_(fmt::format(R"("group":{},"sequence":{},"ranks":{},"bytes":{},"tensor":{})", group.id, sequence,
-                        group.processes.size(), call.chunk_count.value_or(call.count) * call.element_bytes(),
-                        base::json_string(call.name))) {}
+                        group.processes.size(), call.bytes(), base::json_string(call.name))) {}
 
 void TracedCall::end(std::string_view error) const {
   const Seconds now = base::Trace::now();

@@ -89,8 +89,6 @@ float rounded(double rate) {
 
 std::optional<Order> order_of(const TrainOptions& options) {
   if (options.order.empty()) return std::nullopt;
-  base::require(options.order == "levels" || options.order == "canonical" || options.order == "any",
-                "--order '{}': expected levels, canonical or any", options.order);
   return order_from(options.order);
 }
 

@@ -104,9 +104,7 @@ const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) 
   if (options.algorithm.empty() && default_algorithm_.automatic()) return call;
   process_.require_owner(call.operation());  // CUDA does not survive a fork
   // An empty buffer is on no device, so its call takes the host path, which may lack the GPU's algorithm.
-  const bool names_gpu_algorithm = options.algorithm == "nccl" || options.algorithm == "host" ||
-                                   (options.algorithm == "mpi" && options.stream);
-  if (call.count == 0 && names_gpu_algorithm) return call;
+  if (call.count == 0 && names_gpu_algorithm(options.algorithm, options.stream.has_value())) return call;
   const bool on_device = is_on_device(call);
   if (!options.algorithm.empty()) {
     call.algorithm = parse_choice(call.collective, options.algorithm, on_device);
