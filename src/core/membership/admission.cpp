@@ -21,17 +21,17 @@ Admission::Admission(Ledger& ledger, Presence& presence, const Position& positio
   presence.forget();
 }
 
-void Admission::knock() {
+void Admission::send_join_request() {
   was_turned_away_ = is_turned_away();
   presence_.follow_address(true);
   const std::string own = presence_.entry().encode();
-  std::size_t number = knock_ ? *knock_ + 1 : 0;
-  // Reading first skips the earlier knocks of this process too, whose replies are outdated.
-  while (ledger_.look(position_, {position_.key(keys::knock(number))}).values.front() ||
-         ledger_.propose(position_.key(keys::knock(number)), own) != own)
+  std::size_t number = join_request_ ? *join_request_ + 1 : 0;
+  // Reading first skips the earlier join requests of this process too, whose replies are outdated.
+  while (ledger_.look(position_, {position_.key(keys::join_request(number))}).values.front() ||
+         ledger_.propose(position_.key(keys::join_request(number)), own) != own)
     ++number;
-  knock_ = number;
-  knocked_at_ = clock_.now();
+  join_request_ = number;
+  requested_at_ = clock_.now();
   for (Peer& peer : peers_) peer.reaches_us.reset();
   presence_.probe(position_.decision.ranks, Seconds(0), true);
 }
@@ -41,24 +41,24 @@ Ledger::View Admission::poll() {
   const std::vector<Entry>& ranks = position_.decision.ranks;
   const bool is_settled =
       std::ranges::all_of(peers_, [this](const Peer& peer) { return peer.is_linked() || is_gone(peer); });
-  // A knock needs its time to be missed, or no rank could ever count as gone.
+  // A join request needs its time to be missed, or no rank could ever count as gone.
   const bool is_awaited = std::ranges::any_of(peers_, [](const Peer& peer) { return !peer.reaches_us; }) &&
-                          clock_.now() < knocked_at_ + 2 * limits_.refused;
+                          clock_.now() < requested_at_ + 2 * limits_.refused;
   if (is_settled) interval_ = limits_.retry;
-  if (!knock_ || (!is_settled && !is_awaited && clock_.now() >= knocked_at_ + interval_)) {
-    if (knock_) interval_ = std::min(2 * interval_, max_slowdown * limits_.retry);
-    knock();
+  if (!join_request_ || (!is_settled && !is_awaited && clock_.now() >= requested_at_ + interval_)) {
+    if (join_request_) interval_ = std::min(2 * interval_, max_slowdown * limits_.retry);
+    send_join_request();
   }
-  presence_.probe(ranks, std::min((clock_.now() - knocked_at_) / 4 + Seconds(0.05), limits_.retry));
+  presence_.probe(ranks, std::min((clock_.now() - requested_at_) / 4 + Seconds(0.05), limits_.retry));
 
   std::vector<std::string> wanted{position_.next_key(keys::entry(0))};
   for (std::size_t rank = 0; rank < ranks.size(); ++rank)
-    wanted.push_back(position_.key(keys::reply(*knock_, rank)));
+    wanted.push_back(position_.key(keys::reply(*join_request_, rank)));
   // The time is taken first. Otherwise an outage of the store would count as the silence of the ranks.
   const Seconds now = clock_.now();
   Ledger::View view = ledger_.look(position_, std::move(wanted));
   const bool has_missed_polls = polled_at_ > Seconds(0) && now - polled_at_ > limits_.refused;
-  if (has_missed_polls) knocked_at_ = now;
+  if (has_missed_polls) requested_at_ = now;
   polled_at_ = now;
   has_roll_call_ = view.values.front().has_value();
   for (std::size_t rank = 0; rank < ranks.size(); ++rank) {
@@ -77,7 +77,7 @@ bool Admission::is_gone(const Peer& peer) const {
   if (liveness == Liveness::ended && trusts_loopback_) return true;
   if (peer.reaches_us || liveness == Liveness::alive || liveness == Liveness::unknown) return false;
   const bool is_refused = liveness == Liveness::ended || liveness == Liveness::refused;
-  return polled_at_ - knocked_at_ >= limits_.refused &&
+  return polled_at_ - requested_at_ >= limits_.refused &&
          (is_refused || polled_at_ - peer.last_sign >= limits_.silent);
 }
 
@@ -139,7 +139,7 @@ std::string Admission::problem() const {
       return fmt::format("cannot connect to the process ({}) at {}. {}", entry.contact.location,
                          addresses(entry), advice);
     if (!peer.reaches_us && (liveness == Liveness::alive || liveness == Liveness::mute) &&
-        polled_at_ - knocked_at_ >= limits_.refused)
+        polled_at_ - requested_at_ >= limits_.refused)
       return fmt::format(
           "the process ({}) does not reply through the store; it may be stopped, or unable to reach the "
           "store",

@@ -15,9 +15,9 @@ namespace tutti::membership {
 /// Finds out, for a process outside of a generation, whether it may answer the next roll call. That would
 /// interrupt training, so it must be sure that it can take part, or else that the generation is gone.
 ///
-/// It probes the ranks, and *knocks*: it writes its entry to the store. Each rank probes it in turn, and
-/// writes a reply. So both directions are checked, and a rank that this process cannot reach still shows that
-/// it is alive. While anything is wrong, it knocks again at growing intervals.
+/// The process probes the ranks, and writes its entry to the store as a *join request*. Each rank probes the
+/// process in turn, and writes a reply. So both directions are checked, and a rank that this process cannot
+/// reach still shows that it is alive. While anything is wrong, the request is repeated at growing intervals.
 class Admission {
  public:
   enum class Verdict : std::uint8_t {
@@ -28,7 +28,7 @@ class Admission {
   };
 
   struct Limits {
-    Seconds retry;    ///< the first interval between knocks
+    Seconds retry;    ///< the first interval between join requests
     Seconds refused;  ///< after which a rank without a reply counts as ended if its port refuses connections
     Seconds silent;   ///< after which any rank without a sign of life does
   };
@@ -38,7 +38,7 @@ class Admission {
   Admission(Ledger& ledger, Presence& presence, const Position& position, const Limits& limits,
             bool trusts_loopback);
 
-  /// Knocks if that is due, and reads the store once. Throws SystemError.
+  /// Sends a join request if one is due, and reads the store once. Throws SystemError.
   Ledger::View poll();
 
   /// The functions below describe what the last poll() has seen.
@@ -56,7 +56,7 @@ class Admission {
  private:
   struct Peer {
     Finding finding = {};
-    std::optional<bool> reaches_us = {};  ///< its reply to the last knock
+    std::optional<bool> reaches_us = {};  ///< its reply to the last join request
     Seconds last_sign{0};                 ///< of life
 
     bool is_linked() const { return finding.liveness == Liveness::alive && reaches_us == true; }
@@ -64,7 +64,7 @@ class Admission {
 
   bool is_gone(const Peer& peer) const;
   bool is_turned_away() const;
-  void knock();
+  void send_join_request();
 
   Ledger& ledger_;
   Presence& presence_;
@@ -72,12 +72,12 @@ class Admission {
   const Limits limits_;
   const bool trusts_loopback_;
   const base::SteadyClock clock_;
-  std::vector<Peer> peers_;  ///< by rank
-  std::optional<std::size_t> knock_;
-  Seconds knocked_at_{0};
+  std::vector<Peer> peers_;                  ///< by rank
+  std::optional<std::size_t> join_request_;  ///< the number of the last one
+  Seconds requested_at_{0};
   Seconds polled_at_{0};
   Seconds interval_;
-  bool was_turned_away_ = false;  ///< at the knock before the last
+  bool was_turned_away_ = false;  ///< at the join request before the last
   bool has_roll_call_ = false;
 };
 

@@ -25,7 +25,8 @@
 // Invariants:
 // - Each generation has one decision. The end of the run is proposed under the same key, so a run cannot
 //   both end and continue.
-// - Generations, entries and knocks are numbered without gaps, because a process writes number n + 1 only
+// - Generations, entries and join requests are numbered without gaps, because a process writes number n + 1
+// only
 //   after it has seen n. A reader can therefore stop at the first missing key.
 // - A rank leaves G - 1 before it answers, and never returns. Every collective needs all ranks, so once one
 //   of them has answered, G - 1 cannot complete a new collective. If none answers, newcomers take over only

@@ -16,8 +16,8 @@ std::string keys::entry_of_rank(std::size_t rank) {
   return fmt::format("rank/{}", rank);
 }
 
-std::string keys::knock(std::size_t number) {
-  return fmt::format("knock/{}", number);
+std::string keys::join_request(std::size_t number) {
+  return fmt::format("join-request/{}", number);
 }
 
 std::string keys::reply(std::size_t number, std::size_t rank) {
@@ -67,7 +67,7 @@ void Watcher::run() {
     }
     if (!watched || is_stopping_) continue;
     try {
-      answer_knocks(*watched);
+      answer_join_requests(*watched);
       if (look(*watched)) continue;
       events_.on_replaced(watched->position.decision.token);
       watched.reset();
@@ -82,7 +82,7 @@ bool Watcher::look(Watched& watched) {
   const std::string& token = position.decision.token;
   const bool is_forming = is_forming_;
   std::vector<std::string> wanted{position.next_key(keys::entry(0)),
-                                  position.key(keys::knock(watched.knocks))};
+                                  position.key(keys::join_request(watched.join_requests))};
   for (std::size_t rank = 0; is_forming && rank < ranks.size(); ++rank)
     wanted.push_back(position.next_key(keys::entry_of_rank(rank)));
   const Ledger::View view = ledger_.look(position, std::move(wanted));
@@ -90,7 +90,7 @@ bool Watcher::look(Watched& watched) {
 
   if (view.values[0]) events_.on_roll_call(token);
   if (view.values[1]) {
-    const std::size_t number = watched.knocks++;
+    const std::size_t number = watched.join_requests++;
     const Entry& caller = watched.unanswered.emplace_back(number, Entry::decode(*view.values[1])).second;
     presence_.open_for(caller);
     presence_.probe_again(caller);
@@ -112,27 +112,27 @@ bool Watcher::look(Watched& watched) {
   if (found.decision.token != token)
     return found.decision.kind != Decision::Kind::generation && found.prefix == position.prefix;
   if (!view.is_intact || found.prefix != position.prefix) {
-    watched.knocks = 0;
+    watched.join_requests = 0;
     watched.unanswered.clear();
   }
   watched.position = std::move(found);
   return true;
 }
 
-void Watcher::answer_knocks(Watched& watched) {
-  for (auto knock = watched.unanswered.begin(); knock != watched.unanswered.end();) {
-    const auto& [number, caller] = *knock;
+void Watcher::answer_join_requests(Watched& watched) {
+  for (auto request = watched.unanswered.begin(); request != watched.unanswered.end();) {
+    const auto& [number, caller] = *request;
     const Liveness liveness = presence_.finding(caller.name).liveness;
     if (liveness == Liveness::unknown) {
       presence_.probe({&caller, 1}, Seconds(0));  // Presence::forget() may have cancelled it
-      ++knock;
+      ++request;
       continue;
     }
     const bool is_reached = liveness == Liveness::alive || liveness == Liveness::mute;
     ledger_.propose(watched.position.key(keys::reply(number, watched.rank)),
                     is_reached ? keys::reaches : keys::does_not_reach);
-    knock = watched.unanswered.erase(knock);
-    presence_.wake();  // another knock may be waiting
+    request = watched.unanswered.erase(request);
+    presence_.wake();  // another join request may be waiting
   }
 }
 

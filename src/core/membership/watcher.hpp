@@ -23,7 +23,7 @@ namespace keys {
 std::string entry(std::size_t number);
 std::string entry_of_rank(std::size_t rank);
 /// A process asks whether the ranks can reach it, and each of them replies.
-std::string knock(std::size_t number);
+std::string join_request(std::size_t number);
 std::string reply(std::size_t number, std::size_t rank);
 
 inline constexpr const char* reaches = "yes";
@@ -33,7 +33,7 @@ inline constexpr const char* does_not_reach = "no";
 
 /// The thread that reads the store for a rank, so that training needs neither a message nor the store. It
 /// - notices a roll call, and a decision without this generation;
-/// - replies to knocks; see Admission;
+/// - replies to join requests; see Admission;
 /// - writes the decision again if the store has lost it;
 /// - reports ranks that end or give up while the generation forms, before they have any connection.
 class Watcher : private base::NonCopyable {
@@ -59,7 +59,7 @@ class Watcher : private base::NonCopyable {
   struct Watched {
     Position position = {};
     std::size_t rank = 0;
-    std::size_t knocks = 0;  ///< that it has seen
+    std::size_t join_requests = 0;  ///< that it has seen
     std::vector<std::pair<std::size_t, Entry>> unanswered = {};
     Seconds next_audit{0};
   };
@@ -67,7 +67,7 @@ class Watcher : private base::NonCopyable {
   void run();
   /// Returns false if the generation is over.
   bool look(Watched& watched);
-  void answer_knocks(Watched& watched);
+  void answer_join_requests(Watched& watched);
 
   Ledger& ledger_;
   Presence& presence_;

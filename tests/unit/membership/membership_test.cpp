@@ -378,7 +378,7 @@ TEST_CASE("values that a stranger writes, copies or alters change no member") {
   for (int number = 0;
        const std::string& forged : {std::string("x"), altered, contents(decision), earlier_end}) {
     const std::string substitute = number == 0 ? "" : fmt::format("~{}", number);
-    for (const char* const key : {"2.decision", "2.{:x}.entry.0", "2.{:x}.rank.1", "1.{:x}.knock.0"})
+    for (const char* const key : {"2.decision", "2.{:x}.entry.0", "2.{:x}.rank.1", "1.{:x}.join-request.0"})
       std::ofstream(fmt::format("{}.{}{}", prefix, fmt::format(fmt::runtime(key), lineage), substitute))
           << forged;
     std::ofstream(store + "/key-root.1" + substitute) << contents(key_file(folder.path("earlier"), "root.0"));
