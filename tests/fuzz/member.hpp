@@ -38,8 +38,8 @@ class Member {
   }
 
   /// Calls the member. Returns null if it refuses.
-  std::unique_ptr<net::Stream> call(Rank from, net::Purpose purpose, std::uint8_t lane = 0) const {
-    return call({from, connections->rank(), connections->size(), purpose, lane});
+  std::unique_ptr<net::Stream> call(Rank from, net::Purpose purpose, std::uint8_t connection = 0) const {
+    return call({from, connections->rank(), connections->size(), purpose, connection});
   }
 
   std::unique_ptr<net::Stream> call(const net::Hello& hello) const {

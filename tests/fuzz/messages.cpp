@@ -1,4 +1,4 @@
-// Sends a rank any headers and payloads on several lanes, while it posts and cancels receives and its
+// Sends a rank any headers and payloads on several connections, while it posts and cancels receives and its
 // FailureDetector reads the control messages. A payload must stay inside the buffer of its receive, and must
 // not touch one that it does not fit. Senders must be ranks of the communicator.
 #include <algorithm>
@@ -23,8 +23,8 @@ using transport::TcpConnections;
 using Header = TcpConnections::Header;
 using Kind = TcpConnections::Kind;
 
-/// An action is one of these, plus `actions` times the number of a lane. The bytes of the first three begin
-/// with a header.
+/// An action is one of these, plus `actions` times the number of a connection. The bytes of the first three
+/// begin with a header.
 enum Action : std::uint8_t {
   send_message,  ///< the header gets the size of the rest
   send_long,     ///< a payload of the size in the header is added, since inputs are too short to contain it
@@ -36,10 +36,10 @@ enum Action : std::uint8_t {
 };
 
 /// The bits of the setting. TLS needs six of them, because it is slow.
-enum Setting : std::uint8_t { splits = 1, has_second_lane = 2, encrypts = 252 };
+enum Setting : std::uint8_t { splits = 1, has_second_connection = 2, encrypts = 252 };
 
 constexpr Rank size = 3;
-constexpr std::array<Rank, 3> senders{1, 2, 1};  ///< by lane
+constexpr std::array<Rank, 3> senders{1, 2, 1};  ///< by connection
 constexpr std::uint64_t max_payload = 40'000;
 
 /// The keys of the first communicator, and of the one that is split from it.
@@ -112,10 +112,10 @@ std::unique_ptr<transport::Transport> split(transport::Transport& world, Stream&
 std::vector<Input> examples() {
   isolate_network();
   constexpr std::uint8_t rank_2 = actions;
-  constexpr std::uint8_t second_lane = 2 * actions;
+  constexpr std::uint8_t second_connection = 2 * actions;
   const transport::Signature signature = collectives::signature_of(first_call);
   std::vector<Input> all;
-  for (const int setting : {0, splits | has_second_lane}) {
+  for (const int setting : {0, splits | has_second_connection}) {
     const std::uint64_t key = setting == 0 ? world_key : part_key;
     const auto control = [&](ControlMessage::Kind kind, const std::string& text, std::uint32_t sequence = 0) {
       const Header header{
@@ -134,7 +134,7 @@ std::vector<Input> examples() {
          {rank_2 + post_receive, short_one}});
     add({{post_receive, long_one},
          {send_long, long_one},
-         {second_lane + send_long, long_one},
+         {second_connection + send_long, long_one},
          {post_receive, long_one}});
     add({{post_receive, long_one},
          {send_bytes, long_one},
@@ -159,11 +159,11 @@ void run(const Input& input) {
   const auto is_set = [&](Setting bits) { return (input.setting & bits) == bits; };
   const Member member(0, size, credentials(is_set(encrypts), true));
   TcpConnections& connections = *member.connections;
-  const std::array lanes{member.call(1, Purpose::messages), member.call(2, Purpose::messages),
-                         is_set(has_second_lane) ? member.call(1, Purpose::messages, 1) : nullptr};
-  check(lanes[0] && lanes[1], "members are admitted");
+  const std::array streams{member.call(1, Purpose::messages), member.call(2, Purpose::messages),
+                           is_set(has_second_connection) ? member.call(1, Purpose::messages, 1) : nullptr};
+  check(streams[0] && streams[1], "members are admitted");
   std::unique_ptr<transport::Transport> ranks = make_tcp_transport(member.connections);
-  if (is_set(splits)) ranks = split(*ranks, *lanes[0], *lanes[1]);
+  if (is_set(splits)) ranks = split(*ranks, *streams[0], *streams[1]);
   collectives::CallLog calls;
   calls.add(first_call);
   calls.add(first_call);
@@ -171,21 +171,21 @@ void run(const Input& input) {
   Seconds next_inquiry{0};
   std::list<Receive> receives;
   for (const Step& step : input.steps) {
-    const std::size_t number = step.action / actions % lanes.size();
-    Stream& lane = *(lanes[number] ? lanes[number] : lanes[0]);
+    const std::size_t number = step.action / actions % streams.size();
+    Stream& stream = *(streams[number] ? streams[number] : streams[0]);
     auto header = value_from<Header>(step.bytes);
     header.bytes %= max_payload;
     const std::string rest = step.bytes.substr(std::min(step.bytes.size(), sizeof header));
     switch (step.action % actions) {
-      case send_message: lane.send(message(header, rest)); break;
-      case send_long: lane.send(message(header, std::string(header.bytes, 'p'))); break;
+      case send_message: stream.send(message(header, rest)); break;
+      case send_long: stream.send(message(header, std::string(header.bytes, 'p'))); break;
       case post_receive: receives.emplace_back(connections, senders[number], header); break;
-      case send_bytes: lane.send(step.bytes); break;
-      case hang_up: end_output(lane.socket()); break;
+      case send_bytes: stream.send(step.bytes); break;
+      case hang_up: end_output(stream.socket()); break;
       default:
         if (!receives.empty()) receives.pop_front();
     }
-    lane.flush();
+    stream.flush();
     if (!receives.empty()) attempt([&] { receives.back().test(); });
     attempt([&] {
       while (const auto taken = ranks->take_message())
@@ -199,8 +199,8 @@ void run(const Input& input) {
     for (const Rank lost : ranks->lost_ranks()) check(lost > 0 && lost < ranks->size(), "a lost rank exists");
   });
   // The member would wait for the acknowledgement of its goodbye.
-  for (const auto& lane : lanes) {
-    if (lane) reset_at_close(lane->socket());
+  for (const auto& stream : streams) {
+    if (stream) reset_at_close(stream->socket());
   }
 }
 

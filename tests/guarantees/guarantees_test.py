@@ -28,7 +28,7 @@ CELL_SECONDS = 40
 # The cells of these variants of other paths run in the long tier, and under the sanitizers. Their random calls always run.
 VARIANTS = (
     "emulated-link",
-    "tcp-tls-lanes",
+    "tcp-tls-parallel",
     "shm-symmetric-pair",
     "hierarchical-long",
     "hierarchical-messages",

@@ -26,7 +26,7 @@ std::span<const Path> paths() {
       {.name = "tcp-short", .backend = "p2p", .ranks = 5, .count = short_count, .variable = no_shm},
       {.name = "tcp-long", .backend = "p2p", .variable = no_shm},
       // Any file of 16 bytes or more will do as a secret, if it is the same for all ranks.
-      {.name = "tcp-tls-lanes",
+      {.name = "tcp-tls-parallel",
        .backend = "p2p",
        .variable = "TUTTI_SHM=off TUTTI_SECRET_FILE=/proc/sys/kernel/random/boot_id TUTTI_CONNECTIONS=3 "
                    "TUTTI_TUNE=message=8K"},

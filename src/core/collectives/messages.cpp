@@ -23,22 +23,23 @@ PeerMessages::~PeerMessages() {
   for (auto& memory : memory_) transport_.keep_alive(std::move(memory));
 }
 
-/// Calls post(tag, signature, part) for each part of a message. The parts take turns among the lanes of the
-/// transport, and the first one in each lane carries the signature. For a device, that one has no bytes.
+/// Calls post(tag, signature, part) for each part of a message. The parts take turns among the connections of
+/// the transport, and the first one in each connection carries the signature. For a device, that one has no
+/// bytes.
 template <class Byte, class Post>
 void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post) {
   constexpr bool is_receive = !std::is_const_v<Byte>;
   const std::size_t before = open_.size();
-  const std::uint32_t lanes = on_device_ ? 1 : transport_.lanes();
-  // A large buffer is often sent as many single-message calls, so the starting lane rotates with the sequence
-  // number. Small messages always use lane 0, which avoids opening more connections.
-  const std::uint32_t first_lane = bytes.size() > longest_ / 4 ? tag_.sequence : 0;
+  const std::uint32_t connections = on_device_ ? 1 : transport_.connections_per_peer();
+  // A large buffer is often sent as many single-message calls, so the starting connection rotates with the
+  // sequence number. Small messages always use connection 0, which avoids opening more connections.
+  const std::uint32_t first_connection = bytes.size() > longest_ / 4 ? tag_.sequence : 0;
   if (on_device_ || bytes.empty())
     open_.push_back({peer, post(tag_, &signature_, bytes.first(0)), is_receive});
   for (std::size_t at = 0, part = 0; at < bytes.size(); at += longest_, ++part) {
-    const transport::Tag tag{tag_.sequence, static_cast<std::uint32_t>((first_lane + part) % lanes),
-                             tag_.channel};
-    const bool opens = part < lanes && !on_device_;
+    const transport::Tag tag{
+        tag_.sequence, static_cast<std::uint32_t>((first_connection + part) % connections), tag_.channel};
+    const bool opens = part < connections && !on_device_;
     open_.push_back(
         {peer,
          post(tag, opens ? &signature_ : nullptr, bytes.subspan(at, std::min(longest_, bytes.size() - at))),

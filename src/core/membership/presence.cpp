@@ -14,8 +14,8 @@ namespace tutti::membership {
 namespace {
 
 constexpr const char* loopback_host = "127.0.0.1";
-/// The lane of a probe from a process that has just written to the store.
-constexpr std::uint8_t news_lane = 1;
+/// The connection number of a probe from a process that has just written to the store.
+constexpr std::uint8_t news_connection = 1;
 /// Time after which a process that nobody asks about is forgotten.
 constexpr Seconds target_lifetime{3600};
 
@@ -172,7 +172,8 @@ void Presence::start(Target& target, bool has_news) {
   target.credentials.token = target.entry.name;
   target.began = base::SteadyClock().now();
   target.was_refused = false;
-  const net::Hello hello{.purpose = net::Purpose::probe, .lane = has_news ? news_lane : std::uint8_t{0}};
+  const net::Hello hello{.purpose = net::Purpose::probe,
+                         .connection = has_news ? news_connection : std::uint8_t{0}};
   const bool is_local = target.entry.contact.stack == contact_.stack;
   for (const net::Address& address : all_addresses_of(target.entry)) {
     // Hosts can have the same address on a private network, such as Docker's. It would lead to this one.
@@ -294,7 +295,7 @@ void Presence::run_once(net::Poller& poller) {
       listener.welcome(*caller.stream);
       if (caller.hello.purpose == net::Purpose::download) {
         uploads_.accept(std::move(caller.stream));
-      } else if (caller.hello.lane == news_lane) {
+      } else if (caller.hello.connection == news_connection) {
         ++events_.news;
         has_event_.notify_all();
       }

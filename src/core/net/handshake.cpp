@@ -27,7 +27,7 @@ struct HandshakeRecord {
   Rank to = 0;
   Rank size = 0;
   std::uint8_t purpose = 0;
-  std::uint8_t lane = 0;
+  std::uint8_t connection = 0;
   std::uint8_t encrypts = 0;
   Verdict verdict = Verdict::welcome;
 
@@ -171,7 +171,7 @@ bool Dial::converse(Seconds now) {
                            .to = hello_.to,
                            .size = hello_.size,
                            .purpose = static_cast<std::uint8_t>(hello_.purpose),
-                           .lane = hello_.lane,
+                           .connection = hello_.connection,
                            .encrypts = credentials_.encrypts};
     stream.send(record.encode(callers_half(credentials_)));
     step_ = Step::answer;
@@ -305,7 +305,7 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
   if ((record->encrypts != 0) != credentials_.encrypts)
     return refuse_with(Verdict::other_encryption, "it has a different value of TUTTI_ENCRYPT");
   callers.push_back(
-      {{record->from, record->to, record->size, static_cast<Purpose>(record->purpose), record->lane},
+      {{record->from, record->to, record->size, static_cast<Purpose>(record->purpose), record->connection},
        std::move(unverified.stream)});
   return true;
 }

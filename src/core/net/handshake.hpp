@@ -60,7 +60,7 @@ struct Hello {
   Rank to = 0;
   Rank size = 0;  ///< number of ranks in the group of the caller
   Purpose purpose = Purpose::rendezvous;
-  std::uint8_t lane = 0;  ///< tells several connections with the same purpose apart
+  std::uint8_t connection = 0;  ///< a number that tells connections with the same purpose apart
 };
 
 /// Connects to one process, and tries again after each failure until it is destroyed.

@@ -133,7 +133,7 @@ class Checker {
         holds_(values_.size(), Holds::nothing),
         received_(values_.size(), 0),
         channel_of_(channels_ > 1 ? values_.size() : 0, no_channel),
-        lanes_(static_cast<std::size_t>(p_) * channels_),
+        cursors_(static_cast<std::size_t>(p_) * channels_),
         apart_(static_cast<std::size_t>(p_)) {
     start();
   }
@@ -141,11 +141,11 @@ class Checker {
   CheckResult run() {
     CheckResult verdict;
     try {
-      for (std::size_t lane = 0; lane < lanes_.size(); ++lane) ready_.push_back(lane);
+      for (std::size_t cursor = 0; cursor < cursors_.size(); ++cursor) ready_.push_back(cursor);
       while (!ready_.empty()) {
-        const std::size_t lane = ready_.back();
+        const std::size_t cursor = ready_.back();
         ready_.pop_back();
-        advance(lane);
+        advance(cursor);
       }
       find_stuck();
       conclude(verdict);
@@ -165,11 +165,11 @@ class Checker {
     StepKind kind;
     Rank peer;
     Block blocks;
-    std::size_t first;  ///< index of its first value in Lane::incoming
+    std::size_t first;  ///< index of its first value in Cursor::incoming
   };
 
   /// The progress of one channel on one rank.
-  struct Lane {
+  struct Cursor {
     std::uint32_t round = 0;
     std::uint32_t open = 0;  ///< messages of the round that have no counterpart yet
     bool posted = false;     ///< whether the steps of the round were executed
@@ -188,12 +188,15 @@ class Checker {
 
   std::size_t at(Rank rank, std::uint32_t block) const { return cells_.index(rank, block); }
 
-  Rank rank_of(std::size_t lane) const { return static_cast<Rank>(lane / channels_); }
+  Rank rank_of(std::size_t cursor) const { return static_cast<Rank>(cursor / channels_); }
 
-  std::uint32_t channel_of(std::size_t lane) const { return static_cast<std::uint32_t>(lane % channels_); }
+  std::uint32_t channel_of(std::size_t cursor) const {
+    return static_cast<std::uint32_t>(cursor % channels_);
+  }
 
-  std::string where(std::size_t lane) const {
-    return fmt::format("rank {} channel {} round {}", rank_of(lane), channel_of(lane), lanes_[lane].round);
+  std::string where(std::size_t cursor) const {
+    return fmt::format("rank {} channel {} round {}", rank_of(cursor), channel_of(cursor),
+                       cursors_[cursor].round);
   }
 
   Value contribution(Rank rank) const {
@@ -233,26 +236,26 @@ class Checker {
   }
 
   void advance(std::size_t index) {
-    Lane& lane = lanes_[index];
+    Cursor& cursor = cursors_[index];
     const Rank rank = rank_of(index);
     const std::uint32_t channel = channel_of(index);
     const std::uint32_t rounds = schedule_.rounds(rank, channel);
     for (;;) {
-      if (lane.open > 0) return;  // ready_ can name a lane that an earlier call took to its next round
-      if (lane.posted) {
+      if (cursor.open > 0) return;  // ready_ can name a cursor that an earlier call took to its next round
+      if (cursor.posted) {
         finish_round(index);
-        ++lane.round;
-        lane.posted = false;
+        ++cursor.round;
+        cursor.posted = false;
       }
-      if (lane.round >= rounds) return;
-      schedule_.emit(rank, channel, lane.round, step_list_);
-      lane.posted = true;
+      if (cursor.round >= rounds) return;
+      schedule_.emit(rank, channel, cursor.round, step_list_);
+      cursor.posted = true;
       post(index);
     }
   }
 
   void post(std::size_t index) {
-    Lane& lane = lanes_[index];
+    Cursor& cursor = cursors_[index];
     const Rank rank = rank_of(index);
     const auto steps = step_list_.steps();
     // All messages are counted before the first one is matched. Otherwise the round could end too early.
@@ -261,12 +264,12 @@ class Checker {
       const Step* const before = &step == steps.data() ? nullptr : &step - 1;
       if (step.joined && (before == nullptr || before->kind != step.kind || before->peer != step.peer))
         defect("{}: joins block {} to no message", where(index), step.blocks.first);
-      if (step.kind != StepKind::reduce_apart) ++lane.open;
+      if (step.kind != StepKind::reduce_apart) ++cursor.open;
     }
     for (const Step& step : steps) {
       ++steps_;
       if (step.kind == StepKind::reduce_apart) {
-        lane.sums_apart.push_back(step.blocks);
+        cursor.sums_apart.push_back(step.blocks);
         continue;
       }
       const bool sends = step.kind == StepKind::send;
@@ -289,7 +292,7 @@ class Checker {
       defect("{}: {} has peer {}; expected another rank below {}", where(index), name_of(step.kind),
              step.peer, p_);
     }
-    const std::uint32_t stamp = lanes_[index].round + 1;
+    const std::uint32_t stamp = cursors_[index].round + 1;
     for (std::uint32_t block = step.blocks.first; block < step.blocks.last;
          block = cells_.next(rank, block)) {
       if (channels_ > 1) {
@@ -318,13 +321,13 @@ class Checker {
     if (!(blocks == receive.step.blocks)) {
       defect("{}: sends blocks [{}, {}) to rank {}, which receives [{}, {}) (round {})", where(from),
              blocks.first, blocks.last, receive.rank, receive.step.blocks.first, receive.step.blocks.last,
-             lanes_[to].round);
+             cursors_[to].round);
     }
     if (send.step.joined != receive.step.joined)
       defect("{}: sends block {} in another message than rank {} expects", where(from), blocks.first,
              receive.rank);
-    Lane& lane = lanes_[to];
-    lane.arrived.push_back({receive.step.kind, send.rank, blocks, lane.incoming.size()});
+    Cursor& cursor = cursors_[to];
+    cursor.arrived.push_back({receive.step.kind, send.rank, blocks, cursor.incoming.size()});
     // Sender and receiver may have different cell boundaries, so stop at both.
     std::uint32_t next_receiver_cell = blocks.first;
     for (std::uint32_t block = blocks.first; block < blocks.last;
@@ -340,27 +343,27 @@ class Checker {
                receive.rank);
       }
       if (block == next_receiver_cell) {
-        lane.incoming.push_back(values_[source]);
+        cursor.incoming.push_back(values_[source]);
         next_receiver_cell = cells_.next(receive.rank, block);
       }
-      if (values_[source] != lane.incoming.back()) throw CellsTooCoarse{};
+      if (values_[source] != cursor.incoming.back()) throw CellsTooCoarse{};
     }
     close(from);
     close(to);
   }
 
   void close(std::size_t index) {
-    if (--lanes_[index].open == 0) ready_.push_back(index);
+    if (--cursors_[index].open == 0) ready_.push_back(index);
   }
 
   void finish_round(std::size_t index) {
-    Lane& lane = lanes_[index];
+    Cursor& cursor = cursors_[index];
     const Rank rank = rank_of(index);
-    for (const Arrived& message : lane.arrived) {
+    for (const Arrived& message : cursor.arrived) {
       std::size_t next_value = message.first;
       for (std::uint32_t block = message.blocks.first; block < message.blocks.last;
            block = cells_.next(rank, block)) {
-        const Value& value = lane.incoming[next_value++];
+        const Value& value = cursor.incoming[next_value++];
         if (message.kind == StepKind::recv_apart) {
           apart_[static_cast<std::size_t>(rank)].push_back({message.peer, block, value, message.blocks});
         } else {
@@ -368,13 +371,13 @@ class Checker {
         }
       }
     }
-    for (const Block blocks : lane.sums_apart) {
+    for (const Block blocks : cursor.sums_apart) {
       for (std::uint32_t block = blocks.first; block < blocks.last; block = cells_.next(rank, block))
         add_apart(index, block, blocks);
     }
-    lane.arrived.clear();
-    lane.incoming.clear();
-    lane.sums_apart.clear();
+    cursor.arrived.clear();
+    cursor.incoming.clear();
+    cursor.sums_apart.clear();
   }
 
   void apply(std::size_t index, const Arrived& message, std::uint32_t block, const Value& value) {
@@ -428,11 +431,11 @@ class Checker {
   }
 
   void find_stuck() const {
-    for (std::size_t index = 0; index < lanes_.size(); ++index) {
-      const Lane& lane = lanes_[index];
-      if (lane.open == 0) continue;
+    for (std::size_t index = 0; index < cursors_.size(); ++index) {
+      const Cursor& cursor = cursors_[index];
+      if (cursor.open == 0) continue;
       const auto waits = pairing_.find_unmatched(rank_of(index), channel_of(index));
-      defect("{}: never ends: {} messages have no counterpart{}", where(index), lane.open,
+      defect("{}: never ends: {} messages have no counterpart{}", where(index), cursor.open,
              waits ? fmt::format("; one is a {} {} rank {} of blocks [{}, {})", name_of(waits->kind),
                                  waits->kind == StepKind::send ? "to" : "from", waits->peer,
                                  waits->blocks.first, waits->blocks.last)
@@ -481,11 +484,11 @@ class Checker {
   std::vector<Holds> holds_;
   std::vector<std::uint32_t> received_;   ///< for each cell, 1 + the last round that wrote it
   std::vector<std::uint8_t> channel_of_;  ///< for each cell, the only channel that may use it
-  std::vector<Lane> lanes_;
+  std::vector<Cursor> cursors_;
   std::vector<std::vector<Contribution>> apart_;
   std::vector<Value> contributions_;
   std::vector<bool> contributed_;
-  std::vector<std::size_t> ready_;  ///< lanes that may have no open message
+  std::vector<std::size_t> ready_;  ///< cursors that may have no open message
   MessageMatcher pairing_;
   StepList step_list_;
   std::uint64_t steps_ = 0;

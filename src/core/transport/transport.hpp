@@ -164,7 +164,7 @@ class Transport : private base::NonCopyable {
 
   /// The number of connections to a peer, at most segment_window. Messages travel side by side only if their
   /// segments differ modulo this number. The same on every rank.
-  virtual std::uint32_t lanes() const { return 1; }
+  virtual std::uint32_t connections_per_peer() const { return 1; }
 
   /// Payload that this rank has sent through this object.
   virtual Traffic traffic() const { return traffic_; }

@@ -1,5 +1,5 @@
-// Tests what is particular to TCP: connections on first use, lanes and TLS. The conformance tests and the
-// table of guarantees cover the messages themselves.
+// Tests what is particular to TCP: connections on first use, parallel connections and TLS. The conformance
+// tests and the table of guarantees cover the messages themselves.
 #include "transport/tcp/tcp_connections.hpp"
 
 #include <linux/tcp.h>
@@ -99,7 +99,7 @@ TEST_CASE("the collectives of the set-up are right for any number of ranks, and 
   }
 }
 
-TEST_CASE("ranks that call each other at the same time keep the order of each tag, with lanes and with TLS") {
+TEST_CASE("ranks that call each other at once keep the order of each tag, with several connections and TLS") {
   const Folder folder;
   std::vector<base::NetworkOptions> settings{{}, {.connections = 5}};
   if (net::PreSharedKey::available()) {

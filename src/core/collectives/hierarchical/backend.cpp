@@ -119,7 +119,7 @@ Seconds predict_hierarchical(const Call& whole, const Topology& topology, const 
 std::size_t HierarchicalBackend::segment_bytes_for(const AlgorithmSelector& selector,
                                                    const Topology& topology) {
   // So many times more bytes than on a short link must be in flight. A rail divides a long segment further,
-  // and so also uses all lanes of a long link.
+  // and so also uses all connections of a long link.
   const std::size_t factor = selector.segments_to_fill_link() / AlgorithmSelector::min_remote_segments;
   std::size_t bytes = short_link_segment_bytes * (2 * factor - 1);
   if (factor == 1) {

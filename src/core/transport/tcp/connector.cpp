@@ -56,20 +56,20 @@ void Connector::set_client(net::Purpose purpose, Client* client) {
   wake();
 }
 
-Connector::Outgoing* Connector::find(net::Purpose purpose, Rank peer, std::uint8_t lane) {
+Connector::Outgoing* Connector::find(net::Purpose purpose, Rank peer, std::uint8_t number) {
   const auto found = std::ranges::find_if(outgoing_, [&](const Outgoing& outgoing) {
     return !outgoing.is_done && outgoing.hello.purpose == purpose && outgoing.hello.to == peer &&
-           outgoing.hello.lane == lane;
+           outgoing.hello.connection == number;
   });
   return found == outgoing_.end() ? nullptr : &*found;
 }
 
-void Connector::connect(net::Purpose purpose, Rank peer, std::uint8_t lane, Seconds delay) {
+void Connector::connect(net::Purpose purpose, Rank peer, std::uint8_t number, Seconds delay) {
   const Seconds start_time = base::SteadyClock().now() + delay;
-  if (Outgoing* const known = find(purpose, peer, lane))
+  if (Outgoing* const known = find(purpose, peer, number))
     known->start_time = std::min(known->start_time, start_time);
   else
-    outgoing_.push_back({.hello = {rank_, peer, size(), purpose, lane}, .start_time = start_time});
+    outgoing_.push_back({.hello = {rank_, peer, size(), purpose, number}, .start_time = start_time});
   wake();
 }
 
@@ -107,17 +107,17 @@ void Connector::run_once(net::Poller& poller) {
 }
 
 void Connector::admit(net::Caller caller) {
-  const auto [peer, to, group_size, purpose, lane] = caller.hello;
+  const auto [peer, to, group_size, purpose, number] = caller.hello;
   Client* const client = client_for(purpose);
   const bool is_member = peer >= 0 && peer < size() && peer != rank_ && to == rank_ && group_size == size();
-  if (client == nullptr || !is_member || !client->accepts(peer, lane)) return;
-  if (Outgoing* const own = find(purpose, peer, lane)) {
+  if (client == nullptr || !is_member || !client->accepts(peer, number)) return;
+  if (Outgoing* const own = find(purpose, peer, number)) {
     const bool own_attempt_wins = peer < rank_ && own->dial && own->dial->has_greeted();
     if (own_attempt_wins) return;
     own->is_done = true;
   }
   listener_->welcome(*caller.stream);
-  client->connected(peer, lane, std::move(caller.stream), false);
+  client->connected(peer, number, std::move(caller.stream), false);
 }
 
 void Connector::advance(Outgoing& outgoing, net::Poller& poller) {
@@ -132,14 +132,14 @@ void Connector::advance(Outgoing& outgoing, net::Poller& poller) {
   net::Dial& dial = *outgoing.dial;
   if (std::unique_ptr<net::Stream> stream = dial.advance(poller)) {
     outgoing.is_done = true;
-    return client.connected(hello.to, hello.lane, std::move(stream), true);
+    return client.connected(hello.to, hello.connection, std::move(stream), true);
   }
   if (dial.failures() > 0 && dial.has_tried_all() && !std::exchange(outgoing.is_reported, true))
-    client.is_failing(hello.to, hello.lane, dial.failure());
+    client.is_failing(hello.to, hello.connection, dial.failure());
   if (outgoing.is_done || !has_failed(outgoing, poller)) return;
   outgoing.is_done = true;
-  client.unreachable(hello.to, hello.lane, dial.has_greeted() ? net::Dial::Failure::silent : dial.failure(),
-                     dial.problem());
+  client.unreachable(hello.to, hello.connection,
+                     dial.has_greeted() ? net::Dial::Failure::silent : dial.failure(), dial.problem());
 }
 
 /// Returns whether to stop retrying.

@@ -37,14 +37,14 @@ class Connector : private base::NonCopyable {
     virtual ~Client() = default;
 
     /// Whether a connection from this peer is welcome. It is not if there is one already.
-    virtual bool accepts(Rank peer, std::uint8_t lane) const = 0;
+    virtual bool accepts(Rank peer, std::uint8_t number) const = 0;
     /// Takes a new connection. `is_outgoing` is true if this process opened it.
-    virtual void connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::Stream> stream,
+    virtual void connected(Rank peer, std::uint8_t number, std::unique_ptr<net::Stream> stream,
                            bool is_outgoing) = 0;
     /// Each address of the peer has failed once. The attempts go on.
-    virtual void is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure failure) = 0;
+    virtual void is_failing(Rank peer, std::uint8_t number, net::Dial::Failure failure) = 0;
     /// The attempts have ended. A silent host has had the host timeout, and others a few seconds.
-    virtual void unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
+    virtual void unreachable(Rank peer, std::uint8_t number, net::Dial::Failure failure,
                              const std::string& problem) = 0;
     /// Called in each iteration of the event loop.
     virtual void serve(net::Poller& poller) = 0;
@@ -79,7 +79,7 @@ class Connector : private base::NonCopyable {
   /// Sets the owner of the connections with a purpose. Null cancels outgoing ones and refuses incoming ones.
   void set_client(net::Purpose purpose, Client* client);
   /// Connects to a peer after `delay`, unless it connects first. A second request can only shorten the delay.
-  void connect(net::Purpose purpose, Rank peer, std::uint8_t lane, Seconds delay = Seconds(0));
+  void connect(net::Purpose purpose, Rank peer, std::uint8_t number, Seconds delay = Seconds(0));
   /// Stops trying to connect to a peer.
   void cancel(net::Purpose purpose, Rank peer);
   /// Wakes the event loop.
@@ -98,7 +98,7 @@ class Connector : private base::NonCopyable {
   };
 
   Client* client_for(net::Purpose purpose) const;
-  Outgoing* find(net::Purpose purpose, Rank peer, std::uint8_t lane);
+  Outgoing* find(net::Purpose purpose, Rank peer, std::uint8_t number);
   void run();
   void run_once(net::Poller& poller);
   void admit(net::Caller caller);

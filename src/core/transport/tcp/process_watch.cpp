@@ -12,9 +12,10 @@
 namespace tutti::transport {
 namespace {
 
-/// The lanes of Purpose::watch: a link of the tree, and a probe that only tests whether a process is alive.
-constexpr std::uint8_t tree_lane = 0;
-constexpr std::uint8_t probe_lane = 1;
+/// The connection numbers of Purpose::watch: a link of the tree, and a probe that only tests whether a
+/// process is alive.
+constexpr std::uint8_t tree_connection = 0;
+constexpr std::uint8_t probe_connection = 1;
 
 constexpr std::size_t max_report_bytes = 16 << 10;
 
@@ -63,7 +64,7 @@ ProcessWatch::ProcessWatch(std::shared_ptr<Connector> connector)
   if (parent_ < 0)
     startup_result_ = "";
   else
-    connector_->connect(net::Purpose::watch, parent_, tree_lane);
+    connector_->connect(net::Purpose::watch, parent_, tree_connection);
 }
 
 ProcessWatch::~ProcessWatch() {
@@ -157,16 +158,16 @@ void ProcessWatch::after_loss(std::function<void()> check) {
   connector_->wake();
 }
 
-bool ProcessWatch::accepts(Rank peer, std::uint8_t lane) const {
-  if (lane == probe_lane) return true;
+bool ProcessWatch::accepts(Rank peer, std::uint8_t number) const {
+  if (number == probe_connection) return true;
   const bool can_be_child = peer > connector_->rank();
   const bool is_linked = std::ranges::count(links_, peer, &Link::peer) > 0;
-  return lane == tree_lane && can_be_child && !is_linked;
+  return number == tree_connection && can_be_child && !is_linked;
 }
 
-void ProcessWatch::connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::Stream> stream,
+void ProcessWatch::connected(Rank peer, std::uint8_t number, std::unique_ptr<net::Stream> stream,
                              bool is_outgoing) {
-  if (lane == probe_lane) return;
+  if (number == probe_connection) return;
   if (!connector_->is_local(peer)) stream->socket().keep_alive(interval_, interval_);
   if (is_outgoing) stream->send_frame(std::string(1, static_cast<char>(Report::hello)));
   for (const Loss& loss : losses_) stream->send_frame(static_cast<char>(Report::loss) + encode_loss(loss));
@@ -176,24 +177,24 @@ void ProcessWatch::connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::
   has_connected_.notify_all();
 }
 
-void ProcessWatch::is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure failure) {
+void ProcessWatch::is_failing(Rank peer, std::uint8_t number, net::Dial::Failure failure) {
   // During startup, the parent may simply not be ready yet. Later, a refusal means that the process is gone.
   const bool is_starting = !startup_result_.has_value();
   if (failure != net::Dial::Failure::refused || is_starting) return;
-  if (lane == probe_lane) return report_loss(peer, Loss::Kind::ended);
+  if (number == probe_connection) return report_loss(peer, Loss::Kind::ended);
   // The new parent has gone as well.
   connector_->cancel(net::Purpose::watch, peer);
   adopt_next_parent(Seconds(0));
 }
 
-void ProcessWatch::unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
+void ProcessWatch::unreachable(Rank peer, std::uint8_t number, net::Dial::Failure failure,
                                const std::string& problem) {
-  if (!startup_result_ && lane == tree_lane) {
+  if (!startup_result_ && number == tree_connection) {
     startup_result_ =
         fmt::format("cannot connect to rank {} ({}): {}", peer, connector_->contact(peer).location, problem);
     return has_connected_.notify_all();
   }
-  if (lane == probe_lane) return;  // it may be behind NAT
+  if (number == probe_connection) return;  // it may be behind NAT
   if (failure == net::Dial::Failure::silent) host_is_silent(peer);
   if (peer == parent_) adopt_next_parent(Seconds(0));
 }
@@ -204,7 +205,7 @@ void ProcessWatch::adopt_next_parent(Seconds delay) {
   const Rank first = parent_in_tree(connector_->rank());
   parent_ = parent_ == first ? connector_->rank() - 1 : parent_ - 1;
   while (parent_ >= 0 && (parent_ == first || is_lost_[static_cast<std::size_t>(parent_)])) --parent_;
-  if (parent_ >= 0) connector_->connect(net::Purpose::watch, parent_, tree_lane, delay);
+  if (parent_ >= 0) connector_->connect(net::Purpose::watch, parent_, tree_connection, delay);
 }
 
 void ProcessWatch::serve(net::Poller& poller) {
@@ -342,7 +343,7 @@ void ProcessWatch::probe_neighbors_of(Rank ended) {
     const bool is_watched = rank == connector_->rank() || std::ranges::count(links_, rank, &Link::peer) > 0;
     // The delay lets reports from that rank's own neighbors arrive first, which keeps losses in causal order.
     if (is_watching_ && !is_watched && !is_lost_[static_cast<std::size_t>(rank)])
-      connector_->connect(net::Purpose::watch, rank, probe_lane, repair_delay);
+      connector_->connect(net::Purpose::watch, rank, probe_connection, repair_delay);
   };
   if (ended > 0) probe_rank(parent_in_tree(ended));
   for (Rank bit = 1; bit < connector_->size() - ended && (ended & bit) == 0; bit *= 2)

@@ -140,11 +140,11 @@ class ProcessWatch final : private Connector::Client, private base::NonCopyable 
     std::size_t probes = 0;
   };
 
-  bool accepts(Rank peer, std::uint8_t lane) const override;
-  void connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::Stream> stream,
+  bool accepts(Rank peer, std::uint8_t number) const override;
+  void connected(Rank peer, std::uint8_t number, std::unique_ptr<net::Stream> stream,
                  bool is_outgoing) override;
-  void is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure failure) override;
-  void unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
+  void is_failing(Rank peer, std::uint8_t number, net::Dial::Failure failure) override;
+  void unreachable(Rank peer, std::uint8_t number, net::Dial::Failure failure,
                    const std::string& problem) override;
   void serve(net::Poller& poller) override;
 

@@ -28,10 +28,10 @@ constexpr std::size_t buffer_bytes = 16 << 10;
 /// tested message.
 constexpr std::uint32_t tests_between_advances = 8;
 
-/// From this one-way latency on, two hosts use `long_link_lanes` connections. Below it, a connection recovers
+/// From this one-way latency on, two hosts use `long_link_connections`. Below it, a connection recovers
 /// from a lost packet within a few milliseconds.
 constexpr Seconds long_link_latency{2e-3};
-constexpr std::uint32_t long_link_lanes = 16;
+constexpr std::uint32_t long_link_connections = 16;
 
 /// How long a receiver waits for the sender to connect before it tries itself. The sender may have left, or
 /// may be unable to reach a receiver behind NAT.
@@ -55,7 +55,7 @@ constexpr std::size_t max_announcements = 1000;
 struct Relayed {
   Rank from = 0;
   /// The first process of the communicator of a control message. For other kinds, the process that is asked
-  /// to connect to `from` on the lane `header.sequence`.
+  /// to open the connection with the number `header.sequence` to `from`.
   Rank subject = 0;
   TcpConnections::Header header = {};
 
@@ -93,7 +93,7 @@ TcpConnections::TcpConnections(std::shared_ptr<ProcessWatch> watch)
     : watch_(std::move(watch)),
       connector_(watch_->connector()),
       peers_(static_cast<std::size_t>(size())),
-      lanes_(std::max(1U, connector_.options().connections)),
+      connections_per_peer_(std::max(1U, connector_.options().connections)),
       events_(epoll_create1(EPOLL_CLOEXEC)) {
   if (!events_) base::fail<SystemError>("cannot watch connections: {}", base::errno_text(errno));
   const std::scoped_lock lock(connector_.mutex());
@@ -105,12 +105,13 @@ TcpConnections::~TcpConnections() {
   std::unique_lock lock(connector_.mutex());
   connector_.set_client(net::Purpose::messages, nullptr);
   watch_->on_relayed({});
-  for (Lane* const lane : connected_) {
-    const auto lanes =
-        std::ranges::count_if(at(lane->peer).lanes, [](const auto& each) { return each && each->stream; });
-    const Header goodbye{.kind = Kind::goodbye, .sequence = static_cast<std::uint32_t>(lanes)};
-    lane->sending.push_back(std::make_shared<Message>(Message{.peer = lane->peer, .header = goodbye}));
-    send_some(*lane);
+  for (Connection* const connection : connected_) {
+    const auto connections = std::ranges::count_if(at(connection->peer).connections,
+                                                   [](const auto& each) { return each && each->stream; });
+    const Header goodbye{.kind = Kind::goodbye, .sequence = static_cast<std::uint32_t>(connections)};
+    connection->sending.push_back(
+        std::make_shared<Message>(Message{.peer = connection->peer, .header = goodbye}));
+    send_some(*connection);
   }
   try {
     await_acknowledgements(lock);
@@ -133,12 +134,12 @@ void TcpConnections::await_acknowledgements(std::unique_lock<std::recursive_mute
   for (std::uint64_t owed_before = 0;;) {
     bool has_output = false;
     std::uint64_t owed = 0;
-    for (const Lane* const lane : connected_) {
-      if (lane->has_ended || is_gone(lane->peer)) continue;
-      const std::size_t queued = lane->stream->socket().unacknowledged_bytes().value_or(0);
-      const std::uint64_t acknowledged = lane->stream->written() - queued;
-      has_output = has_output || !lane->sending.empty() || queued > 0;
-      owed += lane->data_end - std::min(lane->data_end, acknowledged);
+    for (const Connection* const connection : connected_) {
+      if (connection->has_ended || is_gone(connection->peer)) continue;
+      const std::size_t queued = connection->stream->socket().unacknowledged_bytes().value_or(0);
+      const std::uint64_t acknowledged = connection->stream->written() - queued;
+      has_output = has_output || !connection->sending.empty() || queued > 0;
+      owed += connection->data_end - std::min(connection->data_end, acknowledged);
     }
     const Seconds now = clock.now();
     if (std::exchange(owed_before, owed) != owed) last_progress = now;
@@ -154,7 +155,8 @@ void TcpConnections::await_acknowledgements(std::unique_lock<std::recursive_mute
 }
 
 void TcpConnections::set_latency(Seconds latency) {
-  if (connector_.options().connections == 0) lanes_ = latency >= long_link_latency ? long_link_lanes : 1;
+  if (connector_.options().connections == 0)
+    connections_per_peer_ = latency >= long_link_latency ? long_link_connections : 1;
 }
 
 bool TcpConnections::is_on_this_machine(Rank peer) const {
@@ -170,82 +172,84 @@ void TcpConnections::use_shared_memory(std::uint64_t limit) {
   shared_limit_ = limit;
 }
 
-void TcpConnections::offer_pipe(Lane& lane) {
-  const bool may_offer = ring_bytes_ > 0 && rank() <= lane.peer;
-  if (!may_offer || lane.has_offered) return;
-  lane.has_offered = true;
-  if (is_on_this_machine(lane.peer)) lane.pipe = Pipe::create(ring_bytes_, shared_limit_);
-  if (!lane.pipe) return;
-  const std::string_view offer(reinterpret_cast<const char*>(&lane.pipe->offer()), sizeof(Pipe::Offer));
-  lane.sending.push_back(std::make_shared<Message>(control_message(lane.peer, {.kind = Kind::offer}, offer)));
+void TcpConnections::offer_pipe(Connection& connection) {
+  const bool may_offer = ring_bytes_ > 0 && rank() <= connection.peer;
+  if (!may_offer || connection.has_offered) return;
+  connection.has_offered = true;
+  if (is_on_this_machine(connection.peer)) connection.pipe = Pipe::create(ring_bytes_, shared_limit_);
+  if (!connection.pipe) return;
+  const std::string_view offer(reinterpret_cast<const char*>(&connection.pipe->offer()), sizeof(Pipe::Offer));
+  connection.sending.push_back(
+      std::make_shared<Message>(control_message(connection.peer, {.kind = Kind::offer}, offer)));
 }
 
-/// Step 2 of the move to a pipe. If the offer is invalid or cannot be opened, the lane stays on TCP.
-void TcpConnections::handle_offer(Lane& lane, const Message& message) {
+/// Step 2 of the move to a pipe. If the offer is invalid or cannot be opened, the connection stays on TCP.
+void TcpConnections::handle_offer(Connection& connection, const Message& message) {
   Pipe::Offer offer;
-  const bool may_offer = lane.peer < rank() && !lane.pipe && is_on_this_machine(lane.peer);
+  const bool may_offer = connection.peer < rank() && !connection.pipe && is_on_this_machine(connection.peer);
   if (!may_offer || message.header.bytes != sizeof offer) return;
   std::memcpy(&offer, message.data, sizeof offer);
-  lane.pipe = Pipe::open(offer);
-  if (lane.pipe) send_moved(lane);
+  connection.pipe = Pipe::open(offer);
+  if (connection.pipe) send_moved(connection);
 }
 
 /// The peer writes to the pipe from now on. The rank that made the offer follows suit (step 3).
-void TcpConnections::handle_moved(Lane& lane) {
-  if (!lane.pipe || lane.reads_pipe) return;
-  lane.reads_pipe = true;
-  lane.unread = {};  // only wake-ups follow
-  lane.pipe->withdraw_offer();
-  if (rank() < lane.peer) send_moved(lane);
+void TcpConnections::handle_moved(Connection& connection) {
+  if (!connection.pipe || connection.reads_pipe) return;
+  connection.reads_pipe = true;
+  connection.unread = {};  // only wake-ups follow
+  connection.pipe->withdraw_offer();
+  if (rank() < connection.peer) send_moved(connection);
 }
 
-void TcpConnections::send_moved(Lane& lane) {
-  lane.sending.push_back(
-      std::make_shared<Message>(Message{.peer = lane.peer, .header = {.kind = Kind::moved}}));
-  send_some(lane);
+void TcpConnections::send_moved(Connection& connection) {
+  connection.sending.push_back(
+      std::make_shared<Message>(Message{.peer = connection.peer, .header = {.kind = Kind::moved}}));
+  send_some(connection);
 }
 
 /// Returns the number of bytes read. If the pipe is empty, first drains the wakeup bytes from the socket,
 /// which also detects EOF. The pipe is read afterwards, since the peer may have written to it just before
 /// exiting.
-std::size_t TcpConnections::read_pipe(Lane& lane, std::span<std::byte> bytes) {
-  if (!lane.pipe->has_input()) {
+std::size_t TcpConnections::read_pipe(Connection& connection, std::span<std::byte> bytes) {
+  if (!connection.pipe->has_input()) {
     std::array<std::byte, 64> wake_ups{};
-    lane.stream->read(wake_ups);
+    connection.stream->read(wake_ups);
   }
-  const std::size_t count = lane.pipe->read(bytes);
-  if (count > 0) wake_peer(lane);  // it may wait for room
+  const std::size_t count = connection.pipe->read(bytes);
+  if (count > 0) wake_peer(connection);  // it may wait for room
   return count;
 }
 
-void TcpConnections::wake_peer(Lane& lane) {
-  if (lane.writes_pipe && lane.pipe->must_wake()) lane.stream->send("!");
+void TcpConnections::wake_peer(Connection& connection) {
+  if (connection.writes_pipe && connection.pipe->must_wake()) connection.stream->send("!");
 }
 
-TcpConnections::Lane& TcpConnections::lane_of(Rank peer, std::uint8_t number) {
-  auto& lanes = at(peer).lanes;
-  if (lanes.size() <= number) lanes.resize(number + 1U);
-  if (!lanes[number]) lanes[number] = std::make_unique<Lane>(Lane{.peer = peer, .number = number});
-  return *lanes[number];
+TcpConnections::Connection& TcpConnections::connection_to(Rank peer, std::uint8_t number) {
+  auto& connections = at(peer).connections;
+  if (connections.size() <= number) connections.resize(number + 1U);
+  if (!connections[number])
+    connections[number] = std::make_unique<Connection>(Connection{.peer = peer, .number = number});
+  return *connections[number];
 }
 
-void TcpConnections::request_connection(Lane& lane, Seconds delay) {
-  const bool is_requested = lane.connect_delay && *lane.connect_delay <= delay;
-  if (lane.stream || is_requested || is_gone(lane.peer)) return;
-  lane.connect_delay = delay;
-  connector_.connect(net::Purpose::messages, lane.peer, lane.number, delay);
+void TcpConnections::request_connection(Connection& connection, Seconds delay) {
+  const bool is_requested = connection.connect_delay && *connection.connect_delay <= delay;
+  if (connection.stream || is_requested || is_gone(connection.peer)) return;
+  connection.connect_delay = delay;
+  connector_.connect(net::Purpose::messages, connection.peer, connection.number, delay);
 }
 
-bool TcpConnections::accepts(Rank peer, std::uint8_t lane) const {
-  return lane < base::NetworkOptions::max_connections &&
-         !peers_[static_cast<std::size_t>(peer)].is_connected(lane);
+bool TcpConnections::accepts(Rank peer, std::uint8_t number) const {
+  return number < base::NetworkOptions::max_connections &&
+         !peers_[static_cast<std::size_t>(peer)].is_connected(number);
 }
 
 void TcpConnections::connected(Rank peer, std::uint8_t number, std::unique_ptr<net::Stream> stream,
                                bool is_outgoing) {
-  Lane& lane = lane_of(peer, number);
+  Connection& connection = connection_to(peer, number);
   connected_.reserve(connected_.size() + 1);
-  epoll_event event{.events = EPOLLIN, .data = {.ptr = &lane}};
+  epoll_event event{.events = EPOLLIN, .data = {.ptr = &connection}};
   if (epoll_ctl(events_.number(), EPOLL_CTL_ADD, stream->socket().descriptor(), &event) != 0) {
     at(peer).problem = fmt::format("this process cannot watch the connection: {}", base::errno_text(errno));
     return;
@@ -253,42 +257,42 @@ void TcpConnections::connected(Rank peer, std::uint8_t number, std::unique_ptr<n
   // The ProcessWatch finds silent hosts. These packets only keep NAT and firewalls from forgetting the
   // connection.
   if (!connector_.is_local(peer)) stream->socket().keep_alive(Seconds(60), watch_->interval());
-  lane.is_behind_nat =
+  connection.is_behind_nat =
       !is_outgoing && std::ranges::count(connector_.contact(peer).hosts, stream->socket().remote().host) == 0;
-  lane.stream = std::move(stream);
-  lane.is_confirmed = is_outgoing;
-  connected_.push_back(&lane);
+  connection.stream = std::move(stream);
+  connection.is_confirmed = is_outgoing;
+  connected_.push_back(&connection);
   at(peer).problem.clear();
   for (Announcement& owed : announcements_) {
     if (number != 0 || !owed.is_owed[static_cast<std::size_t>(peer)]) continue;
     owed.is_owed[static_cast<std::size_t>(peer)] = false;
-    lane.sending.push_back(std::make_shared<Message>(control_message(peer, owed.header, owed.text)));
+    connection.sending.push_back(std::make_shared<Message>(control_message(peer, owed.header, owed.text)));
   }
-  send_some(lane);
+  send_some(connection);
 }
 
 // The peer may be behind NAT, so ask it through the tree to connect to this rank instead.
-void TcpConnections::is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure /*failure*/) {
+void TcpConnections::is_failing(Rank peer, std::uint8_t number, net::Dial::Failure /*failure*/) {
   if (!connector_.is_local(peer))
-    watch_->relay(Relayed{.from = rank(), .subject = peer, .header = {.sequence = lane}}.encode({}));
+    watch_->relay(Relayed{.from = rank(), .subject = peer, .header = {.sequence = number}}.encode({}));
 }
 
-void TcpConnections::unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
+void TcpConnections::unreachable(Rank peer, std::uint8_t number, net::Dial::Failure failure,
                                  const std::string& problem) {
   if (failure == net::Dial::Failure::silent) return watch_->host_is_silent(peer);
-  // A peer that has said goodbye on one lane refuses further ones.
+  // A peer that has said goodbye on one connection refuses further ones.
   if (at(peer).goodbyes == 0) at(peer).problem = problem;
-  lane_of(peer, lane).connect_delay.reset();
+  connection_to(peer, number).connect_delay.reset();
 }
 
 void TcpConnections::serve(net::Poller& poller) {
   const bool is_due = poller.now() >= next_check_;
   if (is_due) next_check_ = poller.now() + watch_->interval();
-  for (const Lane* const lane : connected_) {
-    if (lane->has_ended || connector_.is_local(lane->peer)) continue;
+  for (const Connection* const connection : connected_) {
+    if (connection->has_ended || connector_.is_local(connection->peer)) continue;
     poller.wake_at(next_check_);
     if (!is_due) return;
-    watch_->check(lane->peer, *lane->stream, lane->is_behind_nat);
+    watch_->check(connection->peer, *connection->stream, connection->is_behind_nat);
   }
 }
 
@@ -300,7 +304,7 @@ bool TcpConnections::receive_relayed(std::string_view bytes) {
   if (relayed.header.kind != Kind::control) {
     if (relayed.subject != rank()) return true;
     if (relayed.header.sequence < base::NetworkOptions::max_connections)
-      request_connection(lane_of(relayed.from, static_cast<std::uint8_t>(relayed.header.sequence)),
+      request_connection(connection_to(relayed.from, static_cast<std::uint8_t>(relayed.header.sequence)),
                          Seconds(0));
     return false;
   }
@@ -341,13 +345,13 @@ void TcpConnections::announce(const std::vector<Rank>& members, const Header& he
 /// Whether nothing more will arrive from a process, and nothing can be sent to it.
 bool TcpConnections::is_gone(Rank number) {
   Peer& peer = at(number);
-  if (peer.has_closed_all_lanes()) return true;
+  if (peer.has_closed_all_connections()) return true;
   if (!peer.problem.empty()) return true;
   const std::optional<Loss> loss = watch_->has_losses() ? watch_->loss_of(number) : std::nullopt;
   if (loss) {
     // The report that a process has ended can overtake its last messages.
-    const bool may_receive =
-        std::ranges::any_of(peer.lanes, [](const auto& lane) { return lane && lane->is_open(); });
+    const bool may_receive = std::ranges::any_of(
+        peer.connections, [](const auto& connection) { return connection && connection->is_open(); });
     if (loss->kind != Loss::Kind::ended || !may_receive) return true;
     if (!peer.gone_deadline) peer.gone_deadline = base::SteadyClock().now() + linger_timeout;
   }
@@ -356,10 +360,10 @@ bool TcpConnections::is_gone(Rank number) {
 
 /// Receives all that has arrived from a process.
 void TcpConnections::drain(Rank peer) {
-  for (const auto& lane : at(peer).lanes) {
-    if (!lane || !lane->stream) continue;
-    while (!lane->has_ended && (lane->has_input() || lane->stream->socket().is_readable()))
-      receive_some(*lane);
+  for (const auto& connection : at(peer).connections) {
+    if (!connection || !connection->stream) continue;
+    while (!connection->has_ended && (connection->has_input() || connection->stream->socket().is_readable()))
+      receive_some(*connection);
   }
 }
 
@@ -377,7 +381,7 @@ std::vector<Rank> TcpConnections::lost() {
 
 bool TcpConnections::has_left(Rank peer) {
   const std::scoped_lock lock(connector_.mutex());
-  request_connection(lane_of(peer, 0), receiver_connect_delay);
+  request_connection(connection_to(peer, 0), receiver_connect_delay);
   drain(peer);
   return is_gone(peer) && (at(peer).goodbyes > 0 || !watch_->loss_of(peer));
 }
@@ -387,8 +391,8 @@ bool TcpConnections::has_left(Rank peer) {
 void TcpConnections::throw_lost(Rank gone) {
   constexpr std::size_t max_named = 8;
   // A closed connection is read to its end, where there may be a goodbye.
-  for (const Lane* const lane : connected_) {
-    if (!lane->has_ended && lane->stream->socket().has_hung_up()) drain(lane->peer);
+  for (const Connection* const connection : connected_) {
+    if (!connection->has_ended && connection->stream->socket().has_hung_up()) drain(connection->peer);
   }
   const auto describe = [this](Rank peer) {
     const std::string name = fmt::format("rank {} ({})", peer, location(peer));
@@ -418,19 +422,23 @@ void TcpConnections::Message::detach() {
 TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, const void* data,
                                             std::uint32_t segment, std::shared_ptr<std::byte[]> owner) {
   const std::scoped_lock lock(connector_.mutex());
-  const bool uses_one_lane =
-      lanes_ == 1 || (connector_.options().connections == 0 && connector_.is_local(peer));
-  Lane& lane = lane_of(peer, static_cast<std::uint8_t>(uses_one_lane ? 0 : segment % lanes_));
+  const bool uses_one_connection =
+      connections_per_peer_ == 1 || (connector_.options().connections == 0 && connector_.is_local(peer));
+  Connection& connection = connection_to(
+      peer, static_cast<std::uint8_t>(uses_one_connection ? 0 : segment % connections_per_peer_));
   // The cast allows sends and receives to share one type. Nothing writes to the buffers of sends.
   auto* const from = static_cast<std::byte*>(const_cast<void*>(data));
-  auto message = std::make_shared<Message>(
-      Message{.peer = peer, .lane = lane.number, .header = header, .data = from, .own = std::move(owner)});
+  auto message = std::make_shared<Message>(Message{.peer = peer,
+                                                   .connection = connection.number,
+                                                   .header = header,
+                                                   .data = from,
+                                                   .own = std::move(owner)});
   // test() reports this. Throwing here would leave the caller's earlier receives posted.
   if (is_gone(peer)) return message;
-  if (header.kind != Kind::control) offer_pipe(lane);
-  lane.sending.push_back(message);
-  request_connection(lane, Seconds(0));
-  send_some(lane);
+  if (header.kind != Kind::control) offer_pipe(connection);
+  connection.sending.push_back(message);
+  request_connection(connection, Seconds(0));
+  send_some(connection);
   return message;
 }
 
@@ -439,19 +447,19 @@ TcpConnections::Handle TcpConnections::send_copy(Rank peer, const Header& header
   auto copy = allocate_payload(header.bytes);
   const std::scoped_lock lock(connector_.mutex());
   Handle message = send(peer, header, data);
-  Lane& lane = lane_of(peer, message->lane);
-  const auto is_next = [&] { return !lane.sending.empty() && lane.sending.front() == message; };
+  Connection& connection = connection_to(peer, message->connection);
+  const auto is_next = [&] { return !connection.sending.empty() && connection.sending.front() == message; };
   // While the receiver empties a pipe, waiting for room is faster than copying.
   const base::SteadyClock clock;
   for (Seconds moved = clock.now();
-       lane.writes_pipe && is_next() && clock.now() - moved < pipe_spin_timeout;) {
-    const std::size_t before = lane.sent;
-    send_some(lane);
-    if (lane.sent != before) moved = clock.now();
+       connection.writes_pipe && is_next() && clock.now() - moved < pipe_spin_timeout;) {
+    const std::size_t before = connection.sent;
+    send_some(connection);
+    if (connection.sent != before) moved = clock.now();
   }
   const bool is_fully_written = message->end != 0;
   if (!is_fully_written) {
-    const std::size_t sent = is_next() ? lane.sent - std::min(lane.sent, sizeof header) : 0;
+    const std::size_t sent = is_next() ? connection.sent - std::min(connection.sent, sizeof header) : 0;
     std::copy(data + sent, data + header.bytes, copy.get() + sent);
     message->own = std::move(copy);
   }
@@ -469,7 +477,7 @@ TcpConnections::Handle TcpConnections::receive(Rank peer, const Header& expected
     deliver(**found, *message);
     sender.unexpected.erase(found);
   } else {
-    request_connection(lane_of(peer, 0), receiver_connect_delay);
+    request_connection(connection_to(peer, 0), receiver_connect_delay);
     sender.expected.push_back(message);  // if the message is arriving, end_message() finds this receive
   }
   return message;
@@ -490,7 +498,7 @@ void TcpConnections::deliver(const Message& arrived, Message& receive) {
 /// long, and the first byte that reaches the closed socket makes the kernel drop all that it still holds.
 bool TcpConnections::has_left_socket(const Message& message) {
   if (message.end == 0) return false;
-  const net::Stream& stream = *lane_of(message.peer, message.lane).stream;
+  const net::Stream& stream = *connection_to(message.peer, message.connection).stream;
   const std::optional<std::size_t> unsent = stream.socket().unsent_bytes();
   return unsent && *unsent <= stream.written() - message.end;
 }
@@ -502,13 +510,13 @@ bool TcpConnections::test(const Handle& message) {
   // Usually this only serves the connection of the message. Sometimes it serves all, because the peer may
   // be waiting for another rank, which waits for this one.
   const bool is_advance_due = ++tests_ % tests_between_advances == 0;
-  const bool has_several_lanes = at(message->peer).lanes.size() > 1;
-  if (is_advance_due || has_several_lanes) {
+  const bool has_several_connections = at(message->peer).connections.size() > 1;
+  if (is_advance_due || has_several_connections) {
     advance();
   } else {
-    Lane& lane = lane_of(message->peer, 0);
-    receive_some(lane);
-    send_some(lane);
+    Connection& connection = connection_to(message->peer, 0);
+    receive_some(connection);
+    send_some(connection);
   }
   if (message->is_complete) return true;
   if (!is_gone(message->peer)) return false;
@@ -527,8 +535,8 @@ std::uint64_t TcpConnections::arriving_bytes(std::uint64_t first_key, std::uint6
   };
   const std::scoped_lock lock(connector_.mutex());
   std::uint64_t bytes = 0;
-  for (const Lane* const lane : connected_) {
-    if (lane->arriving && counts(lane->arriving)) bytes += lane->received;
+  for (const Connection* const connection : connected_) {
+    if (connection->arriving && counts(connection->arriving)) bytes += connection->received;
   }
   for (const Peer& peer : peers_) {
     for (const Handle& message : peer.unexpected) {
@@ -542,16 +550,16 @@ void TcpConnections::cancel(const Handle& message) {
   const std::scoped_lock lock(connector_.mutex());
   Peer& peer = at(message->peer);
   peer.expected.remove(message);
-  if (message->lane >= peer.lanes.size() || !peer.lanes[message->lane]) return;
-  Lane& lane = *peer.lanes[message->lane];
+  if (message->connection >= peer.connections.size() || !peer.connections[message->connection]) return;
+  Connection& connection = *peer.connections[message->connection];
   // The rest of a message that is on its way must be transferred, but not from or to the caller's buffer.
-  const bool is_being_sent = lane.sent > 0 && lane.sending.front() == message;
-  if (is_being_sent || lane.arriving == message) {
+  const bool is_being_sent = connection.sent > 0 && connection.sending.front() == message;
+  if (is_being_sent || connection.arriving == message) {
     if (!message->own) message->detach();
     return;
   }
-  std::erase(lane.sending, message);
-  if (lane.is_full && lane.sending.empty()) watch_output(lane, false);
+  std::erase(connection.sending, message);
+  if (connection.is_full && connection.sending.empty()) watch_output(connection, false);
 }
 
 TcpConnections::Handle TcpConnections::take(std::uint64_t key, Kind kind) {
@@ -571,60 +579,61 @@ void TcpConnections::advance() {
   std::array<epoll_event, 32> ready{};
   const int count = epoll_wait(events_.number(), ready.data(), ready.size(), 0);
   for (int i = 0; i < count; ++i)
-    receive_some(*static_cast<Lane*>(ready[static_cast<std::size_t>(i)].data.ptr));
-  for (Lane* const lane : connected_) {
-    if (lane->has_input()) receive_some(*lane);
-    if (!lane->sending.empty()) send_some(*lane);
+    receive_some(*static_cast<Connection*>(ready[static_cast<std::size_t>(i)].data.ptr));
+  for (Connection* const connection : connected_) {
+    if (connection->has_input()) receive_some(*connection);
+    if (!connection->sending.empty()) send_some(*connection);
   }
 }
 
-void TcpConnections::send_some(Lane& lane) {
-  while (!lane.sending.empty() && lane.is_open()) {
-    Message& message = *lane.sending.front();
-    net::Stream& stream = *lane.stream;
+void TcpConnections::send_some(Connection& connection) {
+  while (!connection.sending.empty() && connection.is_open()) {
+    Message& message = *connection.sending.front();
+    net::Stream& stream = *connection.stream;
     const auto header = std::as_bytes(std::span(&message.header, 1));
     const std::size_t total = header.size() + message.header.bytes;
     std::size_t count = 0;
-    if (lane.sent < total) {
-      const std::size_t header_sent = std::min(header.size(), lane.sent);
-      const auto payload = std::span(message.data, message.header.bytes).subspan(lane.sent - header_sent);
-      count = lane.writes_pipe ? lane.pipe->write(header.subspan(header_sent), payload)
-                               : stream.write(header.subspan(header_sent), payload);
-      lane.sent += count;
-      if (count > 0) wake_peer(lane);
+    if (connection.sent < total) {
+      const std::size_t header_sent = std::min(header.size(), connection.sent);
+      const auto payload =
+          std::span(message.data, message.header.bytes).subspan(connection.sent - header_sent);
+      count = connection.writes_pipe ? connection.pipe->write(header.subspan(header_sent), payload)
+                                     : stream.write(header.subspan(header_sent), payload);
+      connection.sent += count;
+      if (count > 0) wake_peer(connection);
     }
-    const bool is_sent = lane.sent == total && (stream.flush() || lane.writes_pipe);
+    const bool is_sent = connection.sent == total && (stream.flush() || connection.writes_pipe);
     if (stream.is_broken()) {
       // receive_some() reports this after it has received all that the process had sent.
-      lane.sending.clear();
-      lane.sent = 0;
-      return watch_output(lane, false);
+      connection.sending.clear();
+      connection.sent = 0;
+      return watch_output(connection, false);
     }
-    watch_output(lane, !is_sent && count == 0);
-    if (lane.is_full) return;
+    watch_output(connection, !is_sent && count == 0);
+    if (connection.is_full) return;
     if (!is_sent) continue;
     message.end = stream.written();
-    if (carries_data(message.header)) lane.data_end = message.end;
-    if (message.header.kind == Kind::moved) lane.writes_pipe = true;
+    if (carries_data(message.header)) connection.data_end = message.end;
+    if (message.header.kind == Kind::moved) connection.writes_pipe = true;
     message.is_complete = message.header.kind != Kind::user;  // see has_left_socket()
-    lane.sending.pop_front();
-    lane.sent = 0;
+    connection.sending.pop_front();
+    connection.sent = 0;
   }
 }
 
 /// Sets the epoll events for which wait() returns. Incoming data is always one of them.
-void TcpConnections::watch_output(Lane& lane, bool is_full) {
-  if (std::exchange(lane.is_full, is_full) == is_full || lane.writes_pipe) return;
-  epoll_event event{.events = EPOLLIN | (is_full ? EPOLLOUT : 0U), .data = {.ptr = &lane}};
-  epoll_ctl(events_.number(), EPOLL_CTL_MOD, lane.stream->socket().descriptor(), &event);
+void TcpConnections::watch_output(Connection& connection, bool is_full) {
+  if (std::exchange(connection.is_full, is_full) == is_full || connection.writes_pipe) return;
+  epoll_event event{.events = EPOLLIN | (is_full ? EPOLLOUT : 0U), .data = {.ptr = &connection}};
+  epoll_ctl(events_.number(), EPOLL_CTL_MOD, connection.stream->socket().descriptor(), &event);
 }
 
 /// Sets the sleep flag of every pipe. Returns false if one is already readable or writable.
 bool TcpConnections::may_sleep() {
   const std::scoped_lock lock(connector_.mutex());
-  return std::ranges::all_of(connected_, [](Lane* lane) {
-    return lane->has_ended || !lane->reads_pipe ||
-           lane->pipe->prepare_sleep(lane->writes_pipe && lane->is_full);
+  return std::ranges::all_of(connected_, [](Connection* connection) {
+    return connection->has_ended || !connection->reads_pipe ||
+           connection->pipe->prepare_sleep(connection->writes_pipe && connection->is_full);
   });
 }
 
@@ -637,11 +646,12 @@ void TcpConnections::wait(Seconds timeout) {
 }
 
 /// Stops using a connection that has ended, and finds out what that means.
-void TcpConnections::disconnect(Lane& lane) {
-  lane.has_ended = true;
-  epoll_ctl(events_.number(), EPOLL_CTL_DEL, lane.stream->socket().descriptor(), nullptr);
-  Peer& peer = at(lane.peer);
-  if (peer.goodbyes == 0 && lane.is_confirmed) watch_->connection_lost(lane.peer, lane.stream->end());
+void TcpConnections::disconnect(Connection& connection) {
+  connection.has_ended = true;
+  epoll_ctl(events_.number(), EPOLL_CTL_DEL, connection.stream->socket().descriptor(), nullptr);
+  Peer& peer = at(connection.peer);
+  if (peer.goodbyes == 0 && connection.is_confirmed)
+    watch_->connection_lost(connection.peer, connection.stream->end());
   // The ProcessWatch takes that time itself to explain a reset.
   if (!peer.gone_deadline) peer.gone_deadline = base::SteadyClock().now() + 2 * linger_timeout;
 }
@@ -649,103 +659,107 @@ void TcpConnections::disconnect(Lane& lane) {
 /// Receives until a message is complete, or no more data has arrived. The caller can then post the next
 /// receive, so that the payload of the next message need not be stored. But it leaves nothing in the stream,
 /// where wait() would not see it.
-void TcpConnections::receive_some(Lane& lane) {
-  for (bool has_more = true; has_more && lane.is_open();) {
+void TcpConnections::receive_some(Connection& connection) {
+  for (bool has_more = true; has_more && connection.is_open();) {
     // A whole header is unread only after process_unread() has thrown. read() needs room in the buffer.
-    if (lane.unread.size() >= sizeof(Header) && process_unread(lane)) return;
-    if (lane.has_ended) return;
-    has_more = read(lane);
-    if (process_unread(lane)) has_more = false;
-    has_more = has_more || lane.stream->has_input();
+    if (connection.unread.size() >= sizeof(Header) && process_unread(connection)) return;
+    if (connection.has_ended) return;
+    has_more = read(connection);
+    if (process_unread(connection)) has_more = false;
+    has_more = has_more || connection.stream->has_input();
   }
 }
 
 /// Reads data that has arrived. Returns false if the socket has no more at the moment.
-bool TcpConnections::read(Lane& lane) {
-  const std::size_t missing = lane.arriving ? lane.arriving->header.bytes - lane.received : 0;
+bool TcpConnections::read(Connection& connection) {
+  const std::size_t missing =
+      connection.arriving ? connection.arriving->header.bytes - connection.received : 0;
   // A long payload is received without a copy. At this point, all data before it was processed.
   const bool is_direct = missing >= buffer_bytes;
   std::span<std::byte> to;
   if (is_direct) {
-    to = {lane.arriving->data + lane.received, missing};
+    to = {connection.arriving->data + connection.received, missing};
   } else {
-    lane.buffer.resize(buffer_bytes);
-    std::ranges::copy(lane.unread, lane.buffer.begin());
-    lane.unread = std::span(lane.buffer).first(lane.unread.size());
-    to = std::span(lane.buffer).subspan(lane.unread.size());
+    connection.buffer.resize(buffer_bytes);
+    std::ranges::copy(connection.unread, connection.buffer.begin());
+    connection.unread = std::span(connection.buffer).first(connection.unread.size());
+    to = std::span(connection.buffer).subspan(connection.unread.size());
   }
-  const std::size_t bytes = lane.reads_pipe ? read_pipe(lane, to) : lane.stream->read(to);
+  const std::size_t bytes = connection.reads_pipe ? read_pipe(connection, to) : connection.stream->read(to);
   // EOF on the socket counts only once the pipe is empty.
-  const bool has_pipe_data = lane.reads_pipe && (bytes > 0 || lane.pipe->has_input());
-  if (lane.stream->end() != net::Stream::End::none && !has_pipe_data) disconnect(lane);
+  const bool has_pipe_data = connection.reads_pipe && (bytes > 0 || connection.pipe->has_input());
+  if (connection.stream->end() != net::Stream::End::none && !has_pipe_data) disconnect(connection);
   if (bytes == 0) return false;
-  lane.is_confirmed = true;
+  connection.is_confirmed = true;
   if (is_direct)
-    lane.received += bytes;
+    connection.received += bytes;
   else
-    lane.unread = std::span(lane.buffer).first(lane.unread.size() + bytes);
-  return bytes == to.size() || lane.reads_pipe;
+    connection.unread = std::span(connection.buffer).first(connection.unread.size() + bytes);
+  return bytes == to.size() || connection.reads_pipe;
 }
 
 /// Assigns the data that was read to messages. Returns whether one is complete.
-bool TcpConnections::process_unread(Lane& lane) {
+bool TcpConnections::process_unread(Connection& connection) {
   for (bool ends_message = false;; ends_message = true) {
-    if (!lane.arriving) {
+    if (!connection.arriving) {
       Header header;
-      if (lane.unread.size() < sizeof header) return ends_message;
-      std::memcpy(&header, lane.unread.data(), sizeof header);
+      if (connection.unread.size() < sizeof header) return ends_message;
+      std::memcpy(&header, connection.unread.data(), sizeof header);
       // A process of this group does not send such messages, so the connection cannot be used any more.
       if (header.bytes > max_frame_bytes || header.kind > Kind::moved) {
-        lane.stream->reject();
-        disconnect(lane);
+        connection.stream->reject();
+        disconnect(connection);
         return false;
       }
-      begin_message(lane, header);
+      begin_message(connection, header);
       // Only now, since there may be no memory for the payload.
-      lane.unread = lane.unread.subspan(sizeof header);
+      connection.unread = connection.unread.subspan(sizeof header);
     }
-    const std::size_t missing = lane.arriving->header.bytes - lane.received;
-    const auto part = lane.unread.first(std::min(missing, lane.unread.size()));
-    std::ranges::copy(part, lane.arriving->data + lane.received);
-    lane.unread = lane.unread.subspan(part.size());
-    lane.received += part.size();
+    const std::size_t missing = connection.arriving->header.bytes - connection.received;
+    const auto part = connection.unread.first(std::min(missing, connection.unread.size()));
+    std::ranges::copy(part, connection.arriving->data + connection.received);
+    connection.unread = connection.unread.subspan(part.size());
+    connection.received += part.size();
     if (part.size() < missing) return ends_message;
-    end_message(lane);
+    end_message(connection);
   }
 }
 
 /// Finds the memory for the payload of a message whose header has arrived.
-void TcpConnections::begin_message(Lane& lane, const Header& header) {
-  Peer& peer = at(lane.peer);
+void TcpConnections::begin_message(Connection& connection, const Header& header) {
+  Peer& peer = at(connection.peer);
   const bool is_payload = header.kind == Kind::payload || header.kind == Kind::opening;
   const auto found = std::ranges::find_if(peer.expected, has_key(header.key));
   if (is_payload && found != peer.expected.end() && header_matches((*found)->header, header)) {
-    lane.arriving = *found;
-    lane.arriving->lane = lane.number;
+    connection.arriving = *found;
+    connection.arriving->connection = connection.number;
     peer.expected.erase(found);
     return;
   }
   const auto memory = allocate_payload(header.bytes);
-  lane.arriving = std::make_shared<Message>(
-      Message{.peer = lane.peer, .lane = lane.number, .header = header, .data = memory.get(), .own = memory});
-  if (is_payload) peer.unexpected.push_back(lane.arriving);
+  connection.arriving = std::make_shared<Message>(Message{.peer = connection.peer,
+                                                          .connection = connection.number,
+                                                          .header = header,
+                                                          .data = memory.get(),
+                                                          .own = memory});
+  if (is_payload) peer.unexpected.push_back(connection.arriving);
 }
 
-void TcpConnections::end_message(Lane& lane) {
-  Peer& peer = at(lane.peer);
-  const Handle message = std::exchange(lane.arriving, nullptr);
+void TcpConnections::end_message(Connection& connection) {
+  Peer& peer = at(connection.peer);
+  const Handle message = std::exchange(connection.arriving, nullptr);
   const Header& header = message->header;
-  lane.received = 0;
+  connection.received = 0;
   message->is_complete = true;
   if (header.kind == Kind::goodbye) {
     ++peer.goodbyes;
     peer.expected_goodbyes = header.sequence;
   }
-  if (header.kind == Kind::offer) return handle_offer(lane, *message);
-  if (header.kind == Kind::moved) return handle_moved(lane);
-  if (carries_data(header) && !lane.has_offered) {
-    offer_pipe(lane);
-    send_some(lane);
+  if (header.kind == Kind::offer) return handle_offer(connection, *message);
+  if (header.kind == Kind::moved) return handle_moved(connection);
+  if (carries_data(header) && !connection.has_offered) {
+    offer_pipe(connection);
+    send_some(connection);
   }
   if (header.kind == Kind::control || header.kind == Kind::user) add_to_inbox(message);
   if (!message->own) return;  // it has arrived in the buffer of its receive

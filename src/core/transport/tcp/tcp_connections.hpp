@@ -30,12 +30,14 @@ namespace tutti::transport {
 /// to its buffer at once. Otherwise it is stored until then.
 ///
 /// Two processes are connected when they first exchange a message. On a long link they have several
-/// connections, called lanes, since one lost packet halves the rate of a whole connection for many round
-/// trips. The sender chooses the lane by the segment of a message, so messages with equal tags stay in order.
+/// connections, since one lost packet halves the rate of a whole connection for many round
+/// trips. The sender chooses the connection by the segment of a message, so messages with equal tags stay in
+/// order.
 ///
-/// Between two processes of a machine, a lane moves to a Pipe in shared memory, without any rank waiting:
+/// Between two processes of a machine, a connection moves to a Pipe in shared memory, without any rank
+/// waiting:
 ///
-/// 1. When the lane first carries data, the lower rank creates the pipe and sends an `offer`.
+/// 1. When the connection first carries data, the lower rank creates the pipe and sends an `offer`.
 /// 2. If the other rank can open it, it sends `moved`. Otherwise nothing changes.
 /// 3. The lower rank answers with `moved`.
 ///
@@ -62,7 +64,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     ControlMessage::Kind control = {};
     ControlMessage::Kind cause = {};
     std::uint8_t unused = 0;  ///< instead of padding, which would send stray bytes of memory
-    /// A ControlMessage's sequence, a UserMessage's tag, or the number of lanes that get a goodbye.
+    /// A ControlMessage's sequence, a UserMessage's tag, or the number of connections that get a goodbye.
     std::uint32_t sequence = 0;
     Signature signature = {};
   };
@@ -70,8 +72,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// A message that is sent or received.
   struct Message {
     Rank peer = 0;
-    std::uint8_t lane = 0;  ///< the one that carries it
-    Header header = {};     ///< for a receive, it is the header that the message should have
+    std::uint8_t connection = 0;  ///< the number of the connection that carries it
+    Header header = {};           ///< for a receive, it is the header that the message should have
     std::byte* data = nullptr;
     bool is_complete = false;
     std::uint64_t end = 0;             ///< Stream::written() after the last byte of a send; 0 before
@@ -90,14 +92,15 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
 
   ProcessWatch& watch() const { return *watch_; }
 
-  /// Chooses the number of lanes to other hosts, by the one-way latency of the network, unless
-  /// TUTTI_CONNECTIONS has set it. No message may be in flight.
+  /// Chooses the number of connections to each peer on another host, by the one-way latency of the network,
+  /// unless TUTTI_CONNECTIONS has set it. No message may be in flight.
   void set_latency(Seconds latency);
 
-  /// Lets lanes inside this machine move to shared memory; see make_process_memory_factory() for `limit`.
+  /// Lets connections inside this machine move to shared memory; see make_process_memory_factory() for
+  /// `limit`.
   void use_shared_memory(std::uint64_t limit);
 
-  std::uint32_t lanes() const { return lanes_; }
+  std::uint32_t connections_per_peer() const { return connections_per_peer_; }
 
   /// Starts to send a message. `data` must not change until it is complete. If `owner` is set, the message
   /// keeps that memory alive.
@@ -152,7 +155,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
 
  private:
   /// One connection to a peer, which may not be established yet.
-  struct Lane {
+  struct Connection {
     Rank peer = 0;
     std::uint8_t number = 0;
     std::unique_ptr<net::Stream> stream = {};   ///< null until it is connected
@@ -182,9 +185,9 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   };
 
   struct Peer {
-    std::vector<std::unique_ptr<Lane>> lanes = {};  ///< by number; null if never used
-    std::list<Handle> expected = {};                ///< posted receives whose message has not arrived
-    std::list<Handle> unexpected = {};              ///< messages that arrived before their receive was posted
+    std::vector<std::unique_ptr<Connection>> connections = {};  ///< by number; null if never used
+    std::list<Handle> expected = {};    ///< posted receives whose message has not arrived
+    std::list<Handle> unexpected = {};  ///< messages that arrived before their receive was posted
     std::uint32_t goodbyes = 0;
     std::uint32_t expected_goodbyes = 0;
     std::string problem = {};  ///< why connecting has failed; empty if it has not
@@ -192,12 +195,13 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     /// bytes of a process that has ended.
     std::optional<Seconds> gone_deadline = {};
 
-    bool is_connected(std::uint8_t lane) const {
-      return lane < lanes.size() && lanes[lane] && lanes[lane]->stream;
+    bool is_connected(std::uint8_t number) const {
+      return number < connections.size() && connections[number] && connections[number]->stream;
     }
 
-    /// Lanes are not ordered with respect to each other, so data may arrive until each has had its goodbye.
-    bool has_closed_all_lanes() const { return goodbyes > 0 && goodbyes >= expected_goodbyes; }
+    /// Connections are not ordered with respect to each other, so data may arrive until each has had its
+    /// goodbye.
+    bool has_closed_all_connections() const { return goodbyes > 0 && goodbyes >= expected_goodbyes; }
   };
 
   /// A control message for all members of a communicator, of which some were not connected.
@@ -207,48 +211,48 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     std::string text;
   };
 
-  bool accepts(Rank peer, std::uint8_t lane) const override;
-  void connected(Rank peer, std::uint8_t lane, std::unique_ptr<net::Stream> stream,
+  bool accepts(Rank peer, std::uint8_t number) const override;
+  void connected(Rank peer, std::uint8_t number, std::unique_ptr<net::Stream> stream,
                  bool is_outgoing) override;
-  void is_failing(Rank peer, std::uint8_t lane, net::Dial::Failure failure) override;
-  void unreachable(Rank peer, std::uint8_t lane, net::Dial::Failure failure,
+  void is_failing(Rank peer, std::uint8_t number, net::Dial::Failure failure) override;
+  void unreachable(Rank peer, std::uint8_t number, net::Dial::Failure failure,
                    const std::string& problem) override;
   void serve(net::Poller& poller) override;
   bool receive_relayed(std::string_view bytes);
 
   Peer& at(Rank peer) { return peers_[static_cast<std::size_t>(peer)]; }
 
-  Lane& lane_of(Rank peer, std::uint8_t number);
+  Connection& connection_to(Rank peer, std::uint8_t number);
   void await_acknowledgements(std::unique_lock<std::recursive_mutex>& lock);
-  void request_connection(Lane& lane, Seconds delay);
+  void request_connection(Connection& connection, Seconds delay);
   bool is_gone(Rank peer);
   bool has_left_socket(const Message& message);
   bool is_on_this_machine(Rank peer) const;
-  void offer_pipe(Lane& lane);
-  void handle_offer(Lane& lane, const Message& message);
-  void handle_moved(Lane& lane);
-  void send_moved(Lane& lane);
-  static std::size_t read_pipe(Lane& lane, std::span<std::byte> bytes);
-  static void wake_peer(Lane& lane);
+  void offer_pipe(Connection& connection);
+  void handle_offer(Connection& connection, const Message& message);
+  void handle_moved(Connection& connection);
+  void send_moved(Connection& connection);
+  static std::size_t read_pipe(Connection& connection, std::span<std::byte> bytes);
+  static void wake_peer(Connection& connection);
   bool may_sleep();
-  void send_some(Lane& lane);
-  void watch_output(Lane& lane, bool is_full);
-  void receive_some(Lane& lane);
-  bool read(Lane& lane);
-  bool process_unread(Lane& lane);
-  void begin_message(Lane& lane, const Header& header);
-  void end_message(Lane& lane);
+  void send_some(Connection& connection);
+  void watch_output(Connection& connection, bool is_full);
+  void receive_some(Connection& connection);
+  bool read(Connection& connection);
+  bool process_unread(Connection& connection);
+  void begin_message(Connection& connection, const Header& header);
+  void end_message(Connection& connection);
   void add_to_inbox(Handle message);
   static void deliver(const Message& arrived, Message& receive);
-  void disconnect(Lane& lane);
+  void disconnect(Connection& connection);
   void drain(Rank peer);
   [[noreturn]] void throw_lost(Rank gone);
 
   const std::shared_ptr<ProcessWatch> watch_;
   Connector& connector_;  ///< its mutex guards all members
   std::vector<Peer> peers_;
-  std::vector<Lane*> connected_;  ///< all lanes that have a stream
-  std::atomic<std::uint32_t> lanes_;
+  std::vector<Connection*> connected_;  ///< all connections that have a stream
+  std::atomic<std::uint32_t> connections_per_peer_;
   std::deque<Handle> inbox_;  ///< the messages for take(), oldest first
   std::deque<Announcement> announcements_;
   /// The communicators whose failure was relayed, each as its key and its first process.

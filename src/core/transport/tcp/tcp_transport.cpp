@@ -30,7 +30,7 @@ class TcpTransport final : public Transport {
 
   std::uint64_t best_message_bytes() const override { return tcp_message_bytes; }
 
-  std::uint32_t lanes() const override { return connections_->lanes(); }
+  std::uint32_t connections_per_peer() const override { return connections_->connections_per_peer(); }
 
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
     const auto message = connections_->send(process(peer), header_of(tag, opening, bytes), data, tag.segment);
