@@ -123,7 +123,7 @@ std::vector<Input> examples() {
     all.push_back({static_cast<std::uint8_t>(keys | dials), {{send_in_stream, valid_answer}, more}});
   }
   if (!net::PreSharedKey::available()) return all;
-  // A stranger may replay the handshake of a member.
+  // A stranger may replay the handshake of a rank.
   const auto [client, server] = tls_openings();
   all.push_back({has_key, {{send_in_stream, client}, {send_in_stream, valid_hello}}});
   all.push_back({has_key | dials, {{send_in_stream, server}, {send_in_stream, valid_answer}}});

@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "collectives/failure_detector.hpp"
-#include "member.hpp"
+#include "real_rank.hpp"
 #include "transport/tcp/tcp_transport.hpp"
 
 namespace tutti::fuzz {
@@ -95,7 +95,7 @@ void attempt(const Call& call) {
   } catch (const Error&) {
     // The peer is lost, or has reported a failure.
   } catch (const std::bad_alloc&) {
-    // A member of the group is trusted with the size of its message.
+    // A rank of the group is trusted with the size of its message.
   }
 }
 
@@ -157,12 +157,12 @@ std::vector<Input> examples() {
 
 void run(const Input& input) {
   const auto is_set = [&](Setting bits) { return (input.setting & bits) == bits; };
-  const Member member(0, size, credentials(is_set(encrypts), true));
-  TcpConnections& connections = *member.connections;
-  const std::array streams{member.call(1, Purpose::messages), member.call(2, Purpose::messages),
-                           is_set(has_second_connection) ? member.call(1, Purpose::messages, 1) : nullptr};
-  check(streams[0] && streams[1], "members are admitted");
-  std::unique_ptr<transport::Transport> ranks = make_tcp_transport(member.connections);
+  const RealRank real_rank(0, size, credentials(is_set(encrypts), true));
+  TcpConnections& connections = *real_rank.connections;
+  const std::array streams{real_rank.call(1, Purpose::messages), real_rank.call(2, Purpose::messages),
+                           is_set(has_second_connection) ? real_rank.call(1, Purpose::messages, 1) : nullptr};
+  check(streams[0] && streams[1], "the ranks of the group are admitted");
+  std::unique_ptr<transport::Transport> ranks = make_tcp_transport(real_rank.connections);
   if (is_set(splits)) ranks = split(*ranks, *streams[0], *streams[1]);
   collectives::CallLog calls;
   calls.add(first_call);
@@ -198,7 +198,7 @@ void run(const Input& input) {
     detector.silence_of(std::nullopt);
     for (const Rank lost : ranks->lost_ranks()) check(lost > 0 && lost < ranks->size(), "a lost rank exists");
   });
-  // The member would wait for the acknowledgement of its goodbye.
+  // The real rank would wait for the acknowledgement of its goodbye.
   for (const auto& stream : streams) {
     if (stream) reset_at_close(stream->socket());
   }

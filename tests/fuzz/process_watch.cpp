@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "member.hpp"
+#include "real_rank.hpp"
 
 namespace tutti::fuzz {
 namespace {
@@ -47,12 +47,12 @@ std::vector<Input> examples() {
 }
 
 void run(const Input& input) {
-  Member member(rank, size, credentials());
-  std::array links{member.answer(), member.call(5, Purpose::watch), member.call(6, Purpose::watch)};
+  RealRank real_rank(rank, size, credentials());
+  std::array links{real_rank.answer(), real_rank.call(5, Purpose::watch), real_rank.call(6, Purpose::watch)};
   for (const Step& step : input.steps) {
     std::unique_ptr<net::Stream>& link = links[step.action / actions % links.size()];
     const int action = step.action % actions;
-    if (action == greet) link = member.call(value_from<net::Hello>(step.bytes));
+    if (action == greet) link = real_rank.call(value_from<net::Hello>(step.bytes));
     if (!link) continue;
     if (action == send_frame) link->send_frame(step.bytes);
     if (action == send_bytes) link->send(step.bytes);
@@ -61,20 +61,20 @@ void run(const Input& input) {
       reset_at_close(link->socket());
       link.reset();
     }
-    member.settle();
+    real_rank.settle();
   }
-  const transport::ProcessWatch& watch = member.connections->watch();
+  const transport::ProcessWatch& watch = real_rank.connections->watch();
   std::set<Rank> lost;
   for (const transport::Loss& loss : watch.losses()) {
-    check(member.is_peer(loss.rank) && lost.insert(loss.rank).second,
+    check(real_rank.is_peer(loss.rank) && lost.insert(loss.rank).second,
           "a loss is that of another rank, and new");
-    check(member.is_peer(loss.witness) || loss.witness == rank, "the witness is a rank");
+    check(real_rank.is_peer(loss.witness) || loss.witness == rank, "the witness is a rank");
     check(watch.describe_loss(loss.rank, "NAME").find("NAME") != std::string::npos,
           "a loss can be described");
   }
-  while (const auto message = member.connections->take(key, TcpConnections::Kind::control))
-    check(member.is_peer(message->peer), "a relayed message is from another rank");
-  // The member would wait for the acknowledgement of its goodbye.
+  while (const auto message = real_rank.connections->take(key, TcpConnections::Kind::control))
+    check(real_rank.is_peer(message->peer), "a relayed message is from another rank");
+  // The real rank would wait for the acknowledgement of its goodbye.
   for (const auto& link : links) {
     if (link) reset_at_close(link->socket());
   }

@@ -293,7 +293,7 @@ Rank groups(bool finalizes) {
   const Rank rank = session->world().rank();
   const Rank size = session->world().size();
   Communicator all = join_from(0, *session, rank == 0 ? nullptr : &*session);
-  check(all.network().transport == "TCP", "a group has used MPI without one of its members");
+  check(all.network().transport == "TCP", "a group has used MPI without one of its ranks");
   std::optional<Communicator> others;
   std::int64_t sum = rank;
   if (rank > 0) {

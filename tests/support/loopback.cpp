@@ -45,7 +45,7 @@ bool match(const Message& send, const Message& receive) {
 
 class LoopbackHub {
  public:
-  /// `names` contains the numbers of the members in the first hub. Errors use them to name a lost rank.
+  /// `names` contains the numbers of the ranks in the first hub. Errors use them to name a lost rank.
   LoopbackHub(std::vector<Rank> names, Protocol protocol)
       : ranks_(static_cast<Rank>(names.size())),
         protocol_(protocol),
@@ -161,12 +161,12 @@ class LoopbackHub {
   std::pair<std::shared_ptr<LoopbackHub>, Rank> split(Rank rank, std::uint32_t round, int color, int key) {
     std::unique_lock lock(mutex_);
     Split& split = splits_[round];
-    split.members.emplace_back(color, key, rank);
-    if (std::cmp_equal(split.members.size(), ranks_)) {
-      std::sort(split.members.begin(), split.members.end());
+    split.callers.emplace_back(color, key, rank);
+    if (std::cmp_equal(split.callers.size(), ranks_)) {
+      std::sort(split.callers.begin(), split.callers.end());
       std::map<int, std::vector<Rank>> groups;
-      for (const auto& [member_color, member_key, member] : split.members) {
-        groups[member_color].push_back(names_[static_cast<std::size_t>(member)]);
+      for (const auto& [caller_color, caller_key, caller] : split.callers) {
+        groups[caller_color].push_back(names_[static_cast<std::size_t>(caller)]);
       }
       for (auto& [group, names] : groups) {
         split.hubs[group] = std::make_shared<LoopbackHub>(std::move(names), protocol_);
@@ -181,9 +181,9 @@ class LoopbackHub {
     changed_.wait(lock, [&] { return split.complete || somebody_gone() != gone_.end(); });
     if (!split.complete) throw PeerLostError(*somebody_gone());
     Rank position = 0;
-    for (const auto& [member_color, member_key, member] : split.members) {
-      if (member_color != color) continue;
-      if (member == rank) break;
+    for (const auto& [caller_color, caller_key, caller] : split.callers) {
+      if (caller_color != color) continue;
+      if (caller == rank) break;
       ++position;
     }
     auto hub = split.hubs[color];
@@ -193,7 +193,7 @@ class LoopbackHub {
 
  private:
   struct Split {
-    std::vector<std::tuple<int, int, Rank>> members;
+    std::vector<std::tuple<int, int, Rank>> callers;
     std::map<int, std::shared_ptr<LoopbackHub>> hubs;
     Rank left = 0;
     bool complete = false;
@@ -224,7 +224,7 @@ class LoopbackHub {
   const Rank ranks_;
   const Protocol protocol_;
   const std::vector<Rank> names_;
-  std::vector<std::string> gone_;  ///< the reason for each lost member; empty: not lost
+  std::vector<std::string> gone_;  ///< the reason for each lost rank; empty: not lost
   std::vector<std::deque<ControlMessage>> notices_;
   std::vector<std::deque<UserMessage>> inboxes_;
   std::mutex mutex_;

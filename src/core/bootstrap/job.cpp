@@ -174,7 +174,7 @@ NetworkCost Job::measure_between(transport::Transport& world, std::vector<Rank> 
   return cost;
 }
 
-std::unique_ptr<transport::Transport> Job::make_group_transport(const std::vector<Rank>& /*members*/,
+std::unique_ptr<transport::Transport> Job::make_group_transport(const std::vector<Rank>& /*ranks*/,
                                                                 std::uint64_t /*identity*/) const {
   throw Error("a job without MPI cannot carry the messages of a group");
 }

@@ -173,11 +173,11 @@ class Job : private base::NonCopyable {
   std::int64_t group_key() const { return group_key_; }
 
   /// Creates an MPI transport for a subgroup, with MPI_Comm_create_group. Rank i of the group is rank
-  /// members[i] of this job. It may be used concurrently with the job's other transports. `identity` must be
-  /// unique to the group. Collective over the members, and thread-safe.
+  /// ranks[i] of this job. It may be used concurrently with the job's other transports. `identity` must be
+  /// unique to the group. Collective over these ranks, and thread-safe.
   ///
-  /// MPI has no timeout here, so all members must have arrived. Throws PeerLostError if one dies meanwhile.
-  virtual std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& members,
+  /// MPI has no timeout here, so all of them must have arrived. Throws PeerLostError if one dies meanwhile.
+  virtual std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& ranks,
                                                                      std::uint64_t identity) const;
 
   /// Sets a function that is called if the program finalizes MPI while this object exists. MPI still works

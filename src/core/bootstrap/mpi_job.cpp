@@ -54,7 +54,7 @@ std::string library_version() {
 MPI_Comm intracommunicator(int fortran_handle) {
   MPI_Comm comm = MPI_Comm_f2c(fortran_handle);
   base::require(comm != MPI_COMM_NULL && comm != MPI_Comm{},
-                "the MPI communicator is null or was freed; only its members may start tutti on it");
+                "the MPI communicator is null or was freed; only its ranks may start tutti on it");
   int is_inter = 0;
   transport::mpi_check(MPI_Comm_test_inter(comm, &is_inter), "MPI_Comm_test_inter");
   base::require(is_inter == 0,
@@ -321,9 +321,9 @@ class MpiJob final : public Job {
     return transport::make_mpi_transport(duplicate, identity, links_);
   }
 
-  std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& members,
+  std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& ranks,
                                                              std::uint64_t identity) const override {
-    return transport::make_mpi_transport(group_parent_, members, identity, links_);
+    return transport::make_mpi_transport(group_parent_, ranks, identity, links_);
   }
 
   bool supports_gpu_memory() const override {

@@ -101,13 +101,13 @@ Network connect_group(const Job& group, const EnclosingJob& enclosing) {
   const bool all_may_use_tcp = group.all_true(may_use_tcp);
   const auto [claimed_ranks, identity] =
       group.allgather_with_id(job.rank(), base::hash_string(net::make_token()));
-  std::vector<Rank> members;
+  std::vector<Rank> ranks;
   for (const std::int64_t rank : claimed_ranks) {
     base::require(rank >= 0 && rank < job.size(),
-                  "a member of the group claims to be rank {} of a job with {}", rank, job.size());
-    members.push_back(static_cast<Rank>(rank));
+                  "a process of the group claims to be rank {} of a job with {}", rank, job.size());
+    ranks.push_back(static_cast<Rank>(rank));
   }
-  std::unique_ptr<transport::Transport> mpi = job.make_group_transport(members, identity);
+  std::unique_ptr<transport::Transport> mpi = job.make_group_transport(ranks, identity);
   if (group.has_one_node()) return {.transport = std::move(mpi), .uses_mpi = true};
   if (!all_may_use_tcp) return {.transport = std::move(mpi), .costs = enclosing.costs, .uses_mpi = true};
   return {transport::make_mixed_transport(std::move(mpi), std::move(tcp.transport), group.node_leader()),

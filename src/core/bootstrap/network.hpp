@@ -42,7 +42,7 @@ struct EnclosingJob {
 };
 
 /// Connects the ranks of a group as connect_ranks() has connected the job that all of them belong to, without
-/// measuring again. `group` has formed without MPI, which gives every wait for a member a timeout.
+/// measuring again. `group` has formed without MPI, which gives every wait for a rank a timeout.
 /// Collective.
 Network connect_group(const Job& group, const EnclosingJob& enclosing);
 

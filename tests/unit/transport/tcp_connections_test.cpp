@@ -132,7 +132,7 @@ TEST_CASE("ranks that call each other at once keep the order of each tag, with s
   }
 }
 
-TEST_CASE("a failure reaches all members at once, and only members, although they never were connected") {
+TEST_CASE("a failure reaches all ranks of its communicator at once, and no others, without connections") {
   Transports all = connect_transports(16);
   std::vector<std::future<std::unique_ptr<transport::Transport>>> splits;
   for (const auto& each : all)
@@ -140,9 +140,9 @@ TEST_CASE("a failure reaches all members at once, and only members, although the
   Transports parts;
   for (auto& split : splits) parts.push_back(split.get());
   parts[3]->send_control({.kind = ControlMessage::Kind::timeout, .text = "the reason"});
-  for (const std::size_t member : {0, 6, 9, 12, 15}) {
+  for (const std::size_t process : {0, 6, 9, 12, 15}) {
     std::optional<ControlMessage> heard;
-    REQUIRE(eventually([&] { return (heard = parts[member]->receive_control()).has_value(); }));
+    REQUIRE(eventually([&] { return (heard = parts[process]->receive_control()).has_value(); }));
     CHECK((heard->from == 1 && heard->text == "the reason"));
   }
   for (const std::size_t other : {1, 2, 8, 14}) CHECK_FALSE(parts[other]->receive_control());
@@ -169,7 +169,7 @@ TEST_CASE("a rank that was never connected learns that another one has closed, o
   }
 }
 
-TEST_CASE("messages that need no receive are ignored if their sender is not a member of the communicator") {
+TEST_CASE("messages that need no receive are ignored if their sender is not in the communicator") {
   using transport::TcpConnections;
   std::vector<std::shared_ptr<TcpConnections>> connections;
   Transports all;
@@ -194,7 +194,7 @@ TEST_CASE("messages that need no receive are ignored if their sender is not a me
   REQUIRE(eventually([&] { return connections[0]->take(0, TcpConnections::Kind::control) != nullptr; }));
   CHECK_FALSE(parts[0]->take_message());
   CHECK_FALSE(parts[0]->receive_control());
-  // The same message from a member is delivered.
+  // The same message from a rank of the communicator is delivered.
   connections[1]->send(0, {.key = key, .kind = TcpConnections::Kind::user}, nullptr);
   CHECK(eventually([&] { return parts[0]->take_message().has_value(); }));
 }

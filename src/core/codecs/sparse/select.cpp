@@ -57,15 +57,15 @@ std::vector<Key> alike(std::span<const Value> values, unsigned shift, std::size_
   for (std::size_t i = 0; i < bins; ++i) counts[0][i] += counts[1][i];
   const Bin bin = bin_of(counts[0], k);
   k = bin.k;
-  std::vector<Key> members(counts[0][bin.number] +
-                           1);  // one more element, since the loop writes past the last
+  // One more element, since the loop writes past the last.
+  std::vector<Key> in_bin(counts[0][bin.number] + 1);
   std::size_t size = 0;
   for (const Value value : values) {
-    members[size] = key(value);
+    in_bin[size] = key(value);
     size += digit(key(value)) == bin.number ? 1U : 0U;
   }
-  members.resize(size);
-  return members;
+  in_bin.resize(size);
+  return in_bin;
 }
 
 }  // namespace

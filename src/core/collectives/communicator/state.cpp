@@ -438,26 +438,25 @@ std::vector<Rank> CommunicatorState::ranks_with(const std::vector<std::int32_t>&
 }
 
 /// Describes a part with these ranks for the trace. Collective.
-std::shared_ptr<const TracedGroup> CommunicatorState::traced_part(std::vector<Rank> members, int key,
+std::shared_ptr<const TracedGroup> CommunicatorState::traced_part(std::vector<Rank> ranks, int key,
                                                                   const CommunicatorState& parent) {
   const std::vector<std::int32_t> keys = allgather_int(key, "split");
-  std::ranges::stable_sort(members, {}, [&](Rank member) { return keys[static_cast<std::size_t>(member)]; });
+  std::ranges::stable_sort(ranks, {}, [&](Rank peer) { return keys[static_cast<std::size_t>(peer)]; });
   const std::uint64_t hash =
-      base::mix(base::mix(traced_->id + calls_.next()) + static_cast<std::uint64_t>(members.front()));
+      base::mix(base::mix(traced_->id + calls_.next()) + static_cast<std::uint64_t>(ranks.front()));
   TracedGroup part{traced_->trace, transport::trace_id(hash), parent.traced_->id, {}};
-  for (const Rank member : members)
-    part.processes.push_back(traced_->processes[static_cast<std::size_t>(member)]);
+  for (const Rank peer : ranks) part.processes.push_back(traced_->processes[static_cast<std::size_t>(peer)]);
   // As in gather_colors(), the blocking split must follow a barrier.
   run({.type = DType::u8, .op = Op::max, .name = "split"});
   return std::make_shared<const TracedGroup>(std::move(part));
 }
 
-/// Splits the transport. Collective. `members` are the ranks of this rank's part, which their keys put in
+/// Splits the transport. Collective. `ranks` are those of this rank's part, which their keys put in
 /// order. `parent` is the communicator that the part belongs to, for abort() and in a trace.
-std::shared_ptr<CommunicatorState> CommunicatorState::create_part(std::vector<Rank> members, int key,
+std::shared_ptr<CommunicatorState> CommunicatorState::create_part(std::vector<Rank> ranks, int key,
                                                                   CommunicatorState& parent) {
-  const Rank color = std::ranges::min(members);
-  auto traced = traced_ ? traced_part(std::move(members), key, parent) : nullptr;
+  const Rank color = std::ranges::min(ranks);
+  auto traced = traced_ ? traced_part(std::move(ranks), key, parent) : nullptr;
   const std::scoped_lock lock(runtime_->progress->lock());
   std::unique_ptr<transport::Transport> transport;
   try {
@@ -472,14 +471,13 @@ std::shared_ptr<CommunicatorState> CommunicatorState::create_part(std::vector<Ra
   return part;
 }
 
-/// Creates an internal subcommunicator of `members`, in that order. It inherits this communicator's timeout,
+/// Creates an internal subcommunicator of `ranks`, in that order. It inherits this communicator's timeout,
 /// and its error messages report ranks as numbered in this communicator. Collective.
-std::shared_ptr<CommunicatorState> CommunicatorState::create_internal_part(const std::vector<Rank>& members,
+std::shared_ptr<CommunicatorState> CommunicatorState::create_internal_part(const std::vector<Rank>& ranks,
                                                                            CommunicatorState& parent) {
-  auto part =
-      create_part(members, static_cast<int>(std::ranges::find(members, rank()) - members.begin()), parent);
+  auto part = create_part(ranks, static_cast<int>(std::ranges::find(ranks, rank()) - ranks.begin()), parent);
   std::vector<Rank> shown_ranks;
-  for (const Rank member : members) shown_ranks.push_back(transport_->shown_rank(member));
+  for (const Rank peer : ranks) shown_ranks.push_back(transport_->shown_rank(peer));
   const std::scoped_lock lock(runtime_->progress->lock());
   part->transport().show_ranks_as(std::move(shown_ranks));
   monitor_->add(part->detector_);
@@ -495,9 +493,9 @@ std::shared_ptr<CommunicatorState> CommunicatorState::split(int color, int key) 
 }
 
 std::shared_ptr<CommunicatorState> CommunicatorState::split_internally(int color, Rank first) {
-  std::vector<Rank> members = ranks_with(gather_colors(color), color);
-  std::stable_partition(members.begin(), members.end(), [first](Rank member) { return member == first; });
-  auto part = create_internal_part(members, *this);
+  std::vector<Rank> ranks = ranks_with(gather_colors(color), color);
+  std::stable_partition(ranks.begin(), ranks.end(), [first](Rank peer) { return peer == first; });
+  auto part = create_internal_part(ranks, *this);
   if (laid_out_) part->lay_out(memory_factory_, node_index_, site_index_);
   return part;
 }

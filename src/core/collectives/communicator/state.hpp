@@ -153,11 +153,10 @@ class CommunicatorState final : public BackendContext {
   TimeLimit limit_of(const Call& call, Seconds timeout) const;
   void execute(const Call& call);
   void run_traced(const Call& call);
-  std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> members, int key,
+  std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> ranks, int key,
                                                  const CommunicatorState& parent);
-  std::shared_ptr<CommunicatorState> create_part(std::vector<Rank> members, int key,
-                                                 CommunicatorState& parent);
-  std::shared_ptr<CommunicatorState> create_internal_part(const std::vector<Rank>& members,
+  std::shared_ptr<CommunicatorState> create_part(std::vector<Rank> ranks, int key, CommunicatorState& parent);
+  std::shared_ptr<CommunicatorState> create_internal_part(const std::vector<Rank>& ranks,
                                                           CommunicatorState& parent);
   std::vector<std::int32_t> gather_colors(int color);
   std::vector<Rank> ranks_with(const std::vector<std::int32_t>& colors, std::int32_t color) const;

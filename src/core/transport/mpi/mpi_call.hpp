@@ -57,8 +57,8 @@ struct SessionLinks {
 /// same on all ranks and unique to this communicator.
 std::unique_ptr<Transport> make_mpi_transport(MPI_Comm comm, std::uint64_t identity, SessionLinks links);
 
-/// Creates a transport for some ranks of `world`, in the order of `members`; see Job::make_group_transport().
-std::unique_ptr<Transport> make_mpi_transport(MPI_Comm world, const std::vector<Rank>& members,
+/// Creates a transport for some ranks of `world`, in the order of `ranks`; see Job::make_group_transport().
+std::unique_ptr<Transport> make_mpi_transport(MPI_Comm world, const std::vector<Rank>& ranks,
                                               std::uint64_t identity, const SessionLinks& links);
 
 /// Creates an interface to MPI's collectives on `comm`. The caller keeps ownership of `comm`.

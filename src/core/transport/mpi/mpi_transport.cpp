@@ -489,14 +489,13 @@ std::unique_ptr<Transport> make_mpi_transport(MPI_Comm comm, std::uint64_t ident
   return std::make_unique<MpiTransport>(comm, identity, std::move(links));
 }
 
-std::unique_ptr<Transport> make_mpi_transport(MPI_Comm world, const std::vector<Rank>& members,
+std::unique_ptr<Transport> make_mpi_transport(MPI_Comm world, const std::vector<Rank>& ranks,
                                               std::uint64_t identity, const SessionLinks& links) {
-  const auto create = [world, members, identity, links] {
+  const auto create = [world, ranks, identity, links] {
     MPI_Group all = MPI_GROUP_NULL;
     MPI_Group group = MPI_GROUP_NULL;
     mpi_check(MPI_Comm_group(world, &all), "MPI_Comm_group");
-    mpi_check(MPI_Group_incl(all, static_cast<int>(members.size()), members.data(), &group),
-              "MPI_Group_incl");
+    mpi_check(MPI_Group_incl(all, static_cast<int>(ranks.size()), ranks.data(), &group), "MPI_Group_incl");
     MPI_Group_free(&all);
     // The tag tells apart groups that threads create at the same time. MPICH reserves the upper tags here.
     const auto tag = static_cast<int>(identity % 16384);
@@ -511,7 +510,7 @@ std::unique_ptr<Transport> make_mpi_transport(MPI_Comm world, const std::vector<
   const auto is_any_lost = [&] {
     for (const Loss& loss : links.watch->losses()) {
       lost = loss.rank;
-      if (std::ranges::count(members, lost) > 0) return true;
+      if (std::ranges::count(ranks, lost) > 0) return true;
     }
     return false;
   };

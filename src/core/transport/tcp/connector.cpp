@@ -109,8 +109,8 @@ void Connector::run_once(net::Poller& poller) {
 void Connector::admit(net::Caller caller) {
   const auto [peer, to, group_size, purpose, number] = caller.hello;
   Client* const client = client_for(purpose);
-  const bool is_member = peer >= 0 && peer < size() && peer != rank_ && to == rank_ && group_size == size();
-  if (client == nullptr || !is_member || !client->accepts(peer, number)) return;
+  const bool is_in_group = peer >= 0 && peer < size() && peer != rank_ && to == rank_ && group_size == size();
+  if (client == nullptr || !is_in_group || !client->accepts(peer, number)) return;
   if (Outgoing* const own = find(purpose, peer, number)) {
     const bool own_attempt_wins = peer < rank_ && own->dial && own->dial->has_greeted();
     if (own_attempt_wins) return;

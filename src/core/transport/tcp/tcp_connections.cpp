@@ -320,13 +320,13 @@ void TcpConnections::send_control(Rank peer, const Header& header, const std::st
   send(peer, message.header, message.data, 0, message.own);
 }
 
-void TcpConnections::announce(const std::vector<Rank>& members, const Header& header, const std::string& text,
-                              bool is_urgent) {
+void TcpConnections::announce(const std::vector<Rank>& processes, const Header& header,
+                              const std::string& text, bool is_urgent) {
   const std::scoped_lock lock(connector_.mutex());
   has_failed_ = has_failed_ || is_urgent;
   // The direct message is needed even if it is relayed: it must arrive before the end of that connection.
   std::vector<bool> is_owed;
-  for (const Rank peer : members) {
+  for (const Rank peer : processes) {
     if (peer == rank()) continue;
     if (at(peer).is_connected(0)) {
       send_control(peer, header, text);
@@ -338,8 +338,8 @@ void TcpConnections::announce(const std::vector<Rank>& members, const Header& he
   if (is_owed.empty()) return;
   announcements_.push_back({std::move(is_owed), header, text});
   if (announcements_.size() > max_announcements) announcements_.pop_front();
-  if (is_urgent && relayed_failures_.emplace(header.key, members.front()).second)
-    watch_->relay(Relayed{.from = rank(), .subject = members.front(), .header = header}.encode(text));
+  if (is_urgent && relayed_failures_.emplace(header.key, processes.front()).second)
+    watch_->relay(Relayed{.from = rank(), .subject = processes.front(), .header = header}.encode(text));
 }
 
 /// Whether nothing more will arrive from a process, and nothing can be sent to it.

@@ -133,10 +133,10 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
 
   /// Sends a control message to one process, and connects to it if necessary.
   void send_control(Rank peer, const Header& header, const std::string& text);
-  /// Sends a control message to all `members` of a communicator, without connecting to any. Those that are
+  /// Sends a control message to all `processes` of a communicator, without connecting to any. Those that are
   /// not connected get it when they are. If it `is_urgent`, they also get it at once through the
   /// ProcessWatch.
-  void announce(const std::vector<Rank>& members, const Header& header, const std::string& text,
+  void announce(const std::vector<Rank>& processes, const Header& header, const std::string& text,
                 bool is_urgent);
 
   /// Returns a number that no communicator of this process has.
@@ -204,7 +204,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     bool has_closed_all_connections() const { return goodbyes > 0 && goodbyes >= expected_goodbyes; }
   };
 
-  /// A control message for all members of a communicator, of which some were not connected.
+  /// A control message for all ranks of a communicator, of which some were not connected.
   struct Announcement {
     std::vector<bool> is_owed;  ///< by process
     Header header;

@@ -15,18 +15,18 @@ namespace {
 /// a number of its own, which is part of the key of its messages.
 class TcpTransport final : public Transport {
  public:
-  /// `members` are the processes, in the order of their ranks here.
-  TcpTransport(std::shared_ptr<TcpConnections> connections, std::uint64_t number, std::vector<Rank> members)
+  /// `processes` are in the order of their ranks here.
+  TcpTransport(std::shared_ptr<TcpConnections> connections, std::uint64_t number, std::vector<Rank> processes)
       : connections_(std::move(connections)),
         number_(number),
-        members_(std::move(members)),
+        processes_(std::move(processes)),
         rank_(rank_of(connections_->rank())) {}
 
   std::string_view name() const override { return "tcp"; }
 
   Rank rank() const override { return rank_; }
 
-  Rank size() const override { return static_cast<Rank>(members_.size()); }
+  Rank size() const override { return static_cast<Rank>(processes_.size()); }
 
   std::uint64_t best_message_bytes() const override { return tcp_message_bytes; }
 
@@ -102,7 +102,7 @@ class TcpTransport final : public Transport {
       if (message.to)
         connections_->send_control(process(*message.to), header, message.text);
       else
-        connections_->announce(members_, header, message.text, message.is_failure());
+        connections_->announce(processes_, header, message.text, message.is_failure());
     } catch (const std::exception&) {
       // Without memory for the message, the other process notices the end of this one instead.
     }
@@ -137,7 +137,7 @@ class TcpTransport final : public Transport {
     // Communicators with another color have other processes, so they may have the same number.
     const std::uint64_t number = std::ranges::max(all, {}, &Choice::next_number).next_number;
     connections_->use_number(number);
-    std::vector<Rank> same(members_.size());
+    std::vector<Rank> same(processes_.size());
     std::iota(same.begin(), same.end(), 0);
     const auto choice = [&all](Rank peer) { return all[static_cast<std::size_t>(peer)]; };
     std::erase_if(same, [&](Rank peer) { return choice(peer).color != color; });
@@ -149,7 +149,7 @@ class TcpTransport final : public Transport {
   std::vector<Rank> lost_ranks() override {
     std::vector<Rank> lost = connections_->lost();
     std::ranges::transform(lost, lost.begin(), [this](Rank process) { return rank_of(process); });
-    std::erase(lost, size());  // processes that are not members
+    std::erase(lost, size());  // processes outside this communicator
     return lost;
   }
 
@@ -167,11 +167,11 @@ class TcpTransport final : public Transport {
   /// The low bits of a key are the tag; the others identify the communicator.
   static constexpr unsigned tag_bits = 40;
 
-  Rank process(Rank peer) const { return members_[static_cast<std::size_t>(peer)]; }
+  Rank process(Rank peer) const { return processes_[static_cast<std::size_t>(peer)]; }
 
-  /// Returns size() for a process that is not a member.
+  /// Returns size() for a process outside this communicator.
   Rank rank_of(Rank process) const {
-    return static_cast<Rank>(std::ranges::find(members_, process) - members_.begin());
+    return static_cast<Rank>(std::ranges::find(processes_, process) - processes_.begin());
   }
 
   TcpConnections::Header header_of(Tag tag, const Signature* opening, std::size_t bytes) const {
@@ -186,8 +186,8 @@ class TcpTransport final : public Transport {
   }
 
   std::shared_ptr<TcpConnections> connections_;
-  std::uint64_t number_;       ///< number of this communicator in the group
-  std::vector<Rank> members_;  ///< the process of each rank
+  std::uint64_t number_;         ///< number of this communicator in the group
+  std::vector<Rank> processes_;  ///< the process of each rank
   Rank rank_;
   std::uint32_t splits_ = 0;  ///< number of calls of split()
   base::SlotMap<TcpConnections::Handle> messages_;

@@ -14,9 +14,9 @@ namespace tutti::fuzz {
 
 /// One real rank of a group that has formed. The fuzzer plays all others. The last two ranks are on another
 /// host.
-class Member {
+class RealRank {
  public:
-  Member(Rank rank, Rank size, net::Credentials secrets)
+  RealRank(Rank rank, Rank size, net::Credentials secrets)
       : credentials_(std::move(secrets)), listener_(listen_on_loopback()) {
     net::AddressBook book{
         .rank = rank, .contacts = {}, .credentials = credentials_, .listener = listen_on_loopback()};
@@ -37,7 +37,7 @@ class Member {
         std::make_shared<transport::TcpConnections>(std::make_shared<transport::ProcessWatch>(connector));
   }
 
-  /// Calls the member. Returns null if it refuses.
+  /// Calls the real rank. Returns null if it refuses.
   std::unique_ptr<net::Stream> call(Rank from, net::Purpose purpose, std::uint8_t connection = 0) const {
     return call({from, connections->rank(), connections->size(), purpose, connection});
   }
@@ -50,7 +50,7 @@ class Member {
     return stream;
   }
 
-  /// Accepts the call of the member to rank 0. Can be called once.
+  /// Accepts the call of the real rank to rank 0. Can be called once.
   std::unique_ptr<net::Stream> answer() {
     net::Listener listener(std::move(listener_), credentials_, quiet_log());
     for (net::Poller poller;; poller.wait()) {
@@ -61,7 +61,7 @@ class Member {
     }
   }
 
-  /// Waits until the thread of the member has read what was sent so far.
+  /// Waits until the thread of the real rank has read what was sent so far.
   void settle() const {
     await_turn(address_);
     const std::scoped_lock turn_has_ended(connections->watch().connector().mutex());
