@@ -16,10 +16,6 @@
 namespace tutti::base {
 namespace {
 
-bool is_set(const char* name) {
-  return !environment(name).value_or("").empty();
-}
-
 /// Returns the variables of tutti that are not empty. Throws InvalidArgument for one that tutti does not
 /// read.
 OptionParser own_variables() {
@@ -116,8 +112,8 @@ double parse_rate(std::string_view text, std::string_view what) {
 NetworkOptions NetworkOptions::from_environment(bool reads_gloo) {
   OptionParser variables = own_variables();
   NetworkOptions options;
-  options.interface_variable =
-      is_set("TUTTI_INTERFACE") || !reads_gloo ? "TUTTI_INTERFACE" : "GLOO_SOCKET_IFNAME";
+  const bool names_interface = !variables.text("TUTTI_INTERFACE", "").empty();
+  options.interface_variable = names_interface || !reads_gloo ? "TUTTI_INTERFACE" : "GLOO_SOCKET_IFNAME";
   options.interface = environment(options.interface_variable.c_str()).value_or("");
   if (const std::string ports = variables.text("TUTTI_PORTS", ""); !ports.empty()) {
     const std::size_t dash = ports.find('-');
@@ -135,7 +131,8 @@ NetworkOptions NetworkOptions::from_environment(bool reads_gloo) {
           address);
   options.secret_file = variables.text("TUTTI_SECRET_FILE", "");
   options.encrypts = variables.flag("TUTTI_ENCRYPT", true);
-  require(!is_set("TUTTI_ENCRYPT") || !options.encrypts || !options.secret_file.empty(),
+  const bool demands_encryption = variables.text("TUTTI_ENCRYPT", "") == "on";
+  require(!demands_encryption || !options.secret_file.empty(),
           "TUTTI_ENCRYPT=on needs a key: set TUTTI_SECRET_FILE to a file that all ranks can read");
   const std::string timeout = variables.text("TUTTI_HOST_TIMEOUT", "120");
   double seconds = 0;
