@@ -19,7 +19,11 @@ TEST_CASE("control messages arrive in order, each at the communicator that it is
   for (std::uint32_t i = 0; i < 100; ++i) {
     const std::string text = i % 3 == 0 ? "" : "message " + std::to_string(i);
     channel.send({next}, i % 2,
-                 {.kind = ControlMessage::Kind::peer_lost, .from = rank, .sequence = i, .text = text});
+                 {.kind = ControlMessage::Kind::closed,
+                  .from = rank,
+                  .sequence = i,
+                  .text = text,
+                  .cause = ControlMessage::Kind::timeout});
   }
   for (const std::uint32_t identity : {1U, 0U}) {
     for (std::uint32_t i = identity; i < 100; i += 2) {
@@ -27,6 +31,7 @@ TEST_CASE("control messages arrive in order, each at the communicator that it is
       while (!message) message = channel.receive(identity);
       CHECK(message->from == before);
       CHECK(message->sequence == i);
+      CHECK(message->cause == ControlMessage::Kind::timeout);
       CHECK(message->text == (i % 3 == 0 ? "" : "message " + std::to_string(i)));
     }
     CHECK_FALSE(channel.receive(identity));
