@@ -26,8 +26,7 @@
 // - Each generation has one decision. The end of the run is proposed under the same key, so a run cannot
 //   both end and continue.
 // - Generations, entries and join requests are numbered without gaps, because a process writes number n + 1
-// only
-//   after it has seen n. A reader can therefore stop at the first missing key.
+//   only after it has seen n. A reader can therefore stop at the first missing key.
 // - A rank leaves G - 1 before it answers, and never returns. Every collective needs all ranks, so once one
 //   of them has answered, G - 1 cannot complete a new collective. If none answers, newcomers take over only
 //   when no rank gives a sign of life, neither directly nor in the store. A rank that was merely cut off from

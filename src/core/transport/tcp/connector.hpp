@@ -36,7 +36,7 @@ class Connector : private base::NonCopyable {
    public:
     virtual ~Client() = default;
 
-    /// Whether a connection from this peer is welcome. It is not if there is one already.
+    /// Whether a connection from this peer is welcome. It is not if one with this number exists.
     virtual bool accepts(Rank peer, std::uint8_t number) const = 0;
     /// Takes a new connection. `is_outgoing` is true if this process opened it.
     virtual void connected(Rank peer, std::uint8_t number, std::unique_ptr<net::Stream> stream,

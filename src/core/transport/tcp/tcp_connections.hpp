@@ -30,12 +30,10 @@ namespace tutti::transport {
 /// to its buffer at once. Otherwise it is stored until then.
 ///
 /// Two processes are connected when they first exchange a message. On a long link they have several
-/// connections, since one lost packet halves the rate of a whole connection for many round
-/// trips. The sender chooses the connection by the segment of a message, so messages with equal tags stay in
-/// order.
+/// connections, since one lost packet halves the rate of a whole connection for many round trips. The sender
+/// chooses the connection by the segment of a message, so messages with equal tags stay in order.
 ///
-/// Between two processes of a machine, a connection moves to a Pipe in shared memory, without any rank
-/// waiting:
+/// Within a machine, a connection moves to a Pipe in shared memory, without any rank waiting:
 ///
 /// 1. When the connection first carries data, the lower rank creates the pipe and sends an `offer`.
 /// 2. If the other rank can open it, it sends `moved`. Otherwise nothing changes.
