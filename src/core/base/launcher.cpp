@@ -16,6 +16,7 @@
 #include "base/error.hpp"
 #include "base/named_options.hpp"
 #include "base/options.hpp"
+#include "base/process.hpp"
 
 namespace tutti {
 namespace base {
@@ -65,6 +66,10 @@ std::optional<Launcher> torch_variables() {
                   .local_size = number_in("LOCAL_WORLD_SIZE")};
 }
 
+bool sets_torch_variables(const Launcher& launcher) {
+  return launcher.kind == Kind::torchrun || launcher.kind == Kind::tutti;
+}
+
 std::optional<Launcher> own_launcher() {
   std::optional<Launcher> launcher = torch_variables();
   if (!launcher || !has_value(launch_token_variable)) return std::nullopt;
@@ -84,6 +89,10 @@ std::optional<Launcher> torchrun() {
   // "none" is the default of --rdzv-id. The restart count cannot be used, since it may differ between nodes.
   if (!run.empty() && run != "none") launcher->job = "torchrun " + run;
   return launcher;
+}
+
+bool is_mpi_turned_off() {
+  return text_in("TUTTI_MPI") == "off";
 }
 
 // Open MPI 4 and PMI let each rank initialize MPI only once, and abort the job at the second attempt. So the
@@ -139,28 +148,17 @@ bool can_reach_pmi() {
   return getsockopt(pmi_socket(), SOL_SOCKET, SO_PRIORITY, &priority, &size) == 0 && priority != mark_of_pmi;
 }
 
-/// Returns the parent of a process, or 0.
-int parent_of(int process) {
-  std::ifstream status(fmt::format("/proc/{}/status", process));
-  int parent = 0;
-  for (std::string line; std::getline(status, line);) {
-    if (line.starts_with("PPid:")) std::istringstream(line.substr(line.find(':') + 1)) >> parent;
-  }
-  return parent;
-}
-
 /// Hydra exports no job ID, so this uses the --control-port argument of its proxy, which is the same on all
 /// hosts. The proxy is the peer of PMI_FD, or an ancestor process if a wrapper has closed that socket. If no
 /// proxy is found, the PID of the PMI server identifies a single-host job.
 std::string job_of_hydra(bool is_single_host) {
   const int server = pmi_server();
-  for (int process = server != 0 ? server : getppid(); process > 0; process = parent_of(process)) {
-    std::ifstream arguments(fmt::format("/proc/{}/cmdline", process));
-    std::string word;
-    if (!std::getline(arguments, word, '\0') || !word.ends_with("pmi_proxy")) continue;
-    while (std::getline(arguments, word, '\0')) {
-      if (word == "--control-port" && std::getline(arguments, word, '\0'))
-        return fmt::format("Hydra {}", word);
+  Process process = Process::with_id(server != 0 ? server : getppid());
+  for (; process.id != 0; process = Process::with_id(process.parent)) {
+    const std::vector<std::string> arguments = process.arguments();
+    if (arguments.empty() || !arguments.front().ends_with("pmi_proxy")) continue;
+    for (std::size_t i = 1; i + 1 < arguments.size(); ++i) {
+      if (arguments[i] == "--control-port") return fmt::format("Hydra {}", arguments[i + 1]);
     }
   }
   return is_single_host && server != 0 ? fmt::format("PMI {}", server) : "";
@@ -312,7 +310,7 @@ Launcher innermost_launcher() {
 }  // namespace
 
 void require_usable_variables(const Launcher& launcher) {
-  const bool has_set_them = launcher.kind == Kind::torchrun || launcher.kind == Kind::tutti;
+  const bool has_set_them = sets_torch_variables(launcher);
   if (!has_set_them && are_ranks_exported()) return;
   if ((!has_set_them && launcher.may_have_peers()) || (!has_value("RANK") && !has_value("WORLD_SIZE")))
     return;
@@ -340,6 +338,14 @@ void note_start_of_mpi() {
   static_cast<void>(setsockopt(pmi_socket(), SOL_SOCKET, SO_PRIORITY, &mark_of_pmi, sizeof mark_of_pmi));
 }
 
+MissingMpi why_no_mpi(const Launcher& launcher) {
+  if (is_mpi_turned_off()) return {.reason = "TUTTI_MPI is off"};
+  return {.reason =
+              "an earlier program or the parent of this one has used MPI, which each rank can initialize "
+              "only once; start each program with an mpirun of its own",
+          .is_unexpected = launcher.kind == Kind::open_mpi || launcher.kind == Kind::mpich};
+}
+
 void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, std::string_view mpi_library) {
   // An MPI singleton is fine under a single-task launcher without PMI, such as an interactive Slurm shell.
   if (!launcher.offers_mpi && !launcher.may_have_peers()) return;
@@ -359,9 +365,8 @@ void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, st
 
 Launcher find_launcher() {
   Launcher launcher = base::innermost_launcher();
-  if (base::text_in("TUTTI_MPI") == "off") launcher.offers_mpi = false;
-  const bool has_set_address =
-      launcher.kind == Launcher::Kind::torchrun || launcher.kind == Launcher::Kind::tutti;
+  if (base::is_mpi_turned_off()) launcher.offers_mpi = false;
+  const bool has_set_address = base::sets_torch_variables(launcher);
   if (has_set_address || !base::is_address_exported()) {
     if (base::has_value("MASTER_ADDR"))
       launcher.master_host = base::without_brackets(base::text_in("MASTER_ADDR"));

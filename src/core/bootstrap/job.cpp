@@ -11,6 +11,7 @@
 #include "base/host.hpp"
 #include "base/launcher.hpp"
 #include "base/log.hpp"
+#include "base/median.hpp"
 #include "base/options.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "transport/setup_collectives.hpp"
@@ -19,7 +20,7 @@ namespace tutti::bootstrap {
 namespace {
 
 /// Measures an exchange in which every rank sends `messages` messages of `bytes` bytes to the next rank, all
-/// at once. All processors and links are busy, as in a collective. Returns the samples in ascending order.
+/// at once. All processors and links are busy, as in a collective. Returns the samples.
 ///
 /// Each sample is the mean of `row` exchanges. A single one would be too short for a rank that starts late,
 /// since its messages have already arrived.
@@ -44,7 +45,6 @@ std::vector<Seconds> time_exchange(transport::SetupCollectives& ranks, std::size
     times.push_back((now - begin) / static_cast<double>(row));
     begin = now;
   }
-  std::ranges::sort(times);
   return times;
 }
 
@@ -64,8 +64,8 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks) {
   time_exchange(ranks, 8, 1, 1);  // the first messages establish connections
   const Seconds rough = extremes(time_exchange(ranks, 8, 1, 1, 4).front()).first;
   const bool is_far = rough > Seconds(5e-3);
-  const Seconds latency = is_far ? rough : time_exchange(ranks, 8, 1, 7, 8)[3];
-  const Seconds three = is_far ? latency : time_exchange(ranks, 8, 3, 5, 4)[2];
+  const Seconds latency = is_far ? rough : base::median(time_exchange(ranks, 8, 1, 7, 8));
+  const Seconds three = is_far ? latency : base::median(time_exchange(ranks, 8, 3, 5, 4));
   Seconds long_time = time_exchange(ranks, message_bytes, messages, 1).front();
   if (!is_far) {
     const auto [shortest, longest] = extremes(long_time);
@@ -73,7 +73,7 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks) {
     if (has_slow_link)
       long_time = longest;
     else if (shortest <= Seconds(0.02))
-      long_time = time_exchange(ranks, message_bytes, messages, 4).front();
+      long_time = std::ranges::min(time_exchange(ranks, message_bytes, messages, 4));
   }
   return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0),
           base::time_for_bytes(long_time.count(), latency.count()) / (message_bytes * messages)};
@@ -114,10 +114,17 @@ int Job::allreduce_min_value(int local) const {
 }
 
 std::vector<std::int64_t> Job::allgather(std::int64_t local) const {
+  return allgather_with_id(local, 0).values;
+}
+
+Gathered Job::allgather_with_id(std::int64_t local, std::uint64_t proposed_id) const {
   std::vector<std::int64_t> all(static_cast<std::size_t>(size_), std::numeric_limits<std::int64_t>::max());
   all[static_cast<std::size_t>(rank_)] = local;
+  all.push_back(static_cast<std::int64_t>(proposed_id));
   allreduce_min(all);
-  return all;
+  const auto id = static_cast<std::uint64_t>(all.back());
+  all.pop_back();
+  return {std::move(all), id};
 }
 
 std::string Job::first_error(const std::string& local) const {
@@ -167,7 +174,7 @@ NetworkCost Job::measure_between(transport::Transport& world, std::vector<Rank> 
   return cost;
 }
 
-std::unique_ptr<transport::Transport> Job::make_group_transport(const std::vector<Rank>& /*members*/,
+std::unique_ptr<transport::Transport> Job::make_group_transport(const std::vector<Rank>& /*ranks*/,
                                                                 std::uint64_t /*identity*/) const {
   throw Error("a job without MPI cannot carry the messages of a group");
 }
@@ -179,31 +186,29 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
   if (program_uses_mpi()) return start_mpi(options);
   const Launcher launcher = find_launcher();
   base::require_usable_variables(launcher);
-  const bool is_of_mpi = launcher.offers_mpi || launcher.kind == Launcher::Kind::open_mpi ||
-                         launcher.kind == Launcher::Kind::mpich;
-  std::string problem =
-      "an earlier program or the parent of this one has used MPI, which each rank can initialize only once; "
-      "start each program with an mpirun of its own";
-  const bool is_turned_off = base::environment("TUTTI_MPI") == "off";
-  if (is_turned_off) problem = "TUTTI_MPI is off";
+  base::MissingMpi missing;
   if (launcher.offers_mpi) {
     const std::string modules = load_mpi_module();
     if (modules.empty()) return start_mpi(options);
-    problem =
+    missing.reason =
         "tutti cannot load its MPI library; install that with its headers and build tutti again:" + modules;
+    missing.is_unexpected = true;
+  } else {
+    missing = base::why_no_mpi(launcher);
   }
   if (!can_meet_without_mpi(launcher))
     base::fail<base::AgreedError>(
-        "{} has started this process as rank {} of a job, but {}{}", launcher.name, launcher.rank, problem,
+        "{} has started this process as rank {} of a job, but {}{}", launcher.name, launcher.rank,
+        missing.reason,
         launcher.size
             ? "\nTo use TCP instead, set MASTER_ADDR to the host of rank 0 and MASTER_PORT to a free port"
             : "");
   const Seconds timeout = options.arrival_timeout > Seconds(0) ? options.arrival_timeout : options.timeout;
   std::unique_ptr<Job> job = start_tcp_job(launcher, timeout, options.on_wait);
   // Within a host, ranks use shared memory anyway.
-  if (is_of_mpi && !is_turned_off && job->rank() == 0 && !job->has_one_node())
+  if (missing.is_unexpected && job->rank() == 0 && !job->has_one_node())
     job->make_log()(base::Level::warning, "messages between hosts use TCP: {} has started this job, but {}",
-                    launcher.name, problem);
+                    launcher.name, missing.reason);
   return job;
 }
 

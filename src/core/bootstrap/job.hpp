@@ -46,6 +46,12 @@ struct NetworkCosts {
   const std::optional<NetworkCost>& slowest() const { return between_sites ? between_sites : between_nodes; }
 };
 
+/// The result of Job::allgather_with_id().
+struct Gathered {
+  std::vector<std::int64_t> values;  ///< by rank
+  std::uint64_t id = 0;
+};
+
 /// The processes of a job, of which this is one. The destructor leaves the job. It finalizes MPI if
 /// start_job() has initialized it.
 class Job : private base::NonCopyable {
@@ -136,6 +142,8 @@ class Job : private base::NonCopyable {
   int allreduce_min_value(int local) const;
   /// Returns the values of all ranks. Collective.
   std::vector<std::int64_t> allgather(std::int64_t local) const;
+  /// Like allgather(), and in the same round agrees on an ID, which is one of the proposals. Collective.
+  Gathered allgather_with_id(std::int64_t local, std::uint64_t proposed_id) const;
   /// Returns the root's string. Collective.
   virtual std::string broadcast(const std::string& local, Rank root = 0) const = 0;
 
@@ -165,11 +173,11 @@ class Job : private base::NonCopyable {
   std::int64_t group_key() const { return group_key_; }
 
   /// Creates an MPI transport for a subgroup, with MPI_Comm_create_group. Rank i of the group is rank
-  /// members[i] of this job. It may be used concurrently with the job's other transports. `identity` must be
-  /// unique to the group. Collective over the members, and thread-safe.
+  /// ranks[i] of this job. It may be used concurrently with the job's other transports. `identity` must be
+  /// unique to the group. Collective over these ranks, and thread-safe.
   ///
-  /// MPI has no timeout here, so all members must have arrived. Throws PeerLostError if one dies meanwhile.
-  virtual std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& members,
+  /// MPI has no timeout here, so all of them must have arrived. Throws PeerLostError if one dies meanwhile.
+  virtual std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& ranks,
                                                                      std::uint64_t identity) const;
 
   /// Sets a function that is called if the program finalizes MPI while this object exists. MPI still works

@@ -54,7 +54,7 @@ std::string library_version() {
 MPI_Comm intracommunicator(int fortran_handle) {
   MPI_Comm comm = MPI_Comm_f2c(fortran_handle);
   base::require(comm != MPI_COMM_NULL && comm != MPI_Comm{},
-                "the MPI communicator is null or was freed; only its members may start tutti on it");
+                "the MPI communicator is null or was freed; only its ranks may start tutti on it");
   int is_inter = 0;
   transport::mpi_check(MPI_Comm_test_inter(comm, &is_inter), "MPI_Comm_test_inter");
   base::require(is_inter == 0,
@@ -64,9 +64,8 @@ MPI_Comm intracommunicator(int fortran_handle) {
 
 /// Open MPI 4 recognizes only its own mpirun and Slurm. Under prterun or the mpirun of Open MPI 5 it starts
 /// as a singleton, although it could use their PMIx server. This disables that launcher detection.
-void accept_any_pmix_launcher() {
+void accept_any_pmix_launcher([[maybe_unused]] Launcher::Kind kind) {
 #if defined(OPEN_MPI) && OMPI_MAJOR_VERSION < 5
-  const Launcher::Kind kind = find_launcher().kind;
   const bool is_own_launcher = base::environment("OMPI_MCA_orte_local_daemon_uri").has_value();
   if (!is_own_launcher && base::environment("PMIX_NAMESPACE") &&
       (kind == Launcher::Kind::pmix || kind == Launcher::Kind::open_mpi))
@@ -77,9 +76,9 @@ void accept_any_pmix_launcher() {
 /// Initializes MPI, and returns the thread level. MPI_Init waits for all ranks, and cannot be interrupted. So
 /// another thread reports a long wait, and ends the process at the timeout.
 int initialize(const StartOptions& options) {
-  accept_any_pmix_launcher();
-  const base::Log log(base::Level::warning,
-                      fmt::format("rank {}, {}", find_launcher().rank, base::host_name()));
+  const Launcher launcher = find_launcher();
+  accept_any_pmix_launcher(launcher.kind);
+  const base::Log log(base::Level::warning, fmt::format("rank {}, {}", launcher.rank, base::host_name()));
   const auto watch = [&log, timeout = options.arrival_timeout](const std::future<void>& has_returned) {
     const auto is_late = [&](Seconds time) {
       return has_returned.wait_for(time) == std::future_status::timeout;
@@ -322,9 +321,9 @@ class MpiJob final : public Job {
     return transport::make_mpi_transport(duplicate, identity, links_);
   }
 
-  std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& members,
+  std::unique_ptr<transport::Transport> make_group_transport(const std::vector<Rank>& ranks,
                                                              std::uint64_t identity) const override {
-    return transport::make_mpi_transport(group_parent_, members, identity, links_);
+    return transport::make_mpi_transport(group_parent_, ranks, identity, links_);
   }
 
   bool supports_gpu_memory() const override {
