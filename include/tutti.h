@@ -478,7 +478,7 @@ tutti_result_t tutti_membership_change(tutti_membership_t membership, const char
 // Evaluate, save and call collectives only after TUTTI_DONE. Until then, ranks may be at different steps.
 
 /// Roles of tensors. All ranks take a buffer, such as a codebook, from one rank. A statistic, such as a
-/// running variance, is averaged for the averaged model only. See tutti::Synchronizer::Role.
+/// running variance, is averaged only for evaluation and at the end. See tutti::Synchronizer::Role.
 enum {
   TUTTI_PARAMETER = 0,
   TUTTI_BUFFER = 1,

@@ -121,7 +121,7 @@ struct SyncStatistics {
   /// |replica - mean| / |mean| before the last merge of parameters; see SyncOptions::measures_distance.
   std::optional<double> distance = {};
   double pace = 1;          ///< the fraction of the run's steps that this rank now takes
-  std::uint64_t drops = 0;  ///< how often this rank's replica has diverged, and was reset to the global model
+  std::uint64_t drops = 0;  ///< how often this rank's replica diverged and was reset to the global model
   std::string plan = {};    ///< what the method "auto" now runs, as METHOD+CODEC; empty before the first step
 };
 
@@ -171,7 +171,7 @@ struct SyncTraits {
 /// **Diverged replicas.** The method local drops a replica from an exchange if it is not finite, or has moved
 /// far more than the others. It warns, resets the replica to the global model, clears the tensors with an
 /// optimizer role, and restarts Request::update. The third drop within a few periods throws InvalidArgument
-/// on every rank; with a Membership, it throws Error on that rank only. If all replicas are bad, or in other
+/// on every rank; with a Membership, it throws Error on that rank only. If all replicas diverge, or in other
 /// methods if any is not finite, the exchange throws InvalidArgument on every rank, or in gossip an Error on
 /// the ranks that see it.
 ///
@@ -260,8 +260,7 @@ class TUTTI_API Synchronizer {
   ///   Request::batch, Membership::rank() and Membership::size(), and end the loop based on the step. An
   ///   exchange that has failed is repeated, and a replica counts only for the steps that it was there for.
   /// - With local steps and more than 2^17 parameters, a newcomer downloads the global model and the outer
-  /// momentum
-  ///   while the others train. It begins at the global model, and keeps its own optimizer state and
+  ///   momentum while the others train. It begins at the global model, and keeps its own optimizer state and
   ///   Request::update.
   /// - Only next() and finish() communicate. Ranks do not synchronize at `until`, and may pass different
   ///   values. use_averaged_model() does not average: the tensors keep this rank's replica.
@@ -371,7 +370,7 @@ class TUTTI_API Synchronizer {
   /// | `ranks_differ` | 1 if ranks have different parameters or optimizer states, otherwise 0 |
   /// | `model_hash` | hash of the parameters' names and shapes |
   /// | `run_id` | with a Membership, a random number that identifies the run |
-  /// | `method/…` | such as the global model of an outer optimizer |
+  /// | `method/…` | such as `method/center`, the global model |
   /// | `gathered_codec/…` | with `gathers_codec`, the result of Reducer::save(), for any number of ranks |
   ///
   /// | this rank's entries | |

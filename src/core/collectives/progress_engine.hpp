@@ -137,7 +137,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
 
   /// Sets a thread-safe callback that looks for the root cause of a PeerLostError. It receives the error
   /// message and returns text to append, or "". A sub-communicator cannot see the cause itself if the failed
-  /// process is not a member. Set the callback before starting any operation.
+  /// process is not one of its ranks. Set the callback before starting any operation.
   void set_find_cause(std::function<std::string(std::string_view)> find) { find_cause_ = std::move(find); }
 
   /// Returns the current exception, which is `error`, with the possible root cause appended if one is known.

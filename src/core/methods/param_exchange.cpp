@@ -5,7 +5,7 @@
 namespace tutti::methods {
 namespace {
 
-/// The averaged model is the mean of the latest parameters of every rank. A rank takes a step from there on
+/// The global model is the mean of the latest parameters of every rank. A rank takes a step from there on
 /// its own data, and the result replaces its previous parameters in the mean. So slow ranks have the same
 /// weight as fast ones. If each gradient uses all data of its rank, the limit is that of synchronous gradient
 /// descent, whatever the delays.

@@ -32,11 +32,11 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
 /// and add up, so a codec can compress them, which it cannot do with parameters.
 ///
 /// The model is cut into fragments, of which at most one is in flight. With x for the replica,
-/// c for the global model, and R for the rounding of the program's tensors:
-/// 1. start() sends q, which is x - R(c) as the codec encodes it, and a Report. It leaves x alone.
+/// g for the global model, and R for the rounding of the program's tensors:
+/// 1. start() sends q, which is x - R(g) as the codec encodes it, and a Report. It leaves x alone.
 /// 2. The program goes on training for `delay` steps.
 /// 3. merge() passes the weighted mean of all q (weights.hpp) to the outer optimizer, which
-///    gives c'. Then x becomes x - q + R(c') - R(c).
+///    gives g'. Then x becomes x - q + R(g') - R(g).
 ///
 /// So the steps since start() stay in the replica, and so does all that the codec has not sent. That takes
 /// the place of error feedback, as in CSER (Xie et al., 2020). It saves an array, and later steps correct an
@@ -45,7 +45,7 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
 ///
 /// start() must not block on the other ranks' reports, so it decides what to send from its own Report::size:
 ///
-///     size      sent     if it is found healthy                      if it is found bad
+///     size      sent     if it is found healthy                    if it has diverged
 ///     usual     yes      it is merged                              (never)
 ///     unknown   yes      it is merged                              the sum is discarded, the replica reset
 ///     outlier   zeros    it stays in the replica until next time   the replica is reset
@@ -145,20 +145,20 @@ class DeltaExchange : private base::NonCopyable {
   /// The part of await() that starts no collective, so that one rank alone may call it.
   void receive();
 
-  /// Computes a formula for some elements, with R(c) as its x. `y` and `z` begin at the element `first`.
+  /// Computes a formula for some elements, with R(g) as its x. `y` and `z` begin at the element `first`.
   void apply_with_global_model(std::size_t first, workspace::Formula formula, std::span<float> y,
                                float factor = 1, float* z = nullptr) const;
-  /// Returns x - R(c) in `buffer`.
+  /// Returns x - R(g) in `buffer`.
   std::span<float> read_delta(const Fragment& fragment, Array<float>& buffer) const;
   Report report(std::size_t fragment, std::span<const float> delta);
   /// Multiplies this rank's delta by the factor in its report.
   void apply_factor(std::span<float> delta, const Report& own) const;
-  /// Replaces q in `sent_` by x - R(c) - q, before the global model moves.
+  /// Replaces q in `sent_` by x - R(g) - q, before the global model moves.
   void keep_unsent(base::Range range);
   /// Sets the replica to the new global model plus the remainder that keep_unsent() has left in `sent_`.
   void move_replica(base::Range range);
   void restart_replica();
-  /// Overwrites a range of the replica with R(c). It uses `sum_` as scratch space.
+  /// Overwrites a range of the replica with R(g). It uses `sum_` as scratch space.
   void write_global_model(base::Range range);
   void adapt_pace(const Flight& flight);
 
@@ -178,7 +178,7 @@ class DeltaExchange : private base::NonCopyable {
   std::vector<Rounding> roundings_;  ///< they cover all parameters, in order
   std::unique_ptr<Codec> codec_;
   Array<float> sum_;  ///< of the fragment in flight; scratch space between exchanges
-  /// What this rank has sent of that fragment (q). It is empty if q is still x - R(c) at the merge.
+  /// What this rank has sent of that fragment (q). It is empty if q is still x - R(g) at the merge.
   Array<float> sent_;
   Array<float> residuals_;  ///< see FragmentSum
   Report own_report_;

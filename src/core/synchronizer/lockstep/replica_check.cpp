@@ -187,9 +187,8 @@ void ReplicaCheck::require_recoverable(std::span<const Report> reports,
       stays_bad(static_cast<std::size_t>(run_.world.rank()))
           ? fmt::format(
                 "this replica has diverged {} times within a few exchanges: it was not finite or far from "
-                "the others, although it had been reset to the averaged model; check the hardware and the "
-                "data "
-                "of this rank{}",
+                "the others, although it had been reset to the global model; check the hardware and the "
+                "data of this rank{}",
                 max_drops,
                 run_.optimizer.size() == 0
                     ? ", and pass the state of the optimizer with Role::momentum and Role::second_moment, so "
@@ -247,7 +246,7 @@ void ReplicaCheck::warn_of_diverged(std::span<const Report> reports, const std::
     collectives::log_of(run_.world)(
         base::Level::warning,
         "step {}: the replica of {} {}; it was dropped from this exchange, and "
-        "restarts from the averaged model",
+        "restarts from the global model",
         step, collectives::state_of(run_.world).detector().transport().describe(rank),
         reason_to_drop(reports[static_cast<std::size_t>(rank)], reports, is_healthy));
   }

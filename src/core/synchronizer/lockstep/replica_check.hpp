@@ -44,7 +44,7 @@ AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_heal
 inline constexpr const char* drops_name = "drops";
 
 /// Finds diverged replicas, such as one whose GPU has produced a NaN or a huge value, and keeps them out of
-/// the averaged model.
+/// the global model.
 ///
 /// A delta is bad if it is not finite, or if its norm is more than 30 times both
 /// - that of recent exchanges, which a rank checks by itself, and

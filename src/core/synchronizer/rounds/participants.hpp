@@ -130,8 +130,7 @@ struct RoundParticipantsRequest {
 /// 2. Rank 0 waits for the quorum or the deadline, and for overdue ranks. All offers it knows of by then
 ///    become participants, so there may be more than the quorum. It sends this decision to every rank.
 /// 3. A straggler that gets the decision first reports in reply. It is not a participant, but its timings
-/// feed the
-///    next round's rule.
+///    feed the next round's rule.
 ///
 /// Invariant: in each round, every other rank sends one report and receives one decision. No message is left
 /// over, and no receive has to be cancelled.
