@@ -1,4 +1,4 @@
-"""The model and the data that the programs of this folder share. docs/frameworks.md describes the programs."""
+"""The model and the data that the programs of this folder share; see docs/frameworks.md."""
 
 import collections
 import contextlib

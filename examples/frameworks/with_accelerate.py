@@ -9,10 +9,8 @@ import tutti_torch
 torch.distributed.init_process_group("tutti")
 accelerator = accelerate.Accelerator(cpu=True)
 model = task.Classifier()
-optimizer, loader = (
-    torch.optim.AdamW(model.parameters(), 0.01),
-    torch.utils.data.DataLoader(task.SAMPLES, batch_size=8),
-)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+loader = torch.utils.data.DataLoader(task.SAMPLES, batch_size=8)
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 with task.report(model):
     for batch in loader:

@@ -16,7 +16,8 @@ stage = parser.parse_args().stage
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 deepspeed.init_distributed(dist_backend="tutti")
 model = task.Classifier()
-# The default buckets take gigabytes. Without the threshold of 0, stage 3 would not partition parameters as small as these.
+# The default buckets take gigabytes.
+# Without the threshold of 0, stage 3 would not partition parameters as small as these.
 zero = {
     "stage": stage,
     "reduce_bucket_size": 1000,

@@ -1,9 +1,11 @@
-"""torchft's DiLoCo on tutti. Start a lighthouse, and then each replica with its number:
+"""torchft's DiLoCo on tutti.
 
-torchft_lighthouse --min_replicas 2 &
-export TORCHFT_LIGHTHOUSE=http://localhost:29510
-torchrun --master-port 29600 with_torchft.py 0 &
-torchrun --master-port 29601 with_torchft.py 1
+Start a lighthouse, and then each replica with its number:
+
+    torchft_lighthouse --min_replicas 2 &
+    export TORCHFT_LIGHTHOUSE=http://localhost:29510
+    torchrun --master-port 29600 with_torchft.py 0 &
+    torchrun --master-port 29601 with_torchft.py 1
 """
 
 import sys

@@ -10,9 +10,8 @@ if "RANK" in os.environ:  # torchrun has started a site; FSDP2 works too
     model = torch.nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 members = tutti_torch.Membership(sys.argv[1], min_ranks=int(sys.argv[2]))  # new
-with tutti_torch.synchronize(
-    model, optimizer, "local:period=16:fragments=2:delay=3+int4", across=members
-) as sync:  # new
+method = "local:period=16:fragments=2:delay=3+int4"  # new
+with tutti_torch.synchronize(model, optimizer, method, across=members) as sync:  # new
     while sync.step < 2000:  # the step of the run, so a newcomer starts where the others are
         x = torch.randn(32, 16)
         optimizer.zero_grad()

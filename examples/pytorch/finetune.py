@@ -4,11 +4,12 @@ Start it on each host, with that host's number as --node-rank:
 
     torchrun --nnodes 2 --node-rank 0 --master-addr HOST0 examples/pytorch/finetune.py book.txt
 
-If hosts may fail or join, start it without torchrun, and give all the same store, which is a shared folder or etcd:
+If hosts may fail or join, start it without torchrun, and give all the same store (a shared folder or etcd):
 
     python examples/pytorch/finetune.py book.txt --store etcd://HOST:2379/run1 --hosts 3
 
-It needs the packages tutti_torch, transformers and accelerate. Each host needs the text; the model is loaded by name or from a folder.
+It needs the packages tutti_torch, transformers and accelerate.
+Each host needs the text; the model is loaded by name or from a folder.
 The same command continues a run that was interrupted. The result is in --output.
 """
 
@@ -52,9 +53,7 @@ except (OSError, UnicodeDecodeError) as error:
 tokenizer = transformers.AutoTokenizer.from_pretrained(options.model)
 sequences = torch.tensor(tokenizer(text, verbose=False).input_ids).split(options.length)[:-1]
 if len(sequences) < 10:
-    parser.error(
-        f"{options.text} has only {len(sequences)} sequences of {options.length} tokens; at least 10 are needed"
-    )
+    parser.error(f"{options.text} has {len(sequences)} sequences of {options.length} tokens; it needs 10")
 samples = [{"input_ids": tokens, "labels": tokens} for tokens in sequences]
 held_out = min(len(samples) // 10, 16)
 
@@ -63,9 +62,8 @@ if "RANK" in os.environ and not members:
     torch.distributed.init_process_group("cpu:tutti,cuda:nccl" if torch.cuda.is_available() else "tutti")
 callback = tutti_torch.trainer_callback(options.method, options.codec, across=members)
 checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output) else None
-is_complete = (
-    checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps
-)  # the Trainer would take one more step
+# The Trainer would take one more step if it resumed a complete run.
+is_complete = checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps
 model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint if is_complete else options.model)
 model.should_save_on_this_rank = bool  # otherwise only rank 0 writes weights, despite save_on_each_node
 trainer = transformers.Trainer(

@@ -6,13 +6,12 @@ import torch.distributed.checkpoint as dcp
 import tutti_torch
 from torch import distributed, nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 folder, steps = sys.argv[1], int(sys.argv[2])
 distributed.init_process_group("tutti")
-mesh = distributed.device_mesh.init_device_mesh(
-    "cpu", (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "shard")
-)
+mesh = init_device_mesh("cpu", (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "shard"))
 torch.manual_seed(0)
 layers = [nn.Linear(16, 64), nn.Linear(64, 64), nn.Linear(64, 2)]
 model = nn.Sequential(layers[0], norm := nn.LayerNorm(64), layers[1], nn.GELU(), layers[2])
@@ -31,14 +30,12 @@ def state():
 
 
 method = tutti_torch.Local(period=6, fragments=layers, delay=1, outer_momentum="auto")  # new
-with tutti_torch.synchronize(
-    model, optimizer, method, tutti_torch.Int4(skip=[norm]), across=mesh["site"]
-) as sync:  # new
+codec = tutti_torch.Int4(skip=[norm])  # new
+with tutti_torch.synchronize(model, optimizer, method, codec, across=mesh["site"]) as sync:  # new
     if os.path.exists(folder):
-        dcp.load(loaded := state(), checkpoint_id=folder)
-        set_state_dict(
-            model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"]
-        )
+        saved = state()
+        dcp.load(saved, checkpoint_id=folder)
+        set_state_dict(model, optimizer, model_state_dict=saved["model"], optim_state_dict=saved["optimizer"])
     while sync.step < steps:
         optimizer.zero_grad()
         loss_of(1 + sync.step * distributed.get_world_size() + distributed.get_rank()).backward()

@@ -3,17 +3,15 @@ import os
 import torch
 import tutti_torch
 from torch import distributed
+from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
-device = (
-    torch.device("cuda", int(os.environ["LOCAL_RANK"])) if torch.cuda.is_available() else torch.device("cpu")
-)
-if device.type == "cuda":
+device = torch.device("cpu")
+if torch.cuda.is_available():
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.cuda.set_device(device)
 distributed.init_process_group("cpu:tutti,cuda:nccl" if device.type == "cuda" else "tutti")
-mesh = distributed.device_mesh.init_device_mesh(
-    device.type, (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "gpu")
-)
+mesh = init_device_mesh(device.type, (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "gpu"))
 
 model = DistributedDataParallel(torch.nn.Linear(16, 8).to(device), process_group=mesh["gpu"].get_group())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)

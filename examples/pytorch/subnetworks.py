@@ -1,9 +1,11 @@
-"""Subnetwork data parallelism (Singh et al., 2025): a model has a residual branch for each rank, and rank r never creates branch r.
+"""Subnetwork data parallelism (Singh et al., 2025).
 
-That saves its weights, gradients and optimizer state, and no activations are exchanged. Start it on at least three ranks.
+A model has a residual branch for each rank, and rank r never creates branch r. That saves its weights,
+gradients and optimizer state, and no activations are exchanged. Start it on at least three ranks.
 
-The branches all read the same input, and their outputs are added. So the whole model can be made the exact mean of the subnetworks. With
-blocks in sequence it could not: each block would get inputs that it has never seen in training, and the loss would be five times higher.
+The branches all read the same input, and their outputs are added. So the whole model can be made the exact
+mean of the subnetworks. With blocks in sequence it could not: each block would get inputs that it has never
+seen in training, and the loss would be five times higher.
 """
 
 import torch
@@ -22,9 +24,8 @@ def loss_of(ends, branches, seed, branch_weight=1):
     x = torch.randn(64, 4, generator=torch.Generator().manual_seed(seed))
     hidden = ends[0](x)
     hidden = hidden + branch_weight * sum(branches[number](hidden) for number in sorted(branches))
-    return (
-        (ends[1](hidden) - x[:, :2] * x[:, 2:]).square().mean()
-    )  # without the branches, it cannot fall below 1
+    target = x[:, :2] * x[:, 2:]  # without the branches, the loss cannot fall below 1
+    return (ends[1](hidden) - target).square().mean()
 
 
 torch.manual_seed(0)
@@ -32,7 +33,8 @@ ends = nn.ModuleList([nn.Linear(4, 32), nn.Linear(32, 2)])
 branches = {number: create_branch() for number in range(ranks) if number != rank}
 owners = [distributed.new_group([each for each in range(ranks) if each != number]) for number in range(ranks)]
 
-# Each part is averaged among its owners. All ranks go through the parts in the same order, so the groups cannot deadlock.
+# Each part is averaged among its owners.
+# All ranks go through the parts in the same order, so the groups cannot deadlock.
 parts = [(ends, None), *((branch, owners[number]) for number, branch in branches.items())]
 optimizers = [torch.optim.AdamW(module.parameters(), lr=0.003) for module, _ in parts]
 syncs = [
