@@ -76,9 +76,8 @@ config.validator.dataloader.dataset, config.validator.dataloader.dataset_path = 
 
 trainer = torchtitan.trainer.Trainer(config)
 trainer.metrics_processor.log_validation = lambda loss, step: print(f"step {step}: loss {loss!r}")
-sync = tutti_torch.synchronize(
-    trainer.model_parts[0], trainer.optimizers, "local:period=8:fragments=2:delay=2", "int4"
-)  # new
+method = "local:period=8:fragments=2:delay=2"  # new
+sync = tutti_torch.synchronize(trainer.model_parts[0], trainer.optimizers, method, "int4")  # new
 trainer.checkpointer.states["sync"] = sync  # new
 trainer.validator.validate = sync.averaged_model()(trainer.validator.validate)  # new
 trainer.train()
