@@ -4,14 +4,14 @@
 #
 # The words after the language of a code block say what the block is. Readers do not see them.
 #   ```sh              commands: the block must end with exit status 0, in a copy of the source folder
-#   ```sh KIND [SED]   commands that run with --kind KIND instead, in a long test. places.sh prepares what they need:
+#   ```sh KIND         commands that run with --kind KIND instead, in a long test. places.sh prepares what they need:
 #                        long      time, root, PyTorch or Fashion-MNIST
 #                        cluster   several hosts and Slurm. Lines that end with "# on HOST" run there, at the same time
 #                        build     a fresh clone, since they build or test it
 #                        conda     a user with nothing but micromamba; tests/package/clean_debian.sh runs these
 #                        internet  four machines, two behind NAT; tests/torch/internet_test.py runs these
 #                        gpu       a GPU; the test is skipped without one
-#                      The sed script shortens a measurement that would take many minutes, by fewer seeds or steps.
+#                      substitutions.txt shortens the measurements that would take many minutes.
 #   ```text COMMAND    the output of the command: must be equal. With --update it is written into the page instead
 #   ```cpp FILE        a file (also cmake and others): must be equal if the project has it; otherwise it is written for later blocks
 #   ```cpp part FILE   consecutive lines of a file of the project, apart from their indentation
@@ -57,13 +57,41 @@ unset TUTTI_TEST_LONG TUTTI_TEST_PROGRESS TUTTI_TUNING_FILE TUTTI_BUILD SLURM_JO
 failed=0 commands=0 outputs=0
 complain() { failed=$((failed + 1)); printf 'FAILED: %s\n' "$*"; }
 
-# run_block PLACE TEXT [KIND [SED]]: runs the commands of a block, if they are of the kind that is being tested.
+# The rows of substitutions.txt, and how many blocks each has changed.
+row_pages=() row_texts=() row_scripts=() row_uses=()
+while IFS='|' read -r page text script; do
+  row_pages+=("$page") row_texts+=("$text") row_scripts+=("$script") row_uses+=(0)
+done < <(sed -E '/^(#|$)/d; s/ +\| /|/; s/ +\| /|/' tests/docs/substitutions.txt)
+
+# substitute PAGE TEXT: sets `script` to the commands of a block, as its rows change them.
+substitute() {
+  local row changed
+  script=$2
+  for row in "${!row_pages[@]}"; do
+    [[ $1 == "${row_pages[row]}" && $2 == *"${row_texts[row]}"* ]] || continue
+    if changed=$(sed "${row_scripts[row]}" <<<"$script") && [ "$changed" != "$script" ]; then
+      script=$changed
+      row_uses[row]=$((row_uses[row] + 1))
+    fi
+  done
+}
+
+# Checks the rows for the pages that were tested, and for pages that do not exist.
+test_substitutions() {
+  local row page
+  for row in "${!row_pages[@]}"; do
+    page=${row_pages[row]}
+    if [[ ${row_uses[row]} != 1 && (" ${pages[*]} " == *" $page "* || ! -f $page) ]]; then
+      complain "tests/docs/substitutions.txt: '${row_scripts[row]}' changes ${row_uses[row]} blocks with '${row_texts[row]}' in $page; expected 1"
+    fi
+  done
+}
+
+# run_block PLACE TEXT [KIND]: runs the commands of a block, if they are of the kind that is being tested.
 run_block() {
   local script=$2 status begin=$SECONDS
   is_kind "${3:-quick}" || [[ $3 =~ ^(conda|internet)$ ]] || complain "$1: unknown kind '$3'"
-  if [ -n "${4:-}" ]; then
-    if ! script=$(sed "$4" <<<"$2") || [ "$script" = "$2" ]; then complain "$1: '$4' does not shorten the commands"; return; fi
-  fi
+  if [ -n "${3:-}" ]; then substitute "${1%:*}" "$2"; fi
   [ "${3:-quick}" = "$kind" ] || return 0
   # Without root, NumPy belongs to another Python, and Debian's text is missing.
   script=${script//\/usr\/bin\/python3/$python}
@@ -97,7 +125,7 @@ unindent() { sed 's/^ *//'; }
 
 # test_blocks PAGE: handles the code blocks in order. Also writes the page, with the outputs that were found, to .updated.
 test_blocks() {
-  local page=$1 line language='' argument='' text='' place='' number=0 found needs shorten
+  local page=$1 line language='' argument='' text='' place='' number=0 found
   : >.updated
   while IFS= read -r line || [ -n "$line" ]; do
     number=$((number + 1))
@@ -113,9 +141,7 @@ test_blocks() {
     text=${text%$'\n'}
     found=$text
     case "$language:$argument" in
-      sh:*)
-        read -r needs shorten <<<"$argument"
-        run_block "$place" "$text" "$needs" "$shorten" ;;
+      sh:*) run_block "$place" "$text" "$argument" ;;
       text:?*)
         [ "$kind" = quick ] || { language=''; continue; }
         found=$(timeout --kill-after=5 "$block_limit" bash -c "$argument" 2>&1 </dev/null | sed 's/ *$//')
@@ -181,5 +207,6 @@ for page in "${pages[@]}"; do
   test_blocks "$page"
   test_inline "$page"
 done
+test_substitutions
 echo "documentation: ${#pages[@]} pages, $commands blocks of commands, $outputs outputs and files compared, $failed failed, $SECONDS s"
 [ $failed = 0 ]
