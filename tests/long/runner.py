@@ -1,4 +1,4 @@
-"""Runs one part of the long tests, by default the one that has waited longest, and notes the result in tests/long/record.txt.
+"""Runs one part of the long tests, by default the one that has waited longest, and notes the result in .ci/record.txt.
 
 A part that is not complete after the time limit stops. The next call continues it, unless the source has changed.
 """
@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from parts import PARTS, PROGRESS_VARIABLE, SKIPPED_STATUS, read_progress
 
-RECORD = "tests/long/record.txt"
+RECORD = ".ci/record.txt"
 STATUSES = {"passed": 0, "failed": 1, "unfinished": 75, "skipped": SKIPPED_STATUS}
 CLEANUP_SECONDS = 30
 MAX_IDLE_RUNS = 3  # a build can take up a whole run without completing a test, but not several in a row

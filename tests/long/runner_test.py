@@ -43,11 +43,9 @@ def commit():
 
 def create_project(tests):
     """Returns its commit."""
-    shutil.copytree(
-        ROOT / "tests/long",
-        "tests/long",
-        ignore=shutil.ignore_patterns("*_test.py", "record.txt", "__pycache__"),
-    )
+    ignored = shutil.ignore_patterns("*_test.py", "__pycache__")
+    shutil.copytree(ROOT / "tests/long", "tests/long", ignore=ignored)
+    Path(".ci").mkdir()
     with open("tests/long/parts.py", "a") as file:
         file.write('PARTS = {"one": "the first", "two": "the second", "torch": "the third"}\n')
     Path("tests/conftest.py").write_text('pytest_plugins = ["tiers"]\n')
@@ -62,7 +60,7 @@ def create_project(tests):
 
 def record_of(part):
     """Returns the latest result, its commit, and the latest commit that has passed."""
-    words = re.search(rf"^{part} .*", text_of("tests/long/record.txt"), re.MULTILINE)[0].split()
+    words = re.search(rf"^{part} .*", text_of(".ci/record.txt"), re.MULTILINE)[0].split()
     return words[1], words[2], words[4]
 
 
