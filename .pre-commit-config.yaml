@@ -3,8 +3,8 @@ repos:
   - repo: local
     hooks:
       - id: lint
-        name: clang-format, codespell, shellcheck, ruff
-        entry: scripts/lint --fix --only clang-format --only codespell --only shellcheck --only ruff
+        name: clang-format, codespell, shellcheck, ruff, mypy
+        entry: scripts/lint --fix --only clang-format --only codespell --only shellcheck --only ruff --only mypy
         language: system
         types: [text]
         require_serial: true

@@ -39,7 +39,7 @@ finish() {
   rm -rf "$work"
 }
 trap finish EXIT
-cp -a .ci .clang-* .codespellrc .gitignore .pre-commit-config.yaml .shellcheckrc ./*.md CITATION.cff CMakeLists.txt CMakePresets.json LICENSE environment.yml pyproject.toml ruff.toml \
+cp -a .ci .clang-* .codespellrc .gitignore .pre-commit-config.yaml .shellcheckrc ./*.md CITATION.cff CMakeLists.txt CMakePresets.json LICENSE environment.yml mypy.ini pyproject.toml ruff.toml \
   benchmarks bridges cmake cuda docs examples include scripts src tests tools "$work/" || exit 2
 cd "$work" || exit 2
 mkdir .bin .home

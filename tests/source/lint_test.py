@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from programs import ROOT
 
+PACKAGES = ("bridges/torch/python/tutti_torch", "tools/report/tutti_report")
 FILES = {
     "CMakeLists.txt": """cmake_minimum_required(VERSION 3.25)
         project(small CXX)
@@ -17,6 +18,7 @@ FILES = {
     "high.hpp": '#include "low.hpp"\n',
     "one.cpp": '#include "high.hpp"\nstd::size_t one = 1;\n',
     "two.cpp": "int two = 2;\n",
+    **{f"{package}/__init__.py": "" for package in PACKAGES},
 }
 
 
@@ -26,6 +28,7 @@ def git(*arguments):
 
 def commit(files):
     for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
     git("add", "--all")
     git("commit", "--quiet", "--message", "A change")
@@ -53,6 +56,7 @@ def project(tmp_path, monkeypatch):
         ".clang-tidy",
         ".gitignore",
         "CMakePresets.json",
+        "mypy.ini",
         "ruff.toml",
     ):
         shutil.copy(ROOT / name, name)
@@ -65,10 +69,33 @@ def test_each_tool_finds_its_fault():
     Path("two.cpp").write_text("bool same(int x)  { return x == x; }\n")
     Path("notes.md").write_text("rec" + "ieve\n")
     Path("script").write_text("#!/bin/sh\nrm $1\n")
-    Path("script.py").write_text("print(undefined)\n")
+    Path("script.py").write_text("print( undefined)\n#" + " long" * 22 + "\n")
+    for package in PACKAGES:
+        Path(package, "untyped.py").write_text("def same(x):\n    return x\n")
     output = lint()
-    for check in ("clang-format", "codespell", "shellcheck", "ruff", "clang-tidy two.cpp"):
+    for check in ("clang-format", "codespell", "shellcheck", "ruff format", "ruff check", "mypy"):
         assert f"FAILED: {check}" in output
+    assert "FAILED: clang-tidy two.cpp" in output
+    assert "Undefined name" in output and "Line too long (111 > 110)" in output
+    assert output.count("[no-untyped-def]") == len(PACKAGES)
+
+
+def test_python_is_formatted_before_it_is_checked():
+    for name in ("stub.pyi", "script"):
+        Path(name).write_text("#!/usr/bin/python3\nx =" + " " * 110 + "1\n")
+    assert "FAILED" not in lint("--only", "ruff", "--fix")
+    assert Path("stub.pyi").read_text() == Path("script").read_text() == "#!/usr/bin/python3\nx = 1\n"
+
+
+def test_mypy_reads_pytorch_but_no_other_package(tmp_path_factory):
+    installed = tmp_path_factory.mktemp("installed")
+    for name, suffix in {"torch": "py", "torchft": "py", "matplotlib": "pyi", "other": "py"}.items():
+        (installed / name).mkdir()
+        (installed / name / "py.typed").touch()
+        (installed / name / f"__init__.{suffix}").write_text("number: int\n")
+        Path(PACKAGES[0], f"uses_{name}.py").write_text(f"import {name}\ntext: str = {name}.number\n")
+    output = lint("--only", "mypy", PYTHONPATH=str(installed))
+    assert "uses_torch.py:2: error: Incompatible types" in output and "Found 1 error" in output
 
 
 def test_indirect_users_of_a_changed_header_are_compiled():
