@@ -1,15 +1,19 @@
 """Results of `tutti bench --format json` and `--format csv`."""
 
 import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import compress
+from itertools import compress, pairwise
+from pathlib import Path
 
 from .content import (
     FAILURE,
     NOTABLE_CAUSE,
+    Chart,
     Curve,
     Finding,
     Lines,
+    Report,
     Section,
     Table,
     counted,
@@ -18,14 +22,14 @@ from .content import (
     rounded,
     size,
 )
-from .files import InputError, csv_rows, grouped, number, open_text, reading
+from .files import InputError, Record, csv_rows, grouped, number, open_text, optional_number, reading
 
 
 @dataclass
 class Row:
     """Times are in microseconds."""
 
-    variant: tuple  # data type, operation and root
+    variant: tuple[str, ...]  # data type, operation and root
     bytes: float
     time: float
     p1: float
@@ -35,7 +39,7 @@ class Row:
     mpi_time: float | None
     limit: float | None
 
-    def busbw_at(self, time):
+    def busbw_at(self, time: float) -> float:
         return self.busbw * self.time / time if time else 0
 
 
@@ -46,29 +50,44 @@ class Benchmark:
     name: str
     label: str  # the name, with the variant if the file has several
     description: str
-    rows: list
+    rows: list[Row]
 
 
-def row_of(record):
-    values = (number(record, key) for key in ("bytes", "median_us", "p1_us", "p99_us", "busbw_GBps"))
-    wrong, mpi_time, limit = (number(record, key, required=False) for key in ("wrong", "mpi_us", "limit_us"))
+@dataclass
+class AgainstMpi:
+    """The times of tutti and MPI for one case, in microseconds."""
+
+    where: str  # such as "4 KiB"
+    time: float
+    mpi_time: float
+
+    @property
+    def loss(self) -> float:
+        return 1 - self.mpi_time / self.time
+
+
+def row_of(record: Record) -> Row:
     return Row(
-        tuple(str(record.get(key, "")) for key in ("type", "op", "root")),
-        *values,
-        wrong or 0,
-        mpi_time,
-        limit,
+        variant=tuple(str(record.get(key, "")) for key in ("type", "op", "root")),
+        bytes=number(record, "bytes"),
+        time=number(record, "median_us"),
+        p1=number(record, "p1_us"),
+        p99=number(record, "p99_us"),
+        busbw=number(record, "busbw_GBps"),
+        wrong=optional_number(record, "wrong") or 0,
+        mpi_time=optional_number(record, "mpi_us"),
+        limit=optional_number(record, "limit_us"),
     )
 
 
-def row_of_json(record):
+def row_of_json(record: Record) -> Row:
     wrong = sum(record.get(key, {}).get("wrong") or 0 for key in ("out_of_place", "in_place", "mpi"))
     return row_of(
         {**record, **record["out_of_place"], "wrong": wrong, "mpi_us": record.get("mpi", {}).get("median_us")}
     )
 
 
-def read(path, name):
+def read(path: Path, name: str) -> list[Benchmark]:
     with open_text(path) as file:
         text = file.read()
     if text.lstrip().startswith("{"):
@@ -81,7 +100,8 @@ def read(path, name):
         if not rows:
             raise InputError(f"'{path}' has no rows: nothing was measured")
     else:
-        description, rows = "–", csv_rows(path, row_of)
+        description = "–"
+        rows = csv_rows(path, row_of)
     variants = grouped(sorted(rows, key=lambda row: row.bytes), lambda row: row.variant)
     differs = [len(set(values)) > 1 for values in zip(*variants)]
     return [
@@ -90,25 +110,22 @@ def read(path, name):
     ]
 
 
-def slower_than_mpi(source, cases):
-    """Yields a finding if MPI is notably faster in one of the cases, which are (description, our time, MPI's time)."""
-    if losses := [
-        (1 - theirs / ours, where, ours, theirs)
-        for where, ours, theirs in cases
-        if 0 < theirs < (1 - NOTABLE_CAUSE) * ours
-    ]:
-        cost, where, ours, theirs = max(losses)
+def slower_than_mpi(source: str, cases: Iterable[AgainstMpi]) -> Iterator[Finding]:
+    """Yields a finding if MPI is notably faster in one of the cases."""
+    if slower := [case for case in cases if 0 < case.mpi_time < (1 - NOTABLE_CAUSE) * case.time]:
+        worst = max(slower, key=lambda case: (case.loss, case.where))
         yield Finding(
             source,
-            f"MPI is faster than tutti at {listed(loss[1] for loss in losses)}",
-            cost,
-            f"At {where}, tutti takes {duration(ours)} and MPI {duration(theirs)}.",
+            f"MPI is faster than tutti at {listed(case.where for case in slower)}",
+            worst.loss,
+            f"At {worst.where}, tutti takes {duration(worst.time)} and MPI {duration(worst.mpi_time)}.",
             "Run `tutti tune` on the same ranks; later runs then use the fastest algorithm for each size.",
         )
 
 
-def findings_of(benchmark):
-    name, rows = benchmark.name, benchmark.rows
+def findings_of(benchmark: Benchmark) -> Iterator[Finding]:
+    name = benchmark.name
+    rows = benchmark.rows
     if wrong := [row for row in rows if row.wrong]:
         yield Finding(
             name,
@@ -117,13 +134,12 @@ def findings_of(benchmark):
             f"{counted(sum(row.wrong for row in wrong), 'element')} differed from the expected value.",
             "Repeat the measurement on other nodes, to tell faulty hardware from a fault of the library.",
         )
-    yield from slower_than_mpi(
-        name, [(size(row.bytes), row.time, row.mpi_time) for row in rows if row.mpi_time]
-    )
+    cases = [AgainstMpi(size(row.bytes), row.time, row.mpi_time) for row in rows if row.mpi_time]
+    yield from slower_than_mpi(name, cases)
     # Even the fastest calls of the larger size must be slow, so that other load on the machine does not cause this finding.
     drops = [
         (1 - large.busbw / small.busbw, small, large)
-        for small, large in zip(rows, rows[1:])
+        for small, large in pairwise(rows)
         if small.bytes < large.bytes and 0 < large.busbw_at(large.p1) < small.busbw / 2
     ]
     if drops:
@@ -138,7 +154,7 @@ def findings_of(benchmark):
         )
 
 
-def curves_of(benchmarks, value):
+def curves_of(benchmarks: Sequence[Benchmark], value: Callable[[Row, float], float]) -> Iterator[Curve]:
     """`value(row, time)` is what the curves show."""
     for color, benchmark in enumerate(benchmarks):
         rows = benchmark.rows
@@ -155,35 +171,35 @@ def curves_of(benchmarks, value):
             yield Curve(prefix + "limit", limit, color, "limit")
 
 
-def describe(files, report):
-    benchmarks = [benchmark for file in files for benchmark in file]
+def describe(benchmarks: Sequence[Benchmark], report: Report) -> None:
     if not benchmarks:
         return
     caption = "Medians. The band extends from the 1st to the 99th percentile."
     peaks = [max(row.busbw for row in benchmark.rows) for benchmark in benchmarks]
-    charts = [
+    charts: list[Chart] = [
         Lines(
             "Bus bandwidth against size",
             "message size",
             "GB/s",
             list(curves_of(benchmarks, Row.busbw_at)),
-            "bytes",
-            "log" if max(peaks) > 10 * min(peaks) else "from zero",
-            caption,
+            x_scale="bytes",
+            y_scale="log" if max(peaks) > 10 * min(peaks) else "from zero",
+            caption=caption,
         ),
         Lines(
             "Time against size",
             "message size",
             "µs",
             list(curves_of(benchmarks, lambda _, time: time)),
-            "bytes",
-            "log",
-            caption,
+            x_scale="bytes",
+            y_scale="log",
+            caption=caption,
         ),
     ]
     rows = []
     for benchmark in benchmarks:
-        first, best = benchmark.rows[0], max(benchmark.rows, key=lambda row: row.busbw)
+        first = benchmark.rows[0]
+        best = max(benchmark.rows, key=lambda row: row.busbw)
         rows.append(
             [
                 benchmark.label,

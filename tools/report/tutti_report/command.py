@@ -4,15 +4,16 @@ import argparse
 import importlib.util
 import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from . import page
-from .content import printable
+from .content import Report, printable
 from .files import InputError
 from .inputs import analyze
 
 
-def parse(arguments):
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="tutti report",
         epilog="Example: tutti report tutti-runs/latest trace.json",
@@ -42,7 +43,7 @@ def parse(arguments):
     return parser.parse_intermixed_args(arguments) if "--" not in arguments else parser.parse_args(arguments)
 
 
-def write(report, options):
+def write(report: Report, options: argparse.Namespace) -> None:
     from .drawing import draw  # takes a second, so it comes after the input has been accepted
 
     charts = [chart for section in report.sections for chart in section.charts]
@@ -56,12 +57,12 @@ def write(report, options):
             (options.figures / f"{number:02}-{name}.{options.format}").write_bytes(picture)
 
 
-def fail(status, text):
+def fail(status: int, text: str) -> int:
     print(f"tutti report: error: {text}", file=sys.stderr)
     return status
 
 
-def main(arguments=None):
+def main(arguments: Sequence[str] | None = None) -> int:
     """Returns the exit status: 2 for bad input, 1 for other errors. Findings do not change it."""
     options = parse(sys.argv[1:] if arguments is None else arguments)
     if importlib.util.find_spec("matplotlib") is None:
@@ -76,7 +77,7 @@ def main(arguments=None):
         report = analyze(options.inputs)
         write(report, options)
     except InputError as error:
-        return fail(2, error)
+        return fail(2, str(error))
     except OSError as error:
         return fail(1, f"cannot write '{error.filename or options.output}': {error.strerror}")
     for number, finding in enumerate(report.findings, 1):

@@ -1,13 +1,20 @@
 """What a report consists of, and how it writes quantities. All strings are plain text; `page` escapes them."""
 
 import math
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import Literal
 
 # Shares of the time from which something is a finding. Every job communicates and jitters a little, so these need a larger one.
 NOTABLE_CAUSE = 0.10
 NOTABLE_OVERHEAD = 0.25
 # The cost of a failure or a wrong result, which comes before any loss of time.
 FAILURE = math.inf
+
+Point = tuple[float, float]
+# "baseline" is for another library. With "steps", a value holds until the next point.
+Style = Literal["measured", "baseline", "model", "limit", "steps"]
+Scale = Literal["linear", "from zero", "log", "ranks", "bytes"]  # the last three are logarithmic
 
 
 @dataclass
@@ -23,10 +30,10 @@ class Finding:
 @dataclass
 class Curve:
     label: str
-    points: list  # (x, y)
+    points: Sequence[Point]
     color: int = 0  # curves of the same subject have the same number
-    style: str = "measured"  # or "baseline" (another library), "model", "limit", "steps" (a value holds until the next point)
-    band: list = field(default_factory=list)  # (x, lowest y, highest y)
+    style: Style = "measured"
+    band: Sequence[tuple[float, float, float]] = ()  # (x, lowest y, highest y)
     width: float | None = None  # of the line, in points; by default that of the style
 
 
@@ -35,11 +42,11 @@ class Lines:
     title: str
     x_label: str
     y_label: str
-    curves: list
-    x_scale: str = "linear"  # or "log", "ranks", "bytes"; the last two are logarithmic, too
-    y_scale: str = "linear"  # or "log", or "from zero"
+    curves: list[Curve]
+    x_scale: Scale = "linear"
+    y_scale: Scale = "linear"
     caption: str = ""
-    marks: dict = field(default_factory=dict)  # maps an event, such as CHECKPOINT, to its x positions
+    marks: dict[str, list[float]] = field(default_factory=dict)  # x positions of events, such as CHECKPOINT
 
 
 @dataclass(eq=False)
@@ -48,17 +55,25 @@ class Bars:
 
     title: str
     x_label: str
-    rows: list  # their labels
-    parts: dict  # name: a value for each row
+    rows: list[str]  # their labels
+    parts: dict[str, list[float]]  # name: a value for each row
     caption: str = ""
-    ranges: tuple = ()  # the lowest and highest total of each row, drawn as error bars
+    ranges: Sequence[tuple[float, float]] = ()  # error bars: the lowest and highest total of each row
+
+
+@dataclass
+class TimelineBar:
+    row: int
+    part: str  # such as COMPUTE
+    start_ms: float
+    length_ms: float
 
 
 @dataclass(eq=False)
 class Timeline:
     title: str
-    rows: list
-    spans: list  # (row, part, start in ms, duration in ms)
+    rows: list[str]
+    bars: list[TimelineBar]
     caption: str = ""
 
 
@@ -66,70 +81,67 @@ class Timeline:
 class Matrix:
     title: str
     unit: str
-    names: list  # of the senders, which are the rows, and of the receivers
-    values: dict  # (sender, receiver): value
+    names: list[str]  # of the senders, which are the rows, and of the receivers
+    values: dict[tuple[str, str], float]  # (sender, receiver): value
     caption: str = ""
+
+
+Chart = Lines | Bars | Timeline | Matrix
 
 
 @dataclass
 class Table:
     title: str
-    header: list
-    rows: list
+    header: list[str]
+    rows: list[list[str]]
 
 
 @dataclass
 class Section:
     title: str
-    notes: list = field(default_factory=list)
-    charts: list = field(default_factory=list)
-    tables: list = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    charts: list[Chart] = field(default_factory=list)
+    tables: list[Table] = field(default_factory=list)
 
 
 @dataclass
 class Report:
-    names: list
-    findings: list = field(default_factory=list)
-    sections: list = field(default_factory=list)
-    warnings: list = field(default_factory=list)  # about the report itself
-    traced_runs: set = field(default_factory=set)  # names of runs whose time is judged by their trace
+    names: list[str]
+    findings: list[Finding] = field(default_factory=list)
+    sections: list[Section] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)  # about the report itself
+    traced_runs: set[str] = field(default_factory=set)  # names of runs whose time is judged by their trace
 
 
 # The parts of a step, which have the same color in all plots.
-COMPUTE, UPDATE, SLOWER_RANK, COMMUNICATION, WAITING, IN_FLIGHT = (
-    "compute",
-    "optimizer",
-    "waiting for a slower rank",
-    "exposed communication",
-    "communication and waiting",
-    "bucket in flight",
-)
+COMPUTE = "compute"
+UPDATE = "optimizer"
+SLOWER_RANK = "waiting for a slower rank"
+COMMUNICATION = "exposed communication"
+WAITING = "communication and waiting"
+IN_FLIGHT = "bucket in flight"
 # The events of a run, which have the same marker in all plots.
-EXCHANGE, CHECKPOINT, MEMBER_CHANGE, FREEZE = (
-    "exchange",
-    "checkpoint",
-    "change of members",
-    "a process freezes",
-)
+EXCHANGE = "exchange"
+CHECKPOINT = "checkpoint"
+MEMBER_CHANGE = "change of members"
+FREEZE = "a process freezes"
 
 
-def printable(text):
+def printable(text: str) -> str:
     """Replaces control characters, which XML forbids and terminals interpret."""
     return "".join(character if character.isprintable() else "?" for character in text)
 
 
-def rounded(value):
+def rounded(value: float) -> str:
     """Three significant digits, without an exponent."""
-    return (
-        f"{value:,.0f}"
-        if abs(value) >= 100
-        else f"{value:.3g}"
-        if abs(value) >= 1e-3
-        else f"{value:.6f}".rstrip("0").rstrip(".")
-    )
+    if abs(value) >= 100:
+        return f"{value:,.0f}"
+    if abs(value) >= 1e-3:
+        return f"{value:.3g}"
+    return f"{value:.6f}".rstrip("0").rstrip(".")
 
 
-def scaled(value, base, units):
+def scaled(value: float, base: int, units: Sequence[str]) -> str:
     for unit in units[:-1]:
         if abs(value) < base:
             return f"{rounded(value)} {unit}"
@@ -137,27 +149,27 @@ def scaled(value, base, units):
     return f"{rounded(value)} {units[-1]}"
 
 
-def duration(microseconds):
+def duration(microseconds: float) -> str:
     return scaled(microseconds, 1000, ("µs", "ms", "s"))
 
 
-def size(count):
+def size(count: float) -> str:
     return scaled(count, 1024, ("B", "KiB", "MiB", "GiB", "TiB"))
 
 
-def bit_rate(bytes_per_microsecond):
+def bit_rate(bytes_per_microsecond: float) -> str:
     return scaled(8 * bytes_per_microsecond, 1000, ("Mbit/s", "Gbit/s"))
 
 
-def percent(share):
+def percent(share: float) -> str:
     return f"{100 * share:.0f} %"
 
 
-def counted(count, noun):
+def counted(count: float, noun: str) -> str:
     return f"{count:,.0f} {noun}{'' if count == 1 else 's'}"
 
 
-def listed(items, max_items=6):
+def listed(items: Iterable[object], max_items: int = 6) -> str:
     """Returns "a, b and c", or "a, b and 7 more"."""
     words = [str(item) for item in items]
     if len(words) > max_items:

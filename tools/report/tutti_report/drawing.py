@@ -3,9 +3,13 @@
 import io
 import math
 import warnings
+from collections.abc import Callable, Iterable, Sequence
 
 import matplotlib
 from matplotlib import ticker
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.axis import Axis
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
@@ -31,7 +35,9 @@ PART_COLORS = {
     content.IN_FLIGHT: "#222222",
 }
 LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-.", "steps": "-"}
-WIDTH, HEIGHT, ROW_HEIGHT = 4.8, 3.0, 0.19  # inches; the last is for a line of the legend
+WIDTH = 4.8  # inches
+HEIGHT = 3.0
+ROW_HEIGHT = 0.19  # of a line of the legend
 SETTINGS = {
     "font.size": 9.5,
     "axes.spines.top": False,
@@ -46,12 +52,12 @@ SETTINGS = {
 }
 
 
-def shortened(text, max_length):
+def shortened(text: str, max_length: int) -> str:
     text = printable(text)
     return text if len(text) <= max_length else f"{text[: max_length // 2]}…{text[-(max_length // 2 - 1) :]}"
 
 
-def add_legend(figure, entries):
+def add_legend(figure: Figure, entries: Sequence[tuple[Artist, str]]) -> None:
     """Puts the legend below the axes, where it hides no data, and makes the figure taller by its height."""
     # matplotlib leaves out labels that begin with an underscore.
     labels = [(" " if label.startswith("_") else "") + shortened(label, 64) for _, label in entries]
@@ -65,7 +71,9 @@ def add_legend(figure, entries):
     )
 
 
-def set_scale(axis, set_axis_scale, scale, values):
+def set_scale(
+    axis: Axis, set_axis_scale: Callable[[str], None], scale: content.Scale, values: Iterable[float]
+) -> None:
     positive = [value for value in values if 0 < value < math.inf]
     if scale in ("linear", "from zero") or not positive:
         return
@@ -73,7 +81,8 @@ def set_scale(axis, set_axis_scale, scale, values):
     axis.set_minor_formatter(ticker.NullFormatter())
     text_of = content.size if scale == "bytes" else rounded
     axis.set_major_formatter(lambda value, _: text_of(value) if value >= 1e-4 else f"{value:g}")
-    low, high = min(positive), max(positive)
+    low = min(positive)
+    high = max(positive)
     if scale == "log":
         if high > 3 * low:
             axis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5) if high < 300 * low else (1,)))
@@ -84,11 +93,12 @@ def set_scale(axis, set_axis_scale, scale, values):
     if len(set(positive)) <= 6 and high <= 64 * low:
         axis.set_ticks(sorted(set(positive)))
     else:
-        first, last = math.ceil(math.log2(low)), math.floor(math.log2(high))
+        first = math.ceil(math.log2(low))
+        last = math.floor(math.log2(high))
         axis.set_ticks([2.0**power for power in range(first, last + 1, (last - first) // 6 + 1)])
 
 
-def draw_lines(figure, axes, chart):
+def draw_lines(figure: Figure, axes: Axes, chart: content.Lines) -> None:
     entries = []
     points = [point for curve in chart.curves for point in curve.points]
     set_scale(axes.xaxis, axes.set_xscale, chart.x_scale, [x for x, _ in points])
@@ -134,11 +144,11 @@ def draw_lines(figure, axes, chart):
     add_legend(figure, entries)
 
 
-def color_of(part):
+def color_of(part: str) -> str:
     return PART_COLORS.get(part, COLORS[0])
 
 
-def label_rows(figure, axes, rows, parts):
+def label_rows(figure: Figure, axes: Axes, rows: Sequence[str], parts: Iterable[str]) -> None:
     figure.set_figheight(max(1.6, 1.0 + 0.32 * len(rows)))
     axes.set_yticks(range(len(rows)), [shortened(row, 26) for row in rows])
     axes.set_ylim(len(rows) - 0.4, -0.6)
@@ -146,8 +156,8 @@ def label_rows(figure, axes, rows, parts):
     add_legend(figure, [(Patch(color=color_of(part)), part) for part in parts])
 
 
-def draw_bars(figure, axes, chart):
-    ends = [0] * len(chart.rows)
+def draw_bars(figure: Figure, axes: Axes, chart: content.Bars) -> None:
+    ends = [0.0] * len(chart.rows)
     for part, values in chart.parts.items():
         axes.barh(range(len(ends)), values, 0.65, left=ends, color=color_of(part))
         ends = [end + value for end, value in zip(ends, values)]
@@ -158,12 +168,12 @@ def draw_bars(figure, axes, chart):
     label_rows(figure, axes, chart.rows, chart.parts)
 
 
-def draw_timeline(figure, axes, chart):
-    groups = grouped(chart.spans, lambda span: span[:2])
-    for (row, part), spans in groups.items():
+def draw_timeline(figure: Figure, axes: Axes, chart: content.Timeline) -> None:
+    groups = grouped(chart.bars, lambda bar: (bar.row, bar.part))
+    for (row, part), bars in groups.items():
         place = (row + 0.2, 0.18) if part == content.IN_FLIGHT else (row - 0.38, 0.52)
         axes.broken_barh(
-            [(start, length) for _, _, start, length in spans],
+            [(bar.start_ms, bar.length_ms) for bar in bars],
             place,
             facecolor=PART_COLORS[part],
             edgecolor="white",
@@ -173,7 +183,7 @@ def draw_timeline(figure, axes, chart):
     label_rows(figure, axes, chart.rows, dict.fromkeys(part for _, part in groups))
 
 
-def draw_matrix(figure, axes, chart):
+def draw_matrix(figure: Figure, axes: Axes, chart: content.Matrix) -> None:
     names = chart.names
     cells = [[chart.values.get((sender, receiver), math.nan) for receiver in names] for sender in names]
     highest = max(chart.values.values())
@@ -196,15 +206,7 @@ def draw_matrix(figure, axes, chart):
             )
 
 
-DRAWERS = {
-    content.Lines: draw_lines,
-    content.Bars: draw_bars,
-    content.Timeline: draw_timeline,
-    content.Matrix: draw_matrix,
-}
-
-
-def draw(chart, file_format):
+def draw(chart: content.Chart, file_format: str) -> bytes:
     """Returns the bytes of an "svg" or "png" file."""
     with matplotlib.rc_context(SETTINGS), warnings.catch_warnings():
         warnings.filterwarnings(
@@ -212,7 +214,16 @@ def draw(chart, file_format):
         )  # the viewer of an SVG file has fonts of its own
         figure = Figure(figsize=(WIDTH, HEIGHT), layout="constrained")
         figure.suptitle(chart.title, fontsize=11, fontweight="bold")
-        DRAWERS[type(chart)](figure, figure.add_subplot(), chart)
+        axes = figure.add_subplot()
+        match chart:
+            case content.Lines():
+                draw_lines(figure, axes, chart)
+            case content.Bars():
+                draw_bars(figure, axes, chart)
+            case content.Timeline():
+                draw_timeline(figure, axes, chart)
+            case content.Matrix():
+                draw_matrix(figure, axes, chart)
         file = io.BytesIO()
         figure.savefig(
             file, format=file_format, dpi=300, metadata={"Date": None} if file_format == "svg" else None

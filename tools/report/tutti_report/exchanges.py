@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from .content import FAILURE, Finding
 
 # Single failures are routine in an elastic run, and their exchanges are repeated.
-MIN_DROPPED, NOTABLE_SHARE = 3, 0.25
+MIN_DROPPED = 3
+NOTABLE_SHARE = 0.25
 
 
 @dataclass(order=True)
@@ -14,10 +15,10 @@ class Exchanges:
     due: int
     dropped: int
 
-    def __str__(self):
+    def __str__(self) -> str:
         return f"{self.due} due, {self.made} made, {self.dropped} dropped"
 
-    def finding(self, source):
+    def finding(self, source: str) -> Finding | None:
         if self.dropped < max(MIN_DROPPED, NOTABLE_SHARE * self.due):
             return None
         return Finding(

@@ -4,19 +4,26 @@ import csv
 import json
 import math
 import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TextIO, TypeVar
+
+Record = Mapping[str, Any]  # a JSON object, or a row of a CSV file
+Item = TypeVar("Item")
+Key = TypeVar("Key")
 
 
 class InputError(Exception):
     """An input cannot be used. The text is for the user."""
 
 
-def open_text(path):
+def open_text(path: Path) -> TextIO:
     return open(path, encoding="utf-8-sig", errors="replace", newline="")
 
 
 @contextmanager
-def reading(place):
+def reading(place: str | Path) -> Iterator[None]:
     """Turns the errors that a record of the wrong form causes into an InputError."""
     try:
         yield
@@ -24,17 +31,14 @@ def reading(place):
         raise malformed(place, error) from None
 
 
-def malformed(place, error):
-    return InputError(
-        f"{place}: "
-        + (f"the field {error} is missing" if isinstance(error, KeyError) else f"unexpected value: {error}")
-    )
+def malformed(place: str | Path, error: Exception) -> InputError:
+    if isinstance(error, KeyError):
+        return InputError(f"{place}: the field {error} is missing")
+    return InputError(f"{place}: unexpected value: {error}")
 
 
-def number(record, key, required=True):
-    """Returns a finite number that is not negative. A field that is not required may be missing or empty, which gives None."""
-    if not required and record.get(key) in (None, "", "N/A"):
-        return None
+def number(record: Record, key: str) -> float:
+    """Returns a finite number that is not negative."""
     try:
         if 0 <= (value := float(record[key])) < math.inf:
             return value
@@ -43,7 +47,12 @@ def number(record, key, required=True):
     raise ValueError(f"{key} is {record[key]!r}; expected a number of at least 0")
 
 
-def json_value(text):
+def optional_number(record: Record, key: str) -> float | None:
+    """Like `number`, but returns None if the field is missing or empty."""
+    return None if record.get(key) in (None, "", "N/A") else number(record, key)
+
+
+def json_value(text: str) -> Any:
     """Also accepts nan and inf, as steps.jsonl has them after a model has diverged, and returns None for them."""
     try:
         return json.loads(text)
@@ -51,12 +60,12 @@ def json_value(text):
         return json.loads(re.sub(r":-?(nan|inf)\b", ":null", text))
 
 
-def json_lines(path):
+def json_lines(path: Path) -> Iterator[tuple[int, Record]]:
     """Yields the line number and the value of each line of a JSON Lines file, or of an array with one element in each line.
 
     A last line that cannot be parsed is left out, since a crash may have cut it.
     """
-    problem = None
+    problem: InputError | None = None
     with open_text(path) as file:
         for line_number, line in enumerate(file, 1):
             if not (text := line.strip("[], \t\r\n\0")):
@@ -71,13 +80,13 @@ def json_lines(path):
                 )
 
 
-def columns_of(header):
+def columns_of(header: str) -> tuple[str, list[str]]:
     """Returns the delimiter and the column names of the first line of a CSV file."""
     delimiter = ";" if ";" in header else ","
     return delimiter, [name.strip('"') for name in header.strip().split(delimiter)]
 
 
-def csv_rows(path, convert):
+def csv_rows(path: Path, convert: Callable[[Record], Item]) -> list[Item]:
     """Returns convert(row) for each row, which is a dict. Skips comments and repeated headers. Raises InputError if there is no row."""
     with open_text(path) as file:
         lines = [
@@ -102,9 +111,9 @@ def csv_rows(path, convert):
     return rows
 
 
-def grouped(items, key):
+def grouped(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
     """Returns a dict of lists, in the order of the items."""
-    groups = {}
+    groups: dict[Key, list[Item]] = {}
     for item in items:
         groups.setdefault(key(item), []).append(item)
     return groups

@@ -7,7 +7,7 @@ import sys
 SYSTEM_PYTHON = "/usr/bin/python3"
 
 
-def restart_with_matplotlib():
+def restart_with_matplotlib() -> None:
     """Runs this script again in the system's Python, for which scripts/setup installs matplotlib, if the current one lacks it."""
     if (
         importlib.util.find_spec("matplotlib") is None

@@ -3,14 +3,29 @@
 import base64
 import html
 import re
+from collections.abc import Iterable, Mapping
 
-from .content import FAILURE, NOTABLE_CAUSE, NOTABLE_OVERHEAD, duration, listed, percent, printable
+from .content import (
+    FAILURE,
+    NOTABLE_CAUSE,
+    NOTABLE_OVERHEAD,
+    Chart,
+    Finding,
+    Report,
+    Section,
+    Table,
+    duration,
+    listed,
+    percent,
+    printable,
+)
 
 NOTHING_FOUND = "Nothing stands out."
 LONG_TABLE = 12  # rows from which a table is folded
+SECURITY_POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 STYLE = """
-body { font: 16px/1.5 system-ui, sans-serif; color: #1c1c1c; background: white; max-width: 76rem; margin: 0 auto; padding: 1rem 1rem 3rem;
-       overflow-wrap: anywhere; }
+body { font: 16px/1.5 system-ui, sans-serif; color: #1c1c1c; background: white; max-width: 76rem;
+       margin: 0 auto; padding: 1rem 1rem 3rem; overflow-wrap: anywhere; }
 h1 { font-size: 1.6rem; margin: .5rem 0 0; }
 h2 { font-size: 1.25rem; margin: 2rem 0 .75rem; border-bottom: 1px solid #ddd; }
 h3 { font-size: 1.1rem; line-height: 1.3; margin: 0; }
@@ -18,14 +33,17 @@ p { margin: .4rem 0; max-width: 52rem; }
 code { font-size: .9em; background: #ececec; padding: 0 .25em; border-radius: 3px; }
 .word { display: inline-block; }
 ol { list-style: none; padding: 0; }
-.finding, .healthy { border-left: 5px solid #D55E00; background: #faf7f4; padding: .75rem 1rem; margin: .75rem 0; }
+.finding, .healthy { border-left: 5px solid #D55E00; background: #faf7f4; padding: .75rem 1rem;
+                     margin: .75rem 0; }
 .healthy { border-color: #009E73; background: #f3faf7; }
 .detail, figcaption { color: #555; font-size: .875rem; }
-.figures { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 26rem), 1fr)); gap: 1.5rem 2rem; margin-top: 1rem; }
+.figures { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 26rem), 1fr));
+           gap: 1.5rem 2rem; margin-top: 1rem; }
 figure { margin: 0; max-width: 38rem; }
 img { width: 100%; }
 .table { overflow-x: auto; margin: .75rem 0; }
-table { border-collapse: collapse; font-size: .875rem; white-space: nowrap; font-variant-numeric: tabular-nums; }
+table { border-collapse: collapse; font-size: .875rem; white-space: nowrap;
+        font-variant-numeric: tabular-nums; }
 th, td { padding: .2rem .7rem; text-align: right; border-bottom: 1px solid #e4e4e4; }
 th { white-space: normal; overflow-wrap: normal; vertical-align: bottom; }
 th:first-child, td:first-child { text-align: left; padding-left: 0; }
@@ -33,17 +51,17 @@ summary { cursor: pointer; margin-top: 1rem; font-weight: bold; }
 """
 
 
-def escaped(text):
+def escaped(text: str) -> str:
     return html.escape(printable(text))
 
 
-def prose(text):
+def prose(text: str) -> str:
     """Escapes a sentence, shows `words` as code, and keeps a number with its unit."""
     text = re.sub(r"(?<=\d) (?=%|([mµ]?s|([KMG]i)?B|[MG]bit)\b)", "&nbsp;", escaped(text))
     return re.sub("`([^`]+)`([.,;)]*)", r'<span class="word"><code>\1</code>\2</span>', text)
 
 
-def finding_html(number, finding):
+def finding_html(number: int, finding: Finding) -> str:
     seconds = f"{duration(1e6 * finding.seconds)}, which is " if finding.seconds else ""
     cost = (
         "a failure"
@@ -53,11 +71,12 @@ def finding_html(number, finding):
     return (
         f'<li class="finding"><h3>{number}. {prose(finding.title)}</h3>\n'
         f'<p class="detail">{escaped(finding.source)} · {prose(cost)}</p>\n'
-        f"<p><b>Evidence.</b> {prose(finding.evidence)}</p>\n<p><b>What to try.</b> {prose(finding.advice)}</p></li>"
+        f"<p><b>Evidence.</b> {prose(finding.evidence)}</p>\n"
+        f"<p><b>What to try.</b> {prose(finding.advice)}</p></li>"
     )
 
 
-def findings_html(report):
+def findings_html(report: Report) -> str:
     items = [finding_html(number, finding) for number, finding in enumerate(report.findings, 1)]
     parts = ["<ol>", *items, "</ol>"] if items else []
     sources = {finding.source for finding in report.findings} | report.traced_runs
@@ -71,24 +90,26 @@ def findings_html(report):
     return "\n".join(parts + [f"<p><b>Warning.</b> {prose(warning)}</p>" for warning in report.warnings])
 
 
-def table_html(table):
-    def row_html(tag, cells):
+def table_html(table: Table) -> str:
+    def row_html(tag: str, cells: Iterable[str]) -> str:
         return "<tr>" + "".join(f"<{tag}>{escaped(cell)}</{tag}>" for cell in cells) + "</tr>"
 
     rows = "\n".join([row_html("th", table.header), *(row_html("td", row) for row in table.rows)])
     text = f'<div class="table"><table>\n{rows}\n</table></div>'
-    return f"<details{' open' if len(table.rows) < LONG_TABLE else ''}><summary>{escaped(table.title)}</summary>{text}</details>"
+    attributes = " open" if len(table.rows) < LONG_TABLE else ""
+    return f"<details{attributes}><summary>{escaped(table.title)}</summary>{text}</details>"
 
 
-def figure_html(chart, svg):
+def figure_html(chart: Chart, svg: bytes) -> str:
     # As an image, each drawing keeps its own element names and styles.
+    source = f"data:image/svg+xml;base64,{base64.b64encode(svg).decode()}"
     return (
-        f'<figure><img alt="{escaped(chart.title)}" src="data:image/svg+xml;base64,{base64.b64encode(svg).decode()}">'
+        f'<figure><img alt="{escaped(chart.title)}" src="{source}">'
         f"<figcaption>{prose(chart.caption)}</figcaption></figure>"
     )
 
 
-def section_html(section, pictures):
+def section_html(section: Section, pictures: Mapping[Chart, bytes]) -> str:
     return "\n".join(
         [
             f"<h2>{escaped(section.title)}</h2>",
@@ -101,7 +122,7 @@ def section_html(section, pictures):
     )
 
 
-def html_of(report, pictures):
+def html_of(report: Report, pictures: Mapping[Chart, bytes]) -> str:
     """`pictures` maps each chart to the bytes of its SVG file."""
     names = escaped(listed(report.names))
     sections = "\n".join(section_html(section, pictures) for section in report.sections)
@@ -110,7 +131,7 @@ def html_of(report, pictures):
 <head>
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
-<meta http-equiv="Content-Security-Policy" content="default-src 'none'; img-src data:; style-src 'unsafe-inline'">
+<meta http-equiv="Content-Security-Policy" content="{SECURITY_POLICY}">
 <title>tutti report: {names}</title>
 <style>{STYLE}</style>
 </head>

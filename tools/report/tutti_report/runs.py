@@ -1,8 +1,10 @@
 """Runs of `tutti train`: metrics.jsonl, and steps.jsonl if there is one."""
 
 import math
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import accumulate
+from pathlib import Path
 from statistics import fmean
 
 from .content import (
@@ -14,6 +16,8 @@ from .content import (
     Curve,
     Finding,
     Lines,
+    Point,
+    Report,
     Section,
     Table,
     duration,
@@ -22,7 +26,8 @@ from .content import (
     size,
 )
 from .exchanges import Exchanges
-from .files import json_lines, number, reading
+from .files import Record, json_lines, number, optional_number, reading
+from .traces import TimeInSteps, Trace
 
 METRICS = "metrics.jsonl"
 MAX_POINTS = 300  # of the loss of single steps
@@ -45,57 +50,60 @@ class Epoch:
 @dataclass
 class Run:
     name: str
-    epochs: list
-    losses: list  # (step, loss)
-    ranks: float | None  # None until the run has ended
+    epochs: list[Epoch] = field(default_factory=list)
+    losses: list[Point] = field(default_factory=list)  # (step, loss)
+    ranks: float | None = None  # None until the run has ended
     exchanges: Exchanges | None = None
 
     @property
-    def steps(self):
+    def steps(self) -> float:
         """Fewer than the last step if the run was resumed."""
         return sum(epoch.steps for epoch in self.epochs)
 
     @property
-    def seconds(self):
+    def seconds(self) -> float:
         return sum(epoch.seconds for epoch in self.epochs)
 
     @property
-    def waiting(self):
+    def waiting(self) -> float:
         return (
             sum(epoch.seconds * epoch.waiting for epoch in self.epochs) / self.seconds if self.seconds else 0
         )
 
     @property
-    def step_ms(self):
+    def step_ms(self) -> float:
         return 1e3 * self.seconds / self.steps if self.steps else 0
 
 
-def loss_of(record, key):
+def loss_of(record: Record, key: str) -> float:
     return math.nan if record[key] is None else float(record[key])
 
 
-def epoch_of(record):
+def epoch_of(record: Record) -> Epoch:
     return Epoch(
-        number(record, "step"),
-        loss_of(record, "train_loss"),
-        loss_of(record, "test_loss"),
-        number(record, "test_accuracy", required=False),
-        number(record, "seconds"),
-        number(record, "sent_bytes", required=False) or 0,
-        number(record, "communication_fraction"),
-        str(record.get("advice", "")),
-        number(record, "steps"),
+        step=number(record, "step"),
+        train_loss=loss_of(record, "train_loss"),
+        test_loss=loss_of(record, "test_loss"),
+        accuracy=optional_number(record, "test_accuracy"),
+        seconds=number(record, "seconds"),
+        sent_bytes=optional_number(record, "sent_bytes") or 0,
+        waiting=number(record, "communication_fraction"),
+        advice=str(record.get("advice", "")),
+        steps=number(record, "steps"),
     )
 
 
-def read(path, name):
+def read(path: Path, name: str) -> Run:
     metrics = path / METRICS if path.is_dir() else path
-    run = Run(name, [], [], None)
+    run = Run(name)
     for line_number, record in json_lines(metrics):
         with reading(f"{metrics}:{line_number}"):
             if "exchanges" in record:
-                keys = "exchanges", "exchanges_due", "exchanges_dropped"
-                run.exchanges = Exchanges(*(int(number(record, key)) for key in keys))
+                run.exchanges = Exchanges(
+                    made=int(number(record, "exchanges")),
+                    due=int(number(record, "exchanges_due")),
+                    dropped=int(number(record, "exchanges_dropped")),
+                )
             if record["event"] == "summary":
                 run.ranks = number(record, "ranks")
             elif record["event"] == "epoch":
@@ -115,7 +123,7 @@ def read(path, name):
     return run
 
 
-def findings_of(run, is_traced):
+def findings_of(run: Run, is_traced: bool) -> Iterator[Finding]:
     last = run.epochs[-1] if run.epochs else None
     if last and (not math.isfinite(last.train_loss) or last.advice):
         yield Finding(
@@ -151,39 +159,29 @@ def findings_of(run, is_traced):
         )
 
 
-def loss_chart(runs, title, x_label, positions):
+def loss_chart(
+    runs: Sequence[Run], title: str, x_label: str, positions: Callable[[list[Epoch]], Iterable[float]]
+) -> Lines:
     curves = []
     for color, run in enumerate(runs):
         xs = list(positions(run.epochs))
         prefix = f"{run.name}, " if len(runs) > 1 else ""
-        curves.append(
-            Curve(prefix + "training", [(x, epoch.train_loss) for x, epoch in zip(xs, run.epochs)], color)
-        )
+        training = [(x, epoch.train_loss) for x, epoch in zip(xs, run.epochs)]
+        curves.append(Curve(prefix + "training", training, color))
         if len(runs) <= 3:
-            curves.append(
-                Curve(
-                    prefix + "test",
-                    [(x, epoch.test_loss) for x, epoch in zip(xs, run.epochs)],
-                    color,
-                    "baseline",
-                )
-            )
+            test = [(x, epoch.test_loss) for x, epoch in zip(xs, run.epochs)]
+            curves.append(Curve(prefix + "test", test, color, "baseline"))
     return Lines(title, x_label, "loss", curves, y_scale="log")
 
 
-def step_loss_chart(runs):
+def step_loss_chart(runs: Sequence[Run]) -> Lines:
     curves = []
     for color, run in enumerate(runs):
         if run.losses:
             width = math.ceil(len(run.losses) / MAX_POINTS)
             windows = [run.losses[first : first + width] for first in range(0, len(run.losses), width)]
-            curves.append(
-                Curve(
-                    run.name,
-                    [(window[-1][0], fmean(loss for _, loss in window)) for window in windows],
-                    color,
-                )
-            )
+            points = [(window[-1][0], fmean(loss for _, loss in window)) for window in windows]
+            curves.append(Curve(run.name, points, color))
     return Lines(
         "Loss of the batches",
         "step",
@@ -194,7 +192,7 @@ def step_loss_chart(runs):
     )
 
 
-def row_of(run):
+def row_of(run: Run) -> list[str]:
     last = run.epochs[-1]
     return [
         run.name,
@@ -209,7 +207,7 @@ def row_of(run):
     ]
 
 
-def section_of(runs):
+def section_of(runs: Sequence[Run]) -> Section:
     section = Section("Training")
     header = [
         "run",
@@ -248,36 +246,28 @@ def section_of(runs):
         )
     if any(run.losses for run in runs):
         section.charts.append(step_loss_chart(runs))
-    section.charts.append(
-        Bars(
-            "Parts of a step on rank 0",
-            "ms, mean",
-            [run.name for run in runs],
-            {
-                COMPUTE: [run.step_ms * (1 - run.waiting) for run in runs],
-                WAITING: [run.step_ms * run.waiting for run in runs],
-            },
-        )
-    )
+    parts = {
+        COMPUTE: [run.step_ms * (1 - run.waiting) for run in runs],
+        WAITING: [run.step_ms * run.waiting for run in runs],
+    }
+    section.charts.append(Bars("Parts of a step on rank 0", "ms, mean", [run.name for run in runs], parts))
     return section
 
 
-def is_trace_of(run, trace):
+def is_trace_of(run: Run, trace: Trace) -> bool:
     """Neither file names the other. But both have measured the same steps of rank 0, so their times agree closely."""
-    logged = 1e6 * run.seconds, 1e6 * run.seconds * run.waiting
+    logged = TimeInSteps(total=1e6 * run.seconds, waiting=1e6 * run.seconds * run.waiting)
     traced = [trace.time_in_steps(pid) for pid, rank in trace.ranks.items() if rank == 0]
     if trace.member_changes:
         # Only the log counts regrouping as waiting, and only the trace has the steps that failed.
-        return any(
-            math.isclose(logged[0] - logged[1], total - waiting, rel_tol=0.01) for total, waiting in traced
-        )
+        return any(math.isclose(logged.work, times.work, rel_tol=0.01) for times in traced)
     tolerance = (
-        1e-3 * logged[0] + SPAN_OVERHEAD * run.steps
+        1e-3 * logged.total + SPAN_OVERHEAD * run.steps
     )  # a busy host may preempt the process between the two clock readings
     return trace.rank_count == run.ranks and any(math.dist(logged, times) <= tolerance for times in traced)
 
 
-def describe(runs, traces, report):
+def describe(runs: Sequence[Run], traces: Sequence[Trace], report: Report) -> None:
     if with_epochs := [run for run in runs if run.epochs]:
         report.sections.append(section_of(with_epochs))
     for run in runs:

@@ -1,5 +1,6 @@
 """The plots of traces."""
 
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from operator import attrgetter
 from statistics import median
 
@@ -18,9 +19,11 @@ from .content import (
     Curve,
     Lines,
     Matrix,
+    Report,
     Section,
     Table,
     Timeline,
+    TimelineBar,
     counted,
     duration,
     percent,
@@ -28,8 +31,8 @@ from .content import (
     size,
 )
 from .files import grouped
-from .trace_findings import findings_of, has_codec, rate_of
-from .traces import transfer_of
+from .trace_findings import findings_of, has_codec
+from .traces import Parts, Pid, Trace, transfer_of
 
 MAX_ROWS = 12  # of ranks in a plot
 MAX_COLLECTIVES = 6  # in the table
@@ -38,34 +41,31 @@ MAX_POINTS = 200  # of a curve
 SPAN_PARTS = {"gradient": COMPUTE, "update": UPDATE, "synchronize": WAITING}
 
 
-def shown(trace, pids, count=MAX_ROWS):
+def shown(trace: Trace, pids: Collection[Pid], count: int = MAX_ROWS) -> tuple[list[Pid], str]:
     """Returns at most `count` pids for a plot, and a remark if these are not all."""
     if len(pids) <= count:
-        return sorted(pids, key=trace.ranks.get), ""
-    by_work = sorted(
-        pids,
-        key=lambda pid: (
-            sum(trace.excess[pid].values()) + sum(stall.length for stall in trace.stalls.get(pid, ()))
-        ),
-    )
+        return trace.by_rank(pids), ""
+
+    def extra_work(pid: Pid) -> float:
+        return sum(trace.excess[pid].values()) + sum(stall.length for stall in trace.stalls.get(pid, ()))
+
+    by_work = sorted(pids, key=extra_work)
     half = count // 2
-    return sorted(
-        by_work[:half] + by_work[-half:], key=trace.ranks.get
-    ), f" The {half} fastest and {half} slowest of {len(pids)} ranks."
+    remark = f" The {half} fastest and {half} slowest of {len(pids)} ranks."
+    return trace.by_rank(by_work[:half] + by_work[-half:]), remark
 
 
-def parts_chart(title, rows, all_parts, caption):
-    fields = {
-        COMPUTE: "gradient",
-        UPDATE: "update",
-        SLOWER_RANK: "slower_rank",
-        COMMUNICATION: "communication",
+def parts_chart(title: str, rows: list[str], all_parts: Sequence[Parts], caption: str) -> Bars:
+    values = {
+        COMPUTE: [parts.gradient / 1e3 for parts in all_parts],
+        UPDATE: [parts.update / 1e3 for parts in all_parts],
+        SLOWER_RANK: [parts.slower_rank / 1e3 for parts in all_parts],
+        COMMUNICATION: [parts.communication / 1e3 for parts in all_parts],
     }
-    values = {name: [getattr(parts, key) / 1e3 for parts in all_parts] for name, key in fields.items()}
     return Bars(title, "ms, mean", rows, values, caption)
 
 
-def timeline(trace):
+def timeline(trace: Trace) -> Timeline:
     # Most steps of local SGD have no exchange, and would show nothing but computation.
     with_exchange = [number for number in trace.steps if number + 1 in trace.exchanges]
     by_length = sorted(
@@ -75,45 +75,41 @@ def timeline(trace):
     number = by_length[len(by_length) // 2]
     ranks = trace.steps[number]
     pids, remark = shown(trace, ranks)
-    origin = min(start for pid in pids for _, start, _ in ranks[pid].spans)
-    spans = []
+    origin = min(span.start for pid in pids for span in ranks[pid].spans)
+
+    def bar(row: int, part: str, start: float, length: float) -> TimelineBar:
+        return TimelineBar(row, part, start_ms=(start - origin) / 1e3, length_ms=length / 1e3)
+
+    bars = []
     for row, pid in enumerate(pids):
-        spans += [
-            (row, SPAN_PARTS[name], (start - origin) / 1e3, length / 1e3)
-            for name, start, length in ranks[pid].spans
-        ]
-        spans += [
-            (row, IN_FLIGHT, (bucket.start - origin) / 1e3, (bucket.end - bucket.start) / 1e3)
-            for bucket in ranks[pid].buckets
-        ]
+        bars += [bar(row, SPAN_PARTS[span.name], span.start, span.length) for span in ranks[pid].spans]
+        bars += [bar(row, IN_FLIGHT, each.start, each.end - each.start) for each in ranks[pid].buckets]
     among = " among those with an exchange" if 0 < len(with_exchange) < len(trace.steps) else ""
     return Timeline(
         "A typical step",
         [trace.label(pid) for pid in pids],
-        spans,
+        bars,
         f"Step {number}, of median duration{among}. Where a black bar lies below a blue one, communication overlaps."
         + remark,
     )
 
 
-def spaced(times, gap):
+def spaced(times: Iterable[float], gap: float) -> list[float]:
     """Keeps the first of times that follow each other closely, such as those of all ranks for one checkpoint."""
-    kept = []
+    kept: list[float] = []
     for time in sorted(times):
         if not kept or time > kept[-1] + gap:
             kept.append(time)
     return kept
 
 
-def charts_over_time(trace):
+def charts_over_time(trace: Trace) -> Iterator[Lines]:
     """Yields the work and the waiting in each step. A point stands for the longest of its steps, so that a single stall stays visible."""
     pids, remark = shown(trace, trace.parts, MAX_CURVES)
-    begin, end = (
-        choose(step.start for ranks in trace.steps.values() for step in ranks.values())
-        for choose in (min, max)
-    )
-    width = (end - begin) / MAX_POINTS or 1
-    exchanges = trace.exchanges.values() if len(trace.exchanges) < 0.9 * trace.step_count else []
+    starts = [step.start for ranks in trace.steps.values() for step in ranks.values()]
+    begin = min(starts)
+    width = (max(starts) - begin) / MAX_POINTS or 1
+    exchanges = list(trace.exchanges.values()) if len(trace.exchanges) < 0.9 * trace.step_count else []
     events = {
         EXCHANGE: exchanges,
         CHECKPOINT: [start for own in trace.checkpoints.values() for start in own],
@@ -137,7 +133,7 @@ def charts_over_time(trace):
     ):
         curves = []
         for color, pid in enumerate(pids):
-            groups = grouped(trace.rank_steps[pid][0], lambda step: (step.start - begin) // width).values()
+            groups = grouped(trace.rank_steps(pid), lambda step: (step.start - begin) // width).values()
             longest = [max(group, key=attrgetter(name)) for group in groups]
             points = [((step.start - begin) / 1e6, getattr(step, name) / 1e3) for step in longest]
             # Ranks that wait for the same straggler have the same curve. Each is thinner than the one below it, so that all stay visible.
@@ -153,74 +149,51 @@ def charts_over_time(trace):
         )
 
 
-def traffic_table(trace):
+def traffic_table(trace: Trace) -> Table:
     rows = []
     for level, places in (
         ("sites", trace.sites),
         ("hosts" if trace.places is trace.hosts else "ranks", trace.places),
     ):
-        sent, least = trace.traffic_between(places)
-        if sent:
-            rows.append(
-                [
-                    f"{len(set(places.values()))} {level}",
-                    size(sent),
-                    size(least) if least else "–",
-                    rounded(sent / least) if least else "–",
-                ]
-            )
-    return Table(
-        "Bytes on each level",
-        [
-            "between",
-            "sent in messages",
-            "minimum without a codec" if has_codec(trace) else "minimum",
-            "ratio",
-        ],
-        rows,
-    )
+        if sent := trace.bytes_between(places):
+            least = trace.min_bytes_between(places)
+            comparison = [size(least), rounded(sent / least)] if least else ["–", "–"]
+            rows.append([f"{len(set(places.values()))} {level}", size(sent), *comparison])
+    minimum = "minimum without a codec" if has_codec(trace) else "minimum"
+    return Table("Bytes on each level", ["between", "sent in messages", minimum, "ratio"], rows)
 
 
-def link_chart(trace):
-    places = [trace.places[pid] for pid in sorted(trace.ranks, key=trace.ranks.get)]
+def link_chart(trace: Trace) -> Matrix:
+    places = [trace.places[pid] for pid in trace.by_rank(trace.ranks)]
     used = {place for pair in trace.links for place in pair}
     return Matrix(
         "Throughput of the links",
         "Mbit/s",
         [place for place in dict.fromkeys(places) if place in used],
-        {pair: 8 * rate_of(link) for pair, link in trace.links.items()},
+        {pair: 8 * link.rate for pair, link in trace.links.items()},
         "Bytes divided by the time in which messages were in flight. Empty cells carry little or nothing.",
     )
 
 
-def collectives_table(trace):
-    rows = []
-    for (name, count, ranks), keys in grouped(trace.calls, trace.call_sizes.get).items():
+def collectives_table(trace: Trace) -> Table:
+    rows = {}
+    totals = {}
+    for kind, keys in grouped(trace.calls, lambda key: trace.call_sizes[key]).items():
         calls = [trace.calls[key].values() for key in keys]
         waits = [max(call.start for call in parts) - min(call.start for call in parts) for parts in calls]
-        times = [end - start for start, end in map(transfer_of, calls)]
-        rows.append(
-            (
-                sum(times),
-                [
-                    name,
-                    size(count),
-                    str(ranks),
-                    str(len(keys)),
-                    duration(median(waits)),
-                    duration(median(times)),
-                ],
-            )
-        )
-    rows.sort(key=lambda row: -row[0])
+        times = [transfer_of(parts).length for parts in calls]
+        medians = [duration(median(waits)), duration(median(times))]
+        rows[kind] = [kind.name, size(kind.bytes), str(kind.ranks), str(len(keys)), *medians]
+        totals[kind] = sum(times)
+    longest = sorted(rows, key=lambda kind: -totals[kind])[:MAX_COLLECTIVES]
     return Table(
         "Medians of the collectives that take the most time",
         ["collective", "size", "ranks", "calls", "first to last arrival", "then until complete"],
-        [row for _, row in rows[:MAX_COLLECTIVES]],
+        [rows[kind] for kind in longest],
     )
 
 
-def section_of(trace):
+def section_of(trace: Trace) -> Section:
     summary = f"{counted(trace.rank_count, 'rank')} on {counted(len(set(trace.hosts.values())), 'host')}"
     if trace.rank_count < len(trace.ranks):
         summary = f"Up to {summary}, in {len(trace.ranks)} processes"
@@ -277,7 +250,7 @@ def section_of(trace):
     return section
 
 
-def describe(traces, report):
+def describe(traces: Sequence[Trace], report: Report) -> None:
     if len(with_steps := [trace for trace in traces if trace.steps]) > 1:
         chart = parts_chart(
             "Parts of a step in each trace",

@@ -5,31 +5,19 @@ A file is read line by line, and only the numbers that the report needs are kept
 
 import math
 from bisect import bisect_left, bisect_right, insort
-from collections import Counter, defaultdict, namedtuple
-from dataclasses import dataclass, field
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate, groupby, pairwise
+from pathlib import Path
 from statistics import median_low, quantiles
+from typing import NamedTuple
 
 from .exchanges import Exchanges
-from .files import InputError, json_lines, malformed
+from .files import InputError, Record, json_lines, malformed
+from .intervals import Interval, count_before, covered, extent, overlap, overlaps
 
-Bucket = namedtuple("Bucket", "start end bytes codec")  # from its start until the program has its result
-Call = namedtuple("Call", "start end")
-Failure = namedtuple("Failure", "time pid name error group")
-StepEvent = namedtuple("StepEvent", "start name length step group has_data")
-Idle = namedtuple("Idle", "step start length")  # a rank has no data from this step on, while others train
-Activity = namedtuple(
-    "Activity", "events idle"
-)  # map pids to the StepEvents of their steps, and to lists of Idle
-Pause = namedtuple("Pause", "start end")  # no rank is in a step
-Link = namedtuple("Link", "bytes busy messages")  # `busy` is the time in which a message was in flight
-Stall = namedtuple(
-    "Stall", "round length is_freeze is_checkpoint"
-)  # time by which a rank has worked longer than usual in one round
-Slowdowns = namedtuple(
-    "Slowdowns", "ranges lags"
-)  # [(first step, last step)] in which a rank is slow, and {step: smoothed lag} for those steps
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
 LONG_TRACE = 5  # with at least this many steps, the first is dropped as warm-up: it opens connections and causes page faults
@@ -49,12 +37,154 @@ QUEUED = (
 )
 
 
+Pid = int  # identifies a process in the trace
+Route = tuple[str, str]  # the places of a sender and a receiver; see Trace.places
+
+
+class CallKey(NamedTuple):
+    """Identifies a collective on all its ranks."""
+
+    group: int
+    sequence: int
+
+
+Round = int | CallKey  # a step, or a collective if the trace has no steps
+
+
+class CallSize(NamedTuple):
+    name: str  # such as "allreduce"
+    bytes: int
+    ranks: int
+
+
+class Training(NamedTuple):
+    """Identifies a Synchronizer."""
+
+    group: int
+    predecessors: int  # how many had this group before
+
+
+class TimeInSteps(NamedTuple):
+    total: float
+    waiting: float  # the part inside tutti
+
+    @property
+    def work(self) -> float:
+        return self.total - self.waiting
+
+
+@dataclass(slots=True)
+class Receive:
+    sender: Pid
+    receiver: Pid
+    id: int
+    posted: float
+    arrived: float
+    bytes: int
+
+
+@dataclass(slots=True, order=True)
+class Bucket:
+    start: float
+    end: float  # when the program has the result
+    bytes: int
+    codec: str
+
+
+@dataclass(frozen=True, order=True)
+class Failure:
+    time: float
+    pid: Pid
+    name: str  # of the collective
+    error: str
+    group: int
+
+
+@dataclass(slots=True)
+class Span:
+    name: str  # one of STEP_SPANS
+    start: float
+    length: float
+
+    @property
+    def end(self) -> float:
+        return self.start + self.length
+
+
+@dataclass(slots=True)
+class StepEvent(Span):
+    step: int
+    group: int
+    has_data: bool
+
+
+@dataclass
+class Idle:
+    """A rank has no data from this step on, while others train."""
+
+    step: int
+    time: Interval
+
+
+@dataclass
+class Activity:
+    events: dict[Pid, list[StepEvent]]  # only those that belong to steps
+    idle: dict[Pid, list[Idle]]
+
+
+@dataclass
+class Link:
+    bytes: int
+    busy: float  # the time in which a message was in flight
+    messages: int
+
+    @property
+    def rate(self) -> float:
+        return self.bytes / self.busy
+
+
+@dataclass(slots=True)
+class RankRound:
+    """What one rank did in one round."""
+
+    work: float
+    arrival: float
+
+
+@dataclass
+class Stall:
+    round: Round
+    length: float  # by which the rank has worked longer than usual
+    is_freeze: bool
+    is_checkpoint: bool
+
+
+@dataclass
+class Delays:
+    excess: dict[Pid, dict[Round, float]]
+    stalls: dict[Pid, list[Stall]]
+
+
+@dataclass(order=True)
+class StepRange:
+    first: int
+    last: int
+
+
+@dataclass
+class Slowdowns:
+    """The steps in which a rank is slow."""
+
+    ranges: list[StepRange] = field(default_factory=list)
+    lags: dict[int, float] = field(default_factory=dict)  # the smoothed lag in each of these steps
+
+
 @dataclass(slots=True)
 class RankStep:
     """What one rank did in one step."""
 
-    spans: list = field(default_factory=list)  # (name, start, duration)
-    buckets: list = field(default_factory=list)
+    spans: list[Span] = field(default_factory=list)
+    buckets: list[Bucket] = field(default_factory=list)
     gradients: int = 0  # several if an asynchronous method lets the rank run ahead
     gradient: float = 0
     update: float = 0
@@ -66,19 +196,21 @@ class RankStep:
     first_gradient: float | None = None  # when the backward pass delivered it
 
     @property
-    def work(self):
+    def work(self) -> float:
         return self.gradient + self.update
 
-    def add(self, event, waits=(), frozen=0):
+    @property
+    def end(self) -> float:
+        return self.start + self.work + self.synchronize
+
+    def add(self, event: StepEvent, waits: Sequence[Interval], frozen: float) -> None:
         """`waits` are the intervals within the event in which the program has waited for other ranks.
 
         A process that is `frozen` inside tutti is not waiting, but keeps the others waiting. So that time counts as its work.
         """
         waiting = covered(waits)
-        self.spans += [
-            (event.name, event.start, event.length),
-            *(("synchronize", start, end - start) for start, end in waits),
-        ]
+        self.spans.append(event)
+        self.spans += [Span("synchronize", wait.start, wait.length) for wait in waits]
         setattr(self, event.name, getattr(self, event.name) + event.length - waiting)
         self.synchronize += waiting
         self.own_waiting += waiting
@@ -97,55 +229,30 @@ class Parts:
     communication: float
 
     @property
-    def total(self):
+    def total(self) -> float:
         return self.gradient + self.update + self.slower_rank + self.communication
 
 
-def covered(intervals):
-    """Returns the time that lies in at least one of the intervals, which are (start, end)."""
-    total, reached = 0, -math.inf
-    for start, end in sorted(intervals):
-        total += max(0, end - max(start, reached))
-        reached = max(reached, end)
-    return total
-
-
-def extent(calls):
-    return max(call.end for call in calls) - min(call.start for call in calls)
-
-
-def transfer_of(calls):
+def transfer_of(calls: Collection[Interval]) -> Interval:
     """Returns the interval in which a collective had all its ranks: from the last arrival to the last completion."""
-    return Call(max(call.start for call in calls), max(call.end for call in calls))
+    return Interval(max(call.start for call in calls), max(call.end for call in calls))
 
 
-def overlaps(intervals, start, end):
-    """Tells whether one of the intervals, which are sorted and disjoint, overlaps with this one."""
-    before_end = bisect_left(intervals, (end,))
-    return before_end > 0 and intervals[before_end - 1][1] > start
-
-
-def weighted_median(pairs):
+def weighted_median(pairs: Iterable[tuple[float, float]]) -> float:
     """`pairs` are (value, weight)."""
-    pairs = sorted(pairs)
-    sums = list(accumulate(weight for _, weight in pairs))
-    return pairs[bisect_left(sums, sums[-1] / 2)][0]
+    values, weights = zip(*sorted(pairs))
+    sums = list(accumulate(weights))
+    return values[bisect_left(sums, sums[-1] / 2)]
 
 
-def overlap(intervals, start, end):
-    """Returns the time that the intervals, which are sorted and disjoint, have in common with this one."""
-    nearby = intervals[max(0, bisect_left(intervals, (start,)) - 1) : bisect_left(intervals, (end,))]
-    return sum(max(0, min(end, last) - max(start, first)) for first, last in nearby)
-
-
-def smoothed_lags(lags):
+def smoothed_lags(lags: Sequence[float]) -> list[float]:
     """Removes stalls from a list of lags with a median filter. Near the ends, the window is shifted so that it keeps its width."""
     width = min(FILTER_WIDTH, len(lags))
     starts = (min(max(0, index - width // 2), len(lags) - width) for index in range(len(lags)))
     return [median_low(lags[start : start + width]) for start in starts]
 
 
-def consecutive_runs(numbers):
+def consecutive_runs(numbers: Iterable[int]) -> list[list[int]]:
     """Splits [1, 2, 5] into [1, 2] and [5]."""
     return [
         [number for _, number in run]
@@ -153,20 +260,21 @@ def consecutive_runs(numbers):
     ]
 
 
-def is_stall(work, expected):
+def is_stall(work: float, expected: float) -> bool:
     return work > max(STALL_FACTOR * expected, expected + SHORTEST_STALL)
 
 
-def slowdowns_of(lags, min_lag):
+def slowdowns_of(lags: Mapping[int, float], min_lag: float) -> Slowdowns | None:
     """Returns the Slowdowns in which a rank is consistently more than `min_lag` behind, or None if there are none.
 
     `lags` maps step numbers, in order, to the rank's compute time minus that of the median rank.
     """
     if len(lags) < FILTER_WIDTH:
         return None
-    numbers, values = list(lags), list(lags.values())
+    numbers = list(lags)
+    values = list(lags.values())
     smoothed = smoothed_lags(values)
-    found = Slowdowns([], {})
+    found = Slowdowns()
     for is_behind, indices in groupby(range(len(values)), key=lambda index: smoothed[index] > min_lag):
         # With jitter, the filter can widen a slowdown. Trim it so that its first and last steps are slow themselves.
         slow = [index for index in indices if is_behind and values[index] > min_lag]
@@ -174,23 +282,26 @@ def slowdowns_of(lags, min_lag):
         # The filter also joins slowdowns that are close together. If the result has too many normal steps, split it at these.
         for run in [slow] if is_steady else consecutive_runs(slow):
             if len(run) >= SHORTEST_SLOWDOWN:
-                found.ranges.append((numbers[run[0]], numbers[run[-1]]))
+                found.ranges.append(StepRange(numbers[run[0]], numbers[run[-1]]))
                 found.lags.update((numbers[index], smoothed[index]) for index in range(run[0], run[-1] + 1))
     return found if found.ranges else None
 
 
-def trainings_of(events):
-    """Splits the StepEvents of a process by Synchronizer. Returns {(group, how many had this group before): events}.
+def trainings_of(events: Iterable[StepEvent]) -> dict[Training, list[StepEvent]]:
+    """Splits the StepEvents of a process by Synchronizer.
 
     Of models that are trained in turns, only the first is kept. The work on the others is a part of its steps.
     """
-    trainings, counts, reached = defaultdict(list), Counter(), {}
-    for event in sorted(events, key=lambda event: event[:2]):
+    trainings = defaultdict(list)
+    counts: Counter[int] = Counter()
+    reached: dict[int, int] = {}  # the latest step of each group
+    for event in sorted(events, key=lambda event: (event.start, event.name)):
         if event.name == "gradient":
             counts[event.group] += event.step < reached.get(event.group, 0)
             reached[event.group] = event.step
-        trainings[event.group, counts[event.group]].append(event)
-    kept, busy_until = {}, -math.inf
+        trainings[Training(event.group, counts[event.group])].append(event)
+    kept = {}
+    busy_until = -math.inf
     for key, own in trainings.items():
         if own[0].start >= busy_until:
             kept[key] = own
@@ -199,37 +310,37 @@ def trainings_of(events):
 
 
 class Trace:
-    """Processes are identified by their pid in the trace."""
+    """Collects the events of a trace with `add`. Read its properties only after the last event."""
 
-    def __init__(self, name):
+    def __init__(self, name: str) -> None:
         self.name = name
-        self.ranks = {}  # pid: rank
-        self.hosts = {}  # pid: host
-        self.sites = {}  # pid: site; empty names if the job declares none
-        self.freezes = defaultdict(list)  # pid: [(start, end)] in which the whole process stood still
-        self.checkpoints = defaultdict(list)  # pid: when it began to save its state
-        self.exchanges = {}  # step: when a rank began the exchange after it
-        self.exchange_counts = None  # at the last one
-        self.calls = defaultdict(dict)  # (group, sequence): {pid: Call}
-        self.call_sizes = {}  # (group, sequence): (name, bytes, ranks)
-        self.failures = []
-        self.created_groups = set()  # all but those that were split from another
-        self.open_groups = defaultdict(set)  # pid: the groups that it has created and not destroyed
-        self.exit_statuses = {}  # pid: status
-        self.methods = set()  # such as "bsp"
-        self.codec_spans = defaultdict(list)  # pid: [(start, end)]
-        self._tensors = {}  # (group, sequence): the name that the caller has given to the data
-        self._step_events = defaultdict(list)  # pid: [StepEvent]
-        self._buckets = defaultdict(list)  # pid: [Bucket]
-        self._first_gradients = defaultdict(
-            list
-        )  # pid: when each backward pass has delivered its first gradient
-        self._sends = {}  # (sender, receiver, id): when it was posted
-        self._receives = []
+        self.ranks: dict[Pid, int] = {}
+        self.hosts: dict[Pid, str] = {}
+        self.sites: dict[Pid, str] = {}  # empty names if the job declares none
+        self.freezes: dict[Pid, list[Interval]] = defaultdict(list)  # the whole process stood still
+        self.checkpoints: dict[Pid, list[float]] = defaultdict(list)  # when the process began to save
+        self.exchanges: dict[int, float] = {}  # step: when a rank began the exchange after it
+        self.exchange_counts: Exchanges | None = None  # at the last exchange
+        self.calls: dict[CallKey, dict[Pid, Interval]] = defaultdict(dict)
+        self.call_sizes: dict[CallKey, CallSize] = {}
+        self.failures: list[Failure] = []
+        self.created_groups: set[int] = set()  # all but those that were split from another
+        self.open_groups: dict[Pid, set[int]] = defaultdict(set)  # created and not destroyed
+        self.exit_statuses: dict[Pid, int] = {}
+        self.methods: set[str] = set()  # such as "bsp"
+        self.codec_spans: dict[Pid, list[Interval]] = defaultdict(list)
+        self._tensors: dict[CallKey, str] = {}  # the name that the caller has given to the data
+        self._step_events: dict[Pid, list[StepEvent]] = defaultdict(list)
+        self._buckets: dict[Pid, list[Bucket]] = defaultdict(list)
+        # When each backward pass has delivered its first gradient.
+        self._first_gradients: dict[Pid, list[float]] = defaultdict(list)
+        self._sends: dict[tuple[Pid, Pid, int], float] = {}  # (sender, receiver, id): when it was posted
+        self._receives: list[Receive] = []
 
-    def add_metadata(self, pid, name, args):
+    def add_metadata(self, pid: Pid, name: str, args: Record) -> None:
         if name == "process_name" and "rank" in args:
-            self.ranks[pid], self.hosts[pid] = int(args["rank"]), str(args["host"])
+            self.ranks[pid] = int(args["rank"])
+            self.hosts[pid] = str(args["host"])
             self.sites[pid] = str(args.get("site", ""))
         elif name == "tutti_group_created":
             self.created_groups.add(args["group"])
@@ -239,13 +350,17 @@ class Trace:
         elif name == "tutti_exit":
             self.exit_statuses[pid] = int(args["status"])
 
-    def add(self, event):
-        pid, name, args = event.get("pid"), event.get("name"), event.get("args", {})
+    def add(self, event: Record) -> None:
+        pid = event.get("pid", -1)  # the metadata of other tools may have none
+        name = event.get("name", "")
+        args = event.get("args", {})
         if event["ph"] == "M":
             self.add_metadata(pid, name, args)
         if event["ph"] != "X":
             return
-        category, start, length = event.get("cat"), float(event["ts"]), float(event["dur"])
+        category = event.get("cat")
+        start = float(event["ts"])
+        length = float(event["dur"])
         end = start + length
         if not -1e18 < start <= end < 1e18:
             raise ValueError(
@@ -254,11 +369,11 @@ class Trace:
         if category == "message" and name == "send":
             self._sends[pid, args["to"], args["id"]] = start
         elif category == "message":
-            self._receives.append((int(args["from"]), pid, args["id"], start, end, int(args["bytes"])))
+            self._receives.append(Receive(int(args["from"]), pid, args["id"], start, end, int(args["bytes"])))
         elif category == "collective":
-            key = args["group"], int(args["sequence"])
-            self.calls[key][pid] = Call(start, end)
-            self.call_sizes[key] = str(name), int(args["bytes"]), int(args["ranks"])
+            key = CallKey(args["group"], int(args["sequence"]))
+            self.calls[key][pid] = Interval(start, end)
+            self.call_sizes[key] = CallSize(str(name), int(args["bytes"]), int(args["ranks"]))
             self._tensors[key] = str(args.get("tensor"))
             if "error" in args:
                 self.failures.append(Failure(end, pid, str(name), str(args["error"]), args["group"]))
@@ -269,83 +384,84 @@ class Trace:
                 counts = Exchanges(int(args["made"]), int(args["due"]), int(args["dropped"]))
                 self.exchange_counts = max(counts, self.exchange_counts or counts)
         elif category == "pause" and name == "frozen":
-            insort(self.freezes[pid], (start, end))
+            insort(self.freezes[pid], Interval(start, end))
         elif category == "pause":
             self.checkpoints[pid].append(start)
         elif category == "phase" and name in CODEC_PHASES:
-            self.codec_spans[pid].append((start, end))
+            self.codec_spans[pid].append(Interval(start, end))
         elif category == "step" and name in STEP_SPANS:
-            self._step_events[pid].append(
-                StepEvent(
-                    start,
-                    name,
-                    length,
-                    int(args["step"]),
-                    int(args.get("group", 0)),
-                    args.get("has_data", True),
-                )
-            )
+            step = int(args["step"])
+            group = int(args.get("group", 0))
+            has_data = args.get("has_data", True)
+            self._step_events[pid].append(StepEvent(name, start, length, step, group, has_data))
         elif category == "bucket" and name == "in flight":
             self._buckets[pid].append(Bucket(start, end, int(args["bytes"]), str(args["codec"])))
         elif category == "bucket" and name == "waiting for gradients":
             self._first_gradients[pid].append(start)
 
     @cached_property
-    def lifetimes(self):
+    def lifetimes(self) -> dict[Pid, Interval]:
         """Maps pids to the start of their first collective and the end of their last."""
-        lifetimes = {}
+        lifetimes: dict[Pid, Interval] = {}
         for calls in self.calls.values():
             for pid, call in calls.items():
                 start, end = lifetimes.get(pid, call)
-                lifetimes[pid] = min(start, call.start), max(end, call.end)
+                lifetimes[pid] = Interval(min(start, call.start), max(end, call.end))
         return lifetimes
 
     @cached_property
-    def rank_count(self):
+    def rank_count(self) -> int:
         """The most ranks at a time. An elastic run may have had more processes."""
         if len(set(self.ranks.values())) == len(self.ranks):
             return len(self.ranks)
         lives = self.lifetimes.values()
-        return max(
-            (sum(start <= time <= end for start, end in lives) for time, _ in lives), default=len(self.ranks)
-        )
+        alive = [sum(other.start <= life.start <= other.end for other in lives) for life in lives]
+        return max(alive, default=len(self.ranks))
 
     @cached_property
-    def names(self):
+    def names(self) -> dict[Pid, str]:
         """Maps pids to "rank 2", or to "rank 2 (process 2)" if an earlier process of an elastic run had that rank."""
-        names, counts = {}, Counter()
+        names = {}
+        counts: Counter[int] = Counter()
         for pid in sorted(self.ranks, key=lambda pid: self.lifetimes.get(pid, ())):
-            counts[rank := self.ranks[pid]] += 1
+            rank = self.ranks[pid]
+            counts[rank] += 1
             names[pid] = f"rank {rank}" + (f" (process {counts[rank]})" if counts[rank] > 1 else "")
         return names
 
-    def label(self, pid):
+    def by_rank(self, pids: Iterable[Pid]) -> list[Pid]:
+        return sorted(pids, key=lambda pid: self.ranks[pid])
+
+    def frozen_time(self, pid: Pid, start: float, end: float) -> float:
+        return overlap(self.freezes.get(pid, ()), start, end)
+
+    def label(self, pid: Pid) -> str:
         return f"{self.names[pid]} on {self.hosts[pid]}"
 
     @cached_property
-    def _failed_groups(self):
+    def _failed_groups(self) -> set[int]:
         return {failure.group for failure in self.failures}
 
     @cached_property
-    def last_group_start(self):
+    def last_group_start(self) -> float:
         """When the newest group began in which no collective has failed. A job has recovered from what has failed before.
 
         A split does not count, since the ranks outside of it still belong to the job.
         """
-        starts = {}
+        starts: dict[int, float] = {}
         for (group, _), calls in self.calls.items():
             if group not in self._failed_groups and (group in self.created_groups or not self.created_groups):
                 starts[group] = min(starts.get(group, math.inf), *(call.start for call in calls.values()))
         return max(starts.values(), default=-math.inf)
 
     @cached_property
-    def fatal_failures(self):
+    def fatal_failures(self) -> list[Failure]:
         """The failures after which no new group has formed. A rank may notice one late, so the first of each group decides."""
         recovered = {failure.group for failure in self.failures if failure.time < self.last_group_start}
         return [failure for failure in self.failures if failure.group not in recovered]
 
     @cached_property
-    def final_pids(self):
+    def final_pids(self) -> list[Pid]:
         """The processes that have taken part since the newest group began, unlike those that an elastic run has lost before."""
         pids = {
             pid
@@ -354,135 +470,133 @@ class Trace:
             for pid, call in calls.items()
             if call.start >= self.last_group_start
         }
-        return sorted(pids or self.ranks, key=self.ranks.get)
+        return self.by_rank(pids or self.ranks)
 
-    def time_in_steps(self, pid):
-        """Returns the time of all steps of a rank, including those that `steps` leaves out, and its part inside tutti."""
+    def time_in_steps(self, pid: Pid) -> TimeInSteps:
+        """Returns the time of all steps of a rank, including those that `steps` leaves out."""
         events = self._step_events.get(pid, [])
-        return tuple(
-            sum(event.length for event in events if event.name in names)
-            for names in (STEP_SPANS, ["synchronize"])
+        return TimeInSteps(
+            total=sum(event.length for event in events),
+            waiting=sum(event.length for event in events if event.name == "synchronize"),
         )
 
     @cached_property
-    def missed_calls(self):
+    def missed_calls(self) -> dict[Pid, list[CallKey]]:
         """Maps pids to the keys of collectives that other ranks of their groups have recorded after their own last one."""
-        last = defaultdict(dict)  # group: {pid: sequence}
+        last: dict[int, dict[Pid, int]] = defaultdict(dict)  # group: {pid: sequence}
         for (group, sequence), calls in self.calls.items():
             for pid in calls:
                 last[group][pid] = max(sequence, last[group].get(pid, sequence))
         missed = defaultdict(list)
-        for (group, sequence), calls in self.calls.items():
-            if len(calls) < self.call_sizes[group, sequence][2]:
-                for pid, reached in last[group].items():
-                    if reached < sequence:
-                        missed[pid].append((group, sequence))
+        for key, calls in self.calls.items():
+            if len(calls) < self.call_sizes[key].ranks:
+                for pid, reached in last[key.group].items():
+                    if reached < key.sequence:
+                        missed[pid].append(key)
         return missed
 
     @cached_property
-    def _numbered_events(self):
+    def _numbered_events(self) -> dict[Pid, list[StepEvent]]:
         """Maps pids to their StepEvents in order. Each training continues the step numbers of the one before it."""
-        trainings = defaultdict(dict)
+        trainings: dict[Training, dict[Pid, list[StepEvent]]] = defaultdict(dict)
         for pid, events in self._step_events.items():
             for key, own in trainings_of(events).items():
                 trainings[key][pid] = own
-        numbered, next_step = defaultdict(list), Counter()
-        for ranks in sorted(
-            trainings.values(), key=lambda ranks: min(own[0].start for own in ranks.values())
-        ):
+        numbered: dict[Pid, list[StepEvent]] = defaultdict(list)
+        next_step: Counter[Pid] = Counter()
+        in_order = sorted(trainings.values(), key=lambda ranks: min(own[0].start for own in ranks.values()))
+        for ranks in in_order:
             steps = [
                 event.step
                 for own in ranks.values()
                 for event in own
                 if event.name == "gradient" and event.has_data
             ] or [0]
-            shift, last = max(0, max(next_step[pid] for pid in ranks) - min(steps)), max(steps)
+            shift = max(0, max(next_step[pid] for pid in ranks) - min(steps))
+            last = max(steps)
             for pid, own in ranks.items():
-                numbered[pid] += [event._replace(step=event.step + shift) for event in own] if shift else own
+                numbered[pid] += [replace(event, step=event.step + shift) for event in own] if shift else own
                 next_step[pid] = last + shift + 1
         return numbered
 
     @cached_property
-    def _activity(self):
+    def _activity(self) -> Activity:
         """Separates the events of each rank into those of its steps, and the times in which others train while it has no data.
 
-        A rank also goes without data while it meets the others after the same number of steps. That is ordinary waiting.
+        A rank also goes without data while it waits at a synchronization point after the same number of steps. That is ordinary waiting.
         """
-        first_starts = {}  # step: when a rank first began to compute it
+        first_starts: dict[int, float] = {}  # step: when a rank first began to compute it
         for events in self._numbered_events.values():
             for event in events:
                 if event.name == "gradient" and event.has_data:
                     first_starts[event.step] = min(event.start, first_starts.get(event.step, math.inf))
-        active, idle = defaultdict(list), defaultdict(list)
+        active: dict[Pid, list[StepEvent]] = defaultdict(list)
+        idle = defaultdict(list)
         for pid, events in self._numbered_events.items():
-            for has_data, stretch in groupby(events, key=lambda event: event.has_data):
-                stretch = list(stretch)
-                first, end = stretch[0], stretch[-1].start + stretch[-1].length
+            for has_data, consecutive in groupby(events, key=lambda event: event.has_data):
+                stretch = list(consecutive)
+                first = stretch[0]
+                end = stretch[-1].end
                 if has_data:
                     active[pid] += stretch
                 elif first_starts.get(first.step, math.inf) < end:
-                    idle[pid].append(Idle(first.step, first.start, end - first.start))
+                    idle[pid].append(Idle(first.step, Interval(first.start, end)))
                 else:
                     active[pid] += [event for event in stretch if event.name != "gradient"]
         return Activity(active, idle)
 
     @property
-    def idle(self):
-        """Maps the pids of ranks that have run out of data to lists of Idle."""
+    def idle(self) -> dict[Pid, list[Idle]]:
+        """Has only the ranks that have run out of data."""
         return self._activity.idle
 
     @cached_property
-    def _own_waits(self):
+    def _own_waits(self) -> dict[Pid, list[Interval]]:
         """Maps pids to the sorted intervals in which a collective of the program itself has waited for the last rank.
 
         Examples are the average of the loss for a log, and the broadcast of buffers in DDP. A Synchronizer waits for its own collectives
         at times, so calls with the same group and name are the program's if none of them is open during a call of the Synchronizer.
         """
         in_tutti = {
-            pid: [
-                (event.start, event.start + event.length) for event in events if event.name == "synchronize"
-            ]
+            pid: [Interval(event.start, event.end) for event in events if event.name == "synchronize"]
             for pid, events in self._numbered_events.items()
         }
         of_tutti = {
-            (key[0], self._tensors[key])
+            (key.group, self._tensors[key])
             for key, calls in self.calls.items()
             if any(overlaps(in_tutti.get(pid, ()), *call) for pid, call in calls.items())
         }
         waits = defaultdict(list)
         for key, calls in self.calls.items():
-            if (key[0], self._tensors[key]) not in of_tutti:
+            if (key.group, self._tensors[key]) not in of_tutti:
                 last_arrival = transfer_of(calls.values()).start
                 for pid, call in calls.items():
                     if call.start < last_arrival:
-                        waits[pid].append((call.start, min(call.end, last_arrival)))
+                        waits[pid].append(Interval(call.start, min(call.end, last_arrival)))
         return {pid: sorted(intervals) for pid, intervals in waits.items()}
 
-    def _steps_of(self, pid):
+    def _steps_of(self, pid: Pid) -> dict[int, RankStep]:
         """Maps step numbers to the RankSteps of one process.
 
         A step of a rank lasts from one gradient to the next with another number. With asynchronous methods, a slow rank skips numbers.
         """
-        steps = defaultdict(RankStep)
+        steps: dict[int, RankStep] = defaultdict(RankStep)
         waits = self._own_waits.get(pid, [])
-        idle = [(each.start, each.start + each.length) for each in self.idle.get(pid, ())]
+        idle = [each.time for each in self.idle.get(pid, ())]
         step = RankStep()  # takes what comes before the first gradient
         timeline = [(-math.inf, step)]
         returned = math.inf  # when the last event ended
         for event in self._activity.events[pid]:
-            end = event.start + event.length
+            end = event.end
             if event.name == "gradient":
                 step = steps[event.step]
                 step.start = step.start if step.gradients else event.start
                 step.gradient_end = end
                 step.gradients += 1
                 timeline.append((event.start, step))
-            inside = waits[bisect_left(waits, (event.start,)) : bisect_left(waits, (end,))]
-            step.add(
-                event,
-                [(start, min(stop, end)) for start, stop in inside],
-                overlap(self.freezes.get(pid, ()), event.start, end),
-            )
+            inside = waits[count_before(waits, event.start) : count_before(waits, end)]
+            clipped = [Interval(wait.start, min(wait.end, end)) for wait in inside]
+            step.add(event, clipped, self.frozen_time(pid, event.start, end))
             if event.start > returned:
                 step.absence += event.start - returned - overlap(idle, returned, event.start)
             returned = end
@@ -491,7 +605,7 @@ class Trace:
         self._assign_buckets(pid, timeline)
         return steps
 
-    def _assign_buckets(self, pid, timeline):
+    def _assign_buckets(self, pid: Pid, timeline: Iterable[tuple[float, RankStep]]) -> None:
         """Adds each bucket to the step that began last before it. `timeline` is a list of (start, RankStep)."""
         starts, steps = zip(*sorted(timeline, key=lambda entry: entry[0]))
         for bucket in sorted(self._buckets[pid]):
@@ -500,9 +614,9 @@ class Trace:
             steps[bisect_right(starts, start) - 1].first_gradient = start
 
     @cached_property
-    def steps(self):
+    def steps(self) -> dict[int, dict[Pid, RankStep]]:
         """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash."""
-        steps = defaultdict(dict)
+        steps: dict[int, dict[Pid, RankStep]] = defaultdict(dict)
         for pid in self._activity.events:
             for number, step in self._steps_of(pid).items():
                 steps[number][pid] = step
@@ -521,77 +635,80 @@ class Trace:
         return steps
 
     @property
-    def step_count(self):
+    def step_count(self) -> int:
         return max(self.steps) - min(self.steps) + 1
 
-    def start_of(self, number):
+    def start_of(self, number: int) -> float:
         """Returns when the first rank began this step."""
         return min(step.start for step in self.steps[number].values())
 
     @cached_property
-    def _step_numbers(self):
+    def _step_numbers(self) -> dict[Pid, list[int]]:
         numbers = defaultdict(list)
         for number, ranks in self.steps.items():
             for pid in ranks:
                 numbers[pid].append(number)
         return numbers
 
-    @cached_property
-    def rank_steps(self):
-        """Maps pids to their RankSteps, and to the number of steps that the job has made meanwhile."""
-        return {
-            pid: ([self.steps[number][pid] for number in own], own[-1] - own[0] + 1)
-            for pid, own in self._step_numbers.items()
-        }
+    def rank_steps(self, pid: Pid) -> list[RankStep]:
+        return [self.steps[number][pid] for number in self._step_numbers[pid]]
+
+    def steps_while_present(self, pid: Pid) -> range:
+        """The job's steps from a rank's first to its last, even those that an asynchronous method skips."""
+        own = self._step_numbers[pid]
+        return range(own[0], own[-1] + 1)
 
     @cached_property
-    def is_asynchronous(self):
+    def is_asynchronous(self) -> bool:
         """Tells whether ranks compute notably different numbers of gradients, over the run or within many of its steps."""
-        rates = [sum(step.gradients for step in steps) / count for steps, count in self.rank_steps.values()]
+        rates = [
+            sum(step.gradients for step in self.rank_steps(pid)) / len(self.steps_while_present(pid))
+            for pid in self._step_numbers
+        ]
         uneven_steps = sum(
             len({step.gradients for step in ranks.values()}) > 1 for ranks in self.steps.values()
         )
         return bool(rates) and (max(rates) > 1.1 * min(rates) or uneven_steps > len(self.steps) / 4)
 
-    def _weighted_parts(self, weight):
+    def _weighted_parts(self, weight: Callable[[Pid, int], float]) -> dict[Pid, Parts]:
         """Maps pids to the weighted sums of their steps, as Parts. `weight` is a function of the pid and the step number."""
-        rows = defaultdict(list)
-        for number, ranks in self.steps.items():
-            longest = max(step.work for step in ranks.values())
-            for pid, step in ranks.items():
-                factor = weight(pid, number)
-                rows[pid].append(
-                    [
-                        factor * time
-                        for time in (step.gradient, step.update, longest - step.work, step.synchronize)
-                    ]
-                )
+        longest = {number: max(step.work for step in ranks.values()) for number, ranks in self.steps.items()}
         parts = {}
-        for pid in sorted(rows, key=self.ranks.get):
-            gradient, update, behind, waiting = map(sum, zip(*rows[pid]))
+        for pid in self.by_rank(self._step_numbers):
+            gradient = update = behind = waiting = 0.0
+            for number in self._step_numbers[pid]:
+                step = self.steps[number][pid]
+                factor = weight(pid, number)
+                gradient += factor * step.gradient
+                update += factor * step.update
+                behind += factor * (longest[number] - step.work)
+                waiting += factor * step.synchronize
             # With an asynchronous method, a rank waits for less than the others are behind.
-            parts[pid] = Parts(gradient, update, min(behind, waiting), waiting - min(behind, waiting))
+            slower_rank = min(behind, waiting)
+            parts[pid] = Parts(gradient, update, slower_rank, communication=waiting - slower_rank)
         return parts
 
     @cached_property
-    def parts(self):
+    def parts(self) -> dict[Pid, Parts]:
         """Maps pids to their mean step. Empty if the program has no steps."""
-        return self._weighted_parts(lambda pid, _: 1 / self.rank_steps[pid][1])
+        return self._weighted_parts(lambda pid, _: 1 / len(self.steps_while_present(pid)))
 
     @cached_property
-    def mean_parts(self):
+    def mean_parts(self) -> Parts:
         """The mean step of the job. All steps have the same weight, however many members an elastic run had in each."""
-        # A rank is a member from its first step to its last, even in those that it skips with an asynchronous method.
-        members = Counter(
-            number for own in self._step_numbers.values() for number in range(own[0], own[-1] + 1)
-        )
+        present = Counter(number for pid in self._step_numbers for number in self.steps_while_present(pid))
         count = self.step_count
-        shares = self._weighted_parts(lambda _, number: 1 / (members[number] * count))
-        return Parts(*map(sum, zip(*(vars(parts).values() for parts in shares.values()))))
+        shares = self._weighted_parts(lambda _, number: 1 / (present[number] * count)).values()
+        return Parts(
+            gradient=sum(share.gradient for share in shares),
+            update=sum(share.update for share in shares),
+            slower_rank=sum(share.slower_rank for share in shares),
+            communication=sum(share.communication for share in shares),
+        )
 
     @cached_property
-    def rounds(self):
-        """Maps rounds to {pid: (compute time, arrival time)}. A round is a step, or a collective if the trace has no steps.
+    def rounds(self) -> dict[Round, dict[Pid, RankRound]]:
+        """The compute time and the arrival of each rank in each round.
 
         Slow ranks are found by their work, not by their arrival: a rank behind a slow link arrives last, too, because it got
         the previous result last. Before a collective, the work is the time since the rank was last in one.
@@ -602,53 +719,54 @@ class Trace:
         if self.steps:
             return {
                 number: {
-                    pid: (step.work, step.gradient_end - step.own_waiting) for pid, step in ranks.items()
+                    pid: RankRound(step.work, step.gradient_end - step.own_waiting)
+                    for pid, step in ranks.items()
                 }
                 for number, ranks in self.steps.items()
             }
-        rounds, reached = defaultdict(dict), {}
-        for call, key, pid in sorted(
-            ((call, key, pid) for key, calls in self.calls.items() for pid, call in calls.items()),
-            key=lambda entry: entry[0],
-        ):
+        rounds: dict[Round, dict[Pid, RankRound]] = defaultdict(dict)
+        reached: dict[Pid, float] = {}
+        entries = [(call, key, pid) for key, calls in self.calls.items() for pid, call in calls.items()]
+        for call, key, pid in sorted(entries, key=lambda entry: entry[0]):
             since = reached.get(pid, call.start)
-            frozen = overlap(self.freezes.get(pid, ()), max(since, call.start), call.end)
-            rounds[key][pid] = max(0, call.start - since) + frozen, call.start + frozen
+            frozen = self.frozen_time(pid, max(since, call.start), call.end)
+            rounds[key][pid] = RankRound(
+                work=max(0, call.start - since) + frozen, arrival=call.start + frozen
+            )
             reached[pid] = max(call.end, reached.get(pid, call.end))
         return {
             key: ranks
             for key, ranks in rounds.items()
-            if median_low(works := [work for work, _ in ranks.values()]) >= min(QUEUED, max(works) / 10)
+            if median_low(works := [each.work for each in ranks.values()]) >= min(QUEUED, max(works) / 10)
         }
 
     @cached_property
-    def total(self):
+    def total(self) -> float:
         """The time of all rounds."""
         if self.steps:
             return self.mean_parts.total * self.step_count
-        return extent(
-            [*self._all_calls(), *(Call(posted, arrived) for _, _, _, posted, arrived, _ in self._receives)]
-        )
+        messages = [Interval(each.posted, each.arrived) for each in self._receives]
+        return extent(self._all_calls() + messages)
 
-    def _all_calls(self):
+    def _all_calls(self) -> list[Interval]:
         return [call for calls in self.calls.values() for call in calls.values()]
 
     @property
-    def has_mostly_messages(self):
+    def has_mostly_messages(self) -> bool:
         """Tells whether the collectives end early, as do those of the start-up in a program that only sends and receives."""
         return not self.steps and extent(self._all_calls()) < self.total / 2
 
     @cached_property
-    def in_collectives(self):
+    def in_collectives(self) -> dict[Pid, float]:
         """Maps pids to the time in which they had an open collective."""
         intervals = defaultdict(list)
         for calls in self.calls.values():
             for pid, call in calls.items():
                 intervals[pid].append(call)
-        return {pid: covered(intervals[pid]) for pid in sorted(intervals, key=self.ranks.get)}
+        return {pid: covered(intervals[pid]) for pid in self.by_rank(intervals)}
 
     @cached_property
-    def communication(self):
+    def communication(self) -> float:
         """The share of the time that communication takes when no rank is missing. Without steps, computation may overlap it."""
         if self.steps:
             return self.mean_parts.communication / self.mean_parts.total
@@ -657,52 +775,54 @@ class Trace:
         return (covered(transfers + freezes) - covered(freezes)) / self.total
 
     @cached_property
-    def typical_size(self):
+    def typical_size(self) -> float:
         """The median bytes of the collectives, weighted by time, so that short calls for control do not count."""
         return weighted_median(
-            (self.call_sizes[key][1], extent([transfer_of(calls.values())]))
+            (self.call_sizes[key].bytes, transfer_of(calls.values()).length)
             for key, calls in self.calls.items()
         )
 
-    def _is_saving(self, pid, step, stall):
+    def _is_saving(self, pid: Pid, step: RankStep, stall: float) -> bool:
         """Tells whether a RankStep has a checkpoint that can explain its stall.
 
         A C++ program saves between two steps, so most of the stall must lie there. In PyTorch, the time between steps is a part of the
         next gradient, and so is the checkpoint. It can explain the stall only if at least half that time remains after it begins.
         """
-        end = step.start + step.work + step.synchronize
         return any(
             step.start < time < step.gradient_end - stall / 2
-            or (step.absence > stall / 2 and step.start <= time <= end)
+            or (step.absence > stall / 2 and step.start <= time <= step.end)
             for time in self.checkpoints.get(pid, ())
         )
 
     @cached_property
-    def typical_work(self):
+    def typical_work(self) -> dict[Round, float]:
         """Maps each round to the median work of its ranks."""
         return {
-            number: median_low(work for work, _ in ranks.values()) for number, ranks in self.rounds.items()
+            number: median_low(each.work for each in ranks.values()) for number, ranks in self.rounds.items()
         }
 
     @cached_property
-    def slowdowns(self):
+    def slowdowns(self) -> dict[Pid, Slowdowns]:
         """Maps the pids of ranks that have Slowdowns to these. Empty if the program has no steps."""
-        lags = defaultdict(dict)
+        lags: dict[Pid, dict[int, float]] = defaultdict(dict)
         for number, ranks in self.steps.items():
             for pid, step in ranks.items():
                 # Freezes are reported separately, so they do not count as a slowdown.
-                frozen = overlap(
-                    self.freezes.get(pid, ()), step.start, step.start + step.work + step.synchronize
-                )
+                frozen = self.frozen_time(pid, step.start, step.end)
                 lags[pid][number] = step.work - frozen - self.typical_work[number]
         min_lag = SLOWDOWN_LAG * median_low(self.typical_work.values() or [0])
         return {pid: slowdowns for pid, own in lags.items() if (slowdowns := slowdowns_of(own, min_lag))}
 
+    def _stall(self, pid: Pid, number: Round, length: float) -> Stall:
+        own = self.rounds[number][pid]
+        frozen = self.frozen_time(pid, own.arrival - own.work, own.arrival + own.work)
+        is_checkpoint = isinstance(number, int) and self._is_saving(pid, self.steps[number][pid], length)
+        return Stall(number, length, is_freeze=frozen > length / 3, is_checkpoint=is_checkpoint)
+
     @cached_property
-    def _delays(self):
-        """Returns `excess` and `stalls`."""
-        excess, stalls = defaultdict(dict), defaultdict(list)
-        lags = {
+    def _delays(self) -> Delays:
+        delays = Delays(excess=defaultdict(dict), stalls=defaultdict(list))
+        lags: dict[tuple[Pid, Round], float] = {
             (pid, number): lag
             for pid, slowdowns in self.slowdowns.items()
             for number, lag in slowdowns.lags.items()
@@ -710,7 +830,7 @@ class Trace:
         # Without steps, most rounds may have hardly any work, and say nothing about the speed of a rank.
         usual = {
             pid: weighted_median(
-                (ranks[pid][0], self.typical_work[number])
+                (ranks[pid].work, self.typical_work[number])
                 for number, ranks in self.rounds.items()
                 if pid in ranks
             )
@@ -718,61 +838,57 @@ class Trace:
         }
         for number, ranks in self.rounds.items():
             typical = self.typical_work[number]
-            for pid, (work, arrival) in ranks.items():
+            for pid, own in ranks.items():
+                work = own.work
                 expected = typical + lags[pid, number] if (pid, number) in lags else max(typical, usual[pid])
                 if is_stall(work, expected):
-                    frozen = overlap(self.freezes.get(pid, ()), arrival - work, arrival + work)
-                    stalls[pid].append(
-                        Stall(
-                            number,
-                            work - expected,
-                            frozen > (work - expected) / 3,
-                            bool(self.steps)
-                            and self._is_saving(pid, self.steps[number][pid], work - expected),
-                        )
-                    )
+                    delays.stalls[pid].append(self._stall(pid, number, work - expected))
                     work = expected
-                excess[pid][number] = work - typical
-        return excess, stalls
+                delays.excess[pid][number] = work - typical
+        return delays
 
     @property
-    def excess(self):
-        """Maps pids to {round: the time by which they have worked longer than the typical rank, apart from stalls}."""
-        return self._delays[0]
+    def excess(self) -> dict[Pid, dict[Round, float]]:
+        """The time by which each rank has worked longer than the typical rank, apart from stalls."""
+        return self._delays.excess
 
     @property
-    def stalls(self):
-        """Maps pids to lists of Stall."""
-        return self._delays[1]
+    def stalls(self) -> dict[Pid, list[Stall]]:
+        return self._delays.stalls
 
     @cached_property
-    def member_changes(self):
-        """The Pauses between those generations of an elastic run whose members differ."""
-        starts, ends, members = {}, {}, defaultdict(set)
+    def member_changes(self) -> list[Interval]:
+        """The pauses between those generations of an elastic run whose members differ."""
+        starts: dict[int, float] = {}
+        ends: dict[int, float] = {}
+        members = defaultdict(set)
         for pid, events in self._step_events.items():
             for event in events:
                 starts[event.group] = min(event.start, starts.get(event.group, math.inf))
-                ends[event.group] = max(event.start + event.length, ends.get(event.group, -math.inf))
+                ends[event.group] = max(event.end, ends.get(event.group, -math.inf))
                 members[event.group].add(pid)
         return [
-            Pause(min(ends[before], starts[after]), starts[after])
-            for before, after in pairwise(sorted(starts, key=starts.get))
+            Interval(min(ends[before], starts[after]), starts[after])
+            for before, after in pairwise(sorted(starts, key=lambda group: starts[group]))
             if members[before] != members[after] and after in self.created_groups
         ]
 
-    def traffic_between(self, places):
-        """Returns the bytes of all messages between `places`, which maps pids to hosts or sites, and the least that the collectives need."""
-        sent = sum(
-            size
-            for sender, receiver, *_, size in self._receives
-            if sender in places and places[sender] != places[receiver]
-        )
+    def _receives_between(self, places: Mapping[Pid, str]) -> Iterator[Receive]:
+        for each in self._receives:
+            if each.sender in places and places[each.sender] != places[each.receiver]:
+                yield each
+
+    def bytes_between(self, places: Mapping[Pid, str]) -> int:
+        """Returns the bytes of all messages between `places`, which are hosts or sites."""
+        return sum(each.bytes for each in self._receives_between(places))
+
+    def min_bytes_between(self, places: Mapping[Pid, str]) -> int:
+        """Returns the fewest bytes that the collectives need between `places`."""
         least = 0
         for key, calls in self.calls.items():
             name, size, ranks = self.call_sizes[key]
-            if (
-                self._tensors[key] == "codec state"
-            ):  # needed only with a codec, and mostly summed within a site or host
+            # These sums are needed only with a codec, and mostly stay within a site or host.
+            if self._tensors[key] == "codec state":
                 continue
             # Each additional place needs at least `copies * size` bytes. For allgather and reduce_scatter, `size` is one rank's block.
             copies = {
@@ -783,38 +899,32 @@ class Trace:
                 "reduce_scatter": ranks,
             }.get(name, 0)
             least += copies * size * (len({places[pid] for pid in calls}) - 1)
-        return sent, least
+        return least
 
     @cached_property
-    def places(self):
+    def places(self) -> dict[Pid, str]:
         """Maps pids to the ends of links: hosts, or ranks if all are on one host, as with emulated links."""
         return self.hosts if len(set(self.hosts.values())) > 1 else self.names
 
     @cached_property
-    def links(self):
+    def links(self) -> dict[Route, Link]:
         """Maps the places of sender and receiver to a Link.
 
         A message is in flight from when both sides have posted it, so a late rank does not make its links look slow. Nor does a frozen one,
         since messages that it has held up are left out.
         """
-        places = self.places
-        intervals, sizes = defaultdict(list), defaultdict(int)
-        for sender, receiver, number, posted, arrived, size in self._receives:
-            sent = self._sends.get((sender, receiver, number))
-            if (
-                size >= SMALLEST_MESSAGE
-                and sent is not None
-                and sender in places
-                and places[sender] != places[receiver]
-            ):
-                if any(
-                    overlap(self.freezes.get(pid, ()), max(sent, posted), arrived)
-                    for pid in (sender, receiver)
-                ):
-                    continue
-                pair = places[sender], places[receiver]
-                intervals[pair].append((max(sent, posted), arrived))
-                sizes[pair] += size
+        intervals = defaultdict(list)
+        sizes: Counter[Route] = Counter()
+        for message in self._receives_between(self.places):
+            sent = self._sends.get((message.sender, message.receiver, message.id))
+            if message.bytes < SMALLEST_MESSAGE or sent is None:
+                continue
+            flight = Interval(max(sent, message.posted), message.arrived)
+            if self.frozen_time(message.sender, *flight) or self.frozen_time(message.receiver, *flight):
+                continue
+            pair = self.places[message.sender], self.places[message.receiver]
+            intervals[pair].append(flight)
+            sizes[pair] += message.bytes
         # Links that carry little say nothing about bandwidth.
         min_bytes = max(sizes.values(), default=0) / 10
         return {
@@ -826,19 +936,18 @@ class Trace:
         }
 
     @cached_property
-    def uses_network(self):
+    def uses_network(self) -> bool:
         """Tells whether collectives send messages. Ranks that use shared memory send only a few, while their group forms."""
-        begin = (
-            min(step.gradient_end for step in self.steps[min(self.steps)].values())
-            if self.steps
-            else -math.inf
-        )
+        begin = -math.inf
+        if self.steps:
+            begin = min(step.gradient_end for step in self.steps[min(self.steps)].values())
         calls = sum(min(call.start for call in calls.values()) >= begin for calls in self.calls.values())
-        return bool(self.links) or sum(posted >= begin for _, _, _, posted, _, _ in self._receives) > calls
+        return bool(self.links) or sum(each.posted >= begin for each in self._receives) > calls
 
 
-def read(path, name):
-    trace, pids = Trace(name), set()
+def read(path: Path, name: str) -> Trace:
+    trace = Trace(name)
+    pids = set()
     for line_number, event in json_lines(path):
         try:  # cheaper than reading(), which matters for millions of lines
             trace.add(event)
