@@ -163,26 +163,9 @@ def run_torch(launcher, folder, grid):
 
 def options(folder, rate, steps):
     return [
-        "train",
-        "--data",
-        folder,
-        "--model",
-        ",".join(map(str, WIDTHS[1:-1])),
-        "--global-batch-size",
-        "32",
-        "--lr",
-        str(rate),
-        "--lr-schedule",
-        "constant",
-        "--momentum",
-        "0",
-        "--weight-decay",
-        "0",
-        "--steps",
-        str(steps),
-        "--output-dir",
-        f"{folder}/run",
-        "--overwrite",
+        *("train", "--data", folder, "--model", ",".join(map(str, WIDTHS[1:-1]))),
+        *("--global-batch-size", "32", "--lr", str(rate), "--lr-schedule", "constant", "--momentum", "0"),
+        *("--weight-decay", "0", "--steps", str(steps), "--output-dir", f"{folder}/run", "--overwrite"),
     ]
 
 

@@ -245,15 +245,8 @@ def prepare(contender, hosts, options):
         url = f"http://{SERVER}:2379"
         hosts.start(
             SERVER_HOST,
-            "etcd",
-            "--listen-client-urls",
-            url,
-            "--advertise-client-urls",
-            url,
-            "--heartbeat-interval",
-            10,
-            "--election-timeout",
-            100,
+            *("etcd", "--listen-client-urls", url, "--advertise-client-urls", url),
+            *"--heartbeat-interval 10 --election-timeout 100".split(),
         ).wait_for("serving insecure client")  # it starts after an election timeout
         return functools.partial(train_elastic, f"etcd://{SERVER}:2379/run")
     return functools.partial(

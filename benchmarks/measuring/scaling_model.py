@@ -88,16 +88,11 @@ class Model:
         result = self.experiment.runner.run(
             [
                 *self.explain,
-                "--predict",
-                ranks,
-                "--ranks-per-node",
-                self.node_sizes.get(ranks) or network["ranks_per_node"],
-                "--latency",
-                f"{network['latency_us']:.3f}us",
-                "--link-rate",
-                f"{network['link_Gbps']:.9f}gbit",
-                "--add-rate",
-                round(1e9 * network["add_GBps"]),
+                *("--predict", ranks),
+                *("--ranks-per-node", self.node_sizes.get(ranks) or network["ranks_per_node"]),
+                *("--latency", f"{network['latency_us']:.3f}us"),
+                *("--link-rate", f"{network['link_Gbps']:.9f}gbit"),
+                *("--add-rate", round(1e9 * network["add_GBps"])),
                 *more,
             ]
         )

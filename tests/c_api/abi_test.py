@@ -76,15 +76,8 @@ def test_the_header_compiles_without_warnings(compiler, language, standard):
     run(
         getattr(CONFIG, compiler),
         f"-std={standard}",
-        "-Wall",
-        "-Wextra",
-        "-pedantic",
-        "-Werror",
-        "-fsyntax-only",
-        f"-I{ROOT}/include",
-        "-x",
-        language,
-        "source",
+        *"-Wall -Wextra -pedantic -Werror".split(),
+        *("-fsyntax-only", f"-I{ROOT}/include", "-x", language, "source"),
     )
 
 

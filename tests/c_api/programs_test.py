@@ -20,18 +20,12 @@ def test_a_program_passes_its_own_communicator(library, ranks, shared_memory):
         pytest.skip(f"{library} is not installed")
     run(
         f"mpicc.{library}",
-        "-std=c99",
-        "-Wall",
-        "-Wextra",
-        "-pedantic",
-        "-Werror",
-        f"-I{ROOT}/include",
+        *"-std=c99 -Wall -Wextra -pedantic".split(),
+        *("-Werror", f"-I{ROOT}/include"),
         ROOT / "tests/c_api/own_mpi.c",
         f"-L{BUILD}",
         f"-Wl,-rpath,{BUILD}",
-        "-ltutti_c",
-        "-o",
-        "own_mpi",
+        *"-ltutti_c -o own_mpi".split(),
     )
     run(f"mpiexec.{library}", "-n", ranks, "./own_mpi", env={"TUTTI_SHM": shared_memory})
 

@@ -265,15 +265,7 @@ def train(build, model):
     """Trains for a few steps on two ranks. Returns the loss and the hash of the model."""
     output = run(
         build / "tutti",
-        "train",
-        "--ranks",
-        "2",
-        "--output-dir",
-        "",
-        "--model",
-        model,
-        "--steps",
-        "5",
+        *("train", "--ranks", "2", "--output-dir", "", "--model", model, "--steps", "5"),
         cwd=build,
     )
     return float(re.search(r"training loss +(\S+)", output)[1]), re.search(

@@ -100,16 +100,10 @@ def evaluate(expression, urls, folder, width=1300):
     )
     dom = subprocess.run(
         [
-            "chromium",
-            "--headless",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--allow-file-access-from-files",
-            "--host-resolver-rules=MAP * ~NOTFOUND",
-            "--virtual-time-budget=5000",
-            f"--user-data-dir={folder}/profile",
-            "--dump-dom",
-            (folder / "frames.html").as_uri(),
+            *"chromium --headless --no-sandbox --disable-gpu".split(),
+            *("--allow-file-access-from-files", "--host-resolver-rules=MAP * ~NOTFOUND"),
+            *("--virtual-time-budget=5000", f"--user-data-dir={folder}/profile"),
+            *("--dump-dom", (folder / "frames.html").as_uri()),
         ],
         capture_output=True,
         text=True,

@@ -18,14 +18,8 @@ def environment(name, *packages):
     if not (CACHE / name / "bin").exists():
         run(
             conda,
-            "create",
-            "--quiet",
-            "--yes",
-            "--override-channels",
-            "--channel",
-            "conda-forge",
-            "--prefix",
-            CACHE / name,
+            *"create --quiet --yes --override-channels --channel conda-forge".split(),
+            *("--prefix", CACHE / name),
             *packages,
             timeout=600,
         )
@@ -69,15 +63,8 @@ def test_clang_accepts_the_kernels(source):
     run(
         environment("clang-21", "clangxx=21") / "bin/clang++",
         *FLAGS,
-        "-x",
-        "cuda",
-        "--cuda-gpu-arch=sm_80",
-        f"--cuda-path={cuda}",
-        "-nocudalib",
-        "-Xclang",
-        "-target-sdk-version=12.6",
-        "-fsyntax-only",
-        source,
+        *("-x", "cuda", "--cuda-gpu-arch=sm_80", f"--cuda-path={cuda}", "-nocudalib", "-Xclang"),
+        *("-target-sdk-version=12.6", "-fsyntax-only", source),
     )
 
 

@@ -20,15 +20,8 @@ def main(program, ranks, kills, steps, *options):
     ranks = int(ranks)
     train = [
         str(Path(program).resolve()),
-        "train",
-        "--device",
-        "cuda",
-        "--model",
-        "16",
-        "--steps",
-        steps,
-        "--log-interval",
-        "1",
+        *"train --device cuda --model 16".split(),
+        *("--steps", steps, "--log-interval", "1"),
         *options,
     ]
     with tempfile.TemporaryDirectory() as name:

@@ -40,18 +40,9 @@ class Run:
     def start(self, *options):
         command = [
             *(RECOVERY if self.recovery else ()),
-            "sh",
-            "-c",
-            'exec "$@" 2>"$OMPI_COMM_WORLD_RANK.errors"',
-            "sh",
+            *("sh", "-c", 'exec "$@" 2>"$OMPI_COMM_WORLD_RANK.errors"', "sh"),
             TUTTI,
-            "train",
-            "--sync",
-            self.method,
-            "--checkpoint-interval",
-            10,
-            "--output-dir",
-            "run",
+            *("train", "--sync", self.method, "--checkpoint-interval", 10, "--output-dir", "run"),
             *options,
         ]
         # Open MPI itself leaves files if the whole job is killed.

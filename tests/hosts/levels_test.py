@@ -169,17 +169,7 @@ def test_tune_finds_the_sites_and_explain_predicts_with_their_link():
             hosts.start_mpirun(
                 *prefix,
                 TUTTI,
-                "tune",
-                "-b",
-                "4K",
-                "-e",
-                "4K",
-                "--collective",
-                "allreduce",
-                "--seconds",
-                0.01,
-                "--output",
-                "profile.json",
+                *"tune -b 4K -e 4K --collective allreduce --seconds 0.01 --output profile.json".split(),
             )
         )
 

@@ -114,17 +114,8 @@ def test_a_signal_to_one_rank_stops_all_hosts(hosts):
 def test_the_layout_is_chosen_again_when_the_network_becomes_slower(hosts):
     job = hosts.start_mpirun(
         TUTTI,
-        "train",
-        "--model",
-        "512,512",
-        "--global-batch-size",
-        16,
-        "--steps",
-        10**6,
-        "--layout",
-        "auto:again=20",
-        "--output-dir",
-        "run",
+        *"train --model 512,512 --global-batch-size 16".split(),
+        *("--steps", 10**6, "--layout", "auto:again=20", "--output-dir", "run"),
         places=(1, 2),
     )
     journal = hosts.folder / "run/journal.jsonl"

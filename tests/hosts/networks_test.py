@@ -18,17 +18,8 @@ SHORT_RUN = (TUTTI, "train", "--model", "16", "--steps", "5", "--output-dir", ""
 HEAVY_RUN = (TUTTI, "train", "--model", "512,512", "--steps", "10", "--output-dir", "")  # a rank sends 12 MB
 ENDLESS_RUN = (
     TUTTI,
-    "train",
-    "--model",
-    "16",
-    "--stragglers",
-    "20ms",
-    "--eval-interval",
-    "0",
-    "--steps",
-    "1000000",
-    "--output-dir",
-    "",
+    *"train --model 16 --stragglers 20ms --eval-interval 0 --steps 1000000".split(),
+    *("--output-dir", ""),
 )
 
 needs_tls = pytest.mark.skipif(not CONFIG.has_tls, reason="this build has no OpenSSL")
@@ -429,17 +420,9 @@ def test_hosts_without_a_shared_folder_continue_after_the_host_of_rank_0_is_repl
         undisturbed = hosts.start_ranks(*words, places=[1, 2, 3])
         require_completed(undisturbed)
         in_own_folder = (
-            "sh",
-            "-c",
-            'cd "$TMPDIR" && exec "$@"',
-            "sh",
+            *("sh", "-c", 'cd "$TMPDIR" && exec "$@"', "sh"),
             *words,
-            "--resume",
-            "run",
-            "--output-dir",
-            "run",
-            "--checkpoint-interval",
-            "10",
+            *"--resume run --output-dir run --checkpoint-interval 10".split(),
         )
         first, *others = hosts.start_ranks(*in_own_folder, places=[1, 2, 3])
         wait_until((hosts.folder / "h1/run/checkpoint-10.tutti").exists, lambda: first.output)

@@ -15,17 +15,7 @@ def test_auto_plans_again_when_the_link_becomes_slower_and_the_run_can_be_replay
     def train(*options):
         return hosts.start_mpirun(
             TUTTI,
-            "train",
-            "--model",
-            "512,512",
-            "--steps",
-            600,
-            "--eval-interval",
-            0,
-            "--sync",
-            "auto",
-            "--stragglers",
-            "30ms",
+            *"train --model 512,512 --steps 600 --eval-interval 0 --sync auto --stragglers 30ms".split(),
             *options,
         )
 

@@ -39,18 +39,8 @@ class Run:
 
     def add(self, host, *options, **variables):
         command = train(
-            "--elastic",
-            "--store",
-            self.store,
-            "--output-dir",
-            f"run{host}",
-            "--steps",
-            10**6,
-            "--lr-schedule",
-            "constant",
-            "--stragglers",
-            "20ms",
-            "--log-steps",
+            *("--elastic", "--store", self.store, "--output-dir", f"run{host}", "--steps", 10**6),
+            *"--lr-schedule constant --stragglers 20ms --log-steps".split(),
             *self.options,
             *options,
         )
@@ -195,20 +185,8 @@ def test_etcd_with_certificates_and_a_password(hosts):
     def certificate(name, *options):
         subprocess.run(
             [
-                "openssl",
-                "req",
-                "-x509",
-                "-newkey",
-                "ec",
-                "-pkeyopt",
-                "ec_paramgen_curve:P-256",
-                "-nodes",
-                "-subj",
-                "/O=test",
-                "-keyout",
-                f"{name}.key",
-                "-out",
-                f"{name}.crt",
+                *"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split(),
+                *("-subj", "/O=test", "-keyout", f"{name}.key", "-out", f"{name}.crt"),
                 *options,
             ],
             cwd=hosts.folder,
@@ -239,17 +217,8 @@ def test_etcd_with_certificates_and_a_password(hosts):
     run = Run(hosts, "--steps", 3)
     url = "https://10.94.0.1:2379"
     run.start_etcd(
-        "--listen-client-urls",
-        url,
-        "--advertise-client-urls",
-        url,
-        "--cert-file",
-        "etcd.crt",
-        "--key-file",
-        "etcd.key",
-        "--client-cert-auth",
-        "--trusted-ca-file",
-        "etcd.crt",
+        *("--listen-client-urls", url, "--advertise-client-urls", url, "--cert-file", "etcd.crt"),
+        *"--key-file etcd.key --client-cert-auth --trusted-ca-file etcd.crt".split(),
     )
     run.store = "etcds://10.94.0.1:2379/run"
     trusted = {"ETCDCTL_CACERT": "etcd.crt", "ETCDCTL_CERT": "etcd.crt", "ETCDCTL_KEY": "etcd.key"}

@@ -20,16 +20,7 @@ def test_on_hosts_runs_a_job_and_returns_its_status():
 def test_compare_limits_the_links_of_hosts():
     run(
         BENCHMARKS / "compare",
-        "--hosts",
-        "--links",
-        "none 20mbit",
-        "--seeds",
-        1,
-        "--",
-        "--model",
-        512,
-        "--steps",
-        20,
+        *("--hosts", "--links", "none 20mbit", "--seeds", 1, "--", "--model", 512, "--steps", 20),
     )
     slow = next(row for row in csv_rows("compare.csv", ";") if row["link"] == "20mbit")
     assert float(slow["seconds"]) > 0.8 * int(slow["sent_bytes"]) * 8 / 20e6 > 0.5
@@ -42,19 +33,8 @@ def test_a_measurement_continues_only_on_the_same_hosts(hosts, monkeypatch):
     command = [
         *hosts.enter(1),
         SCRIPTS / "scaling/run",
-        "--no-report",
-        "--hostfile",
-        "hosts",
-        "--sizes",
-        "1M",
-        "--batches",
-        32,
-        "--kinds",
-        "bench-strong train-weak",
-        "--bench",
-        "-n 5",
-        "--train",
-        "--model none --steps 40",
+        *"--no-report --hostfile hosts --sizes 1M --batches 32".split(),
+        *("--kinds", "bench-strong train-weak", "--bench", "-n 5", "--train", "--model none --steps 40"),
     ]
     Path("hosts").write_text("h1 slots=1\nh2 slots=1\n")
     before = hosts.sent_bytes(2, "net0")

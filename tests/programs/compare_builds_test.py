@@ -79,14 +79,7 @@ def test_a_program_that_fails():
 def test_real_program_has_a_row_for_each_case():
     output = run(
         COMPARE,
-        "--ranks",
-        "1 2",
-        "--max-bytes",
-        16,
-        "--rounds",
-        1,
-        "--iterations",
-        1,
+        *("--ranks", "1 2", "--max-bytes", 16, "--rounds", 1, "--iterations", 1),
         BUILD,
         BUILD,
         status=(0, 1),

@@ -110,19 +110,8 @@ def test_a_signal_leaves_no_row(fake_tutti):
 def test_real_runs():
     run(
         COMPARE,
-        "--ranks",
-        2,
-        "--codecs",
-        "dense int8",
-        "--links",
-        "100mbit",
-        "--seeds",
-        1,
-        "--",
-        "--model",
-        16,
-        "--epochs",
-        2,
+        *("--ranks", 2, "--codecs", "dense int8", "--links", "100mbit", "--seeds", 1, "--", "--model", 16),
+        *("--epochs", "2"),
     )
     # There are 1437 samples in batches of 64, so the last batch of an epoch is shorter.
     assert [(row["step"], row["samples"]) for row in rows()] == [("23", "1437"), ("46", "2874")] * 2
@@ -138,21 +127,9 @@ def test_real_choice_of_codecs_with_another_launcher():
     # The number of steps exceeds the longest race between two plans of --codec auto: 2 * (16 + 32 + 32).
     run(
         COMPARE,
-        "--seeds",
-        1,
-        "--last",
-        5,
-        "--launcher",
-        launcher,
-        "--method",
-        "--codec auto --order any",
-        "--",
-        "--model",
-        32,
-        "--steps",
-        180,
-        "--emulate-link",
-        "20mbit",
+        *"--seeds 1 --last 5".split(),
+        *("--launcher", launcher, "--method", "--codec auto --order any", "--", "--model", 32),
+        *"--steps 180 --emulate-link 20mbit".split(),
     )
     assert "dense" in rows()[-1]["chosen"]
     assert f"(times of the last 5 steps);{launcher};none;none;--codec auto --order any;1;180;" in text_of(
@@ -168,17 +145,8 @@ def test_real_divergence_is_a_row():
 def test_real_failure_leaves_no_row_and_the_next_method_runs():
     output = run(
         COMPARE,
-        "--ranks",
-        1,
-        "--seeds",
-        1,
-        "--method",
-        "--codec nothing",
-        "--method",
-        "none",
-        "--",
-        "--steps",
-        4,
+        *"--ranks 1 --seeds 1".split(),
+        *("--method", "--codec nothing", "--method", "none", "--", "--steps", 4),
         status=1,
     )
     assert "1 runs failed" in output and "--codec nothing" in output
@@ -237,16 +205,7 @@ def test_wrong_input(text, options):
 def test_all_methods_codecs_and_layouts():
     run(
         COMPARE,
-        "--all",
-        "--ranks",
-        2,
-        "--seeds",
-        1,
-        "--",
-        "--model",
-        "32,16",
-        "--steps",
-        4,
+        *"--all --ranks 2 --seeds 1 -- --model 32,16 --steps 4".split(),
         env={"PYTHON": "false"},
         timeout=280,
     )

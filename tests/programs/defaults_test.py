@@ -23,15 +23,8 @@ needs_fashion_mnist = pytest.mark.skipif(
 def accuracies(ranks, batch, seeds, options):
     command = [
         TUTTI,
-        "train",
-        "--ranks",
-        ranks,
-        "--output-dir",
-        "",
-        "--eval-interval",
-        0,
-        "--global-batch-size",
-        batch,
+        *("train", "--ranks", ranks, "--output-dir", "", "--eval-interval", 0),
+        *("--global-batch-size", batch),
         *options.split(),
     ]
     found = [accuracy_in(run(*command, "--seed", seed, timeout=1800)) for seed in range(1, seeds + 1)]

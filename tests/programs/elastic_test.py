@@ -185,21 +185,10 @@ class Run(Job):
 
 def etcd_command(clients, peers):
     return [
-        "etcd",
-        "--listen-client-urls",
-        f"http://{clients}",
-        "--advertise-client-urls",
-        f"http://{clients}",
-        "--listen-peer-urls",
-        peers,
-        "--initial-advertise-peer-urls",
-        peers,
-        "--initial-cluster",
-        f"default={peers}",
-        "--heartbeat-interval",
-        "10",
-        "--election-timeout",
-        "100",
+        *("etcd", "--listen-client-urls", f"http://{clients}"),
+        *("--advertise-client-urls", f"http://{clients}", "--listen-peer-urls", peers),
+        *("--initial-advertise-peer-urls", peers, "--initial-cluster", f"default={peers}"),
+        *"--heartbeat-interval 10 --election-timeout 100".split(),
     ]
 
 

@@ -33,17 +33,7 @@ def test_a_job_leaves_nothing_behind(folder, seed):
     job = Background(
         *mpirun(4),
         TUTTI,
-        "bench",
-        "-b",
-        4,
-        "-e",
-        "256K",
-        "-f",
-        4,
-        "-n",
-        40,
-        "--buffer",
-        "symmetric",
+        *"bench -b 4 -e 256K -f 4 -n 40 --buffer symmetric".split(),
         env=variables,
     )
     if seed is None:

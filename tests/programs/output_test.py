@@ -86,24 +86,8 @@ def test_the_good_model_survives_a_divergence():
         )
     )
     train(
-        "--data",
-        "price.csv",
-        "--loss",
-        "squared",
-        "--standardize",
-        "off",
-        "--model",
-        "none",
-        "--lr-schedule",
-        "constant",
-        "--checkpoint-interval",
-        10,
-        "--lr",
-        0.0001,
-        "--epochs",
-        10,
-        "--output-dir",
-        "price",
+        *"--data price.csv --loss squared --standardize off --model none --lr-schedule constant".split(),
+        *"--checkpoint-interval 10 --lr 0.0001 --epochs 10 --output-dir price".split(),
     )
     train("--resume", "price", "--lr", 0.05, "--epochs", 60, status=FAILED)
     assert Path("price/checkpoint-diverged.tutti").exists()

@@ -115,18 +115,8 @@ def test_table(model, activation, function, loss):
     rate = "0.03"
     output_of(
         "train",
-        "--data",
-        "train.csv",
-        "--model",
-        model,
-        "--activation",
-        activation,
-        "--loss",
-        loss,
-        "--lr",
-        rate,
-        "--epochs",
-        "4",
+        *("--data", "train.csv", "--model", model, "--activation", activation, "--loss", loss),
+        *("--lr", rate, "--epochs", "4"),
     )
     output_of("export", "latest", "model.safetensors")
     tensors, inputs = load_safetensors("model.safetensors")

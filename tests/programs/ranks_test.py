@@ -17,17 +17,8 @@ TRAIN = [TUTTI, "train"]
 def start_slow_job(ranks, **options):
     job = Background(
         *TRAIN,
-        "--ranks",
-        ranks,
-        "--model",
-        16,
-        "--steps",
-        100000,
-        "--stragglers",
-        "20ms",
-        "--log-steps",
-        "--output-dir",
-        "run",
+        *("--ranks", ranks, "--model", 16, "--steps", 100000, "--stragglers", "20ms", "--log-steps"),
+        *("--output-dir", "run"),
         **options,
     )
     job.wait_for("run/steps.jsonl")

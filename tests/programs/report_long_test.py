@@ -19,15 +19,8 @@ pytestmark = pytest.mark.long("networks")
 TEXT = ROOT / "README.md"
 TRAIN = [
     TUTTI,
-    "train",
-    "--model",
-    "transformer:64x6",
-    "--data",
-    f"text:{TEXT}",
-    "--global-batch-size",
-    "64",
-    "--lr",
-    "0.01",
+    *("train", "--model", "transformer:64x6", "--data", f"text:{TEXT}", "--global-batch-size", "64"),
+    *("--lr", "0.01"),
 ]
 
 
@@ -94,22 +87,9 @@ def test_a_scaling_run_names_a_host_whose_link_is_ten_times_slower(tmp_path):
         job = hosts.start(
             1,
             ROOT / "scripts/scaling/run",
-            "--ranks",
-            "2 4",
-            "--kinds",
-            "bench-strong",
-            "--sizes",
-            "1M",
-            "--repeats",
-            1,
-            "--bench",
-            "-n 3 -w 1",
-            "--launcher",
-            shlex.join(map(str, hosts.mpirun())),
-            "--tutti",
-            TUTTI,
-            "--output",
-            tmp_path / "scaling.csv",
+            *("--ranks", "2 4", "--kinds", "bench-strong", "--sizes", "1M", "--repeats", 1),
+            *("--bench", "-n 3 -w 1", "--launcher", shlex.join(map(str, hosts.mpirun())), "--tutti", TUTTI),
+            *("--output", tmp_path / "scaling.csv"),
         )
         assert job.status(240) == 0, job.output
         assert "1. scaling.csv: The link of h3 is slow" in job.output, job.output

@@ -560,16 +560,7 @@ def test_the_plots_over_time_keep_a_single_stall_and_mark_events():
 def test_the_bytes_of_a_real_job_are_shown_beside_their_minimum(options, ratio):
     tutti(
         "train",
-        "--ranks",
-        "4",
-        "--model",
-        "512,512",
-        "--steps",
-        "20",
-        "--emulate-link",
-        "10gbit",
-        "--trace",
-        "trace.json",
+        *"--ranks 4 --model 512,512 --steps 20 --emulate-link 10gbit --trace trace.json".split(),
         *options,
     )
     table = analyze([Path("trace.json")]).sections[0].tables[0]

@@ -33,18 +33,8 @@ SUMMARY = SCRIPTS / "scaling/summary"
 HEADER = "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,communication_percent"
 FAKE = [*RUN, "--tutti", "tutti", "--launcher", "./launcher"]
 SMALL = [
-    "--ranks",
-    "1 2",
-    "--repeats",
-    2,
-    "--kinds",
-    "bench-weak train-strong",
-    "--sizes",
-    "4K 64k",
-    "--batches",
-    32,
-    "--bench",
-    "-n 3",
+    *("--ranks", "1 2", "--repeats", 2, "--kinds", "bench-weak train-strong", "--sizes", "4K 64k"),
+    *("--batches", 32, "--bench", "-n 3"),
 ]
 ONCE = ["--ranks", 2, "--repeats", 1]
 ENDLESS_TRAINING = [
@@ -199,14 +189,7 @@ def test_a_name_for_the_hosts_permits_other_ones():
     run(
         *FAKE,
         *ONCE,
-        "--kinds",
-        "bench-strong",
-        "--sizes",
-        4,
-        "--hosts",
-        "alike",
-        "--repeats",
-        2,
+        *"--kinds bench-strong --sizes 4 --hosts alike --repeats 2".split(),
         env={"LAYOUT": "other: ranks 0, 1"},
     )
     assert [row["hosts"] for row in csv_rows("scaling.csv")] == ["alike", "alike"]
@@ -273,18 +256,8 @@ def test_placeholders_and_the_time_from_the_output():
     script = "echo {ranks} {work} {work_per_rank} {other} >>arguments; printf 'step (all):  %s s\\n' 100 1e-3 .{work_per_rank} 50"
     output = run(
         *FAKE,
-        "--ranks",
-        "1 3",
-        "--repeats",
-        1,
-        "--work",
-        8,
-        "--time-from",
-        "step (all): {s} s",
-        "--",
-        "sh",
-        "-c",
-        script,
+        *("--ranks", "1 3", "--repeats", 1, "--work", 8, "--time-from", "step (all): {s} s", "--", "sh"),
+        *("-c", script),
     )
     assert text_of("arguments").splitlines() == [
         "1 8 8 {other}",
@@ -329,15 +302,10 @@ def test_a_time_is_read_whole_or_refused(printed, status, expected):
 def test_a_command_that_starts_its_own_ranks():
     run(
         *RUN,
-        "--launcher",
-        "none",
+        *("--launcher", "none"),
         *ONCE,
-        "--kinds",
-        "command-strong",
-        "--",
-        "sh",
-        "-c",
-        "echo {ranks} >>arguments; sleep 0.05",
+        *"--kinds command-strong -- sh".split(),
+        *("-c", "echo {ranks} >>arguments; sleep 0.05"),
     )
     [row] = csv_rows("scaling.csv")
     assert text_of("arguments") == "2\n" and row["hosts"] == socket.gethostname()
@@ -487,16 +455,8 @@ def test_failed_rows_block_neither_the_others_nor_the_report():
     command = [
         "scripts/scaling/run",
         *FAKE[2:],
-        "--ranks",
-        "4 2 1",
-        "--repeats",
-        1,
-        "--kinds",
-        "train-weak bench-strong",
-        "--sizes",
-        4,
-        "--batches",
-        800,
+        *("--ranks", "4 2 1", "--repeats", 1, "--kinds", "train-weak bench-strong", "--sizes", 4),
+        *("--batches", "800"),
     ]
     for counts in "3 rows measured, 0 were there, 3 failed", "0 rows measured, 3 were there, 3 failed":
         output = run(*command, status=1, env={"SLOTS": "2"})
@@ -531,15 +491,10 @@ def batch_job(folder, *options):
     return [
         "env",
         f"PATH={folder}/bin:{os.environ['PATH']}",
-        "SLURM_JOB_ID=7",
-        "SLURM_NTASKS=2",
+        *("SLURM_JOB_ID=7", "SLURM_NTASKS=2"),
         f"SLURM_SUBMIT_DIR={ROOT}",
         f"CSV={folder}/scaling.csv",
-        "bash",
-        "job",
-        "--no-report",
-        "--launcher-args",
-        "--mpi=pmix",
+        *"bash job --no-report --launcher-args --mpi=pmix".split(),
         *options,
     ]
 
@@ -549,16 +504,8 @@ def test_a_slurm_job_uses_srun_and_its_tasks(folder):
     output = run(
         *batch_job(
             folder,
-            "--tutti",
-            folder / "tutti",
-            "--repeats",
-            1,
-            "--kinds",
-            "bench-strong train-weak",
-            "--sizes",
-            "4K",
-            "--batches",
-            32,
+            *("--tutti", folder / "tutti", "--repeats", 1, "--kinds", "bench-strong train-weak"),
+            *"--sizes 4K --batches 32".split(),
         )
     )
     assert text_of("job").count("\n#SBATCH --signal=B:USR1@60\n") == 1
@@ -599,23 +546,10 @@ def test_real_measurement(folder):
     write_program("bin/tac", "echo $RANK $LOCAL_RANK $WORLD_SIZE $MASTER_ADDR $MASTER_PORT >>variables")
     run(
         *RUN,
-        "--ranks",
-        3,
-        "--repeats",
-        1,
-        "--kinds",
-        "bench-strong train-strong command-weak",
-        "--sizes",
-        "4K",
-        "--batches",
-        32,
-        "--bench",
-        "-n 3 --collective allgather",
-        "--train",
-        "--model none --steps 60",
-        "--torchrun-variables",
-        "--",
-        "tac",
+        *"--ranks 3 --repeats 1".split(),
+        *("--kinds", "bench-strong train-strong command-weak", "--sizes", "4K", "--batches", 32),
+        *("--bench", "-n 3 --collective allgather", "--train", "--model none --steps 60"),
+        *"--torchrun-variables -- tac".split(),
         env={"PATH": f"{folder}/bin:{os.environ['PATH']}"},
     )
     host, csv = socket.gethostname(), text_of("scaling.csv")

@@ -43,27 +43,10 @@ def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
         "if [ -e hang ] && [ {ranks} = 2 ]; then echo >>hanging; sleep 600; fi; echo took {work_per_rank} ms"
     )
     job = [
-        "scripts/scaling/job.sbatch",
-        "--launcher-args",
-        "--mpi=pmix",
-        "--repeats",
-        1,
-        "--kinds",
-        "bench-strong command train",
-        "--sizes",
-        "4K",
-        "--bench",
-        "-n 3",
-        "--train",
-        "--model 64 --steps 40",
-        "--work",
-        8,
-        "--time-from",
-        "took {ms} ms",
-        "--",
-        "sh",
-        "-c",
-        command,
+        *"scripts/scaling/job.sbatch --launcher-args --mpi=pmix --repeats 1".split(),
+        *("--kinds", "bench-strong command train", "--sizes", "4K", "--bench", "-n 3"),
+        *("--train", "--model 64 --steps 40", "--work", 8, "--time-from", "took {ms} ms", "--", "sh"),
+        *("-c", command),
     ]
     Path("hang").touch()
     number = sbatch(*job)
@@ -97,16 +80,8 @@ def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
 def test_scaling_stops_before_the_time_limit(sbatch):
     # Slurm counts time limits in minutes, and looks at them every 30 s. So the signal of the job script comes within 35 s.
     sbatch(
-        "--time",
-        1,
-        "scripts/scaling/job.sbatch",
-        "--launcher-args",
-        "--mpi=pmix",
-        "--kinds",
-        "command-weak",
-        "--",
-        "sleep",
-        600,
+        *"--time 1 scripts/scaling/job.sbatch --launcher-args --mpi=pmix --kinds command-weak --".split(),
+        *("sleep", "600"),
     )
     wait_for_output("stopped by a signal")
     assert "TIME LIMIT" not in text_of("job.out") and csv_rows("scaling.csv") == []
@@ -115,17 +90,7 @@ def test_scaling_stops_before_the_time_limit(sbatch):
 def test_training_reaches_its_time_limit_and_continues(sbatch):
     # As above, the signal comes within 35 s. Training takes longer.
     job = sbatch(
-        "--time",
-        1,
-        "--signal",
-        "USR1@55",
-        "scripts/train.sbatch",
-        "--steps",
-        1900,
-        "--stragglers",
-        "20ms",
-        "--model",
-        16,
+        *"--time 1 --signal USR1@55 scripts/train.sbatch --steps 1900 --stragglers 20ms --model 16".split(),
     )
     wait_for_output("stopped by SIGUSR1")
     assert Path(f"tutti-runs/job-{job}/checkpoint.tutti").stat().st_size > 0

@@ -83,17 +83,8 @@ def test_a_run_that_is_stopped_twice_reaches_its_accuracy(folder, method):
     command = [
         *mpirun(4),
         TUTTI,
-        "train",
-        "--sync",
-        method,
-        "--steps",
-        1200,
-        "--lr",
-        0.05,
-        "--stragglers",
-        "1ms",
-        "--output-dir",
-        "run",
+        *("train", "--sync", method, "--steps", 1200, "--lr", 0.05, "--stragglers", "1ms"),
+        *("--output-dir", "run"),
     ]
     resume = ["--resume", "run/checkpoint.tutti"]
     for options in ([], resume):

@@ -230,16 +230,11 @@ def test_no_peer_chooses_the_file(tmp_path, start, asker):
         if start == "mpi":
             job.start(
                 [
-                    "mpirun.openmpi",
-                    "--allow-run-as-root",
-                    "--oversubscribe",
+                    *"mpirun.openmpi --allow-run-as-root --oversubscribe".split(),
                     *network.RECOVERY,
-                    "-n",
-                    "1",
+                    *("-n", "1"),
                     *commands[0],
-                    ":",
-                    "-n",
-                    "1",
+                    *": -n 1".split(),
                     *commands[1],
                 ],
                 tmp_path,
@@ -318,17 +313,8 @@ def test_the_others_write_by_themselves_if_the_host_of_the_collector_vanishes(en
     with network.Hosts(2) as hosts:
         path = hosts.folder / "trace.json"
         command = train(
-            "--elastic",
-            "--shards",
-            16,
-            "--steps",
-            10**6,
-            "--stragglers",
-            "5ms",
-            "--output-dir",
-            "run",
-            "--trace",
-            path,
+            *("--elastic", "--shards", 16, "--steps", 10**6, "--stragglers", "5ms", "--output-dir", "run"),
+            *("--trace", path),
         )
         first = hosts.start(1, *command, TUTTI_HOST_TIMEOUT=3)
         wait_for(lambda: pids_in(path), "step in the trace")

@@ -49,16 +49,9 @@ def build(folder, *options, cuda="OFF", status=0):
     """Returns the output of Ninja, and the numbers of hits and misses."""
     run(
         "cmake",
-        "-G",
-        "Ninja",
-        "-S",
-        Path(folder).parent,
-        "-B",
-        folder,
+        *("-G", "Ninja", "-S", Path(folder).parent, "-B", folder),
         f"-DCMAKE_CXX_COMPILER={CONFIG.cxx}",
-        "-DCMAKE_UNITY_BUILD=ON",
-        f"-DTUTTI_CUDA={cuda}",
-        "-DTUTTI_CUDA_ARCHITECTURES=80",
+        *("-DCMAKE_UNITY_BUILD=ON", f"-DTUTTI_CUDA={cuda}", "-DTUTTI_CUDA_ARCHITECTURES=80"),
         *options,
     )
     run("ccache", "--zero-stats")

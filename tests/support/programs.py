@@ -111,13 +111,7 @@ def from_conda_forge(name, *packages, options=("--no-deps",)):
             )
         run(
             conda,
-            "create",
-            "--yes",
-            "--prefix",
-            prefix,
-            "--override-channels",
-            "--channel",
-            "conda-forge",
+            *("create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge"),
             *options,
             *packages,
             timeout=3000,

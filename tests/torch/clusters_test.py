@@ -207,15 +207,8 @@ def mpi4py(tmp_path_factory):
     folder = tmp_path_factory.mktemp("mpi4py")
     run(
         sys.executable,
-        "-m",
-        "pip",
-        "install",
-        "--quiet",
-        "--only-binary",
-        ":all:",
-        "--target",
-        folder,
-        "mpi4py",
+        *"-m pip install --quiet --only-binary :all:".split(),
+        *("--target", folder, "mpi4py"),
     )
     # The wheel asks for MPICH by its usual name, which Debian has changed.
     (folder / "libmpi.so.12").symlink_to(

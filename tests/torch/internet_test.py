@@ -68,19 +68,8 @@ def test_two_clouds_and_a_machine_at_home():
         # In a second run, the router at home gets another public address.
         command = [
             TUTTI,
-            "train",
-            "--elastic",
-            "--store",
-            "etcd://10.95.0.1:2379/second-run",
-            "--min-ranks",
-            3,
-            "--sync",
-            "local",
-            "--steps",
-            10**6,
-            "--stragglers",
-            "20ms",
-            "--output-dir",
+            *"train --elastic --store etcd://10.95.0.1:2379/second-run --min-ranks 3 --sync local".split(),
+            *("--steps", 10**6, "--stragglers", "20ms", "--output-dir"),
         ]
         members = [
             hosts.start(host, *command, f"run{host}", TUTTI_SECRET_FILE="run.secret") for host in (2, 3, 4)

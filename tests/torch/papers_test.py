@@ -66,13 +66,7 @@ def test_second_moments_let_local_sgd_learn_from_data_that_are_split_by_label(tm
     streaming = "local:fragments=4:delay=2"
     results = converge(
         tmp_path,
-        "--data",
-        "fashion-mnist",
-        "--by-label",
-        "--steps",
-        250,
-        "local",
-        "local:second-moment=1",
+        *"--data fashion-mnist --by-label --steps 250 local local:second-moment=1".split(),
         f"{streaming}+int4",
         f"{streaming}:second-moment=4+int4",
     )

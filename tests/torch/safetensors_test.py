@@ -26,19 +26,8 @@ def entries_in(path):
 def test_a_checkpoint_and_its_export():
     run(
         TUTTI,
-        "train",
-        "--ranks",
-        3,
-        "--steps",
-        7,
-        "--model",
-        "none",
-        "--sync",
-        "local:period=4",
-        "--codec",
-        "int4",
-        "--output-dir",
-        "run",
+        *"train --ranks 3 --steps 7 --model none --sync local:period=4 --codec int4".split(),
+        *("--output-dir", "run"),
     )
     run(TUTTI, "export", "run", "model.safetensors")
     state, model = entries_in("run/checkpoint.tutti"), entries_in("model.safetensors")
@@ -94,15 +83,8 @@ def test_the_file_of_a_registry():
             port = re.search(r"listening on .*:(\d+)", text_of("log"))[1]
             run(
                 TUTTI,
-                "train",
-                "--steps",
-                40,
-                "--model",
-                "none",
-                "--sync",
-                f"registry:address=localhost:{port}",
-                "--output-dir",
-                "run",
+                *"train --steps 40 --model none".split(),
+                *("--sync", f"registry:address=localhost:{port}", "--output-dir", "run"),
             )
         finally:
             registry.terminate()

@@ -100,19 +100,9 @@ COLLECTIVES = [
 def test_collectives_on_three_ranks(collective, order):
     output = run_on_gpus(
         3,
-        "bench",
-        "--collective",
+        *("bench", "--collective"),
         *collective.split(),
-        "--order",
-        order,
-        "-b",
-        "48K",
-        "-e",
-        "48K",
-        "-n",
-        "1",
-        "-w",
-        "0",
+        *("--order", order, "-b", "48K", "-e", "48K", "-n", "1", "-w", "0"),
     )
     assert "# Out of bounds values : 0 OK" in output
 
