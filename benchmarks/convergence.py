@@ -1,10 +1,12 @@
-"""Trains a small model with AdamW through synchronize(), once for each setting, and prints the held-out loss, the time and the bytes.
+"""Trains a small model with AdamW through synchronize(), once for each setting, and prints the held-out loss,
+the time and the bytes.
 
     python convergence.py --data text:book.txt --ranks 8 --steps 2000 --seeds "1 2 3" bsp local:period=16+int4
 
-A setting is a method with an optional +CODEC. `alone` is one rank without the others. Each rank clips its own gradient. The program forks its
-ranks. A step computes a real gradient, and then sleeps until its pace has passed, so that ranks need not have a core each. The table
-shows the batches of each rank, which fall behind the pace on a busy machine.
+A setting is a method with an optional +CODEC. `alone` is one rank without the others. Each rank clips its own
+gradient. The program forks its ranks. A step computes a real gradient, and then sleeps until its pace has
+passed, so that ranks need not have a core each. The table shows the batches of each rank, which fall behind
+the pace on a busy machine.
 """
 
 import functools
@@ -112,7 +114,10 @@ class Text:
 
 
 class Images:
-    """A CNN classifies Fashion-MNIST. Each rank has an equal share of the images, which may first be sorted by label."""
+    """A CNN classifies Fashion-MNIST.
+
+    Each rank has an equal share of the images, which may first be sorted by label.
+    """
 
     lr, batch_size = 0.003, 32
 
@@ -150,7 +155,10 @@ class Images:
 
 
 class Training:
-    """One rank of one run. `points` has this rank's parameters and totals at even intervals of the run, and after it."""
+    """One rank of one run.
+
+    `points` has this rank's parameters and totals at even intervals of the run, and after it.
+    """
 
     def __init__(self, options, task, setting, seed):
         self.options, self.task, self.begin, self.batches, self.points = options, task, None, 0, []
@@ -177,7 +185,10 @@ class Training:
         return time.perf_counter() - self.begin if self.begin else 0
 
     def progress(self, step):
-        """Returns the part of the run that is over. With --seconds it follows the clock, so that the schedule ends for every method."""
+        """Returns the part of the run that is over.
+
+        With --seconds it follows the clock, so that the schedule ends for every method.
+        """
         return min(
             1,
             max(step / (self.options.steps or math.inf), self.seconds() / (self.options.seconds or math.inf)),
@@ -224,7 +235,10 @@ class Training:
             self.add_point(before)
 
     def rows(self, run):
-        """Evaluates the mean of the replicas at each point. That waits until the run is over, so that it does not change its timing."""
+        """Evaluates the mean of the replicas at each point.
+
+        That waits until the run is over, so that it does not change its timing.
+        """
         rows, ranks = [], distributed.get_world_size()
         for parameters, own in self.points:
             distributed.all_reduce(parameters, distributed.ReduceOp.AVG)
@@ -265,8 +279,9 @@ def run_rank(options, task, run, store, rank, ranks):
         if options.csv:
             append_run(options.csv, rows)
         print(
-            f"| {run.method} | {run.seed} | {last.loss} | {last.accuracy} | {float(last.sent_bytes or 'nan') / 1e6:.3f} | {last.seconds} "
-            f"| {'/'.join(map(str, training.batches_of_ranks))} |",
+            f"| {run.method} | {run.seed} | {last.loss} | {last.accuracy} | "
+            f"{float(last.sent_bytes or 'nan') / 1e6:.3f} | {last.seconds} | "
+            f"{'/'.join(map(str, training.batches_of_ranks))} |",
             flush=True,
         )
     distributed.destroy_process_group()
@@ -321,7 +336,8 @@ def read_options():
     add(
         "--csv",
         type=Path,
-        help="appends the curves to this file, in the format of benchmarks/compare, and skips the runs that it has",
+        help="appends the curves to this file, in the format of benchmarks/compare, and skips the "
+        "runs that it has",
     )
     options, options.settings = parser.parse()
     if not options.settings or not (options.steps or options.seconds):

@@ -3,9 +3,10 @@
 
 Usage: mpirun -n RANKS python3 benchmarks/ddp.py TUTTI [options of tutti train]
 
-The model, its initial weights, learning rate, momentum and samples are those of `tutti train` with the same options. The
-test set has the same size, but other samples, if tutti chooses them at random. Results are written as tutti does.
-The exposed communication is the time that a step takes longer than one without communication.
+The model, its initial weights, learning rate, momentum and samples are those of `tutti train` with the same
+options. The test set has the same size, but other samples, if tutti chooses them at random. Results are
+written as tutti does. The exposed communication is the time that a step takes longer than one without
+communication.
 """
 
 import argparse
@@ -122,7 +123,8 @@ def train(options, arguments, tutti, rank, ranks):
     )
     if rank == 0:
         print(
-            f"training {options.data} ({len(x)} samples, {len(test_x)} to test) with PyTorch on {ranks} ranks: global batch {batch}",
+            f"training {options.data} ({len(x)} samples, {len(test_x)} to test) with PyTorch on {ranks} "
+            f"ranks: global batch {batch}",
             flush=True,
         )
     for step in range(steps):

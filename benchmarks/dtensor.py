@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
-"""Compares the step time of `--layout tensor` with PyTorch's DTensor over Gloo, for the same model, batch and ranks.
+"""Compares the step time of `--layout tensor` with PyTorch's DTensor over Gloo, for the same model,
+batch and ranks.
 
 Usage: dtensor.py TUTTI GRID LAUNCHER…, for example on simulated hosts, which need root:
 
     PYTHON benchmarks/dtensor.py "$PWD/build/tutti" 2x2 benchmarks/on-hosts 4 100mbit
 
-PYTHON is a Python with torch 2.7 or later and numpy. The launcher starts as many ranks with Open MPI as the grid has, and
-sets MASTER_ADDR and MASTER_PORT.
-PyTorch uses the grid in two ways: `blocks` cuts each weight in both directions, as tutti does. `parallel` is the way of
-PyTorch's manual: parallelize_module over the rows, and fully_shard over the columns for data parallelism.
-All start from the same weights and train on the same 32 samples in each step, so their losses must be equal.
+PYTHON is a Python with torch 2.7 or later and numpy. The launcher starts as many ranks with Open MPI as the
+grid has, and sets MASTER_ADDR and MASTER_PORT. PyTorch uses the grid in two ways: `blocks` cuts each weight
+in both directions, as tutti does. `parallel` is the way of PyTorch's manual: parallelize_module over the
+rows, and fully_shard over the columns for data parallelism. All start from the same weights and train on the
+same 32 samples in each step, so their losses must be equal.
 """
 
 import json
@@ -28,7 +29,10 @@ WIDTHS = (64, 2048, 2048, 10)
 
 
 def cut_blocks(model, mesh):
-    """Cuts each weight in both directions of the grid. A layer's outputs are cut where the next one needs its inputs."""
+    """Cuts each weight in both directions of the grid.
+
+    A layer's outputs are cut where the next one needs its inputs.
+    """
     from torch import nn
     from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
@@ -91,9 +95,8 @@ def train(folder, rows, columns):
     x = images.flatten(1)
 
     def whole_model():
-        return nn.Sequential(
-            *load_model(read_weights(f"{folder}/start.safetensors"))[1:]
-        )  # without the layer that flattens images
+        # Leaves out the layer that flattens images.
+        return nn.Sequential(*load_model(read_weights(f"{folder}/start.safetensors"))[1:])
 
     grid = distributed.init_device_mesh("cpu", (rows, columns))
     inputs = distribute_tensor(x, grid, [Replicate(), Shard(1)])
@@ -198,12 +201,13 @@ def main(tutti, grid, *launcher):
         for name, result in results.items():
             ratios = [time / other for (time, _), (other, _) in zip(result, results["tutti"])]
             print(
-                f"{name:18} {statistics.median(time for time, _ in result):9.1f} ms a step, {statistics.median(ratios):5.2f} times "
-                f"that of tutti, loss {result[0][1]:.6f}"
+                f"{name:18} {statistics.median(time for time, _ in result):9.1f} ms a step, "
+                f"{statistics.median(ratios):5.2f} times that of tutti, loss {result[0][1]:.6f}"
             )
             if any(abs(loss - expected) > 1e-4 * expected for _, loss in result):
                 sys.exit(
-                    f"FAILED: {name}: the losses {[loss for _, loss in result]} differ from that of tutti, {expected}"
+                    f"FAILED: {name}: the losses {[loss for _, loss in result]} differ from that of "
+                    f"tutti, {expected}"
                 )
 
 

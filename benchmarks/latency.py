@@ -1,9 +1,11 @@
-"""Times single calls on two ranks: tutti in turns with Gloo, a backend that does nothing, and DeepSpeed's operator.
+"""Times single calls on two ranks: tutti in turns with Gloo, a backend that does nothing, and
+DeepSpeed's operator.
 
 Usage: torchrun --standalone --nproc-per-node 2 benchmarks/latency.py [collectives] [operators] [llama]
 
-Each time is the median of seven rounds, and each round has the mean time of a call on the slower rank. DeepSpeed is measured if it is
-installed (scripts/setup --frameworks); it compiles its operator at the first use. `llama` needs Transformers.
+Each time is the median of seven rounds, and each round has the mean time of a call on the slower rank.
+DeepSpeed is measured if it is installed (scripts/setup --frameworks); it compiles its operator at the first
+use. `llama` needs Transformers.
 """
 
 import functools
@@ -117,7 +119,10 @@ def operators(groups):
 
 
 def llama():
-    """Generates tokens with a small Llama whose layers are split over the ranks. Transformers always uses the default group."""
+    """Generates tokens with a small Llama whose layers are split over the ranks.
+
+    Transformers always uses the default group.
+    """
     import transformers
 
     transformers.logging.disable_progress_bar()

@@ -1,4 +1,5 @@
-"""Measures an allreduce of tutti, Open MPI and Gloo in turns in the same processes, with the bytes on the slowest link.
+"""Measures an allreduce of tutti, Open MPI and Gloo in turns in the same processes, with the bytes on the
+slowest link.
 
 Usage, as root:
 
@@ -6,9 +7,10 @@ Usage, as root:
     benchmarks/on-hosts 6+6 100mbit python benchmarks/levels.py [--bytes 4M] [--turns 7] [--codec int8]
     benchmarks/on-hosts 1+1+1/1+1+1 100mbit python benchmarks/levels.py
 
-The last variable selects Open MPI's hierarchical component `han`. With the codec, a call is a whole step of DistributedDataParallel
-with compress(), for a model that computes almost nothing. Each figure is the median of the turns. Bytes are those that the busiest
-site, or else host, sends in a call, including the headers of TCP, as a multiple of the fp32 buffer.
+The last variable selects Open MPI's hierarchical component `han`. With the codec, a call is a whole step of
+DistributedDataParallel with compress(), for a model that computes almost nothing. Each figure is the median
+of the turns. Bytes are those that the busiest site, or else host, sends in a call, including the headers of
+TCP, as a multiple of the fp32 buffer.
 """
 
 import argparse

@@ -1,15 +1,20 @@
-"""Compares elastic training of tutti with torchft on three simulated hosts. It needs root, and `scripts/setup --frameworks`.
+"""Compares elastic training of tutti with torchft on three simulated hosts.
+
+It needs root, and `scripts/setup --frameworks`.
 
     python recovery.py [--turns 5] [--methods bsp local] [--contenders torchft-tuned tutti-etcd] [--ranks 2]
 
-With bsp, torchft 0.2.0 can fail an assertion in its DDP hook after the kill. That run counts as a failed recovery.
+With bsp, torchft 0.2.0 can fail an assertion in its DDP hook after the kill. That run counts as a
+failed recovery.
 
-In each turn, each contender trains the same small model with one process on each host. Two processes begin, a third one joins, all take
-some steps, and then one is killed, in each turn another. A fourth host runs the lighthouse or etcd. With --ranks, each host is a site
-of that many processes, with DDP over Gloo inside it, and all of them are killed at once; only the method local is measured then.
+In each turn, each contender trains the same small model with one process on each host. Two processes begin, a
+third one joins, all take some steps, and then one is killed, in each turn another. A fourth host runs the
+lighthouse or etcd. With --ranks, each host is a site of that many processes, with DDP over Gloo inside it,
+and all of them are killed at once; only the method local is measured then.
 
-An exchange is the averaging of gradients in each step (bsp, and torchft's DDP), or of parameters after each period (local, and its
-LocalSGD). The table has the median and the range of these times, and the ratio of each median to that of the first contender:
+An exchange is the averaging of gradients in each step (bsp, and torchft's DDP), or of parameters after each
+period (local, and its LocalSGD). The table has the median and the range of these times, and the ratio of each
+median to that of the first contender:
 
     kill      from SIGKILL until both survivors have completed an exchange without the victim
     newcomer  from the first call of the library in the new process, which has imported PyTorch and built its model, until all three
@@ -50,11 +55,11 @@ RANKS, SERVER_HOST, SERVER = 3, 4, "10.94.0.4"
 PERIODS = {"bsp": 1, "local": 8}  # steps from one exchange to the next
 CONTENDERS = ["torchft-tuned", "torchft", "tutti-folder", "tutti-etcd", "tutti-fixed"]
 MEASURES = ["kill", "newcomer", "step"]
-# Seconds after which a recovery is no longer waited for. A survivor can hang in Gloo until torchft's timeout, which is 60 s by default.
+# Seconds after which a recovery is no longer waited for.
+# A survivor can hang in Gloo until torchft's timeout, which is 60 s by default.
 MAX_RECOVERY = 8
-TORCHFT_ASSERTION = (
-    "assert fut._fut"  # in torchft/ddp.py; it fails when the wait for an allreduce has raised an error
-)
+# In torchft/ddp.py; it fails when the wait for an allreduce has raised an error.
+TORCHFT_ASSERTION = "assert fut._fut"
 
 
 class Exchange(NamedTuple):
@@ -82,7 +87,8 @@ def take_step(model, optimizer):
     optimizer.step()
 
 
-# Each of these generators trains forever, and yields the step and the number of contributing ranks after each exchange.
+# Each of these generators trains forever, and yields the step and the number of contributing ranks
+# after each exchange.
 
 
 def train_torchft(limits, model, optimizer, method, host):
@@ -155,7 +161,10 @@ def train_fixed(store, model, optimizer, method, host):
 
 
 class Worker(Fork):
-    """The training processes of a host. They build their model, and then wait for start(). The first one reports."""
+    """The training processes of a host.
+
+    They build their model, and then wait for start(). The first one reports.
+    """
 
     def __init__(self, hosts, host, train, method, ranks):
         def body(pipe, rank=0):
@@ -194,7 +203,8 @@ class Worker(Fork):
 
 
 def find_exchange(workers, after=0.0, min_step=0):
-    """Returns the first exchange of exactly these workers that ends after a time and step, as the slowest has reported it, or None."""
+    """Returns the first exchange of exactly these workers that ends after a time and step, as the slowest has
+    reported it, or None."""
     found = [
         {
             each.step: each
@@ -227,7 +237,8 @@ def prepare(contender, hosts, options):
             {},
         )
         if contender == "torchft-tuned":
-            # The join timeout stays: it ends with the heartbeat of a dead replica, and a short one keeps excluding healthy ones.
+            # The join timeout stays: it ends with the heartbeat of a dead replica, and a short one keeps
+            # excluding healthy ones.
             lighthouse.update(heartbeat_timeout_ms=options.heartbeat_timeout, quorum_tick_ms=5)
             manager = {
                 "heartbeat_interval": timedelta(seconds=options.heartbeat_timeout / 5000),
@@ -243,11 +254,12 @@ def prepare(contender, hosts, options):
         return functools.partial(train_torchft, manager)
     if contender == "tutti-etcd":
         url = f"http://{SERVER}:2379"
+        # etcd starts after an election timeout.
         hosts.start(
             SERVER_HOST,
             *("etcd", "--listen-client-urls", url, "--advertise-client-urls", url),
             *"--heartbeat-interval 10 --election-timeout 100".split(),
-        ).wait_for("serving insecure client")  # it starts after an election timeout
+        ).wait_for("serving insecure client")
         return functools.partial(train_elastic, f"etcd://{SERVER}:2379/run")
     return functools.partial(
         train_elastic if contender == "tutti-folder" else train_fixed, str(hosts.folder / "store")
@@ -280,7 +292,8 @@ def time_step(workers, steps):
 
 
 def time_kill(workers, victim):
-    """Returns infinity if the recovery takes more than MAX_RECOVERY, or if a survivor crashes at TORCHFT_ASSERTION."""
+    """Returns infinity if the recovery takes more than MAX_RECOVERY, or if a survivor crashes at
+    TORCHFT_ASSERTION."""
     survivors = [worker for worker in workers if worker is not victim]
     time.sleep(random.uniform(0, 0.1))
     start = time.monotonic()

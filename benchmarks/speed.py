@@ -8,10 +8,10 @@ Use 2 and 4 ranks. Simulated hosts with 1 Gbit/s between them need root and Open
     benchmarks/on-hosts 2 1gbit python benchmarks/speed.py --codec auto
     benchmarks/on-hosts 2+2 1gbit python benchmarks/speed.py --codec auto
 
-Each time is the median of the turns. A turn consists of several calls or steps, and has their median on the slowest rank.
-Under mpirun, tutti uses MPI, and a further column has its groups without MPI. With a codec, there is another column for tutti with
-compressed gradients. The loss of LeNet depends on the last bits of sums:
-after so few steps, it may differ by a fifth between results that are equally right.
+Each time is the median of the turns. A turn consists of several calls or steps, and has their median on the
+slowest rank. Under mpirun, tutti uses MPI, and a further column has its groups without MPI. With a codec,
+there is another column for tutti with compressed gradients. The loss of LeNet depends on the last bits of
+sums: after so few steps, it may differ by a fifth between results that are equally right.
 """
 
 import argparse
@@ -74,7 +74,8 @@ def calls(groups, turns):
 
 
 def steps(ways, turns, losses):
-    """Measures steps of DistributedDataParallel with 64 samples on each rank, and returns a row for each model.
+    """Measures steps of DistributedDataParallel with 64 samples on each rank, and returns a row for
+    each model.
 
     Adds a row with the losses after 200 steps to `losses`.
     """

@@ -1,17 +1,21 @@
-"""Trains a language model on three simulated sites with tutti's "auto", DDP, post-local SGD and torchft, and compares their time to a loss.
+"""Trains a language model on three simulated sites with tutti's "auto", DDP, post-local SGD and torchft, and
+compares their time to a loss.
 
     python three_sites.py --text shakespeare.txt
     python three_sites.py --text shakespeare.txt --model distilbert/distilgpt2 --ranks 1/1/1 --mbit 200 --pace 3000 --batch 3 --lr 0.0001 \\
         --kill 35 --downtime 10 --target 4.5 --limit 90 --interval 8 --held-out 16 --seeds 1 --results three-sites-distilgpt2.jsonl \\
         tutti torchft:period=4:delay=1:balanced post-local:period=4:balanced ddp:fp16:balanced
 
-The round trip between sites is 50 ms. The third site is three times slower, and the second one is killed and restarted. A step computes a
-real gradient, and then sleeps until its pace has passed, so ranks need not have a core each. It needs root, and `scripts/setup --frameworks`.
+The round trip between sites is 50 ms. The third site is three times slower, and the second one is killed and
+restarted. A step computes a real gradient, and then sleeps until its pace has passed, so ranks need not have
+a core each. It needs root, and `scripts/setup --frameworks`.
 
-All settings run with the first seed, and the best one of each contender with the others. A setting is `tutti`, `ddp`, `post-local` or
-`torchft` with options; see sites/contenders.py. With `balanced`, the slow site takes a third of the batch, so nobody waits for it.
+All settings run with the first seed, and the best one of each contender with the others. A setting is
+`tutti`, `ddp`, `post-local` or `torchft` with options; see sites/contenders.py. With `balanced`, the slow
+site takes a third of the batch, so nobody waits for it.
 
-The clock starts with the processes. The columns are medians over the seeds, and all but `computing` are measured at the first site:
+The clock starts with the processes. The columns are medians over the seeds, and all but `computing` are
+measured at the first site:
 
     MB sent    what has left the site until the target, with headers
     computing  the share of all ranks' time that is the pace of their steps
@@ -124,7 +128,8 @@ def read_results(path, scenario):
     for name, value in dataclasses.asdict(scenario).items():
         if saved.get(name) != value:
             raise Failure(
-                f"'{path}' was measured with --{name.replace('_', '-')} {saved.get(name)}, not {value}; choose other --results"
+                f"'{path}' was measured with --{name.replace('_', '-')} {saved.get(name)}, not {value}; "
+                "choose other --results"
             )
     return results
 

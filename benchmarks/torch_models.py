@@ -28,7 +28,10 @@ def read_weights(path):
 
 
 def read_samples(data="digits"):
-    """Returns images and labels for training, and for testing. `data` is `digits`, `fashion-mnist`, or a folder with the files of MNIST."""
+    """Returns images and labels for training, and for testing.
+
+    `data` is `digits`, `fashion-mnist`, or a folder with the files of MNIST.
+    """
     if data == "digits":
         with gzip.open(os.path.join(os.path.dirname(__file__), "../tools/data/digits.csv.gz"), "rt") as file:
             rows = torch.tensor([[float(value) for value in row] for row in csv.reader(file)])
@@ -53,7 +56,8 @@ def read_samples(data="digits"):
 
 
 def make_model(shapes):
-    """Creates a network from the shapes of its weights: dense layers, or a LeNet if the first one is a convolution."""
+    """Creates a network from the shapes of its weights: dense layers, or a LeNet if the first one is a
+    convolution."""
     layers = [nn.Flatten()] if len(shapes[0]) == 2 else []
     for index, shape in enumerate(shapes):
         if len(shape) == 4:
@@ -79,7 +83,8 @@ def load_model(weights):
 
 
 def average_of_ones(group=None):
-    """Returns what reduce_scatter computes as the average of ones, by which the loss of a model with fully_shard must be divided.
+    """Returns what reduce_scatter computes as the average of ones, by which the loss of a model with
+    fully_shard must be divided.
 
     With Gloo, PyTorch 2.7 adds gradients where it should average them.
     """

@@ -25,7 +25,8 @@ from torch_models import average_of_ones, make_model, read_samples
 
 
 class Training:
-    """Training of a model in one of the ways above, or `alone`: each rank then computes what all ranks compute together.
+    """Training of a model in one of the ways above, or `alone`: each rank then computes what all ranks
+    compute together.
 
     The options are those of DistributedDataParallel.
     """
@@ -90,7 +91,8 @@ def equal_on_all_ranks(tensor):
 
 
 def compressed_losses(way):
-    """Returns the losses after 200 steps with a codec and without, and whether all ranks have the same parameters."""
+    """Returns the losses after 200 steps with a codec and without, and whether all ranks have the
+    same parameters."""
     coded, exact = Training(way), Training("ddp")
     for _ in range(200):
         coded.step()
@@ -141,7 +143,8 @@ def main():
     good, text = judge(way)
     if distributed.get_rank() == 0:
         print(
-            f"{'ok' if good else 'FAILED'}: {way} with {backend} on {distributed.get_world_size()} ranks: {text}",
+            f"{'ok' if good else 'FAILED'}: {way} with {backend} on {distributed.get_world_size()} "
+            f"ranks: {text}",
             flush=True,
         )
     distributed.destroy_process_group()

@@ -1,7 +1,10 @@
-"""The build backend of `pip install .`. It is scikit-build-core, with the choice of a compiler for the GPU kernels.
+"""The build backend of `pip install .`.
 
-The kernels are built if the installed PyTorch uses CUDA. The user's driver is known to run only that major version, so nvcc must have it too.
-If the one in PATH has not, NVIDIA's is installed from PyPI for the build; that exists from CUDA 13 on.
+It is scikit-build-core, with the choice of a compiler for the GPU kernels.
+
+The kernels are built if the installed PyTorch uses CUDA. The user's driver is known to run only that major
+version, so nvcc must have it too. If the one in PATH has not, NVIDIA's is installed from PyPI for the build;
+that exists from CUDA 13 on.
 """
 
 import os
@@ -29,8 +32,14 @@ def _output_of(*command):
 
 
 def _cuda_of_pytorch():
-    """Returns the major and the minor version, or None. It looks where cmake/FindLibtorch.cmake does, which explains why."""
-    code = "import importlib.util as u; print(open(u.find_spec('torch').submodule_search_locations[0] + '/version.py').read())"
+    """Returns the major and the minor version, or None.
+
+    It looks where cmake/FindLibtorch.cmake does, which explains why.
+    """
+    code = (
+        "import importlib.util as u; print(open(u.find_spec('torch').submodule_search_locations[0] + "
+        "'/version.py').read())"
+    )
     for python in (
         [sys.executable],
         [sys.executable, "-E"],
@@ -79,14 +88,14 @@ def get_requires_for_build_wheel(config_settings=None):
 
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
     cuda, definitions = _cuda_of_pytorch(), {}
-    if _output_of("nvidia-smi", "--list-gpus").startswith(
-        "GPU"
-    ):  # otherwise this is a login node or an image, and any GPU may follow
+    # A machine without a GPU may be a login node or build an image, so any GPU may follow.
+    if _output_of("nvidia-smi", "--list-gpus").startswith("GPU"):
         definitions["TUTTI_CUDA_ARCHITECTURES"] = "native"
     if not _is_chosen(config_settings):
         nvcc = cuda and _find_nvcc(cuda[0])
         definitions |= {"CUDAToolkit_ROOT": nvcc.parent.parent} if nvcc else {"TUTTI_CUDA": "OFF"}
-        # CMake insists on a shared runtime, although tutti links the static one, and PyPI's has only a name with its version.
+        # CMake insists on a shared runtime, although tutti links the static one, and PyPI's has only a name
+        # with its version.
         if nvcc and (runtime := nvcc.parent.parent / f"lib/libcudart.so.{cuda[0]}").exists():
             definitions["CUDA_CUDART"] = runtime
     settings = {f"cmake.define.{name}": str(value) for name, value in definitions.items()}

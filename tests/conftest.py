@@ -1,4 +1,7 @@
-"""The environment, markers and fixtures of all Python tests. pyproject.toml describes the markers, and CONTRIBUTING.md the tiers."""
+"""The environment, markers and fixtures of all Python tests.
+
+pyproject.toml describes the markers, and CONTRIBUTING.md the tiers.
+"""
 
 import contextlib
 import importlib.util
@@ -34,9 +37,8 @@ def pytest_configure():
     os.environ.update(ENVIRONMENT)
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         del os.environ[name]
-    signal.signal(
-        signal.SIGINT, signal.default_int_handler
-    )  # tests send it, but a job in the background of a shell ignores it
+    # Tests send SIGINT, but a job in the background of a shell ignores it.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     # pytest-timeout handles this signal, but forked ranks rely on it to end them.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL))
 
@@ -44,9 +46,8 @@ def pytest_configure():
 def pytest_ignore_collect(collection_path):
     """The tests of PyTorch need the module of the build, and the Python that it was built for."""
     if collection_path == ROOT / "tests/torch":
-        torch = importlib.util.find_spec(
-            "torch"
-        )  # without PyTorch, this finds the folder tests/torch, which has no origin
+        # Without PyTorch, this finds the folder tests/torch, which has no origin.
+        torch = importlib.util.find_spec("torch")
         return not (CONFIG.torch_python and torch and torch.origin) or None
     return None
 
@@ -72,10 +73,12 @@ def folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def tutti():
-    """Runs the program with the words of a command line, and returns its output. The other options are those of `run`.
+    """Runs the program with the words of a command line, and returns its output.
 
-    `ranks` are started by the program itself, which takes a quarter of the time of mpirun. `mpi` is True for the MPI library of the
-    build, or names one.
+    The other options are those of `run`.
+
+    `ranks` are started by the program itself, which takes a quarter of the time of mpirun. `mpi` is True for
+    the MPI library of the build, or names one.
     """
 
     def run_tutti(line, ranks=None, mpi=False, program=TUTTI, **options):

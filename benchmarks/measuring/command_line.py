@@ -41,7 +41,8 @@ def run_script(main, failure_status=1):
 
 
 class Parser(argparse.ArgumentParser):
-    """Unlike its base class, accepts values that look like options, as in `--launcher-args --mpi=pmix`, and raises Failure."""
+    """Unlike its base class, accepts values that look like options, as in `--launcher-args --mpi=pmix`, and
+    raises Failure."""
 
     def __init__(self, description, **more):
         self.takes_value = {}
@@ -115,9 +116,11 @@ def words(text):
 
 
 def options_in(text):
-    """Returns the value of each option of tutti in `text`, however it is written: `-b 1K`, `-b1K`, `--minbytes 1K` or `--minbytes=1K`.
+    """Returns the value of each option of tutti in `text`, however it is written: `-b 1K`, `-b1K`,
+    `--minbytes 1K` or `--minbytes=1K`.
 
-    An option without a value has an empty one. So has a word that belongs to no option, such as all_gather_perf.
+    An option without a value has an empty one. So has a word that belongs to no option, such as
+    all_gather_perf.
     """
     options, awaits_value = {}, None
     for word in words(text):

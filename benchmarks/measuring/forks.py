@@ -1,4 +1,7 @@
-"""Runs functions of this process on simulated hosts. Forking saves the seconds that each rank would need to import PyTorch."""
+"""Runs functions of this process on simulated hosts.
+
+Forking saves the seconds that each rank would need to import PyTorch.
+"""
 
 import ctypes
 import functools

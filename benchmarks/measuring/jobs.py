@@ -1,7 +1,10 @@
-"""Runs one job at a time, passes signals on to it, and makes sure that none of its processes is left. This needs Linux.
+"""Runs one job at a time, passes signals on to it, and makes sure that none of its processes is left.
 
-A job has a session of its own, so only the script decides which signals reach it, whoever signals the terminal or the process
-group. The script blocks its signals and receives them while it waits, so they never interrupt the writing of a result.
+This needs Linux.
+
+A job has a session of its own, so only the script decides which signals reach it, whoever signals the
+terminal or the process group. The script blocks its signals and receives them while it waits, so they never
+interrupt the writing of a result.
 
 After the first signal, a job is stopped in three stages. Each begins when the time of the previous one is over, or at once if the
 user repeats Ctrl-C or SIGTERM:
@@ -47,7 +50,8 @@ class Result(NamedTuple):
 
     def failure(self, problem):
         return Failure(
-            f"this command {problem}:\n  {shlex.join(self.command)}\n---- what it printed:\n{self.output.rstrip()}"
+            f"this command {problem}:\n  {shlex.join(self.command)}\n---- what it printed:\n"
+            f"{self.output.rstrip()}"
         )
 
     def require_success(self):
@@ -103,7 +107,10 @@ class Runner:
             raise Stopped()
 
     def run_to_end(self, command, *, env=None, saves_checkpoint=False):
-        """Runs a command without input, and returns its Result. A signal that has arrived before does not stop it."""
+        """Runs a command without input, and returns its Result.
+
+        A signal that has arrived before does not stop it.
+        """
         command = [str(word) for word in command]
         first_stage = (
             (signal.SIGUSR1, CHECKPOINT_SECONDS) if saves_checkpoint else (signal.SIGTERM, EXIT_SECONDS)
@@ -134,9 +141,8 @@ class Runner:
                 seconds = time.monotonic() - begin
             finally:
                 self.end_children()
-            while self.receive_signal(
-                0
-            ):  # a signal that was sent to all processes may have ended the job first
+            # A signal that was sent to all processes may have ended the job first.
+            while self.receive_signal(0):
                 pass
             output.seek(0)
             status = job.returncode if job.returncode >= 0 else 128 - job.returncode
@@ -150,7 +156,8 @@ class Runner:
                 number, seconds = stages.pop(0)
                 if number == signal.SIGUSR1:
                     self.progress.print(
-                        "All ranks are asked to save their state and stop. A second Ctrl-C or SIGTERM ends them at once."
+                        "All ranks are asked to save their state and stop. A second Ctrl-C or SIGTERM ends "
+                        "them at once."
                     )
                 job.send_signal(number)
                 handled, deadline = self.signals_received, time.monotonic() + seconds
@@ -177,7 +184,10 @@ class Runner:
 
     @staticmethod
     def pause(job):
-        """Handles Ctrl-Z, until `fg` or `bg`. A job pauses only if its launcher handles SIGTSTP, as mpirun does."""
+        """Handles Ctrl-Z, until `fg` or `bg`.
+
+        A job pauses only if its launcher handles SIGTSTP, as mpirun does.
+        """
         if job:
             job.send_signal(signal.SIGTSTP)
         os.kill(os.getpid(), signal.SIGSTOP)

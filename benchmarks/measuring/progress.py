@@ -1,4 +1,5 @@
-"""Shows how much of a measurement is done, and the time to go: as a bar in a terminal, and as plain lines in a log file."""
+"""Shows how much of a measurement is done, and the time to go: as a bar in a terminal, and as plain
+lines in a log file."""
 
 import contextlib
 import os
@@ -22,8 +23,8 @@ def duration(seconds):
 class Progress:
     """As a context manager, it removes the bar at the end.
 
-    Each task has a key. Tasks with the same key, such as the repeats of a measurement, are expected to take equally long; for a key
-    that has not run yet, the mean of all others is used.
+    Each task has a key. Tasks with the same key, such as the repeats of a measurement, are expected to take
+    equally long; for a key that has not run yet, the mean of all others is used.
     """
 
     def __init__(self, stream=None, clock=time.monotonic):

@@ -7,7 +7,10 @@ from statistics import median
 
 
 def bench_rows(output):
-    """Returns the rows of `tutti bench --format csv`, each by the names of its columns. Other lines are skipped."""
+    """Returns the rows of `tutti bench --format csv`, each by the names of its columns.
+
+    Other lines are skipped.
+    """
     lines = list(itertools.dropwhile(lambda line: not line.startswith("bytes,"), output.splitlines()))
     return list(csv.DictReader(lines[:1] + [line for line in lines if re.match(r"\d+,", line)]))
 

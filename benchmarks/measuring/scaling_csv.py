@@ -7,7 +7,10 @@ from statistics import median
 from .command_line import Failure
 from .results import format_median, format_range, group_by
 
-HEADER = "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,communication_percent"
+HEADER = (
+    "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,"
+    "samples_per_s,communication_percent"
+)
 COLUMNS = HEADER.split(",")
 
 
@@ -32,7 +35,10 @@ class Point(namedtuple("Point", "kind ranks size repeat")):
 
 
 def read_lines(path):
-    """Returns the lines up to the header, and the lines after it. The last of these is empty unless it was cut."""
+    """Returns the lines up to the header, and the lines after it.
+
+    The last of these is empty unless it was cut.
+    """
     try:
         lines = Path(path).read_text(errors="replace").split("\n")
     except OSError as error:
@@ -74,7 +80,9 @@ def bench_cells(repeats):
     return {
         "bytes": format_median(numbers(repeats, "bytes"), 0),
         "time us": format_range(numbers(repeats, "time_us"), 2),
-        "p1..p99 us": f"{format_median(numbers(repeats, 'p1_us'), 2)}..{format_median(numbers(repeats, 'p99_us'), 2)}",
+        "p1..p99 us": (
+            f"{format_median(numbers(repeats, 'p1_us'), 2)}..{format_median(numbers(repeats, 'p99_us'), 2)}"
+        ),
         "MPI us": format_range(numbers(repeats, "mpi_us"), 2),
         "MPI time / ours": format_range(numbers(repeats, "ratio"), 2),
         "busbw GB/s": format_median(numbers(repeats, "busbw_GBps"), 2),

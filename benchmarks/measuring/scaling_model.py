@@ -1,4 +1,5 @@
-"""Extrapolates the points of a scaling run with `tutti explain --predict`, and writes them to NAME.model.csv."""
+"""Extrapolates the points of a scaling run with `tutti explain --predict`, and writes them to
+NAME.model.csv."""
 
 import json
 import re
@@ -12,7 +13,8 @@ from .scaling_csv import COLUMNS, HEADER, Point
 FURTHER = (4, 16, 64)
 MAX_RANKS = 100_000
 
-# Arguments of tutti bench that change only how it measures. With any other, it does not measure the predicted call.
+# Arguments of tutti bench that change only how it measures.
+# With any other, it does not measure the predicted call.
 NEUTRAL_BENCH_OPTIONS = {"-n", "--iters", "-w", "--warmup_iters", "-c", "--check", "all_reduce_perf"}
 # Options of tutti train that the prediction of a step has too, and those that it cannot follow.
 SHARED_TRAIN_OPTIONS = {"--codec", "--bucket-size", "--first-bucket-size"}
@@ -34,7 +36,10 @@ def obstacles(program, options):
 
 
 def largest_node(hosts):
-    """Returns the most ranks that a host has in a text such as "h1=0-2+5;h2=3-4". None for a name given by --hosts."""
+    """Returns the most ranks that a host has in a text such as "h1=0-2+5;h2=3-4".
+
+    None for a name given by --hosts.
+    """
     sizes = [
         sum(int(last or first) - int(first) + 1 for first, last in re.findall(r"(\d+)(?:-(\d+))?", ranks))
         for ranks in re.findall(r"=([\d+-]+)", hosts)
@@ -43,7 +48,8 @@ def largest_node(hosts):
 
 
 def fit_computation(rows):
-    """Returns a function from the samples of a rank to its milliseconds without communication: a line through the measured rows."""
+    """Returns a function from the samples of a rank to its milliseconds without communication: a line through
+    the measured rows."""
     # The mean step has fewer samples than `batch` if epochs end with a short batch.
     samples = [
         round(float(row["samples_per_s"]) * float(row["step_ms"]) / 1000, 1) / point.ranks
@@ -79,8 +85,9 @@ class Model:
 
     def comment(self):
         return (
-            "# model: latency {latency_us:.4g} us ({latency_source}), link {link_Gbps:.4g} Gbit/s ({link_source}), "
-            "adding {add_GBps:.4g} GB/s ({add_source}), {ranks_per_node} ranks in each further node"
+            "# model: latency {latency_us:.4g} us ({latency_source}), link {link_Gbps:.4g} Gbit/s "
+            "({link_source}), adding {add_GBps:.4g} GB/s ({add_source}), {ranks_per_node} ranks in each "
+            "further node"
         ).format(**self.network)
 
     def predict(self, ranks, *more):
@@ -127,7 +134,10 @@ class Model:
 
 
 def write(experiment, rows, path):
-    """Predicts each kind and size of the measured `rows`. Returns lines that tell the user what has no model, and why."""
+    """Predicts each kind and size of the measured `rows`.
+
+    Returns lines that tell the user what has no model, and why.
+    """
     path.unlink(missing_ok=True)
     reasons = {
         program: obstacles(program, experiment.options)

@@ -1,10 +1,14 @@
-"""The results of training runs, as compare, convergence.py and scripts/reproduce write them, and `tutti report` reads them."""
+"""The results of training runs, as compare, convergence.py and scripts/reproduce write them, and
+`tutti report` reads them."""
 
 from collections import namedtuple
 
 from .command_line import Failure
 
-HEADER = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen;loss"
+HEADER = (
+    "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;"
+    "chosen;loss"
+)
 Row = namedtuple("Row", HEADER.split(";"), defaults=[""] * 10)  # all values are strings
 Run = namedtuple("Run", Row._fields[:6])
 DIVERGED = "diverged"  # in the column of the accuracy
@@ -38,7 +42,8 @@ def read_csv(path):
             rows.append(parsed_row(line))
         except ValueError as error:
             raise Failure(
-                f"'{path}' is damaged: line {number}: {error}; delete all lines of that run to measure it again"
+                f"'{path}' is damaged: line {number}: {error}; delete all lines of that run to "
+                "measure it again"
             ) from None
     return rows
 

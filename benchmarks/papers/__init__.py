@@ -1,1 +1,2 @@
-"""The experiments of scripts/reproduce: what they are, how they run, and how their results are judged and shown."""
+"""The experiments of scripts/reproduce: what they are, how they run, and how their results are
+judged and shown."""

@@ -1,4 +1,7 @@
-"""Carries out runs, and appends their results to a CSV file. The first word of a run's options selects the program."""
+"""Carries out runs, and appends their results to a CSV file.
+
+The first word of a run's options selects the program.
+"""
 
 import itertools
 import json
@@ -30,7 +33,10 @@ def python_with_torch():
 
 
 def is_complete(run, rows):
-    """Whether these are all the rows of a run. convergence.py writes POINTS rows, `tutti train` one for each test, and the others one."""
+    """Whether these are all the rows of a run.
+
+    convergence.py writes POINTS rows, `tutti train` one for each test, and the others one.
+    """
     program = run.options.split()[0]
     if rows[-1].accuracy == DIVERGED:
         return True
@@ -43,13 +49,14 @@ def is_complete(run, rows):
 
 
 def require_complete(runs, csv):
-    """Refuses a file that has lost some rows of a run, since a verdict would take the last remaining one for the result."""
+    """Refuses a file that has lost some rows of a run, since a verdict would take the last
+    remaining one for the result."""
     rows_of = group_by(read_csv(csv), lambda row: Run(*row[:6]))
     for run in runs:
         if run in rows_of and not is_complete(run, rows_of[run]):
             raise Failure(
-                f"'{csv}' is damaged: it does not have the expected lines for the run '{';'.join(run)}'; delete all lines of that run "
-                "to measure it again"
+                f"'{csv}' is damaged: it does not have the expected lines for the run '{';'.join(run)}'; "
+                "delete all lines of that run to measure it again"
             )
 
 
@@ -73,12 +80,16 @@ class Programs:
             )
             if result.status != 0:
                 raise result.failure(
-                    "has failed. Install tutti for PyTorch with `pip install .`, and set PYTHON if that is not for python3"
+                    "has failed. Install tutti for PyTorch with `pip install .`, and set PYTHON if that is "
+                    "not for python3"
                 )
 
     @staticmethod
     def batches_of(runs):
-        """Groups the runs that one start of a program makes. PyTorch takes seconds to import, and narx trains in both ways at once."""
+        """Groups the runs that one start of a program makes.
+
+        PyTorch takes seconds to import, and narx trains in both ways at once.
+        """
         batches = {}
         for run in runs:
             is_shared = run.options.split()[0] in ("convergence.py", "narx")
@@ -132,7 +143,10 @@ class Programs:
             append_run(self.csv, [Row(*run, loss=results[run.method][0], step_ms=results[run.method][1])])
 
     def several_jobs(self, run, count, options, at_once=True, before=""):
-        """Records the time until `count` jobs of `tutti train` have ended, and the model of the first. `before` begins the shell script."""
+        """Records the time until `count` jobs of `tutti train` have ended, and the model of the first.
+
+        `before` begins the shell script.
+        """
         with tempfile.TemporaryDirectory() as folder:
             commands = [
                 shlex.join(

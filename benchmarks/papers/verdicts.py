@@ -87,7 +87,10 @@ class Outcome:
         )
 
     def is_met(self, check):
-        """A check fails if one of its runs has diverged with any seed. A baseline that diverges proves nothing about the method."""
+        """A check fails if one of its runs has diverged with any seed.
+
+        A baseline that diverges proves nothing about the method.
+        """
         figures = self.figures(check)
         return all(map(math.isfinite, figures)) and COMPARISONS[check.comparison][0](
             median(figures), check.bound
@@ -186,8 +189,10 @@ def page(outcomes):
     for outcome in outcomes:
         each = outcome.experiment
         parts += [
-            f"## {each.name}\n*[{each.title.rstrip('.')}](https://arxiv.org/abs/{each.arxiv})*. {each.source}.",
-            f"- **Claim**: {each.claim}\n- **In tutti**: {each.use}. {each.differences}\n- **For your own model**: {each.own_model}.\n"
+            f"## {each.name}\n*[{each.title.rstrip('.')}](https://arxiv.org/abs/{each.arxiv})*. "
+            f"{each.source}.",
+            f"- **Claim**: {each.claim}\n- **In tutti**: {each.use}. {each.differences}\n"
+            f"- **For your own model**: {each.own_model}.\n"
             f"- **Task**: {each.task}",
             f"```sh long\nscripts/reproduce {each.name}\n```",
             " ".join(filter(None, [outcome.verdict_text(), each.remark])),

@@ -1,4 +1,7 @@
-"""How each library trains across sites. A rank creates one of these classes, calls `model` and then `step()`, and reads `exchanges`."""
+"""How each library trains across sites.
+
+A rank creates one of these classes, calls `model` and then `step()`, and reads `exchanges`.
+"""
 
 import itertools
 import os
@@ -6,9 +9,8 @@ import signal
 from datetime import timedelta
 from typing import NamedTuple
 
-os.environ["RUST_LOG"] = (
-    "error"  # read when torchft is imported; otherwise it logs six lines for each exchange
-)
+# torchft reads this at import; without it, it logs six lines for each exchange.
+os.environ["RUST_LOG"] = "error"
 
 import torch
 import torchft
@@ -37,9 +39,8 @@ class Place(NamedTuple):
 class Contender:
     title: str
     defaults: dict  # of the options of a setting
-    is_elastic = (
-        False  # whether each site is a job of its own. Otherwise all are one job, which a failure ends
-    )
+    # Whether each site is a job of its own. Otherwise all are one job, which a failure ends.
+    is_elastic = False
     plan = ""  # what the library has chosen by itself
 
     @staticmethod
@@ -77,7 +78,8 @@ class Ddp(Contender):
     title, defaults = "DDP", {"balanced": False, "fp16": False, "powersgd": 0}
 
     def __init__(self, model, optimizer, _place, options):
-        # PowerSGD starts allreduces in callbacks. With several buckets, Gloo's ranks would start them in different orders.
+        # PowerSGD starts allreduces in callbacks.
+        # With several buckets, Gloo's ranks would start them in different orders.
         self.model = DistributedDataParallel(
             model, init_sync=False, bucket_cap_mb=2**12 if options["powersgd"] else None
         )
@@ -113,7 +115,8 @@ class PostLocal(Contender):
 class Torchft(Contender):
     """Streaming DiLoCo with two fragments. `outer-lr=1` without momentum takes the mean of the sites.
 
-    The replica groups of torchft must have equal sizes. So only the first rank of each site uses it, and broadcasts the results.
+    The replica groups of torchft must have equal sizes. So only the first rank of each site uses it, and
+    broadcasts the results.
     """
 
     title, is_elastic = "torchft", True
@@ -191,7 +194,8 @@ class Torchft(Contender):
         distributed.broadcast(
             exchanges := torch.tensor(self._manager.current_step() if self._manager else 0), 0
         )
-        # The model changes at the end of each exchange, even of a failed one, and when a newcomer receives it.
+        # The model changes at the end of each exchange, even of a failed one, and when a newcomer
+        # receives it.
         if distributed.get_world_size() > 1 and (
             self._steps % self._interval == 0 or exchanges != self.exchanges
         ):

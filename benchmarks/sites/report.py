@@ -1,4 +1,7 @@
-"""The tables and the plot. A result is a line of the results file: what Run.measure() returns, with the setting and the seed."""
+"""The tables and the plot.
+
+A result is a line of the results file: what Run.measure() returns, with the setting and the seed.
+"""
 
 import math
 from statistics import median
@@ -16,7 +19,10 @@ def contender_of(result):
 
 
 def at_target(result, target):
-    """Returns the seconds and megabytes until the target, interpolated between two snapshots. Both are infinite if it was not reached."""
+    """Returns the seconds and megabytes until the target, interpolated between two snapshots.
+
+    Both are infinite if it was not reached.
+    """
     *earlier, (seconds, loss, sent) = result["curve"]
     if not loss <= target:
         return math.inf, math.inf
@@ -42,9 +48,8 @@ def format_seconds(seconds):
 def print_table(groups, scenario):
     """Prints a row of medians for each list of results."""
     print(
-        "\n| setting | seeds | seconds to the target | MB sent | computing (%) | pause (s) | last loss | gradient (ms) |\n"
-        + "|---" * 8
-        + "|"
+        "\n| setting | seeds | seconds to the target | MB sent | computing (%) | pause (s) | last loss | "
+        "gradient (ms) |\n" + "|---" * 8 + "|"
     )
     for results in groups:
         seconds, sent = zip(*(at_target(result, scenario.target) for result in results))
@@ -56,8 +61,9 @@ def print_table(groups, scenario):
             median(result[key] for result in results) for key in ("computing", "pause", "gradient_ms")
         )
         print(
-            f"| `{results[0]['setting']}` | {len(results)} | {format_seconds(median(seconds))}{spread} | {megabytes} | {100 * computing:.0f} "
-            f"| {pause:.1f} | {median(result['curve'][-1][1] for result in results):.3f} | {gradient:.0f} |"
+            f"| `{results[0]['setting']}` | {len(results)} | {format_seconds(median(seconds))}{spread} | "
+            f"{megabytes} | {100 * computing:.0f} | {pause:.1f} | "
+            f"{median(result['curve'][-1][1] for result in results):.3f} | {gradient:.0f} |"
         )
 
 

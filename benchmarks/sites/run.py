@@ -1,4 +1,5 @@
-"""One run: trains with one setting on three simulated sites, kills and restarts one of them, and evaluates the snapshots of another."""
+"""One run: trains with one setting on three simulated sites, kills and restarts one of them, and evaluates
+the snapshots of another."""
 
 import copy
 import dataclasses
@@ -77,7 +78,10 @@ def sleep_until(moment):
 
 
 class Run:
-    """The first rank of each site logs its steps in a folder that all hosts share. That of the observed site also saves snapshots there."""
+    """The first rank of each site logs its steps in a folder that all hosts share.
+
+    That of the observed site also saves snapshots there.
+    """
 
     def __init__(self, scenario, task, setting, seed):
         self.scenario, self.task, self.seed = scenario, task, seed
@@ -144,12 +148,12 @@ class Run:
                 self.save(saved_at, optimizer)
 
     def compute_gradient(self, model, batch, pace):
-        """Sleeps so that forward takes a third of the pace and backward the rest, which DDP can overlap with its allreduce. Returns the time."""
+        """Sleeps so that forward takes a third of the pace and backward the rest, which DDP can overlap with
+        its allreduce. Returns the time."""
         begin = time.monotonic()
         x, y = self.task.batch(batch, None)
-        loss = functional.cross_entropy(model(x), y) * (
-            batch / self.scenario.batch
-        )  # so DDP weights all samples equally
+        # The factor makes DDP weight all samples equally.
+        loss = functional.cross_entropy(model(x), y) * (batch / self.scenario.batch)
         sleep_until(begin + pace / 3)
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)
@@ -198,7 +202,8 @@ class Run:
             sleep_until(min(self.begin + seconds, time.monotonic() + 0.5))
 
     def fail_and_recover(self):
-        """A job that is not elastic restarts from its last snapshot whenever the sites change, as under an elastic torchrun."""
+        """A job that is not elastic restarts from its last snapshot whenever the sites change, as under an
+        elastic torchrun."""
         self.wait_until(self.scenario.kill)
         if self.contender.is_elastic:
             self.kill([KILLED])
@@ -222,7 +227,10 @@ class Run:
         ).item()
 
     def follow_loss(self, model, initial_loss):
-        """Evaluates snapshots until one reaches the target, while the ranks go on. Returns the seconds, loss and megabytes of each."""
+        """Evaluates snapshots until one reaches the target, while the ranks go on.
+
+        Returns the seconds, loss and megabytes of each.
+        """
         curve = [[0, round(initial_loss, 4), 0]]
         while True:
             is_over = self.seconds() >= self.scenario.limit
@@ -251,9 +259,8 @@ class Run:
         if (initial_loss := self.held_out_loss(evaluated)) <= self.scenario.target:
             raise Failure(f"the held-out loss is {initial_loss:.3f} before training; choose a lower --target")
         with self.hosts as hosts:
-            hosts.add_long_link(
-                ROUND_TRIP, rate=self.scenario.mbit * 10**6, mtu=9000
-            )  # long packets save processor time
+            # Long packets save processor time.
+            hosts.add_long_link(ROUND_TRIP, rate=self.scenario.mbit * 10**6, mtu=9000)
             for site in SITES:
                 hosts.cut_off(site)  # from the fast network
                 hosts.set_names(site, {f"h{other}": f"10.94.9.{other}" for other in SITES})

@@ -1,6 +1,9 @@
-"""Fails if a built site has a dead link or anchor, or loads anything from the network. Usage: check_links.py FOLDER
+"""Fails if a built site has a dead link or anchor, or loads anything from the network.
 
-Sphinx checks the links that it resolves itself; this also covers raw HTML and generated pages. Links to other sites are not followed.
+Usage: check_links.py FOLDER
+
+Sphinx checks the links that it resolves itself; this also covers raw HTML and generated pages. Links to other
+sites are not followed.
 """
 
 import sys

@@ -36,7 +36,8 @@ breathe_show_enumvalue_initializer = True
 # AutoAPI parses the sources instead of importing them, so neither PyTorch nor a build is needed.
 autoapi_dirs = [str(ROOT / "bridges/torch/python/tutti_torch")]
 autoapi_generate_api_docs = False
-# The modules `engine` and `version` exist only in a build. A documented name that cannot be found is still an error.
+# The modules `engine` and `version` exist only in a build.
+# A documented name that cannot be found is still an error.
 suppress_warnings = ["autoapi.python_import_resolution"]
 autodoc_member_order = "bysource"
 default_role = "py:obj"
@@ -64,7 +65,10 @@ def without_parameters(domain):
 
 
 def in_order(find_files):
-    """AutoAPI cuts a cycle of imports where it enters it. Unless that is __init__.py, the package loses one of its exports."""
+    """AutoAPI cuts a cycle of imports where it enters it.
+
+    Unless that is __init__.py, the package loses one of its exports.
+    """
     return staticmethod(lambda *arguments, **options: sorted(find_files(*arguments, **options)))
 
 

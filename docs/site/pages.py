@@ -1,7 +1,7 @@
 """Collects the pages of the site in a folder, for Sphinx. Usage: pages.py FOLDER
 
-The Markdown files are written to be read in the repository, so they link to source files and folders. Each such target becomes a page
-of its own, which keeps the site self-contained.
+The Markdown files are written to be read in the repository, so they link to source files and folders. Each
+such target becomes a page of its own, which keeps the site self-contained.
 """
 
 import os
@@ -60,9 +60,8 @@ def site_path(source):
         return Path("index.md")
     if path.suffix in (".md", *IMAGE_SUFFIXES):
         return path
-    return Path(
-        "source", *(part.lstrip(".") for part in Path(f"{path}.md").parts)
-    )  # web servers hide names such as .ci
+    # Web servers hide names such as .ci.
+    return Path("source", *(part.lstrip(".") for part in Path(f"{path}.md").parts))
 
 
 def markdown(source):
@@ -81,7 +80,10 @@ def markdown(source):
         )
         return heading + "".join(f"- [`{name}`]({source.name}/{name})\n" for name in names)
     lexer = find_lexer_class_for_filename(source.name)
-    return f"{heading}````{{code-block}} {lexer.aliases[0] if lexer else 'text'}\n:force:\n\n{source.read_text()}\n````\n"
+    return (
+        f"{heading}````{{code-block}} {lexer.aliases[0] if lexer else 'text'}\n:force:\n\n"
+        f"{source.read_text()}\n````\n"
+    )
 
 
 def add(source, folder):
@@ -102,9 +104,8 @@ def add(source, folder):
         if not target.exists() or not target.is_relative_to(ROOT):
             sys.exit(f"{source.relative_to(ROOT)}: dead link to {link['path']}")
         targets.append(target)
-        label = (
-            "" if re.fullmatch(r"\S+\.md", link["label"]) else link["label"]
-        )  # Sphinx fills in the title of the target
+        # Sphinx fills in the title of the target.
+        label = "" if re.fullmatch(r"\S+\.md", link["label"]) else link["label"]
         return f"[{label}]({os.path.relpath(folder / site_path(target), page.parent)}{link['anchor'] or ''})"
 
     page.write_text(CODE_OR_LINK.sub(redirect, markdown(source)))

@@ -1,7 +1,8 @@
 """Writes the pages of the API reference: one for each C++ header, and one for each section of tutti.h.
 
-The headers have plain comments without Doxygen commands. Doxygen therefore reads copies, in which the declarations of each page form a
-group. The comment before `namespace tutti`, or the one that starts with `// ----`, becomes the introduction of that page.
+The headers have plain comments without Doxygen commands. Doxygen therefore reads copies, in which the
+declarations of each page form a group. The comment before `namespace tutti`, or the one that starts with
+`// ----`, becomes the introduction of that page.
 """
 
 import re
@@ -43,7 +44,10 @@ def grouped(group, declarations):
 
 
 def page(title, header, introduction, group):
-    return f"# {title}\n`#include <{header}>`\n\n{introduction}\n```{{doxygengroup}} {group}\n:content-only:\n```\n"
+    return (
+        f"# {title}\n`#include <{header}>`\n\n{introduction}\n```{{doxygengroup}} {group}\n:content-only:\n"
+        "```\n"
+    )
 
 
 def member_group(section):
@@ -60,9 +64,8 @@ def cpp_files():
         comment, body = re.search(
             r"((?:^///[^\n]*\n)*)^namespace tutti \{\n(.*)^\}", header, re.M | re.S
         ).groups()
-        body = re.sub(
-            r"^namespace (\w+) \{.*?^\}  // namespace \1\n", "", body, flags=re.M | re.S
-        )  # nested namespaces are internal
+        # Nested namespaces are internal.
+        body = re.sub(r"^namespace (\w+) \{.*?^\}  // namespace \1\n", "", body, flags=re.M | re.S)
         body = re.sub(
             r"  // ---- (?P<title>[^.]+)\.(?P<text>.*?\n)(?P<members>\n.*?)(?=  // ----| private:)",
             member_group,
@@ -78,7 +81,8 @@ def cpp_files():
     yield (
         "reference/cpp/index.md",
         (
-            "# C++ reference\nAll names are in the namespace `tutti`. For a guide, see [](../../docs/cpp.md).\n\n"
+            "# C++ reference\nAll names are in the namespace `tutti`. "
+            "For a guide, see [](../../docs/cpp.md).\n\n"
             f"`#include <tutti/tutti.hpp>`\n\n{overview}{toctree(names, ':maxdepth: 1')}"
         ),
     )
@@ -112,7 +116,8 @@ def c_files():
     overview = as_markdown(first_comment((INCLUDE / "tutti.h").read_text()), "c")
     yield (
         "reference/c/index.md",
-        f"# C reference\n{overview}\nFor a guide, see [](../../docs/c-api.md).\n{toctree(names, ':maxdepth: 1')}",
+        f"# C reference\n{overview}\nFor a guide, see [](../../docs/c-api.md).\n"
+        f"{toctree(names, ':maxdepth: 1')}",
     )
 
 

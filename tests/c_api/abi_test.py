@@ -1,4 +1,5 @@
-"""The form of the C API: its symbols, its layout, the languages that compile it, and that it covers the C++ API."""
+"""The form of the C API: its symbols, its layout, the languages that compile it, and that it covers
+the C++ API."""
 
 import ctypes as C
 import re
@@ -28,8 +29,12 @@ WITHOUT_C_FUNCTION = {
     "it is a loop around tutti_membership_next": "Membership::run",
     "the whole identity is in the config": "Membership::add_identity",
     "a codec is a C++ class": " ".join(codec_interface()),
-    "they are for bridges that support any method; a C program knows its own": "Synchronizer::traits list_methods list_codecs split_setting",
-    "C has the two built-in stores": "Store::Store Store::propose Store::find Store::find_all Store::host Store::name",
+    "they are for bridges that support any method; a C program knows its own": (
+        "Synchronizer::traits list_methods list_codecs split_setting"
+    ),
+    "C has the two built-in stores": (
+        "Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
+    ),
 }
 
 

@@ -1,4 +1,5 @@
-"""A binding of libtutti_c for ctypes that is read from tutti.h, so that tests reach every function, also a future one."""
+"""A binding of libtutti_c for ctypes that is read from tutti.h, so that tests reach every function,
+also a future one."""
 
 import ctypes as C
 import os
@@ -83,7 +84,10 @@ def raw(name, *arguments):
 
 
 def call(name, *arguments):
-    """Raises Failure unless the function succeeds. Parameters that are left out are outputs, and their values are returned."""
+    """Raises Failure unless the function succeeds.
+
+    Parameters that are left out are outputs, and their values are returned.
+    """
     outputs = [ctype(kind[:-1])() for kind in list(FUNCTIONS[name][1].values())[len(arguments) :]]
     if result := raw(name, *arguments, *outputs):
         raise Failure(f"{raw('result_string', result).decode()}: {raw('last_error').decode()}")

@@ -1,4 +1,7 @@
-"""What the C API adds to the C++ API: handles of operations, callbacks, and states as bytes. tests/guarantees has the collectives."""
+"""What the C API adds to the C++ API: handles of operations, callbacks, and states as bytes.
+
+tests/guarantees has the collectives.
+"""
 
 import ctypes as C
 import math

@@ -1,4 +1,7 @@
-"""Programs on the C API under mpirun. The test with dlib is a long one, and prints the table of docs/results.md."""
+"""Programs on the C API under mpirun.
+
+The test with dlib is a long one, and prints the table of docs/results.md.
+"""
 
 import gzip
 import re
@@ -72,9 +75,9 @@ def test_dlib(folder):
             assert accuracy > 86
         turns = [(train(ranks, 200, "bsp"), train(ranks, 200)) for _ in range(7)]
         print(
-            f"{ranks} ranks, step time of bsp / MPI_Allreduce: {statistics.median(ours[1] / theirs[1] for ours, theirs in turns):.3f}"
+            f"{ranks} ranks, step time of bsp / MPI_Allreduce: "
+            f"{statistics.median(ours[1] / theirs[1] for ours, theirs in turns):.3f}"
         )
         ours, theirs = turns[0]
-        assert ours[0] == pytest.approx(
-            theirs[0], abs=0 if ranks <= 2 else 1
-        )  # two numbers have only one order of additions
+        # Two numbers have only one order of additions.
+        assert ours[0] == pytest.approx(theirs[0], abs=0 if ranks <= 2 else 1)

@@ -1,6 +1,9 @@
-"""Builds tutti in the ways of its users. The tests named `configure` only configure; those named `build` take minutes.
+"""Builds tutti in the ways of its users.
 
-The plain CMake commands of docs/install.md are run with the rest of the documentation."""
+The tests named `configure` only configure; those named `build` take minutes.
+
+The plain CMake commands of docs/install.md are run with the rest of the documentation.
+"""
 
 import platform
 import re
@@ -64,7 +67,8 @@ def test_configure_as_a_subfolder_leaves_the_parent_as_it_was(tmp_path):
         write_parent(tmp_path, text)
         configure(tmp_path, build)
         run("cmake", "--install", build, "--prefix", tmp_path / "installed")
-        # Searches may add their results to the cache, as may the C compiler. Everything else of CMake is the parent's.
+        # Searches may add their results to the cache, as may the C compiler.
+        # Everything else of CMake is the parent's.
         ours = r"CMAKE_(C_|HAVE_|NUMBER_OF_MAKEFILES)"
         return {
             "settings": {
@@ -189,7 +193,8 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
 
     # An nvcc that refuses the host compiler is as good as none.
     (toolkit / "bin/nvcc").write_text(
-        f'#!/bin/sh\ncase "$*" in *-ptx*) echo unsupported GNU version >&2; exit 1; esac\nexec "{nvcc}" "$@"\n'
+        '#!/bin/sh\ncase "$*" in *-ptx*) echo unsupported GNU version >&2; exit 1; esac\n'
+        f'exec "{nvcc}" "$@"\n'
     )
     assert "unsupported GNU version" in configure_cuda(build, succeeds=False)
     assert re.search(
@@ -233,7 +238,10 @@ def eigen_5():
 
 
 def cuda_12():
-    """Returns a CUDA 12.6 toolkit. The package cuda-nvcc would also bring a GCC, and libcublas-dev all of cuBLAS."""
+    """Returns a CUDA 12.6 toolkit.
+
+    The package cuda-nvcc would also bring a GCC, and libcublas-dev all of cuBLAS.
+    """
     if platform.machine() != "x86_64":
         pytest.skip("the packages of CUDA 12.6 are named for x86-64")
     programs = [
@@ -250,7 +258,8 @@ def cuda_12():
 
 
 def build_alone(build, *options):
-    """Builds without optimization, and without the precompiled header, so that ccache shares most objects between the tests below."""
+    """Builds without optimization, and without the precompiled header, so that ccache shares most objects
+    between the tests below."""
     common = [
         "-DCMAKE_BUILD_TYPE=None",
         "-DCMAKE_DISABLE_PRECOMPILE_HEADERS=ON",
@@ -318,7 +327,8 @@ def test_build_with_the_newest_clang(tmp_path):
 
 @pytest.mark.long("portable")
 def test_build_with_the_pinned_releases(tmp_path, monkeypatch):
-    """Without the internet, put their archives into ~/.cache/tutti/downloads, with names such as fmt-12.2.0.tar.gz."""
+    """Without the internet, put their archives into ~/.cache/tutti/downloads, with names such as
+    fmt-12.2.0.tar.gz."""
     monkeypatch.setenv("PKG_CONFIG_LIBDIR", str(tmp_path))  # hides Highway
     hidden = [
         f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON"

@@ -1,4 +1,7 @@
-"""What tutti needs from a machine, and how CMake replaces a library that is missing. None of these tests uses the internet."""
+"""What tutti needs from a machine, and how CMake replaces a library that is missing.
+
+None of these tests uses the internet.
+"""
 
 import hashlib
 import re
@@ -33,10 +36,11 @@ def test_the_program_links_only_what_debian_conda_forge_and_spack_have():
 
 
 def test_what_glibc_2_28_lacks_is_used_only_behind_a_check():
-    """The parts `wheel` and `conda` of the long tier compile against that version, and so find other names as well."""
+    """The parts `wheel` and `conda` of the long tier compile against that version, and so find
+    other names as well."""
     newer = (
-        r"\b(gettid|close_range|closefrom|mallinfo2|sem_clockwait|pthread_\w+_clock\w+|posix_spawn_file_actions_add\w+_np|"
-        r"(?:SYS_)?pidfd_\w+|SYS_close_range|MADV_POPULATE_\w+)\b"
+        r"\b(gettid|close_range|closefrom|mallinfo2|sem_clockwait|pthread_\w+_clock\w+|"
+        r"posix_spawn_file_actions_add\w+_np|(?:SYS_)?pidfd_\w+|SYS_close_range|MADV_POPULATE_\w+)\b"
     )
     for file in (
         file
@@ -68,7 +72,10 @@ def test_all_libraries_that_cannot_be_had_are_named_with_their_cures():
 
 @pytest.fixture
 def release():
-    """Writes a release of a library, and a project that needs it. Returns the options with which the project downloads it."""
+    """Writes a release of a library, and a project that needs it.
+
+    Returns the options with which the project downloads it.
+    """
     Path("answer-2.0/include").mkdir(parents=True)
     Path("answer-2.0/include/answer.h").write_text("int answer(void);\n")
     Path("answer-2.0/answer.c").write_text("int answer(void) { return 42; }\n")

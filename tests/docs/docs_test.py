@@ -1,4 +1,7 @@
-"""Runs pages_test.sh, which describes the kinds of code blocks. The slow kinds have a test for each page, so that they can be continued."""
+"""Runs pages_test.sh, which describes the kinds of code blocks.
+
+The slow kinds have a test for each page, so that they can be continued.
+"""
 
 import pytest
 from network import Hosts

@@ -12,12 +12,10 @@ def test_every_quoted_message_is_in_the_sources():
         for file in (ROOT / folder).rglob("*")
         if file.suffix in (".cpp", ".hpp", ".py", ".in", ".cmake")
     ]
-    sources = re.sub(
-        r'"\s*\n\s*f?"', "", "".join(file.read_text() for file in files)
-    )  # joins literals that continue on the next line
+    # Joins literals that continue on the next line.
+    sources = re.sub(r'"\s*\n\s*f?"', "", "".join(file.read_text() for file in files))
     messages = re.findall(r"^### `(.*)`$", (ROOT / "docs/troubleshooting.md").read_text(), re.MULTILINE)
     assert messages
-    patterns = {
-        message: r"\{[^{}]*\}".join(map(re.escape, message.split("…"))) for message in messages
-    }  # "…" is a formatted value
+    # "…" is a formatted value.
+    patterns = {message: r"\{[^{}]*\}".join(map(re.escape, message.split("…"))) for message in messages}
     assert [message for message, pattern in patterns.items() if not re.search(pattern, sources)] == []

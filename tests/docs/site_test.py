@@ -1,4 +1,5 @@
-"""Builds the site into build-site/, compares its reference with the sources, and uses it in Chromium (`scripts/setup --site --browser`)."""
+"""Builds the site into build-site/, compares its reference with the sources, and uses it in Chromium
+(`scripts/setup --site --browser`)."""
 
 import ast
 import html
@@ -87,7 +88,8 @@ def test_the_link_checker_finds_errors(element, error, tmp_path):
 
 
 def evaluate(expression, urls, folder, width=1300):
-    """Opens each URL in a frame, with no network, and returns the values of a JavaScript expression in which `page` is its document."""
+    """Opens each URL in a frame, with no network, and returns the values of a JavaScript expression in which
+    `page` is its document."""
     if not shutil.which("chromium"):
         pytest.skip("scripts/setup --browser installs Chromium")
     frames = "".join(f'<iframe src="{url}" width="{width}" height="800"></iframe>' for url in urls)

@@ -1,4 +1,5 @@
-"""Tests the kernels with other compilers than the build's, which come from conda-forge, and how CMake finds nvcc's host compiler."""
+"""Tests the kernels with other compilers than the build's, which come from conda-forge, and how CMake finds
+nvcc's host compiler."""
 
 import os
 import shutil

@@ -1,4 +1,5 @@
-"""Runs the source of the GPU kernels in the emulator, and compares their results with those of the CPU loops, bit by bit."""
+"""Runs the source of the GPU kernels in the emulator, and compares their results with those of the
+CPU loops, bit by bit."""
 
 import pytest
 from programs import BUILD, CONFIG, assert_lines, run

@@ -1,5 +1,7 @@
 #!/usr/bin/env python3
-"""Kills ranks of a training on GPUs at random moments, and resumes it each time. It must end with the hash of an undisturbed run.
+"""Kills ranks of a training on GPUs at random moments, and resumes it each time.
+
+It must end with the hash of an undisturbed run.
 
 Usage: kills.py TUTTI RANKS KILLS STEPS [options of tutti train]
 STEPS must be so many that the run outlasts all kills. Each attempt runs for an epoch of 23 steps and up to 30 ms more.
@@ -49,7 +51,8 @@ def main(program, ranks, kills, steps, *options):
             resumed_at += first_steps(job.log)
             found = hash_in(job.log)
     print(
-        f"{kills} kills; the attempts began after the steps {resumed_at}; hash {found}, undisturbed {expected}"
+        f"{kills} kills; the attempts began after the steps {resumed_at}; hash {found}, "
+        f"undisturbed {expected}"
     )
     assert resumed_at == sorted(set(resumed_at)), "an attempt has lost its steps"
     assert found == expected, "the hashes differ"

@@ -87,7 +87,8 @@ def test_the_script_completes_and_reports_a_failed_step(folder):
     # This replacement reports a race although there is none.
     write_program(
         "bin/compute-sanitizer",
-        'case "$*" in "--tool memcheck --error-exitcode 1 /"*"/gpu_selftest cuda "*) exit 0;; esac; echo planted; exit 1',
+        'case "$*" in "--tool memcheck --error-exitcode 1 /"*"/gpu_selftest cuda "*) exit 0;; esac; '
+        "echo planted; exit 1",
     )
     shutil.copy(ROOT / "tests/gpu/RESULTS.md", "results")
     print(run_script("--programs", folder / "programs", "--small", status=1))

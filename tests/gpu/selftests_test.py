@@ -1,4 +1,5 @@
-"""Runs gpu_selftest, which compares SIMD loops and kernels with scalar loops, and looks for data races in the kernels."""
+"""Runs gpu_selftest, which compares SIMD loops and kernels with scalar loops, and looks for data
+races in the kernels."""
 
 import pytest
 from programs import BUILD, CONFIG, ROOT, assert_lines, run

@@ -1,8 +1,8 @@
 """The table of guarantees: each promise of docs/guarantees.md, for each public call, on each path.
 
-The program `guarantees` has the rows (calls.cpp), the columns (paths.cpp) and the promises (promises.cpp). This file starts its
-ranks as processes, and makes a test of each cell. To see one: pytest tests/guarantees -k "tcp-long and alltoallv".
-tests/torch has the table for PyTorch.
+The program `guarantees` has the rows (calls.cpp), the columns (paths.cpp) and the promises (promises.cpp).
+This file starts its ranks as processes, and makes a test of each cell. To see one: pytest tests/guarantees -k
+"tcp-long and alltoallv". tests/torch has the table for PyTorch.
 """
 
 import os
@@ -25,7 +25,8 @@ from public_api import codec_interface, public_functions
 PROGRAM = BUILD / "tests/guarantees/guarantees"
 SLOWDOWN = CONFIG.slowdown  # multiplies all time limits, for sanitizers
 CELL_SECONDS = 40
-# The cells of these variants of other paths run in the long tier, and under the sanitizers. Their random calls always run.
+# The cells of these variants of other paths run in the long tier, and under the sanitizers.
+# Their random calls always run.
 VARIANTS = (
     "emulated-link",
     "tcp-tls-lanes",
@@ -35,36 +36,48 @@ VARIANTS = (
     "gpu-messages",
     "gpu-sites",
 )
-pytestmark = pytest.mark.timeout(
-    SLOWDOWN * (1500 if is_long() else 600)
-)  # a cell waits for the jobs before its own
+# A cell waits for the jobs before its own.
+pytestmark = pytest.mark.timeout(SLOWDOWN * (1500 if is_long() else 600))
 
-# Cells that are known to fail, as patterns of "path/promise/call", with what is wrong. One that passes is an error too.
+# Cells that are known to fail, as patterns of "path/promise/call", with what is wrong.
+# One that passes is an error too.
 KNOWN_FAULTS = {}
 
 # Public functions that have no row, and why.
 WITHOUT_ROW = {
-    "they do not communicate": "rank size node_count node_of local_rank traffic network set_timeout world info find_launcher"
-    " shards_of_rank name_of dtype_from op_from order_from why_no_gpu_kernels Communicator Work"
-    " Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks Reducer::has_gradient"
-    " Reducer::bucket_times Reducer::bucket_count Reducer::save_local Reducer::restore_local"
+    "they do not communicate": (
+        "rank size node_count node_of local_rank traffic network set_timeout world info find_launcher "
+        "shards_of_rank name_of dtype_from op_from order_from why_no_gpu_kernels Communicator Work "
+        "Reducer::gradient Reducer::buffer Reducer::layout_version Reducer::clear Reducer::active_ranks "
+        "Reducer::has_gradient Reducer::bucket_times Reducer::bucket_count Reducer::save_local "
+        "Reducer::restore_local"
+    )
     + "".join(
         f" Synchronizer::{name}"
         for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
         "depends_on_time traits replicas statistics use_own_model".split()
     ),
-    "they describe or implement codecs in one process; tests/unit/synchronizer/own_codec_test.cpp checks those on several ranks": " ".join(
+    "they describe or implement codecs in one process; tests/unit/synchronizer/own_codec_test.cpp checks "
+    "those on several ranks": " ".join(
         ["codec_advice method_advice list_codecs list_methods split_setting", *codec_interface()]
     ),
-    "they only prepare what Synchronizer::next does": "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop",
+    "they only prepare what Synchronizer::next does": (
+        "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop"
+    ),
     "the rows of send and receive call them": "send_async receive_async",
     "each asynchronous call uses them": "wait test",
-    "Reducer::finish uses them": "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows",
+    "Reducer::finish uses them": (
+        "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows"
+    ),
     "they start and end a job, as tests/unit/session and tests/unit/mpi check": "Session join",
-    "they replace communicators, whose calls have rows, as tests/unit/membership checks": "open_store Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
+    "they replace communicators, whose calls have rows, as tests/unit/membership checks": (
+        "open_store Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
+    )
     + "".join(
         f" Membership::{name}"
-        for name in "Membership run next someone_waits end is_complete generation change add_identity rank size abort".split()
+        for name in (
+            "Membership run next someone_waits end is_complete generation change add_identity rank size abort"
+        ).split()
     ),
     "it is a column, and tests/unit/session checks that of Session": "abort",
 }
@@ -97,7 +110,10 @@ def require_launcher(path):
 
 
 def run_job(path, command, *arguments, seconds=600, survives_death=False):
-    """Runs the program on all ranks of a path. Returns the exit statuses of the processes that it started, and their output."""
+    """Runs the program on all ranks of a path.
+
+    Returns the exit statuses of the processes that it started, and their output.
+    """
     column = PATHS[path]
     environment = {**os.environ, **column.variables}
     words = [PROGRAM, command, path, *map(str, arguments)]
@@ -109,7 +125,8 @@ def run_job(path, command, *arguments, seconds=600, survives_death=False):
         if "TUTTI_TRACE" in column.variables:
             environment["TUTTI_TRACE"] = trace.name
         if column.launcher == "tcp":
-            # While this socket is bound but does not listen, only a server that also sets SO_REUSEADDR gets its port.
+            # While this socket is bound but does not listen, only a server that also sets
+            # SO_REUSEADDR gets its port.
             reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reservation.bind(("", 0))
             environment.update(
@@ -139,7 +156,10 @@ def run_job(path, command, *arguments, seconds=600, survives_death=False):
 
 
 def run_cells(path, cells):
-    """Returns the problem of each "promise/call", or "" if it has none. After a crash, a new job runs the remaining cells."""
+    """Returns the problem of each "promise/call", or "" if it has none.
+
+    After a crash, a new job runs the remaining cells.
+    """
     problems = {}
     kills = cells[0].startswith("dead-rank/")
     reporters = range(PATHS[path].ranks - kills)
@@ -170,7 +190,10 @@ def run_cells(path, cells):
 
 @pytest.fixture(scope="session")
 def jobs(request):
-    """Starts the jobs of all selected cells, several at a time because they mostly wait. Maps each cell to its future."""
+    """Starts the jobs of all selected cells, several at a time because they mostly wait.
+
+    Maps each cell to its future.
+    """
     batches = {}
     for item in request.session.items:
         if item.originalname == "test_cell":
@@ -205,9 +228,8 @@ def test_cell(jobs, path, promise, call):
 
 
 def test_every_public_call_has_its_rows():
-    with_row = {
-        call.partition("+")[0] for _, _, call in CELLS if not call.startswith("tutti_")
-    }  # tests/c_api checks that C has all
+    # tests/c_api checks that C has all calls.
+    with_row = {call.partition("+")[0] for _, _, call in CELLS if not call.startswith("tutti_")}
     excused = set(" ".join(WITHOUT_ROW.values()).split())
     assert public_functions() == with_row | excused, (
         "add the call to calls.cpp, or to WITHOUT_ROW if it does not communicate"
@@ -224,22 +246,22 @@ def test_every_promise_is_documented():
 
 
 UNWAITED = [(path, "broadcast_async") for path in PATHS] + [("tcp-short", "receive")]
+# A barrier has no arguments.
 UNWAITED += [
     ("tcp-short", call)
     for path, promise, call in CELLS
     if (path, promise) == ("tcp-short", "values")
     and call.endswith("_async")
     and call not in ("broadcast_async", "barrier_async")
-]  # a barrier has no arguments
+]
 
 
 @pytest.mark.parametrize(("path", "call"), UNWAITED)
 def test_a_disagreement_that_nobody_waits_for_fails_the_job(path, call):
     require_launcher(path)
     statuses, output = run_job(path, "unwaited", call, seconds=CELL_SECONDS)
-    assert all(status in (1, 2) for status in statuses), (
-        output
-    )  # 2: a slow rank got the error from the call before
+    # With status 2, a slow rank got the error from the call before.
+    assert all(status in (1, 2) for status in statuses), output
     assert "did not wait for its result" in output
 
 

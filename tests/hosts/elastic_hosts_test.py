@@ -1,6 +1,9 @@
-"""Tests `tutti train --elastic` on simulated hosts, each test with a shared folder and with etcd as the store. All are long.
+"""Tests `tutti train --elastic` on simulated hosts, each test with a shared folder and with etcd as the
+store. All are long.
 
-TUTTI_BUILD names the folder of the program. TUTTI_TEST_SOAK_SECONDS is the duration of the soak test for each store."""
+TUTTI_BUILD names the folder of the program. TUTTI_TEST_SOAK_SECONDS is the duration of the soak
+test for each store.
+"""
 
 import contextlib
 import ctypes
@@ -49,7 +52,10 @@ class Cluster:
         self.start_etcd()
 
     def partition(self, side, store_on_both_sides=True):
-        """Drops all packets between the hosts of `side` and the others. etcd is reachable from `side` in any case."""
+        """Drops all packets between the hosts of `side` and the others.
+
+        etcd is reachable from `side` in any case.
+        """
         others = [host for host in HOSTS if host not in side]
         first = [*side] if store_on_both_sides else [*side, STORE_HOST]
         for receivers, senders in ((first, others), (others, first)):
@@ -114,7 +120,10 @@ class ClusterRun(Run):
 )
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_a_partition_heals(tmp_path, cluster, size, store_on_both_sides):
-    """Rank 0 is on the side of `size` hosts. The larger side goes on, unless only the other one reaches the store."""
+    """Rank 0 is on the side of `size` hosts.
+
+    The larger side goes on, unless only the other one reaches the store.
+    """
     # Both sides must answer within the roll call, which takes half of this limit.
     with ClusterRun(cluster, tmp_path, *SHARDS, variables={"TUTTI_HOST_TIMEOUT": "8"}) as run:
         run.begin()
@@ -149,9 +158,8 @@ def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, c
             lambda: re.search("cannot connect to (the process|this one)", run.log), "warning about the link"
         )
         assert len(run.living()) == 4
-        assert (
-            victim == "a rank" or run.generations() == before
-        )  # a joining process tests its connections first, so the group does not change
+        # A joining process tests its connections first, so the group does not change.
+        assert victim == "a rank" or run.generations() == before
         with run.change_to(4):
             cluster.heal()
         run.train_an_epoch()
@@ -159,7 +167,10 @@ def test_one_broken_link_leaves_out_one_process_until_it_is_repaired(tmp_path, c
 
 
 def test_a_kill_and_a_silent_host_with_the_default_limits(tmp_path, cluster):
-    """Prints the times that docs/results.md quotes. Each lasts until the end of an epoch, so it includes up to 23 steps."""
+    """Prints the times that docs/results.md quotes.
+
+    Each lasts until the end of an epoch, so it includes up to 23 steps.
+    """
     options = (*SHARDS, "--model", 128)
     with ClusterRun(cluster, tmp_path, *options, "--stragglers", "1ms") as run:
 
@@ -293,7 +304,10 @@ def test_failures_without_shards_cost_no_accuracy(tmp_path, cluster, codec):
 @pytest.mark.parametrize("kills", [False, True])
 @pytest.mark.parametrize("sent", [signal.SIGKILL, signal.SIGSTOP], ids=["refuses", "hangs"])
 def test_etcd_is_stopped_for_a_minute(tmp_path, cluster, sent, kills):
-    """Training needs no store. But after a kill in the middle of that minute, the survivors and a newcomer must wait for it."""
+    """Training needs no store.
+
+    But after a kill in the middle of that minute, the survivors and a newcomer must wait for it.
+    """
     with ClusterRun(cluster, tmp_path, *SHARDS, "--stragglers", "20ms") as run:
         run.begin()
         before = run.generations()
@@ -321,7 +335,10 @@ def test_etcd_is_stopped_for_a_minute(tmp_path, cluster, sent, kills):
 
 
 def disturb(run, choices, permanent):
-    """Causes a random event, and waits until all processes train together again. Returns the name of the event."""
+    """Causes a random event, and waits until all processes train together again.
+
+    Returns the name of the event.
+    """
     living = run.living()
     mortal = [number for number in living if number not in permanent]
     event = choices.choices(
@@ -348,9 +365,8 @@ def disturb(run, choices, permanent):
         else:  # it would take the logs to its own folder as rank 0
             run.wait_for(" has joined; ", before + 1)
             run.end(len(run.processes) - 1)
-    elif (
-        event == "empty store"
-    ):  # a newcomer that comes at once may begin a run in a folder, which then gives way
+    # A newcomer that comes at once may begin a run in a folder, which then gives way.
+    elif event == "empty store":
         run.cluster.empty_store(run.folder)
         if not run.cluster.uses_etcd:
             run.wait_until((run.folder / "run/members/key-root.0").exists, "restored store")
@@ -377,7 +393,10 @@ def disturb(run, choices, permanent):
 
 @pytest.mark.timeout(9000)  # leaves room for TUTTI_TEST_SOAK_SECONDS=3600
 def test_soak(tmp_path, cluster):
-    """Random events, one after each recovery. Two processes are frozen and cut off but never killed, so a leak adds up in them."""
+    """Random events, one after each recovery.
+
+    Two processes are frozen and cut off but never killed, so a leak adds up in them.
+    """
     seconds = float(os.environ.get("TUTTI_TEST_SOAK_SECONDS", 180))
     choices = random.Random(cluster.uses_etcd)
     options = (*SHARDS, "--optimizer", "adam" if cluster.uses_etcd else "sgd")
@@ -403,17 +422,20 @@ def test_soak(tmp_path, cluster):
         begin = time.monotonic()
         while len(usages) < 3 or time.monotonic() < begin + seconds:
             events += [disturb(run, choices, permanent) for _ in range(12)]
-            # Usage depends on the other ranks, and on who is rank 0. So the two are measured alone, and together.
+            # Usage depends on the other ranks, and on who is rank 0.
+            # So the two are measured alone, and together.
             for number in run.living()[2:]:
                 run.end(number)
             run.train_an_epoch()
             assert run.living() == permanent, run.log[-4000:]
             usages.append(usage())
             print(
-                f"{time.monotonic() - begin:.0f} s, {len(events)} events: descriptors, threads and KiB {usages[-1]}",
+                f"{time.monotonic() - begin:.0f} s, {len(events)} events: descriptors, threads and KiB "
+                f"{usages[-1]}",
                 flush=True,
             )
-        # The first round is left out, in which code is still paged in. A request to etcd holds a descriptor for a moment.
+        # The first round is left out, in which code is still paged in.
+        # A request to etcd holds a descriptor for a moment.
         descriptors, threads, memory = usages[1]
         run.wait_until(lambda: usage()[0] <= descriptors, f"return to {descriptors} descriptors")
         run.check_against_undisturbed(*options)

@@ -94,7 +94,10 @@ class Run:
             wait_until(lambda: self.victim in ranks_in(self.folder), self.log)
 
     def kill_victim(self, share):
-        """Kills it after this share of the usual time. If the run has ended by then, starts another one and kills earlier."""
+        """Kills it after this share of the usual time.
+
+        If the run has ended by then, starts another one and kills earlier.
+        """
         kind = self.place, self.recovery
         if kind not in usual_seconds:
             self.start_slowly()
@@ -125,7 +128,8 @@ class Run:
         if self.recovery:
             wait_until(lambda: self.has_summary() or self.is_victim_named(), self.log, 5)
         if self.recovery and self.hosts and self.has_summary():
-            # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may hang after all ranks have exited.
+            # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may hang after all
+            # ranks have exited.
             wait_until(lambda: not ranks_in(self.folder), self.log, 30)
             self.kill_all()
             # mpirun would have removed the empty files that mark the use of MPI (launcher.cpp).
@@ -138,7 +142,8 @@ class Run:
         wait_until(lambda: not self.processes(), "processes are left", 2)
 
     def check_resume(self):
-        # After an early kill, the folder has no checkpoint, or only the partial one that the survivors have saved.
+        # After an early kill, the folder has no checkpoint, or only the partial one that the
+        # survivors have saved.
         self.start("--steps", STEPS + 20, "--resume", "run")
         assert self.job.status() == 0 and self.has_summary(), self.log()
 

@@ -1,5 +1,8 @@
-"""Tests nodes and sites as users meet them, and counts bytes at the network interfaces. The table of the promise `bytes`, for each
-collective, codec and method, is in tests/guarantees/shapes_test.cpp."""
+"""Tests nodes and sites as users meet them, and counts bytes at the network interfaces.
+
+The table of the promise `bytes`, for each collective, codec and method, is in
+tests/guarantees/shapes_test.cpp.
+"""
 
 import json
 import re
@@ -26,7 +29,8 @@ def output_of(job, status=0):
 def bytes_of_a_repeat(hosts, run_job, more, rate):
     """Returns what the busiest site, or else host, sends for one more repeat. `run_job` takes their number.
 
-    A start measures the links for a fixed time. With this rate, its bytes vary by little against those of `more` repeats.
+    A start measures the links for a fixed time. With this rate, its bytes vary by little against those of
+    `more` repeats.
     """
     hosts.limit_links(rate)
     counters = hosts.link_counters()
@@ -178,7 +182,8 @@ def test_tune_finds_the_sites_and_explain_predicts_with_their_link():
         assert_line(
             "TUTTI_SITE=site1 on h1\n#   TUTTI_SITE=site2 on h2, h3, h4", tune("env", "-u", "TUTTI_SITE")
         )
-        # That profile has the rate of the uplink, which must not be taken for that of the nodes once the sites are declared.
+        # That profile has the rate of the uplink, which must not be taken for that of the nodes once the
+        # sites are declared.
         links = json.loads(
             output_of(hosts.start_mpirun(TUTTI, "info", "--json", TUTTI_TUNING_FILE="profile.json"))
         )["links"]

@@ -1,4 +1,5 @@
-"""Tests jobs of Open MPI on several hosts: their results, their failures, and the bytes that the network interfaces count."""
+"""Tests jobs of Open MPI on several hosts: their results, their failures, and the bytes that the network
+interfaces count."""
 
 import os
 import re

@@ -17,8 +17,9 @@ from pathlib import Path
 from waiting import wait_until
 
 MASTER = "10.94.0.1"
-# Options with which mpirun keeps the other ranks running after one has died. orte_execute_quiet (--quiet, which Open MPI 5 has removed)
-# suppresses the warning about the lost connection: two threads of mpirun 4.1 race to print it, which can crash mpirun and lose the ranks' output.
+# Options with which mpirun keeps the other ranks running after one has died. orte_execute_quiet (--quiet,
+# which Open MPI 5 has removed) suppresses the warning about the lost connection: two threads of mpirun 4.1
+# race to print it, which can crash mpirun and lose the ranks' output.
 RECOVERY = ("--enable-recovery", "--mca", "orte_execute_quiet", "1")
 _names = (f"tutti-{os.getpid()}-{number}" for number in itertools.count())
 
@@ -34,8 +35,11 @@ def is_available():
 
 
 def parse_shape(text):
-    """Returns the number of ranks on each host of each site. `4` stands for four hosts with a rank each, `6+6` for two with six, and
-    `1+1/2+3` for two sites of two hosts."""
+    """Returns the number of ranks on each host of each site.
+
+    `4` stands for four hosts with a rank each, `6+6` for two with six, and `1+1/2+3` for two sites
+    of two hosts.
+    """
     text = str(text)
     if not re.fullmatch(r"[1-9][0-9]*([+/][1-9][0-9]*)*", text):
         raise ValueError(f"'{text}' is not a shape such as 4, 6+6 or 1+1+1/1+1+1")
@@ -80,7 +84,8 @@ class Process:
 class Hosts:
     """Some hosts on the network net0. Use it in a `with` statement, which ends their processes.
 
-    See `parse_shape` for `shape`. If it has several sites, each has a switch with an uplink, and its hosts have TUTTI_SITE.
+    See `parse_shape` for `shape`. If it has several sites, each has a switch with an uplink, and its hosts
+    have TUTTI_SITE.
     """
 
     def __init__(self, shape, name="h"):
@@ -88,9 +93,8 @@ class Hosts:
         self.count = sum(map(len, sites))
         self.name = name
         self.numbers = range(1, self.count + 1)
-        self.places = [
-            host for host, ranks in enumerate(itertools.chain(*sites), 1) for _ in range(ranks)
-        ]  # the host of each rank
+        # The host of each rank.
+        self.places = [host for host, ranks in enumerate(itertools.chain(*sites), 1) for _ in range(ranks)]
         self._site_of = (
             dict(enumerate((site for site, hosts in enumerate(sites, 1) for _ in hosts), 1))
             if len(sites) > 1
@@ -105,7 +109,8 @@ class Hosts:
         (self.folder / "nsswitch").write_text("passwd: files\ngroup: files\nhosts: files\n")
         self._script(
             "agent",
-            'while [ "${1#-}" != "$1" ]; do shift; done\nhost=$1; shift\nexec "$(dirname "$0")/on" "$host" sh -c "$*"',
+            'while [ "${1#-}" != "$1" ]; do shift; done\nhost=$1; shift\n'
+            'exec "$(dirname "$0")/on" "$host" sh -c "$*"',
         )
         self._script(
             "on",
@@ -118,9 +123,8 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         self._ip(None, [f"netns add {self.namespace(name)}" for name in ("switch", *self.numbers)])
         for host in self.numbers:
             self.set_names(host, {f"{self.name}{other}": f"10.94.0.{other}" for other in self.numbers})
-            (self.folder / f"net-{self.name}{host}").symlink_to(
-                f"/run/netns/{self.namespace(host)}"
-            )  # for nsenter
+            # nsenter needs this link.
+            (self.folder / f"net-{self.name}{host}").symlink_to(f"/run/netns/{self.namespace(host)}")
         self.add_network(0)
         switches = [
             command
@@ -169,7 +173,10 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         (self.folder / f"hosts-{self.name}{host}").write_text("\n".join(lines) + "\n")
 
     def add_network(self, k):
-        """Connects all hosts by one more switch. With fixed neighbors, one that is cut off causes no error, as behind a router."""
+        """Connects all hosts by one more switch.
+
+        With fixed neighbors, one that is cut off causes no error, as behind a router.
+        """
 
         def mac(host):
             return f"02:00:00:00:{k:02x}:{host:02x}"
@@ -177,7 +184,8 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         switch = [f"link add bridge{k} up type bridge"]
         for host in self.numbers:
             switch += [
-                f"link add port{k}-{host} type veth peer name net{k} address {mac(host)} netns {self.namespace(host)}",
+                f"link add port{k}-{host} type veth peer name net{k} address {mac(host)} netns "
+                f"{self.namespace(host)}",
                 f"link set port{k}-{host} master bridge{k} up",
             ]
         self._ip("switch", switch)
@@ -198,7 +206,10 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
             )
 
     def add_long_link(self, round_trip, loss=0.0, rate=0, mtu=1500):
-        """Connects each host I to the others by the interface farI, with the address 10.94.9.I. Each may send `rate` bit/s."""
+        """Connects each host I to the others by the interface farI, with the address 10.94.9.I.
+
+        Each may send `rate` bit/s.
+        """
         program = Path(__file__).with_name("delay_line.py")
         self.start("switch", sys.executable, program, self.count, round_trip / 2, loss).wait_for("ready")
         for host in self.numbers:
@@ -214,7 +225,10 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
                 self.run(host, f"tc qdisc add dev far{host} root tbf rate {rate}bit burst 128kb latency 50ms")
 
     def put_behind_nat(self, host, router):
-        """Takes a host off net0. It then reaches the others only through `router`, which gives each connection a random port."""
+        """Takes a host off net0.
+
+        It then reaches the others only through `router`, which gives each connection a random port.
+        """
         self._ip(
             host,
             [
@@ -232,12 +246,15 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
             router,
             [
                 "nft",
-                "table ip nat { chain out { type nat hook postrouting priority 100; oifname net0 masquerade fully-random; }; }",
+                "table ip nat { chain out { type nat hook postrouting priority 100; "
+                "oifname net0 masquerade fully-random; }; }",
             ],
         )
 
     def limit_links(self, rate):
-        """Limits what each host sends on net0, or what each site sends. Within sites, hosts then have 1 Gbit/s.
+        """Limits what each host sends on net0, or what each site sends.
+
+        Within sites, hosts then have 1 Gbit/s.
 
         `rate` has the format of tc, such as 100mbit.
         """
@@ -248,10 +265,12 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
             )
 
     def link_counters(self):
-        """Returns a file for each site, or else for each host, with the bytes that it has sent. Ranks can read them, too."""
-        holder = self.start(
-            "switch", "sh", "-c", "echo ready; exec sleep infinity"
-        )  # its /sys shows the interfaces of the switch
+        """Returns a file for each site, or else for each host, with the bytes that it has sent.
+
+        Ranks can read them, too.
+        """
+        # The /sys of this process shows the interfaces of the switch.
+        holder = self.start("switch", "sh", "-c", "echo ready; exec sleep infinity")
         holder.wait_for("ready")
         counters = [(uplink, "tx") for uplink in self._uplinks] or [
             (f"port0-{host}", "rx") for host in self.numbers
@@ -272,7 +291,8 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
             host,
             [
                 "nft",
-                f"table inet firewall {{ chain in {{ type filter hook input priority 0; iifname lo accept; {rules}; }}; }}",
+                f"table inet firewall {{ chain in {{ type filter hook input priority 0; iifname lo accept; "
+                f"{rules}; }}; }}",
             ],
         )
 
@@ -323,7 +343,8 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         ]
 
     def open_mpi_settings(self, network="net0"):
-        """Returns the MCA parameters with which Open MPI reaches these hosts, and sends messages over `network`."""
+        """Returns the MCA parameters with which Open MPI reaches these hosts, and sends messages
+        over `network`."""
         return {
             "plm": "rsh",
             "plm_rsh_agent": str(self.folder / "agent"),
@@ -334,7 +355,8 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.f
         }
 
     def mpirun(self, places=None, network="net0"):
-        """Returns the command with which host 1 starts the ranks of the shape with Open MPI, or a rank on each of `places`."""
+        """Returns the command with which host 1 starts the ranks of the shape with Open MPI, or a rank on
+        each of `places`."""
         names = ",".join(f"{self.name}{host}" for host in places or self.places)
         settings = [
             word for setting in self.open_mpi_settings(network).items() for word in ("--mca", *setting)

@@ -118,7 +118,10 @@ def test_sigterm_ends_a_waiting_rank_that_is_the_first_process_of_a_container():
 
 
 def start_run_mpi(hosts, *words, **variables):
-    """Starts run-mpi on host 1, with ranks on the others. As over ssh, these do not inherit its environment."""
+    """Starts run-mpi on host 1, with ranks on the others.
+
+    As over ssh, these do not inherit its environment.
+    """
     agent = hosts.folder / "agent"
     agent.write_text(agent.read_text().replace("exec ", 'exec env -i PATH="$PATH" '))
     mca = {"plm": "rsh", "plm_rsh_agent": agent, "btl": "tcp,self", "odls_base_sigkill_timeout": 1}
@@ -329,7 +332,10 @@ def test_under_mpi_a_silent_host_is_named():
 
 
 def survive_partition(uses_mpi, host_timeout, retransmissions):
-    """Cuts a host off until the others have repeated a packet so often. The k-th time is after 0.2 * (2^k - 1) s."""
+    """Cuts a host off until the others have repeated a packet so often.
+
+    The k-th time is after 0.2 * (2^k - 1) s.
+    """
     with Hosts(3) as hosts:
         words = (*ENDLESS_RUN, "--steps", "100")
         limit = {"TUTTI_HOST_TIMEOUT": host_timeout}
@@ -551,7 +557,10 @@ def split_tls(stream):
 
 
 def readable_share(data):
-    """Gradients have few different exponents, and many zeros. A block of random bytes has 7.98 bits per byte."""
+    """Gradients have few different exponents, and many zeros.
+
+    A block of random bytes has 7.98 bits per byte.
+    """
     blocks = re.findall(b".{8192}", data, re.S)
     return sum(bits_per_byte(block) < 7.9 for block in blocks) / len(blocks)
 
@@ -579,9 +588,8 @@ def test_a_listener_finds_gradients_only_if_encryption_is_off(uses_mpi, encrypt)
             assert len(clear) > 20_000_000 and readable_share(clear) > 0.5
         else:
             assert len(encrypted) > 20_000_000 and readable_share(encrypted) == 0
-            assert len(clear) <= (
-                100_000 if uses_mpi else 0
-            )  # mpirun's own messages, and those that start the job
+            # The limit allows for mpirun's own messages, and those that start the job.
+            assert len(clear) <= (100_000 if uses_mpi else 0)
 
 
 # Many ranks, and long links

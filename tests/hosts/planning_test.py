@@ -1,4 +1,7 @@
-"""Tests the method auto on real links. tests/unit/synchronizer/auto_test.cpp has its timing, in virtual time."""
+"""Tests the method auto on real links.
+
+tests/unit/synchronizer/auto_test.cpp has its timing, in virtual time.
+"""
 
 import re
 

@@ -45,9 +45,8 @@ def test_the_table_has_the_ports_of_these_tests():
 
 def test_master_group_and_trace(hosts):
     command = train(*ENDLESS, "--output-dir", "")
-    hosts.filter_input(
-        1, "tcp dport 29602 drop"
-    )  # keeps the group from forming while the port of the trace is open
+    # Keeps the group from forming while the port of the trace is open.
+    hosts.filter_input(1, "tcp dport 29602 drop")
     first = hosts.start_rank(0, *command, "--trace", "trace.json", WORLD_SIZE=2, **PORTS)
     expect(hosts, 1, "*:29500")
     hosts.start_rank(1, *command, WORLD_SIZE=2, **PORTS)

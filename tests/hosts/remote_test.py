@@ -1,6 +1,8 @@
-"""Tests `tutti train --elastic` between hosts that share no folder: firewalls, slow and long links, and an etcd that is protected or lost.
+"""Tests `tutti train --elastic` between hosts that share no folder: firewalls, slow and long links, and an
+etcd that is protected or lost.
 
-Host 1 has etcd. Tests that print a pause give the figures of docs/results.md."""
+Host 1 has etcd. Tests that print a pause give the figures of docs/results.md.
+"""
 
 import json
 import shutil
@@ -97,15 +99,13 @@ def test_a_host_that_cannot_be_reached_is_refused_and_one_that_cannot_reach_wait
     )
 
     hosts.run(3, "nft flush ruleset")
-    hosts.filter_input(
-        2, "ct state new meta l4proto tcp reject with tcp reset"
-    )  # which looks like a process that has ended
+    # A reset looks like a process that has ended.
+    hosts.filter_input(2, "ct state new meta l4proto tcp reject with tcp reset")
     waiting = run.add(3)
     waiting.wait_for("cannot connect to the process (h2")
     step = run.step()
-    run.wait_until(
-        lambda: run.step() > step + 150
-    )  # twice the time after which a newcomer takes silence for the end
+    # Twice the time after which a newcomer takes silence for the end.
+    run.wait_until(lambda: run.step() > step + 150)
     assert run.generations() == [first] and waiting.is_running
     hosts.run(2, "nft flush ruleset")
     assert run.await_ranks(2)["step"] > step
@@ -113,7 +113,10 @@ def test_a_host_that_cannot_be_reached_is_refused_and_one_that_cannot_reach_wait
 
 @long
 def test_a_newcomer_is_not_refused_while_its_download_advances(hosts):
-    """On a full link, new connections time out although the download advances. Firewalls bring that about without relying on chance."""
+    """On a full link, new connections time out although the download advances.
+
+    Firewalls bring that about without relying on chance.
+    """
     run = Run(hosts, *LOCAL, "--model", "800,800").start_etcd()
     run.add(2)
     run.await_ranks(1)
@@ -196,8 +199,9 @@ def test_etcd_with_certificates_and_a_password(hosts):
 
     def post(path, **fields):
         program = (
-            "import ssl, sys, urllib.request as r; c = ssl.create_default_context(cafile=sys.argv[1]); c.load_cert_chain(*sys.argv[1:3]);"
-            "r.build_opener(r.ProxyHandler({}), r.HTTPSHandler(context=c)).open(sys.argv[3], sys.argv[4].encode())"
+            "import ssl, sys, urllib.request as r; c = ssl.create_default_context(cafile=sys.argv[1]); "
+            "c.load_cert_chain(*sys.argv[1:3]);r.build_opener(r.ProxyHandler({}), "
+            "r.HTTPSHandler(context=c)).open(sys.argv[3], sys.argv[4].encode())"
         )
         hosts.run(
             1,
@@ -265,11 +269,13 @@ def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, metho
     run.add(3)
     joined = run.wait_until(lambda: [each for each in run.generations() if each["ranks"] == 3])[0]
     received = (hosts.sent_bytes("switch", "port0-3") - bytes_before) / parameters
-    # The center and its momentum have 6 bytes, and take 10 s. auto leaves bsp while it sends 4 more, which measure the link.
+    # The center and its momentum have 6 bytes, and take 10 s.
+    # auto leaves bsp while it sends 4 more, which measure the link.
     assert joined["step"] > begin + 30 and 6 < received < (16 if method == "auto" else 10)
     assert run.await_ranks(3) == joined
     print(
-        f"it has received {received:.1f} bytes for each parameter; the longest step of the others took {run.longest_step(begin):.2f} s"
+        f"it has received {received:.1f} bytes for each parameter; the longest step of the others took "
+        f"{run.longest_step(begin):.2f} s"
     )
 
 

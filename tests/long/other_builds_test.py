@@ -1,4 +1,7 @@
-"""Long tests that build and run programs outside pytest. Each is short enough for one run, or continues where it was stopped."""
+"""Long tests that build and run programs outside pytest.
+
+Each is short enough for one run, or continues where it was stopped.
+"""
 
 import json
 import re
@@ -96,6 +99,9 @@ def test_fuzz(fuzzers, target):
 @pytest.mark.parametrize("first", range(4 * SLICES))
 @pytest.mark.parametrize("check", ["compile", "clang-tidy"])
 def test_lint(check, first):
-    """Before a commit, only the changed sources get these two checks. Other headers than the public ones are checked with their users."""
+    """Before a commit, only the changed sources get these two checks.
+
+    Other headers than the public ones are checked with their users.
+    """
     files = run("git", "ls-files", "*.cpp", "*.c", "include", cwd=ROOT).splitlines()[first :: 4 * SLICES]
     run(SCRIPTS / "lint", "--all", "--only", check, *files, cwd=ROOT, timeout=HOUR)

@@ -1,7 +1,7 @@
 """The parts of the long tier. A test joins one with the marker `long("PART")` or `scales("PART")`.
 
-A part has passed only if none of its tests was skipped, so tests with special needs are in parts of their own. The parts named torch…
-are in tests/torch, and run with the Python of PyTorch.
+A part has passed only if none of its tests was skipped, so tests with special needs are in parts of their
+own. The parts named torch… are in tests/torch, and run with the Python of PyTorch.
 """
 
 PARTS = {
@@ -23,9 +23,15 @@ PARTS = {
     "torch": "more random calls and kills, torchrun, and PyTorch's own tests (root)",
     "torch-random": "300 random programs around synchronize(), against a reference",
     "torch-mpi": "the table of guarantees and PyTorch's own tests over Open MPI and MPICH (root)",
-    "torch-clusters": "C++ and PyTorch under seven real launchers on two hosts, and mpi4py (root, setup --slurm, micromamba)",
+    "torch-clusters": (
+        "C++ and PyTorch under seven real launchers on two hosts, and mpi4py (root, setup "
+        "--slurm, micromamba)"
+    ),
     "torch-frameworks": "the examples for frameworks against Gloo (root, setup --frameworks)",
-    "torch-recipes": "torchtitan, TRL, the Trainer and Lightning through a kill and a resume (root, setup --frameworks, a model hub)",
+    "torch-recipes": (
+        "torchtitan, TRL, the Trainer and Lightning through a kill and a resume (root, setup --frameworks, "
+        "a model hub)"
+    ),
     "torch-install": "pip install, from a fresh clone to a step of DDP",
     "asan": "the unit tests with the address sanitizer",
     "ubsan": "the unit tests with the undefined-behavior sanitizer",
@@ -33,7 +39,9 @@ PARTS = {
     "fuzz": "20 seconds of each fuzzer (setup --fuzz)",
     "lint": "every source compiled alone, and clang-tidy (setup --lint)",
     "builds": "as a subfolder, without MPI, with Eigen 5 and CUDA 12 (nvcc, micromamba)",
-    "portable": "with the newest Clang, and with the libraries that CMake downloads (micromamba, the internet)",
+    "portable": (
+        "with the newest Clang, and with the libraries that CMake downloads (micromamba, the internet)"
+    ),
     "package": "the Debian package (setup --package)",
     "debian": "the installation instructions on a fresh Debian (root, setup --package)",
     "wheel": "the manylinux wheel, built by GCC 11, on a fresh Debian (root, setup --package, micromamba)",

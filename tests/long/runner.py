@@ -1,6 +1,8 @@
-"""Runs one part of the long tests, by default the one that has waited longest, and notes the result in .ci/record.txt.
+"""Runs one part of the long tests, by default the one that has waited longest, and notes the result in
+.ci/record.txt.
 
-A part that is not complete after the time limit stops. The next call continues it, unless the source has changed.
+A part that is not complete after the time limit stops. The next call continues it, unless the
+source has changed.
 """
 
 import argparse
@@ -26,7 +28,10 @@ MAX_IDLE_RUNS = 3  # a build can take up a whole run without completing a test, 
 
 
 class Row(NamedTuple):
-    """The latest run of a part, and the latest one that has passed. A commit ends in +dirty if there were other changes."""
+    """The latest run of a part, and the latest one that has passed.
+
+    A commit ends in +dirty if there were other changes.
+    """
 
     part: str
     result: str = "-"
@@ -60,7 +65,8 @@ def read_record():
     for number, words in enumerate(map(str.split, lines), 2):
         if len(words) != len(Row._fields):
             sys.exit(
-                f"{RECORD}:{number}: expected {len(Row._fields)} columns, found {len(words)}; repair or delete the line"
+                f"{RECORD}:{number}: expected {len(Row._fields)} columns, found {len(words)}; "
+                "repair or delete the line"
             )
         rows[words[0]] = Row(*words)
     return {part: rows.get(part, Row(part)) for part in PARTS}
@@ -77,7 +83,10 @@ def write_row(row):
 
 
 def next_part(record, progress):
-    """Every run counts, not only one that has passed. Otherwise a part that this machine must skip would block all others."""
+    """Every run counts, not only one that has passed.
+
+    Otherwise a part that this machine must skip would block all others.
+    """
     begun = [
         part for part, row in record.items() if row.result == "unfinished" and (progress / part).exists()
     ]
@@ -85,7 +94,10 @@ def next_part(record, progress):
 
 
 def signal_session(session, number):
-    """Returns whether the session has a process. Its process group would miss those that `timeout` and shells have started."""
+    """Returns whether the session has a process.
+
+    Its process group would miss those that `timeout` and shells have started.
+    """
     found = False
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # the process has ended
@@ -97,7 +109,10 @@ def signal_session(session, number):
 
 
 def run_limited(command, environment, seconds):
-    """Returns the exit status, or None if the time was over or the user has interrupted it. No process is left."""
+    """Returns the exit status, or None if the time was over or the user has interrupted it.
+
+    No process is left.
+    """
     process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True)
     try:
         return process.wait(seconds)
@@ -130,9 +145,8 @@ def run_part(part, build, folder, seconds, options):
     folder.mkdir(parents=True, exist_ok=True)
     before, begin = passed_count(), time.monotonic()
     environment = os.environ | {"TUTTI_BUILD": str(build), PROGRESS_VARIABLE: str(folder)}
-    if config[
-        "torch_python"
-    ]:  # tests that need torchrun would be skipped if its virtual environment is not active
+    # Tests that need torchrun would be skipped if its virtual environment is not active.
+    if config["torch_python"]:
         environment["PATH"] += os.pathsep + os.path.dirname(config["torch_python"])
     environment.pop("PYTEST_ADDOPTS", None)  # it could select only some tests of the part
     status = run_limited(

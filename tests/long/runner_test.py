@@ -1,4 +1,5 @@
-"""Tests the runner of the long tier on a project with fake parts, and that the real long tests are divided into the parts."""
+"""Tests the runner of the long tier on a project with fake parts, and that the real long tests are divided
+into the parts."""
 
 import json
 import re
@@ -77,9 +78,8 @@ def test_parts_take_turns_and_a_skipped_one_blocks_none():
     for status in (0, 0, 77, 0):
         run(*RUNNER, status=status)
     assert text_of("build/ran").split() == ["one", "two", "one"]
-    assert (
-        record_of("one") == record_of("two") == ("passed", first, first)
-    )  # the record itself does not make the tree dirty
+    # The record itself does not make the tree dirty.
+    assert record_of("one") == record_of("two") == ("passed", first, first)
     assert record_of("torch") == ("skipped", first, "-")
     assert_line(f"^two +passed +{first} .* the second$", run(*RUNNER, "--list"))
 
@@ -167,7 +167,10 @@ def test_the_normal_tier_leaves_out_long_tests():
 
 @pytest.mark.skipif(not CONFIG.has_program, reason="the build has only the core")
 def test_all_long_tests_are_collected_and_every_part_has_some():
-    """Collecting fails unless each long test has exactly one part. Those of tests/torch are collected by the normal tier."""
+    """Collecting fails unless each long test has exactly one part.
+
+    Those of tests/torch are collected by the normal tier.
+    """
     run(
         sys.executable,
         "-B",

@@ -1,4 +1,5 @@
-"""A plugin of pytest that selects the tests of the normal tier, or of one part of the long tier, and continues an interrupted part."""
+"""A plugin of pytest that selects the tests of the normal tier, or of one part of the long tier, and
+continues an interrupted part."""
 
 import hashlib
 import os
@@ -10,7 +11,10 @@ from parts import PARTS, PROGRESS_VARIABLE, SKIPPED_STATUS, read_progress
 LONG_TEST_SECONDS = 3600
 MARKERS = {
     "long(part)": "runs only in this part of the long tier",
-    "scales(part)": "runs in the normal tier, and with more cases in this part of the long tier; see is_long() in programs.py",
+    "scales(part)": (
+        "runs in the normal tier, and with more cases in this part of the long tier; "
+        "see is_long() in programs.py"
+    ),
 }
 
 
@@ -34,7 +38,10 @@ def pytest_configure(config):
 
 
 def part_of(item):
-    """Returns the part of the long tier to which a test belongs, or None. A test's own marker overrides that of its module."""
+    """Returns the part of the long tier to which a test belongs, or None.
+
+    A test's own marker overrides that of its module.
+    """
     markers = [
         (node, marker) for name in ("long", "scales") for node, marker in item.iter_markers_with_node(name)
     ]
@@ -68,10 +75,11 @@ def pytest_collection_modifyitems(config, items):
 
 
 class Outcomes:
-    """Notes the outcome of each test in the folder of the runner, and leaves out the tests that have passed in an earlier run.
+    """Notes the outcome of each test in the folder of the runner, and leaves out the tests that have passed
+    in an earlier run.
 
-    The variable also reaches the runs of pytest that a test starts for another build, such as that of a sanitizer. So these continue
-    too, each with a file of its own.
+    The variable also reaches the runs of pytest that a test starts for another build, such as that of a
+    sanitizer. So these continue too, each with a file of its own.
     """
 
     def __init__(self, config):
@@ -98,7 +106,8 @@ class Outcomes:
 
     def pytest_collectreport(self, report):
         self.has_skipped_a_module |= report.skipped
-        # The markers of a module that was not imported are unknown, so its text must tell whether it has tests of this part.
+        # The markers of a module that was not imported are unknown, so its text must tell whether it has
+        # tests of this part.
         part = self.config.option.long
         if report.skipped and part and f'("{part}")' in (self.config.rootpath / report.fspath).read_text():
             self.note(report.nodeid, "skipped")

@@ -19,7 +19,8 @@ pytestmark = [pytest.mark.long("debian"), pytest.mark.timeout(10800)]
     ],
 )
 def test_a_new_user_follows_the_instructions(step):
-    """The system of an interrupted test stays, so that the next run continues with its packages and its build."""
+    """The system of an interrupted test stays, so that the next run continues with its packages and
+    its build."""
     system, is_interrupted = f"/var/tmp/tutti-debian-{step}", False
     try:
         run_or_skip(ROOT / "tests/package/clean_debian.sh", "--keep", system, step, timeout=10700)

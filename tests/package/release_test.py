@@ -59,7 +59,10 @@ def test_an_unknown_format_is_refused():
 
 
 def complete_in_bash(generated, line):
-    script = 'source "$0"; COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)); _tutti tutti "${@: -1}" "${@: -2:1}"; echo "${COMPREPLY[@]}"'
+    script = (
+        'source "$0"; COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)); _tutti tutti "${@: -1}" "${@: -2:1}"; '
+        'echo "${COMPREPLY[@]}"'
+    )
     return run("bash", "-c", script, generated / "tutti.bash", *line.split(" ")).split()
 
 
@@ -108,9 +111,8 @@ def test_zsh_completion(generated):
 def test_the_manual_page_is_valid(generated):
     warnings = run("mandoc", "-Tlint", "-Wwarning", generated / "tutti.1", status=(0, 2)).splitlines()
     assert not [line for line in warnings if "missing date" not in line]  # the version identifies the page
-    page = re.sub(
-        ".\b", "", run("mandoc", "-Tutf8", "-Owidth=80", generated / "tutti.1")
-    )  # without the overstrikes of bold type
+    # Removes the overstrikes of bold type.
+    page = re.sub(".\b", "", run("mandoc", "-Tutf8", "-Owidth=80", generated / "tutti.1"))
     assert not [line for line in page.splitlines() if len(line) > 80]
 
 

@@ -1,4 +1,5 @@
-"""Tests that every invalid input ends the job with one clear message and the right exit status, without hanging."""
+"""Tests that every invalid input ends the job with one clear message and the right exit status,
+without hanging."""
 
 import shlex
 from pathlib import Path
@@ -49,7 +50,8 @@ CASES = [
     ),
     (
         "train --model lstm:64 --data numbers.csv",
-        "--model lstm:64 needs images, but the samples of numbers.csv are not images; use a model of dense layers, such as --model 128",
+        "--model lstm:64 needs images, but the samples of numbers.csv are not images; "
+        "use a model of dense layers, such as --model 128",
     ),
     (
         "train --model lstm:16 --sync subnet",
@@ -85,12 +87,8 @@ FILES = {
     "numbers.csv": b"1,2,0\n2,3,1\n3,4,1\n4,1,0\n5,6,1\n",
     "empty.csv": b"",
 }
-for part in (
-    "idx/train",
-    "idx/t10k",
-    "cut/train",
-    "cut/t10k",
-):  # two images of one pixel, both with the label 10
+# Two images of one pixel, both with the label 10.
+for part in ("idx/train", "idx/t10k", "cut/train", "cut/t10k"):
     FILES[f"{part}-images-idx3-ubyte"] = bytes.fromhex("00000803 00000002 00000001 00000001 6162")
     FILES[f"{part}-labels-idx1-ubyte"] = bytes.fromhex("00000801 00000002 0a0a")
 FILES["cut/train-images-idx3-ubyte"] = bytes.fromhex("00000803 00000005 00000001 00000001 6162")
@@ -144,7 +142,8 @@ def test_divergence(launch):
         ),
         pytest.param(
             'exec "$@" --global-batch-size 32',
-            "the options differ: rank 1 has --global-batch-size '32', but rank 0 has --global-batch-size '64';",
+            "the options differ: rank 1 has --global-batch-size '32', but rank 0 has "
+            "--global-batch-size '64';",
             marks=pytest.mark.long("mpi"),
         ),
     ],

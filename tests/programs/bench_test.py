@@ -1,4 +1,5 @@
-"""Tests that `tutti bench` takes the command lines of nccl-tests, and which MPI library `--compare mpi` measures."""
+"""Tests that `tutti bench` takes the command lines of nccl-tests, and which MPI library
+`--compare mpi` measures."""
 
 import csv
 import json
@@ -148,7 +149,10 @@ def test_torchrun_has_no_library():
 
 @pytest.mark.mpi("mpich")
 def test_the_library_beside_the_launcher_is_measured(tmp_path):
-    """A copy of MPICH's launcher in a folder of its own stands for Intel MPI. Its library changes only the name of MPICH."""
+    """A copy of MPICH's launcher in a folder of its own stands for Intel MPI.
+
+    Its library changes only the name of MPICH.
+    """
     for folder in ("bin", "lib"):
         (tmp_path / folder).mkdir()
     hydra = Path(shutil.which("mpirun.mpich")).resolve()
@@ -157,7 +161,10 @@ def test_the_library_beside_the_launcher_is_measured(tmp_path):
     launcher, library = [tmp_path / "bin" / hydra.name, "-n", "1"], tmp_path / "lib/libmpi.so.12"
     library.write_text("not a library")
     assert re.search("the library of the launcher .* cannot be loaded", error_of("--compare mpi", launcher))
-    source = '#include <stdio.h>\nint MPI_Get_library_version(char* text, int* length) { *length = sprintf(text, "Other MPI"); return 0; }'
+    source = (
+        "#include <stdio.h>\nint MPI_Get_library_version(char* text, int* length) { *length = sprintf(text, "
+        '"Other MPI"); return 0; }'
+    )
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, "-xc", "-"], input=source, text=True, check=True)
     assert "# MPI: Other MPI" in output_of("--compare mpi", launcher)
 

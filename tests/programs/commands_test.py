@@ -72,7 +72,8 @@ CASES = [
     ),
     case(
         3,
-        "bench --collective reduce_scatter -b 4K -e 256K -n 3 -d bf16 -o average --buffer symmetric --format json",
+        "bench --collective reduce_scatter -b 4K -e 256K -n 3 -d bf16 -o average --buffer symmetric "
+        "--format json",
         RIGHT_IN_JSON,
     ),
     case(
@@ -146,7 +147,8 @@ CASES = [
     *(
         on_fake_devices(
             3,
-            f"bench --collective {collective} -b 4K -e 256K -f 64 -n 2 -d bf16 -o average --device cuda --format json",
+            f"bench --collective {collective} -b 4K -e 256K -f 64 -n 2 -d bf16 -o average --device cuda "
+            "--format json",
             RIGHT_IN_JSON,
         )
         for collective in ("reduce_scatter", "allgather", "broadcast", "reduce", "alltoall")

@@ -44,7 +44,8 @@ def test_equal_builds():
         ),
         ("12", "10", 0, "^no difference"),
         ("10", "12 12 12 10 10 10", 0, r"not slower in a second measurement: 1\.000$"),
-        # The first call is for the estimate. Then the two old runs of a round take 12 and 10, so the spread is 2.
+        # The first call is for the estimate.
+        # Then the two old runs of a round take 12 and 10, so the spread is 2.
         ("10 12", "13", 0, "^no difference"),
         ("10 12", "15", 1, "^slower: .* at 1 of"),
     ],

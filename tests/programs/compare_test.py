@@ -19,7 +19,10 @@ from programs import (
 
 pytestmark = pytest.mark.mpi
 COMPARE = BENCHMARKS / "compare"
-HEADER = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen;loss"
+HEADER = (
+    "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;"
+    "chosen;loss"
+)
 
 
 def rows():
@@ -170,14 +173,14 @@ x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;;
     assert lines[0] == "- on 8 ranks, link none, pace 20ms"
     assert "| bsp | 3 | 110.00 (100.00..150.00) | 1.00 | 60.00 | 0.100 | 20.0 | - |" in lines
     assert (
-        "| bsp | 94.00 (80.00..98.00) | +0.00 | +0.00 | 2 | 250 (200..300) | 3.00 (2.00..4.00) | 2.50 (2.00..3.00) |"
-        in lines
+        "| bsp | 94.00 (80.00..98.00) | +0.00 | +0.00 | 2 | 250 (200..300) | 3.00 (2.00..4.00) | 2.50 "
+        "(2.00..3.00) |" in lines
     )
     # Speedups and differences are taken seed by seed, without the run that has diverged.
     assert "| auto | 4 | 50.00 (25.00..50.00) | 3.50 | 20.00 | 0.020 | - | dense,int8 |" in lines
     assert (
-        "| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) | "
-        "0.60 (0.60..0.60) |"
+        "| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) "
+        "| 0.60 (0.60..0.60) |"
     ) in lines
     assert_line(
         r"^\| none \| .* \| 1 \| 300 \(300\.\.300\) \| 9\.00 ", run(COMPARE, "--table", "--target", 80)

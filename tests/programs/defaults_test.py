@@ -1,6 +1,7 @@
 """Trains with default options, and checks that every model, codec and synchronization method learns enough.
 
-With -s, pytest shows the accuracy of each run. Example: pytest --long=all -s tests/programs/defaults_test.py -k "lenet or topk"
+With -s, pytest shows the accuracy of each run. Example: pytest --long=all -s tests/programs/defaults_test.py
+-k "lenet or topk"
 """
 
 import functools
@@ -75,7 +76,6 @@ def test_methods(ranks, batch, seeds, method):
 def test_on_a_task_that_tells_them_apart(option):
     """Nearly everything reaches 96 % on the digits, even a codec whose defaults lose 7 points here."""
     task = "--data fashion-mnist --model 256,256 --epochs 1"
-    points = (
-        3 if option.startswith("--codec") else 5
-    )  # replicas that drift apart, or train a part of the model, learn less in an epoch
+    # Replicas that drift apart, or train a part of the model, learn less in an epoch.
+    points = 3 if option.startswith("--codec") else 5
     assert accuracies(4, 64, 1, f"{task} {option}")[0] >= accuracies(4, 64, 1, task)[0] - points

@@ -1,4 +1,7 @@
-"""Tests what scripts/demo and scripts/test print, with the real program and fakes of the build tools. .ci/run has the real builds."""
+"""Tests what scripts/demo and scripts/test print, with the real program and fakes of the build tools.
+
+.ci/run has the real builds.
+"""
 
 import os
 import re

@@ -1,4 +1,5 @@
-"""Tests `tutti train --elastic`: processes are killed, frozen and added, and the run ends with the hash of an undisturbed one."""
+"""Tests `tutti train --elastic`: processes are killed, frozen and added, and the run ends with the hash of an
+undisturbed one."""
 
 import contextlib
 import json
@@ -17,7 +18,8 @@ from launchers import free_port
 
 SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
-ENDLESS = 1_000_000  # steps of a run that a signal ends. It needs a learning rate that does not depend on its length
+# The steps of a run that a signal ends. Its learning rate must not depend on its length.
+ENDLESS = 1_000_000
 SHORT_LIMITS = {"TUTTI_TIMEOUT": "2", "TUTTI_HOST_TIMEOUT": "2"}
 long = pytest.mark.long("elastic")
 
@@ -38,7 +40,10 @@ def lines_of(path):
 
 
 def last_line(path, event):
-    """Returns the last line of this event, or {}. It reads only the end of the log, so that polling stays cheap."""
+    """Returns the last line of this event, or {}.
+
+    It reads only the end of the log, so that polling stays cheap.
+    """
     with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
         start = file.seek(max(0, file.seek(0, os.SEEK_END) - 16384))
         for text in reversed(file.read().split(b"\n")[1 if start else 0 : -1]):
@@ -105,7 +110,10 @@ class Run(Job):
         return [number for number, process in enumerate(self.processes) if process.poll() is None]
 
     def has_open(self, number, pattern):
-        """Whether a process has a file open whose name matches. None if it has closed a descriptor meanwhile."""
+        """Whether a process has a file open whose name matches.
+
+        None if it has closed a descriptor meanwhile.
+        """
         with contextlib.suppress(OSError):
             return any(
                 link.readlink().match(pattern)
@@ -154,7 +162,8 @@ class Run(Job):
         )
         if not compares_losses:
             return
-        # The sums of an epoch are handed over too. Only a rank 0 that dies at the end of an epoch loses its line.
+        # The sums of an epoch are handed over too.
+        # Only a rank 0 that dies at the end of an epoch loses its line.
         expected = {
             line["step"]: line["train_loss"]
             for line in lines_of(self.folder / "plain/metrics.jsonl")
@@ -302,9 +311,8 @@ def test_the_same_command_continues_after_all_have_ended(tmp_path):
         saved = saved_step(tmp_path / "run")
         run.grow_to(1)
         assert run.generations()[-1]["step"] == saved > 0
-        run.check_against_undisturbed(
-            *SHARDS, compares_losses=False
-        )  # a checkpoint lacks the sums of its epoch
+        # A checkpoint lacks the sums of its epoch.
+        run.check_against_undisturbed(*SHARDS, compares_losses=False)
 
 
 def test_the_launcher_replaces_a_process(tmp_path):
@@ -475,9 +483,8 @@ def test_random_kills_freezes_and_joins(tmp_path, store, optimizer):
             )[0]
             if event == "kill":
                 run.end(victim)
-            elif (
-                event == "two kills"
-            ):  # the second one hits the roll call, the join or the transfer of the state
+            # The second kill hits the roll call, the join or the transfer of the state.
+            elif event == "two kills":
                 with run.change_to(ranks - 2):
                     decisions = run.log.count(" after step ")
                     run.kill(victim)

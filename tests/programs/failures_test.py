@@ -1,6 +1,9 @@
-"""Tests that a failure loses no training: ranks are killed, and the same command then ends with the hash of an undisturbed run.
+"""Tests that a failure loses no training: ranks are killed, and the same command then ends with the hash of
+an undisturbed run.
 
-A host without a shared folder is a rank with a working directory of its own. TUTTI_BUILD names the folder of the program."""
+A host without a shared folder is a rank with a working directory of its own. TUTTI_BUILD names the folder of
+the program.
+"""
 
 import functools
 import os
@@ -31,7 +34,10 @@ def cases(names, values, quick=1):
 
 @functools.cache
 def uses_open_mpi_4():
-    """Whether run-mpi can delay the end of a job. It passes a variable of Open MPI 4 only to that launcher."""
+    """Whether run-mpi can delay the end of a job.
+
+    It passes a variable of Open MPI 4 only to that launcher.
+    """
     return "OPAL_OUTPUT_STDERR_FD" in subprocess.check_output([RUN_MPI, "1", "env"], text=True)
 
 

@@ -1,9 +1,11 @@
-"""Fails the n-th system call of one process of `tutti train`, or kills the process there, with inject_fault.cpp.
+"""Fails the n-th system call of one process of `tutti train`, or kills the process there, with
+inject_fault.cpp.
 
-Each run must end with the hash of an undisturbed one or with an error that names the cause, and its output folder must resume to
-the right hash. In an elastic run, the other processes must complete the run.
+Each run must end with the hash of an undisturbed one or with an error that names the cause, and its output
+folder must resume to the right hash. In an elastic run, the other processes must complete the run.
 
-The long tier tries every n."""
+The long tier tries every n.
+"""
 
 import base64
 import collections
@@ -54,10 +56,8 @@ ERRORS = {
     ]
     for call in calls.split()
 }
-OTHER_WORDS = {
-    errno.ECONNRESET: "|has ended|has left",
-    errno.ENOSPC: "|has no room",
-}  # in which an error may name its cause
+# Other words in which an error may name its cause.
+OTHER_WORDS = {errno.ECONNRESET: "|has ended|has left", errno.ENOSPC: "|has no room"}
 # A kill before any other call leaves the same to the other processes as one before the next of these.
 KILL_POINTS = ("connect", "accept4", "send", "sendmsg", "write", "link", "rename", "remove")
 
@@ -69,7 +69,8 @@ class Scenario:
     shards: int = 4
     variables: tuple = ()
     resumes: bool = False  # from a checkpoint
-    is_elastic: bool = False  # unless process 0 is the victim, it is killed at its first checkpoint, so that the state is transferred
+    # Unless process 0 is the victim, it is killed at its first checkpoint, so that the state is transferred.
+    is_elastic: bool = False
     kills: bool = False
 
 
@@ -95,7 +96,10 @@ class Fault:
     error: int
 
     def __str__(self):
-        return f"process {self.victim}, {self.kind} {self.call} {self.number}, {errno.errorcode.get(self.error, 'SIGKILL')}"
+        return (
+            f"process {self.victim}, {self.kind} {self.call} {self.number}, "
+            f"{errno.errorcode.get(self.error, 'SIGKILL')}"
+        )
 
 
 def prepare(folder, shards):
@@ -174,9 +178,8 @@ class Trial(Job):
         if self.scenario.resumes:
             plain(self.folder, CHECKPOINT_INTERVAL, *SAME_COMMAND, *self.options)
             (self.folder / "run/checkpoint-best.tutti").unlink()  # so that there is no second copy
-        with (
-            socket.socket() as reserved
-        ):  # otherwise a parallel run could get the port before rank 0 has bound it
+        # Without the reservation, a parallel run could get the port before rank 0 has bound it.
+        with socket.socket() as reserved:
             reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reserved.bind(("127.0.0.1", 0))
             group = {
@@ -189,8 +192,8 @@ class Trial(Job):
             self.wait_until(self.has_ended)
 
     def has_ended(self):
-        """Whether all ranks have exited, or wait on purpose: after status 2 for a launcher to end them, and in the rendezvous for a
-        restart of the rank that has failed."""
+        """Whether all ranks have exited, or wait on purpose: after status 2 for a launcher to end them, and
+        in the rendezvous for a restart of the rank that has failed."""
         statuses = self.statuses()
         return (
             None not in statuses
@@ -372,7 +375,8 @@ def test_a_sample_of_faults(tmp_path, store, names):  # noqa: F811
     def sample(name):
         sweep = Sweep(tmp_path, name, store)
         lasts = sweep.last_faults(sweep.scenario.victims[0])
-        # Each function has its own seed, so that the sample stays the same if timing adds or removes another one.
+        # Each function has its own seed, so that the sample stays the same if timing adds or
+        # removes another one.
         choices = {last: random.Random(f"{name} {last.kind} {last.call} {last.error}") for last in lasts}
         chosen = sorted(lasts, key=lambda last: choices[last].random())[:SAMPLED_FUNCTIONS]
         faults = [
@@ -397,7 +401,10 @@ def test_a_fault_at_every_call(tmp_path, store, name):  # noqa: F811
     lasts = [last for victim in sweep.scenario.victims for last in sweep.last_faults(victim)]
 
     def stride(last):
-        """Each poll of etcd is several calls. So only the errors of one process are tried for every n there."""
+        """Each poll of etcd is several calls.
+
+        So only the errors of one process are tried for every n there.
+        """
         return 4 if store and (last.error == KILL or last.victim != sweep.scenario.victims[0]) else 1
 
     faults = [

@@ -1,4 +1,5 @@
-"""Tests that a job is what its launcher says: it never falls apart, never mixes with another, and says how it is connected.
+"""Tests that a job is what its launcher says: it never falls apart, never mixes with another, and says how it
+is connected.
 
 The variables of Slurm are imitated here. tests/torch/clusters_test.py has the real launchers.
 """
@@ -93,7 +94,8 @@ def test_options_that_would_make_several_jobs_are_refused_under_pmix(options, er
 )
 def test_a_rank_can_run_several_programs(library):
     output = run(*mpirun(2, library), "sh", "-c", '"$0" info && "$0" info', TUTTI)
-    # Open MPI 5 lets a second process of the same rank call MPI_Init. With other libraries, that process falls back to TCP.
+    # Open MPI 5 lets a second process of the same rank call MPI_Init.
+    # With other libraries, that process falls back to TCP.
     found = re.findall(r"^(?:ranks|transport) +(\w+)", output, re.MULTILINE)
     version = re.search(r"\(Open MPI\) (\d+)", run(mpirun(2, library)[0], "--version"))
     assert found == ["2", "MPI", "2", "MPI" if version and int(version[1]) >= 5 else "TCP"]
@@ -141,9 +143,8 @@ def test_the_ports_that_tutti_picks_may_be_taken_by_anything():
     Path("secret").write_text("a secret that only the other job has")
     Path("secret").chmod(0o600)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(
-            socket.create_server(("127.0.0.1", next_port_of_job()))
-        )  # it accepts, but never answers
+        # This server accepts, but never answers.
+        stack.enter_context(socket.create_server(("127.0.0.1", next_port_of_job())))
         # Two other jobs of the same size wait for their rank 1 at the next ports. One of them has a secret.
         for variables in ({}, {"TUTTI_SECRET_FILE": "secret"}):
             port = next_port_of_job()
@@ -159,12 +160,8 @@ def test_the_ports_that_tutti_picks_may_be_taken_by_anything():
 
 def test_jobs_of_slurm_with_the_same_master_port_do_not_mix():
     address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 29500, "WORLD_SIZE": 2}
-    order = [
-        (1, 1),
-        (2, 0),
-        (2, 1),
-        (1, 0),
-    ]  # rank 1 of the first job is there when rank 0 of the second one comes
+    # Rank 1 of the first job is there when rank 0 of the second one comes.
+    order = [(1, 1), (2, 0), (2, 1), (1, 0)]
     ranks = {
         (job, rank): Background(
             *TRAIN,

@@ -19,8 +19,8 @@ pytestmark = pytest.mark.mpi
 def test_a_job_leaves_nothing_behind(folder, seed):
     def files():
         found = {path for place in (Path("/dev/shm"), folder) for path in place.rglob("*tutti*")}
-        # The markers of initialized ranks must outlive them, so they are in mpirun's session directory. mpirun deletes that, unless a
-        # kill makes it crash.
+        # The markers of initialized ranks must outlive them, so they are in mpirun's session directory.
+        # mpirun deletes that, unless a kill makes it crash.
         return found - set(folder.glob("ompi.*/pid.*/tutti-*-[0-3]") if seed is not None else ())
 
     before = files()

@@ -1,4 +1,5 @@
-"""Tests that scripts/lib.sh gives each MPI launcher the options that it needs, and counts the processes killed for lack of memory."""
+"""Tests that scripts/lib.sh gives each MPI launcher the options that it needs, and counts the processes
+killed for lack of memory."""
 
 import os
 from pathlib import Path

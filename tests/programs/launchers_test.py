@@ -1,6 +1,8 @@
 """Kills 50 ranks under each launcher that restarts jobs; every third one is rank 0.
 
-Each run must end with the hash of an undisturbed one, and each attempt must continue from the newest step that was saved."""
+Each run must end with the hash of an undisturbed one, and each attempt must continue from the newest step
+that was saved.
+"""
 
 import os
 import random
@@ -29,7 +31,8 @@ SETTINGS = [
 
 
 def kill_ranks(folder, launch):
-    """`launch` returns the command that runs `tutti train` with some options in the folder run, and restarts it."""
+    """`launch` returns the command that runs `tutti train` with some options in the folder run, and
+    restarts it."""
     chance = random.Random(42)
     kills = 0
     for number, setting in enumerate(SETTINGS):
@@ -66,7 +69,8 @@ def kill_ranks(folder, launch):
                     os.kill(process, signal.SIGKILL)
             rescues = len(re.findall("failed after step .*continue with", job.log))
             print(
-                f"{' '.join(setting)}: attempts began after steps {first_steps(job.log)}; {rescues} saves by survivors; hash {expected}"
+                f"{' '.join(setting)}: attempts began after steps {first_steps(job.log)}; "
+                f"{rescues} saves by survivors; hash {expected}"
             )
             assert first_steps(job.log) == newest and newest[-1] > 0, job.log
             assert hash_in(job.log) == expected, job.log

@@ -12,9 +12,8 @@ def fault(name, ranks, *options):
     return pytest.param(name, ranks, options, id=name, marks=[pytest.mark.mpi("openmpi")] * bool(options))
 
 
-@pytest.mark.parametrize(
-    "link", [None, "10gbit,0.05ms"]
-)  # with a simulated link, each rank is a host of its own
+# With a simulated link, each rank is a host of its own.
+@pytest.mark.parametrize("link", [None, "10gbit,0.05ms"])
 @pytest.mark.parametrize(
     "name, ranks, options",
     [
@@ -22,7 +21,8 @@ def fault(name, ranks, *options):
         fault("counts", 3),
         fault("uneven", 2),
         fault("outlive", 3),
-        # Without single-copy support, as in most containers, the MPI library copies a long message in many steps.
+        # Without single-copy support, as in most containers, the MPI library copies a long message
+        # in many steps.
         fault("own_messages", 2, "--mca", "btl_vader_single_copy_mechanism", "none"),
         fault("killed", 3, "--enable-recovery"),
         fault("killed_outside_the_group", 3, "--enable-recovery"),

@@ -1,4 +1,5 @@
-"""Tests that no run loses a model: folders of runs, --resume, full disks, removed folders and killed ranks."""
+"""Tests that no run loses a model: folders of runs, --resume, full disks, removed folders and
+killed ranks."""
 
 import contextlib
 import os

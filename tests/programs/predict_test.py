@@ -48,7 +48,10 @@ def dense(tensors, layer, x):
 
 
 def forward(tensors, x, activation, side=0):
-    """Computes dense layers with an activation between them. For LeNet, `side` is the number of rows of an image."""
+    """Computes dense layers with an activation between them.
+
+    For LeNet, `side` is the number of rows of an image.
+    """
     layers = sorted({int(name.split(".")[0]) for name in tensors if not name.startswith("block")})
     if side > 0:
         x = x.reshape(len(x), 1, side, side)

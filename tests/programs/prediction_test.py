@@ -38,7 +38,10 @@ def test_the_given_link_determines_the_time():
 
 
 def test_between_sites_their_link_determines_the_time():
-    job = "--predict 72 --ranks-per-node 6 --bytes 16M --link-rate 100gbit --sites 3 --site-link 8mbit --format json"
+    job = (
+        "--predict 72 --ranks-per-node 6 --bytes 16M --link-rate 100gbit --sites 3 --site-link 8mbit "
+        "--format json"
+    )
     minimum_us = 2 * 2 / 3 * 16 * 2**20
     assert json.loads(explain(job).stdout)["rows"][0]["time_us"] == pytest.approx(minimum_us, rel=0.02)
     step = json.loads(explain(f"{job} --compute 1ms --codec int8").stdout)["rows"][0]

@@ -1,4 +1,5 @@
-"""The report on real jobs with a hidden cause, on a large trace, and in Chromium (`scripts/setup --browser`)."""
+"""The report on real jobs with a hidden cause, on a large trace, and in Chromium
+(`scripts/setup --browser`)."""
 
 import base64
 import html
@@ -53,7 +54,8 @@ def step(tmp_path):
 )
 def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_path):
     seconds, gradient_bytes = step
-    # An allreduce on four hosts sends 1.5 times its bytes. At this rate, the backward pass is long enough to hide that.
+    # An allreduce on four hosts sends 1.5 times its bytes.
+    # At this rate, the backward pass is long enough to hide that.
     rate = 8 * 1.5 * gradient_bytes / (0.4 * seconds)
     bucket = "64M" if cause == "buckets" else "128K"
     options = [
@@ -68,7 +70,10 @@ def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_pat
     ]
     with network.Hosts(4) as hosts:
         for host in hosts.numbers:
-            limit = f"root tbf rate {rate / 10 if (cause, host) == ('link', 2) else rate:.0f}bit burst 32kb latency 2s"
+            limit = (
+                f"root tbf rate {rate / 10 if (cause, host) == ('link', 2) else rate:.0f}bit burst "
+                "32kb latency 2s"
+            )
             hosts.run(host, f"tc qdisc add dev net0 {limit}")
             hosts.run("switch", f"tc qdisc add dev port0-{host} {limit}")
         files = ["--output-dir", tmp_path / "run", "--trace", tmp_path / "trace.json"]
@@ -118,7 +123,8 @@ def test_figures_as_png(tmp_path):
     assert all(file.read_bytes().startswith(b"\x89PNG") for file in files)
 
 
-# The report allows no scripts, so another page measures it in a frame, which also can be narrower than Chromium's window.
+# The report allows no scripts, so another page measures it in a frame, which also can be narrower than
+# Chromium's window.
 MEASURING_PAGE = """<iframe src="report.html" style="width: %dpx; height: 800px; border: 0" onload="
   const page = this.contentDocument, images = [...page.images];
   document.body.textContent = JSON.stringify({

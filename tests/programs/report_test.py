@@ -1,4 +1,5 @@
-"""`tutti report`: its findings on traces with known times, its plots, its errors, and real output of the program."""
+"""`tutti report`: its findings on traces with known times, its plots, its errors, and real output
+of the program."""
 
 import base64
 import heapq
@@ -19,12 +20,18 @@ from tutti_report.inputs import analyze
 from tutti_report.page import findings_html
 
 SCALING = (
-    "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,"
-    "communication_percent\n"
+    "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,"
+    "samples_per_s,communication_percent\n"
 )
-BENCH = "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,limit_us\n"
+BENCH = (
+    "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,"
+    "limit_us\n"
+)
 SUMMARY = '{"event":"summary","ranks":4}\n'
-COMPARE = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen;loss\n"
+COMPARE = (
+    "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;"
+    "chosen;loss\n"
+)
 
 
 def written(name, text):
@@ -74,7 +81,8 @@ def tutti(*words):
     return subprocess.run([TUTTI, *words], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
 
 
-# Without a cause, a step computes for 100 ms, 60 of them in the backward pass, and its 8 buckets need 5 ms each.
+# Without a cause, a step computes for 100 ms, 60 of them in the backward pass, and its 8 buckets
+# need 5 ms each.
 @pytest.mark.parametrize(
     "cause, title, cost",
     [
@@ -175,7 +183,8 @@ def test_a_run_matches_its_trace_on_a_busy_host():
 
 
 def test_a_delay_counts_once_for_all_buckets_of_ddp():
-    # Rank 1 begins each step of 150 ms with a delay of 25 ms. Both ranks need 20 ms for each bucket, and rank 0 queues its own.
+    # Rank 1 begins each step of 150 ms with a delay of 25 ms.
+    # Both ranks need 20 ms for each bucket, and rank 0 queues its own.
     spans = []
     for sequence in range(120):
         step, bucket = divmod(sequence, 6)
@@ -205,7 +214,10 @@ def test_the_time_of_a_step_is_right_for_any_interval_of_tests_and_after_resumin
 
 
 def lockstep(delays, ranks=3, steps=80, marks_steps=True):
-    """Returns the spans of steps of 30 ms, each with 2 ms of messages in a ring. delays(rank, step) returns None, or a cause and its ms."""
+    """Returns the spans of steps of 30 ms, each with 2 ms of messages in a ring.
+
+    delays(rank, step) returns None, or a cause and its ms.
+    """
     spans, now = [], 0
     for step in range(steps):
         delay = [dict(filter(None, [delays(rank, step)])) for rank in range(ranks)]
@@ -439,7 +451,10 @@ def test_heavy_jitter_has_no_slowdowns(ranks, steps):
 
 
 def elastic(generations, lag, period=1):
-    """Returns the spans of steps of 30 ms plus lag(pid, step), with an exchange of 2 ms in each period. A generation is (steps, pids)."""
+    """Returns the spans of steps of 30 ms plus lag(pid, step), with an exchange of 2 ms in each period.
+
+    A generation is (steps, pids).
+    """
     spans, now = [], {}
     for group, (steps, pids) in enumerate(generations):
         now = dict.fromkeys(pids, max(now.values(), default=0))
@@ -792,7 +807,8 @@ def test_messages_that_queue_at_their_sender_make_no_link_slow():
 
 
 def test_an_asynchronous_job_has_steps_of_the_job_and_a_slow_rank():
-    # The job makes a step every 20 ms. Ranks 0 and 1 compute two gradients in each, and rank 2 one in every second.
+    # The job makes a step every 20 ms.
+    # Ranks 0 and 1 compute two gradients in each, and rank 2 one in every second.
     spans = [
         span
         for pid, ms in enumerate((10, 10, 40))
@@ -864,7 +880,10 @@ def test_an_asynchronous_rank_that_slows_down_is_found_although_most_of_its_step
     ],
 )
 def test_an_asynchronous_rank_costs_only_its_own_time(ms, title, cost):
-    """Four ranks compute for 10 s without waiting, and the job makes a step for every four gradients. A gradient takes ms(pid, start)."""
+    """Four ranks compute for 10 s without waiting, and the job makes a step for every four gradients.
+
+    A gradient takes ms(pid, start).
+    """
     spans, starts = [], [(0, pid) for pid in range(4)]
     for count in itertools.takewhile(lambda _: starts[0][0] < 10_000, itertools.count()):
         start, pid = starts[0]
@@ -928,9 +947,8 @@ def test_an_elastic_run_is_judged_by_its_trace_and_long_pauses_count(pause, expe
 
 def test_findings_of_a_benchmark():
     healthy = BENCH + "1024,,,,10,9,11,,0.1,0,,12,,\n2048,,,,10,9,11,,0.2,N/A,,,,\n"
-    assert (
-        titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []
-    )  # its fastest calls show that this is noise
+    # The fastest calls show that this is noise.
+    assert titles(written("good.csv", healthy + "4096,,,,100,10,900,,0.04,0,,,,\n")) == []
     assert titles(written("bad.csv", healthy + "4096,,,,100,90,110,,0.04,7,,50,,\n")) == [
         "Results are wrong at 4 KiB",
         "The bus bandwidth drops at 4 KiB",

@@ -1,4 +1,7 @@
-"""Tests scripts/reproduce. The experiments themselves take long; the long test of docs/papers.md runs them all."""
+"""Tests scripts/reproduce.
+
+The experiments themselves take long; the long test of docs/papers.md runs them all.
+"""
 
 import fcntl
 import os

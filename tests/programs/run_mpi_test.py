@@ -62,9 +62,8 @@ def assert_saved():
 def assert_stopped(name, output):
     assert f"run-mpi: {name}: " in output
     assert_line(r"tutti: stopped by SIG\w+ after step [1-9]\d*\. To continue, .*--resume run/", output)
-    if (
-        "prterun" not in output
-    ):  # Open MPI 5 mixes its messages with those of the ranks, so the script cannot filter them
+    # Open MPI 5 mixes its messages with those of the ranks, so the script cannot filter them.
+    if "prterun" not in output:
         assert "has been aborted" not in output and "exited with non-zero" not in output
     assert_saved()
 
@@ -94,9 +93,8 @@ def test_the_terminal_closes():
 
 def test_a_time_limit():
     job = start("timeout", "--preserve-status", 600)
-    job.send_signal(
-        signal.SIGALRM
-    )  # the time is over: `timeout` signals the script, and then its whole process group
+    # The time is over: `timeout` signals the script, and then its whole process group.
+    job.send_signal(signal.SIGALRM)
     assert_stopped("SIGTERM", job.finish(75))
 
 

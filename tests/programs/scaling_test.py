@@ -1,6 +1,8 @@
 """Tests scripts/scaling.
 
-Since mpirun needs most of a second for each job, only the tests named test_real_… use it. The others replace the launcher and tutti."""
+Since mpirun needs most of a second for each job, only the tests named test_real_… use it. The others replace
+the launcher and tutti.
+"""
 
 import os
 import pty
@@ -30,7 +32,10 @@ from waiting import wait_until
 pytestmark = pytest.mark.mpi
 RUN = [SCRIPTS / "scaling/run", "--no-report"]
 SUMMARY = SCRIPTS / "scaling/summary"
-HEADER = "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,communication_percent"
+HEADER = (
+    "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,"
+    "samples_per_s,communication_percent"
+)
 FAKE = [*RUN, "--tutti", "tutti", "--launcher", "./launcher"]
 SMALL = [
     *("--ranks", "1 2", "--repeats", 2, "--kinds", "bench-weak train-strong", "--sizes", "4K 64k"),
@@ -50,7 +55,10 @@ ENDLESS_TRAINING = [
 
 @pytest.fixture(autouse=True)
 def fakes(folder):
-    """The launcher starts one process for up to $SLOTS ranks, and logs its calls. It hangs in the call whose number is in $HALT."""
+    """The launcher starts one process for up to $SLOTS ranks, and logs its calls.
+
+    It hangs in the call whose number is in $HALT.
+    """
     write_program(
         "launcher",
         """
@@ -132,7 +140,8 @@ def test_killed_runs_continue_and_have_each_row_once(folder):
 @pytest.mark.parametrize(
     "epochs, expected",
     [
-        # After the first epoch, 15 steps with 400 samples take 0.4 s, of which rank 0 waits for 0.25 s. The median step takes 1 ms.
+        # After the first epoch, 15 steps with 400 samples take 0.4 s, of which rank 0 waits for 0.25 s.
+        # The median step takes 1 ms.
         ("10 9 1 0.99  20 0.1 2800 0.1  25 0.3 400 0.8", "32,26.6667,1000.0,62.5"),
         ("10 0.5 640 0.2", "32,50.0000,640.0,20.0"),
     ],
@@ -253,7 +262,10 @@ def test_useless_results_leave_no_row(text, options, env):
 
 
 def test_placeholders_and_the_time_from_the_output():
-    script = "echo {ranks} {work} {work_per_rank} {other} >>arguments; printf 'step (all):  %s s\\n' 100 1e-3 .{work_per_rank} 50"
+    script = (
+        "echo {ranks} {work} {work_per_rank} {other} >>arguments; printf 'step (all):  %s s\\n' 100 1e-3 "
+        ".{work_per_rank} 50"
+    )
     output = run(
         *FAKE,
         *("--ranks", "1 3", "--repeats", 1, "--work", 8, "--time-from", "step (all): {s} s", "--", "sh"),
@@ -476,8 +488,8 @@ def test_failed_rows_block_neither_the_others_nor_the_report():
 def test_default_batches_beyond_the_data_set_are_skipped():
     output = run(*FAKE, "--ranks", "11 12", "--repeats", 1, "--kinds", "train")
     assert (
-        "train-weak, 12 ranks, size 128, repeat 1: skipped, since the batch is 1536, but there are only 1437 samples"
-        in output
+        "train-weak, 12 ranks, size 128, repeat 1: skipped, since the batch is 1536, but there are only "
+        "1437 samples" in output
     )
     assert (
         "3 rows measured, 0 were there, 1 skipped\n" in output

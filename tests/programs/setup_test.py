@@ -1,4 +1,7 @@
-"""Tests when scripts/setup asks for root, and what it installs, with fakes of the system's programs. tests/package has real runs."""
+"""Tests when scripts/setup asks for root, and what it installs, with fakes of the system's programs.
+
+tests/package has real runs.
+"""
 
 import shutil
 import sys
@@ -10,12 +13,15 @@ from programs import SCRIPTS, run, write_program
 
 @pytest.fixture(autouse=True)
 def system():
-    """A user with sudo on a Debian that has none of the packages, but all programs and libraries from elsewhere."""
+    """A user with sudo on a Debian that has none of the packages, but all programs and libraries
+    from elsewhere."""
     fakes = {
         "id": "echo 1000",
         "dpkg-query": "exit 1",
         "python3": f'exec "{sys.executable}" "$@"',
-        "sudo": '[ "$1" != -n ] || exec env "${SUDO_WITHOUT_PASSWORD:-false}"; echo "$*" >>as-root; exec "$@"',
+        "sudo": (
+            '[ "$1" != -n ] || exec env "${SUDO_WITHOUT_PASSWORD:-false}"; echo "$*" >>as-root; exec "$@"'
+        ),
     }
     for name in ("apt-get", "c++", "cmake", "git", "ninja", "pgrep", "systemctl"):
         fakes[name] = "exit 0"

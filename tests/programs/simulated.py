@@ -11,7 +11,10 @@ BACKWARD = 0.6  # share of the computation
 
 
 def write_spans(name, ranks, spans, metadata=()):
-    """Returns the path. `ranks` has the rank of each pid, all on one host. A span is (pid, category, name, start ms, end ms, args).
+    """Returns the path.
+
+    `ranks` has the rank of each pid, all on one host. A span is (pid, category, name, start ms, end
+    ms, args).
 
     `metadata` has further events as (pid, name, args).
     """
@@ -80,9 +83,9 @@ def write_trace(
 ):
     """Returns the path. Each rank has a host, and sends a part of each bucket to every other rank.
 
-    `transfer` is the time of the whole gradient in ms, and `encoding` the share of it in a codec. `slow` maps ranks, and `slow_links`
-    pairs of ranks, to factors of their time. Each computation is longer by a random share of up to `jitter`.
-    Each step ends with `control_calls` collectives of 4 bytes, which take no time.
+    `transfer` is the time of the whole gradient in ms, and `encoding` the share of it in a codec. `slow` maps
+    ranks, and `slow_links` pairs of ranks, to factors of their time. Each computation is longer by a random
+    share of up to `jitter`. Each step ends with `control_calls` collectives of 4 bytes, which take no time.
     """
     slow, slow_links = slow or {}, slow_links or {}
     generator, ids = random.Random(0), itertools.count()

@@ -8,11 +8,8 @@ import pytest
 from programs import SCRIPTS, assert_line, csv_rows, processes_in, run, text_of
 from waiting import wait_until
 
-pytestmark = [
-    pytest.mark.long("slurm"),
-    pytest.mark.mpi,
-    pytest.mark.usefixtures("slurm"),
-]  # they depend on when Slurm looks at time limits
+# These tests depend on when Slurm looks at time limits.
+pytestmark = [pytest.mark.long("slurm"), pytest.mark.mpi, pytest.mark.usefixtures("slurm")]
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +35,8 @@ def wait_for_output(pattern, count=1, seconds=120):
 
 
 def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
-    # While the file `hang` exists, the command hangs on two ranks. So the job is always canceled in the same row.
+    # While the file `hang` exists, the command hangs on two ranks.
+    # So the job is always canceled in the same row.
     command = (
         "if [ -e hang ] && [ {ranks} = 2 ]; then echo >>hanging; sleep 600; fi; echo took {work_per_rank} ms"
     )
@@ -78,7 +76,8 @@ def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
 
 
 def test_scaling_stops_before_the_time_limit(sbatch):
-    # Slurm counts time limits in minutes, and looks at them every 30 s. So the signal of the job script comes within 35 s.
+    # Slurm counts time limits in minutes, and looks at them every 30 s.
+    # So the signal of the job script comes within 35 s.
     sbatch(
         *"--time 1 scripts/scaling/job.sbatch --launcher-args --mpi=pmix --kinds command-weak --".split(),
         *("sleep", "600"),

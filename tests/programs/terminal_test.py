@@ -1,4 +1,5 @@
-"""Runs `tutti train` and `tutti tune` in a pseudo-terminal, and checks what a user sees there and in log files."""
+"""Runs `tutti train` and `tutti tune` in a pseudo-terminal, and checks what a user sees there and
+in log files."""
 
 import contextlib
 import fcntl

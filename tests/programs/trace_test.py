@@ -165,9 +165,8 @@ def test_groups_that_know_nothing_of_each_other_share_the_file(tmp_path):
         job.wait()
     trace = Trace(tmp_path / "trace.json")
     assert [trace.steps(pid)[:3] for pid in trace.processes] == [[0, 1, 2]] * 4
-    with open(
-        tmp_path / "trace.json", "a"
-    ) as locked:  # another program's lock neither blocks a run nor keeps the old trace
+    # Another program's lock neither blocks a run nor keeps the old trace.
+    with open(tmp_path / "trace.json", "a") as locked:
         fcntl.lockf(locked, fcntl.LOCK_EX)
         assert run(tmp_path, "--steps", 3, "--trace", "trace.json").returncode == 0
     assert len(Trace(tmp_path / "trace.json").processes) == 1
@@ -202,7 +201,10 @@ def test_the_file_is_valid_after_a_crash_and_has_the_failure(tmp_path, victims):
 @pytest.mark.parametrize("asker", [0, 1])
 @pytest.mark.parametrize("start", ["tcp", "mpi", "elastic"])
 def test_no_peer_chooses_the_file(tmp_path, start, asker):
-    """The process that has asked for a trace dies. By then its path names a file of the user, as it may on another host."""
+    """The process that has asked for a trace dies.
+
+    By then its path names a file of the user, as it may on another host.
+    """
     if start == "mpi" and not (
         shutil.which("mpirun.openmpi") and (TUTTI.parent / "libtutti-mpi-openmpi.so").exists()
     ):
@@ -330,7 +332,10 @@ def test_the_others_write_by_themselves_if_the_host_of_the_collector_vanishes(en
 
 
 def trace_on_hosts(hosts, places, *options, steps=30, **variables):
-    """Each host has a clock of its own, hours from the others, and its own folder. Only rank 0 is told to trace."""
+    """Each host has a clock of its own, hours from the others, and its own folder.
+
+    Only rank 0 is told to trace.
+    """
     ranks = []
     for rank, host in enumerate(places):
         (hosts.folder / f"disk{host}").mkdir(exist_ok=True)
@@ -466,7 +471,8 @@ def test_the_viewer_of_chromium_shows_all_spans(tmp_path):
 
     def on_panel(function):
         return browser.evaluate(
-            f"import('./panels/timeline/timeline.js').then(module => ({function})(module.TimelinePanel.TimelinePanel.instance()))"
+            "import('./panels/timeline/timeline.js').then(module => "
+            f"({function})(module.TimelinePanel.TimelinePanel.instance()))"
         )
 
     try:

@@ -1,4 +1,5 @@
-"""Tests that `tutti tune` writes a tuning profile, that sessions find and use it, and that errors in it are reported."""
+"""Tests that `tutti tune` writes a tuning profile, that sessions find and use it, and that errors
+in it are reported."""
 
 import re
 from pathlib import Path

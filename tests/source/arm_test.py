@@ -1,4 +1,7 @@
-"""Cross-compiles the vectorized loops for aarch64. A syntax check is not enough: GCC refuses to inline across instruction sets only later."""
+"""Cross-compiles the vectorized loops for aarch64.
+
+A syntax check is not enough: GCC refuses to inline across instruction sets only later.
+"""
 
 import shutil
 
@@ -13,7 +16,8 @@ ELF_MACHINE_AARCH64 = 183
 @pytest.mark.skipif(not (shutil.which(COMPILER) and shutil.which("ccache")), reason="run scripts/setup --arm")
 @pytest.mark.parametrize("source", [*SOURCES, "src/core/simd/simd.cpp"])
 def test_a_loop_compiles_for_arm(source, folder):
-    # Relative paths let clones share the results in ccache. The headers of Highway and fmt are the same for every architecture.
+    # Relative paths let clones share the results in ccache.
+    # The headers of Highway and fmt are the same for every architecture.
     run(
         "ccache",
         COMPILER,

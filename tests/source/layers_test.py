@@ -1,4 +1,5 @@
-"""Checks the structure of the source: which layer includes which, and that private names are unique within a layer."""
+"""Checks the structure of the source: which layer includes which, and that private names are unique
+within a layer."""
 
 import re
 from pathlib import Path
@@ -8,7 +9,8 @@ from programs import ROOT
 
 
 def read_layers(table):
-    """Maps each layer of cmake/layers.cmake to those that it may use: itself, its row, and everything below them."""
+    """Maps each layer of cmake/layers.cmake to those that it may use: itself, its row, and
+    everything below them."""
     usable = {}
     for layer, row in re.findall(r'"(\w+):([\w,]*)"', table):
         # The table lists lower layers first, so the layers of a row are known already.
@@ -47,7 +49,8 @@ def forbidden_includes(sources):
                 yield f"{path}: {layer} may not use {layer_of(header)}; see cmake/layers.cmake"
 
 
-# The subfolders of src/core/collectives that each one may include. All may include the shared files at the top, which include none.
+# The subfolders of src/core/collectives that each one may include.
+# All may include the shared files at the top, which include none.
 COLLECTIVES_FOLDERS = {"hierarchical": {"shm", "p2p"}, "communicator": {"shm", "p2p", "mpi", "hierarchical"}}
 
 
@@ -64,7 +67,10 @@ def upward_includes_in_collectives(sources):
 
 
 def private_names(text):
-    """Yields the names that the anonymous namespaces of a file define. It relies on clang-format, which does not indent them."""
+    """Yields the names that the anonymous namespaces of a file define.
+
+    It relies on clang-format, which does not indent them.
+    """
     for body in re.findall(r"^namespace \{\n(.*?)^\}  // namespace$", text, re.MULTILINE | re.DOTALL):
         for line in re.findall(r"^(?!template|using|namespace|static_assert)\w.*", body, re.MULTILINE):
             if name := re.match(r"(?:struct|class|enum class|enum) (\w+)", line) or re.match(
@@ -74,8 +80,11 @@ def private_names(text):
 
 
 def name_clashes(sources):
-    """A unity build joins the sources of a layer in batches. Equal names would clash, or silently overload each other, as soon
-    as a new file moves the borders of the batches."""
+    """A unity build joins the sources of a layer in batches.
+
+    Equal names would clash, or silently overload each other, as soon as a new file moves the
+    borders of the batches.
+    """
     first_file = {}
     for path, text in sources.items():
         layer = layer_of(path)

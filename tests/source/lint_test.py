@@ -1,4 +1,5 @@
-"""Tests that scripts/lint finds faults, and looks for them in the right files, in a small project with tutti's settings."""
+"""Tests that scripts/lint finds faults, and looks for them in the right files, in a small project with
+tutti's settings."""
 
 import os
 import shutil

@@ -1,4 +1,5 @@
-"""Lets Clang check that the library and the backend for PyTorch hold their locks where the annotations demand it."""
+"""Lets Clang check that the library and the backend for PyTorch hold their locks where the
+annotations demand it."""
 
 import re
 import shutil
@@ -8,12 +9,8 @@ import pytest
 from programs import ROOT, execute
 
 BRIDGE = ROOT / "bridges/torch"
-WITH_LOCKS = (
-    "operation_queue.cpp",
-    "group.cpp",
-    "interruptible_wait.cpp",
-    "membership.cpp",
-)  # these include nothing of PyTorch
+# These include nothing of PyTorch.
+WITH_LOCKS = ("operation_queue.cpp", "group.cpp", "interruptible_wait.cpp", "membership.cpp")
 
 
 def analyze(code, folder):
@@ -58,9 +55,8 @@ def test_a_missing_lock_is_found(read_code):
 def test_no_lock_of_the_bridge_escapes_the_analysis():
     checked = {"mutex", *(Path(name).stem for name in WITH_LOCKS)}
     for file in BRIDGE.glob("*.?pp"):
-        text = re.sub(
-            r".*// inherited from c10d::Work", "", file.read_text()
-        )  # PyTorch's mutex has no annotations
+        # PyTorch's mutex has no annotations.
+        text = re.sub(r".*// inherited from c10d::Work", "", file.read_text())
         assert file.stem in checked or not re.search(r"\b(Mutex|Lock)\b", text), (
             f"add {file.name} to WITH_LOCKS"
         )

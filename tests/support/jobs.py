@@ -1,4 +1,5 @@
-"""Starts jobs of `tutti train` for the tests of restarts, kills their ranks, and reads what they have printed and saved."""
+"""Starts jobs of `tutti train` for the tests of restarts, kills their ranks, and reads what they
+have printed and saved."""
 
 import json
 import os
@@ -11,9 +12,8 @@ from pathlib import Path
 
 from waiting import wait_until
 
-TUTTI = (
-    Path(os.environ.get("TUTTI_BUILD", Path(__file__).resolve().parents[2] / "build")).resolve() / "tutti"
-)  # kills.py has no pytest
+# Not taken from programs.py, since kills.py has no pytest.
+TUTTI = Path(os.environ.get("TUTTI_BUILD", Path(__file__).resolve().parents[2] / "build")).resolve() / "tutti"
 SAME_COMMAND = ["--resume", "run", "--output-dir", "run"]
 RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID")
 
@@ -41,7 +41,8 @@ def accuracy_in(log):
 
 
 def listed(option):
-    """Maps the names that --list-codecs or --list-sync prints, without auto, to their descriptions on one line."""
+    """Maps the names that --list-codecs or --list-sync prints, without auto, to their descriptions
+    on one line."""
     entries = re.findall(
         r"^(?!auto )([a-z0-9-]+)\s(.*\n(?: .*\n)*)",
         subprocess.check_output([TUTTI, "train", option], text=True),
@@ -65,7 +66,8 @@ def neutral_settings(reference, ranks):
 
 
 def wait_for_compute_lock(job, path, is_blocked=False):
-    """Waits until a Background job holds the lock of `--interleave path`, or until it is blocked by that lock."""
+    """Waits until a Background job holds the lock of `--interleave path`, or until it is blocked by
+    that lock."""
     wait_for(Path(path).exists, path)
     job.wait_for(
         "/proc/locks", rf"^\d+: {'-> ' if is_blocked else ''}OFDLCK .*:{Path(path).stat().st_ino} 0 "
@@ -144,8 +146,10 @@ class Job:
         return self
 
     def start_ranks(self, command, folders, variables=None):
-        """Starts a rank in each folder, without a launcher that would end the others after a failure. `variables` maps ranks to
-        additional variables."""
+        """Starts a rank in each folder, without a launcher that would end the others after a failure.
+
+        `variables` maps ranks to additional variables.
+        """
         with socket.create_server(("127.0.0.1", 0)) as server:
             port = server.getsockname()[1]
         for rank, folder in enumerate(folders):

@@ -26,7 +26,8 @@ MPI_NETWORKS = {
     "hosts": ("openmpi", {}),  # the last rank is on a second simulated host, which needs root
 }
 
-# What mpirun starts. It hands its variables, its socket for PMI and its namespaces to the test, and stays until that hangs up.
+# What mpirun starts.
+# It hands its variables, its socket for PMI and its namespaces to the test, and stays until that hangs up.
 _PLACEHOLDER = """
 import json, os, socket, sys
 test = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -38,7 +39,10 @@ test.recv(1)
 
 
 def free_port():
-    """Returns a port below Linux's ephemeral range. One from that range could go to any other socket before the test listens on it."""
+    """Returns a port below Linux's ephemeral range.
+
+    One from that range could go to any other socket before the test listens on it.
+    """
     while True:
         port = 10_000 + secrets.randbelow(10_000)
         with contextlib.suppress(OSError), socket.create_server(("", port)):
@@ -64,7 +68,8 @@ def slurm_variables(rank, tasks_per_node, job=1, hosts="localhost"):
 def mpi_job(size, network):
     """Starts mpirun, and yields a function with which a forked process takes the place of a rank.
 
-    So ranks need not import PyTorch, and can run any function of a test. The launcher lets the others live if one is killed.
+    So ranks need not import PyTorch, and can run any function of a test. The launcher lets the others live if
+    one is killed.
     """
     library, variables = MPI_NETWORKS[network]
     places = {}

@@ -1,4 +1,7 @@
-"""Runs the programs and scripts of the project in tests. The variable TUTTI_BUILD names another build than build/."""
+"""Runs the programs and scripts of the project in tests.
+
+The variable TUTTI_BUILD names another build than build/.
+"""
 
 import contextlib
 import json
@@ -23,15 +26,13 @@ FAKE_TUTTI = BUILD / "tests/gpu/fakes/tutti_with_fake_devices"
 RUN_MPI = SCRIPTS / "run-mpi"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tutti"
 ANY_FAILURE = (*range(1, 256), *range(-64, 0))  # exit statuses; a negative one is a signal
-NO_GRACE_PERIOD = {
-    "OMPI_MCA_odls_base_sigkill_timeout": "0"
-}  # Open MPI otherwise sleeps for up to two seconds after a failure
+# Open MPI otherwise sleeps for up to two seconds after a failure.
+NO_GRACE_PERIOD = {"OMPI_MCA_odls_base_sigkill_timeout": "0"}
 
 if not (BUILD / "tests/config.json").exists():
     raise pytest.UsageError(f"{BUILD} has no build with tests; run scripts/build, or set TUTTI_BUILD")
-CONFIG = SimpleNamespace(
-    **json.loads((BUILD / "tests/config.json").read_text())
-)  # tests/CMakeLists.txt writes it
+# tests/CMakeLists.txt writes this file.
+CONFIG = SimpleNamespace(**json.loads((BUILD / "tests/config.json").read_text()))
 
 
 def is_long():
@@ -45,7 +46,10 @@ def environment_with(changes):
 
 
 def execute(*command, env=None, cwd=None, input=None, stderr=subprocess.PIPE, timeout=120):
-    """Returns the CompletedProcess of a command, whatever its exit status. `env` has changes of the environment."""
+    """Returns the CompletedProcess of a command, whatever its exit status.
+
+    `env` has changes of the environment.
+    """
     with subprocess.Popen(
         list(map(str, command)),
         env=environment_with(env),
@@ -70,7 +74,8 @@ def execute(*command, env=None, cwd=None, input=None, stderr=subprocess.PIPE, ti
 
 
 def run(*command, status=0, **options):
-    """Returns all output of a command, which must end with this exit status, or with one of several. See `execute` for the options."""
+    """Returns all output of a command, which must end with this exit status, or with one of several. See
+    `execute` for the options."""
     result = execute(*command, stderr=subprocess.STDOUT, **options)
     if result.returncode not in (status if isinstance(status, tuple) else (status,)):
         pytest.fail(f"exit status {result.returncode} of {' '.join(result.args)}:\n{result.stdout[-30000:]}")
@@ -87,7 +92,10 @@ def run_or_skip(*command, **options):
 
 
 def launcher_of(library=None):
-    """Returns the launcher of "openmpi" or "mpich", by default that of the build's own library. It is empty if there is none."""
+    """Returns the launcher of "openmpi" or "mpich", by default that of the build's own library.
+
+    It is empty if there is none.
+    """
     if CONFIG.mpi and library in (None, CONFIG.mpi):
         return CONFIG.mpiexec
     return CONFIG.mpich_mpiexec if library == "mpich" else ""
@@ -101,13 +109,17 @@ def mpirun(ranks, library=None):
 
 
 def from_conda_forge(name, *packages, options=("--no-deps",)):
-    """Returns a folder with these packages, by default without their dependencies. They are installed on first use."""
+    """Returns a folder with these packages, by default without their dependencies.
+
+    They are installed on first use.
+    """
     prefix = CACHE / name
     if not prefix.exists():
         conda = shutil.which("micromamba") or shutil.which("conda")
         if not conda:
             pytest.skip(
-                f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them from conda-forge"
+                f"install {', '.join(packages)} into {prefix}, or install micromamba, which gets them "
+                "from conda-forge"
             )
         run(
             conda,
@@ -167,7 +179,10 @@ def processes_in(folder):
 
 
 def wait_for_no_process():
-    """Waits until no other process works in the current folder. Ranks and helpers may end shortly after their launcher."""
+    """Waits until no other process works in the current folder.
+
+    Ranks and helpers may end shortly after their launcher.
+    """
     wait_until(lambda: not processes_in("."), lambda: f"processes are left: {processes_in('.')}", 10)
 
 
@@ -194,11 +209,8 @@ class Background(subprocess.Popen):
     @staticmethod
     def prepare_child():
         os.setpgrp()
-        for number in (
-            signal.SIGINT,
-            signal.SIGHUP,
-            signal.SIGTSTP,
-        ):  # whoever has started the test may ignore them
+        # Whoever has started the test may ignore these signals.
+        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTSTP):
             signal.signal(number, signal.SIG_DFL)
 
     def wait_for(self, path, pattern="(?s)."):

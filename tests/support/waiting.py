@@ -4,7 +4,10 @@ import time
 
 
 def wait_until(condition, what, seconds=60):
-    """Returns the first true result of `condition`. `what` explains a timeout: a string, or a function that returns one."""
+    """Returns the first true result of `condition`.
+
+    `what` explains a timeout: a string, or a function that returns one.
+    """
     deadline = time.monotonic() + seconds
     while not (result := condition()):
         assert time.monotonic() < deadline, f"timeout after {seconds} s: {what() if callable(what) else what}"

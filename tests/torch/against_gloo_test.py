@@ -1,4 +1,5 @@
-"""Runs the programs of docs/frameworks.md on tutti and on Gloo, lets torchft lose a replica, and runs the benchmark against it."""
+"""Runs the programs of docs/frameworks.md on tutti and on Gloo, lets torchft lose a replica, and runs the
+benchmark against it."""
 
 import contextlib
 import importlib.util
@@ -32,7 +33,10 @@ def require(package):
 
 
 def without_the_change(name):
-    """Returns the text of a program with its diff from the page undone. So the page cannot omit a line that changes."""
+    """Returns the text of a program with its diff from the page undone.
+
+    So the page cannot omit a line that changes.
+    """
     page, text = (ROOT / "docs/frameworks.md").read_text(), (EXAMPLES / name).read_text()
     diff = re.search(rf"^```diff examples/frameworks/{name}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
     for change in re.findall(r"((?:^-.*\n)*)((?:^\+.*\n)+)", diff, re.MULTILINE):
@@ -49,7 +53,8 @@ def started(command, **options):
         yield process
     finally:
         if process.poll() is None:
-            # Launchers put their ranks into sessions of their own, which a signal to the process group would miss.
+            # Launchers put their ranks into sessions of their own, which a signal to the process
+            # group would miss.
             for member in [*psutil.Process(process.pid).children(recursive=True), process]:
                 with contextlib.suppress(psutil.NoSuchProcess):
                     member.kill()
@@ -77,7 +82,8 @@ def run(*commands, folder, **variables):
 
 
 def compare(name, folder, launch):
-    """Calls launch(program, folder) for the program on each backend, and compares the reports that it returns."""
+    """Calls launch(program, folder) for the program on each backend, and compares the reports that
+    it returns."""
     on_gloo, losses = folder / name, {}
     on_gloo.write_text(without_the_change(name))
     for backend, program in ("tutti", EXAMPLES / name), ("gloo", on_gloo):
@@ -88,7 +94,8 @@ def compare(name, folder, launch):
             assert list(report["collectives"]) == [backend] and report["collectives"][backend] >= STEPS
             assert report["loss"] < report["loss_before"]
         losses[backend] = [report["loss"] for report in reports]
-    # A sum of two numbers does not depend on their order. The ranks see different data, so they agree only if they communicate.
+    # A sum of two numbers does not depend on their order.
+    # The ranks see different data, so they agree only if they communicate.
     assert len({*losses["tutti"], *losses["gloo"]}) == 1, losses
 
 
@@ -125,9 +132,8 @@ def test_ray_train(tmp_path):
     require("ray")
 
     def launch(program, folder):
-        with (
-            tempfile.TemporaryDirectory() as short
-        ):  # the paths of Ray's sockets would be too long in pytest's folder
+        # The paths of Ray's sockets would be too long in pytest's folder.
+        with tempfile.TemporaryDirectory() as short:
             return run(
                 [sys.executable, program],
                 folder=folder,
@@ -172,9 +178,8 @@ def test_torchft_continues_without_a_killed_replica(victim):
 
         class Group(ProcessGroupTutti):
             def allreduce(self, *arguments):
-                if (
-                    replica == victim and sizes.count(3) == 2
-                ):  # it is in the quorum now, so the others wait for it inside tutti
+                # The victim is in the quorum now, so the others wait for it inside tutti.
+                if replica == victim and sizes.count(3) == 2:
                     os.kill(os.getpid(), signal.SIGKILL)
                 return super().allreduce(*arguments)
 
@@ -207,7 +212,8 @@ def test_torchft_continues_without_a_killed_replica(victim):
         )
         inputs, weights = torch.randn(32, 8, generator=torch.Generator().manual_seed(replica)), []
         with LocalSGD(manager, model, optimizer, sync_every=1):
-            # Two replicas may begin without the third, so the end is defined by what has happened, not by a number of steps.
+            # Two replicas may begin without the third, so the end is defined by what has happened, not by a
+            # number of steps.
             while 3 not in sizes or sizes[-3:] != [2, 2, 2]:
                 step = manager.current_step()
                 optimizer.zero_grad()

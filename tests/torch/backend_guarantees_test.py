@@ -47,7 +47,10 @@ PROMISES = {}
 
 
 def promise(*kinds, killed=()):
-    """Adds a column for the calls of these kinds. Its function gets the rank, some calls, and a barrier that does not use tutti."""
+    """Adds a column for the calls of these kinds.
+
+    Its function gets the rank, some calls, and a barrier that does not use tutti.
+    """
 
     def add(function):
         PROMISES[function.__name__] = (function, kinds, killed)
@@ -197,9 +200,8 @@ def dead_rank_named(rank, calls, barrier):
 
     def check(call, group):
         text = f"[Rr]ank {LAST}"
-        if (
-            call is CALLS["monitoredBarrier"]
-        ):  # it waits for its time limit, and only rank 0 knows who is missing
+        # This call waits for its time limit, and only rank 0 knows who is missing.
+        if call is CALLS["monitoredBarrier"]:
             set_timeout(group, 1)
             text = text if rank == 0 else "rank 0 names"
         if call is CALLS["recvAnysource"] and rank != 0:  # it fails when nobody is left who could send
@@ -288,7 +290,10 @@ def nothing_lost_after_timed_wait(rank, calls, barrier):
 
 @promise(*WITH_HANDLE)
 def nothing_lost_with_released_handle(rank, calls, barrier):
-    """Rank 0 releases its handle before the others begin. A collective or send continues; a receive leaves its message to the next."""
+    """Rank 0 releases its handle before the others begin.
+
+    A collective or send continues; a receive leaves its message to the next.
+    """
     for call in calls:
         attempt = Attempt(call, Case(shape=LONG, root=LAST), rank, lambda: "with gaps")
         if rank == 0:
@@ -410,7 +415,8 @@ def test_every_call_has_a_row():
         "supportsReconfigure",
         "get_reconfigure_handle",
     }
-    # abort() is a column. shutdown() is a part of several, and of promises_test.py. reconfigure_test.py has the row of reconfigure().
+    # abort() is a column. shutdown() is a part of several, and of promises_test.py.
+    # reconfigure_test.py has the row of reconfigure().
     assert overrides - without_peers - {"abort", "shutdown", "reconfigure"} == {
         name.split()[0] for name in CALLS
     }

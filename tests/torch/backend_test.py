@@ -155,7 +155,10 @@ def missing_rank(rank):
 
 
 def check_checkpoint(_):
-    """Trains for 20 steps with a codec. A second model that begins with the state after 10 steps must learn the same."""
+    """Trains for 20 steps with a codec.
+
+    A second model that begins with the state after 10 steps must learn the same.
+    """
     whole, resumed = (Training("ddp:topk:density=0.2", bucket_cap_mb=0.001) for _ in range(2))
     for step in range(20):
         if step == 10:
@@ -201,9 +204,8 @@ class Backend(unittest.TestCase):
             of_call.timeout = short
 
             def change_group(group):
-                group._get_backend(torch.device("cpu"))._set_default_timeout(
-                    short
-                )  # torch.distributed.set_timeout in PyTorch 2.16
+                # This is torch.distributed.set_timeout in PyTorch 2.16.
+                group._get_backend(torch.device("cpu"))._set_default_timeout(short)
                 return group
 
             tensor = torch.ones(3)

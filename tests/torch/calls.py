@@ -18,7 +18,9 @@ _FILLER = 0xA5
 
 
 class Guarded:
-    """A copy of a tensor that touches an inaccessible page, behind it or before it. All other bytes have a known value.
+    """A copy of a tensor that touches an inaccessible page, behind it or before it.
+
+    All other bytes have a known value.
 
     On an accelerator, it has only these bytes around it, and gets its values as work of the current stream.
     """
@@ -109,7 +111,8 @@ class Case:
         return [self.block(rank, index) for rank in range(self.size)]
 
     def reduced(self, index=0):
-        """Returns the reduction in rank order, which for up to three ranks is the canonical order of tutti."""
+        """Returns the reduction in rank order, which for up to three ranks is the canonical order
+        of tutti."""
         result = functools.reduce(_COMBINE[self.op], self.gathered(index))
         if self.op != ReduceOp.AVG:
             return result
@@ -190,8 +193,8 @@ def _nothing(_case, _rank):
     return []
 
 
-# The first word of each name is the function of backend.hpp that the call reaches. In the functions, g is the group, c the case,
-# r the rank, i the inputs and o the outputs.
+# The first word of each name is the function of backend.hpp that the call reaches.
+# In the functions, g is the group, c the case, r the rank, i the inputs and o the outputs.
 CALLS = {
     "broadcast": Call(
         _own,
@@ -393,7 +396,8 @@ class Attempt:
 def _replace_output(attempt, change):
     if not attempt.outputs or attempt.call.kind == "sparse" or math.prod(attempt.case.shape) < 2:
         return False
-    # The sizes of these calls follow from their tensors, so only those of the own part can be wrong on one rank.
+    # The sizes of these calls follow from their tensors, so only those of the own part can be wrong
+    # on one rank.
     index = (
         distributed.get_rank()
         if any(

@@ -128,9 +128,8 @@ def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layo
                     outer_state(program.sync, "center"),
                     outer_state(program.sync, "momentum"),
                 ) == pytest.approx(saved[source], rel=1e-12)
-            assert (
-                whole(program.train(SAVED, SAVED + 1).model) - before
-            ).abs().max() < 0.0015  # AdamW with a rate of 0.001
+            # AdamW with a rate of 0.001.
+            assert (whole(program.train(SAVED, SAVED + 1).model) - before).abs().max() < 0.0015
             program.train(SAVED + 1, END).result()
             assert program.sync.step == END - SAVED * (not with_sync)
             require_one_model(program.model)
@@ -167,9 +166,8 @@ def test_the_example_of_the_guide_resumes_to_the_bit(tmp_path):
 def test_dcp_takes_one_replica_also_after_finish_and_in_averaged_model(tmp_path):
     def body(_):
         model = create()
-        optimizer = torch.optim.SGD(
-            model.parameters(), 0.05
-        )  # it has no state, so get_state_dict() takes an empty step each time
+        # SGD has no state, so get_state_dict() takes an empty step each time.
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
         with synchronize(model, optimizer, "local") as sync:
             train(model, optimizer, range(3))
             with sync.averaged_model():
@@ -395,9 +393,8 @@ def test_weights_that_all_ranks_load_are_kept_and_swaps_for_an_evaluation_change
                             whole(other) + rank, (copied := copy.deepcopy(model)).parameters()
                         )
                         model.load_state_dict(copied.state_dict())
-                        with (
-                            sync.averaged_model()
-                        ):  # an EMA that was swapped in before it, and is swapped out inside
+                        # An EMA that was swapped in before this block is swapped out inside.
+                        with sync.averaged_model():
                             assert (whole(model) - whole(other) - 0.5).abs().max() < 0.5
                             model.load_state_dict(own)
             results.append(whole(model))
@@ -612,8 +609,8 @@ def test_saving_takes_at_most_one_copy_of_what_is_saved(tmp_path):
             return next(1024 * int(line.split()[1]) for line in status if line.startswith(field))
 
     def body(_):
-        # By default, malloc keeps freed blocks, so the resident size would depend on the layout of the heap. With a fixed threshold, it
-        # unmaps every large block when it is freed.
+        # By default, malloc keeps freed blocks, so the resident size would depend on the layout of the heap.
+        # With a fixed threshold, it unmaps every large block when it is freed.
         libc, m_mmap_threshold = ctypes.CDLL(None), -3
         assert libc.mallopt(m_mmap_threshold, 64 << 10)
         model = nn.Sequential(nn.Linear(8, 512), *(nn.Linear(512, 512) for _ in range(24)))

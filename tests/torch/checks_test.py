@@ -1,4 +1,5 @@
-"""Loops and optimizers for which the hooks of synchronize() guess wrong get an error or a warning, and the others get none."""
+"""Loops and optimizers for which the hooks of synchronize() guess wrong get an error or a warning, and the
+others get none."""
 
 import contextlib
 import copy
@@ -39,7 +40,10 @@ class MasterWeights(torch.optim.SGD):
 
 
 class ScheduleFree(torch.optim.Optimizer):
-    """SGD of Defazio et al., The road less scheduled, 2024. It trains at y = 0.1 z + 0.9 x, and evaluates at x, the mean of all z."""
+    """SGD of Defazio et al., The road less scheduled, 2024.
+
+    It trains at y = 0.1 z + 0.9 x, and evaluates at x, the mean of all z.
+    """
 
     def __init__(self, parameters):
         super().__init__(parameters, {"lr": 0.05, "train_mode": True, "k": 0})
@@ -517,6 +521,5 @@ def test_an_exception_leaves_the_run_without_waiting(method, is_elastic, tmp_pat
         steps(model, optimizer, range(9))  # the hooks are gone
         is_elastic or distributed.barrier()
 
-    run_ranks(
-        2, body, **{"join": lambda *_: None} if is_elastic else {}
-    )  # the ranks of a job would be one member
+    # The ranks of a job would be one member.
+    run_ranks(2, body, **{"join": lambda *_: None} if is_elastic else {})

@@ -46,7 +46,10 @@ def slurm_on(hosts):
 
 @contextlib.contextmanager
 def launcher(name, hosts):
-    """Yields a function that starts a command with two ranks on each host. The first process that it returns has the output of rank 0."""
+    """Yields a function that starts a command with two ranks on each host.
+
+    The first process that it returns has the output of rank 0.
+    """
     agent = hosts.folder / "agent"
     if name.startswith("srun"):
         with slurm_on(hosts) as variables:
@@ -59,9 +62,8 @@ def launcher(name, hosts):
             hosts.start(host, *TORCHRUN, *options, "--node-rank", host - 1, *command) for host in (1, 2)
         ]
     elif name == "prterun":
-        prefix = from_conda_forge(
-            "openmpi5", "openmpi=5", options=()
-        )  # LD_LIBRARY_PATH is what `module load` would set
+        # LD_LIBRARY_PATH is what `module load` would set.
+        prefix = from_conda_forge("openmpi5", "openmpi=5", options=())
         options = [
             "--allow-run-as-root",
             "--host",
@@ -122,9 +124,8 @@ def test_every_launcher_trains_the_same_models(name, reported, library, expected
     result = result_in(output)
     print(result)
     assert (result["launcher"], result["hosts"]) == (reported, {"h1": [0, 1], "h2": [2, 3]})
-    assert result["interface"] == (
-        "" if library == "MPICH" else "net0"
-    )  # its UCX finds System V memory between these hosts
+    # MPICH's UCX finds System V memory between these hosts.
+    assert result["interface"] == ("" if library == "MPICH" else "net0")
     assert result["weights"] == expected[1]
     assert_lines(output, never=["tutti.*warning", "UCX +WARN"])
 
@@ -203,7 +204,10 @@ os.write(1, f"transport {tutti_torch.network().transport} {MPI.Get_library_versi
 
 @pytest.fixture(scope="module")
 def mpi4py(tmp_path_factory):
-    """Returns a folder with the package. It stays out of the environment, where Lightning would find it and start MPI."""
+    """Returns a folder with the package.
+
+    It stays out of the environment, where Lightning would find it and start MPI.
+    """
     folder = tmp_path_factory.mktemp("mpi4py")
     run(
         sys.executable,

@@ -13,4 +13,5 @@ sys.path.insert(0, str(BUILD / "python"))  # before an installed tutti_torch
 
 @pytest.fixture(autouse=True)
 def folder():
-    """Unlike other tests, these need no folder of their own: run_ranks() makes one, and ends its processes."""
+    """Unlike other tests, these need no folder of their own: run_ranks() makes one, and ends its
+    processes."""

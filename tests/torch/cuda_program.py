@@ -1,4 +1,7 @@
-"""The ranks of cuda_test.py. The first argument names one of the functions below, and the others are passed to it."""
+"""The ranks of cuda_test.py.
+
+The first argument names one of the functions below, and the others are passed to it.
+"""
 
 import contextlib
 import copy
@@ -28,7 +31,8 @@ def report(*words):
 
 
 def count(setup, period):
-    """Returns the bytes over PCIe for each parameter in a period, the waits in each of its steps, and those in pageable memory."""
+    """Returns the bytes over PCIe for each parameter in a period, the waits in each of its steps, and those
+    in pageable memory."""
     import on_cuda
 
     torch.manual_seed(0)
@@ -95,7 +99,10 @@ def check_counts():
 
 
 def check_resume(offload):
-    """A state with an exchange in flight is saved on the GPU. It continues to the bit there, with and without offloading, and on the CPU."""
+    """A state with an exchange in flight is saved on the GPU.
+
+    It continues to the bit there, with and without offloading, and on the CPU.
+    """
     setup = Setup("module", method=STREAMING, codec="int4", dtype=torch.bfloat16, offload=offload)
     model, optimizer, sync = prepare(GPU, setup)
     take_steps(model, optimizer, GPU, range(3))
@@ -140,7 +147,8 @@ def pair():
 
 
 def offloading():
-    """The state is on the host if the program asks for that, or has said otherwise that the GPU's memory is short."""
+    """The state is on the host if the program asks for that, or has said otherwise that the GPU's
+    memory is short."""
 
     def is_on_gpu(start, shards=False, **policy):
         model = on_gpu.create_model().to(GPU)
@@ -195,7 +203,10 @@ def only_encoded_bytes(model):
 
 
 def site(device, folder, role, *offloading_roles):
-    """A member of an elastic run. The site "survivor" has FSDP2, and "victim" is killed between two exchanges."""
+    """A member of an elastic run.
+
+    The site "survivor" has FSDP2, and "victim" is killed between two exchanges.
+    """
     device, folder = torch.device(device), pathlib.Path(folder)
     model = on_gpu.create_model().to(device)
     model.register_buffer("table", torch.arange(3, dtype=torch.int16).to(device))  # a type that NCCL lacks
@@ -203,13 +214,13 @@ def site(device, folder, role, *offloading_roles):
         distributed.init_process_group("cpu:tutti,cuda:nccl" if device.type == "cuda" else "tutti")
         fully_shard(model, mesh=distributed.init_device_mesh(device.type, (distributed.get_world_size(),)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5, foreach=False)
-    # A barrier between both jobs. Membership waits only 10 s for the other member, and torchrun can take longer on a busy machine.
+    # A barrier between both jobs.
+    # Membership waits only 10 s for the other member, and torchrun can take longer on a busy machine.
     (folder / f"{role} is ready").touch()
     wait_until(lambda: len(list(folder.glob("* is ready"))) == 2, timeout=400)
     members = tutti_torch.Membership(str(folder / "store"), expected_ranks=2)
-    encodes_on_gpu = (
-        device.type == "cuda" and not offloading_roles
-    )  # if one member offloads, all encode on the host
+    # If one member offloads, all encode on the host.
+    encodes_on_gpu = device.type == "cuda" and not offloading_roles
     with tutti_torch.synchronize(
         model,
         optimizer,

@@ -1,4 +1,5 @@
-"""PyTorch's real code for CUDA and NCCL, with the PTX of tutti's kernels, on the stand-ins of tests/gpu/ptx."""
+"""PyTorch's real code for CUDA and NCCL, with the PTX of tutti's kernels, on the stand-ins of
+tests/gpu/ptx."""
 
 import concurrent.futures
 import re

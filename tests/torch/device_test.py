@@ -1,4 +1,7 @@
-"""Tensors on an accelerator, with the fake device. backend_guarantees_test.py and training_guarantees_test.py have it as a path, too."""
+"""Tensors on an accelerator, with the fake device.
+
+backend_guarantees_test.py and training_guarantees_test.py have it as a path, too.
+"""
 
 import contextlib
 import sys
@@ -127,9 +130,8 @@ def test_missing_wait_changes_training():
             model, optimizer, _ = prepare(device, Setup("DDP"))
             before = flat_parameters(model)
             with fake_device.mode(mode):
-                take_steps(
-                    model, optimizer, device, [0]
-                )  # later steps broadcast indices, which must not be garbage
+                # Later steps broadcast indices, which must not be garbage.
+                take_steps(model, optimizer, device, [0])
             torch.accelerator.synchronize()
             take_steps(model, optimizer, device, range(1, 5))
             assert not torch.equal(flat_parameters(model) - before, expected), mode
@@ -364,16 +366,18 @@ def test_tensors_of_autograd_and_views():
         require_all(parameter.detach(), 1)
         assert parameter._version == version
         numbers = torch.tensor([1 + 2j]).to(device)
-        distributed.all_reduce(
-            numbers.conj().imag, distributed.ReduceOp.PRODUCT
-        )  # its memory has 2, but its value is -2
+        # The view's memory has 2, but its value is -2.
+        distributed.all_reduce(numbers.conj().imag, distributed.ReduceOp.PRODUCT)
         assert numbers.cpu().item() == 1 - 4j
 
     run_on_device(2, body)
 
 
 def test_groups():
-    """With a device_id, PyTorch tells the other ranks about a new group. A group for the CPU leaves the device to another backend."""
+    """With a device_id, PyTorch tells the other ranks about a new group.
+
+    A group for the CPU leaves the device to another backend.
+    """
 
     def body(rank, device):
         distributed.group.WORLD.bound_device_id = device
@@ -436,7 +440,8 @@ def test_accelerator_as_default_device():
     run_on_device(2, body)
 
 
-# ---- Sites. The checks of the program compare the device with the CPU; these compare the CPU with plain PyTorch.
+# ---- Sites.
+# The checks of the program compare the device with the CPU; these compare the CPU with plain PyTorch.
 
 
 def train_sites_by_hand(period):
@@ -487,9 +492,8 @@ def check_averaged_model_and_bytes():
     with sync.averaged_model():
         common = flat_parameters(model)
     assert torch.equal(flat_parameters(model), own)
-    assert (
-        0.4 < (sync.statistics()["sent_bytes"] - sent_before) / own.nbytes < 0.6
-    )  # each rank of a site sends half of the model
+    # Each rank of a site sends half of the model.
+    assert 0.4 < (sync.statistics()["sent_bytes"] - sent_before) / own.nbytes < 0.6
     torch.testing.assert_close(common, flat_parameters(train_sites_by_hand(4)))
 
 
@@ -558,7 +562,8 @@ def require_refused_rails(sites, rails, text, wrappers):
 
 
 def check_wrong_rails():
-    """In the second case, rank 1 and rank 2 are alone in their rails, and learn of the error from their site."""
+    """In the second case, rank 1 and rank 2 are alone in their rails, and learn of the error from
+    their site."""
     wrappers = ["DDP", "FSDP2"] if COMPRESSES_FSDP2 else ["DDP"]
     require_refused_rails(
         [[0, 1], [2, 3]],
@@ -628,9 +633,8 @@ def test_step_keeps_the_timeout_of_the_site():
         optimizer = torch.optim.SGD(model.parameters())
         groups = distributed.get_pg_count()
         _sync = tutti_torch.synchronize(model, optimizer, "local:period=4", across=rail)
-        assert (
-            distributed.get_pg_count() == groups
-        )  # neither abort() nor destroy_process_group(site) would reach another one
+        # Neither abort() nor destroy_process_group(site) would reach another one.
+        assert distributed.get_pg_count() == groups
         model(torch.ones(2)).sum().backward()
         if rank == 1:
             assert has_failed.wait(PATIENCE)

@@ -10,7 +10,8 @@ import torch
 
 import tutti_torch
 
-# Each of these modes has the effect of leaving out one kind of wait. Side streams are those with high priority, so FSDP2 has such streams too.
+# Each of these modes has the effect of leaving out one kind of wait.
+# Side streams are those with high priority, so FSDP2 has such streams too.
 MISSING_WAITS = (
     "the host does not wait for the caller",
     "the host does not wait for side streams",
@@ -34,7 +35,8 @@ class Event(torch.Event):
 
 @functools.cache
 def load():
-    """Makes the device PyTorch's accelerator for the rest of this process, so tests call it only in their ranks. Returns the library."""
+    """Makes the device PyTorch's accelerator for the rest of this process, so tests call it only in their
+    ranks. Returns the library."""
     torch.utils.rename_privateuse1_backend("fake")
     library = ctypes.CDLL(pathlib.Path(tutti_torch.__file__).parent.parent / "libtutti_fake_device.so")
     module = types.ModuleType("fake")  # what PyTorch expects of torch.cuda

@@ -1,4 +1,5 @@
-"""Features of PyTorch around the collectives, the direct operator, and compress() with other models than dense DDP."""
+"""Features of PyTorch around the collectives, the direct operator, and compress() with other models
+than dense DDP."""
 
 import asyncio
 import copy
@@ -43,7 +44,8 @@ def test_operator_keeps_its_place_among_queued_operations():
 
 @pytest.mark.parametrize("view", [torch.conj, torch._neg_view])
 def test_operator_on_views_whose_memory_has_other_values(view):
-    # PyTorch's fallback for these views frees a tensor twice, which hardly ever crashes. So this checks that it is not used.
+    # PyTorch's fallback for these views frees a tensor twice, which hardly ever crashes.
+    # So this checks that it is not used.
     assert torch._C._dispatch_has_kernel_for_dispatch_key(
         "tutti::all_reduce_", "Conjugate" if view is torch.conj else "Negative"
     )
@@ -77,9 +79,8 @@ def test_operator_and_autograd():
     run_ranks(2, body)
 
 
-@pytest.mark.parametrize(
-    "compiler", ["aot_eager", pytest.param("inductor", marks=pytest.mark.long("torch"))]
-)  # inductor compiles C++
+# Inductor compiles C++.
+@pytest.mark.parametrize("compiler", ["aot_eager", pytest.param("inductor", marks=pytest.mark.long("torch"))])
 def test_operator_under_torch_compile(compiler):
     def layer(x, total, name):
         y = x * 2

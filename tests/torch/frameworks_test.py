@@ -364,9 +364,8 @@ def test_lightning(tmp_path):
 
     def body(rank):
         set_variables(rank)
-        warnings.filterwarnings(
-            "error", "synchronize|tutti"
-        )  # in particular, nothing crosses between the replicas in every step
+        # In particular, nothing crosses between the replicas in every step.
+        warnings.filterwarnings("error", "synchronize|tutti")
         for number, method in enumerate((METHOD, "bsp")):
             plain, folder = fit(method), tmp_path / str(number)
             checkpoints = lightning.callbacks.ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
@@ -459,9 +458,8 @@ def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
         tokenizers.models.WordLevel({str(number): number for number in range(20)}, "0")
     )
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(
-        tmp_path / "model"
-    )  # like GPT-2's, it cannot pad
+    # Like GPT-2's, this tokenizer cannot pad.
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(tmp_path / "model")
     gpt().save_pretrained(tmp_path / "model")
     (tmp_path / "text").write_text(" ".join(map(str, ROWS.flatten().tolist())))
 

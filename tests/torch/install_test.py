@@ -23,7 +23,8 @@ def run(*command, **options):
 
 
 def create_environment(folder, has_torch):
-    """Returns the variables of a shell in which a new virtual environment is not even activated, and no compiler cache helps."""
+    """Returns the variables of a shell in which a new virtual environment is not even activated, and no
+    compiler cache helps."""
     subprocess.run([sys.executable, "-m", "venv", folder], check=True)
     if has_torch:
         next(folder.glob("lib/python*/site-packages")).joinpath("torch.pth").write_text(
@@ -90,9 +91,8 @@ def test_from_a_git_address_to_training(tmp_path):
         "torch.distributed.backends"
         in Path(sys.modules["torch.distributed.distributed_c10d"].__file__).read_text()
     ):
-        example.write_text(
-            re.sub("import tutti_torch.*", "", example.read_text())
-        )  # this PyTorch finds tutti by its entry point
+        # This PyTorch finds tutti by its entry point.
+        example.write_text(re.sub("import tutti_torch.*", "", example.read_text()))
     bare = {"HOME": str(tmp_path), "PATH": str(programs), "OMP_NUM_THREADS": "1"}
     status, output = run(
         programs / "python",
@@ -132,9 +132,8 @@ def test_from_a_git_address_to_training(tmp_path):
             cwd=tmp_path,
         )
         assert status == 0 and '"transport": "MPI"' in output, output
-    status, output = run(
-        programs / "pip", "install", "matplotlib", env=environment
-    )  # which --no-deps has left out
+    # --no-deps has left out matplotlib.
+    status, output = run(programs / "pip", "install", "matplotlib", env=environment)
     assert status == 0, output
     for command in (["tutti", "report"], ["python", "-m", "tutti_report"]):
         status, output = run(*command, "tutti-runs/latest", env=bare, cwd=tmp_path)

@@ -82,7 +82,6 @@ def test_two_clouds_and_a_machine_at_home():
         changes, epochs = len(re.findall(" ranks? (begin|continue)", output())), output().count("\nepoch")
         hosts.run(6, "ip address add 10.94.0.66/24 dev net0")
         hosts.run(6, "ip address del 10.94.0.6/24 dev net0")
-        wait_until(
-            lambda: output().count("\nepoch") > epochs + 60, output, 120
-        )  # longer than the host timeout
+        # Longer than the host timeout.
+        wait_until(lambda: output().count("\nepoch") > epochs + 60, output, 120)
         assert len(re.findall(" ranks? (begin|continue)", output())) == changes, output()

@@ -1,6 +1,7 @@
 """A job for launch_test.py and clusters_test.py. It is given nothing but what its launcher sets.
 
-It trains with DDP and a forking DataLoader, and uses a subgroup, a device mesh and messages. Rank 0 prints a line of JSON.
+It trains with DDP and a forking DataLoader, and uses a subgroup, a device mesh and messages. Rank 0 prints a
+line of JSON.
 """
 
 import dataclasses

@@ -220,7 +220,8 @@ def test_runs_of_torchrun_that_share_a_store_do_not_mix():
     keys_at_start, has_formed, all_forked = store.num_keys(), PROCESSES.Event(), PROCESSES.Barrier(4)
 
     def body(process):
-        # The store's thread holds a lock of glibc's resolver while it accepts a client. A process forked then would deadlock on it.
+        # The store's thread holds a lock of glibc's resolver while it accepts a client.
+        # A process forked then would deadlock on it.
         all_forked.wait(PATIENCE)
         os.environ.update(
             RANK=str(process % 2),
@@ -309,9 +310,8 @@ def test_a_program_may_own_mpi_and_finalize_it_with_open_groups(level, transport
     """It does what mpi4py does, which clusters_test.py runs itself."""
 
     def body(_):
-        mpi = ctypes.CDLL(
-            str(BUILD / "libtutti-mpi-openmpi.so"), ctypes.RTLD_LOCAL
-        )  # it brings the library of the build
+        # This module brings the MPI library of the build.
+        mpi = ctypes.CDLL(str(BUILD / "libtutti-mpi-openmpi.so"), ctypes.RTLD_LOCAL)
         assert mpi.MPI_Init_thread(None, None, level, ctypes.byref(ctypes.c_int())) == 0
         by_default()
         found = tutti_torch.network().transport, sum_of(1)
@@ -335,12 +335,14 @@ def test_a_program_may_own_mpi_and_finalize_it_with_open_groups(level, transport
         (
             [{0}, {1}],
             4,
-            "computes with 4 threads, but is bound to 1 processor; start it with (mpirun --map-by slot:PE=4|more cores)",
+            "computes with 4 threads, but is bound to 1 processor; start it with (mpirun "
+            "--map-by slot:PE=4|more cores)",
         ),
         (
             [{0, 1}, {0, 1}],
             2,
-            "the 2 ranks of this host compute with 2 threads each, but share 2 processors; set OMP_NUM_THREADS=1",
+            "the 2 ranks of this host compute with 2 threads each, but share 2 processors; "
+            "set OMP_NUM_THREADS=1",
         ),
         ([{0}, {0}], 1, "bound to one core.*--bind-to none"),
     ],

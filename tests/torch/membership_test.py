@@ -1,5 +1,9 @@
-"""synchronize() with a Membership. Unless a test says otherwise, all processes use the same batch in each step. The mean of one or two
-equal values is exact, so a run must then end with the parameters of plain PyTorch in one process, whatever has happened to it."""
+"""synchronize() with a Membership.
+
+Unless a test says otherwise, all processes use the same batch in each step. The mean of one or two equal
+values is exact, so a run must then end with the parameters of plain PyTorch in one process, whatever has
+happened to it.
+"""
 
 import concurrent.futures
 import gc
@@ -146,7 +150,10 @@ def with_numpy(parameters, lr):
 
 
 def death_and_arrival(processes, store, method, codec=None, own_data=False, **arguments):
-    """Rank 0 of two dies in step 10. A process with other weights joins in step 21 or soon after. Returns the results of both."""
+    """Rank 0 of two dies in step 10.
+
+    A process with other weights joins in step 21 or soon after. Returns the results of both.
+    """
     is_alone = PROCESSES.Event()
 
     def hook(program):
@@ -196,9 +203,8 @@ def test_a_death_and_an_arrival_change_no_bit(processes, tmp_path, method, argum
 
 @pytest.mark.parametrize(("method", "codec"), [STREAMING, ("bsp", "topk:density=0.25")])
 def test_codecs_end_with_equal_replicas_that_have_learned(processes, tmp_path, method, codec):
-    assert (
-        death_and_arrival(processes, lambda: tmp_path, method, codec, own_data=True)["loss"] < 0.2
-    )  # it begins above 1
+    # The loss begins above 1.
+    assert death_and_arrival(processes, lambda: tmp_path, method, codec, own_data=True)["loss"] < 0.2
 
 
 class PythonStore(distributed.Store):
@@ -308,9 +314,8 @@ def test_batches_several_optimizers_a_closure_and_a_scaler_survive_a_dropped_ste
         for store in (style, style, f"{style} alone"):
             processes.start(lambda store=store, style=style: train(tmp_path / store, style))
         (batches, disturbed), (_, undisturbed) = processes.results()
-        assert disturbed == undisturbed and batches in (12, 13), (
-            style
-        )  # 12 if step 5 has failed before it began here
+        # There are 12 batches if step 5 has failed before it began here.
+        assert disturbed == undisturbed and batches in (12, 13), style
 
 
 def test_too_few_ranks_raise_an_error_and_the_newest_checkpoint_continues(processes, tmp_path):
@@ -563,7 +568,8 @@ def test_a_store_that_never_answers_does_not_block_the_process(processes, tmp_pa
 
 @pytest.mark.parametrize("waits_for", ["a generation", "a rank"])
 def test_close_ends_the_wait_of_another_thread_and_returns_after_it(processes, tmp_path, waits_for):
-    """The end of the interpreter calls close(), and would then abort the process if a thread were still in the engine."""
+    """The end of the interpreter calls close(), and would then abort the process if a thread were
+    still in the engine."""
     is_closed = PROCESSES.Event()
 
     def body():
@@ -614,7 +620,10 @@ def test_ctrl_c_ends_a_wait(processes, tmp_path, waits_for):
 )
 @pytest.mark.scales("torch")
 def test_kills_at_random_moments(processes, tmp_path, method, codec):
-    """Kills hit collectives, roll calls and transfers. One of the two ranks always has the state, but either may be killed."""
+    """Kills hit collectives, roll calls and transfers.
+
+    One of the two ranks always has the state, but either may be killed.
+    """
     kills, chance = 60 if is_long() else 3, random.Random(0)
     last_step = PROCESSES.RawValue("q", 2**62)  # without a lock, which a killed process could keep
 

@@ -1,7 +1,8 @@
-"""Runs a script on PyTorch's real code for CUDA and on the PTX of tutti's kernels, without a GPU: on_cuda.py SCRIPT [ARGUMENTS]
+"""Runs a script on PyTorch's real code for CUDA and on the PTX of tutti's kernels, without a GPU: on_cuda.py
+SCRIPT [ARGUMENTS]
 
-The stand-ins of tests/gpu/ptx must be preloaded, as cuda_test.py does. They cannot run PyTorch's own kernels, so each of its operators
-waits for its stream, and is then computed on the CPU in the same memory.
+The stand-ins of tests/gpu/ptx must be preloaded, as cuda_test.py does. They cannot run PyTorch's own kernels,
+so each of its operators waits for its stream, and is then computed on the CPU in the same memory.
 """
 
 import collections
@@ -53,7 +54,10 @@ def _alias_on_cpu(tensor):
 
 
 def _copy_over_pcie(target, source, non_blocking):
-    """Returns `target`. Only a copy between dense tensors of one type needs no kernel, so it is converted on the device."""
+    """Returns `target`.
+
+    Only a copy between dense tensors of one type needs no kernel, so it is converted on the device.
+    """
     if source.is_cuda:
         return target.copy_(
             _compute(

@@ -1,10 +1,12 @@
-"""Checks the backend with tensors on an accelerator: all calls, the order of streams, and training against a run on the CPU.
+"""Checks the backend with tensors on an accelerator: all calls, the order of streams, and training against a
+run on the CPU.
 
 Start it with torchrun, on any number of ranks and hosts:
 
     torchrun --standalone --nproc-per-node 2 tests/torch/on_gpu.py [--fake] [CHECK...]
 
-It prints a line for each check. The exit status is 1 after a fault, and 77 if there is no accelerator; torchrun turns both into 1.
+It prints a line for each check. The exit status is 1 after a fault, and 77 if there is no accelerator;
+torchrun turns both into 1.
 """
 
 import argparse
@@ -45,11 +47,15 @@ def all_calls(device):
                 attempt.check_outside()
 
 
-# ---- The order of streams. Each check makes all its calls before it judges them, so that a failure leaves the ranks in step.
+# ---- The order of streams.
+# Each check makes all its calls before it judges them, so that a failure leaves the ranks in step.
 
 
 def late(value, device):
-    """Returns a tensor that the current stream fills with `value` some time after this call. The host does not wait."""
+    """Returns a tensor that the current stream fills with `value` some time after this call.
+
+    The host does not wait.
+    """
     tensor = torch.empty(COUNT, device=device)
     if not is_simulated(device):  # on a simulated device, all work is late
         busy = torch.empty(4096, 4096, device=device)
@@ -236,13 +242,13 @@ class Setup:
 
 
 def prepare(device, setup):
-    """Returns a model, its optimizer, and the result of synchronize() if there is a method, or else of compress()."""
+    """Returns a model, its optimizer, and the result of synchronize() if there is a method, or else
+    of compress()."""
     site, rail = (
         site_and_rail(backend_of_sites(device)) if setup.has_sites else (distributed.group.WORLD, None)
     )
-    model = create_model(seed=rail.rank() if rail else 0).to(
-        device, setup.dtype
-    )  # tutti must make the sites equal
+    # tutti must make the sites equal.
+    model = create_model(seed=rail.rank() if rail else 0).to(device, setup.dtype)
     if setup.wrapper == "DDP":
         model = DistributedDataParallel(model, process_group=site, bucket_cap_mb=0.0005)
     elif setup.wrapper == "FSDP2":
@@ -363,7 +369,8 @@ def main():
     distributed.init_process_group("tutti", timeout=seconds(120))
     say = functools.partial(print, flush=True) if distributed.get_rank() == 0 else lambda _: None
     say(
-        f"PyTorch {torch.__version__}, {distributed.get_world_size()} ranks on {device.type}, {backend_of_sites(device)} inside sites"
+        f"PyTorch {torch.__version__}, {distributed.get_world_size()} ranks on {device.type}, "
+        f"{backend_of_sites(device)} inside sites"
     )
     for name in arguments.checks or CHECKS:
         try:

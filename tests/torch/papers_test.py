@@ -1,4 +1,5 @@
-"""The parts of the published systems that need PyTorch: the example of subnetworks, and the tasks of scripts/reproduce."""
+"""The parts of the published systems that need PyTorch: the example of subnetworks, and the tasks of
+scripts/reproduce."""
 
 import contextlib
 import csv

@@ -1,4 +1,7 @@
-"""across= with DDP, FSDP2, HSDP and tensor parallelism. The controls are plain PyTorch, or a layout that other tests compare with it."""
+"""across= with DDP, FSDP2, HSDP and tensor parallelism.
+
+The controls are plain PyTorch, or a layout that other tests compare with it.
+"""
 
 import collections
 import contextlib

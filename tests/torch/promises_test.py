@@ -1,4 +1,5 @@
-"""Promises that are not about one call, and so have no column in backend_guarantees_test.py: callbacks, shutdown, forks and saved state."""
+"""Promises that are not about one call, and so have no column in backend_guarantees_test.py: callbacks,
+shutdown, forks and saved state."""
 
 import concurrent.futures
 import contextlib
@@ -335,7 +336,8 @@ def test_callback_keeps_a_place_after_waiting_for_a_later_operation():
             issued.set()
             work.wait()
 
-        # Both ranks must attach the callback before its barrier completes. Rank 0 is held back by a first callback.
+        # Both ranks must attach the callback before its barrier completes.
+        # Rank 0 is held back by a first callback.
         is_attached = threading.Event()
         if rank == 1:
             started.wait(PATIENCE)
@@ -426,9 +428,8 @@ def test_shutdown_ends_the_calls_of_other_threads():
             calls = [threads.submit(pending.wait), threads.submit(reduce_for_ever)]
             wait_until(lambda: len(rounds) > 20)
             distributed.barrier()
-            with contextlib.suppress(
-                DistBackendError
-            ):  # the error of the last allreduce, if its thread has not read it yet
+            # The error of the last allreduce, if its thread has not read it yet.
+            with contextlib.suppress(DistBackendError):
                 distributed.destroy_process_group(group)
             assert all(isinstance(call.exception(PATIENCE), DistBackendError) for call in calls)
         assert set(rounds) == {2}
@@ -640,10 +641,8 @@ def test_compression_checks_its_gradients():
         ):
             with pytest.raises(ValueError):
                 compression._buckets.engine.write_gradients(numbers, [gradient])
-        with (
-            contextlib.suppress(TypeError),
-            pytest.raises(ValueError, match="every bucket"),
-        ):  # older versions lack the option
+        # Older versions lack the option.
+        with contextlib.suppress(TypeError), pytest.raises(ValueError, match="every bucket"):
             compressed(find_unused_parameters=True, skip_all_reduce_unused_params=True)
         with pytest.raises(DistBackendError, match="rank 1 has codec 'int4', but rank 0 has codec 'int8'"):
             compressed(["int8", "int4"][rank])

@@ -1,4 +1,7 @@
-"""Seeded random calls. Valid ones give the results of the reference and of Gloo, and invalid ones an error."""
+"""Seeded random calls.
+
+Valid ones give the results of the reference and of Gloo, and invalid ones an error.
+"""
 
 import collections
 import random
@@ -25,7 +28,8 @@ def ops_of(dtype):
 
 
 def gloo_can(name, case):
-    """Gloo lacks some types and reductions, rounds averages differently, and ends the process at some empty tensors."""
+    """Gloo lacks some types and reductions, rounds averages differently, and ends the process at
+    some empty tensors."""
     has_type = case.dtype in FLOATS + INTEGERS and case.dtype != torch.int16
     has_call = name not in (
         "alltoall",
@@ -48,10 +52,8 @@ def random_case(shared, call, size):
 
 def make_calls(rank, size, seed, count):
     gloo, tutti = distributed.new_group(backend="gloo"), distributed.group.WORLD
-    shared, own = (
-        random.Random(seed),
-        random.Random(seed * 100 + rank + 1),
-    )  # ranks differ in their strides and mistakes
+    # Ranks differ in their strides and mistakes.
+    shared, own = (random.Random(seed), random.Random(seed * 100 + rank + 1))
     counts, running = collections.Counter(), []
     for number in range(count):
         name = shared.choice(list(CALLS))

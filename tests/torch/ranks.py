@@ -24,7 +24,8 @@ ON_FAKE_DEVICE = {"TUTTI_TEST_DEVICE": "fake:0"}  # an environment for run_ranks
 
 
 def over_mpi(network):
-    """Returns an environment for run_ranks() in which all data go through MPI; see MPI_NETWORKS in launchers.py."""
+    """Returns an environment for run_ranks() in which all data go through MPI; see MPI_NETWORKS in
+    launchers.py."""
     return {"TUTTI_TEST_MPI": network, "TUTTI_SHM": "off"}
 
 
@@ -44,7 +45,10 @@ def join(folder, rank, size):
 
 
 def set_timeout(group, count):
-    """Does what torch.distributed.set_timeout does from PyTorch 2.16 on. A short limit could already pass inside new_group."""
+    """Does what torch.distributed.set_timeout does from PyTorch 2.16 on.
+
+    A short limit could already pass inside new_group.
+    """
     group._get_backend(torch.device("cpu"))._set_default_timeout(seconds(count))
     return group
 
@@ -88,8 +92,9 @@ def _run_rank(body, environment, enter, folder, rank, size, results):
 def run_ranks(size, body, environment=(), killed=(), limit=100, join=join):
     """Returns the results of body(rank), in the order of ranks.
 
-    Fails as soon as a rank fails or ends without a result, unless it is in `killed`, and after `limit` seconds. If `environment` or the
-    variables of the test have TUTTI_TEST_MPI, the ranks belong to a job of mpirun.
+    Fails as soon as a rank fails or ends without a result, unless it is in `killed`, and after
+    `limit` seconds. If `environment` or the variables of the test have TUTTI_TEST_MPI, the ranks
+    belong to a job of mpirun.
     """
     deadline = time.monotonic() + limit
     found, processes, pending = [None] * size, [], {}

@@ -1,7 +1,9 @@
-"""Four programs of other people, with local SGD and int4 on four ranks, through training, evaluation, a checkpoint, a kill and a resume.
+"""Four programs of other people, with local SGD and int4 on four ranks, through training, evaluation, a
+checkpoint, a kill and a resume.
 
-The lines that tutti needs end with "# new". The control is the same program without them. Each replica has a host of its own, so the
-hosts' interfaces count all bytes between replicas, also those of the framework. `-s` prints the figures.
+The lines that tutti needs end with "# new". The control is the same program without them. Each replica has a
+host of its own, so the hosts' interfaces count all bytes between replicas, also those of the framework. `-s`
+prints the figures.
 """
 
 import importlib.util
@@ -16,7 +18,8 @@ from programs import ROOT
 pytestmark = [pytest.mark.long("torch-recipes"), pytest.mark.root, pytest.mark.timeout(2400)]
 RECIPES = ROOT / "tests/torch/recipes"
 LIMIT = 600  # seconds for a run
-# The package that each needs, the ranks on its hosts, whether it resumes to the bit, and by what factor it must send less than the control.
+# The package that each needs, the ranks on its hosts, whether it resumes to the bit, and by what factor it
+# must send less than the control.
 PROGRAMS = {
     "titan": ("torchtitan", "2+2", True, 15),
     "sft": ("trl", "4", True, 1),
@@ -36,7 +39,8 @@ register_optimizer_step_post_hook(kill)
 
 
 def run(hosts, folder, source):
-    """Returns the exit status of each host's torchrun, the output of all, and the megabytes that they have sent."""
+    """Returns the exit status of each host's torchrun, the output of all, and the megabytes that
+    they have sent."""
     folder.mkdir(exist_ok=True)
     (folder / "program.py").write_text(source)
     before = sum(hosts.sent_bytes(host, "net0") for host in hosts.numbers)
@@ -94,8 +98,9 @@ def test_program(name, tmp_path):
         control_step, control_loss, control_megabytes = result_of(*run(hosts, tmp_path / "control", control))
     warned = sorted(set(re.findall(r"Warning: ((?:synchronize|tutti).*)", undisturbed[1][0])))
     print(
-        f"\n{name}: {changed_lines} lines; loss {loss:.4f} at step {step}, {resumed_loss:.4f} after a kill, {control_loss:.4f} without tutti "
-        f"(step {control_step}); {megabytes:.1f} MB, {resumed_megabytes:.1f} MB for the resumed part, {control_megabytes:.1f} MB without tutti",
+        f"\n{name}: {changed_lines} lines; loss {loss:.4f} at step {step}, {resumed_loss:.4f} after a kill, "
+        f"{control_loss:.4f} without tutti (step {control_step}); {megabytes:.1f} MB, "
+        f"{resumed_megabytes:.1f} MB for the resumed part, {control_megabytes:.1f} MB without tutti",
         *warned,
         sep="\n",
     )

@@ -1,4 +1,7 @@
-"""Groups whose members change. A *member* is the number of a process, which stays the same while its rank changes."""
+"""Groups whose members change.
+
+A *member* is the number of a process, which stays the same while its rank changes.
+"""
 
 import concurrent.futures
 import contextlib
@@ -117,9 +120,8 @@ def test_order_of_ranks(run_members):
         member.regroup_and_check(2, [1, 2, 0])
         distributed._reconfigure(3, set(member.handles(range(3)))).wait()
         member.check(sorted(range(3), key=lambda each: member.handles([each])))
-        member.regroup_and_check(
-            4, [0] if member.number == 0 else [2, 1]
-        )  # two groups may have the same uuid
+        # Two groups may have the same uuid.
+        member.regroup_and_check(4, [0] if member.number == 0 else [2, 1])
         torch.ops.tutti.all_reduce_(total := torch.ones(1))
         distributed.all_reduce(older_total := torch.ones(1), group=older)
         return total.item(), older_total.item()
@@ -129,7 +131,10 @@ def test_order_of_ranks(run_members):
 
 @on_all_paths
 def test_pending_operations_fail(run_members, path):
-    """Member 2 stays alive, but makes no call. Member 0 hangs in asynchronous calls, and a thread of member 1 in a blocking one."""
+    """Member 2 stays alive, but makes no call.
+
+    Member 0 hangs in asynchronous calls, and a thread of member 1 in a blocking one.
+    """
     has_checked, has_ended = PROCESSES.Barrier(3), PROCESSES.Barrier(3)
 
     def body(member):
@@ -185,7 +190,8 @@ def test_member_that_never_comes(run_members, members):
 
 
 def test_abort_and_ctrl_c_end_the_wait_for_members(run_members):
-    """Member 0 waits as rank 0, which listens for the others, and member 1 as rank 1, which polls the store."""
+    """Member 0 waits as rank 0, which listens for the others, and member 1 as rank 1, which polls
+    the store."""
 
     def body(member):
         def wait_for_absent_member(uuid):
@@ -196,9 +202,8 @@ def test_abort_and_ctrl_c_end_the_wait_for_members(run_members):
         start = time.monotonic()
         with concurrent.futures.ThreadPoolExecutor(1) as thread:
             call = thread.submit(wait_for_absent_member, 1)
-            while concurrent.futures.wait(
-                [call], 0.2
-            ).not_done:  # repeated, since an abort() before the call does not apply to it
+            # Repeated, since an abort() before the call does not apply to it.
+            while concurrent.futures.wait([call], 0.2).not_done:
                 distributed.group.WORLD.abort()
         with pytest.raises(DistBackendError, match="aborted or shut down while its members met"):
             call.result()
@@ -268,7 +273,8 @@ def test_group_that_began_with_members_and_was_aborted():
 
 @on_all_paths
 def test_resources_do_not_grow(run_members, path):
-    """Nothing separates a collective from the next reconfigure(), so this also finds a fast rank that makes a slow one fail."""
+    """Nothing separates a collective from the next reconfigure(), so this also finds a fast rank that makes a
+    slow one fail."""
 
     def in_use():
         mappings = pathlib.Path("/proc/self/maps").read_text().splitlines()
@@ -286,14 +292,12 @@ def test_resources_do_not_grow(run_members, path):
             ).get_future().wait()
             assert total.item() == 3
             if generation in (1, 31):
-                member.regroup(
-                    100 + generation, [member.number]
-                )  # connections are made on first use, so their number varies
+                # Connections are made on first use, so their number varies.
+                member.regroup(100 + generation, [member.number])
                 if generation == 1:
                     before = in_use()
-        wait_until(
-            lambda: all(now <= then for now, then in zip(in_use(), before, strict=True))
-        )  # workers end by themselves
+        # Workers end by themselves.
+        wait_until(lambda: all(now <= then for now, then in zip(in_use(), before, strict=True)))
 
     run_members(3, body, path)
 
@@ -335,14 +339,16 @@ def test_compress_after_a_change(run_members, carries_residuals):
 
 
 def test_synchronize_ends_with_its_generation(run_members):
-    """Member 2 stays alive, but takes no step. So the others have an exchange in flight that cannot complete."""
+    """Member 2 stays alive, but takes no step.
+
+    So the others have an exchange in flight that cannot complete.
+    """
     has_stepped, has_ended = PROCESSES.Barrier(3), PROCESSES.Barrier(3)
 
     def begin(model, method):
         nn.init.zeros_(model.weight)
-        optimizer = torch.optim.SGD(
-            model.parameters(), lr=1
-        )  # an earlier one has the hooks of its synchronize()
+        # An earlier optimizer has the hooks of its synchronize().
+        optimizer = torch.optim.SGD(model.parameters(), lr=1)
         sync = tutti_torch.synchronize(model, optimizer, method)
         assert not list(sync.batches([]))  # it starts the run
         return optimizer, sync

@@ -29,7 +29,10 @@ STREAMING = "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4"
 
 
 class Job:
-    """One rank's part of a site. All sites draw the same batch of 12 samples in a step, and divide it among their ranks."""
+    """One rank's part of a site.
+
+    All sites draw the same batch of 12 samples in a step, and divide it among their ranks.
+    """
 
     def __init__(self, kind, seed=0, width=18):
         self.rank, self.size = (
@@ -173,7 +176,10 @@ def replayed(sizes, steps, period):
     ],
 )
 def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds):  # noqa: F811
-    """Sites of 2, 3 and 1 ranks begin. The last rank of the second dies, and the site returns with 2 ranks and another seed."""
+    """Sites of 2, 3 and 1 ranks begin.
+
+    The last rank of the second dies, and the site returns with 2 ranks and another seed.
+    """
     has_died, last_step = PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
     # For the replay, both changes find the site of 2 ranks behind that of 1, at these steps.
     at_death, at_arrival = ({2: 6, 1: 8}, {2: 12, 1: 13}) if method == "local:period=3" else ({}, {})
@@ -192,9 +198,8 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
         is_held = (job.size, job.sync.step) in [(2, at_death.get(2)), *at_arrival.items()]
         if job.rank == 0 and is_held:
             wait_until(job.members._engine.someone_waits)
-        if (
-            job.size == 1 and job.sync.step >= 14 and last_step.value == 2**62
-        ):  # the others wait for this site
+        # The others wait for this site.
+        if job.size == 1 and job.sync.step >= 14 and last_step.value == 2**62:
             wait_until(lambda: job.members.size == 3 or job.members._engine.someone_waits())
 
     def arrive():
@@ -331,9 +336,8 @@ def test_a_site_downloads_a_large_model_and_sends_each_value_once(processes, tmp
         )
         if job.rank == 0:
             last_step.value = first + 20
-        odd_step = (
-            (first + 4) | 1
-        )  # after an even one, an exchange is in flight, and an arbitrary part of its bytes has been counted
+        # After an even step, an exchange is in flight, and an arbitrary part of its bytes has been counted.
+        odd_step = (first + 4) | 1
         before = job.train(odd_step).sync.statistics()["sent_bytes"]
         per_value = (
             (job.train(odd_step + 12).sync.statistics()["sent_bytes"] - before) / 3 / len(job.values())

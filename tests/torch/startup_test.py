@@ -29,7 +29,8 @@ assert values.min() == 1
 distributed.destroy_process_group()
 """
 
-# In the second attempt, one rank joins only after the other has begun to, and has found the key of the first attempt.
+# In the second attempt, one rank joins only after the other has begun to, and has found the key of
+# the first attempt.
 RESTART = """
 import os, pathlib, signal, sys, time
 import tutti_torch

@@ -149,7 +149,8 @@ def test_every_method_learns_from_uneven_data(wrap):
             optimizer, scheduler = adam(model)
             sync = synchronize(model, optimizer, method, codec, steps=60)
             train(model, optimizer, range([45, 20, 70][rank]), scheduler, clips=True)
-            # Ranks that apply the same gradients are equal without any mean, though their schedulers have counted differently.
+            # Ranks that apply the same gradients are equal without any mean, though their schedulers have
+            # counted differently.
             assert not list(sync.batches([]))
             if method in ("bsp", "async", "backup"):
                 require_equal_replicas(nn.ParameterList(model.parameters()), method)
@@ -174,14 +175,16 @@ def test_a_rank_without_data_does_not_hold_the_model_back():
                 ((model(torch.ones(1)) - 1).square().sum() / 2).backward()
                 optimizer.step()
             sync.finish()
-            # In the background, the last steps of rank 1 may not have been sent. They add at most (1 - 0.95^5) / 3 to the final mean.
+            # In the background, the last steps of rank 1 may not have been sent.
+            # They add at most (1 - 0.95^5) / 3 to the final mean.
             assert model.weight.item() == pytest.approx(1, abs=0.08), method
 
     run_ranks(3, body)
 
 
 def test_fast_ranks_take_the_batches_of_a_stalled_one():
-    # async leaves the last of the 16 batches to the stalled rank, which would otherwise not contribute at all.
+    # async leaves the last of the 16 batches to the stalled rank, which would otherwise not
+    # contribute at all.
     expected = {"async": 15, "backup": 16, "shadow:max-staleness=100": 16}
     done = {method: PROCESSES.Event() for method in expected}
 
@@ -203,9 +206,8 @@ def test_fast_ranks_take_the_batches_of_a_stalled_one():
             require_equal_replicas(model, method)
         return taken
 
-    fast, _ = run_ranks(
-        2, body
-    )  # how many batches the other rank takes until it learns of the end depends on time
+    # How many batches the other rank takes until it learns of the end depends on time.
+    fast, _ = run_ranks(2, body)
     assert min(fast) >= 15
 
 
@@ -262,9 +264,8 @@ def test_methods_that_depend_on_time_are_saved_and_resumed():
                     model.load_state_dict(saved[1])
                     optimizer.load_state_dict(saved[2])
                     sync.load_state_dict(saved[0])
-                    assert sync.step == saved[0]["step"] > 20 and loss_of(model, 999) < 1, (
-                        method
-                    )  # it begins near 2
+                    # The loss begins near 2.
+                    assert sync.step == saved[0]["step"] > 20 and loss_of(model, 999) < 1, method
                 train(model, optimizer, range(40 + rank))
                 saved = copy.deepcopy((sync.state_dict(), model.state_dict(), optimizer.state_dict()))
                 sync.finish()
@@ -345,7 +346,8 @@ def test_a_step_that_the_scaler_skips_on_one_rank_does_no_harm(fused):
                 scaler.step(optimizer)
                 scaler.update()
                 if wrap is DistributedDataParallel and not sync.depends_on_time:
-                    distributed.barrier()  # a rank that fell behind would wait here for one that waits in an exchange
+                    # A rank that fell behind would wait here for one that waits in an exchange.
+                    distributed.barrier()
             assert not list(sync.batches([]))
             if method != STREAMING:
                 require_equal_replicas(model, method)
@@ -382,9 +384,8 @@ def test_the_loops_of_ddp_programs_keep_their_results(options):
         ]
 
     def body(rank):
-        torch.optim.AdamW(
-            create().parameters()
-        )  # from now on, hooks also run for the step() of the base class
+        # From now on, hooks also run for the step() of the base class.
+        torch.optim.AdamW(create().parameters())
         reference, optimizers = start(DistributedDataParallel)
         loop(reference, optimizers, range(8))
         for wrap in (WRAPPERS[0], lambda module: DistributedDataParallel(module, **options)):
@@ -413,9 +414,8 @@ def test_identical_replicas_stay_so_after_an_uneven_epoch():
                 torch.optim.AdamW(model.parameters()),
                 torch.amp.GradScaler("cpu", init_scale=4, growth_interval=4),
             )
-            scheduler = torch.optim.lr_scheduler.OneCycleLR(
-                optimizer, 0.02, 40
-            )  # it also changes Adam's first beta
+            # This scheduler also changes Adam's first beta.
+            scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, 40)
             sync = synchronize(model, optimizer, scaler=scaler)
             for count in ([3, 9][rank], 10):
                 for number in sync.batches(range(count)):
@@ -512,9 +512,8 @@ def test_fsdp2_exchanges_each_shard_within_its_group():
         group = mesh["replicate"].get_group()
 
         def sharded():
-            model = torch.distributed.fsdp.fully_shard(
-                create(), mesh=mesh["shard"]
-            )  # the last layer leaves one rank empty shards
+            # The last layer leaves one rank empty shards.
+            model = torch.distributed.fsdp.fully_shard(create(), mesh=mesh["shard"])
             return model, torch.optim.AdamW(model.parameters(), 0.02)
 
         with pytest.raises(ValueError, match="pass across="):

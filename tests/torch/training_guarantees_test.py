@@ -1,4 +1,6 @@
-"""The rows of the table of guarantees for the calls that tutti_torch adds to PyTorch. Unlike those of backend_guarantees_test.py, they have state.
+"""The rows of the table of guarantees for the calls that tutti_torch adds to PyTorch.
+
+Unlike those of backend_guarantees_test.py, they have state.
 
 A row is a generator. It prepares its call and yields, makes the call and yields, and then checks the result.
 """
@@ -30,7 +32,10 @@ def create(width):
 
 
 def inputs_of(rank, width):
-    """They are also each row of that rank's gradient. Their sums round, so the result depends on the order of additions."""
+    """They are also each row of that rank's gradient.
+
+    Their sums round, so the result depends on the order of additions.
+    """
     return torch.randn(width, generator=torch.Generator().manual_seed(rank))
 
 
@@ -63,9 +68,8 @@ def synchronize(group, width, method, codec=None, call=None):
 
 def second_moments(group, width):
     model = create(width)
-    optimizer = torch.optim.RMSprop(
-        model.parameters(), alpha=0
-    )  # its second moment is the square of the last gradient
+    # This optimizer's second moment is the square of the last gradient.
+    optimizer = torch.optim.RMSprop(model.parameters(), alpha=0)
     sync = tutti_torch.synchronize(model, optimizer, "local:period=1:second-moment=1", across=group)
     backward(model, width)
     yield
@@ -74,9 +78,10 @@ def second_moments(group, width):
     sync.finish()
     squares = [inputs_of(rank, width).square() for rank in range(SIZE)]
     expected = torch.stack(squares).mean(0).expand(6, -1)
+    # The values are rounded to bf16 twice.
     torch.testing.assert_close(
         optimizer.state[model.weight]["square_avg"].cpu(), expected, rtol=2**-7, atol=0
-    )  # rounded to bf16 twice
+    )
 
 
 def start(group, width, resumes):
@@ -241,7 +246,10 @@ if not hasattr(torch.distributed.fsdp.FSDPModule, "set_custom_all_reduce"):
 
 
 def prepare_all():
-    """Returns the group and the prepared generator of each row. Each has a group of its own, since a failure ends that."""
+    """Returns the group and the prepared generator of each row.
+
+    Each has a group of its own, since a failure ends that.
+    """
     prepared = []
     for row in ROWS.values():
         group = distributed.new_group()

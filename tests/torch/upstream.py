@@ -1,4 +1,5 @@
-"""Runs PyTorch's own tests of Gloo that need no GPU, from the installed package, which needs expecttest and numpy.
+"""Runs PyTorch's own tests of Gloo that need no GPU, from the installed package, which needs
+expecttest and numpy.
 
 Usage: BACKEND=gloo|tutti WORLD_SIZE=2 [AS_GLOO=1] [TUTTI_TEST_MPI=NETWORK] python upstream.py [-v] [TestUpstream.NAME]…
 With AS_GLOO, tutti runs the tests that are written for Gloo only. TUTTI_TEST_MPI needs tests/support and tests/long in PYTHONPATH.
@@ -40,9 +41,8 @@ class TestUpstream(TestDistBackend, DistributedTest._DistTestBase):
             self.addCleanup(stack.close)
             become = stack.enter_context(mpi_job(int(self.world_size), network))
 
-        class Rank(
-            torch.multiprocessing.get_context("fork").Process
-        ):  # a forked rank need not import PyTorch again
+        # A forked rank need not import PyTorch again.
+        class Rank(torch.multiprocessing.get_context("fork").Process):
             def run(self):
                 if become:
                     become(self._args[0])

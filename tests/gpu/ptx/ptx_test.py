@@ -29,14 +29,16 @@ def run_on_gpus(ranks, *arguments):
 
 
 def test_no_host_function_was_replaced_by_exit():
-    # nvcc does that, without a warning, to a function that is __device__ only and is called from a template on the host.
+    # nvcc does that, without a warning, to a function that is __device__ only and is called from a template
+    # on the host.
     objects = list(BUILD.rglob("*.cu.o"))
     assert objects
     assert [path.name for path in objects if "exit" in run("nm", "--undefined-only", path).split()] == []
 
 
 def test_model_kernels_are_in_the_program_but_not_in_the_library():
-    # Kernels are registered by name, and cuBLAS functions are looked up by name, so stripping keeps these strings.
+    # Kernels are registered by name, and cuBLAS functions are looked up by name, so stripping keeps
+    # these strings.
     def names_in(binary):
         contents = (BUILD / binary).read_bytes()
         return [name for name in ("EncodeBlocks", "ModelKernel", "cublasSgemm") if name.encode() in contents]

@@ -136,7 +136,8 @@ def findings_of(benchmark: Benchmark) -> Iterator[Finding]:
         )
     cases = [AgainstMpi(size(row.bytes), row.time, row.mpi_time) for row in rows if row.mpi_time]
     yield from slower_than_mpi(name, cases)
-    # Even the fastest calls of the larger size must be slow, so that other load on the machine does not cause this finding.
+    # Even the fastest calls of the larger size must be slow, so that other load on the machine does not cause
+    # this finding.
     drops = [
         (1 - large.busbw / small.busbw, small, large)
         for small, large in pairwise(rows)
@@ -148,9 +149,11 @@ def findings_of(benchmark: Benchmark) -> Iterator[Finding]:
             name,
             f"The bus bandwidth drops at {size(large.bytes)}",
             cost,
-            f"It is {rounded(small.busbw)} GB/s at {size(small.bytes)}, but {rounded(large.busbw)} GB/s at {size(large.bytes)}.",
-            f"`tutti explain --bytes {large.bytes:.0f}` shows whether the algorithm changes there, and `tutti tune` selects "
-            "it by measurement. Inside a node, the message may also have outgrown a cache.",
+            f"It is {rounded(small.busbw)} GB/s at {size(small.bytes)}, but {rounded(large.busbw)} GB/s at "
+            f"{size(large.bytes)}.",
+            f"`tutti explain --bytes {large.bytes:.0f}` shows whether the algorithm changes there, "
+            "and `tutti tune` selects it by measurement. Inside a node, the message may also have "
+            "outgrown a cache.",
         )
 
 

@@ -24,8 +24,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         metavar="INPUT",
         nargs="+",
         type=Path,
-        help="read these folders of runs, traces, results of tutti bench --format json or csv, and CSV files of the "
-        "scripts for scaling and comparison",
+        help="read these folders of runs, traces, results of tutti bench --format json or csv, and CSV files "
+        "of the scripts for scaling and comparison",
     )
     parser.add_argument(
         "--output",
@@ -68,8 +68,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if importlib.util.find_spec("matplotlib") is None:
         return fail(
             1,
-            f"{sys.executable} has no matplotlib; install it with `pip install matplotlib`, or on Debian and Ubuntu with "
-            "`apt-get install python3-matplotlib`",
+            f"{sys.executable} has no matplotlib; install it with `pip install matplotlib`, or on Debian and "
+            "Ubuntu with `apt-get install python3-matplotlib`",
         )
     if any(options.output.resolve() == path.resolve() for path in options.inputs):
         return fail(2, f"'{options.output}' is an input; choose another --output")

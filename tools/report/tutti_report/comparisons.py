@@ -60,7 +60,10 @@ class Method:
 
     @property
     def sample_seconds(self) -> float:
-        """The time of training for each sample; 0 if unknown. Steps cannot be compared, since methods differ in their samples."""
+        """The time of training for each sample; 0 if unknown.
+
+        Steps cannot be compared, since methods differ in their samples.
+        """
         return self.last.seconds / self.last.samples if self.last.samples else 0
 
 
@@ -123,7 +126,8 @@ def findings_of(source: str, setting: str, methods: Sequence[Method]) -> Iterato
         if method.diverged:
             yield Finding(
                 source,
-                f"The method `{method.name}` has diverged with {method.diverged} of {counted(method.seeds, 'seed')}",
+                f"The method `{method.name}` has diverged with {method.diverged} of "
+                f"{counted(method.seeds, 'seed')}",
                 FAILURE,
                 f"Setting: {setting}.",
                 "Try a smaller `--lr` with this method.",
@@ -145,11 +149,13 @@ def findings_of(source: str, setting: str, methods: Sequence[Method]) -> Iterato
     if 0 < fast < (1 - NOTABLE_CAUSE) * slow:
         yield Finding(
             source,
-            f"Training with `{best.name}` takes {percent(1 - fast / slow)} less time than with `{first.name}`",
+            f"Training with `{best.name}` takes {percent(1 - fast / slow)} less time than with "
+            f"`{first.name}`",
             1 - fast / slow,
             f"For {counted(first.last.samples, 'sample')}, it takes {rounded(fast)} s instead of "
             f"{rounded(slow)} s. The test accuracy is "
-            f"{100 * best.last.accuracy:.2f} % against {100 * first.last.accuracy:.2f} %. Setting: {setting}.",
+            f"{100 * best.last.accuracy:.2f} % against {100 * first.last.accuracy:.2f} %. "
+            f"Setting: {setting}.",
             f"Use `{best.name}` in this setting.",
         )
 

@@ -1,11 +1,15 @@
-"""What a report consists of, and how it writes quantities. All strings are plain text; `page` escapes them."""
+"""What a report consists of, and how it writes quantities.
+
+All strings are plain text; `page` escapes them.
+"""
 
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-# Shares of the time from which something is a finding. Every job communicates and jitters a little, so these need a larger one.
+# Shares of the time from which something is a finding.
+# Every job communicates and jitters a little, so these need a larger one.
 NOTABLE_CAUSE = 0.10
 NOTABLE_OVERHEAD = 0.25
 # The cost of a failure or a wrong result, which comes before any loss of time.

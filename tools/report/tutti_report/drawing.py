@@ -17,7 +17,8 @@ from . import content
 from .content import printable, rounded
 from .files import grouped
 
-# The palette of Okabe and Ito, which readers with color blindness can tell apart. Markers do the same in print.
+# The palette of Okabe and Ito, which readers with color blindness can tell apart.
+# Markers do the same in print.
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 MARKERS = "osD^v<>P"
 EVENT_MARKERS = {
@@ -209,9 +210,8 @@ def draw_matrix(figure: Figure, axes: Axes, chart: content.Matrix) -> None:
 def draw(chart: content.Chart, file_format: str) -> bytes:
     """Returns the bytes of an "svg" or "png" file."""
     with matplotlib.rc_context(SETTINGS), warnings.catch_warnings():
-        warnings.filterwarnings(
-            "ignore", "Glyph .* missing"
-        )  # the viewer of an SVG file has fonts of its own
+        # The viewer of an SVG file has fonts of its own.
+        warnings.filterwarnings("ignore", "Glyph .* missing")
         figure = Figure(figsize=(WIDTH, HEIGHT), layout="constrained")
         figure.suptitle(chart.title, fontsize=11, fontweight="bold")
         axes = figure.add_subplot()

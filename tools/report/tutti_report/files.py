@@ -53,7 +53,8 @@ def optional_number(record: Record, key: str) -> float | None:
 
 
 def json_value(text: str) -> Any:
-    """Also accepts nan and inf, as steps.jsonl has them after a model has diverged, and returns None for them."""
+    """Also accepts nan and inf, as steps.jsonl has them after a model has diverged, and returns
+    None for them."""
     try:
         return json.loads(text)
     except json.JSONDecodeError:
@@ -61,7 +62,8 @@ def json_value(text: str) -> Any:
 
 
 def json_lines(path: Path) -> Iterator[tuple[int, Record]]:
-    """Yields the line number and the value of each line of a JSON Lines file, or of an array with one element in each line.
+    """Yields the line number and the value of each line of a JSON Lines file, or of an array with one element
+    in each line.
 
     A last line that cannot be parsed is left out, since a crash may have cut it.
     """
@@ -87,7 +89,10 @@ def columns_of(header: str) -> tuple[str, list[str]]:
 
 
 def csv_rows(path: Path, convert: Callable[[Record], Item]) -> list[Item]:
-    """Returns convert(row) for each row, which is a dict. Skips comments and repeated headers. Raises InputError if there is no row."""
+    """Returns convert(row) for each row, which is a dict.
+
+    Skips comments and repeated headers. Raises InputError if there is no row.
+    """
     with open_text(path) as file:
         lines = [
             (line_number, line)

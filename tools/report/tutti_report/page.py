@@ -83,8 +83,8 @@ def findings_html(report: Report) -> str:
     if healthy := [name for name in report.names if name not in sources]:
         title = f"Nothing stands out in {listed(healthy)}." if items else NOTHING_FOUND
         text = (
-            f"No single cause was found that costs {percent(NOTABLE_CAUSE)} of the time, and no general overhead, such as "
-            f"communication, that costs {percent(NOTABLE_OVERHEAD)}."
+            f"No single cause was found that costs {percent(NOTABLE_CAUSE)} of the time, and no general "
+            f"overhead, such as communication, that costs {percent(NOTABLE_OVERHEAD)}."
         )
         parts.append(f'<div class="healthy"><h3>{escaped(title)}</h3><p>{prose(text)}</p></div>')
     return "\n".join(parts + [f"<p><b>Warning.</b> {prose(warning)}</p>" for warning in report.warnings])

@@ -109,9 +109,8 @@ def read(path: Path, name: str) -> Run:
             elif record["event"] == "epoch":
                 run.ranks = None  # an earlier summary is of a run that this one has continued
                 step = number(record, "step")
-                while (
-                    run.epochs and run.epochs[-1].step >= step
-                ):  # the run was resumed from an earlier checkpoint
+                # The run was resumed from an earlier checkpoint.
+                while run.epochs and run.epochs[-1].step >= step:
                     run.epochs.pop()
                 run.epochs.append(epoch_of(record))
     if (steps := metrics.with_name("steps.jsonl")).exists() and metrics.name == METRICS:
@@ -140,8 +139,8 @@ def findings_of(run: Run, is_traced: bool) -> Iterator[Finding]:
             FAILURE,
             f"{METRICS} has no summary. "
             + (f"Its last epoch ends at step {last.step:.0f}." if last else "No epoch has ended."),
-            "If it no longer runs, see its output for the reason. After a crash, continue it with `--resume`. If the loss has diverged, "
-            "try a smaller `--lr`.",
+            "If it no longer runs, see its output for the reason. After a crash, continue it with "
+            "`--resume`. If the loss has diverged, try a smaller `--lr`.",
         )
     if run.exchanges and not is_traced and (finding := run.exchanges.finding(run.name)):
         yield finding
@@ -153,8 +152,8 @@ def findings_of(run: Run, is_traced: bool) -> Iterator[Finding]:
             run.waiting,
             f"It waits for {duration(1e3 * run.step_ms * run.waiting)} of {duration(1e3 * run.step_ms)}"
             + (f", and sends {size(sent)} in each step." if sent else "."),
-            "Run again with `--trace FILE` and report on that file, which tells a slow rank from a slow network. "
-            "A larger `--global-batch-size` needs fewer exchanges.",
+            "Run again with `--trace FILE` and report on that file, which tells a slow rank from a slow "
+            "network. A larger `--global-batch-size` needs fewer exchanges.",
             run.waiting * run.seconds,
         )
 
@@ -242,7 +241,8 @@ def section_of(runs: Sequence[Run]) -> Section:
         )
     else:
         section.notes.append(
-            "There is no plot of the loss against bytes, since the logs count no bytes that were sent to other nodes."
+            "There is no plot of the loss against bytes, since the logs count no bytes that were sent to "
+            "other nodes."
         )
     if any(run.losses for run in runs):
         section.charts.append(step_loss_chart(runs))
@@ -255,15 +255,17 @@ def section_of(runs: Sequence[Run]) -> Section:
 
 
 def is_trace_of(run: Run, trace: Trace) -> bool:
-    """Neither file names the other. But both have measured the same steps of rank 0, so their times agree closely."""
+    """Neither file names the other.
+
+    But both have measured the same steps of rank 0, so their times agree closely.
+    """
     logged = TimeInSteps(total=1e6 * run.seconds, waiting=1e6 * run.seconds * run.waiting)
     traced = [trace.time_in_steps(pid) for pid, rank in trace.ranks.items() if rank == 0]
     if trace.member_changes:
         # Only the log counts regrouping as waiting, and only the trace has the steps that failed.
         return any(math.isclose(logged.work, times.work, rel_tol=0.01) for times in traced)
-    tolerance = (
-        1e-3 * logged.total + SPAN_OVERHEAD * run.steps
-    )  # a busy host may preempt the process between the two clock readings
+    # A busy host may preempt the process between the two clock readings.
+    tolerance = 1e-3 * logged.total + SPAN_OVERHEAD * run.steps
     return trace.rank_count == run.ranks and any(math.dist(logged, times) <= tolerance for times in traced)
 
 

@@ -79,7 +79,8 @@ class Series:
     def efficiency(self, rows: RowsByRanks) -> dict[int, float]:
         """Maps rank counts to the throughput of a rank, relative to that at the fewest ranks.
 
-        For a collective, the throughput of a rank is the bus bandwidth. One rank has none, so the base is the next count.
+        For a collective, the throughput of a rank is the bus bandwidth. One rank has none, so the
+        base is the next count.
         """
 
         def throughputs(rows: RowsByRanks) -> dict[int, float]:
@@ -122,7 +123,8 @@ def model_of(path: Path) -> Path:
 
 
 def collective_of(path: Path) -> str:
-    """The options of `tutti bench` in the comment name it with --collective, or by a program of nccl-tests."""
+    """The options of `tutti bench` in the comment name it with --collective, or by a program of
+    nccl-tests."""
     options = " ".join(re.findall(r"^# bench:(.*)", path.read_text(errors="replace"), re.MULTILINE))
     if option := re.search(r"--collective[ =](\w+)", options):
         return option[1]
@@ -180,9 +182,15 @@ def efficiency_finding(all_series: Sequence[Series]) -> Iterator[Finding]:
     if share := medians(series.measured, "communication_percent").get(max_ranks):
         evidence += f" On {max_ranks} ranks, {share:.0f} % of a step is communication and waiting."
     if series.is_collective:
-        advice = "Short messages are limited by latency, which grows with the ranks, so combine them. For long ones, run `tutti tune`."
+        advice = (
+            "Short messages are limited by latency, which grows with the ranks, so combine them. "
+            "For long ones, run `tutti tune`."
+        )
     else:
-        advice = "Give each rank more work, or send less with a codec. A trace of the largest job shows where its time goes."
+        advice = (
+            "Give each rank more work, or send less with a codec. A trace of the largest job shows where "
+            "its time goes."
+        )
     yield Finding(
         series.source,
         f"{series.case.mode.capitalize()} scaling of {series.name} falls to an efficiency of "
@@ -194,10 +202,14 @@ def efficiency_finding(all_series: Sequence[Series]) -> Iterator[Finding]:
 
 
 def slow_hosts(probe: traces.Trace, symptoms: Sequence[Finding]) -> Iterator[Finding]:
-    """Yields the slow rank and the slow link that the probe shows, ranked at least as high as the poor scaling that they cause."""
+    """Yields the slow rank and the slow link that the probe shows, ranked at least as high as the poor
+    scaling that they cause."""
     for cause in filter(None, [trace_findings.slow_rank(probe), trace_findings.slow_link(probe)]):
         cost = max([cause.cost, *(symptom.cost for symptom in symptoms)])
-        evidence = f"This is from a short training on {counted(probe.rank_count, 'rank')} after the measurements. {cause.evidence}"
+        evidence = (
+            f"This is from a short training on {counted(probe.rank_count, 'rank')} after the measurements. "
+            f"{cause.evidence}"
+        )
         if cost > cause.cost:
             evidence += " The cost shown is that of the poor scaling, which may have further causes."
         yield replace(cause, cost=cost, evidence=evidence)
@@ -213,8 +225,9 @@ def model_warning(all_series: Sequence[Series]) -> Iterator[str]:
                 ratio = time / predicted[ranks]
                 warnings.setdefault(
                     max(ratio, 1 / ratio),
-                    f"{series.source}: the model is far off, so do not rely on its predictions for more ranks. With {series.work} on {ranks} ranks, "
-                    f"{series.name} takes {rounded(ratio)} times the predicted time.",
+                    f"{series.source}: the model is far off, so do not rely on its predictions for more "
+                    f"ranks. With {series.work} on {ranks} ranks, {series.name} takes {rounded(ratio)} times "
+                    "the predicted time.",
                 )
     if warnings and max(warnings) > MODEL_TOLERANCE:
         yield warnings[max(warnings)]

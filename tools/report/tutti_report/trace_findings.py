@@ -1,7 +1,8 @@
 """Finds the causes of lost time in a trace.
 
-Each finding claims the time that removing its cause would save. The finding on the network gets only the communication time that
-links, codec and buckets do not explain. So a cause comes before this symptom, unless it explains less than half of it.
+Each finding claims the time that removing its cause would save. The finding on the network gets only the
+communication time that links, codec and buckets do not explain. So a cause comes before this symptom, unless
+it explains less than half of it.
 """
 
 import math
@@ -45,13 +46,12 @@ SLOW_GRADIENT = 1.5  # how many times longer than on the median rank, with an as
 IN_SLOWDOWNS = 0.75  # a finding names steps only if they account for this fraction of the rank's extra time
 MAX_RANGES = 3  # a finding lists at most this many ranges of steps
 MAX_LISTED_RANKS = 3  # a finding lists each rank's own steps for at most this many slow ranks
-LATE_BYTES = (
-    0.75  # share of the gradient that starts at the end of the backward pass, if buckets are too large
-)
+# Share of the gradient that starts at the end of the backward pass, if buckets are too large.
+LATE_BYTES = 0.75
 SMALLEST_BUCKET = 64 << 10  # bytes; below this, latency costs more than overlap gains
 STALL_ADVICE = (
-    "Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a checkpoint. Move it to "
-    "a background thread, or make all ranks do it in the same step."
+    "Look for work that only some steps do there: loading data, garbage collection, logging, evaluation or a "
+    "checkpoint. Move it to a background thread, or make all ranks do it in the same step."
 )
 IN_A_PROGRAM = {
     "--sync": "pass the method to `tutti_torch.synchronize()` or `Synchronizer`",
@@ -114,7 +114,8 @@ def failed_exit(trace: Trace) -> Finding | None:
         return None
     return Finding(
         trace.name,
-        f"{capitalized(listed(map(trace.label, failed)))} exited with status {listed(sorted(set(failed.values())))}",
+        f"{capitalized(listed(map(trace.label, failed)))} exited with status "
+        f"{listed(sorted(set(failed.values())))}",
         FAILURE,
         "No collective has failed, so the error is probably in the program itself.",
         "Read the output of the job.",
@@ -129,10 +130,11 @@ def unfinished(trace: Trace) -> Finding | None:
         trace.name,
         "The job has not finished: it was killed or aborted, has crashed, or is still running",
         FAILURE,
-        "No rank of the newest group has recorded its exit or destroyed its groups, and no collective has failed.",
-        "Look for a signal, a time limit or a lack of memory in the output of the job and its launcher. A trace also ends like "
-        "this if tracing has stopped with a warning, or if the program calls `tutti_abort()`, or "
-        "`os._exit()` without destroying its groups.",
+        "No rank of the newest group has recorded its exit or destroyed its groups, "
+        "and no collective has failed.",
+        "Look for a signal, a time limit or a lack of memory in the output of the job and its launcher. "
+        "A trace also ends like this if tracing has stopped with a warning, or if the program calls "
+        "`tutti_abort()`, or `os._exit()` without destroying its groups.",
     )
 
 
@@ -155,13 +157,14 @@ def early_end(trace: Trace) -> Finding | None:
         f"The events of {listed(map(trace.label, missed))} end before those of the other ranks",
         FAILURE,
         f"These have recorded up to {max(map(len, missed.values()))} more collectives, and no error.",
-        "Read the output of the job: a rank that is killed loses its last events. They are also missing while the job runs, "
-        "and if tracing has stopped with a warning.",
+        "Read the output of the job: a rank that is killed loses its last events. "
+        "They are also missing while the job runs, and if tracing has stopped with a warning.",
     )
 
 
 def distinct_slowdowns(trace: Trace) -> dict[Pid, float]:
-    """Maps pids to the extra compute time of their slowdowns, if these are well above the jitter of their other steps."""
+    """Maps pids to the extra compute time of their slowdowns, if these are well above the jitter of their
+    other steps."""
     extra = {}
     for pid, slowdowns in trace.slowdowns.items():
         outside = dict(trace.excess[pid])
@@ -178,7 +181,8 @@ def slow_ranks(trace: Trace) -> SlowSteps:
     means = {pid: fmean(excess.values()) for pid, excess in trace.excess.items()}
     typical = median_low(means.values())
     in_slowdowns = distinct_slowdowns(trace)
-    # Ranks that are slow in turn may all have the same mean, so the threshold applies to the sum of their slowdowns.
+    # Ranks that are slow in turn may all have the same mean, so the threshold applies to the sum of
+    # their slowdowns.
     are_costly = sum(in_slowdowns.values()) >= NOTABLE_CAUSE * trace.total
     slow: SlowSteps = {}
     for pid, excess in trace.excess.items():
@@ -225,9 +229,15 @@ def slow_title(trace: Trace, slow_steps: SlowSteps) -> str:
 
 
 def slow_advice(trace: Trace, pids: Iterable[Pid]) -> str:
-    advice = f"Look on {hosts_of(trace, pids)} for other load, a throttled processor, or slower input of data, and check that all ranks get equal work."
+    advice = (
+        f"Look on {hosts_of(trace, pids)} for other load, a throttled processor, or slower input of data, "
+        "and check that all ranks get equal work."
+    )
     if is_plain(trace):
-        advice += " If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest rank, but may need more steps to converge."
+        advice += (
+            " If that cannot be changed, `--sync backup` and `--sync async` do not wait for the slowest "
+            "rank, but may need more steps to converge."
+        )
     return advice
 
 
@@ -247,7 +257,8 @@ def waiting_of_others(trace: Trace, pids: Collection[Pid]) -> float:
     """Returns how long a typical rank apart from `pids` has waited in the whole run, for any reason."""
     if not trace.steps:
         return fmean(trace.in_collectives[pid] for pid in trace.excess if pid not in pids)
-    # Average per step, since the membership may change. If every rank of a step is in `pids`, take the longest wait.
+    # Average per step, since the membership may change.
+    # If every rank of a step is in `pids`, take the longest wait.
     total = 0.0
     for ranks in trace.steps.values():
         others = [step.synchronize for pid, step in ranks.items() if pid not in pids]
@@ -316,8 +327,8 @@ def slow_rank(trace: Trace) -> Finding | None:
         trace.name,
         f"{title}: {'it' if len(pids) == 1 else 'one of them'} was last in {percent(was_last)} of {among}",
         lost / trace.total,
-        f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other ranks for "
-        f"{duration(usual)}. {loss}",
+        f"{'It computes' if len(pids) == 1 else 'They compute'} for {duration(slow)} {unit}, and the other "
+        f"ranks for {duration(usual)}. {loss}",
         slow_advice(trace, pids),
     )
 
@@ -329,14 +340,18 @@ def how_often(lengths: Sequence[float]) -> str:
 
 
 def main_stalls(trace: Trace, lengths: Mapping[Pid, list[float]]) -> tuple[list[Pid], list[float]]:
-    """`lengths` maps pids to their stall durations. Returns the ranks with the most stall time, and the durations of their stalls."""
+    """`lengths` maps pids to their stall durations.
+
+    Returns the ranks with the most stall time, and the durations of their stalls.
+    """
     worst = max(map(sum, lengths.values()))
     pids = trace.by_rank(pid for pid in lengths if sum(lengths[pid]) >= worst / 4)
     return pids, [length for pid in pids for length in lengths[pid]]
 
 
 def stalled_ranks(trace: Trace, are_freezes: bool) -> Finding | None:
-    """Reports ranks with occasional long steps: either freezes of the whole process, or stalls in the program."""
+    """Reports ranks with occasional long steps: either freezes of the whole process, or stalls in
+    the program."""
     lengths = defaultdict(list)
     longest: dict[Round, float] = defaultdict(float)
     for pid, stalls in trace.stalls.items():
@@ -364,8 +379,8 @@ def stalled_ranks(trace: Trace, are_freezes: bool) -> Finding | None:
             f"{who} froze {how_often(times)}",
             cost,
             f"{evidence} The whole process stood still, including tutti's own threads.",
-            f"Look on {hosts_of(trace, pids)} for swapping, a CPU quota of the container, a paused or migrated virtual machine, or a "
-            "debugger or profiler that stops the process.",
+            f"Look on {hosts_of(trace, pids)} for swapping, a CPU quota of the container, "
+            "a paused or migrated virtual machine, or a debugger or profiler that stops the process.",
         )
     in_program = [stall for pid in pids for stall in trace.stalls[pid] if not stall.is_freeze]
     if sum(stall.length for stall in in_program if stall.is_checkpoint) > 0.75 * sum(times):
@@ -374,7 +389,8 @@ def stalled_ranks(trace: Trace, are_freezes: bool) -> Finding | None:
             f"{who} stalled at checkpoints {how_often(times)}",
             cost,
             evidence,
-            f"Save less often, or to faster storage on {hosts_of(trace, pids)}. An evaluation in the same steps counts too.",
+            f"Save less often, or to faster storage on {hosts_of(trace, pids)}. "
+            "An evaluation in the same steps counts too.",
         )
     return Finding(
         trace.name,
@@ -386,7 +402,8 @@ def stalled_ranks(trace: Trace, are_freezes: bool) -> Finding | None:
 
 
 def asynchronous_cost(trace: Trace, pids: Collection[Pid], extra: float) -> float:
-    """Returns the share of the time of all ranks that is lost if `pids` compute for `extra` longer, and the others wait for that."""
+    """Returns the share of the time of all ranks that is lost if `pids` compute for `extra` longer, and the
+    others wait for that."""
     waiting = sum(
         min(extra, parts.slower_rank * len(trace.steps_while_present(pid)))
         for pid, parts in trace.parts.items()
@@ -396,7 +413,10 @@ def asynchronous_cost(trace: Trace, pids: Collection[Pid], extra: float) -> floa
 
 
 def asynchronous_delays(trace: Trace) -> Iterator[Finding]:
-    """Yields the findings on slow and on stalled ranks of an asynchronous run. A step may have several gradients, so single ones are compared."""
+    """Yields the findings on slow and on stalled ranks of an asynchronous run.
+
+    A step may have several gradients, so single ones are compared.
+    """
     times: dict[Pid, dict[int, float]] = defaultdict(dict)
     for number, ranks in trace.steps.items():
         for pid, step in ranks.items():
@@ -405,7 +425,8 @@ def asynchronous_delays(trace: Trace) -> Iterator[Finding]:
     usual = median_low(medians.values())
 
     def baseline(pid: Pid, number: int) -> float:
-        """Compares with the other ranks in the same step, so that a slowdown of the whole job is not blamed on one rank."""
+        """Compares with the other ranks in the same step, so that a slowdown of the whole job is not blamed
+        on one rank."""
         others = [times[other][number] for other in trace.steps[number] if other != pid]
         return max(usual, median_low(others or [usual]))
 
@@ -434,10 +455,11 @@ def asynchronous_delays(trace: Trace) -> Iterator[Finding]:
         slow = usual + fmean(median(lags[pid].values()) for pid in pids)
         yield Finding(
             trace.name,
-            f"{slow_title(trace, slow_steps)}: a gradient takes {duration(slow)}, against {duration(usual)} elsewhere",
+            f"{slow_title(trace, slow_steps)}: a gradient takes {duration(slow)}, "
+            f"against {duration(usual)} elsewhere",
             cost,
-            f"Faster ranks compute more gradients in its place. The extra time, and waiting for it, are {percent(cost)} of the "
-            "time of all ranks.",
+            "Faster ranks compute more gradients in its place. The extra time, and waiting for it, "
+            f"are {percent(cost)} of the time of all ranks.",
             slow_advice(trace, pids),
         )
     cost = asynchronous_cost(trace, stalls, sum(map(sum, stalls.values())))
@@ -447,8 +469,8 @@ def asynchronous_delays(trace: Trace) -> Iterator[Finding]:
             trace.name,
             f"{subject(trace, pids)} stalled {how_often(lengths)}",
             cost,
-            f"That is {duration(sum(lengths))} in all. Including any time that others wait for it, that is {percent(cost)} of "
-            "the time of all ranks.",
+            f"That is {duration(sum(lengths))} in all. Including any time that others wait for it, "
+            f"that is {percent(cost)} of the time of all ranks.",
             STALL_ADVICE,
         )
 
@@ -456,7 +478,8 @@ def asynchronous_delays(trace: Trace) -> Iterator[Finding]:
 def uneven_ranks(trace: Trace) -> Finding | None:
     if not trace.steps:
         return None
-    # Stalls have their own finding, so they are left out. The median also keeps a few long steps from causing this one.
+    # Stalls have their own finding, so they are left out.
+    # The median also keeps a few long steps from causing this one.
     excess = ([trace.excess[pid][number] for pid in ranks] for number, ranks in trace.steps.items())
     lag = median(max(times) - fmean(times) for times in excess)
     share = min(lag, trace.mean_parts.slower_rank) / trace.mean_parts.total
@@ -466,7 +489,8 @@ def uneven_ranks(trace: Trace) -> Finding | None:
         trace.name,
         f"The slowest rank varies, and {percent(share)} of a step waits for it",
         share,
-        f"In the median step, the slowest rank computes for {duration(lag)} longer than the mean. No rank stands out.",
+        f"In the median step, the slowest rank computes for {duration(lag)} longer than the mean. "
+        "No rank stands out.",
         "Check that each rank has cores of its own, and that batches take equally long."
         + (" With `--sync local`, the differences even out over several steps." if is_plain(trace) else ""),
     )
@@ -499,15 +523,17 @@ def regrouping(trace: Trace) -> Finding | None:
         trace.name,
         f"Changes of members paused the training {how_often(lengths)}",
         cost,
-        f"That is {duration(sum(lengths))} in all, between the last step of one generation and the first step of the next.",
-        "The output of the job and its `journal.jsonl` say which processes have left or joined. If they join one by one at the "
-        "start, raise the minimum number of ranks.",
+        f"That is {duration(sum(lengths))} in all, between the last step of one generation and the first "
+        "step of the next.",
+        "The output of the job and its `journal.jsonl` say which processes have left or joined. "
+        "If they join one by one at the start, raise the minimum number of ranks.",
         sum(lengths) / 1e6,
     )
 
 
 def slow_uplink(trace: Trace, slow: Collection[Route]) -> str | None:
-    """Returns the site whose uplink explains the slow pairs of hosts better than the link of one host does, or None."""
+    """Returns the site whose uplink explains the slow pairs of hosts better than the link of one
+    host does, or None."""
     site_of = {trace.places[pid]: site for pid, site in trace.sites.items()}
     shared = set.intersection(*({site_of[a], site_of[b]} for a, b in slow))
     if len(shared) != 1 or any(site_of[a] == site_of[b] for a, b in slow):
@@ -539,7 +565,8 @@ def slow_link(trace: Trace) -> Finding | None:
         return None
     # The upper quartile, since the link of one host may be part of most pairs.
     fast = rates[len(rates) * 3 // 4]
-    # Latency lowers the rate of short messages. So a link is slow only if its messages also take longer than those of the fast links.
+    # Latency lowers the rate of short messages.
+    # So a link is slow only if its messages also take longer than those of the fast links.
     message_time = median(link.busy / link.messages for link in trace.links.values() if link.rate >= fast)
     slow = {
         pair: link
@@ -554,13 +581,16 @@ def slow_link(trace: Trace) -> Finding | None:
     cost = min(
         (worst.busy - worst.bytes / usual) / trace.total, trace.communication * (1 - worst.rate / usual)
     )
-    # Messages that a sender posts together queue at its interface, so on equal links their rates fall as 1, 1/2, 1/3 and so on.
-    # The last are slow against the first, but not against the median.
+    # Messages that a sender posts together queue at its interface, so on equal links their rates fall as 1,
+    # 1/2, 1/3 and so on. The last are slow against the first, but not against the median.
     if cost < NOTABLE_CAUSE or SLOW_LINK * rate > usual:
         return None
     site = slow_uplink(trace, slow)
     where = link_name(trace, slow, site)
-    advice = f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that {'site' if site else 'host'} out."
+    advice = (
+        f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that "
+        f"{'site' if site else 'host'} out."
+    )
     if not has_codec(trace):
         advice += " If the link must stay, `--codec int8` sends a quarter of the bytes."
     return Finding(
@@ -614,8 +644,9 @@ def large_buckets(trace: Trace, communication: float) -> Finding | None:
         "Buckets are too large: communication does not overlap with the backward pass",
         cost,
         f"The gradient of {size(gradient)} is sent in {buckets}, and "
-        f"{percent(late / gradient)} of it starts only at the end of the backward pass. That pass takes {duration(backward)} "
-        f"from its first gradient, and then the ranks wait {duration(exposed)} for the network.",
+        f"{percent(late / gradient)} of it starts only at the end of the backward pass. "
+        f"That pass takes {duration(backward)} from its first gradient, and then the ranks wait "
+        f"{duration(exposed)} for the network.",
         f"Try `--bucket-size {proposal}K` with `--first-bucket-size {proposal}K`. "
         "A bucket has whole tensors, so this does not help if one tensor is most of the model.",
     )
@@ -650,12 +681,15 @@ def network(trace: Trace, unexplained: float) -> Finding | None:
     if trace.steps:
         title = f"{percent(trace.communication)} of a step waits for {medium}"
         evidence = (
-            f"That is {duration(trace.mean_parts.communication)} of {duration(trace.mean_parts.total)}, without the time of "
-            "waiting for slower ranks."
+            f"That is {duration(trace.mean_parts.communication)} of {duration(trace.mean_parts.total)}, "
+            "without the time of waiting for slower ranks."
         )
     else:
         title = f"Collectives take {percent(trace.communication)} of the time"
-        evidence = "That is without waiting for late ranks. The trace has no steps, so it does not show whether computation overlaps them."
+        evidence = (
+            "That is without waiting for late ranks. The trace has no steps, so it does not show whether "
+            "computation overlaps them."
+        )
     if unexplained < trace.communication:
         evidence += f" Other findings explain {percent(1 - unexplained / trace.communication)} of it."
     if trace.links:
@@ -665,13 +699,16 @@ def network(trace: Trace, unexplained: float) -> Finding | None:
         " with `--sync local`." if is_plain(trace) else ", if the method has an option for that."
     )
     if not trace.uses_network:
-        advice = "Give each rank more work with a larger `--global-batch-size`, and check that each rank has a core of its own."
+        advice = (
+            "Give each rank more work with a larger `--global-batch-size`, and check that each rank has a "
+            "core of its own."
+        )
     elif has_codec(trace):
         advice = f"{less_often} `--codec auto` measures whether another codec is faster."
     elif trace.calls and trace.typical_size < SMALLEST_BUCKET:
         advice = (
-            f"Half of that time is in collectives of at most {size(trace.typical_size)}, so latency may decide: use a larger "
-            f"`--bucket-size`. {less_often} If bandwidth decides, try `--codec int8`."
+            f"Half of that time is in collectives of at most {size(trace.typical_size)}, so latency may "
+            f"decide: use a larger `--bucket-size`. {less_often} If bandwidth decides, try `--codec int8`."
         )
     else:
         advice = f"Try `--codec int8`, which sends a quarter of the bytes. {less_often}"
@@ -679,7 +716,8 @@ def network(trace: Trace, unexplained: float) -> Finding | None:
 
 
 def with_options_of_programs(finding: Finding) -> Finding:
-    """A trace does not tell which program has written it, so advice that names options of `tutti train` also says how others do that."""
+    """A trace does not tell which program has written it, so advice that names options of `tutti train` also
+    says how others do that."""
     if others := [text for option, text in IN_A_PROGRAM.items() if f"`{option}" in finding.advice]:
         finding.advice += f" These are options of `tutti train`. In your own program, {listed(others)}."
     return finding

@@ -89,13 +89,14 @@ def timeline(trace: Trace) -> Timeline:
         "A typical step",
         [trace.label(pid) for pid in pids],
         bars,
-        f"Step {number}, of median duration{among}. Where a black bar lies below a blue one, communication overlaps."
-        + remark,
+        f"Step {number}, of median duration{among}. Where a black bar lies below a blue one, "
+        "communication overlaps." + remark,
     )
 
 
 def spaced(times: Iterable[float], gap: float) -> list[float]:
-    """Keeps the first of times that follow each other closely, such as those of all ranks for one checkpoint."""
+    """Keeps the first of times that follow each other closely, such as those of all ranks for one
+    checkpoint."""
     kept: list[float] = []
     for time in sorted(times):
         if not kept or time > kept[-1] + gap:
@@ -104,7 +105,10 @@ def spaced(times: Iterable[float], gap: float) -> list[float]:
 
 
 def charts_over_time(trace: Trace) -> Iterator[Lines]:
-    """Yields the work and the waiting in each step. A point stands for the longest of its steps, so that a single stall stays visible."""
+    """Yields the work and the waiting in each step.
+
+    A point stands for the longest of its steps, so that a single stall stays visible.
+    """
     pids, remark = shown(trace, trace.parts, MAX_CURVES)
     starts = [step.start for ranks in trace.steps.values() for step in ranks.values()]
     begin = min(starts)
@@ -136,7 +140,8 @@ def charts_over_time(trace: Trace) -> Iterator[Lines]:
             groups = grouped(trace.rank_steps(pid), lambda step: (step.start - begin) // width).values()
             longest = [max(group, key=attrgetter(name)) for group in groups]
             points = [((step.start - begin) / 1e6, getattr(step, name) / 1e3) for step in longest]
-            # Ranks that wait for the same straggler have the same curve. Each is thinner than the one below it, so that all stay visible.
+            # Ranks that wait for the same straggler have the same curve.
+            # Each is thinner than the one below it, so that all stay visible.
             curves.append(Curve(trace.label(pid), points, color, "steps", width=0.7 * (len(pids) - color)))
         yield Lines(
             title,
@@ -201,9 +206,10 @@ def section_of(trace: Trace) -> Section:
     if trace.steps:
         mean = trace.mean_parts
         section.notes.append(
-            f"{summary}, {counted(trace.step_count, 'step')} of {duration(mean.total)}. On average, a rank computes for "
-            f"{percent((mean.gradient + mean.update) / mean.total)} of a step, waits for a slower rank for "
-            f"{percent(mean.slower_rank / mean.total)}, and for communication for {percent(trace.communication)}."
+            f"{summary}, {counted(trace.step_count, 'step')} of {duration(mean.total)}. "
+            f"On average, a rank computes for {percent((mean.gradient + mean.update) / mean.total)} of a "
+            f"step, waits for a slower rank for {percent(mean.slower_rank / mean.total)}, "
+            f"and for communication for {percent(trace.communication)}."
         )
         pids, remark = shown(trace, trace.parts)
         section.charts += [
@@ -223,8 +229,8 @@ def section_of(trace: Trace) -> Section:
         )
         if trace.has_mostly_messages:
             section.notes.append(
-                "Most of the trace has only point-to-point messages. Waiting for them counts as computation here, so "
-                "slow ranks are not found; open the trace in Perfetto to see them."
+                "Most of the trace has only point-to-point messages. Waiting for them counts as computation "
+                "here, so slow ranks are not found; open the trace in Perfetto to see them."
             )
         pids, remark = shown(trace, trace.in_collectives)
         inside = [trace.in_collectives[pid] / 1e3 for pid in pids]

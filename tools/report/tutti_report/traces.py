@@ -20,21 +20,19 @@ from .intervals import Interval, count_before, covered, extent, overlap, overlap
 
 STEP_SPANS = ("gradient", "update", "synchronize")
 CODEC_PHASES = ("encode", "decode", "reduce")
-LONG_TRACE = 5  # with at least this many steps, the first is dropped as warm-up: it opens connections and causes page faults
+# With at least this many steps, the first is dropped as warm-up: it opens connections and causes page faults.
+LONG_TRACE = 5
 SMALLEST_MESSAGE = 8 << 10  # bytes; the time of shorter ones is mostly latency
 MIN_MESSAGES = 8  # needed to estimate the throughput of a link
-STALL_FACTOR = (
-    3  # a stall takes this many times the usual work of its rank, and of the other ranks in that round
-)
+# A stall takes this many times the usual work of its rank, and of the other ranks in that round.
+STALL_FACTOR = 3
 SHORTEST_STALL = 50_000
 SHORTEST_SLOWDOWN = 8  # the fewest consecutive slow steps that count as a slowdown
 FILTER_WIDTH = 2 * SHORTEST_SLOWDOWN - 1  # steps; the widest median filter that keeps such a slowdown
-SLOWDOWN_LAG = (
-    0.25  # a slow step exceeds the median rank's compute time by at least this fraction of the usual one
-)
-QUEUED = (
-    1000  # a collective that starts less than this after the previous one may have been waiting in a queue
-)
+# A slow step exceeds the median rank's compute time by at least this fraction of the usual one.
+SLOWDOWN_LAG = 0.25
+# A collective that starts less than this after the previous one may have been waiting in a queue.
+QUEUED = 1000
 
 
 Pid = int  # identifies a process in the trace
@@ -206,7 +204,8 @@ class RankStep:
     def add(self, event: StepEvent, waits: Sequence[Interval], frozen: float) -> None:
         """`waits` are the intervals within the event in which the program has waited for other ranks.
 
-        A process that is `frozen` inside tutti is not waiting, but keeps the others waiting. So that time counts as its work.
+        A process that is `frozen` inside tutti is not waiting, but keeps the others waiting. So that time
+        counts as its work.
         """
         waiting = covered(waits)
         self.spans.append(event)
@@ -221,7 +220,10 @@ class RankStep:
 
 @dataclass
 class Parts:
-    """How the time of a step is spent. Waiting counts as `slower_rank` as far as another rank has worked longer, and else as `communication`."""
+    """How the time of a step is spent.
+
+    Waiting counts as `slower_rank` as far as another rank has worked longer, and else as `communication`.
+    """
 
     gradient: float
     update: float
@@ -234,7 +236,8 @@ class Parts:
 
 
 def transfer_of(calls: Collection[Interval]) -> Interval:
-    """Returns the interval in which a collective had all its ranks: from the last arrival to the last completion."""
+    """Returns the interval in which a collective had all its ranks: from the last arrival to the
+    last completion."""
     return Interval(max(call.start for call in calls), max(call.end for call in calls))
 
 
@@ -246,7 +249,10 @@ def weighted_median(pairs: Iterable[tuple[float, float]]) -> float:
 
 
 def smoothed_lags(lags: Sequence[float]) -> list[float]:
-    """Removes stalls from a list of lags with a median filter. Near the ends, the window is shifted so that it keeps its width."""
+    """Removes stalls from a list of lags with a median filter.
+
+    Near the ends, the window is shifted so that it keeps its width.
+    """
     width = min(FILTER_WIDTH, len(lags))
     starts = (min(max(0, index - width // 2), len(lags) - width) for index in range(len(lags)))
     return [median_low(lags[start : start + width]) for start in starts]
@@ -265,7 +271,8 @@ def is_stall(work: float, expected: float) -> bool:
 
 
 def slowdowns_of(lags: Mapping[int, float], min_lag: float) -> Slowdowns | None:
-    """Returns the Slowdowns in which a rank is consistently more than `min_lag` behind, or None if there are none.
+    """Returns the Slowdowns in which a rank is consistently more than `min_lag` behind, or None if
+    there are none.
 
     `lags` maps step numbers, in order, to the rank's compute time minus that of the median rank.
     """
@@ -276,10 +283,12 @@ def slowdowns_of(lags: Mapping[int, float], min_lag: float) -> Slowdowns | None:
     smoothed = smoothed_lags(values)
     found = Slowdowns()
     for is_behind, indices in groupby(range(len(values)), key=lambda index: smoothed[index] > min_lag):
-        # With jitter, the filter can widen a slowdown. Trim it so that its first and last steps are slow themselves.
+        # With jitter, the filter can widen a slowdown.
+        # Trim it so that its first and last steps are slow themselves.
         slow = [index for index in indices if is_behind and values[index] > min_lag]
         is_steady = len(slow) >= SHORTEST_SLOWDOWN and quantiles(values[slow[0] : slow[-1] + 1])[0] > min_lag
-        # The filter also joins slowdowns that are close together. If the result has too many normal steps, split it at these.
+        # The filter also joins slowdowns that are close together.
+        # If the result has too many normal steps, split it at these.
         for run in [slow] if is_steady else consecutive_runs(slow):
             if len(run) >= SHORTEST_SLOWDOWN:
                 found.ranges.append(StepRange(numbers[run[0]], numbers[run[-1]]))
@@ -290,7 +299,8 @@ def slowdowns_of(lags: Mapping[int, float], min_lag: float) -> Slowdowns | None:
 def trainings_of(events: Iterable[StepEvent]) -> dict[Training, list[StepEvent]]:
     """Splits the StepEvents of a process by Synchronizer.
 
-    Of models that are trained in turns, only the first is kept. The work on the others is a part of its steps.
+    Of models that are trained in turns, only the first is kept. The work on the others is a part of
+    its steps.
     """
     trainings = defaultdict(list)
     counts: Counter[int] = Counter()
@@ -420,7 +430,8 @@ class Trace:
 
     @cached_property
     def names(self) -> dict[Pid, str]:
-        """Maps pids to "rank 2", or to "rank 2 (process 2)" if an earlier process of an elastic run had that rank."""
+        """Maps pids to "rank 2", or to "rank 2 (process 2)" if an earlier process of an elastic run
+        had that rank."""
         names = {}
         counts: Counter[int] = Counter()
         for pid in sorted(self.ranks, key=lambda pid: self.lifetimes.get(pid, ())):
@@ -444,7 +455,9 @@ class Trace:
 
     @cached_property
     def last_group_start(self) -> float:
-        """When the newest group began in which no collective has failed. A job has recovered from what has failed before.
+        """When the newest group began in which no collective has failed.
+
+        A job has recovered from what has failed before.
 
         A split does not count, since the ranks outside of it still belong to the job.
         """
@@ -456,13 +469,17 @@ class Trace:
 
     @cached_property
     def fatal_failures(self) -> list[Failure]:
-        """The failures after which no new group has formed. A rank may notice one late, so the first of each group decides."""
+        """The failures after which no new group has formed.
+
+        A rank may notice one late, so the first of each group decides.
+        """
         recovered = {failure.group for failure in self.failures if failure.time < self.last_group_start}
         return [failure for failure in self.failures if failure.group not in recovered]
 
     @cached_property
     def final_pids(self) -> list[Pid]:
-        """The processes that have taken part since the newest group began, unlike those that an elastic run has lost before."""
+        """The processes that have taken part since the newest group began, unlike those that an elastic run
+        has lost before."""
         pids = {
             pid
             for (group, _), calls in self.calls.items()
@@ -482,7 +499,8 @@ class Trace:
 
     @cached_property
     def missed_calls(self) -> dict[Pid, list[CallKey]]:
-        """Maps pids to the keys of collectives that other ranks of their groups have recorded after their own last one."""
+        """Maps pids to the keys of collectives that other ranks of their groups have recorded after
+        their own last one."""
         last: dict[int, dict[Pid, int]] = defaultdict(dict)  # group: {pid: sequence}
         for (group, sequence), calls in self.calls.items():
             for pid in calls:
@@ -497,7 +515,10 @@ class Trace:
 
     @cached_property
     def _numbered_events(self) -> dict[Pid, list[StepEvent]]:
-        """Maps pids to their StepEvents in order. Each training continues the step numbers of the one before it."""
+        """Maps pids to their StepEvents in order.
+
+        Each training continues the step numbers of the one before it.
+        """
         trainings: dict[Training, dict[Pid, list[StepEvent]]] = defaultdict(dict)
         for pid, events in self._step_events.items():
             for key, own in trainings_of(events).items():
@@ -521,9 +542,11 @@ class Trace:
 
     @cached_property
     def _activity(self) -> Activity:
-        """Separates the events of each rank into those of its steps, and the times in which others train while it has no data.
+        """Separates the events of each rank into those of its steps, and the times in which others train
+        while it has no data.
 
-        A rank also goes without data while it waits at a synchronization point after the same number of steps. That is ordinary waiting.
+        A rank also goes without data while it waits at a synchronization point after the same number of
+        steps. That is ordinary waiting.
         """
         first_starts: dict[int, float] = {}  # step: when a rank first began to compute it
         for events in self._numbered_events.values():
@@ -552,7 +575,8 @@ class Trace:
 
     @cached_property
     def _own_waits(self) -> dict[Pid, list[Interval]]:
-        """Maps pids to the sorted intervals in which a collective of the program itself has waited for the last rank.
+        """Maps pids to the sorted intervals in which a collective of the program itself has waited
+        for the last rank.
 
         Examples are the average of the loss for a log, and the broadcast of buffers in DDP. A Synchronizer waits for its own collectives
         at times, so calls with the same group and name are the program's if none of them is open during a call of the Synchronizer.
@@ -578,7 +602,8 @@ class Trace:
     def _steps_of(self, pid: Pid) -> dict[int, RankStep]:
         """Maps step numbers to the RankSteps of one process.
 
-        A step of a rank lasts from one gradient to the next with another number. With asynchronous methods, a slow rank skips numbers.
+        A step of a rank lasts from one gradient to the next with another number. With asynchronous methods, a
+        slow rank skips numbers.
         """
         steps: dict[int, RankStep] = defaultdict(RankStep)
         waits = self._own_waits.get(pid, [])
@@ -606,7 +631,10 @@ class Trace:
         return steps
 
     def _assign_buckets(self, pid: Pid, timeline: Iterable[tuple[float, RankStep]]) -> None:
-        """Adds each bucket to the step that began last before it. `timeline` is a list of (start, RankStep)."""
+        """Adds each bucket to the step that began last before it.
+
+        `timeline` is a list of (start, RankStep).
+        """
         starts, steps = zip(*sorted(timeline, key=lambda entry: entry[0]))
         for bucket in sorted(self._buckets[pid]):
             steps[bisect_right(starts, bucket.start) - 1].buckets.append(bucket)
@@ -615,7 +643,10 @@ class Trace:
 
     @cached_property
     def steps(self) -> dict[int, dict[Pid, RankStep]]:
-        """Maps step numbers to {pid: RankStep}. Leaves out steps that are incomplete on a rank, as the last one after a crash."""
+        """Maps step numbers to {pid: RankStep}.
+
+        Leaves out steps that are incomplete on a rank, as the last one after a crash.
+        """
         steps: dict[int, dict[Pid, RankStep]] = defaultdict(dict)
         for pid in self._activity.events:
             for number, step in self._steps_of(pid).items():
@@ -627,7 +658,8 @@ class Trace:
         }
         if len(steps) >= LONG_TRACE:
             del steps[min(steps)]
-        # An absence of all ranks is no part of training. But the others wait for a rank that is absent for longer.
+        # An absence of all ranks is no part of training.
+        # But the others wait for a rank that is absent for longer.
         for ranks in steps.values():
             shortest = min(step.absence for step in ranks.values())
             for step in ranks.values():
@@ -660,7 +692,8 @@ class Trace:
 
     @cached_property
     def is_asynchronous(self) -> bool:
-        """Tells whether ranks compute notably different numbers of gradients, over the run or within many of its steps."""
+        """Tells whether ranks compute notably different numbers of gradients, over the run or
+        within many of its steps."""
         rates = [
             sum(step.gradients for step in self.rank_steps(pid)) / len(self.steps_while_present(pid))
             for pid in self._step_numbers
@@ -671,7 +704,10 @@ class Trace:
         return bool(rates) and (max(rates) > 1.1 * min(rates) or uneven_steps > len(self.steps) / 4)
 
     def _weighted_parts(self, weight: Callable[[Pid, int], float]) -> dict[Pid, Parts]:
-        """Maps pids to the weighted sums of their steps, as Parts. `weight` is a function of the pid and the step number."""
+        """Maps pids to the weighted sums of their steps, as Parts.
+
+        `weight` is a function of the pid and the step number.
+        """
         longest = {number: max(step.work for step in ranks.values()) for number, ranks in self.steps.items()}
         parts = {}
         for pid in self.by_rank(self._step_numbers):
@@ -695,7 +731,10 @@ class Trace:
 
     @cached_property
     def mean_parts(self) -> Parts:
-        """The mean step of the job. All steps have the same weight, however many members an elastic run had in each."""
+        """The mean step of the job.
+
+        All steps have the same weight, however many members an elastic run had in each.
+        """
         present = Counter(number for pid in self._step_numbers for number in self.steps_while_present(pid))
         count = self.step_count
         shares = self._weighted_parts(lambda _, number: 1 / (present[number] * count)).values()
@@ -710,11 +749,13 @@ class Trace:
     def rounds(self) -> dict[Round, dict[Pid, RankRound]]:
         """The compute time and the arrival of each rank in each round.
 
-        Slow ranks are found by their work, not by their arrival: a rank behind a slow link arrives last, too, because it got
-        the previous result last. Before a collective, the work is the time since the rank was last in one.
+        Slow ranks are found by their work, not by their arrival: a rank behind a slow link arrives last, too,
+        because it got the previous result last. Before a collective, the work is the time since the rank was
+        last in one.
 
-        That misses work during an open collective. A rank that is ahead in the backward pass of DDP starts each bucket as soon as the
-        previous one ends, and seems to do nothing. Such collectives are left out, so that a delay counts once, not for each bucket.
+        That misses work during an open collective. A rank that is ahead in the backward pass of DDP starts
+        each bucket as soon as the previous one ends, and seems to do nothing. Such collectives are left out,
+        so that a delay counts once, not for each bucket.
         """
         if self.steps:
             return {
@@ -753,7 +794,8 @@ class Trace:
 
     @property
     def has_mostly_messages(self) -> bool:
-        """Tells whether the collectives end early, as do those of the start-up in a program that only sends and receives."""
+        """Tells whether the collectives end early, as do those of the start-up in a program that only sends
+        and receives."""
         return not self.steps and extent(self._all_calls()) < self.total / 2
 
     @cached_property
@@ -767,7 +809,10 @@ class Trace:
 
     @cached_property
     def communication(self) -> float:
-        """The share of the time that communication takes when no rank is missing. Without steps, computation may overlap it."""
+        """The share of the time that communication takes when no rank is missing.
+
+        Without steps, computation may overlap it.
+        """
         if self.steps:
             return self.mean_parts.communication / self.mean_parts.total
         freezes = [interval for own in self.freezes.values() for interval in own]
@@ -776,7 +821,8 @@ class Trace:
 
     @cached_property
     def typical_size(self) -> float:
-        """The median bytes of the collectives, weighted by time, so that short calls for control do not count."""
+        """The median bytes of the collectives, weighted by time, so that short calls for control do
+        not count."""
         return weighted_median(
             (self.call_sizes[key].bytes, transfer_of(calls.values()).length)
             for key, calls in self.calls.items()
@@ -785,8 +831,9 @@ class Trace:
     def _is_saving(self, pid: Pid, step: RankStep, stall: float) -> bool:
         """Tells whether a RankStep has a checkpoint that can explain its stall.
 
-        A C++ program saves between two steps, so most of the stall must lie there. In PyTorch, the time between steps is a part of the
-        next gradient, and so is the checkpoint. It can explain the stall only if at least half that time remains after it begins.
+        A C++ program saves between two steps, so most of the stall must lie there. In PyTorch, the time
+        between steps is a part of the next gradient, and so is the checkpoint. It can explain the stall only
+        if at least half that time remains after it begins.
         """
         return any(
             step.start < time < step.gradient_end - stall / 2
@@ -890,7 +937,8 @@ class Trace:
             # These sums are needed only with a codec, and mostly stay within a site or host.
             if self._tensors[key] == "codec state":
                 continue
-            # Each additional place needs at least `copies * size` bytes. For allgather and reduce_scatter, `size` is one rank's block.
+            # Each additional place needs at least `copies * size` bytes.
+            # For allgather and reduce_scatter, `size` is one rank's block.
             copies = {
                 "allreduce": 2,
                 "broadcast": 1,
@@ -910,8 +958,8 @@ class Trace:
     def links(self) -> dict[Route, Link]:
         """Maps the places of sender and receiver to a Link.
 
-        A message is in flight from when both sides have posted it, so a late rank does not make its links look slow. Nor does a frozen one,
-        since messages that it has held up are left out.
+        A message is in flight from when both sides have posted it, so a late rank does not make its links
+        look slow. Nor does a frozen one, since messages that it has held up are left out.
         """
         intervals = defaultdict(list)
         sizes: Counter[Route] = Counter()
@@ -937,7 +985,10 @@ class Trace:
 
     @cached_property
     def uses_network(self) -> bool:
-        """Tells whether collectives send messages. Ranks that use shared memory send only a few, while their group forms."""
+        """Tells whether collectives send messages.
+
+        Ranks that use shared memory send only a few, while their group forms.
+        """
         begin = -math.inf
         if self.steps:
             begin = min(step.gradient_end for step in self.steps[min(self.steps)].values())
@@ -961,6 +1012,7 @@ def read(path: Path, name: str) -> Trace:
         )
     if not (trace.steps or trace.calls) or trace.total <= 0:
         raise InputError(
-            f"'{path}' has no steps and no collectives; expected a trace that tutti has written, with one event in each line"
+            f"'{path}' has no steps and no collectives; expected a trace that tutti has written, "
+            "with one event in each line"
         )
     return trace

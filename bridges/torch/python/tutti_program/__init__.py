@@ -1,4 +1,7 @@
-"""Starts the program tutti, which pip has installed into this folder. It is a package of its own, so that it imports no PyTorch."""
+"""Starts the program tutti, which pip has installed into this folder.
+
+It is a package of its own, so that it imports no PyTorch.
+"""
 
 import os
 import signal
@@ -11,10 +14,8 @@ def main() -> None:
         from tutti_report.command import main as report
 
         sys.exit(report(sys.argv[2:]))
-    for number in (
-        signal.SIGPIPE,
-        signal.SIGXFSZ,
-    ):  # Python ignores these, and the program would inherit that
+    # Python ignores these, and the program would inherit that.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     program = os.path.join(os.path.dirname(__file__), "tutti")
     os.execv(program, [program, *sys.argv[1:]])
