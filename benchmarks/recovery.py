@@ -17,8 +17,8 @@ period (local, and its LocalSGD). The table has the median and the range of thes
 median to that of the first contender:
 
     kill      from SIGKILL until both survivors have completed an exchange without the victim
-    newcomer  from the first call of the library in the new process, which has imported PyTorch and built its model, until all three
-              have completed an exchange to which it contributes
+    newcomer  from the first call of the library in the new process, which has imported PyTorch and built
+              its model, until all three have completed an exchange to which it contributes
     step      the mean time of a step of three processes without failures
 """
 

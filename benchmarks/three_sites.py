@@ -2,8 +2,9 @@
 compares their time to a loss.
 
     python three_sites.py --text shakespeare.txt
-    python three_sites.py --text shakespeare.txt --model distilbert/distilgpt2 --ranks 1/1/1 --mbit 200 --pace 3000 --batch 3 --lr 0.0001 \\
-        --kill 35 --downtime 10 --target 4.5 --limit 90 --interval 8 --held-out 16 --seeds 1 --results three-sites-distilgpt2.jsonl \\
+    python three_sites.py --text shakespeare.txt --model distilbert/distilgpt2 --ranks 1/1/1 --mbit 200 \\
+        --pace 3000 --batch 3 --lr 0.0001 --kill 35 --downtime 10 --target 4.5 --limit 90 --interval 8 \\
+        --held-out 16 --seeds 1 --results three-sites-distilgpt2.jsonl \\
         tutti torchft:period=4:delay=1:balanced post-local:period=4:balanced ddp:fp16:balanced
 
 The round trip between sites is 50 ms. The third site is three times slower, and the second one is killed and
@@ -19,8 +20,10 @@ measured at the first site:
 
     MB sent    what has left the site until the target, with headers
     computing  the share of all ranks' time that is the pace of their steps
-    pause      the longest time from one step to the next, from the kill until the site has been back for as long as it was away
-    gradient   the mean time of forward and backward. Except with DDP, whose allreduce it includes, it exceeds the pace only on a busy machine
+    pause      the longest time from one step to the next, from the kill until the site has been back for as
+               long as it was away
+    gradient   the mean time of forward and backward. Except with DDP, whose allreduce it includes, it
+               exceeds the pace only on a busy machine
 """
 
 import dataclasses

@@ -104,7 +104,8 @@ def slurm(monkeypatch):
         pytest.skip("needs root and Slurm: scripts/setup --slurm")
     # The services run until the input of this script ends.
     script = """source "$1"; on_host() { "${@:2}"; }; address_of() { echo 127.0.0.1; }
-                trap stop_slurm EXIT; start_slurm "$2" "$(hostname -s)" >&2 </dev/null && echo started && read -r"""
+                trap stop_slurm EXIT
+                start_slurm "$2" "$(hostname -s)" >&2 </dev/null && echo started && read -r"""
     with tempfile.TemporaryDirectory() as files:
         os.chmod(files, 0o755)  # for the user munge
         with subprocess.Popen(

@@ -6,13 +6,13 @@ A job has a session of its own, so only the script decides which signals reach i
 terminal or the process group. The script blocks its signals and receives them while it waits, so they never
 interrupt the writing of a result.
 
-After the first signal, a job is stopped in three stages. Each begins when the time of the previous one is over, or at once if the
-user repeats Ctrl-C or SIGTERM:
+After the first signal, a job is stopped in three stages. Each begins when the time of the previous one is
+over, or at once if the user repeats Ctrl-C or SIGTERM:
 1. The launcher gets SIGUSR1 if the job can write a checkpoint, and otherwise SIGTERM.
 2. It gets SIGTERM, on which scripts/run-mpi and srun end all ranks at once.
 3. It is killed.
-The script is a subreaper: processes that lose their parent become its children, and are ended after the job. If the script itself
-is killed, the kernel sends the signal of the first stage.
+The script is a subreaper: processes that lose their parent become its children, and are ended after the
+job. If the script itself is killed, the kernel sends the signal of the first stage.
 """
 
 import contextlib

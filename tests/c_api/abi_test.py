@@ -23,7 +23,9 @@ RENAMED = {
 WITHOUT_C_FUNCTION = {
     "the error of a call with a stream has the reason too": "why_no_gpu_kernels",
     "they only construct handles": "Communicator Work",
-    "they return containers; tutti_allgather and tutti_allgatherv do the work": "allgather_value allgather_strings",
+    "they return containers; tutti_allgather and tutti_allgatherv do the work": (
+        "allgather_value allgather_strings"
+    ),
     "they convert names for command lines": "name_of dtype_from op_from order_from",
     "`tutti info` prints them": "info network find_launcher",
     "it is a loop around tutti_membership_next": "Membership::run",

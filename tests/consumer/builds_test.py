@@ -59,7 +59,8 @@ def test_configure_as_a_subfolder_leaves_the_parent_as_it_was(tmp_path):
         find_package(MPI)
         add_executable(own own.cpp)
         target_link_libraries(own PRIVATE $<TARGET_NAME_IF_EXISTS:MPI::MPI_CXX>)
-        file(WRITE ${CMAKE_BINARY_DIR}/variables "${CMAKE_MODULE_PATH} ${CMAKE_CXX_STANDARD} ${CMAKE_PROJECT_VERSION}")"""
+        file(WRITE ${CMAKE_BINARY_DIR}/variables
+             "${CMAKE_MODULE_PATH} ${CMAKE_CXX_STANDARD} ${CMAKE_PROJECT_VERSION}")"""
     build = tmp_path / "build"
 
     def configure_parent(text):

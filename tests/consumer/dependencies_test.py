@@ -89,7 +89,8 @@ def release():
         set(TUTTI_DOWNLOAD ON)
         include_directories(SYSTEM old)
         include("{ROOT}/cmake/download.cmake")
-        tutti_download(answer VERSION 2.0 TARGET answer::answer INCLUDE include SOURCES answer.c URL ${{URL}} SHA256 ${{SHA256}})
+        tutti_download(answer VERSION 2.0 TARGET answer::answer INCLUDE include SOURCES answer.c
+                       URL ${{URL}} SHA256 ${{SHA256}})
         if(NOT answer_FOUND)
           message(FATAL_ERROR "${{tutti_download_failures}}")
         endif()

@@ -11,8 +11,9 @@ PROGRAM = """
 #include <tutti/tutti.hpp>
 struct Plain { int x; };
 struct Pointing { float* first; float* data(); int size(); };
-void calls(tutti::Communicator& world, tutti::Op op, std::vector<float> floats, const std::vector<float> constant, std::list<float> list,
-           std::vector<bool> bits, std::vector<std::string> strings, std::vector<std::span<int>> spans, Plain plain, short small,
+void calls(tutti::Communicator& world, tutti::Op op, std::vector<float> floats,
+           const std::vector<float> constant, std::list<float> list, std::vector<bool> bits,
+           std::vector<std::string> strings, std::vector<std::span<int>> spans, Plain plain, short small,
            double number, Eigen::VectorXf eigen, Pointing pointing) {
 """
 MISTAKES = {

@@ -4,7 +4,8 @@
 It must end with the hash of an undisturbed run.
 
 Usage: kills.py TUTTI RANKS KILLS STEPS [options of tutti train]
-STEPS must be so many that the run outlasts all kills. Each attempt runs for an epoch of 23 steps and up to 30 ms more.
+STEPS must be so many that the run outlasts all kills.
+Each attempt runs for an epoch of 23 steps and up to 30 ms more.
 """
 
 import random

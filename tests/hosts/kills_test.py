@@ -1,6 +1,7 @@
 """Kills a random rank of many training runs, at random moments between the start and the usual end.
 
-The runs use all synchronization methods and 2 to 5 ranks: on one host, behind emulated links, and on several hosts.
+The runs use all synchronization methods and 2 to 5 ranks: on one host, behind emulated links, and on
+several hosts.
 - Each job must end within 30 s, and leave no process and no temporary file.
 - With `mpirun --enable-recovery`, the other ranks live on. They must name the lost rank within 5 s.
 - The run must then continue from its last checkpoint. If the kill was before the first one, it starts again.

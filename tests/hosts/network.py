@@ -112,11 +112,15 @@ class Hosts:
             'while [ "${1#-}" != "$1" ]; do shift; done\nhost=$1; shift\n'
             'exec "$(dirname "$0")/on" "$host" sh -c "$*"',
         )
+        site_cases = "".join(
+            f"{self.name}{host}) export TUTTI_SITE=site{site};; " for host, site in self._site_of.items()
+        )
         self._script(
             "on",
             f"""host=$1; shift; mkdir -p {self.folder}/$host
-case $host in {"".join(f"{self.name}{host}) export TUTTI_SITE=site{site};; " for host, site in self._site_of.items())} esac
-exec ip netns exec {self._prefix}-$host unshare --uts --mount env TMPDIR={self.folder}/$host sh -c 'hostname $0
+case $host in {site_cases} esac
+exec ip netns exec {self._prefix}-$host unshare --uts --mount \\
+  env TMPDIR={self.folder}/$host sh -c 'hostname $0
   mount --bind {self.folder}/hosts-$0 /etc/hosts; mount --bind {self.folder}/nsswitch /etc/nsswitch.conf
   mount -t tmpfs tmpfs /dev/shm; exec "$@"' $host "$@" """,
         )

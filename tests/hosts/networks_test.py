@@ -221,7 +221,8 @@ def hide_behind_nat(hosts):
             "nft",
             """table ip nat {
       chain out { type nat hook postrouting priority 100; oifname net0 masquerade; };
-      chain in { type nat hook prerouting priority -100; iifname net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }""",
+      chain in { type nat hook prerouting priority -100;
+                 iifname net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }""",
         ],
     )
 

@@ -18,7 +18,8 @@ def note(word):
     with open("build/ran", "a") as file:
         print(word, file=file)
 def hang():
-    subprocess.run(["timeout", "600", "sh", "-c", "echo yes > build/hangs; exec sleep 600"])  # in another process group
+    # timeout starts another process group.
+    subprocess.run(["timeout", "600", "sh", "-c", "echo yes > build/hangs; exec sleep 600"])
 """
 PASSES = """
 @pytest.mark.long("one")

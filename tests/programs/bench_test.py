@@ -35,11 +35,12 @@ def error_of(*arguments, **variables):
 
 
 def test_all_options_are_accepted_with_the_defaults_of_nccl_tests():
-    defaults = """t nthreads 1, g ngpus 1, b minbytes 8, e maxbytes 8, i stepbytes 1M, f stepfactor 1, o op sum, d datatype float,
-        r root 0, n iters 20, w warmup_iters 1, m agg_iters 1, N run_cycles 1, a average 1, I per_iter_timing 0, K per_iter_skip 0,
-        p parallel_init 0, c check 1, z blocking 0, G cudagraph 0, C report_cputime 0, R local_register 0, D device_implementation 0,
-        V device_cta_count 16, S report_timestamps 0, T timeout 0, M memory 0, M memory_report 0, u unalign 0, U tuning 0,
-        y stream_null 0, x cta_policy 0"""
+    defaults = """t nthreads 1, g ngpus 1, b minbytes 8, e maxbytes 8, i stepbytes 1M, f stepfactor 1,
+        o op sum, d datatype float, r root 0, n iters 20, w warmup_iters 1, m agg_iters 1, N run_cycles 1,
+        a average 1, I per_iter_timing 0, K per_iter_skip 0, p parallel_init 0, c check 1, z blocking 0,
+        G cudagraph 0, C report_cputime 0, R local_register 0, D device_implementation 0,
+        V device_cta_count 16, S report_timestamps 0, T timeout 0, M memory 0, M memory_report 0, u unalign 0,
+        U tuning 0, y stream_null 0, x cta_policy 0"""
     options = [option.split() for option in defaults.split(",")]
     for form in ("-{0} {2}", "-{0}{2}", "--{1} {2}", "--{1}={2}"):
         assert report_of(" ".join(form.format(*option) for option in options))["rows"][0]["bytes"] == 8

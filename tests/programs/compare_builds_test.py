@@ -22,7 +22,8 @@ def fake_builds(old_times, new_times):
             times=({times})
             echo >>{folder}/calls
             mapfile calls <{folder}/calls
-            printf 'bytes,count,median_us\\n4,1,%s\\n' "${{times[(${{#calls[@]}} - 1) % ${{#times[@]}}]}}" """,
+            printf 'bytes,count,median_us\\n4,1,%s\\n' "${{times[(${{#calls[@]}} - 1) % ${{#times[@]}}]}}"
+            """,
         )
 
 

@@ -75,14 +75,19 @@ def fakes(folder):
         "tutti",
         r"""
         case $1 in
-          info) printf '%s\n' 'version  tutti 1' 'build  Release' 'MPI  Some MPI' "ranks  ${FOUND_RANKS:-$RANKS}" \
-                  "layout  ${LAYOUT:-h: ranks $(seq -s ', ' 0 $((RANKS - 1)))}" "variables set  TUTTI_BUILD=$TUTTI_BUILD ${SETTING:-}" ;;
-          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio "${SIZE:-$3},10,9,11,1.5,${MPI_US-20},2" ;;
+          info) printf '%s\n' 'version  tutti 1' 'build  Release' 'MPI  Some MPI' \
+                  "ranks  ${FOUND_RANKS:-$RANKS}" \
+                  "layout  ${LAYOUT:-h: ranks $(seq -s ', ' 0 $((RANKS - 1)))}" \
+                  "variables set  TUTTI_BUILD=$TUTTI_BUILD ${SETTING:-}" ;;
+          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio \
+                  "${SIZE:-$3},10,9,11,1.5,${MPI_US-20},2" ;;
           train) echo "training digits (1437 samples, 360 to test): global batch ${SIZE:-$3}, 40 steps"
                  echo 'parameters  650'
                  mkdir -p "$5"
-                 epoch='{"event":"epoch","step":%s,"seconds":%s,"step_seconds":0.001,"samples_per_second":%s,"communication_fraction":%s}'
-                 [ "${NO_METRICS:-}" = $RANKS ] || printf "$epoch\n" ${EPOCHS:-10 9 1 0.99 30 0.04 $((500 * $3)) 0.3} >"$5/metrics.jsonl" ;;
+                 epoch='{"event":"epoch","step":%s,"seconds":%s,"step_seconds":0.001,'
+                 epoch+='"samples_per_second":%s,"communication_fraction":%s}'
+                 [ "${NO_METRICS:-}" = $RANKS ] ||
+                   printf "$epoch\n" ${EPOCHS:-10 9 1 0.99 30 0.04 $((500 * $3)) 0.3} >"$5/metrics.jsonl" ;;
           explain) exec "$TUTTI_BUILD/tutti" "$@" ;;
         esac""",
     )

@@ -483,7 +483,8 @@ def test_the_viewer_of_chromium_shows_all_spans(tmp_path):
             lambda: on_panel("""panel => {
             const {Meta, Renderer} = panel.model.parsedTrace().data;
             return Object.fromEntries([...Renderer.processes].map(([pid, process]) =>
-                [Meta.processNames.get(pid).args.name, [...process.threads.values()].flatMap(thread => thread.entries).length]));
+                [Meta.processNames.get(pid).args.name,
+                 [...process.threads.values()].flatMap(thread => thread.entries).length]));
         }"""),
             "parsed trace",
         )

@@ -33,7 +33,8 @@ import json, os, socket, sys
 test = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 test.connect(sys.argv[1])
 namespaces = [os.open(f"/proc/self/ns/{name}", os.O_RDONLY) for name in ("net", "uts", "mnt")]
-socket.send_fds(test, [json.dumps(dict(os.environ)).encode()], [int(os.environ.get("PMI_FD", 0)), *namespaces])
+descriptors = [int(os.environ.get("PMI_FD", 0)), *namespaces]
+socket.send_fds(test, [json.dumps(dict(os.environ)).encode()], descriptors)
 test.recv(1)
 """
 

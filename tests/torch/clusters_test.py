@@ -31,7 +31,8 @@ def slurm_on(hosts):
         pytest.skip("needs Slurm: scripts/setup --slurm")
     hosts.folder.chmod(0o755)  # for the user munge
     script = """source "$1"; on_host() { on_simulated_host "$@"; }; address_of() { echo "10.94.0.${1#h}"; }
-                trap stop_slurm EXIT; start_slurm "$TUTTI_TEST_HOSTS/slurm" h1 h2 >&2 </dev/null && echo started && read -r"""
+                trap stop_slurm EXIT
+                start_slurm "$TUTTI_TEST_HOSTS/slurm" h1 h2 >&2 </dev/null && echo started && read -r"""
     with subprocess.Popen(
         ["bash", "-c", script, "bash", ROOT / "tests/support/slurm.sh"],
         cwd="/",

@@ -20,7 +20,7 @@ def folder(tmp_path, monkeypatch):
 
 def entries_in(path):
     with safe_open(path, "numpy") as file:
-        return {name: file.get_tensor(name) for name in file.keys()} | file.metadata()  # noqa: SIM118 (it is not a dict)
+        return {name: file.get_tensor(name) for name in file.keys()} | file.metadata()  # it is not a dict
 
 
 def test_a_checkpoint_and_its_export():

@@ -35,7 +35,9 @@ RESTART = """
 import os, pathlib, signal, sys, time
 import tutti_torch
 from torch import distributed
-rank, attempt, begun = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"]), pathlib.Path("begun")
+rank = int(os.environ["RANK"])
+attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+begun = pathlib.Path("begun")
 while attempt == 1 and rank == 0 and not begun.exists():
     time.sleep(0.1)
 if attempt == 1:

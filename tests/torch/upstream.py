@@ -1,8 +1,10 @@
 """Runs PyTorch's own tests of Gloo that need no GPU, from the installed package, which needs
 expecttest and numpy.
 
-Usage: BACKEND=gloo|tutti WORLD_SIZE=2 [AS_GLOO=1] [TUTTI_TEST_MPI=NETWORK] python upstream.py [-v] [TestUpstream.NAME]…
-With AS_GLOO, tutti runs the tests that are written for Gloo only. TUTTI_TEST_MPI needs tests/support and tests/long in PYTHONPATH.
+Usage: BACKEND=gloo|tutti WORLD_SIZE=2 [AS_GLOO=1] [TUTTI_TEST_MPI=NETWORK] \\
+       python upstream.py [-v] [TestUpstream.NAME]…
+With AS_GLOO, tutti runs the tests that are written for Gloo only.
+TUTTI_TEST_MPI needs tests/support and tests/long in PYTHONPATH.
 """
 
 import contextlib

@@ -53,8 +53,7 @@ def optional_number(record: Record, key: str) -> float | None:
 
 
 def json_value(text: str) -> Any:
-    """Also accepts nan and inf, as steps.jsonl has them after a model has diverged, and returns
-    None for them."""
+    """Also accepts nan and inf, which steps.jsonl has after a model has diverged. They become None."""
     try:
         return json.loads(text)
     except json.JSONDecodeError:

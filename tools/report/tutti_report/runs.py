@@ -255,9 +255,9 @@ def section_of(runs: Sequence[Run]) -> Section:
 
 
 def is_trace_of(run: Run, trace: Trace) -> bool:
-    """Neither file names the other.
+    """Compares the times of the steps of rank 0, which both files have measured.
 
-    But both have measured the same steps of rank 0, so their times agree closely.
+    Neither file names the other.
     """
     logged = TimeInSteps(total=1e6 * run.seconds, waiting=1e6 * run.seconds * run.waiting)
     traced = [trace.time_in_steps(pid) for pid, rank in trace.ranks.items() if rank == 0]

@@ -340,10 +340,7 @@ def how_often(lengths: Sequence[float]) -> str:
 
 
 def main_stalls(trace: Trace, lengths: Mapping[Pid, list[float]]) -> tuple[list[Pid], list[float]]:
-    """`lengths` maps pids to their stall durations.
-
-    Returns the ranks with the most stall time, and the durations of their stalls.
-    """
+    """Returns the ranks with the most stall time, and the durations of their stalls."""
     worst = max(map(sum, lengths.values()))
     pids = trace.by_rank(pid for pid in lengths if sum(lengths[pid]) >= worst / 4)
     return pids, [length for pid in pids for length in lengths[pid]]

@@ -578,8 +578,9 @@ class Trace:
         """Maps pids to the sorted intervals in which a collective of the program itself has waited
         for the last rank.
 
-        Examples are the average of the loss for a log, and the broadcast of buffers in DDP. A Synchronizer waits for its own collectives
-        at times, so calls with the same group and name are the program's if none of them is open during a call of the Synchronizer.
+        Examples are the average of the loss for a log, and the broadcast of buffers in DDP. A Synchronizer
+        waits for its own collectives at times, so calls with the same group and name are the program's if
+        none of them is open during a call of the Synchronizer.
         """
         in_tutti = {
             pid: [Interval(event.start, event.end) for event in events if event.name == "synchronize"]
