@@ -4,10 +4,12 @@ Usage: torchrun --standalone --nproc-per-node 2 benchmarks/torch_training.py BAC
 
 BACKEND is tutti or gloo. WAY is one of these:
   ddp, fsdp2   after 20 steps, the parameters must be those of one process
-  ddp:CODEC    after 200 steps, the parameters must be equal on all ranks, and the loss at most 2 % above that without a codec.
-               This holds for ddp:int8, ddp:powersgd, ddp:auto and ddp:topk:density=0.1. With its default density of 0.01, topk
-               sends a value about every 100 steps, which is too seldom for so few steps
-  dtensor      products of matrices that are divided over the ranks must be right, and other divisions must change nothing
+  ddp:CODEC    after 200 steps, the parameters must be equal on all ranks, and the loss at most 2 % above
+               that without a codec. This holds for ddp:int8, ddp:powersgd, ddp:auto and
+               ddp:topk:density=0.1. With its default density of 0.01, topk sends a value about every 100
+               steps, which is too seldom for so few steps
+  dtensor      products of matrices that are divided over the ranks must be right, and other divisions must
+               change nothing
 """
 
 import sys
@@ -25,7 +27,8 @@ from torch_models import average_of_ones, make_model, read_samples
 
 
 class Training:
-    """Training of a model in one of the ways above, or `alone`: each rank then computes what all ranks compute together.
+    """Training of a model in one of the ways above, or `alone`: each rank then computes what all ranks
+    compute together.
 
     The options are those of DistributedDataParallel.
     """
@@ -90,7 +93,8 @@ def equal_on_all_ranks(tensor):
 
 
 def compressed_losses(way):
-    """Returns the losses after 200 steps with a codec and without, and whether all ranks have the same parameters."""
+    """Returns the losses after 200 steps with a codec and without, and whether all ranks have the
+    same parameters."""
     coded, exact = Training(way), Training("ddp")
     for _ in range(200):
         coded.step()
@@ -141,7 +145,8 @@ def main():
     good, text = judge(way)
     if distributed.get_rank() == 0:
         print(
-            f"{'ok' if good else 'FAILED'}: {way} with {backend} on {distributed.get_world_size()} ranks: {text}",
+            f"{'ok' if good else 'FAILED'}: {way} with {backend} on {distributed.get_world_size()} "
+            f"ranks: {text}",
             flush=True,
         )
     distributed.destroy_process_group()

@@ -1,4 +1,5 @@
-"""The form of the C API: its symbols, its layout, the languages that compile it, and that it covers the C++ API."""
+"""The form of the C API: its symbols, its layout, the languages that compile it, and that it covers
+the C++ API."""
 
 import ctypes as C
 import re
@@ -22,14 +23,20 @@ RENAMED = {
 WITHOUT_C_FUNCTION = {
     "the error of a call with a stream has the reason too": "why_no_gpu_kernels",
     "they only construct handles": "Communicator Work",
-    "they return containers; tutti_allgather and tutti_allgatherv do the work": "allgather_value allgather_strings",
+    "they return containers; tutti_allgather and tutti_allgatherv do the work": (
+        "allgather_value allgather_strings"
+    ),
     "they convert names for command lines": "name_of dtype_from op_from order_from",
     "`tutti info` prints them": "info network find_launcher",
     "it is a loop around tutti_membership_next": "Membership::run",
     "the whole identity is in the config": "Membership::add_identity",
     "a codec is a C++ class": " ".join(codec_interface()),
-    "they are for bridges that support any method; a C program knows its own": "Synchronizer::traits list_methods list_codecs split_setting",
-    "C has the two built-in stores": "Store::Store Store::propose Store::find Store::find_all Store::host Store::name",
+    "they are for bridges that support any method; a C program knows its own": (
+        "Synchronizer::traits list_methods list_codecs split_setting"
+    ),
+    "C has the two built-in stores": (
+        "Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
+    ),
 }
 
 
@@ -76,15 +83,8 @@ def test_the_header_compiles_without_warnings(compiler, language, standard):
     run(
         getattr(CONFIG, compiler),
         f"-std={standard}",
-        "-Wall",
-        "-Wextra",
-        "-pedantic",
-        "-Werror",
-        "-fsyntax-only",
-        f"-I{ROOT}/include",
-        "-x",
-        language,
-        "source",
+        *"-Wall -Wextra -pedantic -Werror".split(),
+        *("-fsyntax-only", f"-I{ROOT}/include", "-x", language, "source"),
     )
 
 

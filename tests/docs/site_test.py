@@ -1,4 +1,5 @@
-"""Builds the site into build-site/, compares its reference with the sources, and uses it in Chromium (`scripts/setup --site --browser`)."""
+"""Builds the site into build-site/, compares its reference with the sources, and uses it in Chromium
+(`scripts/setup --site --browser`)."""
 
 import ast
 import html
@@ -87,7 +88,8 @@ def test_the_link_checker_finds_errors(element, error, tmp_path):
 
 
 def evaluate(expression, urls, folder, width=1300):
-    """Opens each URL in a frame, with no network, and returns the values of a JavaScript expression in which `page` is its document."""
+    """Opens each URL in a frame, with no network, and returns the values of a JavaScript expression in which
+    `page` is its document."""
     if not shutil.which("chromium"):
         pytest.skip("scripts/setup --browser installs Chromium")
     frames = "".join(f'<iframe src="{url}" width="{width}" height="800"></iframe>' for url in urls)
@@ -100,16 +102,10 @@ def evaluate(expression, urls, folder, width=1300):
     )
     dom = subprocess.run(
         [
-            "chromium",
-            "--headless",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--allow-file-access-from-files",
-            "--host-resolver-rules=MAP * ~NOTFOUND",
-            "--virtual-time-budget=5000",
-            f"--user-data-dir={folder}/profile",
-            "--dump-dom",
-            (folder / "frames.html").as_uri(),
+            *"chromium --headless --no-sandbox --disable-gpu".split(),
+            *("--allow-file-access-from-files", "--host-resolver-rules=MAP * ~NOTFOUND"),
+            *("--virtual-time-budget=5000", f"--user-data-dir={folder}/profile"),
+            *("--dump-dom", (folder / "frames.html").as_uri()),
         ],
         capture_output=True,
         text=True,

@@ -1,6 +1,7 @@
 """Kills a random rank of many training runs, at random moments between the start and the usual end.
 
-The runs use all synchronization methods and 2 to 5 ranks: on one host, behind emulated links, and on several hosts.
+The runs use all synchronization methods and 2 to 5 ranks: on one host, behind emulated links, and on
+several hosts.
 - Each job must end within 30 s, and leave no process and no temporary file.
 - With `mpirun --enable-recovery`, the other ranks live on. They must name the lost rank within 5 s.
 - The run must then continue from its last checkpoint. If the kill was before the first one, it starts again.
@@ -40,18 +41,9 @@ class Run:
     def start(self, *options):
         command = [
             *(RECOVERY if self.recovery else ()),
-            "sh",
-            "-c",
-            'exec "$@" 2>"$OMPI_COMM_WORLD_RANK.errors"',
-            "sh",
+            *("sh", "-c", 'exec "$@" 2>"$OMPI_COMM_WORLD_RANK.errors"', "sh"),
             TUTTI,
-            "train",
-            "--sync",
-            self.method,
-            "--checkpoint-interval",
-            10,
-            "--output-dir",
-            "run",
+            *("train", "--sync", self.method, "--checkpoint-interval", 10, "--output-dir", "run"),
             *options,
         ]
         # Open MPI itself leaves files if the whole job is killed.
@@ -103,7 +95,10 @@ class Run:
             wait_until(lambda: self.victim in ranks_in(self.folder), self.log)
 
     def kill_victim(self, share):
-        """Kills it after this share of the usual time. If the run has ended by then, starts another one and kills earlier."""
+        """Kills it after this share of the usual time.
+
+        If the run has ended by then, starts another one and kills earlier.
+        """
         kind = self.place, self.recovery
         if kind not in usual_seconds:
             self.start_slowly()
@@ -134,7 +129,8 @@ class Run:
         if self.recovery:
             wait_until(lambda: self.has_summary() or self.is_victim_named(), self.log, 5)
         if self.recovery and self.hosts and self.has_summary():
-            # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may hang after all ranks have exited.
+            # If a rank is killed inside MPI_Finalize, mpirun of Open MPI 4.1 may hang after all
+            # ranks have exited.
             wait_until(lambda: not ranks_in(self.folder), self.log, 30)
             self.kill_all()
             # mpirun would have removed the empty files that mark the use of MPI (launcher.cpp).
@@ -147,7 +143,8 @@ class Run:
         wait_until(lambda: not self.processes(), "processes are left", 2)
 
     def check_resume(self):
-        # After an early kill, the folder has no checkpoint, or only the partial one that the survivors have saved.
+        # After an early kill, the folder has no checkpoint, or only the partial one that the
+        # survivors have saved.
         self.start("--steps", STEPS + 20, "--resume", "run")
         assert self.job.status() == 0 and self.has_summary(), self.log()
 

@@ -1,4 +1,5 @@
-"""Tests jobs of Open MPI on several hosts: their results, their failures, and the bytes that the network interfaces count."""
+"""Tests jobs of Open MPI on several hosts: their results, their failures, and the bytes that the network
+interfaces count."""
 
 import os
 import re
@@ -114,17 +115,8 @@ def test_a_signal_to_one_rank_stops_all_hosts(hosts):
 def test_the_layout_is_chosen_again_when_the_network_becomes_slower(hosts):
     job = hosts.start_mpirun(
         TUTTI,
-        "train",
-        "--model",
-        "512,512",
-        "--global-batch-size",
-        16,
-        "--steps",
-        10**6,
-        "--layout",
-        "auto:again=20",
-        "--output-dir",
-        "run",
+        *"train --model 512,512 --global-batch-size 16".split(),
+        *("--steps", 10**6, "--layout", "auto:again=20", "--output-dir", "run"),
         places=(1, 2),
     )
     journal = hosts.folder / "run/journal.jsonl"

@@ -18,17 +18,8 @@ SHORT_RUN = (TUTTI, "train", "--model", "16", "--steps", "5", "--output-dir", ""
 HEAVY_RUN = (TUTTI, "train", "--model", "512,512", "--steps", "10", "--output-dir", "")  # a rank sends 12 MB
 ENDLESS_RUN = (
     TUTTI,
-    "train",
-    "--model",
-    "16",
-    "--stragglers",
-    "20ms",
-    "--eval-interval",
-    "0",
-    "--steps",
-    "1000000",
-    "--output-dir",
-    "",
+    *"train --model 16 --stragglers 20ms --eval-interval 0 --steps 1000000".split(),
+    *("--output-dir", ""),
 )
 
 needs_tls = pytest.mark.skipif(not CONFIG.has_tls, reason="this build has no OpenSSL")
@@ -127,7 +118,10 @@ def test_sigterm_ends_a_waiting_rank_that_is_the_first_process_of_a_container():
 
 
 def start_run_mpi(hosts, *words, **variables):
-    """Starts run-mpi on host 1, with ranks on the others. As over ssh, these do not inherit its environment."""
+    """Starts run-mpi on host 1, with ranks on the others.
+
+    As over ssh, these do not inherit its environment.
+    """
     agent = hosts.folder / "agent"
     agent.write_text(agent.read_text().replace("exec ", 'exec env -i PATH="$PATH" '))
     mca = {"plm": "rsh", "plm_rsh_agent": agent, "btl": "tcp,self", "odls_base_sigkill_timeout": 1}
@@ -227,7 +221,8 @@ def hide_behind_nat(hosts):
             "nft",
             """table ip nat {
       chain out { type nat hook postrouting priority 100; oifname net0 masquerade; };
-      chain in { type nat hook prerouting priority -100; iifname net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }""",
+      chain in { type nat hook prerouting priority -100;
+                 iifname net0 tcp dport 29501-29509 dnat to 10.94.1.3; }; }""",
         ],
     )
 
@@ -338,7 +333,10 @@ def test_under_mpi_a_silent_host_is_named():
 
 
 def survive_partition(uses_mpi, host_timeout, retransmissions):
-    """Cuts a host off until the others have repeated a packet so often. The k-th time is after 0.2 * (2^k - 1) s."""
+    """Cuts a host off until the others have repeated a packet so often.
+
+    The k-th time is after 0.2 * (2^k - 1) s.
+    """
     with Hosts(3) as hosts:
         words = (*ENDLESS_RUN, "--steps", "100")
         limit = {"TUTTI_HOST_TIMEOUT": host_timeout}
@@ -429,17 +427,9 @@ def test_hosts_without_a_shared_folder_continue_after_the_host_of_rank_0_is_repl
         undisturbed = hosts.start_ranks(*words, places=[1, 2, 3])
         require_completed(undisturbed)
         in_own_folder = (
-            "sh",
-            "-c",
-            'cd "$TMPDIR" && exec "$@"',
-            "sh",
+            *("sh", "-c", 'cd "$TMPDIR" && exec "$@"', "sh"),
             *words,
-            "--resume",
-            "run",
-            "--output-dir",
-            "run",
-            "--checkpoint-interval",
-            "10",
+            *"--resume run --output-dir run --checkpoint-interval 10".split(),
         )
         first, *others = hosts.start_ranks(*in_own_folder, places=[1, 2, 3])
         wait_until((hosts.folder / "h1/run/checkpoint-10.tutti").exists, lambda: first.output)
@@ -568,7 +558,10 @@ def split_tls(stream):
 
 
 def readable_share(data):
-    """Gradients have few different exponents, and many zeros. A block of random bytes has 7.98 bits per byte."""
+    """Gradients have few different exponents, and many zeros.
+
+    A block of random bytes has 7.98 bits per byte.
+    """
     blocks = re.findall(b".{8192}", data, re.S)
     return sum(bits_per_byte(block) < 7.9 for block in blocks) / len(blocks)
 
@@ -596,9 +589,8 @@ def test_a_listener_finds_gradients_only_if_encryption_is_off(uses_mpi, encrypt)
             assert len(clear) > 20_000_000 and readable_share(clear) > 0.5
         else:
             assert len(encrypted) > 20_000_000 and readable_share(encrypted) == 0
-            assert len(clear) <= (
-                100_000 if uses_mpi else 0
-            )  # mpirun's own messages, and those that start the job
+            # The limit allows for mpirun's own messages, and those that start the job.
+            assert len(clear) <= (100_000 if uses_mpi else 0)
 
 
 # Many ranks, and long links

@@ -1,4 +1,5 @@
-"""Tests the runner of the long tier on a project with fake parts, and that the real long tests are divided into the parts."""
+"""Tests the runner of the long tier on a project with fake parts, and that the real long tests are divided
+into the parts."""
 
 import json
 import re
@@ -17,7 +18,8 @@ def note(word):
     with open("build/ran", "a") as file:
         print(word, file=file)
 def hang():
-    subprocess.run(["timeout", "600", "sh", "-c", "echo yes > build/hangs; exec sleep 600"])  # in another process group
+    # timeout starts another process group.
+    subprocess.run(["timeout", "600", "sh", "-c", "echo yes > build/hangs; exec sleep 600"])
 """
 PASSES = """
 @pytest.mark.long("one")
@@ -43,11 +45,9 @@ def commit():
 
 def create_project(tests):
     """Returns its commit."""
-    shutil.copytree(
-        ROOT / "tests/long",
-        "tests/long",
-        ignore=shutil.ignore_patterns("*_test.py", "record.txt", "__pycache__"),
-    )
+    ignored = shutil.ignore_patterns("*_test.py", "__pycache__")
+    shutil.copytree(ROOT / "tests/long", "tests/long", ignore=ignored)
+    Path(".ci").mkdir()
     with open("tests/long/parts.py", "a") as file:
         file.write('PARTS = {"one": "the first", "two": "the second", "torch": "the third"}\n')
     Path("tests/conftest.py").write_text('pytest_plugins = ["tiers"]\n')
@@ -62,7 +62,7 @@ def create_project(tests):
 
 def record_of(part):
     """Returns the latest result, its commit, and the latest commit that has passed."""
-    words = re.search(rf"^{part} .*", text_of("tests/long/record.txt"), re.MULTILINE)[0].split()
+    words = re.search(rf"^{part} .*", text_of(".ci/record.txt"), re.MULTILINE)[0].split()
     return words[1], words[2], words[4]
 
 
@@ -79,9 +79,8 @@ def test_parts_take_turns_and_a_skipped_one_blocks_none():
     for status in (0, 0, 77, 0):
         run(*RUNNER, status=status)
     assert text_of("build/ran").split() == ["one", "two", "one"]
-    assert (
-        record_of("one") == record_of("two") == ("passed", first, first)
-    )  # the record itself does not make the tree dirty
+    # The record itself does not make the tree dirty.
+    assert record_of("one") == record_of("two") == ("passed", first, first)
     assert record_of("torch") == ("skipped", first, "-")
     assert_line(f"^two +passed +{first} .* the second$", run(*RUNNER, "--list"))
 
@@ -169,7 +168,10 @@ def test_the_normal_tier_leaves_out_long_tests():
 
 @pytest.mark.skipif(not CONFIG.has_program, reason="the build has only the core")
 def test_all_long_tests_are_collected_and_every_part_has_some():
-    """Collecting fails unless each long test has exactly one part. Those of tests/torch are collected by the normal tier."""
+    """Collecting fails unless each long test has exactly one part.
+
+    Those of tests/torch are collected by the normal tier.
+    """
     run(
         sys.executable,
         "-B",

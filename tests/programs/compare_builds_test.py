@@ -22,7 +22,8 @@ def fake_builds(old_times, new_times):
             times=({times})
             echo >>{folder}/calls
             mapfile calls <{folder}/calls
-            printf 'bytes,count,median_us\\n4,1,%s\\n' "${{times[(${{#calls[@]}} - 1) % ${{#times[@]}}]}}" """,
+            printf 'bytes,count,median_us\\n4,1,%s\\n' "${{times[(${{#calls[@]}} - 1) % ${{#times[@]}}]}}"
+            """,
         )
 
 
@@ -44,7 +45,8 @@ def test_equal_builds():
         ),
         ("12", "10", 0, "^no difference"),
         ("10", "12 12 12 10 10 10", 0, r"not slower in a second measurement: 1\.000$"),
-        # The first call is for the estimate. Then the two old runs of a round take 12 and 10, so the spread is 2.
+        # The first call is for the estimate.
+        # Then the two old runs of a round take 12 and 10, so the spread is 2.
         ("10 12", "13", 0, "^no difference"),
         ("10 12", "15", 1, "^slower: .* at 1 of"),
     ],
@@ -79,14 +81,7 @@ def test_a_program_that_fails():
 def test_real_program_has_a_row_for_each_case():
     output = run(
         COMPARE,
-        "--ranks",
-        "1 2",
-        "--max-bytes",
-        16,
-        "--rounds",
-        1,
-        "--iterations",
-        1,
+        *("--ranks", "1 2", "--max-bytes", 16, "--rounds", 1, "--iterations", 1),
         BUILD,
         BUILD,
         status=(0, 1),

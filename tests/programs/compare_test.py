@@ -19,7 +19,10 @@ from programs import (
 
 pytestmark = pytest.mark.mpi
 COMPARE = BENCHMARKS / "compare"
-HEADER = "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;chosen;loss"
+HEADER = (
+    "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;"
+    "chosen;loss"
+)
 
 
 def rows():
@@ -110,19 +113,8 @@ def test_a_signal_leaves_no_row(fake_tutti):
 def test_real_runs():
     run(
         COMPARE,
-        "--ranks",
-        2,
-        "--codecs",
-        "dense int8",
-        "--links",
-        "100mbit",
-        "--seeds",
-        1,
-        "--",
-        "--model",
-        16,
-        "--epochs",
-        2,
+        *("--ranks", 2, "--codecs", "dense int8", "--links", "100mbit", "--seeds", 1, "--", "--model", 16),
+        *("--epochs", "2"),
     )
     # There are 1437 samples in batches of 64, so the last batch of an epoch is shorter.
     assert [(row["step"], row["samples"]) for row in rows()] == [("23", "1437"), ("46", "2874")] * 2
@@ -138,21 +130,9 @@ def test_real_choice_of_codecs_with_another_launcher():
     # The number of steps exceeds the longest race between two plans of --codec auto: 2 * (16 + 32 + 32).
     run(
         COMPARE,
-        "--seeds",
-        1,
-        "--last",
-        5,
-        "--launcher",
-        launcher,
-        "--method",
-        "--codec auto --order any",
-        "--",
-        "--model",
-        32,
-        "--steps",
-        180,
-        "--emulate-link",
-        "20mbit",
+        *"--seeds 1 --last 5".split(),
+        *("--launcher", launcher, "--method", "--codec auto --order any", "--", "--model", 32),
+        *"--steps 180 --emulate-link 20mbit".split(),
     )
     assert "dense" in rows()[-1]["chosen"]
     assert f"(times of the last 5 steps);{launcher};none;none;--codec auto --order any;1;180;" in text_of(
@@ -168,17 +148,8 @@ def test_real_divergence_is_a_row():
 def test_real_failure_leaves_no_row_and_the_next_method_runs():
     output = run(
         COMPARE,
-        "--ranks",
-        1,
-        "--seeds",
-        1,
-        "--method",
-        "--codec nothing",
-        "--method",
-        "none",
-        "--",
-        "--steps",
-        4,
+        *"--ranks 1 --seeds 1".split(),
+        *("--method", "--codec nothing", "--method", "none", "--", "--steps", 4),
         status=1,
     )
     assert "1 runs failed" in output and "--codec nothing" in output
@@ -202,14 +173,14 @@ x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;;
     assert lines[0] == "- on 8 ranks, link none, pace 20ms"
     assert "| bsp | 3 | 110.00 (100.00..150.00) | 1.00 | 60.00 | 0.100 | 20.0 | - |" in lines
     assert (
-        "| bsp | 94.00 (80.00..98.00) | +0.00 | +0.00 | 2 | 250 (200..300) | 3.00 (2.00..4.00) | 2.50 (2.00..3.00) |"
-        in lines
+        "| bsp | 94.00 (80.00..98.00) | +0.00 | +0.00 | 2 | 250 (200..300) | 3.00 (2.00..4.00) | 2.50 "
+        "(2.00..3.00) |" in lines
     )
     # Speedups and differences are taken seed by seed, without the run that has diverged.
     assert "| auto | 4 | 50.00 (25.00..50.00) | 3.50 | 20.00 | 0.020 | - | dense,int8 |" in lines
     assert (
-        "| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) | "
-        "0.60 (0.60..0.60) |"
+        "| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) "
+        "| 0.60 (0.60..0.60) |"
     ) in lines
     assert_line(
         r"^\| none \| .* \| 1 \| 300 \(300\.\.300\) \| 9\.00 ", run(COMPARE, "--table", "--target", 80)
@@ -237,16 +208,7 @@ def test_wrong_input(text, options):
 def test_all_methods_codecs_and_layouts():
     run(
         COMPARE,
-        "--all",
-        "--ranks",
-        2,
-        "--seeds",
-        1,
-        "--",
-        "--model",
-        "32,16",
-        "--steps",
-        4,
+        *"--all --ranks 2 --seeds 1 -- --model 32,16 --steps 4".split(),
         env={"PYTHON": "false"},
         timeout=280,
     )

@@ -1,4 +1,5 @@
-"""Tests that no run loses a model: folders of runs, --resume, full disks, removed folders and killed ranks."""
+"""Tests that no run loses a model: folders of runs, --resume, full disks, removed folders and
+killed ranks."""
 
 import contextlib
 import os
@@ -86,24 +87,8 @@ def test_the_good_model_survives_a_divergence():
         )
     )
     train(
-        "--data",
-        "price.csv",
-        "--loss",
-        "squared",
-        "--standardize",
-        "off",
-        "--model",
-        "none",
-        "--lr-schedule",
-        "constant",
-        "--checkpoint-interval",
-        10,
-        "--lr",
-        0.0001,
-        "--epochs",
-        10,
-        "--output-dir",
-        "price",
+        *"--data price.csv --loss squared --standardize off --model none --lr-schedule constant".split(),
+        *"--checkpoint-interval 10 --lr 0.0001 --epochs 10 --output-dir price".split(),
     )
     train("--resume", "price", "--lr", 0.05, "--epochs", 60, status=FAILED)
     assert Path("price/checkpoint-diverged.tutti").exists()

@@ -48,7 +48,10 @@ def dense(tensors, layer, x):
 
 
 def forward(tensors, x, activation, side=0):
-    """Computes dense layers with an activation between them. For LeNet, `side` is the number of rows of an image."""
+    """Computes dense layers with an activation between them.
+
+    For LeNet, `side` is the number of rows of an image.
+    """
     layers = sorted({int(name.split(".")[0]) for name in tensors if not name.startswith("block")})
     if side > 0:
         x = x.reshape(len(x), 1, side, side)
@@ -115,18 +118,8 @@ def test_table(model, activation, function, loss):
     rate = "0.03"
     output_of(
         "train",
-        "--data",
-        "train.csv",
-        "--model",
-        model,
-        "--activation",
-        activation,
-        "--loss",
-        loss,
-        "--lr",
-        rate,
-        "--epochs",
-        "4",
+        *("--data", "train.csv", "--model", model, "--activation", activation, "--loss", loss),
+        *("--lr", rate, "--epochs", "4"),
     )
     output_of("export", "latest", "model.safetensors")
     tensors, inputs = load_safetensors("model.safetensors")

@@ -1,4 +1,5 @@
-"""The report on real jobs with a hidden cause, on a large trace, and in Chromium (`scripts/setup --browser`)."""
+"""The report on real jobs with a hidden cause, on a large trace, and in Chromium
+(`scripts/setup --browser`)."""
 
 import base64
 import html
@@ -19,15 +20,8 @@ pytestmark = pytest.mark.long("networks")
 TEXT = ROOT / "README.md"
 TRAIN = [
     TUTTI,
-    "train",
-    "--model",
-    "transformer:64x6",
-    "--data",
-    f"text:{TEXT}",
-    "--global-batch-size",
-    "64",
-    "--lr",
-    "0.01",
+    *("train", "--model", "transformer:64x6", "--data", f"text:{TEXT}", "--global-batch-size", "64"),
+    *("--lr", "0.01"),
 ]
 
 
@@ -60,7 +54,8 @@ def step(tmp_path):
 )
 def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_path):
     seconds, gradient_bytes = step
-    # An allreduce on four hosts sends 1.5 times its bytes. At this rate, the backward pass is long enough to hide that.
+    # An allreduce on four hosts sends 1.5 times its bytes.
+    # At this rate, the backward pass is long enough to hide that.
     rate = 8 * 1.5 * gradient_bytes / (0.4 * seconds)
     bucket = "64M" if cause == "buckets" else "128K"
     options = [
@@ -75,7 +70,10 @@ def test_the_first_finding_names_the_hidden_cause(cause, expected, step, tmp_pat
     ]
     with network.Hosts(4) as hosts:
         for host in hosts.numbers:
-            limit = f"root tbf rate {rate / 10 if (cause, host) == ('link', 2) else rate:.0f}bit burst 32kb latency 2s"
+            limit = (
+                f"root tbf rate {rate / 10 if (cause, host) == ('link', 2) else rate:.0f}bit burst "
+                "32kb latency 2s"
+            )
             hosts.run(host, f"tc qdisc add dev net0 {limit}")
             hosts.run("switch", f"tc qdisc add dev port0-{host} {limit}")
         files = ["--output-dir", tmp_path / "run", "--trace", tmp_path / "trace.json"]
@@ -94,22 +92,9 @@ def test_a_scaling_run_names_a_host_whose_link_is_ten_times_slower(tmp_path):
         job = hosts.start(
             1,
             ROOT / "scripts/scaling/run",
-            "--ranks",
-            "2 4",
-            "--kinds",
-            "bench-strong",
-            "--sizes",
-            "1M",
-            "--repeats",
-            1,
-            "--bench",
-            "-n 3 -w 1",
-            "--launcher",
-            shlex.join(map(str, hosts.mpirun())),
-            "--tutti",
-            TUTTI,
-            "--output",
-            tmp_path / "scaling.csv",
+            *("--ranks", "2 4", "--kinds", "bench-strong", "--sizes", "1M", "--repeats", 1),
+            *("--bench", "-n 3 -w 1", "--launcher", shlex.join(map(str, hosts.mpirun())), "--tutti", TUTTI),
+            *("--output", tmp_path / "scaling.csv"),
         )
         assert job.status(240) == 0, job.output
         assert "1. scaling.csv: The link of h3 is slow" in job.output, job.output
@@ -138,7 +123,8 @@ def test_figures_as_png(tmp_path):
     assert all(file.read_bytes().startswith(b"\x89PNG") for file in files)
 
 
-# The report allows no scripts, so another page measures it in a frame, which also can be narrower than Chromium's window.
+# The report allows no scripts, so another page measures it in a frame, which also can be narrower than
+# Chromium's window.
 MEASURING_PAGE = """<iframe src="report.html" style="width: %dpx; height: 800px; border: 0" onload="
   const page = this.contentDocument, images = [...page.images];
   document.body.textContent = JSON.stringify({

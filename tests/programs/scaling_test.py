@@ -1,6 +1,8 @@
 """Tests scripts/scaling.
 
-Since mpirun needs most of a second for each job, only the tests named test_real_… use it. The others replace the launcher and tutti."""
+Since mpirun needs most of a second for each job, only the tests named test_real_… use it. The others replace
+the launcher and tutti.
+"""
 
 import os
 import pty
@@ -30,21 +32,14 @@ from waiting import wait_until
 pytestmark = pytest.mark.mpi
 RUN = [SCRIPTS / "scaling/run", "--no-report"]
 SUMMARY = SCRIPTS / "scaling/summary"
-HEADER = "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,samples_per_s,communication_percent"
+HEADER = (
+    "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,"
+    "samples_per_s,communication_percent"
+)
 FAKE = [*RUN, "--tutti", "tutti", "--launcher", "./launcher"]
 SMALL = [
-    "--ranks",
-    "1 2",
-    "--repeats",
-    2,
-    "--kinds",
-    "bench-weak train-strong",
-    "--sizes",
-    "4K 64k",
-    "--batches",
-    32,
-    "--bench",
-    "-n 3",
+    *("--ranks", "1 2", "--repeats", 2, "--kinds", "bench-weak train-strong", "--sizes", "4K 64k"),
+    *("--batches", 32, "--bench", "-n 3"),
 ]
 ONCE = ["--ranks", 2, "--repeats", 1]
 ENDLESS_TRAINING = [
@@ -60,7 +55,10 @@ ENDLESS_TRAINING = [
 
 @pytest.fixture(autouse=True)
 def fakes(folder):
-    """The launcher starts one process for up to $SLOTS ranks, and logs its calls. It hangs in the call whose number is in $HALT."""
+    """The launcher starts one process for up to $SLOTS ranks, and logs its calls.
+
+    It hangs in the call whose number is in $HALT.
+    """
     write_program(
         "launcher",
         """
@@ -77,14 +75,19 @@ def fakes(folder):
         "tutti",
         r"""
         case $1 in
-          info) printf '%s\n' 'version  tutti 1' 'build  Release' 'MPI  Some MPI' "ranks  ${FOUND_RANKS:-$RANKS}" \
-                  "layout  ${LAYOUT:-h: ranks $(seq -s ', ' 0 $((RANKS - 1)))}" "variables set  TUTTI_BUILD=$TUTTI_BUILD ${SETTING:-}" ;;
-          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio "${SIZE:-$3},10,9,11,1.5,${MPI_US-20},2" ;;
+          info) printf '%s\n' 'version  tutti 1' 'build  Release' 'MPI  Some MPI' \
+                  "ranks  ${FOUND_RANKS:-$RANKS}" \
+                  "layout  ${LAYOUT:-h: ranks $(seq -s ', ' 0 $((RANKS - 1)))}" \
+                  "variables set  TUTTI_BUILD=$TUTTI_BUILD ${SETTING:-}" ;;
+          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio \
+                  "${SIZE:-$3},10,9,11,1.5,${MPI_US-20},2" ;;
           train) echo "training digits (1437 samples, 360 to test): global batch ${SIZE:-$3}, 40 steps"
                  echo 'parameters  650'
                  mkdir -p "$5"
-                 epoch='{"event":"epoch","step":%s,"seconds":%s,"step_seconds":0.001,"samples_per_second":%s,"communication_fraction":%s}'
-                 [ "${NO_METRICS:-}" = $RANKS ] || printf "$epoch\n" ${EPOCHS:-10 9 1 0.99 30 0.04 $((500 * $3)) 0.3} >"$5/metrics.jsonl" ;;
+                 epoch='{"event":"epoch","step":%s,"seconds":%s,"step_seconds":0.001,'
+                 epoch+='"samples_per_second":%s,"communication_fraction":%s}'
+                 [ "${NO_METRICS:-}" = $RANKS ] ||
+                   printf "$epoch\n" ${EPOCHS:-10 9 1 0.99 30 0.04 $((500 * $3)) 0.3} >"$5/metrics.jsonl" ;;
           explain) exec "$TUTTI_BUILD/tutti" "$@" ;;
         esac""",
     )
@@ -142,7 +145,8 @@ def test_killed_runs_continue_and_have_each_row_once(folder):
 @pytest.mark.parametrize(
     "epochs, expected",
     [
-        # After the first epoch, 15 steps with 400 samples take 0.4 s, of which rank 0 waits for 0.25 s. The median step takes 1 ms.
+        # After the first epoch, 15 steps with 400 samples take 0.4 s, of which rank 0 waits for 0.25 s.
+        # The median step takes 1 ms.
         ("10 9 1 0.99  20 0.1 2800 0.1  25 0.3 400 0.8", "32,26.6667,1000.0,62.5"),
         ("10 0.5 640 0.2", "32,50.0000,640.0,20.0"),
     ],
@@ -199,14 +203,7 @@ def test_a_name_for_the_hosts_permits_other_ones():
     run(
         *FAKE,
         *ONCE,
-        "--kinds",
-        "bench-strong",
-        "--sizes",
-        4,
-        "--hosts",
-        "alike",
-        "--repeats",
-        2,
+        *"--kinds bench-strong --sizes 4 --hosts alike --repeats 2".split(),
         env={"LAYOUT": "other: ranks 0, 1"},
     )
     assert [row["hosts"] for row in csv_rows("scaling.csv")] == ["alike", "alike"]
@@ -270,21 +267,14 @@ def test_useless_results_leave_no_row(text, options, env):
 
 
 def test_placeholders_and_the_time_from_the_output():
-    script = "echo {ranks} {work} {work_per_rank} {other} >>arguments; printf 'step (all):  %s s\\n' 100 1e-3 .{work_per_rank} 50"
+    script = (
+        "echo {ranks} {work} {work_per_rank} {other} >>arguments; printf 'step (all):  %s s\\n' 100 1e-3 "
+        ".{work_per_rank} 50"
+    )
     output = run(
         *FAKE,
-        "--ranks",
-        "1 3",
-        "--repeats",
-        1,
-        "--work",
-        8,
-        "--time-from",
-        "step (all): {s} s",
-        "--",
-        "sh",
-        "-c",
-        script,
+        *("--ranks", "1 3", "--repeats", 1, "--work", 8, "--time-from", "step (all): {s} s", "--", "sh"),
+        *("-c", script),
     )
     assert text_of("arguments").splitlines() == [
         "1 8 8 {other}",
@@ -329,15 +319,10 @@ def test_a_time_is_read_whole_or_refused(printed, status, expected):
 def test_a_command_that_starts_its_own_ranks():
     run(
         *RUN,
-        "--launcher",
-        "none",
+        *("--launcher", "none"),
         *ONCE,
-        "--kinds",
-        "command-strong",
-        "--",
-        "sh",
-        "-c",
-        "echo {ranks} >>arguments; sleep 0.05",
+        *"--kinds command-strong -- sh".split(),
+        *("-c", "echo {ranks} >>arguments; sleep 0.05"),
     )
     [row] = csv_rows("scaling.csv")
     assert text_of("arguments") == "2\n" and row["hosts"] == socket.gethostname()
@@ -487,16 +472,8 @@ def test_failed_rows_block_neither_the_others_nor_the_report():
     command = [
         "scripts/scaling/run",
         *FAKE[2:],
-        "--ranks",
-        "4 2 1",
-        "--repeats",
-        1,
-        "--kinds",
-        "train-weak bench-strong",
-        "--sizes",
-        4,
-        "--batches",
-        800,
+        *("--ranks", "4 2 1", "--repeats", 1, "--kinds", "train-weak bench-strong", "--sizes", 4),
+        *("--batches", "800"),
     ]
     for counts in "3 rows measured, 0 were there, 3 failed", "0 rows measured, 3 were there, 3 failed":
         output = run(*command, status=1, env={"SLOTS": "2"})
@@ -516,8 +493,8 @@ def test_failed_rows_block_neither_the_others_nor_the_report():
 def test_default_batches_beyond_the_data_set_are_skipped():
     output = run(*FAKE, "--ranks", "11 12", "--repeats", 1, "--kinds", "train")
     assert (
-        "train-weak, 12 ranks, size 128, repeat 1: skipped, since the batch is 1536, but there are only 1437 samples"
-        in output
+        "train-weak, 12 ranks, size 128, repeat 1: skipped, since the batch is 1536, but there are only "
+        "1437 samples" in output
     )
     assert (
         "3 rows measured, 0 were there, 1 skipped\n" in output
@@ -531,15 +508,10 @@ def batch_job(folder, *options):
     return [
         "env",
         f"PATH={folder}/bin:{os.environ['PATH']}",
-        "SLURM_JOB_ID=7",
-        "SLURM_NTASKS=2",
+        *("SLURM_JOB_ID=7", "SLURM_NTASKS=2"),
         f"SLURM_SUBMIT_DIR={ROOT}",
         f"CSV={folder}/scaling.csv",
-        "bash",
-        "job",
-        "--no-report",
-        "--launcher-args",
-        "--mpi=pmix",
+        *"bash job --no-report --launcher-args --mpi=pmix".split(),
         *options,
     ]
 
@@ -549,16 +521,8 @@ def test_a_slurm_job_uses_srun_and_its_tasks(folder):
     output = run(
         *batch_job(
             folder,
-            "--tutti",
-            folder / "tutti",
-            "--repeats",
-            1,
-            "--kinds",
-            "bench-strong train-weak",
-            "--sizes",
-            "4K",
-            "--batches",
-            32,
+            *("--tutti", folder / "tutti", "--repeats", 1, "--kinds", "bench-strong train-weak"),
+            *"--sizes 4K --batches 32".split(),
         )
     )
     assert text_of("job").count("\n#SBATCH --signal=B:USR1@60\n") == 1
@@ -599,23 +563,10 @@ def test_real_measurement(folder):
     write_program("bin/tac", "echo $RANK $LOCAL_RANK $WORLD_SIZE $MASTER_ADDR $MASTER_PORT >>variables")
     run(
         *RUN,
-        "--ranks",
-        3,
-        "--repeats",
-        1,
-        "--kinds",
-        "bench-strong train-strong command-weak",
-        "--sizes",
-        "4K",
-        "--batches",
-        32,
-        "--bench",
-        "-n 3 --collective allgather",
-        "--train",
-        "--model none --steps 60",
-        "--torchrun-variables",
-        "--",
-        "tac",
+        *"--ranks 3 --repeats 1".split(),
+        *("--kinds", "bench-strong train-strong command-weak", "--sizes", "4K", "--batches", 32),
+        *("--bench", "-n 3 --collective allgather", "--train", "--model none --steps 60"),
+        *"--torchrun-variables -- tac".split(),
         env={"PATH": f"{folder}/bin:{os.environ['PATH']}"},
     )
     host, csv = socket.gethostname(), text_of("scaling.csv")

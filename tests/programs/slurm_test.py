@@ -8,11 +8,8 @@ import pytest
 from programs import SCRIPTS, assert_line, csv_rows, processes_in, run, text_of
 from waiting import wait_until
 
-pytestmark = [
-    pytest.mark.long("slurm"),
-    pytest.mark.mpi,
-    pytest.mark.usefixtures("slurm"),
-]  # they depend on when Slurm looks at time limits
+# These tests depend on when Slurm looks at time limits.
+pytestmark = [pytest.mark.long("slurm"), pytest.mark.mpi, pytest.mark.usefixtures("slurm")]
 
 
 @pytest.fixture(autouse=True)
@@ -38,32 +35,16 @@ def wait_for_output(pattern, count=1, seconds=120):
 
 
 def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
-    # While the file `hang` exists, the command hangs on two ranks. So the job is always canceled in the same row.
+    # While the file `hang` exists, the command hangs on two ranks.
+    # So the job is always canceled in the same row.
     command = (
         "if [ -e hang ] && [ {ranks} = 2 ]; then echo >>hanging; sleep 600; fi; echo took {work_per_rank} ms"
     )
     job = [
-        "scripts/scaling/job.sbatch",
-        "--launcher-args",
-        "--mpi=pmix",
-        "--repeats",
-        1,
-        "--kinds",
-        "bench-strong command train",
-        "--sizes",
-        "4K",
-        "--bench",
-        "-n 3",
-        "--train",
-        "--model 64 --steps 40",
-        "--work",
-        8,
-        "--time-from",
-        "took {ms} ms",
-        "--",
-        "sh",
-        "-c",
-        command,
+        *"scripts/scaling/job.sbatch --launcher-args --mpi=pmix --repeats 1".split(),
+        *("--kinds", "bench-strong command train", "--sizes", "4K", "--bench", "-n 3"),
+        *("--train", "--model 64 --steps 40", "--work", 8, "--time-from", "took {ms} ms", "--", "sh"),
+        *("-c", command),
     ]
     Path("hang").touch()
     number = sbatch(*job)
@@ -95,18 +76,11 @@ def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
 
 
 def test_scaling_stops_before_the_time_limit(sbatch):
-    # Slurm counts time limits in minutes, and looks at them every 30 s. So the signal of the job script comes within 35 s.
+    # Slurm counts time limits in minutes, and looks at them every 30 s.
+    # So the signal of the job script comes within 35 s.
     sbatch(
-        "--time",
-        1,
-        "scripts/scaling/job.sbatch",
-        "--launcher-args",
-        "--mpi=pmix",
-        "--kinds",
-        "command-weak",
-        "--",
-        "sleep",
-        600,
+        *"--time 1 scripts/scaling/job.sbatch --launcher-args --mpi=pmix --kinds command-weak --".split(),
+        *("sleep", "600"),
     )
     wait_for_output("stopped by a signal")
     assert "TIME LIMIT" not in text_of("job.out") and csv_rows("scaling.csv") == []
@@ -115,17 +89,7 @@ def test_scaling_stops_before_the_time_limit(sbatch):
 def test_training_reaches_its_time_limit_and_continues(sbatch):
     # As above, the signal comes within 35 s. Training takes longer.
     job = sbatch(
-        "--time",
-        1,
-        "--signal",
-        "USR1@55",
-        "scripts/train.sbatch",
-        "--steps",
-        1900,
-        "--stragglers",
-        "20ms",
-        "--model",
-        16,
+        *"--time 1 --signal USR1@55 scripts/train.sbatch --steps 1900 --stragglers 20ms --model 16".split(),
     )
     wait_for_output("stopped by SIGUSR1")
     assert Path(f"tutti-runs/job-{job}/checkpoint.tutti").stat().st_size > 0

@@ -29,12 +29,15 @@ assert values.min() == 1
 distributed.destroy_process_group()
 """
 
-# In the second attempt, one rank joins only after the other has begun to, and has found the key of the first attempt.
+# In the second attempt, one rank joins only after the other has begun to, and has found the key of
+# the first attempt.
 RESTART = """
 import os, pathlib, signal, sys, time
 import tutti_torch
 from torch import distributed
-rank, attempt, begun = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"]), pathlib.Path("begun")
+rank = int(os.environ["RANK"])
+attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+begun = pathlib.Path("begun")
 while attempt == 1 and rank == 0 and not begun.exists():
     time.sleep(0.1)
 if attempt == 1:

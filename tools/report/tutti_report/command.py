@@ -4,15 +4,16 @@ import argparse
 import importlib.util
 import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from . import page
-from .content import printable
+from .content import Report, printable
 from .files import InputError
 from .inputs import analyze
 
 
-def parse(arguments):
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="tutti report",
         epilog="Example: tutti report tutti-runs/latest trace.json",
@@ -23,8 +24,8 @@ def parse(arguments):
         metavar="INPUT",
         nargs="+",
         type=Path,
-        help="read these folders of runs, traces, results of tutti bench --format json or csv, and CSV files of the "
-        "scripts for scaling and comparison",
+        help="read these folders of runs, traces, results of tutti bench --format json or csv, and CSV files "
+        "of the scripts for scaling and comparison",
     )
     parser.add_argument(
         "--output",
@@ -42,7 +43,7 @@ def parse(arguments):
     return parser.parse_intermixed_args(arguments) if "--" not in arguments else parser.parse_args(arguments)
 
 
-def write(report, options):
+def write(report: Report, options: argparse.Namespace) -> None:
     from .drawing import draw  # takes a second, so it comes after the input has been accepted
 
     charts = [chart for section in report.sections for chart in section.charts]
@@ -56,19 +57,19 @@ def write(report, options):
             (options.figures / f"{number:02}-{name}.{options.format}").write_bytes(picture)
 
 
-def fail(status, text):
+def fail(status: int, text: str) -> int:
     print(f"tutti report: error: {text}", file=sys.stderr)
     return status
 
 
-def main(arguments=None):
+def main(arguments: Sequence[str] | None = None) -> int:
     """Returns the exit status: 2 for bad input, 1 for other errors. Findings do not change it."""
     options = parse(sys.argv[1:] if arguments is None else arguments)
     if importlib.util.find_spec("matplotlib") is None:
         return fail(
             1,
-            f"{sys.executable} has no matplotlib; install it with `pip install matplotlib`, or on Debian and Ubuntu with "
-            "`apt-get install python3-matplotlib`",
+            f"{sys.executable} has no matplotlib; install it with `pip install matplotlib`, or on Debian and "
+            "Ubuntu with `apt-get install python3-matplotlib`",
         )
     if any(options.output.resolve() == path.resolve() for path in options.inputs):
         return fail(2, f"'{options.output}' is an input; choose another --output")
@@ -76,7 +77,7 @@ def main(arguments=None):
         report = analyze(options.inputs)
         write(report, options)
     except InputError as error:
-        return fail(2, error)
+        return fail(2, str(error))
     except OSError as error:
         return fail(1, f"cannot write '{error.filename or options.output}': {error.strerror}")
     for number, finding in enumerate(report.findings, 1):
