@@ -5,8 +5,8 @@ Usage: torchrun --standalone --nproc-per-node RANKS benchmarks/speed.py [--turns
 Use 2 and 4 ranks. Simulated hosts with 1 Gbit/s between them need root and Open MPI:
 
     export PYTHONPATH=$PWD/build/python OMP_NUM_THREADS=1
-    benchmarks/on-hosts 2 1gbit python benchmarks/speed.py --codec auto
-    benchmarks/on-hosts 2+2 1gbit python benchmarks/speed.py --codec auto
+    benchmarks/on-hosts 2 1gbit python benchmarks/speed.py --codec int4
+    benchmarks/on-hosts 2+2 1gbit python benchmarks/speed.py --codec int4
 
 Each time is the median of the turns. A turn consists of several calls or steps, and has their median on the
 slowest rank. Under mpirun, tutti uses MPI, and a further column has its groups without MPI. With a codec,

@@ -29,9 +29,7 @@ def obstacles(program, options):
     if program == "bench":
         names = given.keys() - NEUTRAL_BENCH_OPTIONS
     else:
-        names = given.keys() & UNPREDICTED_TRAIN_OPTIONS | (
-            {"--codec auto"} if given.get("--codec", "").startswith("auto") else set()
-        )
+        names = given.keys() & UNPREDICTED_TRAIN_OPTIONS
     return [f"the prediction does not cover {name}" for name in sorted(names)]
 
 

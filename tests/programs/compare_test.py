@@ -127,15 +127,14 @@ def test_real_runs():
 
 def test_real_choice_of_codecs_with_another_launcher():
     launcher = f"{SCRIPTS}/run-mpi 2"
-    # The number of steps exceeds the longest race between two plans of --codec auto: 2 * (16 + 32 + 32).
     run(
         COMPARE,
         *"--seeds 1 --last 5".split(),
-        *("--launcher", launcher, "--method", "--codec auto --order any", "--", "--model", 32),
+        *("--launcher", launcher, "--method", "--sync auto:overhead=1e12", "--", "--model", 32),
         *"--steps 180 --emulate-link 20mbit".split(),
     )
-    assert "dense" in rows()[-1]["chosen"]
-    assert f"(times of the last 5 steps);{launcher};none;none;--codec auto --order any;1;180;" in text_of(
+    assert rows()[-1]["chosen"] == "bsp"
+    assert f"(times of the last 5 steps);{launcher};none;none;--sync auto:overhead=1e12;1;180;" in text_of(
         "compare.csv"
     )
 
@@ -161,12 +160,12 @@ def test_tables_of_known_numbers():
 -;8;none;20ms;--sync bsp;1;10;100;1;1000000;100;50;0.90;20;;
 -;8;none;20ms;--sync bsp;1;20;200;2;2000000;100;50;0.96;20;;
 -;8;none;20ms;--sync bsp;1;30;300;3;3000000;100;40;0.94;20;;
--;8;none;20ms;--codec auto;1;30;300;1;600000;25;10;0.90;;dense,bf16;
+-;8;none;20ms;--sync auto;1;30;300;1;600000;25;10;0.90;;bsp+bf16;
 -;8;none;20ms;--sync bsp;2;30;300;4;3000000;110;70;0.98;30;;
--;8;none;20ms;--codec auto;2;;;;;;;diverged;;;
+-;8;none;20ms;--sync auto;2;;;;;;;diverged;;;
 -;8;none;20ms;--sync bsp;3;30;300;9;3000000;150;60;0.80;10;;
--;8;none;20ms;--codec auto;3;30;300;1;600000;50;20;0.86;;dense,bf16;
--;8;none;20ms;--codec auto;4;30;300;1;600000;50;20;0.99;;dense,int8;
+-;8;none;20ms;--sync auto;3;30;300;1;600000;50;20;0.86;;bsp+bf16;
+-;8;none;20ms;--sync auto;4;30;300;1;600000;50;20;0.99;;bsp+int8;
 x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;;
 """)
     lines = run(COMPARE, "--table").splitlines()
@@ -177,7 +176,7 @@ x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;;
         "(2.00..3.00) |" in lines
     )
     # Speedups and differences are taken seed by seed, without the run that has diverged.
-    assert "| auto | 4 | 50.00 (25.00..50.00) | 3.50 | 20.00 | 0.020 | - | dense,int8 |" in lines
+    assert "| auto | 4 | 50.00 (25.00..50.00) | 3.50 | 20.00 | 0.020 | - | bsp+int8 |" in lines
     assert (
         "| auto | 90.00 (86.00..99.00) (1 diverged) | +1.00 | -4.00 | 1 | 300 (300..300) | 1.00 (1.00..1.00) "
         "| 0.60 (0.60..0.60) |"

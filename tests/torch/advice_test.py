@@ -63,7 +63,6 @@ def test_each_codec_warns_as_the_trainer_advises_or_else_learns_with_momentum():
             assert found or loss < 2 * plain, codec
         assert "'dgc'" in run("dgc")[1][0]
         assert run("topk:density=0.1")[1][0].endswith("use momentum=0 and about 4 times the learning rate")
-        assert run("auto:error=feedback")[1]
 
     run_ranks(2, body, limit=300)
 

@@ -24,7 +24,7 @@ def test_each_method_and_codec_has_a_class_with_its_defaults_and_a_stub():
         offered = {name for name, text in listed(option).items() if "Only in tutti train" not in text}
         assert {
             str(each()) for each in CLASSES.values() if issubclass(each, base) and each is not DiLoCo
-        } == offered | {"auto"}
+        } == offered
     stub = ast.parse(pathlib.Path(catalog.__file__).with_suffix(".pyi").read_text())
     assert {node.name for node in stub.body if isinstance(node, ast.ClassDef)} == CLASSES.keys()
     assert (
@@ -45,7 +45,13 @@ def test_a_value_is_its_string():
         str(tutti_torch.ParamExchange(quorum=3)) == "param-exchange:quorum=3"
         and str(tutti_torch.Shadow(rate=0.5)) == "shadow:rate=0.5"
     )
-    for wrong in ({"perod": 3}, {"period": 2.5}, {"period": True}, {"nesterov": "on"}, {"optimizer_state": "mean"}):
+    for wrong in (
+        {"perod": 3},
+        {"period": 2.5},
+        {"period": True},
+        {"nesterov": "on"},
+        {"optimizer_state": "mean"},
+    ):
         with pytest.raises(TypeError):
             Local(**wrong)
     with pytest.raises(dataclasses.FrozenInstanceError):

@@ -667,7 +667,7 @@ def costly_codec(trace: Trace) -> Finding | None:
         cost,
         f"The ranks spend that time in {listed(codecs_of(trace) or ['the codec'])}. Communication takes "
         f"{percent(trace.communication)} of {whole(trace)}, including the codec.",
-        "Try a cheaper codec, or none. `--codec auto` measures which is fastest.",
+        "Try a cheaper codec, or none. The method `auto` chooses one by its measured speed.",
     )
 
 
@@ -701,7 +701,7 @@ def network(trace: Trace, unexplained: float) -> Finding | None:
             "core of its own."
         )
     elif has_codec(trace):
-        advice = f"{less_often} `--codec auto` measures whether another codec is faster."
+        advice = f"{less_often} A codec with fewer bits also sends less."
     elif trace.calls and trace.typical_size < SMALLEST_BUCKET:
         advice = (
             f"Half of that time is in collectives of at most {size(trace.typical_size)}, so latency may "
