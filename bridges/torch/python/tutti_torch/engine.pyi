@@ -1,0 +1,217 @@
+"""The types of the extension module. Edit this file together with bridges/torch/module.cpp."""
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from enum import Enum
+from typing import Final
+
+import torch
+from torch._C._distributed_c10d import Backend as _Backend
+from torch.distributed import Store
+
+# Process groups
+
+class Backend(_Backend):
+    def __init__(
+        self,
+        store: Store,
+        rank: int,
+        size: int,
+        timeout: timedelta,
+        common_host: str,
+        name: str,
+        group_name: str = "",
+        spans_world: bool = False,
+        waits_for_reconfigure: bool = False,
+        is_elastic: bool = False,
+    ) -> None: ...
+    def allocate(self, bytes: int) -> torch.Tensor: ...
+    def network(self) -> Network: ...
+    def perform_nocolor_split(self, device: object, /) -> None: ...
+    def _set_default_timeout(self, timeout: timedelta) -> None: ...
+
+def watch_interrupts() -> None: ...
+def drain_groups() -> None: ...
+def finish_process() -> None: ...
+
+# Methods and codecs
+
+class Option:
+    class Kind(Enum):
+        number = ...
+        real = ...
+        choice = ...
+        flag = ...
+        text = ...
+
+    kind: Final[Kind]
+    name: Final[str]
+    fallback: Final[str]
+    alternatives: Final[list[str]]
+
+class CatalogEntry:
+    name: Final[str]
+    summary: Final[str]
+    options: Final[list[Option]]
+    keeps_zeros: Final[bool]
+
+class Advice:
+    rate_factor: Final[float]
+    without_momentum: Final[bool]
+    reason: Final[str]
+
+def list_methods() -> list[CatalogEntry]: ...
+def list_codecs() -> list[CatalogEntry]: ...
+def why_no_gpu_kernels() -> str: ...
+def split_setting(setting: str, /) -> tuple[str, str]: ...
+def codec_advice(codec: str, /) -> Advice: ...
+
+# The launcher's job
+
+class Launcher:
+    class Kind(Enum):
+        none = ...
+        open_mpi = ...
+        mpich = ...
+        pmix = ...
+        slurm = ...
+        torchrun = ...
+        tutti = ...
+
+    kind: Final[Kind]
+    name: Final[str]
+    rank: Final[int]
+    size: Final[int | None]
+    local_rank: Final[int | None]
+    local_size: Final[int | None]
+    offers_mpi: Final[bool]
+    job: Final[str]
+    master_host: Final[str]
+
+class Network:
+    transport: Final[str]
+    interface: Final[str]
+    address: Final[str]
+    hosts: Final[list[str]]
+
+def start_session(threads: int, timeout: float) -> tuple[Network, list[int], str]:
+    """Returns the network of the job, the node of each rank, and the MPI library."""
+
+def broadcast_in_job(text: str, /) -> str: ...
+def end_session() -> None: ...
+
+# Elastic runs
+
+class Membership:
+    def __init__(
+        self,
+        store: str | Store,
+        host: str,
+        min_ranks: int,
+        max_ranks: int,
+        expected_ranks: int,
+        identity: str,
+        timeout: float,
+        host_timeout: float,
+        on_wait: Callable[[bool], object] | None,
+    ) -> None: ...
+    def generation(self) -> tuple[int, int, int, str]:
+        """Returns the number of the generation, this member's rank, the size, and what has changed."""
+
+    def someone_waits(self) -> bool: ...
+    def add_identity(self, lines: str, /) -> None: ...
+    def abort(self) -> None: ...
+    def close(self) -> None: ...
+
+# Synchronization
+
+class Role(Enum):
+    parameter = ...
+    buffer = ...
+    statistic = ...
+    momentum = ...
+    second_moment = ...
+
+class Traits:
+    is_bulk_synchronous: Final[bool]
+    averages_parameters: Final[bool]
+    has_outer_momentum: Final[bool]
+    has_phases: Final[bool]
+    is_lockstep: Final[bool]
+    skips_steps: Final[bool]
+    remembers_model: Final[bool]
+    depends_on_gradients: Final[bool]
+    changes_momentum: Final[bool]
+
+class Statistics:
+    exchanges: Final[int]
+    exchanges_due: Final[int]
+    exchanges_dropped: Final[int]
+    sent_bytes: Final[int]
+    pace: Final[float]
+    drops: Final[int]
+    plan: Final[str]
+
+class Tensor:
+    def __init__(
+        self,
+        name: str,
+        count: int,
+        rows: int,
+        role: Role,
+        compress: bool,
+        fragment: int,
+        values: torch.Tensor | None,
+    ) -> None: ...
+
+class State:
+    def __init__(self, entries: Mapping[str, torch.Tensor | int | float | str], /) -> None: ...
+
+class Request:
+    wants_gradient: Final[bool]
+    shares_gradient: Final[bool]
+    step: Final[int]
+    rate_factor: Final[float]
+
+class Synchronizer:
+    def __init__(
+        self,
+        ranks: Backend | Membership,
+        tensors: Sequence[Tensor],
+        method: str,
+        codec: str,
+        steps: int,
+        seed: int,
+        totals: int,
+        uneven_data: bool,
+        access: Callable[[int, int, torch.Tensor, bool], object] | None,
+        gpu: torch.device | None,
+        pack_state: Callable[[bool], bytes] | None = None,
+        unpack_state: Callable[[bytes], object] | None = None,
+        journal: str = "",
+        replay: str = "",
+        is_constant: Callable[[int], bool] | None = None,
+    ) -> None: ...
+    def next(self, until: int, /) -> Request | None: ...
+    def next_without_data(self, until: int, /) -> Request | None: ...
+    def use_averaged_model(self) -> None: ...
+    def use_own_model(self) -> None: ...
+    def finish(self) -> None: ...
+    def allgather(self, own: Sequence[int], /) -> list[int]: ...
+    def broadcast(self, values: torch.Tensor, root: int, /) -> None: ...
+    def abort(self) -> None: ...
+    def set_batch_size(self, own: int, total: int, /) -> None: ...
+    def set_learning_rate(self, rate: float, /) -> None: ...
+    def step(self) -> int: ...
+    def depends_on_time(self) -> bool: ...
+    def traits(self) -> Traits: ...
+    def are_replicas_identical(self) -> bool: ...
+    def statistics(self) -> Statistics: ...
+    def write_gradients(
+        self, tensors: Sequence[int], gradients: Sequence[torch.Tensor | None], /
+    ) -> None: ...
+    def read_gradients(self, tensors: Sequence[int], gradients: Sequence[torch.Tensor], /) -> None: ...
+    def write_totals(self, totals: Sequence[float], /) -> None: ...
+    def read_totals(self) -> list[float]: ...
+    def save(self, gathers_codec: bool, /) -> dict[str, torch.Tensor | int | float | str]: ...
+    def restore(self, state: State, /) -> None: ...
