@@ -9,11 +9,11 @@ PyTorch has no public way to change these defaults, so the methods of its planne
 """
 
 import functools
-import importlib.util
 import re
 import weakref
 
 from .loads import note_load_in_place
+from .shards import with_resharding
 
 _OPTIONAL = re.compile(
     r"(^|\.)(replica \d+|outer optimizer)\.|(^|\.)loader positions$"
@@ -58,6 +58,8 @@ def install():
 
     _wrap(checkpoint.DefaultSavePlanner, "create_global_plan", _prefer_lowest_rank)
     _wrap(checkpoint.DefaultLoadPlanner, "create_local_plan", _prepare_load)
+    loader = checkpoint.DefaultLoadPlanner
+    loader.create_local_plan = with_resharding(loader.create_local_plan)  # type: ignore[method-assign,assignment]
     # async_save() may write from a new process, which has none of these wrappers.
     if executor := getattr(
         getattr(checkpoint, "_async_process_executor", None), "_ProcessBasedAsyncCheckpointExecutor", None
@@ -68,9 +70,3 @@ def install():
 def save_only_first_replica(optimizers):
     """As long as one of these optimizers exists, DCP takes a tensor that several ranks have from the lowest."""
     _differing.update(optimizers)
-
-
-@functools.cache
-def can_shard_plain_tensors():
-    """Whether DCP reads the place of a plain tensor in a larger one from its attributes."""
-    return importlib.util.find_spec("torch.distributed.checkpoint.protocol") is not None

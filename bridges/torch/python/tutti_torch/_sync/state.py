@@ -5,7 +5,7 @@ PyTorch expects one logical state, whose keys mean the same on all ranks. So wha
     "step"              completed steps of the run
     "run"               a JSON string: model, method and layout, and which arrays below are valid
     "scheduler"         the state of scheduler=
-    "outer optimizer"   "center" and "momentum", by parameter. Each tensor says which part of the whole it is, so DCP can reshard it.
+    "outer optimizer"   "center" and "momentum", by parameter. See shards.py for the keys of shards.
     "replica N"         "shard K": weights and optimizer state by parameter, which ranks with the same shards of a replica have alike
                         "rank R": the rest, such as buffers, residuals and an exchange in flight
 
@@ -36,6 +36,7 @@ from .._model import optimizers
 from .._model.replica import copy_to_host, flat
 from . import distributed_checkpoint
 from .epochs import Positions
+from .shards import shard_key
 
 _log = logging.getLogger("tutti")
 _CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronizer::save()
@@ -184,27 +185,19 @@ class State:
         return {self._rank_key: (), self._shard_key: dict.fromkeys(self._replica.trained, ())}
 
     def _parts(self):
-        """Yields the key of each parameter in the outer optimizer, this rank's rows, and their place if they are not the whole."""
+        """Yields the key of each parameter in the outer optimizer, and this rank's rows."""
         for name, parameter in {} if self._is_follower else self._replica.trained.items():
-            rows, place = torch.atleast_1d(self._parallelism.own_rows(parameter).detach()), None
+            rows = torch.atleast_1d(self._parallelism.own_rows(parameter).detach())
             if self._run.site and is_dtensor(parameter):
                 rows = torch.empty(tuple(parameter.shape) or (1,), device="meta")
             if self._parallelism.inside:
-                position, count = self._parallelism.position(parameter), int(rows.numel() > 0)
-                place = {
-                    "global_shape": tuple(parameter.shape) or (1,),
-                    "global_offsets": (position,) * count,
-                    "local_offsets": ((0,) * rows.dim(),) * count,
-                    "local_sizes": (tuple(rows.shape),) * count,
-                }
-                if not distributed_checkpoint.can_shard_plain_tensors():
-                    name += f" at {position} of {self._parallelism.inside.size()}"
-            yield name, rows, place
+                name = shard_key(name, self._parallelism.position(parameter), rows.shape)
+            yield name, rows
 
     def _by_parameter(self, array):
         """Cuts a flat array of the engine into views with the shapes of the parameters. Without an array, they are zeros."""
         found, at = {}, 0
-        for name, rows, place in self._parts():
+        for name, rows in self._parts():
             # DCP would clone a view of a larger storage. DLPack gives each part a storage of its own, on the same memory.
             values = (
                 torch.zeros(rows.numel(), device="cpu")
@@ -216,7 +209,6 @@ class State:
                 if rows.is_contiguous()
                 else values.as_strided(rows.shape, rows.stride())
             )
-            vars(found[name]).update(place or {})
             at += rows.numel()
         return found
 
@@ -362,29 +354,28 @@ class State:
 
     def _outer_arrays(self):
         """Returns the outer optimizer of the pending state as entries for the engine, or None if it has other shards than this rank."""
-        entries, own, parts = {}, self._own_part(), list(self._parts())
+        entries = {}
+        parts = list(self._parts())
         for key, (name, dtype) in json.loads(self.pending["run"])["arrays"].items():
             saved = self.pending["outer optimizer"].get(key)
             if saved is None:
                 continue
             array, at = (
                 torch.empty(
-                    sum(rows.numel() for _, rows, _ in parts), dtype=getattr(torch, dtype), device="cpu"
+                    sum(rows.numel() for _, rows in parts), dtype=getattr(torch, dtype), device="cpu"
                 ),
                 0,
             )
-            for part, rows, place in parts:
+            for part, rows in parts:
                 values = saved.get(part)
-                is_own = own or getattr(values, "global_offsets", None) == (place or {}).get("global_offsets")
-                if values is None or values.shape != rows.shape or not is_own:
+                if values is None or values.shape != rows.shape:
                     return None
                 array[at : at + rows.numel()].copy_(
                     flat(torch.empty_like(rows, dtype=values.dtype, device="cpu").copy_(values))
                 )
                 at += rows.numel()
             entries[name] = array
-        is_exact_key = not self._parallelism.inside or distributed_checkpoint.can_shard_plain_tensors()
-        return entries if is_exact_key or own else None
+        return entries
 
     @torch.inference_mode(False)  # optimizers could not update tensors that were created in that mode
     @torch.no_grad()
