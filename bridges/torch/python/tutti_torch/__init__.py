@@ -27,7 +27,7 @@ from .catalog import *  # noqa: F403
 from .compression import Compression, compress
 from ._backend.launch import Network, network, read_launcher, start_mpi_if_whole_job
 from .membership import Membership, host_of
-from ._backend.operators import symmetric_zeros
+from .operators import symmetric_zeros
 from .settings import Codec, Method
 from .synchronizer import Synchronizer, synchronize
 from ._backend.views import pass_views_to_backend

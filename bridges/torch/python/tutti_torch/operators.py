@@ -16,7 +16,7 @@ import torch
 from torch import distributed
 from torch._higher_order_ops import effects
 
-from .groups import tutti_backend
+from ._backend.groups import tutti_backend
 
 # torch.compile may drop or reorder an operator that only changes its argument, and then ranks would pair different collectives. Operators
 # with an ordered effect stay as they are, but they must not change arguments. So the compiler is shown such a one, followed by a copy.
