@@ -375,8 +375,10 @@ class FsdpParameterGroup:
         return self._process_group("replicate_mesh_dim", "replicate_process_group")
 
     def set_replicate_group(self, group: distributed.ProcessGroup) -> None:
-        _attribute(_FSDP, self.record, "mesh_info").replicate_process_group = group
-        if _attribute("HSDP", self.record, "_all_reduce_process_group") is not group:
+        used = "_all_reduce_process_group"
+        _attribute("HSDP", self.record, used)  # fails before anything is changed
+        _attribute("HSDP", self.record, "mesh_info").replicate_process_group = group
+        if getattr(self.record, used) is not group:
             raise _missing("HSDP", "HSDPMeshInfo.replicate_process_group")
 
     def _process_group(self, dimension: str, name: str) -> distributed.ProcessGroup | None:

@@ -13,8 +13,8 @@ from . import advice, engine
 from ._backend.groups import assign, group_of_tutti, local, ranks_of, tutti_backend
 from ._backend.values import all_gather_values, broadcast_value
 from ._model.buffers import FLOATS
-from ._model.bypass import NarrowedDdp, narrow_hsdp
-from ._model.parallelism import Parallelism, groups_of_unit
+from ._model.bypass import NarrowedDdp, NarrowedHsdp
+from ._model.parallelism import Parallelism
 from ._model.replica import describe, gpu_for
 from ._sync.run import FOREVER
 from .membership import Membership
@@ -236,12 +236,12 @@ class _Unit(_Averager):
     def __init__(self, unit, parallelism, codec, skipped, offload, group, shards):
         """`shards` is the number of FSDP2 shards of each gradient that this rank averages."""
         self._unit, self._shards = unit, shards
-        self._trained = trained = self._trained_now()
+        self._trained = trained = self._unit.trained()
         # With replicas or tensor parallelism, several groups have this unit. They differ in the other dimensions of its mesh.
-        mesh = max((each.sharded_param.device_mesh for each in trained), key=lambda each: each.ndim)
+        mesh = max((each.sharded.device_mesh for each in trained), key=lambda each: each.ndim)
         self.other_dimensions = [each for each in mesh.get_all_groups() if ranks_of(each) != ranks_of(group)]
-        self._shapes = [each.padded_sharded_param_size for each in trained]
-        self._sharers = [parallelism.sharers(each.sharded_param) for each in trained]
+        self._shapes = [each.padded_shard_shape for each in trained]
+        self._sharers = [parallelism.sharers(each.sharded) for each in trained]
         names = {parameter: name for name, parameter in parallelism.trained().items()}
         gradients = []
         for each, rows, shape in zip(
@@ -252,12 +252,12 @@ class _Unit(_Averager):
             like = torch.empty(
                 rows.numel() // max(math.prod(shape[1:]), 1),
                 *shape[1:],
-                dtype=each.sharded_param.dtype,
+                dtype=each.sharded.dtype,
                 device="meta",
             )
-            gradients.append((names[each.sharded_param], like, each.sharded_param not in skipped))
+            gradients.append((names[each.sharded], like, each.sharded not in skipped))
         if offload is None:  # the state would undo what sharding or CPU offloading saves
-            offload = shards > 1 or any(each.offload_to_cpu for each in trained)
+            offload = shards > 1 or any(each.is_offloaded for each in trained)
         # With CPU offloading, the gradients are reduced on another device than that of the shards.
         super().__init__(group, gradients, codec, gpu_for([torch.empty(0, device=unit.device)], offload))
 
@@ -278,13 +278,10 @@ class _Unit(_Averager):
             for gradient, sharers in zip(gradients, self._sharers)
         ]
 
-    def _trained_now(self):
-        return [each for each in self._unit.fsdp_params if each.sharded_param.requires_grad]
-
     def _average(self, rows):
         """Each row has one shard of all gradients. Returns false, and does nothing, if these are not the expected gradients."""
         # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to other ones.
-        if self._trained_now() != self._trained or rows.shape[1] != self._row_size():
+        if self._unit.trained() != self._trained or rows.shape[1] != self._row_size():
             warnings.warn(
                 "compress: a unit of FSDP2 is sent uncompressed, because a parameter has no gradient, or has been frozen or "
                 "unfrozen since compress()",
@@ -322,7 +319,7 @@ class _ReduceScatter(_Unit):
     """Replaces the reduce-scatter of a unit. It averages the whole gradients, and keeps this rank's shard."""
 
     def __init__(self, unit, parallelism, codec, skipped, offload):
-        group = group_of_tutti(unit.mesh_info.shard_process_group)
+        group = group_of_tutti(unit.shard_group())
         super().__init__(unit, parallelism, codec, skipped, offload, group, shards=group.size())
 
     def allocate(self, size, *, dtype, device):
@@ -348,22 +345,20 @@ def _compress_units(parallelism, codec, skipped, offload):
             "compress: expected a model in DistributedDataParallel or sharded by fully_shard(), but got a "
             f"{type(parallelism.model).__name__}; synchronize() takes other models"
         )
-    if not all(hasattr(module, "set_custom_reduce_scatter") for module in parallelism.units.values()):
-        raise ValueError(f"compress: FSDP2 needs PyTorch 2.9 or later, but this is {torch.__version__}")
-    narrow_hsdp(parallelism)
-    averagers, seen = {}, set()
-    for name, module in parallelism.units.items():
-        for unit in groups_of_unit(module):
-            if unit not in seen and any(each.sharded_param.requires_grad for each in unit.fsdp_params):
-                seen.add(unit)
-                averager = (_AlongRail if parallelism.across else _ReduceScatter)(
-                    unit, parallelism, codec, skipped, offload
-                )
-                averagers[f"model.{name}".rstrip(".") + _place_of(averager)] = averager
-                (module.set_all_reduce_hook if parallelism.across else module.set_custom_reduce_scatter)(
-                    averager
-                )
+    averagers: dict[str, _Averager] = {}
+    for unit, name in parallelism.fsdp_groups().items():
+        if not unit.trained():
+            continue
+        averager: _Averager
+        if parallelism.across:
+            averager = _AlongRail(unit, parallelism, codec, skipped, offload)
+            parallelism.units[name].set_all_reduce_hook(averager)
+        else:
+            averager = _ReduceScatter(unit, parallelism, codec, skipped, offload)
+            parallelism.units[name].set_custom_reduce_scatter(averager)
+        averagers[f"model.{name}".rstrip(".") + _place_of(averager)] = averager
     if parallelism.across:
+        NarrowedHsdp(parallelism)
         _copy_first_replica(parallelism)
     return averagers
 

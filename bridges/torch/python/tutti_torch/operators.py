@@ -14,8 +14,8 @@ from collections.abc import Sequence
 
 import torch
 from torch import distributed
-from torch._higher_order_ops import effects
 
+from . import _torch_private
 from ._backend.groups import tutti_backend
 
 # torch.compile may drop or reorder an operator that only changes its argument, and then ranks would pair different collectives. Operators
@@ -30,11 +30,12 @@ def _all_reduce(tensor: torch.Tensor, reduce_op: str, group_name: str) -> torch.
 
 
 _all_reduce.register_fake(lambda tensor, _reduce_op, _group_name: tensor.new_empty(tensor.shape))
-effects._register_effectful_op(torch.ops.tutti._all_reduce.default, effects._EffectType.ORDERED)
 
 
 @torch.library.register_fake("tutti::all_reduce_")
 def _check_traced_call(tensor, reduce_op="sum", group_name=""):
+    if _why_not_compilable:
+        raise _torch_private.MissingPrivateName(_why_not_compilable)
     if tensor.requires_grad and torch.is_grad_enabled():
         raise ValueError(
             "all_reduce_: the tensor requires a gradient, but this operator has no derivative; use torch.no_grad(), or "
@@ -42,12 +43,22 @@ def _check_traced_call(tensor, reduce_op="sum", group_name=""):
         )
 
 
-@torch.ops.tutti.all_reduce_.default.py_impl(
-    torch.DispatchKey.CompositeImplicitAutograd
-)  # only tracing uses such a kernel
 def _decompose(tensor, reduce_op="sum", group_name=""):
     _check_traced_call(tensor)
     tensor.copy_(_all_reduce(tensor, reduce_op, group_name))
+
+
+def _register_for_compiler() -> str:
+    """Returns the error that torch.compile must raise for the operator, or an empty string."""
+    try:
+        _torch_private.keep_order_when_compiled(torch.ops.tutti._all_reduce.default)
+        _torch_private.trace_as(torch.ops.tutti.all_reduce_.default, _decompose)
+    except _torch_private.MissingPrivateName as error:
+        return str(error)
+    return ""
+
+
+_why_not_compilable = _register_for_compiler()
 
 
 def symmetric_zeros(

@@ -1,10 +1,9 @@
 """A process group for torchft, which trains on when replicas fail. Importing this module needs the package torchft."""
 
-import torch
 from torch import distributed
 from torchft.process_group import ProcessGroupWrapper
 
-from . import _create_backend
+from . import _create_backend, _torch_private
 
 __all__ = ["ProcessGroupTutti"]
 
@@ -24,8 +23,7 @@ class ProcessGroupTutti(ProcessGroupWrapper):
         """Forms the group of one quorum. The base class passes all operations on to it, and also abort()."""
         backend = _create_backend(store, rank, world_size, self._timeout, "tutti", is_elastic=True)
         group = distributed.ProcessGroup(store, rank, world_size)
-        group._set_default_backend(distributed.ProcessGroup.BackendType.CUSTOM)
-        group._register_backend(torch.device("cpu"), distributed.ProcessGroup.BackendType.CUSTOM, backend)
+        _torch_private.set_cpu_backend(group, backend)
         return group
 
     def getBackendName(self) -> str:

@@ -3,16 +3,17 @@
 import torch
 from torch import distributed
 
+from .. import _torch_private
 from ..engine import Backend
 
 
 def local(tensor):
     """Returns this rank's shard of a DTensor, and any other tensor as it is."""
-    return getattr(tensor, "_local_tensor", tensor)
+    return _torch_private.local_shard(tensor) if is_dtensor(tensor) else tensor
 
 
 def is_dtensor(tensor):
-    return local(tensor) is not tensor
+    return hasattr(tensor, "to_local")  # importing DTensor would slow down the start of every program
 
 
 def ranks_of(group):
@@ -22,22 +23,15 @@ def ranks_of(group):
 
 def tutti_backend(group, device="cpu"):
     """Returns the backend of a process group for a device, or None if it is not tutti."""
-    try:
-        backend = group._get_backend(torch.device(device))
-    except RuntimeError:  # the group has no backend for this device
-        return None
-    backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
+    backend = _torch_private.without_debug_wrapper(_torch_private.backend_of(group, torch.device(device)))
     return backend if isinstance(backend, Backend) else None
 
 
 def new_group_like(group, ranks, backend=None):
     """Creates a group with the timeout of another one, and by default with its backends. Only its members call this."""
-    options = getattr(
-        group._get_backend(group._device_types[0]), "options", None
-    )  # not every backend has them
     return distributed.new_group(
         sorted(ranks),
-        timeout=getattr(options, "_timeout", None),
+        timeout=_torch_private.timeout_of(group),
         use_local_synchronization=True,
         backend=backend or distributed.get_backend_config(group),
     )
@@ -50,7 +44,8 @@ def group_of_tutti(group):
 
 def device_for_numbers(group):
     """Prefers the CPU, since reading the result of a collective on a GPU makes the host wait for all earlier work there."""
-    return "cpu" if any(each.type == "cpu" for each in group._device_types) else group._device_types[0]
+    devices = _torch_private.devices_of(group)
+    return torch.device("cpu") if any(each.type == "cpu" for each in devices) else devices[0]
 
 
 def all_gather_numbers(numbers, group, dtype=torch.int64):

@@ -22,14 +22,13 @@ import logging
 import os
 import secrets
 import socket
-import sys
 import time
 from urllib.parse import parse_qs, urlparse
 
 import torch
 from torch import distributed
 
-from .. import engine
+from .. import _torch_private, engine
 from .groups import tutti_backend
 
 _log = logging.getLogger("tutti")
@@ -253,8 +252,14 @@ def read_launcher():
         launcher.kind != _Kind.slurm or launcher.size > 1
     ):  # one task of Slurm is often a shell
         _export(launcher, launcher.size, launcher.local_rank, launcher.local_size)
-    # register_rendezvous_handler() refuses to replace a handler.
-    handlers = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
+    try:
+        handlers = _torch_private.rendezvous_handlers()
+    except _torch_private.MissingPrivateName as error:
+        if launcher.kind in _WITHOUT_STORE:
+            _log.error("%s", error)
+            if os.environ.get("MASTER_PORT") == "0":
+                del os.environ["MASTER_PORT"]  # init_process_group() must fail, and not wait at port 0
+        return
     for scheme in "env", "tcp", "file":
         handlers[scheme] = functools.partial(_rendezvous, handlers[scheme])
 

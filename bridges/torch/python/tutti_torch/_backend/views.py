@@ -8,23 +8,23 @@ import functools
 
 import torch
 from torch import distributed
-from torch.utils._pytree import tree_leaves, tree_map_only
 
+from .. import _torch_private
 from .groups import tutti_backend
 
 
 def _uses_tutti(argument, device):
-    if not isinstance(argument, torch.ScriptObject) or argument._type().name() != "ProcessGroup":
+    if not _torch_private.is_boxed_process_group(argument):
         return False
     return tutti_backend(distributed.ProcessGroup.unbox(argument), device) is not None
 
 
 def _kernel(operator, key, keys, *arguments):
-    device = next(filter(torch.is_tensor, tree_leaves(arguments))).device
+    device = next(filter(torch.is_tensor, _torch_private.tree_leaves(arguments))).device
     if not any(
         _uses_tutti(argument, device) for argument in arguments
     ):  # other backends get copies, as before
-        arguments = tree_map_only(torch.Tensor, lambda tensor: tensor.resolve_conj().resolve_neg(), arguments)
+        arguments = _torch_private.map_tensors(lambda tensor: tensor.resolve_conj().resolve_neg(), arguments)
     return operator.redispatch(keys.remove(key), *arguments)
 
 
@@ -32,7 +32,7 @@ def _kernel(operator, key, keys, *arguments):
 def pass_views_to_backend():
     """Registers kernels that run only for such views. They exist as long as the result, which the cache keeps."""
     library = torch.library.Library("c10d", "IMPL")
-    for name in torch._C._dispatch_get_all_op_names():
+    for name in _torch_private.operator_names():
         namespace, _, short_name = name.partition("::")
         if namespace == "c10d" and "." not in short_name:
             operator = getattr(torch.ops.c10d, short_name).default

@@ -11,8 +11,8 @@ import zlib
 
 import torch
 from torch import distributed
-from torch.nn.modules.batchnorm import _NormBase
 
+from .. import _torch_private
 from .._backend.groups import all_gather_numbers, assign, group_of_tutti, is_dtensor, local
 
 FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -122,7 +122,7 @@ class Buffer:
             self.checksum = _CHANGED
             return
         values = self.get()
-        version = 0 if values.is_inference() else values._version
+        version = 0 if values.is_inference() else _torch_private.version_counter(values)
         stamp = (values.data_ptr(), version, changed_buffers)
         is_touched = stamp != self._seen_stamp or values is not self._seen_tensor()
         self._seen_stamp = stamp
@@ -153,7 +153,7 @@ class Buffers:
         self._changed = set()
         for name, module, key in dense_buffers(parallelism):
             self._known.add(name)
-            if isinstance(module, _NormBase) and key in _STATISTICS:
+            if key in _STATISTICS and _torch_private.is_batch_or_instance_norm(module):
                 self.statistics.add(name)
             elif not self._is_copying:
                 self.private.add(name)
@@ -189,7 +189,7 @@ class Buffers:
         for name, module, key in dense_buffers(self._parallelism) if self._is_copying else ():
             is_resized = name in self.copied and not self.copied[name].is_intact()
             is_new = is_resized or name not in self._known
-            if is_new and key not in module._non_persistent_buffers_set:
+            if is_new and _torch_private.is_persistent_buffer(module, key):
                 warnings.warn(
                     f"synchronize: the buffer {name} is new, or has a new size or type, "
                     "so each rank keeps its own; give the buffer its final form before "

@@ -11,12 +11,10 @@ import warnings
 import weakref
 
 import torch
-from torch import distributed
-from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_leaves
 
-from .parallelism import groups_of_unit, replicate_group_of
+from .. import _torch_private
+from .hsdp import NarrowedGroup, replicate_group_of
 
 _bypasses = weakref.WeakKeyDictionary()  # by model, so that a copy of a model has none
 
@@ -27,13 +25,13 @@ def refuse_lost_features(parallelism):
     if not ddp:
         return
     # DDP lists such parameters as ignored, so they would never leave their replica.
-    features = {"delay_all_reduce_named_params=": ddp._delay_all_reduce_params}
+    features = {"delay_all_reduce_named_params=": _torch_private.delays_all_reduce(ddp)}
     features["optimizers in backward"] = any(
-        hasattr(each, "_in_backward_optimizers") for each in ddp.parameters()
+        map(_torch_private.is_marked_for_optimizer_in_backward, ddp.parameters())
     )
     if parallelism.across and parallelism.crosses(ddp.process_group):
         features["mixed_precision= (use torch.autocast)"] = ddp.mixed_precision
-        features["the Python reducer of torch.compile"] = getattr(ddp, "_use_python_reducer", False)
+        features["the Python reducer of torch.compile"] = _torch_private.uses_python_reducer(ddp)
         features["manual finalization of backward"] = getattr(
             ddp, "require_manual_backward_finalization", False
         )
@@ -46,7 +44,7 @@ def refuse_lost_features(parallelism):
 
 
 def _warn_of_hooks(ddp):
-    if ddp._comm_hooks or ddp._get_ddp_logging_data().get("comm_hook"):
+    if _torch_private.has_comm_hook(ddp):
         warnings.warn(
             "synchronize: DDP's communication hook is not called any more, since tutti "
             "averages the gradients; to compress them, pass codec=",
@@ -60,27 +58,17 @@ def _warn_of_hooks(ddp):
         )
 
 
-class _BypassedForward:
-    """Leaves forward() itself alone, which subclasses override, and torch.compile looks for."""
+class _BypassedForward(_torch_private.BypassableDdp):
+    """A mixin for the class of a bypassed DDP. A copy of the model has this class too, but no bypass."""
 
-    def _pre_forward(self, *inputs, **keywords):
-        if _bypass_of(self) is None:
-            return super()._pre_forward(*inputs, **keywords)
-        if self.device_ids:
-            (inputs,), (keywords,) = _to_kwargs(
-                inputs, keywords, torch.device(self.device_type, self.device_ids[0]), False
-            )
-        return inputs, keywords
+    def is_bypassed(self) -> bool:
+        return _bypass_of(self) is not None
 
-    def _post_forward(self, output):
-        bypass = _bypass_of(self)
-        if bypass is None:
-            return super()._post_forward(output)
-        bypass.after_forward(output)
-        return output
+    def after_bypassed_forward(self, output: object) -> None:
+        _bypass_of(self).after_forward(output)
 
     def register_comm_hook(self, state, hook):
-        if _bypass_of(self):
+        if self.is_bypassed():
             raise RuntimeError(
                 "synchronize: DDP's communication hook would not be called, since "
                 "tutti averages the gradients; to compress them, pass codec="
@@ -88,7 +76,7 @@ class _BypassedForward:
         return super().register_comm_hook(state, hook)
 
     def join_hook(self, **keywords):
-        if _bypass_of(self):
+        if self.is_bypassed():
             raise RuntimeError(
                 "synchronize: ranks may have uneven data anyway, and Join would wait for them forever; remove model.join()"
             )
@@ -105,21 +93,8 @@ def _bypass_of(model):
     return reference and reference()
 
 
-class _IdleReducer:
-    """With manual optimization, Lightning wakes the reducer itself before each backward pass, and not through forward()."""
-
-    def __init__(self, reducer, prepare_for_backward):
-        self._reducer, self.prepare_for_backward = reducer, prepare_for_backward
-
-    def _rebuild_buckets(self):
-        return False
-
-    def __getattr__(self, name):
-        return getattr(self._reducer, name)
-
-
 def _tensors_in(output):
-    for leaf in tree_leaves(output):
+    for leaf in _torch_private.tree_leaves(output):
         if torch.is_tensor(leaf):
             yield leaf
         elif dataclasses.is_dataclass(leaf):
@@ -148,6 +123,10 @@ class _Bypass:
         )  # the step in which each further gradient begins an exchange
         self._is_end_queued = False
         _warn_of_hooks(model)
+        _BypassedForward.require_support()
+        model.reducer = _torch_private.IdleReducer(
+            model.reducer, functools.partial(self._expect_backward, True)
+        )
         is_plain = type(model) is DistributedDataParallel
         model.__class__ = (
             BypassedDataParallel
@@ -155,7 +134,6 @@ class _Bypass:
             else type(type(model).__name__, (_BypassedForward, type(model)), {})
         )
         _bypasses[model] = weakref.ref(self)
-        model.reducer = _IdleReducer(model.reducer, lambda outputs: self._expect_backward(True, outputs))
         self._handles = [
             parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
             for number, parameter in enumerate(parameters)
@@ -164,7 +142,7 @@ class _Bypass:
     def remove(self):
         for hook in self._handles:
             hook.remove()
-        self._model.__class__, self._model.reducer = self._type, self._model.reducer._reducer
+        self._model.__class__, self._model.reducer = self._type, self._model.reducer.original
         del _bypasses[self._model]
 
     def _expect_backward(self, is_last, outputs):
@@ -185,7 +163,7 @@ class _Bypass:
     def _queue_end(self, _=None):
         if not self._is_end_queued:
             self._is_end_queued = True
-            torch.autograd.Variable._execution_engine.queue_callback(self._end)
+            _torch_private.call_after_backward(self._end)
 
     @torch.compiler.disable
     def _after_gradient(self, number, _):
@@ -218,13 +196,12 @@ class _EndOfBackward:
 
     def request(self):
         """Call it at least once during the last backward pass of a step."""
-        task = (
-            torch._C._current_graph_task_id()
-        )  # -1 outside of backward, where a pipeline schedule reduces its gradients
+        # A pipeline schedule reduces its gradients outside of backward, where the number is -1.
+        task = _torch_private.current_backward_pass()
         if task not in (-1, self._task) and self._hooks.wants_backward():
             self._task = task
             # A callback that a callback queues runs after those of DDP and FSDP2.
-            queue = torch.autograd.Variable._execution_engine.queue_callback
+            queue = _torch_private.call_after_backward
             queue(lambda: queue(self._exchange))
 
     def _exchange(self):
@@ -237,7 +214,7 @@ class NarrowedDdp:
 
     def __init__(self, parallelism, parameters=(), end=None):
         self._ddp, self._group, self._end = parallelism.ddp, parallelism.ddp.process_group, end
-        self._ddp._update_process_group(parallelism.part_inside(self._group))
+        _torch_private.set_ddp_group(self._ddp, parallelism.part_inside(self._group))
         self._handles = [
             parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters
         ]
@@ -249,47 +226,25 @@ class NarrowedDdp:
     def remove(self):
         for hook in self._handles:
             hook.remove()
-        self._ddp._update_process_group(self._group)
+        _torch_private.set_ddp_group(self._ddp, self._group)
 
 
 class NarrowedHsdp:
-    """Replaces HSDP's allreduce of one unit by one within the replica, scaled as if all replicas had the same gradient."""
+    """Makes all units of HSDP that span several replicas average only inside their own."""
 
-    def __init__(self, parallelism, name, unit, end=None):
-        if not hasattr(unit, "set_custom_all_reduce") or len(groups_of_unit(unit)) > 1:
-            reason = (
-                "has several parameter groups"
-                if len(groups_of_unit(unit)) > 1
-                else f"has no way to do so in PyTorch {torch.__version__}"
-            )
-            raise ValueError(
-                f"{parallelism.call}: HSDP must stop averaging between the replicas, but the unit '{name}' {reason}; shard over "
-                'the rest of the mesh, as in fully_shard(module, mesh=mesh["shard"]), and pass across=mesh["replicate"]'
-            )
-        self._unit, self._inside, self._end = unit, parallelism.part_inside(replicate_group_of(unit)), end
-        self._original = groups_of_unit(unit)[0]._all_reduce_comm
-        unit.set_custom_all_reduce(self)
-
-    def __call__(self, tensor, group, op, async_op=False):
-        if self._inside:
-            distributed.all_reduce(tensor, op, self._inside)
-        if op == distributed.ReduceOp.SUM:  # FSDP2 or the program divides by the count of all ranks
-            tensor.mul_(group.size() // (self._inside.size() if self._inside else 1))
-        if self._end:
-            self._end.request()
+    def __init__(self, parallelism, end=None):
+        self._originals = {
+            each: group for each in parallelism.fsdp_groups() if (group := each.replicate_group())
+        }
+        for parameters in self._originals:
+            whole = replicate_group_of(parameters)
+            if whole and parallelism.crosses(whole):
+                narrowed = NarrowedGroup(whole, parallelism.part_inside(whole), end.request if end else None)
+                parameters.set_replicate_group(narrowed)
 
     def remove(self):
-        self._unit.set_custom_all_reduce(self._original)
-
-
-def narrow_hsdp(parallelism, end=None):
-    """Returns a NarrowedHsdp for each unit whose allreduce would leave the replica."""
-    units = {
-        groups_of_unit(unit)[0]: (name, unit)
-        for name, unit in parallelism.units.items()
-        if (group := replicate_group_of(unit)) and parallelism.crosses(group)
-    }
-    return [NarrowedHsdp(parallelism, name, unit, end) for name, unit in units.values()]
+        for parameters, group in self._originals.items():
+            parameters.set_replicate_group(group)
 
 
 def keep_gradients_in_replica(parallelism, parameters, hooks):
@@ -298,7 +253,7 @@ def keep_gradients_in_replica(parallelism, parameters, hooks):
     if not parallelism.across:  # the whole job is this replica
         return []
     if not ddp:
-        return narrow_hsdp(parallelism, end)
+        return [NarrowedHsdp(parallelism, end)]
     if not parallelism.part_inside(ddp.process_group):
         return [_Bypass(ddp, parameters, hooks)]
     return [NarrowedDdp(parallelism, parameters, end)] if parallelism.crosses(ddp.process_group) else []

@@ -6,6 +6,7 @@ import warnings
 
 import torch
 
+from .. import _torch_private
 from .._backend.groups import local
 
 # The settings of an optimizer that schedulers change.
@@ -133,20 +134,14 @@ def set_modes(modes):
 
 
 def _end_of_toy_run(optimizer, group, first, shift, gradients):
-    twin, toy = object.__new__(type(optimizer)), torch.nn.Parameter(first.clone())
-    settings = copy.deepcopy(
-        {key: value for key, value in group.items() if key not in ("params", "param_names")}
-    )
+    toy = torch.nn.Parameter(first.clone())
+    settings = {key: value for key, value in group.items() if key not in ("params", "param_names")}
+    twin = object.__new__(type(optimizer))
     # A scheduler has replaced `step` by a function that steps the original.
-    vars(twin).update(
-        {
-            key: {} if key.endswith("_hooks") else copy.copy(value)
-            for key, value in vars(optimizer).items()
-            if key != "step"
-        },
-        state=type(optimizer.state)(dict),
-        param_groups=[settings | {"params": [toy], "lr": 1e-3}],
-    )
+    vars(twin).update({key: copy.copy(value) for key, value in vars(optimizer).items() if key != "step"})
+    vars(twin).update({key: {} for key in _torch_private.hook_attributes(optimizer)})
+    vars(twin)["state"] = type(optimizer.state)(dict)
+    vars(twin)["param_groups"] = [copy.deepcopy(settings) | {"params": [toy], "lr": 1e-3}]
     set_modes(dict.fromkeys(modes_of([twin]), True))
     with torch.random.fork_rng(devices=[]):
         for number, gradient in enumerate(gradients):
@@ -167,22 +162,21 @@ def kept_of_an_exchange(optimizer):
     kept = []
     for group in optimizer.param_groups[:4]:
         # Master weights exist only for parameters of 16 bits.
-        dtype = min(
-            (each.dtype for each in group["params"]), key=lambda each: each.itemsize, default=torch.float32
-        )
-        first, shift, *gradients = torch.randn(
-            7, 16, 16, generator=torch.Generator().manual_seed(0), device="cpu"
-        ).to(dtype)
+        dtypes = [each.dtype for each in group["params"]]
+        dtype = min(dtypes, key=lambda each: each.itemsize, default=torch.float32)
+        generator = torch.Generator().manual_seed(0)
+        first, shift, *gradients = torch.randn(7, 16, 16, generator=generator, device="cpu").to(dtype)
         shift = shift * (0.01 if dtype == torch.float32 else 0.1)
-        with (
-            contextlib.suppress(Exception),
-            warnings.catch_warnings(),
-        ):  # it may need a closure, a GPU, or the state of its constructor
-            warnings.simplefilter("ignore")
-            plain, shifted = (
-                _end_of_toy_run(optimizer, group, first, each, gradients) for each in (0 * shift, shift)
-            )
-            kept.append(float(((shifted - plain) * shift.float()).sum() / shift.float().square().sum()))
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                plain = _end_of_toy_run(optimizer, group, first, 0 * shift, gradients)
+                shifted = _end_of_toy_run(optimizer, group, first, shift, gradients)
+        except _torch_private.MissingPrivateName:
+            raise
+        except Exception:  # the optimizer may need a closure, a GPU, or the state of its constructor
+            continue
+        kept.append(float(((shifted - plain) * shift.float()).sum() / shift.float().square().sum()))
     return min(kept, default=None)
 
 
@@ -204,11 +198,9 @@ class Schedule:
 
     def _own_count(self):
         inner = getattr(self.scheduler, "scheduler", self.scheduler)  # Accelerate wraps it
-        return getattr(
-            getattr(inner, "_schedulers", [inner])[0] if not hasattr(inner, "last_epoch") else inner,
-            "last_epoch",
-            None,
-        )
+        if isinstance(inner, torch.optim.lr_scheduler.ChainedScheduler):
+            inner = _torch_private.first_of_chain(inner)
+        return getattr(inner, "last_epoch", None)
 
     def continue_at(self, step):
         """Notes that the scheduler, as it is now, belongs to this step of the run."""

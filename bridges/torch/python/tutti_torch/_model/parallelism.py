@@ -17,6 +17,7 @@ from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
+from .. import _torch_private
 from .._backend.groups import (
     all_gather_numbers,
     device_for_numbers,
@@ -27,6 +28,7 @@ from .._backend.groups import (
     ranks_of,
 )
 from ..membership import Membership
+from .hsdp import replicate_group_of
 
 # `replica` is the first rank of the replica, `index` the rank within it, and `size` the number of its ranks.
 _Place = collections.namedtuple("_Place", ["rank", "replica", "index", "size"])
@@ -76,26 +78,6 @@ class Sharers:
         tensor.detach().copy_(whole[: tensor.numel()].view(tensor.shape))
 
 
-def groups_of_unit(unit):
-    """Returns the parameter groups of a module of FSDP2. Several modules may share them."""
-    state = unit._get_fsdp_state()
-    return (
-        state._fsdp_param_groups
-        if hasattr(state, "_fsdp_param_groups")
-        else list(filter(None, [state._fsdp_param_group]))
-    )
-
-
-def replicate_group_of(unit):
-    """Returns the group over which HSDP allreduces the gradients of a module of FSDP2, or None."""
-    return next(
-        filter(
-            None, (getattr(each.mesh_info, "replicate_process_group", None) for each in groups_of_unit(unit))
-        ),
-        None,
-    )
-
-
 def _layout_of(tensor):
     return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
@@ -128,7 +110,7 @@ class Parallelism:
             (module for module in model.modules() if isinstance(module, DistributedDataParallel)), None
         )
         module = self.ddp.module if self.ddp else model
-        self.module = getattr(module, "_orig_mod", module)
+        self.module = _torch_private.uncompiled(module)
         self._refuse_other_wrappers()
         self.units = {
             name: each
@@ -167,13 +149,21 @@ class Parallelism:
         """Returns the tensors that stay with each rank. FSDP2 reduces all of its parameters."""
         if self.ddp:
             return self.ddp.parameters_to_ignore
-        names = set(getattr(self.module, "_ddp_params_and_buffers_to_ignore", ()))
+        names = _torch_private.names_marked_as_ignored(self.module)
         return names - dict(self.module.named_parameters()).keys() if self.units else names
 
     def reshard(self):
         """Makes FSDP2 drop the whole parameters that a forward pass without backward has left, so that it uses the shards again."""
         for unit in self.units.values():
             unit.reshard()
+
+    def fsdp_groups(self) -> dict[_torch_private.FsdpParameterGroup, str]:
+        """Returns the parameter groups of FSDP2, each with the name of the first unit that has it."""
+        found: dict[_torch_private.FsdpParameterGroup, str] = {}
+        for name, unit in self.units.items():
+            for group in _torch_private.fsdp_parameter_groups(unit):
+                found.setdefault(group, name)
+        return found
 
     def trained(self):
         """Returns the parameters that ranks train together, by name."""
@@ -209,11 +199,7 @@ class Parallelism:
 
     def position(self, parameter):
         """Returns the index in the whole parameter at which own_rows() begins. A scalar counts as a vector."""
-        offsets = (
-            list(parameter.__create_chunk_list__()[0].offsets)
-            if is_dtensor(parameter)
-            else [0] * parameter.dim()
-        )
+        offsets = _torch_private.shard_offsets(parameter) if is_dtensor(parameter) else [0] * parameter.dim()
         offsets, sharers = offsets or [0], self.sharers(parameter)
         return (offsets[0] + (sharers.first_row(local(parameter)) if sharers else 0), *offsets[1:])
 
@@ -225,12 +211,8 @@ class Parallelism:
 
     def has_only_data_parallelism(self):
         """Whether the ranks of this replica differ only in their data, so that their buffers mean the same."""
-        groups = [
-            getattr(each.mesh_info, name, None)
-            for unit in self.units.values()
-            for each in groups_of_unit(unit)
-            for name in ("shard_process_group", "replicate_process_group")
-        ]
+        groups = [each.shard_group() for each in self.fsdp_groups()]
+        groups += map(replicate_group_of, self.fsdp_groups())
         of_fsdp = set(map(ranks_of, filter(None, groups)))
         return all(
             ranks_of(group) in of_fsdp or group.size() == 1
@@ -281,7 +263,7 @@ class Parallelism:
     def _default_rail(self, may_be_alone):
         if self.ddp:
             return self.ddp.process_group
-        if group := next(filter(None, map(replicate_group_of, self.units.values())), None):
+        if group := next(filter(None, map(replicate_group_of, self.fsdp_groups())), None):
             return group
         if not self.meshes:
             return distributed.group.WORLD

@@ -7,7 +7,7 @@ import warnings
 
 import torch
 
-from .. import engine
+from .. import _torch_private, engine
 from .._backend.groups import assign, is_dtensor, local
 from ..settings import fragments_of, skipped_parameters
 from . import optimizers
@@ -294,7 +294,7 @@ class Replica:
         return {
             name: functools.partial(getattr, module, key)
             for name, module, key in dense_buffers(self.parallelism)
-            if key not in module._non_persistent_buffers_set
+            if _torch_private.is_persistent_buffer(module, key)
         }
 
     def integer_buffers(self):
