@@ -14,6 +14,8 @@ import multiprocessing.util
 import os
 import sys
 import threading
+from datetime import timedelta
+from typing import Any
 
 import torch
 from torch import distributed
@@ -22,15 +24,15 @@ from .version import __version__  # first, because it checks that the engine fit
 
 # isort: split
 from . import catalog, engine
+from ._backend.launch import Network, network, read_launcher, start_mpi_if_whole_job
+from ._backend.views import pass_views_to_backend
 from .callbacks import lightning_callback, trainer_callback
 from .catalog import *  # noqa: F403
 from .compression import Compression, compress
-from ._backend.launch import Network, network, read_launcher, start_mpi_if_whole_job
 from .membership import Membership, host_of
 from .operators import symmetric_zeros
 from .settings import Codec, Method
 from .synchronizer import Synchronizer, synchronize
-from ._backend.views import pass_views_to_backend
 
 __all__ = [
     "Codec",
@@ -50,15 +52,15 @@ __all__ = [
 ]
 __all__ += catalog.__all__
 
-_inherited_world = None  # in a forked child, the default group of its parent
+_inherited_world: distributed.ProcessGroup | None = None  # in a forked child, the default group of its parent
 
 
-def _remember_world():
+def _remember_world() -> None:
     global _inherited_world
     _inherited_world = distributed.group.WORLD
 
 
-def _finish_worker():
+def _finish_worker() -> None:
     """Does what exit(0) would do, for a forked process of multiprocessing, which ends without calling it."""
     error = sys.exc_info()[1]
     succeeds = error is None or (isinstance(error, SystemExit) and not error.code)
@@ -70,7 +72,7 @@ def _finish_worker():
         if not thread.daemon and thread is not threading.current_thread()
     ]
 
-    def finish():
+    def finish() -> None:
         for thread in others:  # they may still need their groups
             thread.join()
         sys.stdout.flush()
@@ -84,26 +86,25 @@ def _finish_worker():
 
 
 @functools.cache
-def _prepare_exit(_process_id):
+def _prepare_exit(_process_id: int) -> None:
     """Makes the process complete its operations before it ends, even without destroy_process_group. Runs once in each process."""
     atexit.register(engine.drain_groups)
-    if multiprocessing.parent_process() and not isinstance(
-        multiprocessing.current_process(), multiprocessing.context.SpawnProcess
-    ):
+    is_spawned = isinstance(multiprocessing.current_process(), multiprocessing.context.SpawnProcess)
+    if multiprocessing.parent_process() and not is_spawned:
         multiprocessing.util.Finalize(None, _finish_worker, exitpriority=-1000)
 
 
 def _create_backend(
-    store,
-    rank,
-    size,
-    timeout,
-    name,
-    group_name="",
-    spans_world=False,
-    waits_for_reconfigure=False,
-    is_elastic=False,
-):
+    store: distributed.Store,
+    rank: int,
+    size: int,
+    timeout: timedelta,
+    name: str,
+    group_name: str = "",
+    spans_world: bool = False,
+    waits_for_reconfigure: bool = False,
+    is_elastic: bool = False,
+) -> engine.Backend:
     _prepare_exit(os.getpid())
     pass_views_to_backend()
     engine.watch_interrupts()
@@ -121,7 +122,7 @@ def _create_backend(
     )
 
 
-def _create(name, options, _):
+def _create(name: str, options: Any, _: object) -> engine.Backend:
     if distributed.is_initialized() and distributed.group.WORLD is _inherited_world:
         raise RuntimeError(
             f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
@@ -149,13 +150,13 @@ def register(name: str = "tutti") -> None:
     The backend handles the CPU and PyTorch's accelerator. Call this again if the accelerator becomes available only after `import
     tutti_torch`.
     """
-    accelerator = (
-        torch.accelerator.current_accelerator()
-    )  # the one that PyTorch is built for; this does not initialize it
+    # This is the accelerator that PyTorch is built for. The call does not initialize it.
+    accelerator = torch.accelerator.current_accelerator()
+    devices = ["cpu"]
     # Parts of PyTorch move CPU tensors to any other device that a backend claims, so it must exist. Unlike is_available(),
     # torch.cuda.device_count() asks NVML first, which leaves CUDA usable in a forked child.
-    is_present = accelerator is not None and torch.get_device_module(accelerator).device_count() > 0
-    devices = ["cpu", accelerator.type] if is_present else ["cpu"]
+    if accelerator is not None and torch.get_device_module(accelerator).device_count() > 0:
+        devices.append(accelerator.type)
     distributed.Backend.register_backend(
         name, functools.partial(_create, name), extended_api=True, devices=devices
     )

@@ -223,7 +223,7 @@ def is_boxed_process_group(argument: object) -> bool:
 def trace_as(operator: object, decomposition: Callable[..., None]) -> None:
     """Makes torch.compile trace a function in place of an operator. Eager calls are not affected."""
     register = _attribute("torch.compile of all_reduce_", operator, "py_impl")
-    register(torch.DispatchKey.CompositeImplicitAutograd)(decomposition)  # type: ignore[attr-defined]
+    register(torch.DispatchKey.CompositeImplicitAutograd)(decomposition)
 
 
 def keep_order_when_compiled(operator: object) -> None:
@@ -321,14 +321,14 @@ class IdleReducer:
 
     def __init__(self, original: object, prepare_for_backward: Callable[[list[torch.Tensor]], None]) -> None:
         _attribute(_DDP, original, "_rebuild_buckets")
-        self.original = original
+        self._original = original
         self.prepare_for_backward = prepare_for_backward
 
     def _rebuild_buckets(self) -> bool:
         return False
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.original, name)
+        return getattr(self._original, name)
 
 
 # ---- FSDP2

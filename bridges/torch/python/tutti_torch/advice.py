@@ -7,18 +7,20 @@ optimizers checks each whenever another of its groups has momentum. It is instal
 import functools
 import warnings
 import weakref
+from collections.abc import Iterable
 
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch import nn
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from . import engine
 
-_warning_of = weakref.WeakKeyDictionary()  # for each module that has such a codec
-_checked = (
-    weakref.WeakKeyDictionary()
-)  # for each optimizer, the numbers of the groups that had momentum at its last check
+# For each module that has such a codec.
+_warning_of: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
+# For each optimizer, the numbers of the groups that had momentum at its last check.
+_checked: weakref.WeakKeyDictionary[Optimizer, list[int]] = weakref.WeakKeyDictionary()
 
 
-def watch(caller, codec, module, optimizers=()):
+def watch(caller: str, codec: str, module: nn.Module, optimizers: Iterable[Optimizer] = ()) -> None:
     """Notes that a module has a codec, or none, from now on, and checks the optimizers that are already known."""
     forget(module)
     if any(each.name == codec.partition(":")[0] and not each.keeps_zeros for each in engine.list_codecs()):
@@ -42,11 +44,11 @@ def watch(caller, codec, module, optimizers=()):
         _check(optimizer)
 
 
-def forget(module):
+def forget(module: nn.Module) -> None:
     _warning_of.pop(module, None)
 
 
-def _check(optimizer, *_):
+def _check(optimizer: Optimizer, *_: object) -> None:
     numbers = [number for number, group in enumerate(optimizer.param_groups) if group.get("momentum")]
     if numbers == _checked.get(optimizer, []):
         return
@@ -61,5 +63,5 @@ def _check(optimizer, *_):
 
 
 @functools.cache
-def _install_hook():
+def _install_hook() -> None:
     register_optimizer_step_pre_hook(_check)

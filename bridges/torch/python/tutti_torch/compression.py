@@ -1,30 +1,61 @@
 """Compression of the gradients of DistributedDataParallel and FSDP2 by the codecs of tutti."""
 
 import contextlib
+import dataclasses
 import math
 import warnings
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, TypeVar
 
 import torch
 from torch import distributed, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from . import advice, engine
-from ._backend.groups import assign, group_of_tutti, local, ranks_of, tutti_backend
+from ._backend.groups import assign, group_of_tutti, is_dtensor, local, ranks_of, tutti_backend
 from ._backend.values import all_gather_values, broadcast_value
 from ._model.buffers import FLOATS
 from ._model.bypass import NarrowedDdp, NarrowedHsdp
 from ._model.parallelism import Parallelism
 from ._model.replica import describe, gpu_for
 from ._sync.run import FOREVER
+from ._torch_private import FsdpParameterGroup
 from .membership import Membership
 from .settings import Codec, codec_string, skipped_parameters
 
 _CODEC = "gathered_codec/"  # see tutti::Synchronizer::save()
 _HEADER = ("step", "ranks", "checksum")
 
+_Value = TypeVar("_Value")
 
-def _to_state_dict(entries):
+
+@dataclasses.dataclass(frozen=True)
+class _Options:
+    """The arguments of compress() that all averagers of a model share."""
+
+    codec: str
+    skipped: set[nn.Parameter]
+    offload: bool | None
+
+
+@dataclasses.dataclass(frozen=True)
+class _Gradient:
+    name: str
+    like: torch.Tensor  # has the shape and type of this rank's part
+    is_compressed: bool
+
+
+@dataclasses.dataclass(frozen=True)
+class _PendingBucket:
+    """A bucket of DDP whose gradients the engine has got, but not yet averaged."""
+
+    future: torch.futures.Future[torch.Tensor]
+    buffer: torch.Tensor
+    numbers: list[int]  # of the gradients in the engine
+    gradients: list[torch.Tensor]
+
+
+def _to_state_dict(entries: dict[str, Any]) -> dict[str, Any]:
     """torch.distributed.checkpoint loads only the keys that a new object has, and that has no arrays yet. It takes a tuple as one value."""
     return {
         **{name: entries[name] for name in _HEADER},
@@ -32,28 +63,40 @@ def _to_state_dict(entries):
     }
 
 
-def _from_state_dict(state):
+def _from_state_dict(state: dict[str, Any]) -> dict[str, Any]:
     return {**dict(state["entries"]), **{name: state[name] for name in _HEADER}}
 
 
 class _Averager:
     """Averages a fixed list of gradients with a codec. It is the method bsp of synchronize() without the optimizer."""
 
-    def __init__(self, group, gradients, codec, gpu):
-        """`gradients` has the name of each, a tensor with its shape and type, and whether it is compressed. For `gpu`, see gpu_for()."""
-        for name, tensor, _ in gradients:
-            if tensor.dtype not in FLOATS:
+    # With replicas or tensor parallelism, several groups have such an averager. They lie along these groups.
+    other_dimensions: list[distributed.ProcessGroup]
+
+    def __init__(
+        self,
+        group: distributed.ProcessGroup,
+        gradients: list[_Gradient],
+        codec: str,
+        gpu: torch.device | None,
+    ) -> None:
+        """For `gpu`, see gpu_for()."""
+        for each in gradients:
+            if each.like.dtype not in FLOATS:
                 raise ValueError(
-                    f"compress: the parameter {name} is {tensor.dtype}; codecs compress at most torch.float32"
+                    f"compress: the parameter {each.name} is {each.like.dtype}; codecs compress at most torch.float32"
                 )
-        self.group, self._codec, self._wants_gradient = group, codec, False
+        self.group = group
+        self._codec = codec
+        self._wants_gradient = False
+        backend = tutti_backend(group)
+        assert backend
         # DDP and FSDP keep the parameters equal, so the engine is shown only zeros.
         tensors = [
-            describe(name, tensor, engine.Role.parameter, is_compressed)
-            for name, tensor, is_compressed in gradients
+            describe(each.name, each.like, engine.Role.parameter, each.is_compressed) for each in gradients
         ]
         self.engine = engine.Synchronizer(
-            tutti_backend(group),
+            backend,
             tensors,
             method="bsp",
             codec=codec,
@@ -66,33 +109,34 @@ class _Averager:
         )
         self.begin_step()
 
-    def __reduce__(self):
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
         """Makes copy.deepcopy() and pickle put None in the place of this object. DDP lists its hooks, but never calls those of a copy."""
         return type(None), ()
 
-    def begin_step(self):
+    def begin_step(self) -> None:
         """Makes the engine wait for gradients. If it has got those of a step, it averages them first."""
         if not self._wants_gradient:
-            self._wants_gradient = self.engine.next(FOREVER).wants_gradient
+            request = self.engine.next(FOREVER)
+            assert request
+            self._wants_gradient = request.wants_gradient
 
-    def exchange(self):
+    def exchange(self) -> None:
         """Averages the gradients that have been written."""
         self._wants_gradient = False
         self.begin_step()
 
-    def state_dict(self):
+    def state_dict(self) -> dict[str, Any]:
         self.begin_step()
-        entries = self.engine.save(
-            True
-        )  # bsp has no state but that of its codec, which is complete on rank 0 only
+        # The only state of bsp is the codec's, which is complete on rank 0 only.
+        entries = self.engine.save(True)
         codec = {
             name.removeprefix(_CODEC): value for name, value in entries.items() if name.startswith(_CODEC)
         }
         no_codec = {"step": entries["step"], "ranks": self.group.size(), "checksum": 0}
         return {"codec": self._codec, **_to_state_dict(broadcast_value(codec or no_codec, 0, self.group))}
 
-    def load_state_dict(self, state, strict):
-        def entries_of(state):
+    def load_state_dict(self, state: dict[str, Any], strict: bool) -> None:
+        def entries_of(state: dict[str, Any]) -> dict[str, Any]:
             if "step" not in state:  # see Compression.state_dict()
                 raise ValueError(
                     "it is incomplete, or was saved with other replicas or other units of FSDP2; not even strict=False can carry "
@@ -100,7 +144,7 @@ class _Averager:
                 )
             if strict and (state["codec"], state["ranks"]) != (self._codec, self.group.size()):
                 raise ValueError(
-                    f"it is that of the codec {state['codec']!r} on {state['ranks']} ranks, but this is {self._codec!r} on "
+                    f"it was saved with the codec {state['codec']!r} on {state['ranks']} ranks, but this is {self._codec!r} on "
                     f"{self.group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit"
                 )
             codec = _from_state_dict(state) if state["codec"] or state["checksum"] else {}
@@ -115,9 +159,8 @@ class _Averager:
             converted = engine.State(entries_of(state))
         except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
             with contextlib.suppress(ValueError):
-                self.engine.restore(
-                    engine.State({})
-                )  # the other ranks are waiting to compare their states with this one
+                # The other ranks are waiting to compare their states with this one.
+                self.engine.restore(engine.State({}))
             raise ValueError(
                 f"load_state_dict: this is not a complete and fitting result of state_dict(): {error!r}"
             ) from error
@@ -125,17 +168,17 @@ class _Averager:
         self._wants_gradient = False
 
 
-def _copy_first_replica(parallelism):
+def _copy_first_replica(parallelism: Parallelism) -> None:
     """DDP and FSDP2 have made the model equal only inside each replica."""
+    assert parallelism.across
+    source = distributed.get_global_rank(parallelism.across, 0)
     for name, tensor in [*parallelism.module.named_parameters(), *parallelism.module.named_buffers()]:
         if name in parallelism.ignored:
             continue
         sharers = parallelism.sharers(tensor) if parallelism.ddp or isinstance(tensor, nn.Parameter) else None
         rows = sharers.rows(local(tensor)) if sharers else local(tensor).detach()
-        on_cpu = (
-            rows.cpu().contiguous()
-        )  # the group may have another backend for GPUs, which need not reach other sites
-        source = distributed.get_global_rank(parallelism.across, 0)
+        # The group may have another backend for GPUs, which need not reach other sites.
+        on_cpu = rows.cpu().contiguous()
         for chunk in on_cpu.view(-1).split(1 << 22):  # the timeout limits each broadcast
             distributed.broadcast(chunk, source, parallelism.across)
         assign(rows, on_cpu)
@@ -149,8 +192,9 @@ class _Buckets(_Averager):
     If a replica has several ranks, they reduce-scatter each gradient, average their rows along the rails, and allgather them.
     """
 
-    def __init__(self, parallelism, codec, skipped, offload):
+    def __init__(self, parallelism: Parallelism, options: _Options) -> None:
         model = parallelism.ddp
+        assert model and parallelism.across
         if getattr(model, "skip_all_reduce_unused_params", False):
             raise ValueError(
                 "compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params"
@@ -164,36 +208,32 @@ class _Buckets(_Averager):
             for module in model.modules()
             if isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse
         }
-        named = [
-            (name, parameter) for name, parameter in parallelism.trained().items() if parameter not in sparse
-        ]
-        if not named:
+        dense = {name: each for name, each in parallelism.trained().items() if each not in sparse}
+        if not dense:
             raise ValueError("compress: the model has no dense gradients, and sparse ones are not compressed")
-        self._sharers, self.other_dimensions = (
-            parallelism.sharers(named[0][1]),
-            list(filter(None, [parallelism.inside])),
-        )
+        self._sharers = parallelism.sharers(next(iter(dense.values())))
+        self.other_dimensions = [parallelism.inside] if parallelism.inside else []
         has_own_rail = ranks_of(parallelism.across) != ranks_of(model.process_group)
         if has_own_rail and (sparse or model.find_unused_parameters or model.static_graph):
             raise ValueError(
                 "compress: with across=, a model can have neither sparse gradients, nor find_unused_parameters, nor "
                 "static_graph, since DDP would find the used rows and parameters only inside the replica; use synchronize()"
             )
-        super().__init__(
-            parallelism.across,
-            [(name, parallelism.own_rows(each), each not in skipped) for name, each in named],
-            codec,
-            gpu_for((each for _, each in named), offload),
-        )
+        gradients = [
+            _Gradient(name, parallelism.own_rows(each), each not in options.skipped)
+            for name, each in dense.items()
+        ]
+        gpu = gpu_for(dense.values(), options.offload)
+        super().__init__(parallelism.across, gradients, options.codec, gpu)
         if has_own_rail:
             _copy_first_replica(parallelism)
         if self._sharers and parallelism.crosses(model.process_group):
             NarrowedDdp(parallelism)
-        self._numbers = {parameter: number for number, (_, parameter) in enumerate(named)}
-        self._buckets = []
+        self._numbers: dict[torch.Tensor, int] = {each: number for number, each in enumerate(dense.values())}
+        self._pending: list[_PendingBucket] = []
         model.register_comm_hook(self, _Buckets.average)
 
-    def _own_rows(self, gradients):
+    def _own_rows(self, gradients: list[torch.Tensor]) -> list[torch.Tensor]:
         return [self._sharers.rows(each) for each in gradients] if self._sharers else gradients
 
     def average(self, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
@@ -209,76 +249,87 @@ class _Buckets(_Averager):
             )
             future = work.get_future().then(lambda done: done.value()[0])
         else:
-            numbers, gradients = (
-                [self._numbers[parameter] for parameter in bucket.parameters()],
-                bucket.gradients(),
-            )
-            device = bucket.buffer().device
-            future = torch.futures.Future(devices=[] if device.type == "cpu" else [device])
-            for gradient in gradients if self._sharers else ():
-                self._sharers.reduce_scatter(gradient)
-            self._buckets.append((future, bucket.buffer(), numbers, gradients))
-            self.engine.write_gradients(numbers, self._own_rows(gradients))
+            future = self._write(bucket)
         if bucket.is_last():
-            buckets, self._buckets = self._buckets, []
+            pending = self._pending
+            self._pending = []
             self.exchange()
-            for done, buffer, numbers, gradients in buckets:
-                self.engine.read_gradients(numbers, self._own_rows(gradients))
-                for gradient in gradients if self._sharers else ():
-                    self._sharers.all_gather(gradient)
-                done.set_result(buffer)
+            for each in pending:
+                self._complete(each)
         return future
+
+    def _write(self, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        numbers = [self._numbers[parameter] for parameter in bucket.parameters()]
+        gradients = bucket.gradients()
+        device = bucket.buffer().device
+        future: torch.futures.Future[torch.Tensor] = torch.futures.Future(
+            devices=[] if device.type == "cpu" else [device]
+        )
+        if self._sharers:
+            for gradient in gradients:
+                self._sharers.reduce_scatter(gradient)
+        self._pending.append(_PendingBucket(future, bucket.buffer(), numbers, gradients))
+        self.engine.write_gradients(numbers, self._own_rows(gradients))
+        return future
+
+    def _complete(self, bucket: _PendingBucket) -> None:
+        self.engine.read_gradients(bucket.numbers, self._own_rows(bucket.gradients))
+        if self._sharers:
+            for gradient in bucket.gradients:
+                self._sharers.all_gather(gradient)
+        bucket.future.set_result(bucket.buffer)
 
 
 class _Unit(_Averager):
     """Averages the gradients of one unit of FSDP2, the parameters of one call of fully_shard(). Each call is a step."""
 
-    def __init__(self, unit, parallelism, codec, skipped, offload, group, shards):
+    def __init__(
+        self,
+        unit: FsdpParameterGroup,
+        parallelism: Parallelism,
+        options: _Options,
+        group: distributed.ProcessGroup,
+        shards: int,
+    ) -> None:
         """`shards` is the number of FSDP2 shards of each gradient that this rank averages."""
-        self._unit, self._shards = unit, shards
-        self._trained = trained = self._unit.trained()
-        # With replicas or tensor parallelism, several groups have this unit. They differ in the other dimensions of its mesh.
-        mesh = max((each.sharded.device_mesh for each in trained), key=lambda each: each.ndim)
+        self._unit = unit
+        self._shards = shards
+        self._trained = unit.trained()
+        parameters = [each.sharded for each in self._trained]
+        mesh = max((each.device_mesh for each in parameters if is_dtensor(each)), key=lambda each: each.ndim)
         self.other_dimensions = [each for each in mesh.get_all_groups() if ranks_of(each) != ranks_of(group)]
-        self._shapes = [each.padded_shard_shape for each in trained]
-        self._sharers = [parallelism.sharers(each.sharded) for each in trained]
+        self._shapes = [each.padded_shard_shape for each in self._trained]
+        self._sharers = [parallelism.sharers(each) for each in parameters]
         names = {parameter: name for name, parameter in parallelism.trained().items()}
         gradients = []
-        for each, rows, shape in zip(
-            trained,
-            self._own_rows(self._split(torch.empty(shards, self._row_size(), device="meta"))),
-            self._shapes,
-        ):
-            like = torch.empty(
-                rows.numel() // max(math.prod(shape[1:]), 1),
-                *shape[1:],
-                dtype=each.sharded.dtype,
-                device="meta",
-            )
-            gradients.append((names[each.sharded], like, each.sharded not in skipped))
+        own_rows = self._own_rows(self._split(torch.empty(shards, self._row_size(), device="meta")))
+        for parameter, rows, shape in zip(parameters, own_rows, self._shapes):
+            row_count = rows.numel() // max(math.prod(shape[1:]), 1)
+            like = torch.empty(row_count, *shape[1:], dtype=parameter.dtype, device="meta")
+            gradients.append(_Gradient(names[parameter], like, parameter not in options.skipped))
+        offload = options.offload
         if offload is None:  # the state would undo what sharding or CPU offloading saves
-            offload = shards > 1 or any(each.is_offloaded for each in trained)
+            offload = shards > 1 or any(each.is_offloaded for each in self._trained)
         # With CPU offloading, the gradients are reduced on another device than that of the shards.
-        super().__init__(group, gradients, codec, gpu_for([torch.empty(0, device=unit.device)], offload))
+        gpu = gpu_for([torch.empty(0, device=unit.device)], offload)
+        super().__init__(group, gradients, options.codec, gpu)
 
-    def _row_size(self):
+    def _row_size(self) -> int:
         return sum(shape.numel() for shape in self._shapes)
 
-    def _split(self, rows):
+    def _split(self, rows: torch.Tensor) -> Sequence[torch.Tensor]:
         gradients = rows.split([shape.numel() for shape in self._shapes], dim=1)
-        return (
-            gradients
-            if self._shards > 1
-            else [gradient.view(shape) for gradient, shape in zip(gradients, self._shapes)]
-        )
+        if self._shards > 1:
+            return gradients
+        return [gradient.view(shape) for gradient, shape in zip(gradients, self._shapes)]
 
-    def _own_rows(self, gradients):
+    def _own_rows(self, gradients: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         return [
             sharers.rows(gradient) if sharers else gradient
             for gradient, sharers in zip(gradients, self._sharers)
         ]
 
-    def _average(self, rows):
+    def _average(self, rows: torch.Tensor) -> bool:
         """Each row has one shard of all gradients. Returns false, and does nothing, if these are not the expected gradients."""
         # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to other ones.
         if self._unit.trained() != self._trained or rows.shape[1] != self._row_size():
@@ -289,11 +340,11 @@ class _Unit(_Averager):
             )
             return False
         gradients = self._split(rows)
-        numbers, own_rows = range(len(gradients)), self._own_rows(gradients)
+        numbers = range(len(gradients))
+        own_rows = self._own_rows(gradients)
         self.begin_step()
-        self.engine.write_gradients(
-            numbers[::-1], own_rows[::-1]
-        )  # the order in which the engine fills its buckets
+        # The engine fills its buckets in reverse order.
+        self.engine.write_gradients(numbers[::-1], own_rows[::-1])
         self.exchange()
         self.engine.read_gradients(numbers, own_rows)
         for gradient, sharers in zip(gradients, self._sharers):
@@ -305,10 +356,11 @@ class _Unit(_Averager):
 class _AlongRail(_Unit):
     """Averages this rank's shards with the other replicas, after FSDP2 has reduced them inside its own."""
 
-    def __init__(self, unit, parallelism, codec, skipped, offload):
-        super().__init__(unit, parallelism, codec, skipped, offload, parallelism.across, shards=1)
+    def __init__(self, unit: FsdpParameterGroup, parallelism: Parallelism, options: _Options) -> None:
+        assert parallelism.across
+        super().__init__(unit, parallelism, options, parallelism.across, shards=1)
 
-    def __call__(self, shards):
+    def __call__(self, shards: torch.Tensor) -> None:
         if not self._average(shards.view(1, -1)):
             on_cpu = shards.cpu()
             distributed.all_reduce(on_cpu, distributed.ReduceOp.AVG, self.group)
@@ -318,27 +370,37 @@ class _AlongRail(_Unit):
 class _ReduceScatter(_Unit):
     """Replaces the reduce-scatter of a unit. It averages the whole gradients, and keeps this rank's shard."""
 
-    def __init__(self, unit, parallelism, codec, skipped, offload):
-        group = group_of_tutti(unit.shard_group())
-        super().__init__(unit, parallelism, codec, skipped, offload, group, shards=group.size())
+    def __init__(self, unit: FsdpParameterGroup, parallelism: Parallelism, options: _Options) -> None:
+        shard_group = unit.shard_group()
+        assert shard_group
+        group = group_of_tutti(shard_group)
+        super().__init__(unit, parallelism, options, group, shards=group.size())
 
-    def allocate(self, size, *, dtype, device):
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
-    def __call__(self, output_tensor, input_tensor, group, op, async_op=False):
+    def __call__(
+        self,
+        output_tensor: torch.Tensor,
+        input_tensor: torch.Tensor,
+        group: distributed.ProcessGroup,
+        op: Any,
+        async_op: bool = False,
+    ) -> distributed.Work | None:
         rows = input_tensor.view(group.size(), -1)
         if not self._average(rows):
             return distributed.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
-        factor = (
-            1
-            if op == distributed.ReduceOp.AVG
-            else group.size() * (1 if op == distributed.ReduceOp.SUM else op.factor)
-        )
+        if op == distributed.ReduceOp.AVG:
+            factor = 1
+        elif op == distributed.ReduceOp.SUM:
+            factor = group.size()
+        else:  # PREMUL_SUM
+            factor = group.size() * op.factor
         torch.mul(rows[group.rank()], factor, out=output_tensor)
         return None
 
 
-def _compress_units(parallelism, codec, skipped, offload):
+def _compress_units(parallelism: Parallelism, options: _Options) -> dict[str, _Averager]:
     """Returns an averager for each unit of FSDP2 that has a reduce-scatter, by the name of its module and the place of its group."""
     if not parallelism.units:
         raise ValueError(
@@ -351,11 +413,11 @@ def _compress_units(parallelism, codec, skipped, offload):
             continue
         averager: _Averager
         if parallelism.across:
-            averager = _AlongRail(unit, parallelism, codec, skipped, offload)
+            averager = _AlongRail(unit, parallelism, options)
             parallelism.units[name].set_all_reduce_hook(averager)
         else:
-            averager = _ReduceScatter(unit, parallelism, codec, skipped, offload)
-            parallelism.units[name].set_custom_reduce_scatter(averager)
+            averager = _ReduceScatter(unit, parallelism, options)
+            parallelism.units[name].set_custom_reduce_scatter(averager)  # type: ignore[arg-type]
         averagers[f"model.{name}".rstrip(".") + _place_of(averager)] = averager
     if parallelism.across:
         NarrowedHsdp(parallelism)
@@ -363,11 +425,11 @@ def _compress_units(parallelism, codec, skipped, offload):
     return averagers
 
 
-def _place_of(averager):
+def _place_of(averager: _Averager) -> str:
     return "".join(f"@{each.rank()}" for each in averager.other_dimensions)
 
 
-def _gather_from_groups(unit, name, value):
+def _gather_from_groups(unit: _Averager, name: str, value: _Value) -> dict[str, _Value]:
     """Returns a dict with the names and values of all groups that have this unit."""
     found = {name: value}
     for group in unit.other_dimensions:
@@ -378,21 +440,33 @@ def _gather_from_groups(unit, name, value):
 class Compression:
     """The codec's state: what it has not sent yet and will add to the next gradient. Created by `compress()`; checkpoint it."""
 
-    def __init__(self, model, codec, across, offload):
+    def __init__(
+        self,
+        model: nn.Module,
+        codec: Codec | str,
+        across: DeviceMesh | distributed.ProcessGroup | None,
+        offload: bool | None,
+    ) -> None:
         if isinstance(across, Membership):
             raise ValueError(
                 'compress: across= cannot be a Membership, since DDP and FSDP2 end when a rank fails; use synchronize() with "bsp"'
             )
-        parallelism, text = (
-            Parallelism("compress", model, across, may_be_alone=True),
-            codec_string("compress", codec),
+        parallelism = Parallelism("compress", model, across, may_be_alone=True)
+        options = _Options(
+            codec=codec_string("compress", codec),
+            skipped=skipped_parameters("compress", codec, parallelism.trained()),
+            offload=offload,
         )
-        skipped = skipped_parameters("compress", codec, parallelism.trained())
-        self._buckets = _Buckets(parallelism, text, skipped, offload) if parallelism.ddp else None
-        self._units = {} if parallelism.ddp else _compress_units(parallelism, text, skipped, offload)
-        if self._buckets and parallelism.inside:  # each rail has a state of its own, as for a unit of FSDP2
-            self._buckets, self._units = None, {"model" + _place_of(self._buckets): self._buckets}
-        advice.watch("compress", text, parallelism.module)
+        self._buckets: _Buckets | None = None
+        self._units: dict[str, _Averager] = {}
+        if not parallelism.ddp:
+            self._units = _compress_units(parallelism, options)
+        elif parallelism.inside:  # each rail has a state of its own, as for a unit of FSDP2
+            buckets = _Buckets(parallelism, options)
+            self._units = {"model" + _place_of(buckets): buckets}
+        else:
+            self._buckets = _Buckets(parallelism, options)
+        advice.watch("compress", options.codec, parallelism.module)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state of all ranks, on every rank. Collective; call it between steps.

@@ -33,7 +33,7 @@ _all_reduce.register_fake(lambda tensor, _reduce_op, _group_name: tensor.new_emp
 
 
 @torch.library.register_fake("tutti::all_reduce_")
-def _check_traced_call(tensor, reduce_op="sum", group_name=""):
+def _check_traced_call(tensor: torch.Tensor, reduce_op: str = "sum", group_name: str = "") -> None:
     if _why_not_compilable:
         raise _torch_private.MissingPrivateName(_why_not_compilable)
     if tensor.requires_grad and torch.is_grad_enabled():
@@ -43,7 +43,7 @@ def _check_traced_call(tensor, reduce_op="sum", group_name=""):
         )
 
 
-def _decompose(tensor, reduce_op="sum", group_name=""):
+def _decompose(tensor: torch.Tensor, reduce_op: str = "sum", group_name: str = "") -> None:
     _check_traced_call(tensor)
     tensor.copy_(_all_reduce(tensor, reduce_op, group_name))
 
@@ -83,7 +83,8 @@ def symmetric_zeros(
     backend = tutti_backend(group) if isinstance(group, distributed.ProcessGroup) else None
     if backend is None:
         raise ValueError(
-            "symmetric_zeros: expected a process group with the backend tutti, of which this rank is a member"
+            "symmetric_zeros: expected a process group with the backend tutti, that includes this rank"
         )
     memory = backend.allocate(math.prod(shape) * dtype.itemsize)
-    return torch.empty(0, dtype=dtype, device="cpu").set_(memory.untyped_storage(), 0, shape)
+    tensor = torch.empty(0, dtype=dtype, device="cpu")
+    return tensor.set_(memory.untyped_storage(), 0, shape)  # type: ignore[call-overload]

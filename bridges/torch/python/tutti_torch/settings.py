@@ -15,26 +15,26 @@ _Kind = engine.Option.Kind
 _DILOCO = {"outer-lr": "0.7", "outer-momentum": "0.9", "nesterov": "on"}  # Douillard et al., DiLoCo, 2023
 
 
-def _spelled(value):
+def _spelled(value: object) -> str:
     if isinstance(value, bool):
         return "on" if value else "off"
     return ",".join(map(_spelled, value)) if isinstance(value, tuple) else str(value)
 
 
-def _default_of(option, text):
+def _default_of(option: engine.Option, text: str) -> bool | int | float | str | None:
     if not text:
         return None
     if option.kind == _Kind.flag:
         return text == "on"
+    if option.kind == _Kind.choice:
+        return text
     try:
-        return (
-            text if option.kind == _Kind.choice else int(text) if option.kind == _Kind.number else float(text)
-        )
+        return int(text) if option.kind == _Kind.number else float(text)
     except ValueError:
         return text
 
 
-def _type_of(option):
+def _type_of(option: engine.Option) -> str:
     """Returns the annotation of an option as source code."""
     if option.kind == _Kind.choice:
         return f"Literal{[option.fallback, *option.alternatives]}"
@@ -48,51 +48,43 @@ def _type_of(option):
     }[option.kind]
 
 
-def _has_type(option, value):
+def _has_type(option: engine.Option, value: object) -> bool:
     if option.kind == _Kind.choice:
         return value in (option.fallback, *option.alternatives)
     if isinstance(value, bool) or option.kind == _Kind.flag:
         return isinstance(value, bool) and option.kind == _Kind.flag
-    return isinstance(
-        value,
-        {_Kind.number: numbers.Integral, _Kind.real: numbers.Real, _Kind.text: (str, numbers.Real, tuple)}[
-            option.kind
-        ],
-    )
+    if option.kind == _Kind.text:
+        return isinstance(value, (str, numbers.Real, tuple))
+    return isinstance(value, numbers.Integral if option.kind == _Kind.number else numbers.Real)
 
 
-def _items(values):
+def _items(values: object) -> tuple[object, ...]:
     """Returns a tuple of the items of a collection. A module or a tensor stands for itself."""
     if isinstance(values, Mapping):
         return tuple(values.values())
-    return (
-        (values,)
-        if isinstance(values, (nn.Module, torch.Tensor, str)) or not isinstance(values, Iterable)
-        else tuple(values)
-    )
+    if isinstance(values, (nn.Module, torch.Tensor, str)) or not isinstance(values, Iterable):
+        return (values,)
+    return tuple(values)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class _Setting:
     _entry: ClassVar[engine.CatalogEntry]
 
-    def _options(self):
+    def _options(self) -> list[tuple[engine.Option, str]]:
         return [(option, option.name.replace("-", "_")) for option in self._entry.options]
 
-    def __post_init__(self):
+    def __post_init__(self) -> None:
         for option, field in self._options():
             value = getattr(self, field)
             if option.name == "fragments" and not isinstance(value, (numbers.Number, str)):
-                is_container = isinstance(value, (nn.Sequential, nn.ModuleList, nn.ModuleDict))
-                items = (
-                    [each for each in value.children() if list(each.parameters())]
-                    if is_container
-                    else _items(value)
-                )
-                object.__setattr__(self, field, tuple(map(_items, items)))
+                if isinstance(value, (nn.Sequential, nn.ModuleList, nn.ModuleDict)):
+                    value = [each for each in value.children() if list(each.parameters())]
+                object.__setattr__(self, field, tuple(map(_items, _items(value))))
                 continue
             if isinstance(value, list):
-                object.__setattr__(self, field, value := tuple(value))
+                value = tuple(value)
+                object.__setattr__(self, field, value)
             if value is not None and not _has_type(option, value):
                 raise TypeError(f"{type(self).__name__}: {field}={value!r}; expected {_type_of(option)}")
 
@@ -127,32 +119,35 @@ class Codec(_Setting):
 
     skip: Iterable[nn.Module | nn.Parameter] = ()
 
-    def __post_init__(self):
+    def __post_init__(self) -> None:
         super().__post_init__()
         object.__setattr__(self, "skip", _items(self.skip))
 
 
-def _class_of(name, entry, base, defaults=()):
+def _class_of(
+    name: str, entry: engine.CatalogEntry, base: type[_Setting], defaults: Mapping[str, str] | None = None
+) -> type[_Setting]:
     fields = []
     for option in entry.options:
-        default = _default_of(option, dict(defaults).get(option.name, option.fallback))
-        fields.append(
-            (option.name.replace("-", "_"), _type_of(option) + " | None" * (default is None), default)
-        )
+        default = _default_of(option, (defaults or {}).get(option.name, option.fallback))
+        annotation = _type_of(option) + (" | None" if default is None else "")
+        fields.append((option.name.replace("-", "_"), annotation, default))
     made = dataclasses.make_dataclass(
         name, fields, bases=(base,), namespace={"_entry": entry}, frozen=True, kw_only=True
     )
-    made.__module__, made.__doc__ = "tutti_torch.catalog", f"{entry.summary}."
+    made.__module__ = "tutti_torch.catalog"
+    made.__doc__ = f"{entry.summary}."
     return made
 
 
-def make_classes():
+def make_classes() -> dict[str, type[_Setting]]:
     """Returns a class for each method and codec of the engine, by name."""
-    classes = {}
+    classes: dict[str, type[_Setting]] = {}
     for base, entries in ((Method, engine.list_methods()), (Codec, engine.list_codecs())):
         for entry in entries:
             name = "".join(map(str.capitalize, entry.name.split("-")))
-            name += base.__name__ * (name in classes)
+            if name in classes:
+                name += base.__name__
             classes[name] = _class_of(name, entry, base)
     classes["DiLoCo"] = _class_of("DiLoCo", classes["Local"]._entry, classes["Local"], _DILOCO)
     classes[
@@ -161,7 +156,7 @@ def make_classes():
     return classes
 
 
-def write_stub():
+def write_stub() -> None:
     """Writes catalog.pyi, from which editors and type checkers know these classes. The build calls this."""
     classes = make_classes()
     lines = [
@@ -179,7 +174,7 @@ def write_stub():
         lines += [
             "",
             "@dataclass(frozen=True, kw_only=True)",
-            f"class {name}({each.__base__.__name__}):",
+            f"class {name}({each.__bases__[0].__name__}):",
             f'    """{each.__doc__}"""',
         ]
         lines += [
@@ -193,7 +188,7 @@ def write_stub():
 NAMES_IN_ANNOTATIONS = {"Iterable": Iterable, "Literal": Literal, "Sequence": Sequence, "nn": nn}
 
 
-def codec_string(call, codec):
+def codec_string(call: str, codec: Codec | str | None) -> str:
     if not isinstance(codec, (Codec, str, type(None))):
         raise TypeError(
             f'{call}: the codec is {codec!r}; expected a string such as "int4", or an object such as tutti_torch.Int4()'
@@ -201,19 +196,20 @@ def codec_string(call, codec):
     return str(codec or "")
 
 
-def parse_method(text):
+def parse_method(text: str) -> tuple[str, dict[str, str]]:
     """Returns the name in a string such as "local:period=16", and the text of each option by its name."""
     name, *options = text.split(":")
     return name, dict(option.partition("=")[::2] for option in options)
 
 
-def strings_of(method, codec):
+def strings_of(method: Method | str, codec: Codec | str | None) -> tuple[str, str]:
     """Returns method and codec as the engine takes them. The codec is empty if there is none."""
     if not isinstance(method, (Method, str)):
         raise TypeError(
             f'synchronize: the method is {method!r}; expected a string such as "local", or an object such as tutti_torch.Local()'
         )
-    text, codec = str(method), codec_string("synchronize", codec)
+    text = str(method)
+    codec = codec_string("synchronize", codec)
     if not codec:
         text, codec = engine.split_setting(text)
     name, given = parse_method(text)
@@ -226,7 +222,9 @@ def strings_of(method, codec):
     return text, codec
 
 
-def _parameters_in(call, option, items, trained):
+def _parameters_in(
+    call: str, option: str, items: Iterable[object], trained: set[nn.Parameter]
+) -> set[nn.Parameter]:
     """Returns the trained parameters of some modules and parameters, of which each must have one."""
     found = set()
     for item in items:
@@ -242,7 +240,9 @@ def _parameters_in(call, option, items, trained):
     return found
 
 
-def skipped_parameters(call, codec, trained):
+def skipped_parameters(
+    call: str, codec: Codec | str | None, trained: Mapping[str, nn.Parameter]
+) -> set[nn.Parameter]:
     """Returns the set of parameters that bypass the codec. `trained` has all by name."""
     skipped = _parameters_in(call, "skip=", getattr(codec, "skip", ()), set(trained.values()))
     if skipped and len(skipped) == len(trained):
@@ -252,9 +252,10 @@ def skipped_parameters(call, codec, trained):
     return skipped
 
 
-def fragments_of(method, trained):
+def fragments_of(method: Method | str, trained: Mapping[str, nn.Parameter]) -> dict[nn.Parameter, int]:
     """Returns the fragment of each parameter, or 0 for all unless the method names modules. A tied parameter goes with the first."""
-    fragments, chosen = getattr(method, "fragments", None), {}
+    fragments = getattr(method, "fragments", None)
+    chosen: dict[nn.Parameter, int] = {}
     for number, modules in enumerate(fragments if isinstance(fragments, tuple) else ()):
         own = _parameters_in("synchronize", "fragments=", modules, set(trained.values())) - chosen.keys()
         if not own:
@@ -262,5 +263,7 @@ def fragments_of(method, trained):
                 f"synchronize: item {number} of fragments= has only parameters that earlier items have; leave it out"
             )
         chosen |= dict.fromkeys(own, number)
-    last = 0
-    return {parameter: (last := chosen.get(parameter, last)) for parameter in trained.values()}
+    fragment = 0
+    for parameter in trained.values():  # one outside all modules joins the fragment before it
+        fragment = chosen.setdefault(parameter, fragment)
+    return chosen

@@ -23,6 +23,9 @@ import os
 import secrets
 import socket
 import time
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from typing import NamedTuple
 from urllib.parse import parse_qs, urlparse
 
 import torch
@@ -39,39 +42,49 @@ _JOB_VARIABLE = "_TUTTI_JOB"  # the rank, size and job for which the variables o
 _STORE_VARIABLE = "_TUTTI_STORE"  # the key prefix, port and host of the job's store
 _SESSION_VARIABLE = "_TUTTI_SESSION"  # the process that has started the session
 _RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK")
+
+
+class _Rendezvous(NamedTuple):
+    """What a rendezvous handler yields. PyTorch unpacks it as a tuple."""
+
+    store: distributed.Store
+    rank: int
+    size: int
+
+
 _rendezvous_numbers = itertools.count()
-_server = None  # on rank 0, keeps the store alive until the process ends
-_roll_call = None  # the store, rank and size of a group that may be the launcher's job
+_server: distributed.TCPStore | None = None  # on rank 0, keeps the store alive until the process ends
+_roll_call: _Rendezvous | None = None  # of a group that may be the launcher's job
 
 
-def _export(launcher, size, local_rank, local_size):
+def _export(launcher: engine.Launcher, size: int, local_rank: int | None, local_size: int | None) -> None:
     """Sets the variables of torchrun, which scripts and frameworks read, unless a script has started a group of its own."""
     if os.environ.get("WORLD_SIZE", "1") == "1":
         for name in _RANK_VARIABLES:
             os.environ.pop(name, None)
-    is_in_blocks = local_size and local_rank is not None and launcher.rank % local_size == local_rank
-    values = (
-        launcher.rank,
-        size,
-        local_rank,
-        local_size,
-        launcher.rank // local_size if is_in_blocks else None,
-    )
-    for name, value in zip(_RANK_VARIABLES, values, strict=True):
+    values = {
+        "RANK": launcher.rank,
+        "WORLD_SIZE": size,
+        "LOCAL_RANK": local_rank,
+        "LOCAL_WORLD_SIZE": local_size,
+    }
+    if local_size and launcher.rank % local_size == local_rank:  # each node has a block of ranks
+        values["GROUP_RANK"] = launcher.rank // local_size
+    for name, value in values.items():
         if value is not None:
             os.environ.setdefault(name, str(value))
     os.environ.setdefault(_JOB_VARIABLE, f"{launcher.rank} {size} {launcher.job}")
     if size > 1 and "MASTER_ADDR" not in os.environ and "MASTER_PORT" not in os.environ:
-        os.environ.update(
-            {"MASTER_PORT": "0"} | ({"MASTER_ADDR": launcher.master_host} if launcher.master_host else {})
-        )
+        os.environ["MASTER_PORT"] = "0"
+        if launcher.master_host:
+            os.environ["MASTER_ADDR"] = launcher.master_host
 
 
-def _is_left_to_tutti(port):
+def _is_left_to_tutti(port: int | str | None) -> bool:
     return str(port or 0) in ("0", *os.environ.get(_STORE_VARIABLE, "").split()[1:2])
 
 
-def _forget_other_job(launcher):
+def _forget_other_job(launcher: engine.Launcher) -> None:
     """Removes what _export() has set in a rank of another job, which has started or submitted this one."""
     if _JOB_VARIABLE not in os.environ or launcher.kind not in (*_WITHOUT_STORE, _Kind.none):
         return
@@ -87,34 +100,38 @@ def _forget_other_job(launcher):
         os.environ.pop(name, None)
 
 
-def _may_start_session():
+def _may_start_session() -> bool:
     return os.environ.get(_SESSION_VARIABLE, str(os.getpid())) == str(os.getpid())
 
 
-def _start_session(launcher, timeout=None):
+def _start_session(
+    launcher: engine.Launcher, timeout: timedelta | None = None
+) -> tuple[engine.Network, bool]:
     """Starts the session unless it is running. Returns its network, and whether it uses MPI. Collective over the job."""
     # Without these, the libraries for EFA and Slingshot abort or corrupt memory when a DataLoader forks.
     os.environ.setdefault("FI_EFA_FORK_SAFE", "1")
     os.environ.setdefault("CXI_FORK_SAFE", "1")
-    network, nodes, library = engine.start_session(
-        torch.get_num_threads(), timeout.total_seconds() if timeout else 0
-    )
+    seconds = timeout.total_seconds() if timeout else 0
+    network, nodes, library = engine.start_session(torch.get_num_threads(), seconds)
     os.environ[_SESSION_VARIABLE] = str(os.getpid())
     own_node = nodes[launcher.rank]
     _export(launcher, len(nodes), nodes[: launcher.rank].count(own_node), nodes.count(own_node))
     return network, library != "none"
 
 
-def _listen(is_single_host):
+def _listen(is_single_host: bool) -> socket.socket:
     """Returns a socket for the store, on a port that the firewall admits."""
     if is_single_host:
         return socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
-    family = {"family": socket.AF_INET6, "dualstack_ipv6": True} if socket.has_dualstack_ipv6() else {}
+    has_ipv6 = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
     ports = os.environ.get("TUTTI_PORTS") or "0"  # the session has checked it
     first, _, last = ports.partition("-")
     for port in range(int(first), int(last or first) + 1):
         try:
-            return socket.create_server(("", port), backlog=socket.SOMAXCONN, **family)
+            return socket.create_server(
+                ("", port), backlog=socket.SOMAXCONN, family=family, dualstack_ipv6=has_ipv6
+            )
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
@@ -124,7 +141,7 @@ def _listen(is_single_host):
     )
 
 
-def _serve_store(launcher, network, timeout):
+def _serve_store(launcher: engine.Launcher, network: engine.Network, timeout: timedelta) -> str:
     """Starts the server of the store, and returns the value of _STORE_VARIABLE."""
     global _server
     is_single_host = not network.address and len(set(network.hosts)) == 1
@@ -144,7 +161,7 @@ def _serve_store(launcher, network, timeout):
     return f"{secrets.token_hex(16)} {port} {host}"
 
 
-def _store_of_job(launcher, timeout):
+def _store_of_job(launcher: engine.Launcher, timeout: timedelta) -> distributed.Store:
     """Returns a store that only this rendezvous of this job uses. The first call is collective over the job."""
     if _STORE_VARIABLE not in os.environ:
         if not _may_start_session():
@@ -165,33 +182,42 @@ def _store_of_job(launcher, timeout):
     return distributed.PrefixStore(f"{prefix}/{user} {next(_rendezvous_numbers)}", client)
 
 
-def _size_of_job(launcher, timeout=None):
+def _size_of_job(launcher: engine.Launcher, timeout: timedelta | None = None) -> int:
     """Under PMIx alone, only MPI knows it. A child process inherits WORLD_SIZE."""
     if launcher.size is not None:
         return launcher.size
-    return (
-        len(_start_session(launcher, timeout)[0].hosts)
-        if _may_start_session()
-        else int(os.environ["WORLD_SIZE"])
-    )
+    if not _may_start_session():
+        return int(os.environ["WORLD_SIZE"])
+    network, _ = _start_session(launcher, timeout)
+    return len(network.hosts)
 
 
-def _rendezvous(default, url, timeout=distributed.constants.default_pg_timeout, **options):
+def _rendezvous(
+    default: Callable[..., Iterator[_Rendezvous]],
+    url: str,
+    timeout: timedelta = distributed.constants.default_pg_timeout,
+    **options: object,
+) -> Iterator[_Rendezvous]:
     """Handles the init_methods env://, tcp:// and file://. `default` is the handler of PyTorch."""
     global _roll_call
-    launcher, parts, _roll_call = engine.Launcher(), urlparse(url), None
+    _roll_call = None
+    launcher = engine.Launcher()
+    parts = urlparse(url)
     if launcher.kind == _Kind.none:
         return default(url, timeout=timeout, **options)
     job_size = _size_of_job(launcher, timeout)
 
-    def argument(name, of_launcher):
-        return int(parse_qs(parts.query).get(name, [os.environ.get(name.upper()) or of_launcher])[0])
+    def argument(name: str, of_launcher: int) -> int:
+        if in_url := parse_qs(parts.query).get(name):
+            return int(in_url[0])
+        return int(os.environ.get(name.upper()) or of_launcher)
 
-    rank, size = argument("rank", launcher.rank), argument("world_size", job_size)
+    rank = argument("rank", launcher.rank)
+    size = argument("world_size", job_size)
     port = os.environ.get("MASTER_PORT") if parts.scheme == "env" else parts.port
     if launcher.kind in _WITHOUT_STORE and parts.scheme != "file" and _is_left_to_tutti(port):
         if (rank, size) == (launcher.rank, job_size):
-            return iter([(_store_of_job(launcher, timeout), rank, size)])
+            return iter([_Rendezvous(_store_of_job(launcher, timeout), rank, size)])
         raise ValueError(
             f"tutti: {launcher.name} has started this process as rank {launcher.rank} of {job_size}, but init_process_group is "
             f"called for rank {rank} of {size}. Give a framework the launcher's numbers of nodes and devices. To form another "
@@ -207,16 +233,17 @@ def _rendezvous(default, url, timeout=distributed.constants.default_pg_timeout, 
         and launcher.name != "torchrun"
         and _SESSION_VARIABLE not in os.environ
     ):
-        _roll_call = store, rank, size
-    return iter([(store, rank, size)])
+        _roll_call = _Rendezvous(store, rank, size)
+    return iter([_Rendezvous(store, rank, size)])
 
 
-def start_mpi_if_whole_job(timeout):
+def start_mpi_if_whole_job(timeout: timedelta) -> None:
     """Starts MPI if the group that has just met at an address of its own has each rank of the launcher once. Collective over the group."""
     global _roll_call
     if _roll_call is None:
         return
-    (store, rank, size), _roll_call = _roll_call, None
+    store, rank, size = _roll_call
+    _roll_call = None
     launcher = engine.Launcher()
     keys = [f"tutti/launcher's rank/{each}" for each in range(size)]
     store.set(keys[rank], str(launcher.rank if launcher.offers_mpi else -1))
@@ -234,23 +261,23 @@ def start_mpi_if_whole_job(timeout):
     if sorted(map(int, store.multi_get(keys))) != list(range(size)):
         return
     try:
-        if not _start_session(launcher, timeout)[1]:
+        _, uses_mpi = _start_session(launcher, timeout)
+        if not uses_mpi:
             engine.end_session()
     except ValueError as error:  # the group does not need MPI to form
         if rank == 0:
             _log.warning("tutti: messages between hosts use TCP instead of MPI: %s", error)
 
 
-def read_launcher():
+def read_launcher() -> None:
     """Sets the variables of torchrun under mpirun and srun, and takes over the rendezvous."""
     _forget_other_job(engine.Launcher())
     launcher = engine.Launcher()
+    may_be_shell = launcher.kind == _Kind.slurm and launcher.size == 1
     if launcher.size is None:
         # A framework that found no WORLD_SIZE would train alone, so here MPI cannot wait for init_process_group.
         _size_of_job(launcher)
-    elif launcher.kind in _WITHOUT_STORE and (
-        launcher.kind != _Kind.slurm or launcher.size > 1
-    ):  # one task of Slurm is often a shell
+    elif launcher.kind in _WITHOUT_STORE and not may_be_shell:
         _export(launcher, launcher.size, launcher.local_rank, launcher.local_size)
     try:
         handlers = _torch_private.rendezvous_handlers()
@@ -283,12 +310,13 @@ class Network:
     interface: str
     hosts: dict[str, list[int]]
 
-    def __str__(self):
+    def __str__(self) -> str:
         hosts = "; ".join(
             f"{host}: rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
             for host, ranks in self.hosts.items()
         )
-        return f"launcher {self.launcher}, transport {self.transport}{f' on {self.interface}' if self.interface else ''}, {hosts}"
+        interface = f" on {self.interface}" if self.interface else ""
+        return f"launcher {self.launcher}, transport {self.transport}{interface}, {hosts}"
 
 
 def network(group: distributed.ProcessGroup | None = None) -> Network:
@@ -298,7 +326,7 @@ def network(group: distributed.ProcessGroup | None = None) -> Network:
         ValueError: If the backend of the group for CPU tensors is not tutti.
     """
     group = group or distributed.group.WORLD
-    backend = group and tutti_backend(group)
+    backend = tutti_backend(group) if group else None
     if backend is None:
         raise ValueError(
             "tutti: network() needs a process group whose backend for the CPU is tutti; call init_process_group('tutti') first"

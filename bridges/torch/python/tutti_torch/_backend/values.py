@@ -1,17 +1,23 @@
-"""Sends nested tensors, numbers and strings to other ranks. The object collectives of torch.distributed would unpickle what a peer has
-sent, and so let it run any code in this process."""
+"""Sends nested tensors, numbers and strings to other ranks.
+
+The object collectives of torch.distributed would unpickle what a peer has
+sent, and so let it run any code in this process.
+"""
 
 import collections
 import hashlib
 import io
+from typing import Any, TypeVar
 
 import torch
 from torch import distributed
 
 from .groups import device_for_numbers
 
+_Value = TypeVar("_Value")
 
-def _without_numpy(value):
+
+def _without_numpy(value: Any) -> object:
     """Replaces the scalars of NumPy, which schedules often produce, by equal Python numbers. torch.load(weights_only=True) refuses them."""
     if type(value) in (dict, collections.OrderedDict):
         return type(value)((key, _without_numpy(each)) for key, each in value.items())
@@ -20,22 +26,22 @@ def _without_numpy(value):
     return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0 else value
 
 
-def short_hash(values):
+def short_hash(values: object) -> str:
     return hashlib.sha256(repr(values).encode()).hexdigest()[:8]
 
 
-def pack(value):
+def pack(value: object) -> bytes:
     packed = io.BytesIO()
     torch.save(_without_numpy(value), packed)
     return packed.getvalue()
 
 
-def unpack(packed):
+def unpack(packed: bytes | bytearray) -> Any:
     """Runs no code of the sender. Tensors arrive on the CPU."""
     return torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
 
 
-def _pack_on_all_ranks(value, group):
+def _pack_on_all_ranks(value: object, group: distributed.ProcessGroup) -> tuple[torch.Tensor, list[int]]:
     """Returns this rank's value as a tensor that has the same length on all ranks, and the length of each rank's own bytes."""
     device = device_for_numbers(group)
     own = torch.frombuffer(bytearray(pack(value)), dtype=torch.uint8)
@@ -44,13 +50,13 @@ def _pack_on_all_ranks(value, group):
     return torch.nn.functional.pad(own, (0, int(sizes.max()) - own.numel())).to(device), sizes.tolist()
 
 
-def _unpack_tensor(tensor, size):
+def _unpack_tensor(tensor: torch.Tensor, size: int) -> Any:
     packed = bytearray(size)  # Tensor.numpy() would need NumPy
     torch.frombuffer(packed, dtype=torch.uint8).copy_(tensor[:size])
     return unpack(packed)
 
 
-def broadcast_value(value, source, group):
+def broadcast_value(value: _Value, source: int, group: distributed.ProcessGroup) -> _Value:
     """Returns the value of the rank `source` of the group."""
     is_source = group.rank() == source
     tensor, sizes = _pack_on_all_ranks(value if is_source else None, group)
@@ -58,7 +64,7 @@ def broadcast_value(value, source, group):
     return value if is_source else _unpack_tensor(tensor, sizes[source])
 
 
-def all_gather_values(value, group):
+def all_gather_values(value: _Value, group: distributed.ProcessGroup) -> list[_Value]:
     tensor, sizes = _pack_on_all_ranks(value, group)
     parts = [torch.empty_like(tensor) for _ in sizes]
     distributed.all_gather(parts, tensor, group)

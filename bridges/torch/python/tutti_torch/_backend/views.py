@@ -5,6 +5,7 @@ declared to change its arguments. Those of torch.distributed are not, so results
 """
 
 import functools
+from typing import Any
 
 import torch
 from torch import distributed
@@ -13,23 +14,21 @@ from .. import _torch_private
 from .groups import tutti_backend
 
 
-def _uses_tutti(argument, device):
+def _uses_tutti(argument: Any, device: torch.device) -> bool:
     if not _torch_private.is_boxed_process_group(argument):
         return False
     return tutti_backend(distributed.ProcessGroup.unbox(argument), device) is not None
 
 
-def _kernel(operator, key, keys, *arguments):
+def _kernel(operator: Any, key: torch.DispatchKey, keys: torch.DispatchKeySet, *arguments: object) -> object:
     device = next(filter(torch.is_tensor, _torch_private.tree_leaves(arguments))).device
-    if not any(
-        _uses_tutti(argument, device) for argument in arguments
-    ):  # other backends get copies, as before
+    if not any(_uses_tutti(argument, device) for argument in arguments):  # other backends still get copies
         arguments = _torch_private.map_tensors(lambda tensor: tensor.resolve_conj().resolve_neg(), arguments)
     return operator.redispatch(keys.remove(key), *arguments)
 
 
 @functools.cache
-def pass_views_to_backend():
+def pass_views_to_backend() -> torch.library.Library:
     """Registers kernels that run only for such views. They exist as long as the result, which the cache keeps."""
     library = torch.library.Library("c10d", "IMPL")
     for name in _torch_private.operator_names():

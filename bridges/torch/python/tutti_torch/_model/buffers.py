@@ -8,12 +8,14 @@ import ctypes
 import warnings
 import weakref
 import zlib
+from collections.abc import Iterator
 
 import torch
 from torch import distributed
 
 from .. import _torch_private
 from .._backend.groups import all_gather_numbers, assign, group_of_tutti, is_dtensor, local
+from .parallelism import Parallelism
 
 FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 
@@ -28,7 +30,7 @@ def checksum_of(tensor: torch.Tensor) -> int:
     return zlib.crc32((ctypes.c_char * values.nbytes).from_address(values.data_ptr()))
 
 
-def dense_buffers(parallelism):
+def dense_buffers(parallelism: Parallelism) -> Iterator[tuple[str, torch.nn.Module, str]]:
     """Yields the full name, the module and the key of each buffer that tutti can copy."""
     for prefix, module in parallelism.module.named_modules():
         for key, buffer in module.named_buffers(recurse=False):
@@ -46,23 +48,27 @@ class Buffer:
     or type, as a cache does that grows. Such a buffer is neither read nor written.
     """
 
-    def __init__(self, module: torch.nn.Module, key: str):
+    def __init__(self, module: torch.nn.Module, key: str) -> None:
         self._module = module
         self._key = key
         self._layout = self._current_layout()
-        self.count = 1 + len(self._words_of(local(self.get()).detach().contiguous()))
+        self.count = 1 + len(self._words_of(local(self._tensor()).detach().contiguous()))
         self._is_source_intact = False
         self.checksum = _CHANGED  # of the values at the start of the run, if they have stayed
         self._checks = 0
-        self._seen_tensor = None
-        self._seen_stamp = None
+        self._seen_tensor: weakref.ref[torch.Tensor] | None = None
+        self._seen_stamp: tuple[int, int, int] | None = None
 
     def get(self) -> torch.Tensor | None:
         return getattr(self._module, self._key, None)
 
-    def _current_layout(self):
-        values = local(self.get())
-        return None if values is None else (values.numel(), values.dtype)
+    def _tensor(self) -> torch.Tensor:
+        """The buffer must be intact."""
+        return getattr(self._module, self._key)
+
+    def _current_layout(self) -> tuple[int, torch.dtype] | None:
+        values = self.get()
+        return None if values is None else (local(values).numel(), values.dtype)
 
     def is_intact(self) -> bool:
         return self._current_layout() == self._layout
@@ -81,7 +87,7 @@ class Buffer:
         if offset == 0:
             view[:1].fill_(1)
             view = view[1:]
-        words = self._words_of(self.get().detach().contiguous())
+        words = self._words_of(self._tensor().detach().contiguous())
         view.copy_(words[max(offset - 1, 0) :][: len(view)])
 
     def write(self, offset: int, view: torch.Tensor) -> None:
@@ -92,8 +98,8 @@ class Buffer:
         if not self._is_source_intact or not self.is_intact():
             return
         self.checksum = _CHANGED
-        with torch.inference_mode(self.get().is_inference()):
-            target = self.get().data  # as in DDP, a retained graph must not notice the write
+        with torch.inference_mode(self._tensor().is_inference()):
+            target = self._tensor().data  # as in DDP, a retained graph must not notice the write
             dense = target.contiguous()
             self._words_of(dense)[max(offset - 1, 0) :][: len(view)].copy_(view)
             if dense is not target:
@@ -109,7 +115,7 @@ class Buffer:
             self.write(0, values)
 
     def assume_constant(self) -> None:
-        self.checksum = checksum_of(self.get()) if self.is_intact() else _CHANGED
+        self.checksum = checksum_of(self._tensor()) if self.is_intact() else _CHANGED
         self._checks = 0
 
     def check(self, changed_buffers: int) -> None:
@@ -121,10 +127,11 @@ class Buffer:
         if self.checksum == _CHANGED or not self.is_intact():
             self.checksum = _CHANGED
             return
-        values = self.get()
+        values = self._tensor()
         version = 0 if values.is_inference() else _torch_private.version_counter(values)
         stamp = (values.data_ptr(), version, changed_buffers)
-        is_touched = stamp != self._seen_stamp or values is not self._seen_tensor()
+        is_rebound = self._seen_tensor is None or self._seen_tensor() is not values
+        is_touched = is_rebound or stamp != self._seen_stamp
         self._seen_stamp = stamp
         self._seen_tensor = weakref.ref(values)
         self._checks += 1
@@ -143,14 +150,14 @@ class Buffers:
         private: The other names, if DDP has been told not to broadcast buffers.
     """
 
-    def __init__(self, parallelism):
+    def __init__(self, parallelism: Parallelism) -> None:
         self._parallelism = parallelism
         self._is_copying = not parallelism.ddp or parallelism.ddp.broadcast_buffers
-        self.copied = {}
-        self.statistics = set()
-        self.private = set()
-        self._known = set()
-        self._changed = set()
+        self.copied: dict[str, Buffer] = {}
+        self.statistics: set[str] = set()
+        self.private: set[str] = set()
+        self._known: set[str] = set()
+        self._changed: set[Buffer] = set()
         for name, module, key in dense_buffers(parallelism):
             self._known.add(name)
             if key in _STATISTICS and _torch_private.is_batch_or_instance_norm(module):
@@ -160,8 +167,9 @@ class Buffers:
             elif not is_dtensor(getattr(module, key)):
                 self.copied[name] = Buffer(module, key)
         inside = distributed.group.WORLD if parallelism.is_site else parallelism.inside
-        copies_inside = inside and self.copied and parallelism.has_only_data_parallelism()
-        self._inside = group_of_tutti(inside) if copies_inside else None
+        self._inside: distributed.ProcessGroup | None = None
+        if inside and self.copied and parallelism.has_only_data_parallelism():
+            self._inside = group_of_tutti(inside)
 
     def assume_constant(self) -> None:
         self._changed.clear()

@@ -9,17 +9,38 @@ import enum
 import functools
 import warnings
 import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Protocol
 
 import torch
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import _torch_private
 from .hsdp import NarrowedGroup, replicate_group_of
+from .parallelism import Parallelism
 
-_bypasses = weakref.WeakKeyDictionary()  # by model, so that a copy of a model has none
+# By model, so that a copy of a model has none.
+_bypasses: "weakref.WeakKeyDictionary[object, weakref.ref[_Bypass]]" = weakref.WeakKeyDictionary()
 
 
-def refuse_lost_features(parallelism):
+class Removable(Protocol):
+    def remove(self) -> None: ...
+
+
+class BackwardHooks(Protocol):
+    """What this file calls in the class Hooks of _sync/hooks.py, which documents the methods."""
+
+    @property
+    def steps_of_program(self) -> int: ...
+    def wants_backward(self) -> bool: ...
+    def begin_backward(self, overlaps: bool) -> bool: ...
+    def write_gradient(self, number: int) -> None: ...
+    def end_backward(self) -> None: ...
+    def after_evaluation(self) -> None: ...
+
+
+def refuse_lost_features(parallelism: Parallelism) -> None:
     """Raises an error for options of DDP that would silently stop working."""
     ddp = parallelism.ddp
     if not ddp:
@@ -30,7 +51,7 @@ def refuse_lost_features(parallelism):
         map(_torch_private.is_marked_for_optimizer_in_backward, ddp.parameters())
     )
     if parallelism.across and parallelism.crosses(ddp.process_group):
-        features["mixed_precision= (use torch.autocast)"] = ddp.mixed_precision
+        features["mixed_precision= (use torch.autocast)"] = bool(ddp.mixed_precision)
         features["the Python reducer of torch.compile"] = _torch_private.uses_python_reducer(ddp)
         features["manual finalization of backward"] = getattr(
             ddp, "require_manual_backward_finalization", False
@@ -43,7 +64,7 @@ def refuse_lost_features(parallelism):
             )
 
 
-def _warn_of_hooks(ddp):
+def _warn_of_hooks(ddp: DistributedDataParallel) -> None:
     if _torch_private.has_comm_hook(ddp):
         warnings.warn(
             "synchronize: DDP's communication hook is not called any more, since tutti "
@@ -67,20 +88,20 @@ class _BypassedForward(_torch_private.BypassableDdp):
     def after_bypassed_forward(self, output: object) -> None:
         _bypass_of(self).after_forward(output)
 
-    def register_comm_hook(self, state, hook):
+    def register_comm_hook(self, state: object, hook: Callable[..., object]) -> None:
         if self.is_bypassed():
             raise RuntimeError(
                 "synchronize: DDP's communication hook would not be called, since "
                 "tutti averages the gradients; to compress them, pass codec="
             )
-        return super().register_comm_hook(state, hook)
+        return super().register_comm_hook(state, hook)  # type: ignore[misc]
 
-    def join_hook(self, **keywords):
+    def join_hook(self, **keywords: object) -> Any:
         if self.is_bypassed():
             raise RuntimeError(
                 "synchronize: ranks may have uneven data anyway, and Join would wait for them forever; remove model.join()"
             )
-        return super().join_hook(**keywords)
+        return super().join_hook(**keywords)  # type: ignore[misc]
 
 
 class BypassedDataParallel(_BypassedForward, DistributedDataParallel):
@@ -88,12 +109,12 @@ class BypassedDataParallel(_BypassedForward, DistributedDataParallel):
 
 
 @torch.compiler.disable
-def _bypass_of(model):
+def _bypass_of(model: object) -> "_Bypass | None":
     reference = _bypasses.get(model)
-    return reference and reference()
+    return reference() if reference else None
 
 
-def _tensors_in(output):
+def _tensors_in(output: object) -> Iterator[torch.Tensor]:
     for leaf in _torch_private.tree_leaves(output):
         if torch.is_tensor(leaf):
             yield leaf
@@ -115,58 +136,60 @@ class _Bypass:
     of it is no_sync(), which tells whether a backward pass is the last one of its step.
     """
 
-    def __init__(self, model, parameters, hooks):
-        self._model, self._type, self._hooks = model, type(model), hooks
-        self._state, self._expected_in = (
-            _Backward.IDLE,
-            None,
-        )  # the step in which each further gradient begins an exchange
+    def __init__(
+        self, model: DistributedDataParallel, parameters: Sequence[nn.Parameter], hooks: BackwardHooks
+    ) -> None:
+        self._model = model
+        self._type = type(model)
+        self._reducer = model.reducer
+        self._hooks = hooks
+        self._state = _Backward.IDLE
+        self._expected_in: int | None = None  # the step in which each further gradient begins an exchange
         self._is_end_queued = False
         _warn_of_hooks(model)
         _BypassedForward.require_support()
-        model.reducer = _torch_private.IdleReducer(
-            model.reducer, functools.partial(self._expect_backward, True)
-        )
-        is_plain = type(model) is DistributedDataParallel
-        model.__class__ = (
-            BypassedDataParallel
-            if is_plain
-            else type(type(model).__name__, (_BypassedForward, type(model)), {})
-        )
+        idle = _torch_private.IdleReducer(model.reducer, functools.partial(self._expect_backward, True))
+        model.reducer = idle
+        if self._type is DistributedDataParallel:
+            model.__class__ = BypassedDataParallel
+        else:
+            model.__class__ = type(self._type.__name__, (_BypassedForward, self._type), {})
         _bypasses[model] = weakref.ref(self)
         self._handles = [
             parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
             for number, parameter in enumerate(parameters)
         ]
 
-    def remove(self):
+    def remove(self) -> None:
         for hook in self._handles:
             hook.remove()
-        self._model.__class__, self._model.reducer = self._type, self._model.reducer.original
+        self._model.__class__ = self._type
+        self._model.reducer = self._reducer
         del _bypasses[self._model]
 
-    def _expect_backward(self, is_last, outputs):
+    def _expect_backward(self, is_last: bool, outputs: Iterable[torch.Tensor]) -> None:
         self._expected_in = self._hooks.steps_of_program if is_last and self._hooks.wants_backward() else None
-        self._state, self._is_end_queued = _Backward.IDLE, False
+        self._state = _Backward.IDLE
+        self._is_end_queued = False
         # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the outermost one.
         for tensor in outputs if self._expected_in is not None else ():
             if tensor.requires_grad:
                 tensor.register_hook(self._queue_end)
 
     @torch.compiler.disable
-    def after_forward(self, output):
+    def after_forward(self, output: object) -> None:
         if torch.is_grad_enabled():
             self._expect_backward(self._model.require_backward_grad_sync, _tensors_in(output))
         elif not self._model.module.training:
             self._hooks.after_evaluation()
 
-    def _queue_end(self, _=None):
+    def _queue_end(self, _: torch.Tensor | None = None) -> None:
         if not self._is_end_queued:
             self._is_end_queued = True
             _torch_private.call_after_backward(self._end)
 
     @torch.compiler.disable
-    def _after_gradient(self, number, _):
+    def _after_gradient(self, number: int, _: torch.Tensor) -> None:
         if (
             self._state is _Backward.IDLE
             and self._expected_in == self._hooks.steps_of_program
@@ -180,7 +203,7 @@ class _Bypass:
         if self._state is _Backward.SENDING:
             self._hooks.write_gradient(number)
 
-    def _end(self):
+    def _end(self) -> None:
         """A pass that has changed no gradient of a parameter, such as that of torch.autograd.grad(), does not count."""
         self._is_end_queued = False
         if self._state in (_Backward.SENDING, _Backward.COLLECTING):
@@ -191,10 +214,11 @@ class _Bypass:
 class _EndOfBackward:
     """Exchanges the gradients after DDP or FSDP2 has averaged them inside the replica."""
 
-    def __init__(self, hooks):
-        self._hooks, self._task = hooks, None
+    def __init__(self, hooks: BackwardHooks) -> None:
+        self._hooks = hooks
+        self._task: int | None = None
 
-    def request(self):
+    def request(self) -> None:
         """Call it at least once during the last backward pass of a step."""
         # A pipeline schedule reduces its gradients outside of backward, where the number is -1.
         task = _torch_private.current_backward_pass()
@@ -204,7 +228,7 @@ class _EndOfBackward:
             queue = _torch_private.call_after_backward
             queue(lambda: queue(self._exchange))
 
-    def _exchange(self):
+    def _exchange(self) -> None:
         if self._hooks.begin_backward(overlaps=False):
             self._hooks.end_backward()
 
@@ -212,18 +236,28 @@ class _EndOfBackward:
 class NarrowedDdp:
     """Makes a DDP that spans several replicas average only inside its own."""
 
-    def __init__(self, parallelism, parameters=(), end=None):
-        self._ddp, self._group, self._end = parallelism.ddp, parallelism.ddp.process_group, end
-        _torch_private.set_ddp_group(self._ddp, parallelism.part_inside(self._group))
+    def __init__(
+        self,
+        parallelism: Parallelism,
+        parameters: Sequence[nn.Parameter] = (),
+        end: _EndOfBackward | None = None,
+    ) -> None:
+        assert parallelism.ddp
+        self._ddp = parallelism.ddp
+        self._group = parallelism.ddp.process_group
+        self._end = end
+        inside = parallelism.part_inside(self._group)
+        assert inside
+        _torch_private.set_ddp_group(self._ddp, inside)
         self._handles = [
             parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters
         ]
 
-    def _after_gradient(self, _):
-        if self._ddp.require_forward_param_sync:  # it is false after a forward pass under no_sync()
+    def _after_gradient(self, _: torch.Tensor) -> None:
+        if self._end and self._ddp.require_forward_param_sync:  # false after a forward pass under no_sync()
             self._end.request()
 
-    def remove(self):
+    def remove(self) -> None:
         for hook in self._handles:
             hook.remove()
         _torch_private.set_ddp_group(self._ddp, self._group)
@@ -232,7 +266,7 @@ class NarrowedDdp:
 class NarrowedHsdp:
     """Makes all units of HSDP that span several replicas average only inside their own."""
 
-    def __init__(self, parallelism, end=None):
+    def __init__(self, parallelism: Parallelism, end: _EndOfBackward | None = None) -> None:
         self._originals = {
             each: group for each in parallelism.fsdp_groups() if (group := each.replicate_group())
         }
@@ -242,14 +276,17 @@ class NarrowedHsdp:
                 narrowed = NarrowedGroup(whole, parallelism.part_inside(whole), end.request if end else None)
                 parameters.set_replicate_group(narrowed)
 
-    def remove(self):
+    def remove(self) -> None:
         for parameters, group in self._originals.items():
             parameters.set_replicate_group(group)
 
 
-def keep_gradients_in_replica(parallelism, parameters, hooks):
+def keep_gradients_in_replica(
+    parallelism: Parallelism, parameters: Sequence[nn.Parameter], hooks: BackwardHooks
+) -> list[Removable]:
     """Confines DDP or HSDP to this replica. Returns handles whose remove() undoes that."""
-    ddp, end = parallelism.ddp, _EndOfBackward(hooks)
+    ddp = parallelism.ddp
+    end = _EndOfBackward(hooks)
     if not parallelism.across:  # the whole job is this replica
         return []
     if not ddp:

@@ -3,8 +3,12 @@
 import contextlib
 import copy
 import warnings
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
 
 import torch
+from torch import nn
+from torch.optim import Optimizer
 
 from .. import _torch_private
 from .._backend.groups import local
@@ -24,7 +28,7 @@ _ACCUMULATORS = (
 )
 
 
-def unwrapped(optimizer):
+def unwrapped(optimizer: object) -> list[Optimizer]:
     """Returns the list of optimizers that do the work. The wrappers of Accelerate, Lightning and torchtitan have no state of their own."""
     if type(optimizer).__module__.startswith("deepspeed.runtime"):
         raise ValueError(
@@ -41,27 +45,35 @@ def unwrapped(optimizer):
     return [optimizer]
 
 
-def holder_of_state(optimizer):
+def holder_of_state(optimizer: Optimizer) -> Optimizer:
     """ZeroRedundancyOptimizer keeps this rank's part of the state in another optimizer."""
-    return optimizer.optim if hasattr(optimizer, "consolidate_state_dict") else optimizer
+    is_zero = hasattr(optimizer, "consolidate_state_dict")
+    return optimizer.optim if is_zero else optimizer  # type: ignore[attr-defined]
 
 
-def parameters_of(optimizer):
+def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
     """Returns the parameters in the order by which state_dict() numbers them."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def state_keys(optimizer):
-    """Returns the names of the momentum and the second moment in the state of an optimizer, as far as it has them."""
+class StateKeys(NamedTuple):
+    """The names of the moments in the state of an optimizer, as far as it has them."""
+
+    momentum: str | None
+    second_moment: str | None
+
+
+def state_keys(optimizer: Optimizer) -> StateKeys:
     settings = optimizer.param_groups[0]
     if "betas" in settings:
-        return "exp_avg", "exp_inf" if isinstance(optimizer, torch.optim.Adamax) else "exp_avg_sq"
-    return ("momentum_buffer" if settings.get("momentum") else None), (
-        "square_avg" if isinstance(optimizer, torch.optim.RMSprop) else None
+        return StateKeys("exp_avg", "exp_inf" if isinstance(optimizer, torch.optim.Adamax) else "exp_avg_sq")
+    return StateKeys(
+        momentum="momentum_buffer" if settings.get("momentum") else None,
+        second_moment="square_avg" if isinstance(optimizer, torch.optim.RMSprop) else None,
     )
 
 
-def is_empty_step(optimizer):
+def is_empty_step(optimizer: Optimizer) -> bool:
     """Whether a step only creates the optimizer's state, as torch.distributed.checkpoint does it: with zero gradients and rate."""
     if optimizer.state or any(float(group.get("lr", 1) or 0) for group in optimizer.param_groups):
         return False
@@ -70,7 +82,7 @@ def is_empty_step(optimizer):
     )
 
 
-def has_trained(optimizer):
+def has_trained(optimizer: Optimizer) -> bool:
     """Whether an optimizer has the state of real steps."""
     tensors = (
         local(each)
@@ -82,23 +94,22 @@ def has_trained(optimizer):
 
 
 @torch.no_grad()
-def clear(optimizer, is_shared):
-    """Clears what the engine has left of the state of a bad replica. State that may be weights, or that other ranks share, stays."""
-    is_adam = state_keys(optimizer)[0] == "exp_avg"
+def clear(optimizer: Optimizer, is_shared: Callable[[nn.Parameter], object]) -> None:
+    """Clears what the engine has left of the state of a diverged replica. State that may be weights, or that other ranks share, stays."""
+    is_adam = state_keys(optimizer).momentum == "exp_avg"
     for parameter in parameters_of(optimizer):
         state = optimizer.state.get(parameter, {})
         for key, values in state.items():
             if not torch.is_tensor(values) or not values.is_floating_point():
                 continue
-            if not is_shared(parameter) and (
-                key in _ACCUMULATORS or (key == "step" and is_adam and "exp_avg" in state)
-            ):
+            accumulates = key in _ACCUMULATORS or (key == "step" and is_adam and "exp_avg" in state)
+            if accumulates and not is_shared(parameter):
                 values.zero_()
             else:
                 local(values).nan_to_num_(0, 0, 0)
 
 
-def load_exactly(optimizer, saved):
+def load_exactly(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     """Loads a state_dict, and undoes the cast of its tensors to the type of the parameters."""
     optimizer.load_state_dict(saved)
     for number, parameter in enumerate(parameters_of(optimizer)):
@@ -115,7 +126,7 @@ def load_exactly(optimizer, saved):
 # ---- Schedule-free optimizers put other weights into the model for evaluation.
 
 
-def modes_of(optimizers):
+def modes_of(optimizers: Iterable[Optimizer]) -> dict[Optimizer, bool]:
     """Returns for each optimizer that has train() and eval() whether it is in training mode."""
     return {
         each: each.param_groups[0]["train_mode"]
@@ -124,16 +135,22 @@ def modes_of(optimizers):
     }
 
 
-def set_modes(modes):
+def set_modes(modes: Mapping[Optimizer, bool]) -> None:
     for optimizer, is_training in modes.items():
         if optimizer.param_groups[0]["train_mode"] != is_training:
-            optimizer.train() if is_training else optimizer.eval()
+            getattr(optimizer, "train" if is_training else "eval")()
 
 
 # ---- Optimizers that keep their own copy of the weights
 
 
-def _end_of_toy_run(optimizer, group, first, shift, gradients):
+def _end_of_toy_run(
+    optimizer: Optimizer,
+    group: dict[str, Any],
+    first: torch.Tensor,
+    shift: torch.Tensor,
+    gradients: list[torch.Tensor],
+) -> torch.Tensor:
     toy = torch.nn.Parameter(first.clone())
     settings = {key: value for key, value in group.items() if key not in ("params", "param_names")}
     twin = object.__new__(type(optimizer))
@@ -152,7 +169,7 @@ def _end_of_toy_run(optimizer, group, first, shift, gradients):
     return toy.detach().float()
 
 
-def kept_of_an_exchange(optimizer):
+def kept_of_an_exchange(optimizer: Optimizer) -> float | None:
     """Returns the fraction of an external change of the weights that survives three steps, or None if the test cannot run.
 
     Two twins of the optimizer get the same gradients for a toy parameter, and one has its weights shifted. The original is not touched.
@@ -183,12 +200,11 @@ def kept_of_an_exchange(optimizer):
 class Schedule:
     """Steps the scheduler= of synchronize(), if there is one, so that it follows the step of the run."""
 
-    def __init__(self, scheduler, optimizers):
-        self.scheduler, self.steps = scheduler, 0
-        self._count, self._increment = (
-            None,
-            1,
-        )  # by its own counter, which Accelerate advances once for each process
+    def __init__(self, scheduler: Any, optimizers: Iterable[Optimizer]) -> None:
+        self.scheduler = scheduler
+        self.steps = 0
+        self._count: int | None = None  # the scheduler's own counter
+        self._increment = 1  # of the counter in a step; Accelerate advances it once for each process
         if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ValueError(
                 "synchronize: ReduceLROnPlateau follows a metric, not the step; leave out scheduler=, and step it yourself"
@@ -196,17 +212,18 @@ class Schedule:
         if hasattr(scheduler, "optimizer") and not set(unwrapped(scheduler.optimizer)) <= set(optimizers):
             raise ValueError("synchronize: scheduler= belongs to another optimizer; pass that one too")
 
-    def _own_count(self):
+    def _own_count(self) -> int | None:
         inner = getattr(self.scheduler, "scheduler", self.scheduler)  # Accelerate wraps it
         if isinstance(inner, torch.optim.lr_scheduler.ChainedScheduler):
             inner = _torch_private.first_of_chain(inner)
         return getattr(inner, "last_epoch", None)
 
-    def continue_at(self, step):
+    def continue_at(self, step: int) -> None:
         """Notes that the scheduler, as it is now, belongs to this step of the run."""
-        self.steps, self._count = step, self._own_count()
+        self.steps = step
+        self._count = self._own_count()
 
-    def follow(self, step):
+    def follow(self, step: int) -> None:
         if not self.scheduler:
             return
         for _ in range(self.steps, step):
@@ -214,10 +231,11 @@ class Schedule:
                 if self.steps == 0:  # this rank may have skipped the first step
                     warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                 self.scheduler.step()
-            self._increment = self._count is not None and self._own_count() - self._count
+            count = self._own_count()
+            self._increment = 0 if count is None or self._count is None else count - self._count
             self.continue_at(self.steps + 1)
 
-    def require_untouched(self):
+    def require_untouched(self) -> None:
         if self._count is not None and self._increment and self._own_count() == self._count + self._increment:
             raise RuntimeError(
                 "synchronize: the program steps scheduler= too, so its schedule would run twice as fast; remove the call "

@@ -8,12 +8,14 @@ Each rank exchanges its own shards along its rail. A tensor that several ranks o
 is cut by rows among these *sharers*. So each value leaves a replica once, and the copies inside it keep equal bits.
 """
 
-import collections
+import dataclasses
 import math
 import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
 
 import torch
-from torch import distributed
+from torch import distributed, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
@@ -30,11 +32,34 @@ from .._backend.groups import (
 from ..membership import Membership
 from .hsdp import replicate_group_of
 
-# `replica` is the first rank of the replica, `index` the rank within it, and `size` the number of its ranks.
-_Place = collections.namedtuple("_Place", ["rank", "replica", "index", "size"])
+if TYPE_CHECKING:
+    from torch.distributed.fsdp import FSDPModule
+    from torch.distributed.tensor import Placement
 
 
-def _flatten_and_pad(values, length):
+@dataclasses.dataclass(frozen=True, order=True)
+class _Place:
+    """Where a rank is in its replica."""
+
+    rank: int
+    replica: int  # the first rank of the replica
+    index: int  # the rank within the replica
+    size: int  # the number of the replica's ranks
+
+
+@dataclasses.dataclass(frozen=True)
+class _Layout:
+    """How a DTensor is spread over the ranks."""
+
+    mesh: DeviceMesh
+    placements: tuple["Placement", ...]
+
+
+def _all_gather_places(place: _Place, group: distributed.ProcessGroup | None) -> list[_Place]:
+    return [_Place(*row) for row in all_gather_numbers(dataclasses.astuple(place), group)]
+
+
+def _flatten_and_pad(values: torch.Tensor, length: int) -> torch.Tensor:
     """Returns a flat copy with zeros at its end."""
     result = values.new_zeros(length)
     result[: values.numel()].view(values.shape).copy_(values)
@@ -44,33 +69,34 @@ def _flatten_and_pad(values, length):
 class Sharers:
     """The ranks of a replica that hold the same values of a tensor. All methods take local tensors, and use the group's own backend."""
 
-    def __init__(self, group):
+    def __init__(self, group: distributed.ProcessGroup) -> None:
         self.group = group
 
-    def _rows_per_rank(self, tensor):
+    def _rows_per_rank(self, tensor: torch.Tensor) -> int:
         return math.ceil(len(torch.atleast_1d(tensor)) / self.group.size())
 
-    def _padded_size(self, tensor):
+    def _padded_size(self, tensor: torch.Tensor) -> int:
         """Collectives need equal parts, so a part with fewer rows is padded to this many elements."""
         return self._rows_per_rank(tensor) * math.prod(tensor.shape[1:])
 
-    def first_row(self, tensor):
+    def first_row(self, tensor: torch.Tensor) -> int:
         return self.group.rank() * self._rows_per_rank(tensor)
 
-    def rows(self, tensor):
+    def rows(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns a view of this rank's rows, as FSDP2 cuts them. The last ranks may get fewer, or none."""
         return torch.atleast_1d(tensor.detach())[self.first_row(tensor) :][: self._rows_per_rank(tensor)]
 
-    def reduce_scatter(self, tensor):
+    def reduce_scatter(self, tensor: torch.Tensor) -> None:
         """Replaces this rank's rows by their mean over the sharers."""
         size = self._padded_size(tensor)
         # Dividing first keeps the sum within the range of float16, as in DDP.
         whole = _flatten_and_pad(tensor.detach(), self.group.size() * size).div_(self.group.size())
-        mean, rows = whole.new_empty(size), self.rows(tensor)
+        mean = whole.new_empty(size)
+        rows = self.rows(tensor)
         distributed.reduce_scatter_tensor(mean, whole, group=self.group)
         rows.copy_(mean[: rows.numel()].view(rows.shape))
 
-    def all_gather(self, tensor):
+    def all_gather(self, tensor: torch.Tensor) -> None:
         """Replaces all rows by those of the rank to which they belong."""
         rows = _flatten_and_pad(self.rows(tensor), self._padded_size(tensor))
         whole = rows.new_empty(self.group.size() * len(rows))
@@ -78,16 +104,27 @@ class Sharers:
         tensor.detach().copy_(whole[: tensor.numel()].view(tensor.shape))
 
 
-def _layout_of(tensor):
-    return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
+def _layout_of(tensor: torch.Tensor) -> _Layout | None:
+    return _Layout(tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
 
-def _shard_number(layout):
+def _coordinate_in(mesh: DeviceMesh) -> Sequence[int]:
+    coordinate = mesh.get_coordinate()
+    if coordinate is None:
+        raise ValueError(
+            f"tutti: a parameter is on {mesh}, which lacks this rank; pass only this rank's part of the model"
+        )
+    return coordinate
+
+
+def _shard_number(layout: _Layout | None) -> int:
     """Numbers the shards of a layout. Ranks that hold the same one get the same number."""
+    if layout is None:
+        return 0
     number = 0
-    for dimension, placement in enumerate(layout[1] if layout else ()):
+    for dimension, placement in enumerate(layout.placements):
         if not placement.is_replicate():
-            number = number * layout[0].size(dimension) + layout[0].get_coordinate()[dimension]
+            number = number * layout.mesh.size(dimension) + _coordinate_in(layout.mesh)[dimension]
     return number
 
 
@@ -104,8 +141,15 @@ class Parallelism:
         shard: A string that is equal on the ranks that hold the same shards of all parameters.
     """
 
-    def __init__(self, call, model, across, may_be_alone=False):
-        self.call, self.model = call, model
+    def __init__(
+        self,
+        call: str,
+        model: nn.Module,
+        across: DeviceMesh | distributed.ProcessGroup | Membership | None,
+        may_be_alone: bool = False,
+    ) -> None:
+        self.call = call
+        self.model = model
         self.ddp = next(
             (module for module in model.modules() if isinstance(module, DistributedDataParallel)), None
         )
@@ -113,46 +157,46 @@ class Parallelism:
         self.module = _torch_private.uncompiled(module)
         self._refuse_other_wrappers()
         self.units = {
-            name: each
+            name: cast("FSDPModule", each)
             for name, each in self.module.named_modules()
             if hasattr(each, "reshard") and hasattr(each, "unshard")
         }
         self.reshard()
         self.ignored = self._ignored_names()
         self._layouts = list(dict.fromkeys(map(_layout_of, self.module.parameters())))
-        self.meshes = list(dict.fromkeys(layout[0] for layout in self._layouts if layout))
+        self.meshes = list(dict.fromkeys(layout.mesh for layout in self._layouts if layout))
         self.shard = "/".join(str(_shard_number(layout)) for layout in self._layouts)
-        self.across = self.inside = None
+        self.across: distributed.ProcessGroup | None = None
+        self.inside: distributed.ProcessGroup | None = None
         self.is_site = False
-        self._sharers = {}
+        self._sharers: dict[_Layout | None, Sharers | None] = {}
         if isinstance(across, Membership):
             self.is_site = distributed.is_initialized() and distributed.get_world_size() > 1
             self._require_one_replica()
             return
         if not distributed.is_initialized():
             raise ValueError(f'{call}: call torch.distributed.init_process_group("tutti") first')
-        known = [
-            *(group for mesh in self.meshes for group in mesh.get_all_groups()),
-            *([self.ddp.process_group] if self.ddp else []),
-        ]
+        known = [group for mesh in self.meshes for group in mesh.get_all_groups()]
+        if self.ddp:
+            known.append(self.ddp.process_group)
         self._groups = {ranks_of(group): group for group in known}
         rail = self._default_rail(may_be_alone) if across is None else self._as_group(across)
         self._others = ranks_of(rail) - {distributed.get_rank()} if rail else frozenset()
         self._refuse_shards_along_rail()
-        self.across = rail and group_of_tutti(rail)
+        self.across = group_of_tutti(rail) if rail else None
         self._parts_inside = {ranks: self._find_part_inside(group) for ranks, group in self._groups.items()}
         self.inside = self._group_of(self._find_replica())
         self._require_matching_rails()
         self._find_sharers()
 
-    def _ignored_names(self):
+    def _ignored_names(self) -> set[str]:
         """Returns the tensors that stay with each rank. FSDP2 reduces all of its parameters."""
         if self.ddp:
             return self.ddp.parameters_to_ignore
         names = _torch_private.names_marked_as_ignored(self.module)
         return names - dict(self.module.named_parameters()).keys() if self.units else names
 
-    def reshard(self):
+    def reshard(self) -> None:
         """Makes FSDP2 drop the whole parameters that a forward pass without backward has left, so that it uses the shards again."""
         for unit in self.units.values():
             unit.reshard()
@@ -165,7 +209,7 @@ class Parallelism:
                 found.setdefault(group, name)
         return found
 
-    def trained(self):
+    def trained(self) -> dict[str, nn.Parameter]:
         """Returns the parameters that ranks train together, by name."""
         return {
             name: each
@@ -173,43 +217,47 @@ class Parallelism:
             if each.requires_grad and name not in self.ignored
         }
 
-    def crosses(self, group):
+    def crosses(self, group: distributed.ProcessGroup) -> bool:
         """Whether a process group has a rank of another replica."""
         return bool(ranks_of(group) & self._others)
 
-    def part_inside(self, group):
+    def part_inside(self, group: distributed.ProcessGroup) -> distributed.ProcessGroup | None:
         """Returns the part of DDP's group or of a mesh dimension that lies in this replica. None if that is this rank alone."""
         return self._group_of(self._parts_inside[ranks_of(group)])
 
-    def sharers(self, parameter):
+    def sharers(self, parameter: torch.Tensor) -> Sharers | None:
         """Returns the Sharers of a parameter, or None if no other rank of the replica holds its values."""
         return self._sharers.get(_layout_of(parameter))
 
-    def is_plain(self):
+    def is_plain(self) -> bool:
         """Whether the model has neither DDP nor DTensors, so that PyTorch does nothing to keep it equal between ranks."""
         return not self.ddp and not self.meshes
 
-    def has_sharers(self):
+    def has_sharers(self) -> bool:
         return any(self._sharers.values())
 
-    def own_rows(self, parameter, tensor=None):
+    def own_rows(self, parameter: torch.Tensor, tensor: torch.Tensor | None = None) -> torch.Tensor:
         """Returns what this rank exchanges of a parameter, or of a tensor with its layout, such as its gradient."""
-        values, sharers = local(parameter if tensor is None else tensor), self.sharers(parameter)
+        values = local(parameter if tensor is None else tensor)
+        sharers = self.sharers(parameter)
         return sharers.rows(values) if sharers else values
 
-    def position(self, parameter):
+    def position(self, parameter: torch.Tensor) -> tuple[int, ...]:
         """Returns the index in the whole parameter at which own_rows() begins. A scalar counts as a vector."""
         offsets = _torch_private.shard_offsets(parameter) if is_dtensor(parameter) else [0] * parameter.dim()
-        offsets, sharers = offsets or [0], self.sharers(parameter)
-        return (offsets[0] + (sharers.first_row(local(parameter)) if sharers else 0), *offsets[1:])
+        offsets = offsets or [0]
+        if sharers := self.sharers(parameter):
+            offsets[0] += sharers.first_row(local(parameter))
+        return tuple(offsets)
 
-    def on_any_rank_inside(self, flags):
+    def on_any_rank_inside(self, flags: Sequence[bool]) -> list[int]:
         """Returns for each flag whether a rank of the replica has set it."""
+        assert self.inside
         found = torch.tensor(flags, dtype=torch.uint8, device=device_for_numbers(self.inside))
         distributed.all_reduce(found, distributed.ReduceOp.MAX, self.inside)
         return found.tolist()
 
-    def has_only_data_parallelism(self):
+    def has_only_data_parallelism(self) -> bool:
         """Whether the ranks of this replica differ only in their data, so that their buffers mean the same."""
         groups = [each.shard_group() for each in self.fsdp_groups()]
         groups += map(replicate_group_of, self.fsdp_groups())
@@ -222,7 +270,7 @@ class Parallelism:
 
     # ---- Finding the rail
 
-    def _refuse_other_wrappers(self):
+    def _refuse_other_wrappers(self) -> None:
         fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
         for module in self.model.modules():
             if isinstance(module, fsdp1):
@@ -236,17 +284,17 @@ class Parallelism:
                     "only tutti's backend"
                 )
 
-    def _require_one_replica(self):
-        ranks = max((mesh.size() for mesh in self.meshes), default=1) * (
-            self.ddp.process_group.size() if self.ddp else 1
-        )
+    def _require_one_replica(self) -> None:
+        ranks = max((mesh.size() for mesh in self.meshes), default=1)
+        if self.ddp:
+            ranks *= self.ddp.process_group.size()
         if not self.is_plain() and ranks < distributed.get_world_size():
             raise ValueError(
                 f"{self.call}: with a membership, this whole job is one replica, but the model spans only {ranks} of its "
                 f"{distributed.get_world_size()} ranks; give DDP or fully_shard() all of them, or start a job for each replica"
             )
 
-    def _as_group(self, across):
+    def _as_group(self, across: object) -> distributed.ProcessGroup:
         if isinstance(across, DeviceMesh):
             if across.ndim != 1:
                 raise ValueError(
@@ -260,7 +308,7 @@ class Parallelism:
             )
         return across
 
-    def _default_rail(self, may_be_alone):
+    def _default_rail(self, may_be_alone: bool) -> distributed.ProcessGroup | None:
         if self.ddp:
             return self.ddp.process_group
         if group := next(filter(None, map(replicate_group_of, self.fsdp_groups())), None):
@@ -275,17 +323,20 @@ class Parallelism:
             'and pass across=mesh["site"]'
         )
 
-    def _refuse_shards_along_rail(self):
+    def _refuse_shards_along_rail(self) -> None:
         for name, parameter in self.module.named_parameters():
-            for dimension, placement in enumerate(getattr(parameter, "placements", ())):
+            layout = _layout_of(parameter)
+            if layout is None:
+                continue
+            for dimension, placement in enumerate(layout.placements):
                 if placement.is_partial():
                     raise ValueError(
                         f"{self.call}: {name} has the placement {placement}; expected Shard or Replicate"
                     )
                 if not placement.is_replicate():
-                    self._refuse_other_shard(ranks_of(parameter.device_mesh.get_group(dimension)), name)
+                    self._refuse_other_shard(ranks_of(layout.mesh.get_group(dimension)), name)
 
-    def _refuse_other_shard(self, ranks, name):
+    def _refuse_other_shard(self, ranks: frozenset[int], name: str) -> None:
         if ranks & self._others:
             raise ValueError(
                 f"{self.call}: rank {min(ranks & self._others)} is in across=, but has another shard of {name}; pass the ranks "
@@ -294,9 +345,10 @@ class Parallelism:
 
     # ---- Finding the replica
 
-    def _find_part_inside(self, group):
+    def _find_part_inside(self, group: distributed.ProcessGroup) -> frozenset[int]:
         """Returns the ranks of a group that belong to this replica: those that have the same place on their rails."""
-        ranks, rail = distributed.get_process_group_ranks(group), self._others | {distributed.get_rank()}
+        ranks = distributed.get_process_group_ranks(group)
+        rail = self._others | {distributed.get_rank()}
         if not self.crosses(group):
             return frozenset(ranks)
         if rail.issuperset(ranks):
@@ -306,23 +358,20 @@ class Parallelism:
                 f"{self.call}: across= has the ranks {sorted(rail)}, which only partly overlap with the model's group {ranks}; "
                 "pass one rank of each replica"
             )
+        assert self.across
         places = all_gather_numbers([self.across.rank()], group)
         return frozenset(rank for rank, (place,) in zip(ranks, places) if place == self.across.rank())
 
-    def _find_replica(self):
+    def _find_replica(self) -> frozenset[int]:
         parts = [frozenset([distributed.get_rank()]), *self._parts_inside.values()]
         for mesh in self.meshes:
             ranks = mesh.mesh.cpu()
             for dimension, group in enumerate(mesh.get_all_groups()):
-                line = mesh.mesh[
-                    tuple(
-                        slice(None) if each == dimension else at
-                        for each, at in enumerate(mesh.get_coordinate())
-                    )
-                ].tolist()
-                kept = [
-                    index for index, rank in enumerate(line) if rank in self._parts_inside[ranks_of(group)]
-                ]
+                along: list[int | slice] = list(_coordinate_in(mesh))
+                along[dimension] = slice(None)
+                line = mesh.mesh[tuple(along)].tolist()
+                inside = self._parts_inside[ranks_of(group)]
+                kept = [index for index, rank in enumerate(line) if rank in inside]
                 ranks = ranks.index_select(dimension, torch.tensor(kept, device="cpu"))
             parts.append(frozenset(ranks.flatten().tolist()))
         replica = max(parts, key=len)
@@ -334,26 +383,23 @@ class Parallelism:
             )
         return replica
 
-    def _group_of(self, ranks):
+    def _group_of(self, ranks: frozenset[int]) -> distributed.ProcessGroup | None:
         if len(ranks) > 1 and ranks not in self._groups:
             # The backend that the program has chosen for these ranks is the right one for their links.
             like = max(self._groups, key=lambda known: len(known & ranks))
             self._groups[ranks] = new_group_like(self._groups[like], ranks)
         return self._groups[ranks] if len(ranks) > 1 else None
 
-    def _require_matching_rails(self):
-        rank, inside = distributed.get_rank(), self.inside
-        own = (
-            _Place(rank, min(ranks_of(inside)), inside.rank(), inside.size())
-            if inside
-            else _Place(rank, rank, 0, 1)
-        )
-        places = [_Place(*row) for row in all_gather_numbers(own, self.across)]
+    def _require_matching_rails(self) -> None:
+        rank = distributed.get_rank()
+        replica = ranks_of(self.inside) if self.inside else frozenset([rank])
+        own = _Place(rank, min(replica), self.inside.rank() if self.inside else 0, len(replica))
+        places = _all_gather_places(own, self.across)
         other = next((place for place in places if (place.index, place.size) != (own.index, own.size)), own)
         # Only some rails may be wrong, so the ranks of a replica tell each other what they have found.
-        findings = all_gather_numbers([hash(tuple(place.replica for place in places)), *own, *other], inside)
-        for _, *pair in findings:
-            first, second = sorted([_Place(*pair[: len(own)]), _Place(*pair[len(own) :])])
+        joined = all_gather_numbers([hash(tuple(place.replica for place in places))], self.inside)
+        for pair in zip(_all_gather_places(own, self.inside), _all_gather_places(other, self.inside)):
+            first, second = sorted(pair)
             if first.size != second.size:
                 raise ValueError(
                     f"{self.call}: the replica of rank {first.rank} has {first.size} ranks, but that of rank {second.rank} has "
@@ -364,20 +410,21 @@ class Parallelism:
                     f"{self.call}: across= joins rank {first.rank}, which is rank {first.index} of its replica, with rank "
                     f"{second.rank}, which is rank {second.index} of its replica; pass the ranks that have the same place in each"
                 )
-        if len({finding[0] for finding in findings}) > 1:
+        if any(each != joined[0] for each in joined):
             raise ValueError(
-                f"{self.call}: the ranks {sorted(ranks_of(inside))} are a replica, but their across= join different replicas; "
+                f"{self.call}: the ranks {sorted(replica)} are a replica, but their across= join different replicas; "
                 "pass one rank of each"
             )
 
-    def _find_sharers(self):
+    def _find_sharers(self) -> None:
         """A tensor counts as replicated over the ranks that its mesh does not have. checks.py tests that guess."""
         if not self.inside:
             return
         numbers = all_gather_numbers(list(map(_shard_number, self._layouts)), self.inside)
-        ranks, own = distributed.get_process_group_ranks(self.inside), numbers[self.inside.rank()]
+        ranks = distributed.get_process_group_ranks(self.inside)
+        own = numbers[self.inside.rank()]
         for column, layout in enumerate(self._layouts):
             group = self._group_of(
                 frozenset(rank for rank, row in zip(ranks, numbers) if row[column] == own[column])
             )
-            self._sharers[layout] = group and Sharers(group)
+            self._sharers[layout] = Sharers(group) if group else None

@@ -1,20 +1,24 @@
 """The tensors of this rank, as the engine sees them."""
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 import warnings
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
 import torch
+from torch import nn
 
 from .. import _torch_private, engine
 from .._backend.groups import assign, is_dtensor, local
-from ..settings import fragments_of, skipped_parameters
+from ..settings import Codec, Method, fragments_of, skipped_parameters
 from . import optimizers
-from .buffers import FLOATS, Buffers, dense_buffers
+from .buffers import FLOATS, Buffer, Buffers, dense_buffers
+from .parallelism import Parallelism, Sharers
 
 
-def flat(tensor):
+def flat(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the elements of this rank in the order of their memory."""
     values = local(tensor).detach()
     if values.is_contiguous():
@@ -22,41 +26,44 @@ def flat(tensor):
     return values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).view(-1)
 
 
-def _is_dense(tensor):
+def _flat_if_dense(tensor: torch.Tensor) -> torch.Tensor | None:
+    """Returns None if the tensor's memory has gaps, as in a slice of another tensor."""
     try:
-        return flat(tensor) is not None
+        return flat(tensor)
     except RuntimeError:
-        return False
+        return None
 
 
-def sample_of(tensor, count):
+def sample_of(tensor: torch.Tensor, count: int) -> torch.Tensor:
     """Returns about `count` elements that are spread over this rank's part of a tensor. They are a view unless it has gaps."""
-    values = flat(tensor) if _is_dense(tensor) else local(tensor).detach().reshape(-1)
+    values = _flat_if_dense(tensor)
+    if values is None:
+        values = local(tensor).detach().reshape(-1)
     return values[:: len(values) // count | 1]  # an odd stride does not stay in one column
 
 
-def copy_to_host(tensor):
+def copy_to_host(tensor: torch.Tensor) -> torch.Tensor:
     return local(tensor).detach().to("cpu", copy=True)
 
 
 @functools.cache
-def _why_no_kernels(device):
+def _why_no_kernels(device: torch.device) -> str:
     if device.type != "cuda" or torch.version.hip:
         return "tutti has kernels only for CUDA"
     with torch.cuda.device(device):
         reason = engine.why_no_gpu_kernels()
-    return (
-        reason
-        and f"tutti cannot use its kernels: {reason}; reinstall it with an nvcc of CUDA {torch.version.cuda} in PATH"
-    )
+    if not reason:
+        return ""
+    return f"tutti cannot use its kernels: {reason}; reinstall it with an nvcc of CUDA {torch.version.cuda} in PATH"
 
 
-def gpu_for(parameters, offload):
+def gpu_for(parameters: Iterable[torch.Tensor], offload: bool | None) -> torch.device | None:
     """Returns the GPU on which the engine computes for these parameters, or None for the host."""
     devices = {local(each).device for each in parameters}
     if offload or all(each.type == "cpu" for each in devices):
         return None
-    if not (reason := "they are on several devices" if len(devices) > 1 else _why_no_kernels(*devices)):
+    reason = "they are on several devices" if len(devices) > 1 else _why_no_kernels(*devices)
+    if not reason:
         return devices.pop()
     warnings.warn(
         "tutti: each exchange copies the parameters or gradients to the CPU and encodes them there, which stalls the device for 2 "
@@ -66,18 +73,33 @@ def gpu_for(parameters, offload):
     return None
 
 
-def describe(name, values, role, compress=True, fragment=0, is_direct=False):
+def describe(
+    name: str,
+    values: torch.Tensor,
+    role: engine.Role,
+    compress: bool = True,
+    fragment: int = 0,
+    is_direct: bool = False,
+) -> engine.Tensor:
     """Describes a tensor to the engine. With `is_direct`, its memory stays the same, so the engine may keep a pointer."""
     is_direct = is_direct and values.is_cpu and values.dtype == torch.float32 and values.is_contiguous()
     return engine.Tensor(
-        name,
-        values.numel(),
-        len(values) if values.dim() > 1 else 0,
-        role,
-        compress,
-        fragment,
-        values if is_direct else None,
+        name=name,
+        count=values.numel(),
+        rows=len(values) if values.dim() > 1 else 0,
+        role=role,
+        compress=compress,
+        fragment=fragment,
+        values=values if is_direct else None,
     )
+
+
+@dataclasses.dataclass(frozen=True)
+class _Source:
+    """Where a tensor of the engine is in PyTorch."""
+
+    get: Callable[[], torch.Tensor | None]  # returns None for an optimizer state that does not exist yet
+    sharers: Sharers | None = None
 
 
 class Replica:
@@ -93,17 +115,23 @@ class Replica:
         gpu: See gpu_for().
     """
 
-    def __init__(self, parallelism, optimizer, method, codec, offload):
-        self.parallelism, self.optimizers = parallelism, optimizers.unwrapped(optimizer)
+    def __init__(
+        self,
+        parallelism: Parallelism,
+        optimizer: object,
+        method: Method | str,
+        codec: Codec | str | None,
+        offload: bool | None,
+    ) -> None:
+        self.parallelism = parallelism
+        self.optimizers = optimizers.unwrapped(optimizer)
         self.optimizer_of = {
             parameter: each for each in self.optimizers for parameter in optimizers.parameters_of(each)
         }
         trained = parallelism.trained()
         self._require_supported(trained)
-        fragment_of, skipped = (
-            fragments_of(method, trained),
-            skipped_parameters("synchronize", codec, trained),
-        )
+        fragment_of = fragments_of(method, trained)
+        skipped = skipped_parameters("synchronize", codec, trained)
         self.trained = dict(sorted(trained.items(), key=lambda item: fragment_of[item[1]]))
         self.parameters = list(self.trained.values())
         self.gpu = gpu_for(self.parameters, offload)
@@ -113,44 +141,35 @@ class Replica:
             for name, each in parallelism.module.named_parameters()
             if not each.requires_grad and name not in parallelism.ignored and each.dtype in FLOATS
         }
-        self.tensors, self._sources = [], []
-        self._is_written = {}  # by the number of each tensor that has sharers, since the last all_gather()
-        self._second_moments = {}  # tensor index of a second moment: parameter name; cleared after the first warning
-        self._first_fingerprints = {}
-        self._sampled = [], []  # the addresses of the parameters, and views of them
+        self.tensors: list[engine.Tensor] = []
+        self._sources: list[_Source] = []
+        # By the number of each tensor that has sharers, since the last all_gather().
+        self._is_written: dict[int, bool] = {}
+        # The parameter's name, by the number of each second moment. Cleared after the first warning.
+        self._second_moments: dict[int, str] = {}
+        self._first_fingerprints: dict[str, int] = {}
+        self._sampled_addresses: list[int] = []
+        self._sampled_views: list[torch.Tensor] = []
         for name, parameter in self.trained.items():
+            is_spread = is_dtensor(parameter) or parallelism.sharers(parameter) or parallelism.is_site
             self._add(
                 name,
                 engine.Role.parameter,
                 parameter,
                 compress=parameter not in skipped,
                 fragment=fragment_of[parameter],
-                is_direct=not is_dtensor(parameter)
-                and not parallelism.sharers(parameter)
-                and not parallelism.is_site,
+                is_direct=not is_spread,
             )
         for name, parameter in self.frozen.items():
             self._add(name, engine.Role.statistic, parameter)
         self.buffer_kinds = Buffers(parallelism)
-        self.buffer_at = {}
+        self.buffer_at: dict[int, Buffer] = {}
         self._keeps_buffers = False
         self._add_buffers()
         for name, parameter in self.trained.items():
-            optimizer = self.optimizer_of[parameter]
-            for key, role in zip(
-                optimizers.state_keys(optimizer), (engine.Role.momentum, engine.Role.second_moment)
-            ):
-                if key and role == engine.Role.second_moment:
-                    self._second_moments[len(self._sources)] = name
-                if key:
-                    self._add(
-                        f"{key} of {name}",
-                        role,
-                        parameter,
-                        functools.partial(self._state_of, optimizer, parameter, key),
-                    )
+            self._add_moments(name, parameter)
 
-    def _require_supported(self, trained):
+    def _require_supported(self, trained: Mapping[str, nn.Parameter]) -> None:
         for name, parameter in trained.items():
             if parameter.dtype not in FLOATS:
                 raise ValueError(
@@ -166,65 +185,90 @@ class Replica:
                 "synchronize: the optimizer has a parameter that the model does not have; pass a module that contains all"
             )
         for optimizer in self.optimizers:
-            is_sharded = optimizers.holder_of_state(optimizer) is not optimizer
-            if is_sharded and self.parallelism.is_site:
+            if optimizers.holder_of_state(optimizer) is optimizer:  # its state is not sharded
+                continue
+            if self.parallelism.is_site:
                 raise ValueError(
                     f"synchronize: the state of {type(optimizer).__name__} cannot be sent to a newcomer; with a membership, use a "
                     "plain optimizer, and fully_shard() to save memory"
                 )
-            if is_sharded and (
-                not self.parallelism.across or self.parallelism.crosses(optimizer.process_group)
-            ):
+            group = optimizer.process_group  # type: ignore[attr-defined]
+            if not self.parallelism.across or self.parallelism.crosses(group):
                 raise ValueError(
                     f"synchronize: {type(optimizer).__name__} broadcasts the weights between the replicas in every step; use a "
                     "plain optimizer, or give it only the ranks of one replica as process_group="
                 )
 
-    @staticmethod
-    def _state_of(optimizer, parameter, key):
-        values = optimizer.state.get(parameter, {}).get(key)
-        return (
-            values if torch.is_tensor(values) and values.shape == parameter.shape else None
-        )  # some optimizers factor their moments
+    def _moment_of(self, parameter: nn.Parameter, key: str) -> Callable[[], torch.Tensor | None]:
+        optimizer = self.optimizer_of[parameter]
 
-    def _add(self, name, role, parameter, get=None, **options):
-        """get() returns a tensor with the layout of the parameter, or None for an optimizer state that does not exist yet."""
-        rows, sharers = self.parallelism.own_rows(parameter), self.parallelism.sharers(parameter)
+        def get() -> torch.Tensor | None:
+            values = optimizer.state.get(parameter, {}).get(key)
+            # Some optimizers factor their moments.
+            return values if torch.is_tensor(values) and values.shape == parameter.shape else None
+
+        return get
+
+    def _add_moments(self, name: str, parameter: nn.Parameter) -> None:
+        keys = optimizers.state_keys(self.optimizer_of[parameter])
+        if key := keys.momentum:
+            self._add(f"{key} of {name}", engine.Role.momentum, parameter, self._moment_of(parameter, key))
+        if key := keys.second_moment:
+            self._second_moments[len(self._sources)] = name
+            self._add(
+                f"{key} of {name}", engine.Role.second_moment, parameter, self._moment_of(parameter, key)
+            )
+
+    def _add(
+        self,
+        name: str,
+        role: engine.Role,
+        parameter: nn.Parameter,
+        get: Callable[[], torch.Tensor | None] | None = None,
+        *,
+        compress: bool = True,
+        fragment: int = 0,
+        is_direct: bool = False,
+    ) -> None:
+        """Shows the engine a parameter, or the tensor of the same layout that get() returns."""
+        rows = self.parallelism.own_rows(parameter)
+        sharers = self.parallelism.sharers(parameter)
         if sharers:
             self._is_written[len(self._sources)] = False
-        if role == engine.Role.parameter and not _is_dense(rows):
+        if role == engine.Role.parameter and _flat_if_dense(rows) is None:
             raise ValueError(
                 f"synchronize: the rows of {name} are not contiguous; make the parameter contiguous"
             )
-        self.tensors.append(describe(name, parameter if self.parallelism.is_site else rows, role, **options))
-        self._sources.append((get or (lambda: parameter), sharers))
+        values = parameter if self.parallelism.is_site else rows
+        self.tensors.append(describe(name, values, role, compress, fragment, is_direct))
+        self._sources.append(_Source(get or (lambda: parameter), sharers))
 
-    def _add_buffers(self):
+    def _add_buffers(self) -> None:
         kinds = self.buffer_kinds
         for name, buffer in kinds.copied.items():
             self.buffer_at[len(self._sources)] = buffer
             words = torch.empty(buffer.count, device="meta")
             self.tensors.append(describe(name, words, engine.Role.buffer))
-            self._sources.append((buffer.get, None))
+            self._sources.append(_Source(buffer.get))
         for name, get in self.buffers().items():
             if get().dtype in FLOATS and name not in kinds.copied and name not in kinds.private:
                 role = engine.Role.statistic if name in kinds.statistics else engine.Role.buffer
                 values = get() if self.parallelism.is_site else local(get())
                 self.tensors.append(describe(name, values, role))
-                self._sources.append((get, None))
+                self._sources.append(_Source(get))
 
-    def clear_gradients(self):
+    def clear_gradients(self) -> None:
         for parameter in self.parameters:
             parameter.grad = None
 
     # ---- Access by the engine
 
-    def tensor(self, number):
+    def tensor(self, number: int) -> torch.Tensor | None:
         """Returns the tensor that has this number in the engine, or None for an optimizer state that does not exist yet."""
-        return self._sources[number][0]()
+        return self._sources[number].get()
 
     @contextlib.contextmanager
-    def keeping_buffers(self):
+    def keeping_buffers(self) -> Iterator[None]:
         """A context for backward, which needs the buffers of its forward pass.
 
         The buffers that the engine writes meanwhile are ignored; the next exchange copies them.
@@ -235,10 +279,10 @@ class Replica:
         finally:
             self._keeps_buffers = False
 
-    def is_constant(self, number):
+    def is_constant(self, number: int) -> bool:
         return number in self.buffer_at and self.buffer_kinds.is_constant(self.buffer_at[number])
 
-    def access(self, tensor, offset, view, writes):
+    def access(self, tensor: int, offset: int, view: torch.Tensor, writes: bool) -> None:
         """Copies between the engine and a tensor that it cannot access directly. It waits only if they are on different devices."""
         if buffer := self.buffer_at.get(tensor):
             if not writes:
@@ -246,8 +290,8 @@ class Replica:
             elif not self._keeps_buffers:
                 buffer.write(offset, view)
             return
-        get, sharers = self._sources[tensor]
-        values = get()
+        source = self._sources[tensor]
+        values = source.get()
         if values is None:
             if not writes:
                 view.zero_()
@@ -261,35 +305,37 @@ class Replica:
                 )
                 self._second_moments.clear()
             return
-        if sharers:
+        if source.sharers:
             self._is_written[tensor] |= writes
-            values = sharers.rows(local(values))
-        dense = (
-            values if _is_dense(values) else local(values).contiguous()
-        )  # a buffer may be a slice of another tensor
-        part = flat(dense)[offset : offset + len(view)]
+            values = source.sharers.rows(local(values))
+        elements = _flat_if_dense(values)
+        is_copy = elements is None
+        if elements is None:
+            elements = flat(local(values).contiguous())
+        part = elements[offset : offset + len(view)]
         if not writes:
             view.copy_(part)
             return
         part.copy_(view)
-        if dense is not values:
-            assign(values, dense)
+        if is_copy:
+            assign(values, elements.view(local(values).shape))
 
-    def all_gather(self):
+    def all_gather(self) -> None:
         """Passes what the engine has written to the sharers. All ranks of the replica call it after the same calls of the engine."""
         if not self._is_written:
             return
         # Shards differ in size, so a fragment has other tensors on each rank.
-        for tensor in itertools.compress(
-            self._is_written, self.parallelism.on_any_rank_inside(list(self._is_written.values()))
-        ):
-            get, sharers = self._sources[tensor]
-            sharers.all_gather(local(get()))
+        is_written_anywhere = self.parallelism.on_any_rank_inside(list(self._is_written.values()))
+        for number in itertools.compress(self._is_written, is_written_anywhere):
+            source = self._sources[number]
+            values = source.get()
+            assert source.sharers and values is not None
+            source.sharers.all_gather(local(values))
         self._is_written = dict.fromkeys(self._is_written, False)
 
     # ---- Buffers
 
-    def buffers(self):
+    def buffers(self) -> dict[str, Callable[[], torch.Tensor]]:
         """Returns a function for each dense buffer that a checkpoint has, by name. Modules may replace their buffers."""
         return {
             name: functools.partial(getattr, module, key)
@@ -297,7 +343,7 @@ class Replica:
             if _torch_private.is_persistent_buffer(module, key)
         }
 
-    def integer_buffers(self):
+    def integer_buffers(self) -> list[torch.Tensor]:
         """Returns the counters that the engine lacks, such as that of BatchNorm."""
         kinds = self.buffer_kinds
         return [
@@ -306,50 +352,46 @@ class Replica:
             if get().dtype not in FLOATS and name not in kinds.copied and name not in kinds.private
         ]
 
-    def buffers_outside_engine(self):
+    def buffers_outside_engine(self) -> list[torch.Tensor]:
         private = self.buffer_kinds.private
         own = [get() for name, get in self.buffers().items() if name in private]
         return self.integer_buffers() + own
 
     # ---- Copies of the weights
 
-    def weights(self):
+    def weights(self) -> dict[str, torch.Tensor]:
         """Returns all parameters and buffers by name."""
         return {**self.trained, **self.frozen, **{name: get() for name, get in self.buffers().items()}}
 
-    def sample(self):
+    def sample(self) -> torch.Tensor:
         """Returns a few values of each trained parameter, as a new fp32 vector on the device of the first. The host does not wait."""
         addresses = [local(each).data_ptr() for each in self.parameters]
-        if addresses != self._sampled[0]:
-            self._sampled = addresses, [sample_of(each, 16) for each in self.parameters]
-        views = self._sampled[1]
+        if addresses != self._sampled_addresses:
+            self._sampled_addresses = addresses
+            self._sampled_views = [sample_of(each, 16) for each in self.parameters]
+        views = self._sampled_views
         return torch.cat(
             [each if each.device == views[0].device else each.to(views[0].device) for each in views]
         ).float()
 
-    def rounding(self):
+    def rounding(self) -> float:
         """Returns the relative error with which a program may put weights back that it has moved by arithmetic."""
         return 8 * max(torch.finfo(dtype).eps for dtype in {each.dtype for each in self.parameters})
 
-    def has_weights(self, sample):
+    def has_weights(self, sample: torch.Tensor) -> bool:
         """Whether the model has the weights of a sample. A schedule-free optimizer returns from evaluation with a rounding error."""
-        now, sample = self.sample().cpu().nan_to_num(), sample.cpu().nan_to_num()
-        return (
-            bool((now - sample).norm() <= self.rounding() * sample.norm())
-            if optimizers.modes_of(self.optimizers)
-            else torch.equal(now, sample)
-        )
+        now = self.sample().cpu().nan_to_num()
+        sample = sample.cpu().nan_to_num()
+        if optimizers.modes_of(self.optimizers):
+            return bool((now - sample).norm() <= self.rounding() * sample.norm())
+        return torch.equal(now, sample)
 
-    def fingerprints(self):
+    def fingerprints(self) -> dict[str, int]:
         """Returns a number for each buffer and frozen parameter. The latter may be most of a model, so they are only sampled."""
 
-        def fingerprint(values):
-            return int(
-                values.to("cpu", copy=True, memory_format=torch.contiguous_format)
-                .view(-1)
-                .view(torch.uint8)
-                .sum()
-            )
+        def fingerprint(values: torch.Tensor) -> int:
+            dense = values.to("cpu", copy=True, memory_format=torch.contiguous_format)
+            return int(dense.view(-1).view(torch.uint8).sum())
 
         return {
             name: fingerprint(sample_of(each, 1024) if name in self.frozen else local(each).detach())
@@ -357,37 +399,37 @@ class Replica:
             if name not in self.trained
         }
 
-    def note_constants(self, changed=()):
+    def note_constants(self, changed: Container[str] = ()) -> None:
         """From now on, changed_names() leaves out the buffers and frozen parameters that keep their values, unless they are `changed`."""
         self._first_fingerprints = {
             name: number for name, number in self.fingerprints().items() if name not in changed
         }
         self.buffer_kinds.assume_constant()
 
-    def changed_names(self):
+    def changed_names(self) -> list[str]:
         return [
             *self.trained,
             *(name for name, now in self.fingerprints().items() if now != self._first_fingerprints.get(name)),
         ]
 
-    def snapshot(self, names=None):
+    def snapshot(self, names: Iterable[str] | None = None) -> dict[str, torch.Tensor]:
         """Returns copies in host memory of this rank's tensors, by default of those that training changes."""
         weights = self.weights()
         return {
             name: copy_to_host(weights[name]) for name in (self.changed_names() if names is None else names)
         }
 
-    def snapshot_after_load(self):
+    def snapshot_after_load(self) -> dict[str, torch.Tensor]:
         """A load may have given a buffer its first values again, so that it seems constant."""
         return self.snapshot({*self.changed_names(), *self.buffers()})
 
-    def write(self, snapshot):
+    def write(self, snapshot: Mapping[str, torch.Tensor]) -> None:
         weights = self.weights()
         for name, values in snapshot.items():
             assign(weights[name], values)
 
     @contextlib.contextmanager
-    def keeping_weights(self):
+    def keeping_weights(self) -> Iterator[None]:
         """A context after which the model has the weights from before."""
         self.parallelism.reshard()
         before = self.snapshot_after_load()
@@ -395,10 +437,11 @@ class Replica:
         self.write(before)
 
     @contextlib.contextmanager
-    def holding(self, snapshot):
+    def holding(self, snapshot: Mapping[str, torch.Tensor]) -> Iterator[None]:
         """A context in which the model has a snapshot of the averaged model, and schedule-free optimizers are in the mode for that."""
         self.parallelism.reshard()
-        own, modes = self.snapshot(snapshot), optimizers.modes_of(self.optimizers)
+        own = self.snapshot(snapshot)
+        modes = optimizers.modes_of(self.optimizers)
         optimizers.set_modes(dict.fromkeys(modes, False))
         self.write(snapshot)
         try:
