@@ -3,9 +3,10 @@
     import tutti_torch
     torch.distributed.init_process_group("tutti")
 
-`synchronize()` trains any model with local SGD, DiLoCo, gossip and other methods; with a `Membership`, training continues while
-processes die and join. `compress()` compresses DDP and FSDP2 gradients. The `operators` module describes `torch.ops.tutti.all_reduce_`,
-the call with the lowest latency. `network()` says how the ranks are connected.
+`synchronize()` trains any model with local SGD, DiLoCo, gossip and other methods; with a `Membership`,
+training continues while processes die and join. `compress()` compresses DDP and FSDP2 gradients. The
+`operators` module describes `torch.ops.tutti.all_reduce_`, the call with the lowest latency. `network()` says
+how the ranks are connected.
 """
 
 import atexit
@@ -79,7 +80,8 @@ def _finish_worker() -> None:
         engine.finish_process()
 
     if others:
-        # Some threads end only when this one has returned. multiprocessing waits for them, and for this new one.
+        # Some threads end only when this one has returned. multiprocessing waits for them, and for this new
+        # one.
         threading.Thread(target=finish).start()
     else:
         finish()
@@ -87,7 +89,10 @@ def _finish_worker() -> None:
 
 @functools.cache
 def _prepare_exit(_process_id: int) -> None:
-    """Makes the process complete its operations before it ends, even without destroy_process_group. Runs once in each process."""
+    """Makes the process complete its operations before it ends, even without destroy_process_group.
+
+    Runs once in each process.
+    """
     atexit.register(engine.drain_groups)
     is_spawned = isinstance(multiprocessing.current_process(), multiprocessing.context.SpawnProcess)
     if multiprocessing.parent_process() and not is_spawned:
@@ -125,8 +130,8 @@ def _create_backend(
 def _create(name: str, options: Any, _: object) -> engine.Backend:
     if distributed.is_initialized() and distributed.group.WORLD is _inherited_world:
         raise RuntimeError(
-            f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, whose "
-            "store it would change; call destroy_process_group and init_process_group here first"
+            f"tutti: new_group in process {os.getpid()}, a fork of the process that owns the default group, "
+            "whose store it would change; call destroy_process_group and init_process_group here first"
         )
     spans_world = not distributed.is_initialized() or options.group_size == distributed.get_world_size()
     waits_for_reconfigure = getattr(options, "enable_reconfigure", False)  # older versions of PyTorch lack it
@@ -147,14 +152,14 @@ def _create(name: str, options: Any, _: object) -> engine.Backend:
 def register(name: str = "tutti") -> None:
     """Registers tutti as a backend under this name. With "gloo", it replaces Gloo.
 
-    The backend handles the CPU and PyTorch's accelerator. Call this again if the accelerator becomes available only after `import
-    tutti_torch`.
+    The backend handles the CPU and PyTorch's accelerator. Call this again if the accelerator becomes
+    available only after `import tutti_torch`.
     """
     # This is the accelerator that PyTorch is built for. The call does not initialize it.
     accelerator = torch.accelerator.current_accelerator()
     devices = ["cpu"]
-    # Parts of PyTorch move CPU tensors to any other device that a backend claims, so it must exist. Unlike is_available(),
-    # torch.cuda.device_count() asks NVML first, which leaves CUDA usable in a forked child.
+    # Parts of PyTorch move CPU tensors to any other device that a backend claims, so it must exist. Unlike
+    # is_available(), torch.cuda.device_count() asks NVML first, which leaves CUDA usable in a forked child.
     if accelerator is not None and torch.get_device_module(accelerator).device_count() > 0:
         devices.append(accelerator.type)
     distributed.Backend.register_backend(

@@ -1,7 +1,8 @@
-"""Warns of what a codec does to training: if it must not be combined with an optimizer's momentum, or moves untrained values.
+"""Warns if a codec must not be combined with an optimizer's momentum, or if it moves untrained values.
 
-compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that PyTorch calls for all
-optimizers checks each whenever another of its groups has momentum. It is installed only once such a codec is in use.
+compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that
+PyTorch calls for all optimizers checks each whenever another of its groups has momentum. It is installed only
+once such a codec is in use.
 """
 
 import functools
@@ -21,12 +22,13 @@ _checked: weakref.WeakKeyDictionary[Optimizer, list[int]] = weakref.WeakKeyDicti
 
 
 def watch(caller: str, codec: str, module: nn.Module, optimizers: Iterable[Optimizer] = ()) -> None:
-    """Notes that a module has a codec, or none, from now on, and checks the optimizers that are already known."""
+    """Notes a module's new codec, which may be empty, and checks the optimizers that are already known."""
     forget(module)
     if any(each.name == codec.partition(":")[0] and not each.keeps_zeros for each in engine.list_codecs()):
         warnings.warn(
-            f"{caller}: the codec {codec!r} cannot send exact zeros, so it also moves values that no rank changes, such as pruned "
-            "weights; if the model has some, pass their parameters as skip= of the codec, or use int4",
+            f"{caller}: the codec {codec!r} cannot send exact zeros, so it also moves values that no rank "
+            "changes, such as pruned weights; if the model has some, pass their parameters as skip= of the "
+            "codec, or use int4",
             stacklevel=1,
         )
     advice = engine.codec_advice(codec)
@@ -34,8 +36,8 @@ def watch(caller: str, codec: str, module: nn.Module, optimizers: Iterable[Optim
         return
     rate = "" if advice.rate_factor == 1 else f" and about {advice.rate_factor:g} times the learning rate"
     warning = (
-        f"{caller}: the codec {codec!r} can slow training down or make it diverge if the optimizer has momentum, because "
-        f"{advice.reason}; use momentum=0{rate}"
+        f"{caller}: the codec {codec!r} can slow training down or make it diverge if the optimizer has "
+        f"momentum, because {advice.reason}; use momentum=0{rate}"
     )
     _warning_of[module] = warning
     _checked.clear()

@@ -1,4 +1,7 @@
-"""A frozen dataclass for each method and codec, such as Local and Int4. They are made from the engine's descriptors; see settings.py."""
+"""A frozen dataclass for each method and codec, such as Local and Int4.
+
+They are made from the engine's descriptors; see settings.py.
+"""
 
 from . import settings
 

@@ -56,7 +56,10 @@ class _PendingBucket:
 
 
 def _to_state_dict(entries: dict[str, Any]) -> dict[str, Any]:
-    """torch.distributed.checkpoint loads only the keys that a new object has, and that has no arrays yet. It takes a tuple as one value."""
+    """torch.distributed.checkpoint loads only the keys that a new object has, and that has no arrays yet.
+
+    It takes a tuple as one value.
+    """
     return {
         **{name: entries[name] for name in _HEADER},
         "entries": tuple(item for item in entries.items() if item[0] not in _HEADER),
@@ -68,7 +71,10 @@ def _from_state_dict(state: dict[str, Any]) -> dict[str, Any]:
 
 
 class _Averager:
-    """Averages a fixed list of gradients with a codec. It is the method bsp of synchronize() without the optimizer."""
+    """Averages a fixed list of gradients with a codec.
+
+    It is the method bsp of synchronize() without the optimizer.
+    """
 
     # With replicas or tensor parallelism, several groups have such an averager. They lie along these groups.
     other_dimensions: list[distributed.ProcessGroup]
@@ -84,7 +90,8 @@ class _Averager:
         for each in gradients:
             if each.like.dtype not in FLOATS:
                 raise ValueError(
-                    f"compress: the parameter {each.name} is {each.like.dtype}; codecs compress at most torch.float32"
+                    f"compress: the parameter {each.name} is {each.like.dtype}; codecs compress at most "
+                    "torch.float32"
                 )
         self.group = group
         self._codec = codec
@@ -110,7 +117,10 @@ class _Averager:
         self.begin_step()
 
     def __reduce__(self) -> tuple[type[None], tuple[()]]:
-        """Makes copy.deepcopy() and pickle put None in the place of this object. DDP lists its hooks, but never calls those of a copy."""
+        """Makes copy.deepcopy() and pickle put None in the place of this object.
+
+        DDP lists its hooks, but never calls those of a copy.
+        """
         return type(None), ()
 
     def begin_step(self) -> None:
@@ -139,13 +149,14 @@ class _Averager:
         def entries_of(state: dict[str, Any]) -> dict[str, Any]:
             if "step" not in state:  # see Compression.state_dict()
                 raise ValueError(
-                    "it is incomplete, or was saved with other replicas or other units of FSDP2; not even strict=False can carry "
-                    "its unsent gradients over, so continue without loading it"
+                    "it is incomplete, or was saved with other replicas or other units of FSDP2; not even "
+                    "strict=False can carry its unsent gradients over, so continue without loading it"
                 )
             if strict and (state["codec"], state["ranks"]) != (self._codec, self.group.size()):
                 raise ValueError(
-                    f"it was saved with the codec {state['codec']!r} on {state['ranks']} ranks, but this is {self._codec!r} on "
-                    f"{self.group.size()}; pass strict=False to continue with its unsent gradients, though not to the bit"
+                    f"it was saved with the codec {state['codec']!r} on {state['ranks']} ranks, but this is "
+                    f"{self._codec!r} on {self.group.size()}; pass strict=False to continue with its unsent "
+                    "gradients, though not to the bit"
                 )
             codec = _from_state_dict(state) if state["codec"] or state["checksum"] else {}
             return {
@@ -189,7 +200,8 @@ def _copy_first_replica(parallelism: Parallelism) -> None:
 class _Buckets(_Averager):
     """The communication hook of DDP. Each backward pass is a step.
 
-    If a replica has several ranks, they reduce-scatter each gradient, average their rows along the rails, and allgather them.
+    If a replica has several ranks, they reduce-scatter each gradient, average their rows along the rails, and
+    allgather them.
     """
 
     def __init__(self, parallelism: Parallelism, options: _Options) -> None:
@@ -197,7 +209,8 @@ class _Buckets(_Averager):
         assert model and parallelism.across
         if getattr(model, "skip_all_reduce_unused_params", False):
             raise ValueError(
-                "compress: codecs need every bucket in every step; create the model without skip_all_reduce_unused_params"
+                "compress: codecs need every bucket in every step; create the model without "
+                "skip_all_reduce_unused_params"
             )
         if parallelism.meshes:
             raise ValueError(
@@ -216,8 +229,9 @@ class _Buckets(_Averager):
         has_own_rail = ranks_of(parallelism.across) != ranks_of(model.process_group)
         if has_own_rail and (sparse or model.find_unused_parameters or model.static_graph):
             raise ValueError(
-                "compress: with across=, a model can have neither sparse gradients, nor find_unused_parameters, nor "
-                "static_graph, since DDP would find the used rows and parameters only inside the replica; use synchronize()"
+                "compress: with across=, a model can have neither sparse gradients, nor "
+                "find_unused_parameters, nor static_graph, since DDP would find the used rows and "
+                "parameters only inside the replica; use synchronize()"
             )
         gradients = [
             _Gradient(name, parallelism.own_rows(each), each not in options.skipped)
@@ -239,8 +253,8 @@ class _Buckets(_Averager):
     def average(self, bucket: distributed.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Passes a bucket to the engine while backward runs.
 
-        DDP's buckets may change and differ from the engine's, so all buckets of a step complete together: the hook of the last
-        one waits for the engine, as the end of backward would anyway.
+        DDP's buckets may change and differ from the engine's, so all buckets of a step complete together: the
+        hook of the last one waits for the engine, as the end of backward would anyway.
         """
         self.begin_step()
         if bucket.buffer().is_sparse:  # only the rows in use are sent anyway
@@ -281,7 +295,10 @@ class _Buckets(_Averager):
 
 
 class _Unit(_Averager):
-    """Averages the gradients of one unit of FSDP2, the parameters of one call of fully_shard(). Each call is a step."""
+    """Averages the gradients of one unit of FSDP2, the parameters of one call of fully_shard().
+
+    Each call is a step.
+    """
 
     def __init__(
         self,
@@ -330,12 +347,16 @@ class _Unit(_Averager):
         ]
 
     def _average(self, rows: torch.Tensor) -> bool:
-        """Each row has one shard of all gradients. Returns false, and does nothing, if these are not the expected gradients."""
-        # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to other ones.
+        """Each row has one shard of all gradients.
+
+        Returns false, and does nothing, if these are not the expected gradients.
+        """
+        # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to
+        # other ones.
         if self._unit.trained() != self._trained or rows.shape[1] != self._row_size():
             warnings.warn(
-                "compress: a unit of FSDP2 is sent uncompressed, because a parameter has no gradient, or has been frozen or "
-                "unfrozen since compress()",
+                "compress: a unit of FSDP2 is sent uncompressed, because a parameter has no gradient, or "
+                "has been frozen or unfrozen since compress()",
                 stacklevel=1,
             )
             return False
@@ -401,7 +422,7 @@ class _ReduceScatter(_Unit):
 
 
 def _compress_units(parallelism: Parallelism, options: _Options) -> dict[str, _Averager]:
-    """Returns an averager for each unit of FSDP2 that has a reduce-scatter, by the name of its module and the place of its group."""
+    """Returns an averager for each trained unit of FSDP2, by its module's name and its group's place."""
     if not parallelism.units:
         raise ValueError(
             "compress: expected a model in DistributedDataParallel or sharded by fully_shard(), but got a "
@@ -438,7 +459,10 @@ def _gather_from_groups(unit: _Averager, name: str, value: _Value) -> dict[str, 
 
 
 class Compression:
-    """The codec's state: what it has not sent yet and will add to the next gradient. Created by `compress()`; checkpoint it."""
+    """The codec's state: what it has not sent yet and will add to the next gradient.
+
+    Created by `compress()`; checkpoint it.
+    """
 
     def __init__(
         self,
@@ -449,7 +473,8 @@ class Compression:
     ) -> None:
         if isinstance(across, Membership):
             raise ValueError(
-                'compress: across= cannot be a Membership, since DDP and FSDP2 end when a rank fails; use synchronize() with "bsp"'
+                "compress: across= cannot be a Membership, since DDP and FSDP2 end when a rank fails; use "
+                'synchronize() with "bsp"'
             )
         parallelism = Parallelism("compress", model, across, may_be_alone=True)
         options = _Options(
@@ -471,7 +496,8 @@ class Compression:
     def state_dict(self) -> dict[str, Any]:
         """Returns the state of all ranks, on every rank. Collective; call it between steps.
 
-        Any rank can save the result, as can torch.distributed.checkpoint. Its size is roughly the model's times the number of ranks.
+        Any rank can save the result, as can torch.distributed.checkpoint. Its size is roughly the model's
+        times the number of ranks.
         """
         if self._buckets:
             return self._buckets.state_dict()
@@ -484,12 +510,12 @@ class Compression:
     def load_state_dict(self, state: dict[str, Any], strict: bool = True) -> None:
         """Resumes bit for bit from a result of `state_dict()`. Collective; all ranks pass the same state.
 
-        With `strict=False`, the state may come from a different codec or, with DDP and one rank in each replica, from a different number of ranks. Its
-        unsent gradients are then carried over.
+        With `strict=False`, the state may come from a different codec or, with DDP and one rank in each
+        replica, from a different number of ranks. Its unsent gradients are then carried over.
 
         Raises:
-            ValueError: On all ranks, if the state is incomplete, differs between ranks, or belongs to another model. Nothing is
-                changed.
+            ValueError: On all ranks, if the state is incomplete, differs between ranks, or belongs to another
+                model. Nothing is changed.
         """
         if self._buckets:
             self._buckets.load_state_dict(state, strict)
@@ -518,16 +544,17 @@ def compress(
     """Compresses a model's gradients. Collective.
 
     Args:
-        model: Wrapped in DistributedDataParallel, or sharded by FSDP2 or HSDP, with float32, bfloat16 or float16 parameters. Sparse
-            gradients are sent uncompressed.
-        codec: Such as "int8", "topk:density=0.01" or `Int4(skip=[model.norm])`. If it must not be combined with the momentum of your
-            optimizer, the first step warns.
-        across: Who the other replicas are, as in `synchronize()`. Gradients are reduced uncompressed inside a replica, with its own
-            backend, and each rank compresses its part of them. All start from the model of replica 0. The default is DDP's group, or HSDP's
-            replicate dimension. Plain FSDP2 has one replica; its reduce-scatter is then compressed, and each rank keeps whole gradients
-            and residuals in float32.
-        offload: For a model on a GPU, whether those stay in host memory and are encoded there, as in `synchronize()`. By default they do with
-            plain FSDP2 and with CPU offloading.
+        model: Wrapped in DistributedDataParallel, or sharded by FSDP2 or HSDP, with float32, bfloat16 or
+            float16 parameters. Sparse gradients are sent uncompressed.
+        codec: Such as "int8", "topk:density=0.01" or `Int4(skip=[model.norm])`. If it must not be combined
+            with the momentum of your optimizer, the first step warns.
+        across: Who the other replicas are, as in `synchronize()`. Gradients are reduced uncompressed inside a
+            replica, with its own backend, and each rank compresses its part of them. All start from the model
+            of replica 0. The default is DDP's group, or HSDP's replicate dimension. Plain FSDP2 has one
+            replica; its reduce-scatter is then compressed, and each rank keeps whole gradients and residuals
+            in float32.
+        offload: For a model on a GPU, whether those stay in host memory and are encoded there, as in
+            `synchronize()`. By default they do with plain FSDP2 and with CPU offloading.
 
     Raises:
         ValueError: If an argument is invalid.

@@ -1,12 +1,13 @@
 """The direct operator, and tensors in symmetric memory.
 
-`torch.ops.tutti.all_reduce_(tensor, reduce_op="sum", group_name="")` reduces a dense tensor in place over all ranks, and returns None.
-It blocks like torch.distributed.all_reduce, with the same results, errors and ordering among the group's collectives, but skips that
-function's wrappers, including the flight recorder. It is not differentiable. Under torch.compile it causes no graph break, and reduces
-a copy of the tensor.
+`torch.ops.tutti.all_reduce_(tensor, reduce_op="sum", group_name="")` reduces a dense tensor in place over all
+ranks, and returns None. It blocks like torch.distributed.all_reduce, with the same results, errors and
+ordering among the group's collectives, but skips that function's wrappers, including the flight recorder. It
+is not differentiable. Under torch.compile it causes no graph break, and reduces a copy of the tensor.
 
 - `reduce_op`: "sum", "avg", "product", "min", "max", "band", "bor" or "bxor".
-- `group_name`: the name of a process group that uses tutti. Defaults to the oldest such group that spans all ranks.
+- `group_name`: the name of a process group that uses tutti. Defaults to the oldest such group that spans all
+  ranks.
 """
 
 import math
@@ -18,8 +19,9 @@ from torch import distributed
 from . import _torch_private
 from ._backend.groups import tutti_backend
 
-# torch.compile may drop or reorder an operator that only changes its argument, and then ranks would pair different collectives. Operators
-# with an ordered effect stay as they are, but they must not change arguments. So the compiler is shown such a one, followed by a copy.
+# torch.compile may drop or reorder an operator that only changes its argument, and then ranks would pair
+# different collectives. Operators with an ordered effect stay as they are, but they must not change
+# arguments. So the compiler is shown such a one, followed by a copy.
 
 
 @torch.library.custom_op("tutti::_all_reduce", mutates_args=())
@@ -38,8 +40,8 @@ def _check_traced_call(tensor: torch.Tensor, reduce_op: str = "sum", group_name:
         raise _torch_private.MissingPrivateName(_why_not_compilable)
     if tensor.requires_grad and torch.is_grad_enabled():
         raise ValueError(
-            "all_reduce_: the tensor requires a gradient, but this operator has no derivative; use torch.no_grad(), or "
-            "torch.distributed.nn.functional.all_reduce"
+            "all_reduce_: the tensor requires a gradient, but this operator has no derivative; use "
+            "torch.no_grad(), or torch.distributed.nn.functional.all_reduce"
         )
 
 
@@ -66,11 +68,14 @@ def symmetric_zeros(
     dtype: torch.dtype = torch.float32,
     group: distributed.ProcessGroup | None = None,
 ) -> torch.Tensor:
-    """Returns a tensor of zeros that the other ranks on this machine can access directly. Collective over `group`.
+    """Returns a tensor of zeros that the other ranks on this machine can access directly.
 
-    Large collectives on that group copy less if all ranks pass such tensors, or contiguous views of them. Allocation takes about a
-    millisecond, so reuse the tensor. It cannot be resized, and may outlive the group. It is read-only in a forked child, such as a
-    DataLoader worker. If the ranks cannot share memory, the result is an ordinary tensor.
+    Collective over `group`.
+
+    Large collectives on that group copy less if all ranks pass such tensors, or contiguous views of them.
+    Allocation takes about a millisecond, so reuse the tensor. It cannot be resized, and may outlive the
+    group. It is read-only in a forked child, such as a DataLoader worker. If the ranks cannot share memory,
+    the result is an ordinary tensor.
 
     Raises:
         ValueError: If a dimension is negative.

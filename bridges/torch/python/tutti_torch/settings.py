@@ -1,4 +1,7 @@
-"""Methods and codecs as typed values. catalog.py creates a class for each; str() turns it into the string that the engine parses."""
+"""Methods and codecs as typed values.
+
+catalog.py creates a class for each; str() turns it into the string that the engine parses.
+"""
 
 import dataclasses
 import numbers
@@ -101,11 +104,13 @@ class _Setting:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Method(_Setting):
-    """The base class of the synchronization methods, such as `Local` and `DiLoCo`. `str()` gives the equivalent string.
+    """The base class of the synchronization methods, such as `Local` and `DiLoCo`.
 
-    Each option of a method is a keyword argument, with `_` for `-`. An option that is None takes a default that depends on the job.
-    `Local(fragments=…)` also takes modules, or lists of them. Each is then a fragment, together with the parameters outside all of them that
-    follow it in the model.
+    `str()` gives the equivalent string.
+
+    Each option of a method is a keyword argument, with `_` for `-`. An option that is None takes a default
+    that depends on the job. `Local(fragments=…)` also takes modules, or lists of them. Each is then a
+    fragment, together with the parameters outside all of them that follow it in the model.
     """
 
 
@@ -191,7 +196,8 @@ NAMES_IN_ANNOTATIONS = {"Iterable": Iterable, "Literal": Literal, "Sequence": Se
 def codec_string(call: str, codec: Codec | str | None) -> str:
     if not isinstance(codec, (Codec, str, type(None))):
         raise TypeError(
-            f'{call}: the codec is {codec!r}; expected a string such as "int4", or an object such as tutti_torch.Int4()'
+            f'{call}: the codec is {codec!r}; expected a string such as "int4", or an object such as '
+            "tutti_torch.Int4()"
         )
     return str(codec or "")
 
@@ -206,7 +212,8 @@ def strings_of(method: Method | str, codec: Codec | str | None) -> tuple[str, st
     """Returns method and codec as the engine takes them. The codec is empty if there is none."""
     if not isinstance(method, (Method, str)):
         raise TypeError(
-            f'synchronize: the method is {method!r}; expected a string such as "local", or an object such as tutti_torch.Local()'
+            f'synchronize: the method is {method!r}; expected a string such as "local", or an object such '
+            "as tutti_torch.Local()"
         )
     text = str(method)
     codec = codec_string("synchronize", codec)
@@ -233,8 +240,8 @@ def _parameters_in(
         own = trained.intersection(item.parameters() if isinstance(item, nn.Module) else [item])
         if not own:
             raise ValueError(
-                f"{call}: {option} has a {type(item).__name__} without any trained parameter of this model; pass parts of the "
-                "model, and take parameters from it after fully_shard()"
+                f"{call}: {option} has a {type(item).__name__} without any trained parameter of this model; "
+                "pass parts of the model, and take parameters from it after fully_shard()"
             )
         found |= own
     return found
@@ -253,14 +260,18 @@ def skipped_parameters(
 
 
 def fragments_of(method: Method | str, trained: Mapping[str, nn.Parameter]) -> dict[nn.Parameter, int]:
-    """Returns the fragment of each parameter, or 0 for all unless the method names modules. A tied parameter goes with the first."""
+    """Returns the fragment of each parameter, or 0 for all unless the method names modules.
+
+    A tied parameter goes with the first.
+    """
     fragments = getattr(method, "fragments", None)
     chosen: dict[nn.Parameter, int] = {}
     for number, modules in enumerate(fragments if isinstance(fragments, tuple) else ()):
         own = _parameters_in("synchronize", "fragments=", modules, set(trained.values())) - chosen.keys()
         if not own:
             raise ValueError(
-                f"synchronize: item {number} of fragments= has only parameters that earlier items have; leave it out"
+                f"synchronize: item {number} of fragments= has only parameters that earlier items have; "
+                "leave it out"
             )
         chosen |= dict.fromkeys(own, number)
     fragment = 0

@@ -1,4 +1,7 @@
-"""A process group for torchft, which trains on when replicas fail. Importing this module needs the package torchft."""
+"""A process group for torchft, which trains on when replicas fail.
+
+Importing this module needs the package torchft.
+"""
 
 from torch import distributed
 from torchft.process_group import ProcessGroupWrapper
@@ -13,7 +16,8 @@ class ProcessGroupTutti(ProcessGroupWrapper):
 
         manager = torchft.Manager(pg=ProcessGroupTutti(timeout=timedelta(seconds=30)), ...)
 
-    Whenever the quorum changes, torchft aborts the old group and forms a new one. `init_process_group` is not needed.
+    Whenever the quorum changes, torchft aborts the old group and forms a new one. `init_process_group` is not
+    needed.
 
     Args:
         timeout: Applies to forming a group and to each operation. The default is 60 seconds.

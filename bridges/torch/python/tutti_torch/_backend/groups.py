@@ -38,7 +38,10 @@ def tutti_backend(group: distributed.ProcessGroup, device: torch.device | str = 
 def new_group_like(
     group: distributed.ProcessGroup, ranks: Iterable[int], backend: str | None = None
 ) -> distributed.ProcessGroup:
-    """Creates a group with the timeout of another one, and by default with its backends. Only the new group's ranks call this."""
+    """Creates a group with the timeout of another one, and by default with its backends.
+
+    Only the new group's ranks call this.
+    """
     created = distributed.new_group(
         sorted(ranks),
         timeout=_torch_private.timeout_of(group),
@@ -55,7 +58,7 @@ def group_of_tutti(group: distributed.ProcessGroup) -> distributed.ProcessGroup:
 
 
 def device_for_numbers(group: distributed.ProcessGroup) -> torch.device:
-    """Prefers the CPU, since reading the result of a collective on a GPU makes the host wait for all earlier work there."""
+    """Prefers the CPU, since reading a result from a GPU makes the host wait for all earlier work there."""
     devices = _torch_private.devices_of(group)
     return torch.device("cpu") if any(each.type == "cpu" for each in devices) else devices[0]
 
@@ -63,7 +66,10 @@ def device_for_numbers(group: distributed.ProcessGroup) -> torch.device:
 def all_gather_numbers(
     numbers: Sequence[_Number], group: distributed.ProcessGroup | None, dtype: torch.dtype = torch.int64
 ) -> list[list[_Number]]:
-    """Returns the list of numbers of each rank. All lists must have the same length. A group of None is this rank alone."""
+    """Returns the list of numbers of each rank.
+
+    All lists must have the same length. A group of None is this rank alone.
+    """
     if group is None:
         return [list(numbers)]
     own = torch.tensor(numbers, dtype=dtype, device=device_for_numbers(group))
@@ -73,7 +79,10 @@ def all_gather_numbers(
 
 
 def assign(tensor: torch.Tensor, values: torch.Tensor) -> None:
-    """Copies values to this rank's part of a tensor. An expanded tensor cannot be written, so it is left alone if it has them."""
+    """Copies values to this rank's part of a tensor.
+
+    An expanded tensor cannot be written, so it is left alone if it has them.
+    """
     target = local(tensor).detach()
     if 0 not in target.stride() or not torch.equal(target.cpu(), values.cpu()):
         target.copy_(values)

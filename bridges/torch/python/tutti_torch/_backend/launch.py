@@ -1,16 +1,19 @@
 """Lets `init_process_group` work under mpirun and srun, which start processes but give them no store.
 
-**Without an address**, the launcher's job is connected first, by a session of the engine, as a C++ program would be: by MPI, or else at a
-port that follows from the identity of the job. Rank 0 then serves a store on a free port, and tells the others through the session.
-Until then MASTER_PORT is 0, so that scripts and frameworks do not fill in defaults that all jobs share.
+**Without an address**, the launcher's job is connected first, by a session of the engine, as a C++ program
+would be: by MPI, or else at a port that follows from the identity of the job. Rank 0 then serves a store on a
+free port, and tells the others through the session. Until then MASTER_PORT is 0, so that scripts and
+frameworks do not fill in defaults that all jobs share.
 
-**With an address** of the program, the processes meet there as usual, since it may mean to form other groups than the launcher's. The keys
-begin with the identity of the job. The session starts only if a roll call in the store finds exactly the launcher's ranks.
+**With an address** of the program, the processes meet there as usual, since it may mean to form other groups
+than the launcher's. The keys begin with the identity of the job. The session starts only if a roll call in
+the store finds exactly the launcher's ranks.
 
-Either way, process groups form through the store as under torchrun, and use the session's MPI if all their members have it.
+Either way, process groups form through the store as under torchrun, and use the session's MPI if all their
+members have it.
 
-The session starts only when it is needed, since a process that merely imports the package may not be a rank: DataLoader workers
-inherit all variables, and MPI can be initialized only once for each rank.
+The session starts only when it is needed, since a process that merely imports the package may not be a rank:
+DataLoader workers inherit all variables, and MPI can be initialized only once for each rank.
 """
 
 import collections
@@ -37,7 +40,8 @@ from .groups import tutti_backend
 _log = logging.getLogger("tutti")
 _Kind = engine.Launcher.Kind
 _WITHOUT_STORE = (_Kind.open_mpi, _Kind.mpich, _Kind.pmix, _Kind.slurm)
-# These variables are for child processes, and for jobs that a rank submits. launcher.cpp reads the first two as well.
+# These variables are for child processes, and for jobs that a rank submits. launcher.cpp reads the first two
+# as well.
 _JOB_VARIABLE = "_TUTTI_JOB"  # the rank, size and job for which the variables of torch.distributed were set
 _STORE_VARIABLE = "_TUTTI_STORE"  # the key prefix, port and host of the job's store
 _SESSION_VARIABLE = "_TUTTI_SESSION"  # the process that has started the session
@@ -58,7 +62,7 @@ _roll_call: _Rendezvous | None = None  # of a group that may be the launcher's j
 
 
 def _export(launcher: engine.Launcher, size: int, local_rank: int | None, local_size: int | None) -> None:
-    """Sets the variables of torchrun, which scripts and frameworks read, unless a script has started a group of its own."""
+    """Sets torchrun's variables for scripts and frameworks, unless a script has started its own group."""
     if os.environ.get("WORLD_SIZE", "1") == "1":
         for name in _RANK_VARIABLES:
             os.environ.pop(name, None)
@@ -107,7 +111,10 @@ def _may_start_session() -> bool:
 def _start_session(
     launcher: engine.Launcher, timeout: timedelta | None = None
 ) -> tuple[engine.Network, bool]:
-    """Starts the session unless it is running. Returns its network, and whether it uses MPI. Collective over the job."""
+    """Starts the session unless it is running.
+
+    Returns its network, and whether it uses MPI. Collective over the job.
+    """
     # Without these, the libraries for EFA and Slingshot abort or corrupt memory when a DataLoader forks.
     os.environ.setdefault("FI_EFA_FORK_SAFE", "1")
     os.environ.setdefault("CXI_FORK_SAFE", "1")
@@ -162,12 +169,16 @@ def _serve_store(launcher: engine.Launcher, network: engine.Network, timeout: ti
 
 
 def _store_of_job(launcher: engine.Launcher, timeout: timedelta) -> distributed.Store:
-    """Returns a store that only this rendezvous of this job uses. The first call is collective over the job."""
+    """Returns a store that only this rendezvous of this job uses.
+
+    The first call is collective over the job.
+    """
     if _STORE_VARIABLE not in os.environ:
         if not _may_start_session():
             raise distributed.DistBackendError(
-                f"tutti: process {os.getpid()} is a child of the rank that {launcher.name} has started, and only that rank can use MPI; "
-                "call init_process_group there first, or pass it an init_method here"
+                f"tutti: process {os.getpid()} is a child of the rank that {launcher.name} has started, and "
+                "only that rank can use MPI; call init_process_group there first, or pass it an "
+                "init_method here"
             )
         network, uses_mpi = _start_session(launcher, timeout)
         os.environ[_STORE_VARIABLE] = engine.broadcast_in_job(
@@ -219,9 +230,10 @@ def _rendezvous(
         if (rank, size) == (launcher.rank, job_size):
             return iter([_Rendezvous(_store_of_job(launcher, timeout), rank, size)])
         raise ValueError(
-            f"tutti: {launcher.name} has started this process as rank {launcher.rank} of {job_size}, but init_process_group is "
-            f"called for rank {rank} of {size}. Give a framework the launcher's numbers of nodes and devices. To form another "
-            "group on purpose, assign MASTER_ADDR and a MASTER_PORT other than 0"
+            f"tutti: {launcher.name} has started this process as rank {launcher.rank} of {job_size}, but "
+            f"init_process_group is called for rank {rank} of {size}. Give a framework the launcher's "
+            "numbers of nodes and devices. To form another group on purpose, assign MASTER_ADDR and a "
+            "MASTER_PORT other than 0"
         )
     store, rank, size = next(default(url, timeout=timeout, **options))
     if size == job_size and launcher.job:
@@ -238,7 +250,10 @@ def _rendezvous(
 
 
 def start_mpi_if_whole_job(timeout: timedelta) -> None:
-    """Starts MPI if the group that has just met at an address of its own has each rank of the launcher once. Collective over the group."""
+    """Starts MPI if the group that has just met at an address of its own has each rank of the launcher once.
+
+    Collective over the group.
+    """
     global _roll_call
     if _roll_call is None:
         return
@@ -254,8 +269,8 @@ def start_mpi_if_whole_job(timeout: timedelta) -> None:
         if waited > timeout.total_seconds():
             missing = ", ".join(str(each) for each, key in enumerate(keys) if not store.check([key]))
             raise distributed.DistBackendError(
-                f"tutti: rank {rank} of {size} timed out after {timeout.total_seconds():g} s waiting for rank "
-                f"{missing}; check that it was started, by the same {launcher.name} job"
+                f"tutti: rank {rank} of {size} timed out after {timeout.total_seconds():g} s waiting for "
+                f"rank {missing}; check that it was started, by the same {launcher.name} job"
             )
         time.sleep(min(0.001 + waited / 8, 1))
     if sorted(map(int, store.multi_get(keys))) != list(range(size)):
@@ -275,7 +290,8 @@ def read_launcher() -> None:
     launcher = engine.Launcher()
     may_be_shell = launcher.kind == _Kind.slurm and launcher.size == 1
     if launcher.size is None:
-        # A framework that found no WORLD_SIZE would train alone, so here MPI cannot wait for init_process_group.
+        # A framework that found no WORLD_SIZE would train alone, so here MPI cannot wait for
+        # init_process_group.
         _size_of_job(launcher)
     elif launcher.kind in _WITHOUT_STORE and not may_be_shell:
         _export(launcher, launcher.size, launcher.local_rank, launcher.local_size)
@@ -297,11 +313,11 @@ class Network:
 
     Attributes:
         launcher: What has started this process, such as "Open MPI", "Slurm with PMIx" or "torchrun".
-        transport: What carries messages between hosts: "MPI", "TCP" or "TCP with TLS"; "none" in a group of one. Under MPI, it is "TCP"
-            if MPI itself uses an IP network, and tutti has measured its own connections on that network to be as fast. Within a host,
-            collectives use shared memory.
-        interface: The network interface of this host that these messages use, such as "eth1". Empty on a single host, and if MPI does not
-            use IP, as on InfiniBand.
+        transport: What carries messages between hosts: "MPI", "TCP" or "TCP with TLS"; "none" in a group of
+            one. Under MPI, it is "TCP" if MPI itself uses an IP network, and tutti has measured its own
+            connections on that network to be as fast. Within a host, collectives use shared memory.
+        interface: The network interface of this host that these messages use, such as "eth1". Empty on a
+            single host, and if MPI does not use IP, as on InfiniBand.
         hosts: The ranks of the group on each host.
     """
 
@@ -329,7 +345,8 @@ def network(group: distributed.ProcessGroup | None = None) -> Network:
     backend = tutti_backend(group) if group else None
     if backend is None:
         raise ValueError(
-            "tutti: network() needs a process group whose backend for the CPU is tutti; call init_process_group('tutti') first"
+            "tutti: network() needs a process group whose backend for the CPU is tutti; call "
+            "init_process_group('tutti') first"
         )
     found = backend.network()
     hosts = collections.defaultdict(list)

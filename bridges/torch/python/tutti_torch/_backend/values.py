@@ -18,7 +18,10 @@ _Value = TypeVar("_Value")
 
 
 def _without_numpy(value: Any) -> object:
-    """Replaces the scalars of NumPy, which schedules often produce, by equal Python numbers. torch.load(weights_only=True) refuses them."""
+    """Replaces the scalars of NumPy, which schedules often produce, by equal Python numbers.
+
+    torch.load(weights_only=True) refuses them.
+    """
     if type(value) in (dict, collections.OrderedDict):
         return type(value)((key, _without_numpy(each)) for key, each in value.items())
     if type(value) in (list, tuple):
@@ -42,7 +45,7 @@ def unpack(packed: bytes | bytearray) -> Any:
 
 
 def _pack_on_all_ranks(value: object, group: distributed.ProcessGroup) -> tuple[torch.Tensor, list[int]]:
-    """Returns this rank's value as a tensor that has the same length on all ranks, and the length of each rank's own bytes."""
+    """Returns this rank's bytes, padded to one length on all ranks, and the unpadded length of each rank."""
     device = device_for_numbers(group)
     own = torch.frombuffer(bytearray(pack(value)), dtype=torch.uint8)
     sizes = torch.empty(group.size(), dtype=torch.int64, device=device)

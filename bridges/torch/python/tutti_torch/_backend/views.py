@@ -1,7 +1,8 @@
 """Lets the backend write to views such as x.conj() and x.conj().imag.
 
-The memory of such a view has other values than the view itself, so PyTorch's dispatcher passes a copy to every operator that is not
-declared to change its arguments. Those of torch.distributed are not, so results would go to the copy and be lost without an error.
+The memory of such a view has other values than the view itself, so PyTorch's dispatcher passes a copy to
+every operator that is not declared to change its arguments. Those of torch.distributed are not, so results
+would go to the copy and be lost without an error.
 """
 
 import functools
@@ -29,7 +30,10 @@ def _kernel(operator: Any, key: torch.DispatchKey, keys: torch.DispatchKeySet, *
 
 @functools.cache
 def pass_views_to_backend() -> torch.library.Library:
-    """Registers kernels that run only for such views. They exist as long as the result, which the cache keeps."""
+    """Registers kernels that run only for such views.
+
+    They exist as long as the result, which the cache keeps.
+    """
     library = torch.library.Library("c10d", "IMPL")
     for name in _torch_private.operator_names():
         namespace, _, short_name = name.partition("::")

@@ -1,7 +1,8 @@
-"""Keeps DistributedDataParallel and HSDP from averaging gradients between replicas, which is now tutti's task.
+"""Keeps DistributedDataParallel and HSDP from averaging gradients between replicas, which is tutti's task.
 
-Their users expect the average to be there when backward returns, for example to clip it. So if a method shares the gradient of a step,
-the exchange also takes place in backward. Each class here has remove(), which undoes what it has changed.
+Their users expect the average to be there when backward returns, for example to clip it. So if a method
+shares the gradient of a step, the exchange also takes place in backward. Each class here has remove(), which
+undoes what it has changed.
 """
 
 import dataclasses
@@ -99,7 +100,8 @@ class _BypassedForward(_torch_private.BypassableDdp):
     def join_hook(self, **keywords: object) -> Any:
         if self.is_bypassed():
             raise RuntimeError(
-                "synchronize: ranks may have uneven data anyway, and Join would wait for them forever; remove model.join()"
+                "synchronize: ranks may have uneven data anyway, and Join would wait for them forever; "
+                "remove model.join()"
             )
         return super().join_hook(**keywords)  # type: ignore[misc]
 
@@ -131,9 +133,10 @@ class _Backward(enum.Enum):
 class _Bypass:
     """Takes the place of DDP's communication, if each of its ranks is a replica.
 
-    DDP has collectives that no hook replaces: for buffers, for the order of buckets, for unused parameters. Each of them would hang if a
-    rank has run out of data, or cost a message in a local step. So its forward pass is bypassed, which leaves its reducer idle. What remains
-    of it is no_sync(), which tells whether a backward pass is the last one of its step.
+    DDP has collectives that no hook replaces: for buffers, for the order of buckets, for unused parameters.
+    Each of them would hang if a rank has run out of data, or cost a message in a local step. So its forward
+    pass is bypassed, which leaves its reducer idle. What remains of it is no_sync(), which tells whether a
+    backward pass is the last one of its step.
     """
 
     def __init__(
@@ -171,7 +174,8 @@ class _Bypass:
         self._expected_in = self._hooks.steps_of_program if is_last and self._hooks.wants_backward() else None
         self._state = _Backward.IDLE
         self._is_end_queued = False
-        # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the outermost one.
+        # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the
+        # outermost one.
         for tensor in outputs if self._expected_in is not None else ():
             if tensor.requires_grad:
                 tensor.register_hook(self._queue_end)
@@ -204,7 +208,7 @@ class _Bypass:
             self._hooks.write_gradient(number)
 
     def _end(self) -> None:
-        """A pass that has changed no gradient of a parameter, such as that of torch.autograd.grad(), does not count."""
+        """A pass that has changed no parameter's gradient, as in torch.autograd.grad(), does not count."""
         self._is_end_queued = False
         if self._state in (_Backward.SENDING, _Backward.COLLECTING):
             self._state = _Backward.IDLE

@@ -17,7 +17,8 @@ class _CompletedWork(distributed.Work):
 class NarrowedGroup(distributed.ProcessGroup):
     """Stands in for HSDP's replicate group, and reduces as if all replicas had the gradient of this one.
 
-    A real group of fewer ranks would change the meaning of a program's set_gradient_divide_factor(), which counts the ranks of all replicas and may be called in any step.
+    A real group of fewer ranks would change the meaning of a program's set_gradient_divide_factor(), which
+    counts the ranks of all replicas and may be called in any step.
 
     Args:
         whole: The replicate group of the mesh.

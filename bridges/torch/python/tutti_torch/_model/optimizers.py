@@ -15,7 +15,8 @@ from .._backend.groups import local
 
 # The settings of an optimizer that schedulers change.
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
-# The state of torch.optim that accumulates gradients, beyond state_keys(). After a huge gradient it would stop all learning.
+# The state of torch.optim that accumulates gradients, beyond state_keys(). After a huge gradient it would
+# stop all learning.
 _ACCUMULATORS = (
     "max_exp_avg_sq",
     "sum",
@@ -29,10 +30,14 @@ _ACCUMULATORS = (
 
 
 def unwrapped(optimizer: object) -> list[Optimizer]:
-    """Returns the list of optimizers that do the work. The wrappers of Accelerate, Lightning and torchtitan have no state of their own."""
+    """Returns the list of optimizers that do the work.
+
+    The wrappers of Accelerate, Lightning and torchtitan have no state of their own.
+    """
     if type(optimizer).__module__.startswith("deepspeed.runtime"):
         raise ValueError(
-            "synchronize: DeepSpeed's optimizer exchanges gradients and weights itself; use one of torch.optim instead"
+            "synchronize: DeepSpeed's optimizer exchanges gradients and weights itself; use one of "
+            "torch.optim instead"
         )
     if isinstance(optimizer, (list, tuple)):
         return [inner for each in optimizer for inner in unwrapped(each)]
@@ -40,7 +45,8 @@ def unwrapped(optimizer: object) -> list[Optimizer]:
         return unwrapped(inner)
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise TypeError(
-            f"synchronize: the optimizer is a {type(optimizer).__name__}; expected a torch.optim.Optimizer, or a list of them"
+            f"synchronize: the optimizer is a {type(optimizer).__name__}; expected a torch.optim.Optimizer, "
+            "or a list of them"
         )
     return [optimizer]
 
@@ -74,7 +80,7 @@ def state_keys(optimizer: Optimizer) -> StateKeys:
 
 
 def is_empty_step(optimizer: Optimizer) -> bool:
-    """Whether a step only creates the optimizer's state, as torch.distributed.checkpoint does it: with zero gradients and rate."""
+    """Whether a step has zero gradients and rate. torch.distributed.checkpoint creates the state that way."""
     if optimizer.state or any(float(group.get("lr", 1) or 0) for group in optimizer.param_groups):
         return False
     return not any(
@@ -95,7 +101,10 @@ def has_trained(optimizer: Optimizer) -> bool:
 
 @torch.no_grad()
 def clear(optimizer: Optimizer, is_shared: Callable[[nn.Parameter], object]) -> None:
-    """Clears what the engine has left of the state of a diverged replica. State that may be weights, or that other ranks share, stays."""
+    """Clears what the engine has left of the state of a diverged replica.
+
+    State that may be weights, or that other ranks share, stays.
+    """
     is_adam = state_keys(optimizer).momentum == "exp_avg"
     for parameter in parameters_of(optimizer):
         state = optimizer.state.get(parameter, {})
@@ -170,9 +179,10 @@ def _end_of_toy_run(
 
 
 def kept_of_an_exchange(optimizer: Optimizer) -> float | None:
-    """Returns the fraction of an external change of the weights that survives three steps, or None if the test cannot run.
+    """Returns the fraction of a shift of the weights that survives three steps, or None if it is unknown.
 
-    Two twins of the optimizer get the same gradients for a toy parameter, and one has its weights shifted. The original is not touched.
+    Two twins of the optimizer get the same gradients for a toy parameter, and one has its weights shifted.
+    The original is not touched.
     """
     if any(isinstance(value, torch.optim.Optimizer) for value in vars(optimizer).values()):
         return None  # its twin would step the real parameters
@@ -207,7 +217,8 @@ class Schedule:
         self._increment = 1  # of the counter in a step; Accelerate advances it once for each process
         if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ValueError(
-                "synchronize: ReduceLROnPlateau follows a metric, not the step; leave out scheduler=, and step it yourself"
+                "synchronize: ReduceLROnPlateau follows a metric, not the step; leave out scheduler=, and "
+                "step it yourself"
             )
         if hasattr(scheduler, "optimizer") and not set(unwrapped(scheduler.optimizer)) <= set(optimizers):
             raise ValueError("synchronize: scheduler= belongs to another optimizer; pass that one too")
@@ -238,6 +249,6 @@ class Schedule:
     def require_untouched(self) -> None:
         if self._count is not None and self._increment and self._own_count() == self._count + self._increment:
             raise RuntimeError(
-                "synchronize: the program steps scheduler= too, so its schedule would run twice as fast; remove the call "
-                "of scheduler.step(), or leave out scheduler="
+                "synchronize: the program steps scheduler= too, so its schedule would run twice as fast; "
+                "remove the call of scheduler.step(), or leave out scheduler="
             )

@@ -1,11 +1,13 @@
 """Reads the parallelism that a program has set up, and finds the replicas in it.
 
-A *replica* is the ranks that hold one copy of the model and step together. `across=` names one rank of each replica, a *rail*: the ranks
-that have the same place in their replicas. Everything else is inside the replica, and stays PyTorch's business. Placements and DDP's
-group give only the default and the checks, since they cannot tell which link is slow.
+A *replica* is the ranks that hold one copy of the model and step together. `across=` names one rank of each
+replica, a *rail*: the ranks that have the same place in their replicas. Everything else is inside the
+replica, and stays PyTorch's business. Placements and DDP's group give only the default and the checks, since
+they cannot tell which link is slow.
 
-Each rank exchanges its own shards along its rail. A tensor that several ranks of a replica hold alike, as with DDP or tensor parallelism,
-is cut by rows among these *sharers*. So each value leaves a replica once, and the copies inside it keep equal bits.
+Each rank exchanges its own shards along its rail. A tensor that several ranks of a replica hold alike, as
+with DDP or tensor parallelism, is cut by rows among these *sharers*. So each value leaves a replica once, and
+the copies inside it keep equal bits.
 """
 
 import dataclasses
@@ -67,7 +69,10 @@ def _flatten_and_pad(values: torch.Tensor, length: int) -> torch.Tensor:
 
 
 class Sharers:
-    """The ranks of a replica that hold the same values of a tensor. All methods take local tensors, and use the group's own backend."""
+    """The ranks of a replica that hold the same values of a tensor.
+
+    All methods take local tensors, and use the group's own backend.
+    """
 
     def __init__(self, group: distributed.ProcessGroup) -> None:
         self.group = group
@@ -129,13 +134,16 @@ def _shard_number(layout: _Layout | None) -> int:
 
 
 class Parallelism:
-    """How a model is spread over the ranks of a job. The constructor is collective, unless `across` is a Membership.
+    """How a model is spread over the ranks of a job.
+
+    The constructor is collective, unless `across` is a Membership.
 
     Attributes:
         module: The model without the wrappers of DDP and torch.compile, so that they change no name.
         ddp: The DistributedDataParallel, or None.
         units: The modules of FSDP2, by name.
-        across: The rail, as a group whose CPU backend is tutti. None with a membership, or if `may_be_alone` and there is one replica.
+        across: The rail, as a group whose CPU backend is tutti. None with a membership, or if `may_be_alone`
+            and there is one replica.
         inside: The group of the whole replica. None if this rank is all of it, and with a membership.
         is_site: Whether the ranks of this job are one member of an elastic run together; see site.py.
         shard: A string that is equal on the ranks that hold the same shards of all parameters.
@@ -197,7 +205,7 @@ class Parallelism:
         return names - dict(self.module.named_parameters()).keys() if self.units else names
 
     def reshard(self) -> None:
-        """Makes FSDP2 drop the whole parameters that a forward pass without backward has left, so that it uses the shards again."""
+        """Makes FSDP2 return to the shards, after a forward pass without backward has gathered them."""
         for unit in self.units.values():
             unit.reshard()
 
@@ -222,7 +230,10 @@ class Parallelism:
         return bool(ranks_of(group) & self._others)
 
     def part_inside(self, group: distributed.ProcessGroup) -> distributed.ProcessGroup | None:
-        """Returns the part of DDP's group or of a mesh dimension that lies in this replica. None if that is this rank alone."""
+        """Returns the part of DDP's group or of a mesh dimension that lies in this replica.
+
+        None if that is this rank alone.
+        """
         return self._group_of(self._parts_inside[ranks_of(group)])
 
     def sharers(self, parameter: torch.Tensor) -> Sharers | None:
@@ -230,20 +241,23 @@ class Parallelism:
         return self._sharers.get(_layout_of(parameter))
 
     def is_plain(self) -> bool:
-        """Whether the model has neither DDP nor DTensors, so that PyTorch does nothing to keep it equal between ranks."""
+        """Whether the model has neither DDP nor DTensors, which would keep it equal between ranks."""
         return not self.ddp and not self.meshes
 
     def has_sharers(self) -> bool:
         return any(self._sharers.values())
 
     def own_rows(self, parameter: torch.Tensor, tensor: torch.Tensor | None = None) -> torch.Tensor:
-        """Returns what this rank exchanges of a parameter, or of a tensor with its layout, such as its gradient."""
+        """Returns what this rank exchanges of a parameter, or of a tensor with the parameter's layout."""
         values = local(parameter if tensor is None else tensor)
         sharers = self.sharers(parameter)
         return sharers.rows(values) if sharers else values
 
     def position(self, parameter: torch.Tensor) -> tuple[int, ...]:
-        """Returns the index in the whole parameter at which own_rows() begins. A scalar counts as a vector."""
+        """Returns the index in the whole parameter at which own_rows() begins.
+
+        A scalar counts as a vector.
+        """
         offsets = _torch_private.shard_offsets(parameter) if is_dtensor(parameter) else [0] * parameter.dim()
         offsets = offsets or [0]
         if sharers := self.sharers(parameter):
@@ -258,7 +272,7 @@ class Parallelism:
         return found.tolist()
 
     def has_only_data_parallelism(self) -> bool:
-        """Whether the ranks of this replica differ only in their data, so that their buffers mean the same."""
+        """Whether the ranks of this replica differ only in their data, so their buffers mean the same."""
         groups = [each.shard_group() for each in self.fsdp_groups()]
         groups += map(replicate_group_of, self.fsdp_groups())
         of_fsdp = set(map(ranks_of, filter(None, groups)))
@@ -275,13 +289,13 @@ class Parallelism:
         for module in self.model.modules():
             if isinstance(module, fsdp1):
                 raise ValueError(
-                    f"{self.call}: FullyShardedDataParallel does not tell which shard a rank holds; use its successor, "
-                    "torch.distributed.fsdp.fully_shard()"
+                    f"{self.call}: FullyShardedDataParallel does not tell which shard a rank holds; use its "
+                    "successor, torch.distributed.fsdp.fully_shard()"
                 )
             if type(module).__module__.startswith("deepspeed.runtime"):
                 raise ValueError(
-                    f"{self.call}: DeepSpeed exchanges gradients and weights itself; use DDP or fully_shard() instead, or "
-                    "only tutti's backend"
+                    f"{self.call}: DeepSpeed exchanges gradients and weights itself; use DDP or "
+                    "fully_shard() instead, or only tutti's backend"
                 )
 
     def _require_one_replica(self) -> None:
@@ -290,21 +304,23 @@ class Parallelism:
             ranks *= self.ddp.process_group.size()
         if not self.is_plain() and ranks < distributed.get_world_size():
             raise ValueError(
-                f"{self.call}: with a membership, this whole job is one replica, but the model spans only {ranks} of its "
-                f"{distributed.get_world_size()} ranks; give DDP or fully_shard() all of them, or start a job for each replica"
+                f"{self.call}: with a membership, this whole job is one replica, but the model spans only "
+                f"{ranks} of its {distributed.get_world_size()} ranks; give DDP or fully_shard() all of "
+                "them, or start a job for each replica"
             )
 
     def _as_group(self, across: object) -> distributed.ProcessGroup:
         if isinstance(across, DeviceMesh):
             if across.ndim != 1:
                 raise ValueError(
-                    f'{self.call}: across= is a mesh of {across.ndim} dimensions; pass the slow one, such as mesh["site"]'
+                    f"{self.call}: across= is a mesh of {across.ndim} dimensions; pass the slow one, such "
+                    'as mesh["site"]'
                 )
             return across.get_group()
         if not isinstance(across, distributed.ProcessGroup):
             raise TypeError(
-                f"{self.call}: across= is a {type(across).__name__}; expected a dimension of a DeviceMesh, a ProcessGroup that "
-                "has this rank, or a tutti_torch.Membership"
+                f"{self.call}: across= is a {type(across).__name__}; expected a dimension of a DeviceMesh, "
+                "a ProcessGroup that has this rank, or a tutti_torch.Membership"
             )
         return across
 
@@ -318,9 +334,9 @@ class Parallelism:
         if may_be_alone:
             return None
         raise ValueError(
-            f"{self.call}: the model is sharded, and it is not known which ranks hold its other replicas; create a mesh such as "
-            'init_device_mesh(device, (sites, ranks_per_site), mesh_dim_names=("site", "shard")), shard over mesh["shard"], '
-            'and pass across=mesh["site"]'
+            f"{self.call}: the model is sharded, and it is not known which ranks hold its other replicas; "
+            "create a mesh such as init_device_mesh(device, (sites, ranks_per_site), "
+            'mesh_dim_names=("site", "shard")), shard over mesh["shard"], and pass across=mesh["site"]'
         )
 
     def _refuse_shards_along_rail(self) -> None:
@@ -339,14 +355,14 @@ class Parallelism:
     def _refuse_other_shard(self, ranks: frozenset[int], name: str) -> None:
         if ranks & self._others:
             raise ValueError(
-                f"{self.call}: rank {min(ranks & self._others)} is in across=, but has another shard of {name}; pass the ranks "
-                'that have the same shard, such as mesh["site"]'
+                f"{self.call}: rank {min(ranks & self._others)} is in across=, but has another shard of "
+                f'{name}; pass the ranks that have the same shard, such as mesh["site"]'
             )
 
     # ---- Finding the replica
 
     def _find_part_inside(self, group: distributed.ProcessGroup) -> frozenset[int]:
-        """Returns the ranks of a group that belong to this replica: those that have the same place on their rails."""
+        """Returns the ranks of a group that are in this replica. They have the same place on their rails."""
         ranks = distributed.get_process_group_ranks(group)
         rail = self._others | {distributed.get_rank()}
         if not self.crosses(group):
@@ -355,8 +371,8 @@ class Parallelism:
             return frozenset([distributed.get_rank()])
         if not rail.issubset(ranks):
             raise ValueError(
-                f"{self.call}: across= has the ranks {sorted(rail)}, which only partly overlap with the model's group {ranks}; "
-                "pass one rank of each replica"
+                f"{self.call}: across= has the ranks {sorted(rail)}, which only partly overlap with the "
+                f"model's group {ranks}; pass one rank of each replica"
             )
         assert self.across
         places = all_gather_numbers([self.across.rank()], group)
@@ -378,8 +394,8 @@ class Parallelism:
         self._refuse_other_shard(replica, "the model")
         if not all(replica >= part for part in parts):
             raise ValueError(
-                f"{self.call}: neither DDP's group nor the mesh of a parameter has all ranks of this replica; use fully_shard() "
-                "on a mesh with a dimension for each kind of parallelism"
+                f"{self.call}: neither DDP's group nor the mesh of a parameter has all ranks of this "
+                "replica; use fully_shard() on a mesh with a dimension for each kind of parallelism"
             )
         return replica
 
@@ -402,22 +418,27 @@ class Parallelism:
             first, second = sorted(pair)
             if first.size != second.size:
                 raise ValueError(
-                    f"{self.call}: the replica of rank {first.rank} has {first.size} ranks, but that of rank {second.rank} has "
-                    f"{second.size}; all replicas of a job must have the same number of ranks"
+                    f"{self.call}: the replica of rank {first.rank} has {first.size} ranks, but that of "
+                    f"rank {second.rank} has {second.size}; all replicas of a job must have the same number "
+                    "of ranks"
                 )
             if first.index != second.index:
                 raise ValueError(
-                    f"{self.call}: across= joins rank {first.rank}, which is rank {first.index} of its replica, with rank "
-                    f"{second.rank}, which is rank {second.index} of its replica; pass the ranks that have the same place in each"
+                    f"{self.call}: across= joins rank {first.rank}, which is rank {first.index} of its "
+                    f"replica, with rank {second.rank}, which is rank {second.index} of its replica; pass "
+                    "the ranks that have the same place in each"
                 )
         if any(each != joined[0] for each in joined):
             raise ValueError(
-                f"{self.call}: the ranks {sorted(replica)} are a replica, but their across= join different replicas; "
-                "pass one rank of each"
+                f"{self.call}: the ranks {sorted(replica)} are a replica, but their across= join different "
+                "replicas; pass one rank of each"
             )
 
     def _find_sharers(self) -> None:
-        """A tensor counts as replicated over the ranks that its mesh does not have. checks.py tests that guess."""
+        """A tensor counts as replicated over the ranks that its mesh does not have.
+
+        checks.py tests that guess.
+        """
         if not self.inside:
             return
         numbers = all_gather_numbers(list(map(_shard_number, self._layouts)), self.inside)

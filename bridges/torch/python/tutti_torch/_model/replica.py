@@ -35,7 +35,10 @@ def _flat_if_dense(tensor: torch.Tensor) -> torch.Tensor | None:
 
 
 def sample_of(tensor: torch.Tensor, count: int) -> torch.Tensor:
-    """Returns about `count` elements that are spread over this rank's part of a tensor. They are a view unless it has gaps."""
+    """Returns about `count` elements that are spread over this rank's part of a tensor.
+
+    They are a view unless it has gaps.
+    """
     values = _flat_if_dense(tensor)
     if values is None:
         values = local(tensor).detach().reshape(-1)
@@ -54,7 +57,8 @@ def _why_no_kernels(device: torch.device) -> str:
         reason = engine.why_no_gpu_kernels()
     if not reason:
         return ""
-    return f"tutti cannot use its kernels: {reason}; reinstall it with an nvcc of CUDA {torch.version.cuda} in PATH"
+    remedy = f"reinstall it with an nvcc of CUDA {torch.version.cuda} in PATH"
+    return f"tutti cannot use its kernels: {reason}; {remedy}"
 
 
 def gpu_for(parameters: Iterable[torch.Tensor], offload: bool | None) -> torch.device | None:
@@ -66,8 +70,8 @@ def gpu_for(parameters: Iterable[torch.Tensor], offload: bool | None) -> torch.d
     if not reason:
         return devices.pop()
     warnings.warn(
-        "tutti: each exchange copies the parameters or gradients to the CPU and encodes them there, which stalls the device for 2 "
-        f"to 7 s per billion of them, because {reason}",
+        "tutti: each exchange copies the parameters or gradients to the CPU and encodes them there, which "
+        f"stalls the device for 2 to 7 s per billion of them, because {reason}",
         stacklevel=1,
     )
     return None
@@ -81,7 +85,10 @@ def describe(
     fragment: int = 0,
     is_direct: bool = False,
 ) -> engine.Tensor:
-    """Describes a tensor to the engine. With `is_direct`, its memory stays the same, so the engine may keep a pointer."""
+    """Describes a tensor to the engine.
+
+    With `is_direct`, its memory stays the same, so the engine may keep a pointer.
+    """
     is_direct = is_direct and values.is_cpu and values.dtype == torch.float32 and values.is_contiguous()
     return engine.Tensor(
         name=name,
@@ -107,7 +114,8 @@ class Replica:
 
     Attributes:
         trained: The trained parameters by name, in the order in which the engine has them.
-        frozen: The other floating-point parameters. To the engine they are statistics, since a program may change them, as an EMA teacher.
+        frozen: The other floating-point parameters. To the engine they are statistics, since a program may
+            change them, as an EMA teacher.
         treatment: For each trained parameter, its fragment, and whether it skips the codec.
         buffer_kinds: Which buffers are copied from one rank, averaged, or left alone.
         buffer_at: The copied buffers, by their numbers in the engine.
@@ -173,30 +181,33 @@ class Replica:
         for name, parameter in trained.items():
             if parameter.dtype not in FLOATS:
                 raise ValueError(
-                    f"synchronize: the parameter {name} is {parameter.dtype}; expected float32, bfloat16 or float16"
+                    f"synchronize: the parameter {name} is {parameter.dtype}; expected float32, bfloat16 or "
+                    "float16"
                 )
             if parameter not in self.optimizer_of:
                 raise ValueError(
-                    f"synchronize: no optimizer has the parameter {name}; pass a list of all optimizers, which must be created "
-                    "after fully_shard(), or freeze it with requires_grad_(False)"
+                    f"synchronize: no optimizer has the parameter {name}; pass a list of all optimizers, "
+                    "which must be created after fully_shard(), or freeze it with requires_grad_(False)"
                 )
         if not set(self.optimizer_of) <= set(self.parallelism.module.parameters()):
             raise ValueError(
-                "synchronize: the optimizer has a parameter that the model does not have; pass a module that contains all"
+                "synchronize: the optimizer has a parameter that the model does not have; pass a module "
+                "that contains all"
             )
         for optimizer in self.optimizers:
             if optimizers.holder_of_state(optimizer) is optimizer:  # its state is not sharded
                 continue
             if self.parallelism.is_site:
                 raise ValueError(
-                    f"synchronize: the state of {type(optimizer).__name__} cannot be sent to a newcomer; with a membership, use a "
-                    "plain optimizer, and fully_shard() to save memory"
+                    f"synchronize: the state of {type(optimizer).__name__} cannot be sent to a newcomer; "
+                    "with a membership, use a plain optimizer, and fully_shard() to save memory"
                 )
             group = optimizer.process_group  # type: ignore[attr-defined]
             if not self.parallelism.across or self.parallelism.crosses(group):
                 raise ValueError(
-                    f"synchronize: {type(optimizer).__name__} broadcasts the weights between the replicas in every step; use a "
-                    "plain optimizer, or give it only the ranks of one replica as process_group="
+                    f"synchronize: {type(optimizer).__name__} broadcasts the weights between the replicas "
+                    "in every step; use a plain optimizer, or give it only the ranks of one replica as "
+                    "process_group="
                 )
 
     def _moment_of(self, parameter: nn.Parameter, key: str) -> Callable[[], torch.Tensor | None]:
@@ -264,7 +275,7 @@ class Replica:
     # ---- Access by the engine
 
     def tensor(self, number: int) -> torch.Tensor | None:
-        """Returns the tensor that has this number in the engine, or None for an optimizer state that does not exist yet."""
+        """Returns a tensor by its number in the engine, or None for optimizer state not yet created."""
         return self._sources[number].get()
 
     @contextlib.contextmanager
@@ -283,7 +294,10 @@ class Replica:
         return number in self.buffer_at and self.buffer_kinds.is_constant(self.buffer_at[number])
 
     def access(self, tensor: int, offset: int, view: torch.Tensor, writes: bool) -> None:
-        """Copies between the engine and a tensor that it cannot access directly. It waits only if they are on different devices."""
+        """Copies between the engine and a tensor that it cannot access directly.
+
+        It waits only if they are on different devices.
+        """
         if buffer := self.buffer_at.get(tensor):
             if not writes:
                 buffer.read(offset, view)
@@ -299,8 +313,9 @@ class Replica:
                 tensor in self._second_moments and any(each.state for each in self.optimizers) and view.any()
             ):
                 warnings.warn(
-                    f"synchronize: other ranks train {self._second_moments[tensor]}, but it has had no gradient here. Averaging second "
-                    "moments then shrinks theirs, and enlarges their steps; give it a gradient of zeros, or leave second-moment= out",
+                    f"synchronize: other ranks train {self._second_moments[tensor]}, but it has had no "
+                    "gradient here. Averaging second moments then shrinks theirs, and enlarges their "
+                    "steps; give it a gradient of zeros, or leave second-moment= out",
                     stacklevel=1,
                 )
                 self._second_moments.clear()
@@ -321,7 +336,10 @@ class Replica:
             assign(values, elements.view(local(values).shape))
 
     def all_gather(self) -> None:
-        """Passes what the engine has written to the sharers. All ranks of the replica call it after the same calls of the engine."""
+        """Passes what the engine has written to the sharers.
+
+        All ranks of the replica call it after the same calls of the engine.
+        """
         if not self._is_written:
             return
         # Shards differ in size, so a fragment has other tensors on each rank.
@@ -336,7 +354,10 @@ class Replica:
     # ---- Buffers
 
     def buffers(self) -> dict[str, Callable[[], torch.Tensor]]:
-        """Returns a function for each dense buffer that a checkpoint has, by name. Modules may replace their buffers."""
+        """Returns a function for each dense buffer that a checkpoint has, by name.
+
+        Modules may replace their buffers.
+        """
         return {
             name: functools.partial(getattr, module, key)
             for name, module, key in dense_buffers(self.parallelism)
@@ -364,7 +385,10 @@ class Replica:
         return {**self.trained, **self.frozen, **{name: get() for name, get in self.buffers().items()}}
 
     def sample(self) -> torch.Tensor:
-        """Returns a few values of each trained parameter, as a new fp32 vector on the device of the first. The host does not wait."""
+        """Returns a few values of each trained parameter, as a new fp32 vector on the device of the first.
+
+        The host does not wait.
+        """
         addresses = [local(each).data_ptr() for each in self.parameters]
         if addresses != self._sampled_addresses:
             self._sampled_addresses = addresses
@@ -375,11 +399,14 @@ class Replica:
         ).float()
 
     def rounding(self) -> float:
-        """Returns the relative error with which a program may put weights back that it has moved by arithmetic."""
+        """Returns the relative error of weights that a program has moved and put back by arithmetic."""
         return 8 * max(torch.finfo(dtype).eps for dtype in {each.dtype for each in self.parameters})
 
     def has_weights(self, sample: torch.Tensor) -> bool:
-        """Whether the model has the weights of a sample. A schedule-free optimizer returns from evaluation with a rounding error."""
+        """Whether the model has the weights of a sample.
+
+        A schedule-free optimizer returns from evaluation with a rounding error.
+        """
         now = self.sample().cpu().nan_to_num()
         sample = sample.cpu().nan_to_num()
         if optimizers.modes_of(self.optimizers):
@@ -387,7 +414,10 @@ class Replica:
         return torch.equal(now, sample)
 
     def fingerprints(self) -> dict[str, int]:
-        """Returns a number for each buffer and frozen parameter. The latter may be most of a model, so they are only sampled."""
+        """Returns a number for each buffer and frozen parameter.
+
+        The latter may be most of a model, so they are only sampled.
+        """
 
         def fingerprint(values: torch.Tensor) -> int:
             dense = values.to("cpu", copy=True, memory_format=torch.contiguous_format)
@@ -400,7 +430,7 @@ class Replica:
         }
 
     def note_constants(self, changed: Container[str] = ()) -> None:
-        """From now on, changed_names() leaves out the buffers and frozen parameters that keep their values, unless they are `changed`."""
+        """Makes changed_names() omit untrained tensors that keep their present values, except `changed`."""
         self._first_fingerprints = {
             name: number for name, number in self.fingerprints().items() if name not in changed
         }
@@ -438,7 +468,7 @@ class Replica:
 
     @contextlib.contextmanager
     def holding(self, snapshot: Mapping[str, torch.Tensor]) -> Iterator[None]:
-        """A context in which the model has a snapshot of the averaged model, and schedule-free optimizers are in the mode for that."""
+        """A context with a snapshot of the averaged model, and schedule-free optimizers in eval mode."""
         self.parallelism.reshard()
         own = self.snapshot(snapshot)
         modes = optimizers.modes_of(self.optimizers)
