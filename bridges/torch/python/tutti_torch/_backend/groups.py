@@ -1,16 +1,14 @@
 """Small collectives and queries on process groups of any backend."""
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, TypeGuard, TypeVar
+from typing import TypeGuard, TypeVar
 
 import torch
 from torch import distributed
+from torch.distributed.tensor import DTensor
 
 from .. import _torch_private
 from ..engine import Backend
-
-if TYPE_CHECKING:
-    from torch.distributed.tensor import DTensor
 
 _Number = TypeVar("_Number", bound=float)
 
@@ -20,8 +18,8 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
     return _torch_private.local_shard(tensor) if is_dtensor(tensor) else tensor
 
 
-def is_dtensor(tensor: object) -> TypeGuard["DTensor"]:
-    return hasattr(tensor, "to_local")  # importing DTensor would slow down the start of every program
+def is_dtensor(tensor: object) -> TypeGuard[DTensor]:
+    return isinstance(tensor, DTensor)
 
 
 def ranks_of(group: distributed.ProcessGroup) -> frozenset[int]:
