@@ -44,13 +44,13 @@ WRAPPERS = {
 
 
 class Program:
-    def __init__(self, mesh, wrapper, method=STREAMING, seed=0):
+    def __init__(self, mesh, wrapper, method=STREAMING, seed=0, codec="int4"):
         self.model = WRAPPERS[wrapper](create(seed=seed), mesh)
         self.optimizer, self.data = (
             adam(self.model),
             mesh["site"].get_local_rank() if wrapper == "tp" else None,
         )
-        self.sync = synchronize(self.model, self.optimizer, method, "int4", across=mesh["site"])
+        self.sync = synchronize(self.model, self.optimizer, method, codec, across=mesh["site"])
 
     def state(self, with_sync):
         return dict(zip(("model", "optimizer"), get_state_dict(self.model, self.optimizer))) | (
@@ -571,6 +571,30 @@ def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
                 train(model, optimizer, [9])
 
     run_ranks(2, body)
+
+
+def test_each_value_of_the_outer_optimizer_reaches_its_place_in_other_shards(tmp_path):
+    """After an exact exchange, the global model equals the weights, which PyTorch reshards by itself."""
+    method = "local:period=2:outer-momentum=0.5"
+
+    def body(_):
+        saver = Program(mesh_of(2, 2), "tp", method, codec=None).train(0, 2)
+        # This writer stages copies of the tensors, which have none of their attributes.
+        writer = dcp.FileSystemWriter(tmp_path)
+        dcp.async_save(saver.state(True), storage_writer=writer).result()
+        saver.result()
+        for shape in (2, 2), (4, 1):
+            loader = Program(mesh_of(*shape), "hsdp", method, seed=1).load(tmp_path, True)
+            global_model, _momentum = loader.sync.state_dict()["outer optimizer"].values()
+            for shard, parameter in zip(global_model.values(), loader.model.parameters(), strict=True):
+                assert torch.equal(shard, parameter.to_local())
+            loader.result()
+        wider = sharded(create(width=35), mesh_of(2, 2))
+        with synchronize(wider, adam(wider), method) as sync:
+            with pytest.raises(dcp.CheckpointException, match="of the 136 values of .*another model"):
+                dcp.load({"sync": sync}, checkpoint_id=tmp_path)
+
+    run_ranks(4, body)
 
 
 def test_an_evaluation_may_overlap_with_an_asynchronous_save(tmp_path):

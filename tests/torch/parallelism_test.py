@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import itertools
+from unittest import mock
 
 import pytest
 import torch
@@ -18,6 +19,7 @@ from tutti_torch import compress, synchronize
 
 STREAMING = "local:period=8:fragments=2:delay=2:outer-momentum=0.5"
 OVER_TCP = {"TUTTI_SHM": "off"}  # only messages count as sent bytes
+HAS_HOOKS_OF_GROUPS = hasattr(distributed.ProcessGroup, "register_pre_hook")
 
 
 def create(width=33, seed=0):
@@ -91,6 +93,18 @@ def collectives_between(across):
         for each in distributed.distributed_c10d._world.pg_map
         if others.intersection(distributed.get_process_group_ranks(each))
     ]
+    if not HAS_HOOKS_OF_GROUPS:
+        # An older PyTorch shows only the allreduces that Python calls, such as those of HSDP.
+        allreduce = distributed.ProcessGroup.allreduce
+
+        def counting(group, *arguments):
+            if group in groups:
+                calls.update(["allreduce"])
+            return allreduce(group, *arguments)
+
+        with mock.patch.object(distributed.ProcessGroup, "allreduce", counting):
+            yield calls
+        return
     for group in groups:
         group.register_pre_hook(1, lambda call: calls.update([str(call.name)]))
     yield calls
@@ -126,6 +140,39 @@ def test_hsdp_and_ddp_stay_in_their_replica_and_have_the_bits_of_a_layout_cut_by
             DistributedDataParallel(create(), process_group=mesh["shard"].get_group()), mesh["site"]
         )
         assert torch.equal(trained(DistributedDataParallel(create()), mesh["site"]), expected)
+
+    run_ranks(4, body)
+
+
+def test_hsdp_keeps_a_divide_factor_that_the_program_changes_in_each_step():
+    def gradients(mesh, adds_up, start):
+        model = sharded(create(), mesh)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01, foreach=False)
+        _kept = start(model, optimizer)
+        found = []
+        for step, factor in enumerate([3.0, 2.0, 10.0]):
+            for unit in (model[2], model[4], model):
+                unit.set_gradient_divide_factor(factor)
+                unit.set_force_sum_reduction_for_comms(adds_up)
+            x = torch.randn(4, 8, generator=torch.Generator().manual_seed(4 * step + distributed.get_rank()))
+            optimizer.zero_grad()
+            for is_last, half in zip((False, True), x.chunk(2)):
+                model.set_requires_all_reduce(is_last)
+                model(half).square().mean().backward()
+            found += [each.grad.to_local().clone() for each in model.parameters()]
+            optimizer.step()
+        return found
+
+    def body(_):
+        square = mesh_of(2, 2)
+        sites = square["site"]
+        for mesh, adds_up in (square, False), (mesh_of(4, 1), True):
+            expected = gradients(mesh, adds_up, lambda *_: None)
+            for start in (
+                lambda model, optimizer: synchronize(model, optimizer, across=sites),
+                lambda model, _: compress(model, "topk:density=1", across=sites),
+            ):
+                torch.testing.assert_close(gradients(mesh, adds_up, start), expected)
 
     run_ranks(4, body)
 
@@ -168,7 +215,8 @@ def test_bsp_and_compress_have_the_result_of_pytorch_also_with_clipping():
                 train(model, optimizer, range(2), clips=True)
                 with collectives_between(mesh["site"]) as calls:
                     train(model, optimizer, range(2, 5), clips=True)
-                assert bool(calls) == (door == "none")
+                if wrap is not DistributedDataParallel or HAS_HOOKS_OF_GROUPS:
+                    assert bool(calls) == (door == "none")
                 results.append(whole(model))
             for result in results[1:]:
                 torch.testing.assert_close(result, results[0], rtol=0, atol=1e-6)

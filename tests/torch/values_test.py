@@ -19,7 +19,7 @@ def test_the_package_unpickles_nothing_of_a_peer():
     unsafe = re.compile(r"_object(_list)?\(|pickle\.load|weights_only=False")
     assert not [
         path.name
-        for path in Path(tutti_torch.__file__).parent.glob("*.py")
+        for path in Path(tutti_torch.__file__).parent.rglob("*.py")
         if unsafe.search(path.read_text())
     ]
 
