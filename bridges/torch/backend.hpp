@@ -47,13 +47,12 @@ class Backend final : public c10d::Backend {
   /// Makes the pending and all later operations of the group fail, at once. The other ranks get errors too.
   void abort() override;
 
-  // PyTorch 2.7 and 2.8 do not declare split().
   bool supportsSplitting() const override { return true; }
 
   /// Forms a group of some ranks, which call this together. Returns null on other ranks.
   c10::intrusive_ptr<c10d::Backend> split(const c10::intrusive_ptr<c10d::Store>& store,
                                           const std::vector<int>& ranks,
-                                          const c10::intrusive_ptr<Options>& options);
+                                          const c10::intrusive_ptr<Options>& options) override;
 
 #ifdef C10D_BACKEND_HAS_RECONFIGURE
   bool supportsReconfigure() const override {
@@ -92,13 +91,12 @@ class Backend final : public c10d::Backend {
     return group_.get();
   }
 
-  // PyTorch 2.7 does not declare the next two functions.
-  c10::intrusive_ptr<Options> getBackendOptions() {
+  c10::intrusive_ptr<Options> getBackendOptions() override {
     return options_;
   }
 
   /// Sets the timeout of the operations and messages that start afterwards.
-  void setTimeout(std::chrono::milliseconds timeout) {
+  void setTimeout(std::chrono::milliseconds timeout) override {
     options_->timeout = timeout;
     group_->set_timeout(timeout);
   }

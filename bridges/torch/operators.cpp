@@ -1,5 +1,5 @@
 // torch.ops.tutti: collectives without the wrappers of torch.distributed, which cost several times as much as
-// a short allreduce. tutti_torch/_backend/operators.py documents them.
+// a short allreduce. tutti_torch/operators.py documents them.
 #include <torch/library.h>
 
 #include <string_view>

@@ -26,6 +26,7 @@ PARTS = {
     "torch-clusters": "C++ and PyTorch under seven real launchers on two hosts, and mpi4py (root, setup --slurm, micromamba)",
     "torch-frameworks": "the examples for frameworks against Gloo (root, setup --frameworks)",
     "torch-recipes": "torchtitan, TRL, the Trainer and Lightning through a kill and a resume (root, setup --frameworks, a model hub)",
+    "torch-oldest": "the guide and HSDP on the oldest supported PyTorch, and an upgrade (7 GB, a model hub)",
     "torch-install": "pip install, from a fresh clone to a step of DDP",
     "asan": "the unit tests with the address sanitizer",
     "ubsan": "the unit tests with the undefined-behavior sanitizer",

@@ -147,7 +147,7 @@ def missing_rank(rank):
         time.sleep(0.5)
         return ""
     try:
-        # In PyTorch 2.7, distributed.monitored_barrier() refuses other backends than Gloo.
+        # In PyTorch 2.10, distributed.monitored_barrier() refuses other backends than Gloo.
         distributed.group.WORLD.monitored_barrier(datetime.timedelta(milliseconds=200), wait_all_ranks=False)
     except RuntimeError as error:
         return str(error)

@@ -9,7 +9,6 @@ import on_gpu
 import pytest
 import torch
 from on_gpu import (
-    COMPRESSES_FSDP2,
     COUNT,
     LOCAL,
     Setup,
@@ -52,7 +51,7 @@ def run_on_device(size, body):
     ("size", "names"),
     [
         (2, ["order of streams", "DDP and compress()", "synchronize()"]),
-        (4, ["sites of DDP", "FSDP2 and its sites"] if COMPRESSES_FSDP2 else ["sites of DDP"]),
+        (4, ["sites of DDP", "FSDP2 and its sites"]),
     ],
 )
 def test_checks_of_the_program(size, names):
@@ -470,8 +469,7 @@ def check_averages_of_sites():
         Setup("DDP", method="local:period=2", has_sites=True): 2,
         Setup("DDP", method="local:period=2", codec=LOSSLESS, has_sites=True): 2,
     }
-    if COMPRESSES_FSDP2:
-        periods[Setup("FSDP2", codec=LOSSLESS, has_sites=True)] = 1
+    periods[Setup("FSDP2", codec=LOSSLESS, has_sites=True)] = 1
     for setup, period in periods.items():
         model, optimizer, _sync = prepare(CPU, setup)
         take_steps(model, optimizer, CPU, range(4))
@@ -499,8 +497,7 @@ def check_resumed_sites():
         Setup("DDP", codec=codec, has_sites=True),
         Setup("DDP", method=LOCAL, codec=codec, has_sites=True),
     ]
-    if COMPRESSES_FSDP2:
-        setups.append(Setup("FSDP2", codec=codec, has_sites=True))
+    setups.append(Setup("FSDP2", codec=codec, has_sites=True))
     for setup in setups:
         model, optimizer, sync = prepare(CPU, setup)
         take_steps(model, optimizer, CPU, range(3))
@@ -559,7 +556,7 @@ def require_refused_rails(sites, rails, text, wrappers):
 
 def check_wrong_rails():
     """In the second case, rank 1 and rank 2 are alone in their rails, and learn of the error from their site."""
-    wrappers = ["DDP", "FSDP2"] if COMPRESSES_FSDP2 else ["DDP"]
+    wrappers = ["DDP", "FSDP2"]
     require_refused_rails(
         [[0, 1], [2, 3]],
         [[0, 3], [1, 2]],
@@ -613,8 +610,7 @@ def test_sites():
         check_wrong_rails()
         check_frozen_parameters()
         check_gradient_before_the_step()
-        if COMPRESSES_FSDP2:
-            check_unit_sent_uncompressed()
+        check_unit_sent_uncompressed()
 
     run_ranks(4, body, {"TUTTI_SHM": "off"})  # only messages count as sent bytes
 

@@ -304,7 +304,6 @@ def train_sharded(model, steps):
     return torch.cat([parameter.full_tensor().flatten() for parameter in model.parameters()]).float().detach()
 
 
-@newer_than("2.9")
 def test_compress_with_fsdp2():
     def body(_):
         start, exact = (train_sharded(create_sharded()[0], range(steps)) for steps in (0, 8))
@@ -331,7 +330,6 @@ def test_compress_with_fsdp2():
     run_ranks(2, body)
 
 
-@newer_than("2.9")
 def test_each_replica_of_hsdp_gets_its_own_state_back(tmp_path):
     def body(_):
         for way in ("from rank 0", "dcp"):
@@ -353,7 +351,6 @@ def test_each_replica_of_hsdp_gets_its_own_state_back(tmp_path):
     run_ranks(4, body)
 
 
-@newer_than("2.9")
 def test_fsdp2_with_another_divisor_and_other_frozen_parameters():
     def trained(codec, change):
         model, _ = create_sharded(codec=codec)

@@ -25,7 +25,6 @@ from torch.nn.parallel import DistributedDataParallel
 import tutti_torch
 
 COUNT = 1000
-COMPRESSES_FSDP2 = torch.__version__ >= "2.9"
 
 
 def is_simulated(device):
@@ -317,13 +316,12 @@ TRAININGS = {
         Setup("DDP", method="bsp", codec="topk:density=0.05", has_sites=True),
         Setup("DDP", method=LOCAL, codec="int8", has_sites=True),
     ],
-}
-if COMPRESSES_FSDP2:
-    TRAININGS["FSDP2 and its sites"] = [
+    "FSDP2 and its sites": [
         Setup("FSDP2", codec="int8"),
         Setup("FSDP2", codec="int8", has_sites=True),
         Setup("FSDP2", method=STREAMING, codec="int4", has_sites=True),
-    ]
+    ],
+}
 
 
 def training(setups, device):
@@ -373,8 +371,6 @@ def main():
             raise
         distributed.barrier()
         say(f"{name}: good")
-    if not COMPRESSES_FSDP2:
-        say("FSDP2 and its sites: skipped, since it needs PyTorch 2.9")
     distributed.destroy_process_group()
 
 

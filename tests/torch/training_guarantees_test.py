@@ -234,10 +234,6 @@ ROWS = {
     "backward with compress() and FSDP2": functools.partial(compress, shards=True),
     "symmetric_zeros": symmetric_zeros,
 }
-if torch.__version__ < "2.9":
-    del ROWS["backward with compress() and FSDP2"]
-if not hasattr(torch.distributed.fsdp.FSDPModule, "set_custom_all_reduce"):
-    ROWS = {name: row for name, row in ROWS.items() if "HSDP" not in name}
 
 
 def prepare_all():
