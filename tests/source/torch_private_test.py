@@ -2,6 +2,7 @@
 
 import ast
 import re
+import types
 
 import pytest
 from programs import ROOT
@@ -10,7 +11,7 @@ PACKAGE = ROOT / "bridges/torch/python/tutti_torch"
 GATEWAY = PACKAGE / "_torch_private.py"
 OF_PYTHON = {"_getframe", "_asdict", "_fields", "_replace"}
 OF_LIGHTNING = {"_broadcast_sigterm_tensor"}
-SPECIAL_OF_PYTHON = {*dir(type), *dir(list), *dir(lambda: None)} | {
+SPECIAL_OF_PYTHON = {*dir(type), *dir(list), *dir(types.MethodType)} | {
     f"__{name}__" for name in ("all", "enter", "exit", "file", "future", "post_init", "version", "weakref")
 }
 
@@ -63,7 +64,7 @@ def test_each_kind_of_use_is_found(code):
 def test_no_other_module_uses_a_private_name():
     """A private name counts as PyTorch's if the gateway has it, or if the package does not define it."""
     trees = {file: ast.parse(file.read_text()) for file in PACKAGE.rglob("*.py")}
-    of_pytorch = private_names(trees.pop(GATEWAY))
+    of_pytorch = private_names(trees.pop(GATEWAY)) - {"_Value"}  # the name of a TypeVar
     own = {name for tree in trees.values() for name in defined_names(tree)} - of_pytorch
     uses = [f"{file.name}: {name}" for file, tree in trees.items() for name in private_names(tree) - own]
     assert not uses, f"add functions to {GATEWAY.name} for {uses}"
