@@ -32,6 +32,7 @@ PARTS = {
         "torchtitan, TRL, the Trainer and Lightning through a kill and a resume (root, setup --frameworks, "
         "a model hub)"
     ),
+    "torch-oldest": "the guide and HSDP on the oldest supported PyTorch, and an upgrade (7 GB, a model hub)",
     "torch-install": "pip install, from a fresh clone to a step of DDP",
     "asan": "the unit tests with the address sanitizer",
     "ubsan": "the unit tests with the undefined-behavior sanitizer",

@@ -1,30 +1,34 @@
-"""Warns of what a codec does to training: if it must not be combined with an optimizer's momentum, or moves untrained values.
+"""Warns if a codec must not be combined with an optimizer's momentum, or if it moves untrained values.
 
-compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that PyTorch calls for all
-optimizers checks each whenever another of its groups has momentum. It is installed only once such a codec is in use.
+compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that
+PyTorch calls for all optimizers checks each whenever another of its groups has momentum. It is installed only
+once such a codec is in use.
 """
 
 import functools
 import warnings
 import weakref
+from collections.abc import Iterable
 
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch import nn
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from . import engine
 
-_warning_of = weakref.WeakKeyDictionary()  # for each module that has such a codec
-_checked = (
-    weakref.WeakKeyDictionary()
-)  # for each optimizer, the numbers of the groups that had momentum at its last check
+# For each module that has such a codec.
+_warning_of: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
+# For each optimizer, the numbers of the groups that had momentum at its last check.
+_checked: weakref.WeakKeyDictionary[Optimizer, list[int]] = weakref.WeakKeyDictionary()
 
 
-def watch(caller, codec, module, optimizers=()):
-    """Notes that a module has a codec, or none, from now on, and checks the optimizers that are already known."""
+def watch(caller: str, codec: str, module: nn.Module, optimizers: Iterable[Optimizer] = ()) -> None:
+    """Notes a module's new codec, which may be empty, and checks the optimizers that are already known."""
     forget(module)
     if any(each.name == codec.partition(":")[0] and not each.keeps_zeros for each in engine.list_codecs()):
         warnings.warn(
-            f"{caller}: the codec {codec!r} cannot send exact zeros, so it also moves values that no rank changes, such as pruned "
-            "weights; if the model has some, pass their parameters as skip= of the codec, or use int4",
+            f"{caller}: the codec {codec!r} cannot send exact zeros, so it also moves values that no rank "
+            "changes, such as pruned weights; if the model has some, pass their parameters as skip= of the "
+            "codec, or use int4",
             stacklevel=1,
         )
     advice = engine.codec_advice(codec)
@@ -32,8 +36,8 @@ def watch(caller, codec, module, optimizers=()):
         return
     rate = "" if advice.rate_factor == 1 else f" and about {advice.rate_factor:g} times the learning rate"
     warning = (
-        f"{caller}: the codec {codec!r} can slow training down or make it diverge if the optimizer has momentum, because "
-        f"{advice.reason}; use momentum=0{rate}"
+        f"{caller}: the codec {codec!r} can slow training down or make it diverge if the optimizer has "
+        f"momentum, because {advice.reason}; use momentum=0{rate}"
     )
     _warning_of[module] = warning
     _checked.clear()
@@ -42,11 +46,11 @@ def watch(caller, codec, module, optimizers=()):
         _check(optimizer)
 
 
-def forget(module):
+def forget(module: nn.Module) -> None:
     _warning_of.pop(module, None)
 
 
-def _check(optimizer, *_):
+def _check(optimizer: Optimizer, *_: object) -> None:
     numbers = [number for number, group in enumerate(optimizer.param_groups) if group.get("momentum")]
     if numbers == _checked.get(optimizer, []):
         return
@@ -61,5 +65,5 @@ def _check(optimizer, *_):
 
 
 @functools.cache
-def _install_hook():
+def _install_hook() -> None:
     register_optimizer_step_pre_hook(_check)

@@ -1,10 +1,12 @@
-"""A process group for torchft, which trains on when replicas fail. Importing this module needs the package torchft."""
+"""A process group for torchft, which trains on when replicas fail.
 
-import torch
+Importing this module needs the package torchft.
+"""
+
 from torch import distributed
 from torchft.process_group import ProcessGroupWrapper
 
-from . import _create_backend
+from . import _create_backend, _torch_private
 
 __all__ = ["ProcessGroupTutti"]
 
@@ -14,7 +16,8 @@ class ProcessGroupTutti(ProcessGroupWrapper):
 
         manager = torchft.Manager(pg=ProcessGroupTutti(timeout=timedelta(seconds=30)), ...)
 
-    Whenever the quorum changes, torchft aborts the old group and forms a new one. `init_process_group` is not needed.
+    Whenever the quorum changes, torchft aborts the old group and forms a new one. `init_process_group` is not
+    needed.
 
     Args:
         timeout: Applies to forming a group and to each operation. The default is 60 seconds.
@@ -24,8 +27,7 @@ class ProcessGroupTutti(ProcessGroupWrapper):
         """Forms the group of one quorum. The base class passes all operations on to it, and also abort()."""
         backend = _create_backend(store, rank, world_size, self._timeout, "tutti", is_elastic=True)
         group = distributed.ProcessGroup(store, rank, world_size)
-        group._set_default_backend(distributed.ProcessGroup.BackendType.CUSTOM)
-        group._register_backend(torch.device("cpu"), distributed.ProcessGroup.BackendType.CUSTOM, backend)
+        _torch_private.set_cpu_backend(group, backend)
         return group
 
     def getBackendName(self) -> str:

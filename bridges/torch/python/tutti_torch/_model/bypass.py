@@ -1,7 +1,8 @@
-"""Keeps DistributedDataParallel and HSDP from averaging gradients between replicas, which is now tutti's task.
+"""Keeps DistributedDataParallel and HSDP from averaging gradients between replicas, which is tutti's task.
 
-Their users expect the average to be there when backward returns, for example to clip it. So if a method shares the gradient of a step,
-the exchange also takes place in backward. Each class here has remove(), which undoes what it has changed.
+Their users expect the average to be there when backward returns, for example to clip it. So if a method
+shares the gradient of a step, the exchange also takes place in backward. Each class here has remove(), which
+undoes what it has changed.
 """
 
 import dataclasses
@@ -9,31 +10,50 @@ import enum
 import functools
 import warnings
 import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Protocol
 
 import torch
-from torch import distributed
-from torch.distributed.utils import _to_kwargs
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_leaves
 
-from .parallelism import groups_of_unit, replicate_group_of
+from .. import _torch_private
+from .hsdp import NarrowedGroup, replicate_group_of
+from .parallelism import Parallelism
 
-_bypasses = weakref.WeakKeyDictionary()  # by model, so that a copy of a model has none
+# By model, so that a copy of a model has none.
+_bypasses: "weakref.WeakKeyDictionary[object, weakref.ref[_Bypass]]" = weakref.WeakKeyDictionary()
 
 
-def refuse_lost_features(parallelism):
+class Removable(Protocol):
+    def remove(self) -> None: ...
+
+
+class BackwardHooks(Protocol):
+    """What this file calls in the class Hooks of _sync/hooks.py, which documents the methods."""
+
+    @property
+    def steps_of_program(self) -> int: ...
+    def wants_backward(self) -> bool: ...
+    def begin_backward(self, overlaps: bool) -> bool: ...
+    def write_gradient(self, number: int) -> None: ...
+    def end_backward(self) -> None: ...
+    def after_evaluation(self) -> None: ...
+
+
+def refuse_lost_features(parallelism: Parallelism) -> None:
     """Raises an error for options of DDP that would silently stop working."""
     ddp = parallelism.ddp
     if not ddp:
         return
     # DDP lists such parameters as ignored, so they would never leave their replica.
-    features = {"delay_all_reduce_named_params=": ddp._delay_all_reduce_params}
+    features = {"delay_all_reduce_named_params=": _torch_private.delays_all_reduce(ddp)}
     features["optimizers in backward"] = any(
-        hasattr(each, "_in_backward_optimizers") for each in ddp.parameters()
+        map(_torch_private.is_marked_for_optimizer_in_backward, ddp.parameters())
     )
     if parallelism.across and parallelism.crosses(ddp.process_group):
-        features["mixed_precision= (use torch.autocast)"] = ddp.mixed_precision
-        features["the Python reducer of torch.compile"] = getattr(ddp, "_use_python_reducer", False)
+        features["mixed_precision= (use torch.autocast)"] = bool(ddp.mixed_precision)
+        features["the Python reducer of torch.compile"] = _torch_private.uses_python_reducer(ddp)
         features["manual finalization of backward"] = getattr(
             ddp, "require_manual_backward_finalization", False
         )
@@ -45,8 +65,8 @@ def refuse_lost_features(parallelism):
             )
 
 
-def _warn_of_hooks(ddp):
-    if ddp._comm_hooks or ddp._get_ddp_logging_data().get("comm_hook"):
+def _warn_of_hooks(ddp: DistributedDataParallel) -> None:
+    if _torch_private.has_comm_hook(ddp):
         warnings.warn(
             "synchronize: DDP's communication hook is not called any more, since tutti "
             "averages the gradients; to compress them, pass codec=",
@@ -60,39 +80,30 @@ def _warn_of_hooks(ddp):
         )
 
 
-class _BypassedForward:
-    """Leaves forward() itself alone, which subclasses override, and torch.compile looks for."""
+class _BypassedForward(_torch_private.BypassableDdp):
+    """A mixin for the class of a bypassed DDP. A copy of the model has this class too, but no bypass."""
 
-    def _pre_forward(self, *inputs, **keywords):
-        if _bypass_of(self) is None:
-            return super()._pre_forward(*inputs, **keywords)
-        if self.device_ids:
-            (inputs,), (keywords,) = _to_kwargs(
-                inputs, keywords, torch.device(self.device_type, self.device_ids[0]), False
-            )
-        return inputs, keywords
+    def is_bypassed(self) -> bool:
+        return _bypass_of(self) is not None
 
-    def _post_forward(self, output):
-        bypass = _bypass_of(self)
-        if bypass is None:
-            return super()._post_forward(output)
-        bypass.after_forward(output)
-        return output
+    def after_bypassed_forward(self, output: object) -> None:
+        _bypass_of(self).after_forward(output)
 
-    def register_comm_hook(self, state, hook):
-        if _bypass_of(self):
+    def register_comm_hook(self, state: object, hook: Callable[..., object]) -> None:
+        if self.is_bypassed():
             raise RuntimeError(
                 "synchronize: DDP's communication hook would not be called, since "
                 "tutti averages the gradients; to compress them, pass codec="
             )
-        return super().register_comm_hook(state, hook)
+        return super().register_comm_hook(state, hook)  # type: ignore[misc]
 
-    def join_hook(self, **keywords):
-        if _bypass_of(self):
+    def join_hook(self, **keywords: object) -> Any:
+        if self.is_bypassed():
             raise RuntimeError(
-                "synchronize: ranks may have uneven data anyway, and Join would wait for them forever; remove model.join()"
+                "synchronize: ranks may have uneven data anyway, and Join would wait for them forever; "
+                "remove model.join()"
             )
-        return super().join_hook(**keywords)
+        return super().join_hook(**keywords)  # type: ignore[misc]
 
 
 class BypassedDataParallel(_BypassedForward, DistributedDataParallel):
@@ -100,26 +111,13 @@ class BypassedDataParallel(_BypassedForward, DistributedDataParallel):
 
 
 @torch.compiler.disable
-def _bypass_of(model):
+def _bypass_of(model: object) -> "_Bypass | None":
     reference = _bypasses.get(model)
-    return reference and reference()
+    return reference() if reference else None
 
 
-class _IdleReducer:
-    """With manual optimization, Lightning wakes the reducer itself before each backward pass, and not through forward()."""
-
-    def __init__(self, reducer, prepare_for_backward):
-        self._reducer, self.prepare_for_backward = reducer, prepare_for_backward
-
-    def _rebuild_buckets(self):
-        return False
-
-    def __getattr__(self, name):
-        return getattr(self._reducer, name)
-
-
-def _tensors_in(output):
-    for leaf in tree_leaves(output):
+def _tensors_in(output: object) -> Iterator[torch.Tensor]:
+    for leaf in _torch_private.tree_leaves(output):
         if torch.is_tensor(leaf):
             yield leaf
         elif dataclasses.is_dataclass(leaf):
@@ -135,60 +133,67 @@ class _Backward(enum.Enum):
 class _Bypass:
     """Takes the place of DDP's communication, if each of its ranks is a replica.
 
-    DDP has collectives that no hook replaces: for buffers, for the order of buckets, for unused parameters. Each of them would hang if a
-    rank has run out of data, or cost a message in a local step. So its forward pass is bypassed, which leaves its reducer idle. What remains
-    of it is no_sync(), which tells whether a backward pass is the last one of its step.
+    DDP has collectives that no hook replaces: for buffers, for the order of buckets, for unused parameters.
+    Each of them would hang if a rank has run out of data, or cost a message in a local step. So its forward
+    pass is bypassed, which leaves its reducer idle. What remains of it is no_sync(), which tells whether a
+    backward pass is the last one of its step.
     """
 
-    def __init__(self, model, parameters, hooks):
-        self._model, self._type, self._hooks = model, type(model), hooks
-        self._state, self._expected_in = (
-            _Backward.IDLE,
-            None,
-        )  # the step in which each further gradient begins an exchange
+    def __init__(
+        self, model: DistributedDataParallel, parameters: Sequence[nn.Parameter], hooks: BackwardHooks
+    ) -> None:
+        self._model = model
+        self._type = type(model)
+        self._reducer = model.reducer
+        self._hooks = hooks
+        self._state = _Backward.IDLE
+        self._expected_in: int | None = None  # the step in which each further gradient begins an exchange
         self._is_end_queued = False
         _warn_of_hooks(model)
-        is_plain = type(model) is DistributedDataParallel
-        model.__class__ = (
-            BypassedDataParallel
-            if is_plain
-            else type(type(model).__name__, (_BypassedForward, type(model)), {})
-        )
+        _BypassedForward.require_support()
+        idle = _torch_private.IdleReducer(model.reducer, functools.partial(self._expect_backward, True))
+        model.reducer = idle
+        if self._type is DistributedDataParallel:
+            model.__class__ = BypassedDataParallel
+        else:
+            model.__class__ = type(self._type.__name__, (_BypassedForward, self._type), {})
         _bypasses[model] = weakref.ref(self)
-        model.reducer = _IdleReducer(model.reducer, lambda outputs: self._expect_backward(True, outputs))
         self._handles = [
             parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
             for number, parameter in enumerate(parameters)
         ]
 
-    def remove(self):
+    def remove(self) -> None:
         for hook in self._handles:
             hook.remove()
-        self._model.__class__, self._model.reducer = self._type, self._model.reducer._reducer
+        self._model.__class__ = self._type
+        self._model.reducer = self._reducer
         del _bypasses[self._model]
 
-    def _expect_backward(self, is_last, outputs):
+    def _expect_backward(self, is_last: bool, outputs: Iterable[torch.Tensor]) -> None:
         self._expected_in = self._hooks.steps_of_program if is_last and self._hooks.wants_backward() else None
-        self._state, self._is_end_queued = _Backward.IDLE, False
-        # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the outermost one.
+        self._state = _Backward.IDLE
+        self._is_end_queued = False
+        # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the
+        # outermost one.
         for tensor in outputs if self._expected_in is not None else ():
             if tensor.requires_grad:
                 tensor.register_hook(self._queue_end)
 
     @torch.compiler.disable
-    def after_forward(self, output):
+    def after_forward(self, output: object) -> None:
         if torch.is_grad_enabled():
             self._expect_backward(self._model.require_backward_grad_sync, _tensors_in(output))
         elif not self._model.module.training:
             self._hooks.after_evaluation()
 
-    def _queue_end(self, _=None):
+    def _queue_end(self, _: torch.Tensor | None = None) -> None:
         if not self._is_end_queued:
             self._is_end_queued = True
-            torch.autograd.Variable._execution_engine.queue_callback(self._end)
+            _torch_private.call_after_backward(self._end)
 
     @torch.compiler.disable
-    def _after_gradient(self, number, _):
+    def _after_gradient(self, number: int, _: torch.Tensor) -> None:
         if (
             self._state is _Backward.IDLE
             and self._expected_in == self._hooks.steps_of_program
@@ -202,8 +207,8 @@ class _Bypass:
         if self._state is _Backward.SENDING:
             self._hooks.write_gradient(number)
 
-    def _end(self):
-        """A pass that has changed no gradient of a parameter, such as that of torch.autograd.grad(), does not count."""
+    def _end(self) -> None:
+        """A pass that has changed no parameter's gradient, as in torch.autograd.grad(), does not count."""
         self._is_end_queued = False
         if self._state in (_Backward.SENDING, _Backward.COLLECTING):
             self._state = _Backward.IDLE
@@ -213,21 +218,21 @@ class _Bypass:
 class _EndOfBackward:
     """Exchanges the gradients after DDP or FSDP2 has averaged them inside the replica."""
 
-    def __init__(self, hooks):
-        self._hooks, self._task = hooks, None
+    def __init__(self, hooks: BackwardHooks) -> None:
+        self._hooks = hooks
+        self._task: int | None = None
 
-    def request(self):
+    def request(self) -> None:
         """Call it at least once during the last backward pass of a step."""
-        task = (
-            torch._C._current_graph_task_id()
-        )  # -1 outside of backward, where a pipeline schedule reduces its gradients
+        # A pipeline schedule reduces its gradients outside of backward, where the number is -1.
+        task = _torch_private.current_backward_pass()
         if task not in (-1, self._task) and self._hooks.wants_backward():
             self._task = task
             # A callback that a callback queues runs after those of DDP and FSDP2.
-            queue = torch.autograd.Variable._execution_engine.queue_callback
+            queue = _torch_private.call_after_backward
             queue(lambda: queue(self._exchange))
 
-    def _exchange(self):
+    def _exchange(self) -> None:
         if self._hooks.begin_backward(overlaps=False):
             self._hooks.end_backward()
 
@@ -235,70 +240,61 @@ class _EndOfBackward:
 class NarrowedDdp:
     """Makes a DDP that spans several replicas average only inside its own."""
 
-    def __init__(self, parallelism, parameters=(), end=None):
-        self._ddp, self._group, self._end = parallelism.ddp, parallelism.ddp.process_group, end
-        self._ddp._update_process_group(parallelism.part_inside(self._group))
+    def __init__(
+        self,
+        parallelism: Parallelism,
+        parameters: Sequence[nn.Parameter] = (),
+        end: _EndOfBackward | None = None,
+    ) -> None:
+        assert parallelism.ddp
+        self._ddp = parallelism.ddp
+        self._group = parallelism.ddp.process_group
+        self._end = end
+        inside = parallelism.part_inside(self._group)
+        assert inside
+        _torch_private.set_ddp_group(self._ddp, inside)
         self._handles = [
             parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters
         ]
 
-    def _after_gradient(self, _):
-        if self._ddp.require_forward_param_sync:  # it is false after a forward pass under no_sync()
+    def _after_gradient(self, _: torch.Tensor) -> None:
+        if self._end and self._ddp.require_forward_param_sync:  # false after a forward pass under no_sync()
             self._end.request()
 
-    def remove(self):
+    def remove(self) -> None:
         for hook in self._handles:
             hook.remove()
-        self._ddp._update_process_group(self._group)
+        _torch_private.set_ddp_group(self._ddp, self._group)
 
 
 class NarrowedHsdp:
-    """Replaces HSDP's allreduce of one unit by one within the replica, scaled as if all replicas had the same gradient."""
+    """Makes all units of HSDP that span several replicas average only inside their own."""
 
-    def __init__(self, parallelism, name, unit, end=None):
-        if not hasattr(unit, "set_custom_all_reduce") or len(groups_of_unit(unit)) > 1:
-            reason = (
-                "has several parameter groups"
-                if len(groups_of_unit(unit)) > 1
-                else f"has no way to do so in PyTorch {torch.__version__}"
-            )
-            raise ValueError(
-                f"{parallelism.call}: HSDP must stop averaging between the replicas, but the unit '{name}' {reason}; shard over "
-                'the rest of the mesh, as in fully_shard(module, mesh=mesh["shard"]), and pass across=mesh["replicate"]'
-            )
-        self._unit, self._inside, self._end = unit, parallelism.part_inside(replicate_group_of(unit)), end
-        self._original = groups_of_unit(unit)[0]._all_reduce_comm
-        unit.set_custom_all_reduce(self)
+    def __init__(self, parallelism: Parallelism, end: _EndOfBackward | None = None) -> None:
+        self._originals = {
+            each: group for each in parallelism.fsdp_groups() if (group := each.replicate_group())
+        }
+        for parameters in self._originals:
+            whole = replicate_group_of(parameters)
+            if whole and parallelism.crosses(whole):
+                narrowed = NarrowedGroup(whole, parallelism.part_inside(whole), end.request if end else None)
+                parameters.set_replicate_group(narrowed)
 
-    def __call__(self, tensor, group, op, async_op=False):
-        if self._inside:
-            distributed.all_reduce(tensor, op, self._inside)
-        if op == distributed.ReduceOp.SUM:  # FSDP2 or the program divides by the count of all ranks
-            tensor.mul_(group.size() // (self._inside.size() if self._inside else 1))
-        if self._end:
-            self._end.request()
-
-    def remove(self):
-        self._unit.set_custom_all_reduce(self._original)
+    def remove(self) -> None:
+        for parameters, group in self._originals.items():
+            parameters.set_replicate_group(group)
 
 
-def narrow_hsdp(parallelism, end=None):
-    """Returns a NarrowedHsdp for each unit whose allreduce would leave the replica."""
-    units = {
-        groups_of_unit(unit)[0]: (name, unit)
-        for name, unit in parallelism.units.items()
-        if (group := replicate_group_of(unit)) and parallelism.crosses(group)
-    }
-    return [NarrowedHsdp(parallelism, name, unit, end) for name, unit in units.values()]
-
-
-def keep_gradients_in_replica(parallelism, parameters, hooks):
+def keep_gradients_in_replica(
+    parallelism: Parallelism, parameters: Sequence[nn.Parameter], hooks: BackwardHooks
+) -> list[Removable]:
     """Confines DDP or HSDP to this replica. Returns handles whose remove() undoes that."""
-    ddp, end = parallelism.ddp, _EndOfBackward(hooks)
+    ddp = parallelism.ddp
+    end = _EndOfBackward(hooks)
     if not parallelism.across:  # the whole job is this replica
         return []
     if not ddp:
-        return narrow_hsdp(parallelism, end)
+        return [NarrowedHsdp(parallelism, end)]
     if not parallelism.part_inside(ddp.process_group):
         return [_Bypass(ddp, parameters, hooks)]
     return [NarrowedDdp(parallelism, parameters, end)] if parallelism.crosses(ddp.process_group) else []
