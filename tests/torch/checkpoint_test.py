@@ -90,7 +90,7 @@ def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layo
             saving = dcp.async_save(
                 program.state(True), checkpoint_id=tmp_path / wrapper, process_group=distributed.new_group()
             )
-            found[wrapper] = outer_state(program.sync, "center"), outer_state(program.sync, "momentum")
+            found[wrapper] = outer_state(program.sync, "global model"), outer_state(program.sync, "momentum")
             assert program.sync.statistics()["sent_bytes"] - sent < 2000  # the rest of the exchange in flight
             first = whole(program.model)
             distributed.broadcast(first, 0)
@@ -125,7 +125,7 @@ def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layo
                 assert not list(program.sync.batches([]))
             if with_sync:
                 assert (
-                    outer_state(program.sync, "center"),
+                    outer_state(program.sync, "global model"),
                     outer_state(program.sync, "momentum"),
                 ) == pytest.approx(saved[source], rel=1e-12)
             # AdamW with a rate of 0.001.
@@ -345,7 +345,7 @@ def test_states_that_do_not_fit():
             ):
                 assert resumed([good, other][rank]) == SAVED + 1
         assert resumed(good, "bsp") == resumed(good, "local:outer-momentum=auto") == SAVED + 1
-        good["outer optimizer"]["center"]["0.bias"][0] += rank
+        good["outer optimizer"]["global model"]["0.bias"][0] += rank
         with pytest.raises(ValueError, match="rank 1 .* incomplete"):
             resumed(good)
 

@@ -1,86 +1,101 @@
-"""Callbacks that call synchronize() for the Trainer of Hugging Face and for Lightning. Both packages are imported on first use.
+"""Callbacks that call synchronize() for the Trainer of Hugging Face and for Lightning.
 
-Other callbacks may swap weights for an evaluation, as an EMA does, and the order of callbacks is the program's. So the averaged model is not
-put in place by a callback, but by a wrapper around the framework's whole evaluation.
+Both packages are optional, and imported on first use. So their objects have the type Any.
+
+Other callbacks may swap weights for an evaluation, as an EMA does, and the order of callbacks is the
+program's. So the averaged model is not put in place by a callback, but by a wrapper around the framework's
+whole evaluation.
 """
 
 import contextlib
-import functools
 import inspect
 import math
 import os
 import warnings
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import distributed
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ._backend.values import all_gather_values
+from ._sync.state import StateDict
+from ._torch_private import sync_ddp_buffers
 from .membership import Membership
 from .settings import Codec, Method
-from .synchronizer import synchronize
+from .synchronizer import Synchronizer, synchronize
 
 
 class _Training:
     """What both callbacks do: one run of a framework that counts steps, evaluates and saves."""
 
-    def __init__(self, framework, model, optimizer, schedulers, first_step, last_step, saved, arguments):
-        """`saved` is from the checkpoint of `first_step`: a result of state_dict() or of state_of_first_replica(), or None."""
-        self.sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
-        self._run, self._undo, self._evaluated = self.sync._run, contextlib.ExitStack(), None
-        if self._run.membership:
-            self._run.newcomers.add_schedulers(
-                [each for each in schedulers if each is not self._run.schedule.scheduler]
-            )
-        self.is_bulk_synchronous = self._run.traits.is_bulk_synchronous
-        if self.sync.steps_differ and not self._run.membership:
-            self.sync._leave()
+    def __init__(
+        self,
+        framework: str,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        schedulers: list[LRScheduler],
+        first_step: int,
+        last_step: int,
+        saved: StateDict | None,
+        arguments: dict[str, Any],
+    ) -> None:
+        """`saved` is what state_dict() or state_of_first_replica() has returned at `first_step`."""
+        sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
+        self.sync = sync
+        run = sync._run
+        self._run = run
+        self.is_bulk_synchronous = run.traits.is_bulk_synchronous
+        self._undo = contextlib.ExitStack()  # undoes the changes to the framework
+        self._evaluated: dict[str, torch.Tensor] | None = None  # the averaged model of the current step
+        if run.newcomers:
+            run.newcomers.add_schedulers(schedulers)
+        if sync.steps_differ and not run.membership:
+            sync._leave()
             raise ValueError(
-                f"{framework} has collectives of its own between steps, so it needs a method whose ranks take the same steps: "
-                f"bsp, local without pace, auto:pace=off, selsync, easgd or gossip:wait=on, but not {self._run.method!r}"
+                f"{framework} has collectives of its own between steps, so it needs a method whose ranks "
+                "take the same steps: bsp, local without pace, auto:pace=off, selsync, easgd or "
+                f"gossip:wait=on, but not {run.method!r}"
             )
-        if self.sync.steps_differ:
-            self.sync._steps.skip_no_further_than(last_step)
-        if first_step > 0 and not saved and not self.is_bulk_synchronous:
+        if sync.steps_differ:
+            sync._steps.skip_no_further_than(last_step)
+        if first_step > 0:
+            self._resume(first_step, saved)
+        # Uncompressed bsp has the result of the framework's DDP, which gives all ranks the buffers of the
+        # first rank before each forward pass.
+        equals_ddp = self.is_bulk_synchronous and not (run.codec or run.parallelism.inside or run.membership)
+        self._ddp = run.parallelism.ddp if equals_ddp else None
+        if self._ddp:
+            self._undo.callback(self._ddp.register_forward_pre_hook(self._before_forward_of_ddp).remove)
+
+    def _resume(self, step: int, saved: StateDict | None) -> None:
+        if not saved and not self.is_bulk_synchronous:
             warnings.warn(
-                "tutti: the checkpoint has no state of tutti, so all replicas go on from its model, and the method's state begins "
-                "anew",
-                stacklevel=2,
+                "tutti: the checkpoint has no state of tutti, so all replicas go on from its model, and the "
+                "method's state begins anew",
+                stacklevel=3,
             )
         if saved and "shards" in saved:
             inside = self._run.parallelism.inside
-            saved = {
-                **saved["state"],
-                "outer optimizer": saved["shards"][(inside.rank() if inside else 0) % len(saved["shards"])],
-            }
-        if first_step > 0:
-            self.sync.load_state_dict(saved or self.sync._state.at_step(first_step))
-        # Uncompressed bsp has the result of the framework's DDP, which gives all ranks the buffers of the first before each forward pass.
-        ddp = self._run.parallelism.ddp
-        self._ddp = (
-            ddp
-            if ddp
-            and self.is_bulk_synchronous
-            and not self._run.codec
-            and not self._run.parallelism.inside
-            and not self._run.membership
-            else None
-        )
-        if self._ddp:
-            self._undo.callback(ddp.register_forward_pre_hook(self._before_forward_of_ddp).remove)
+            rank = inside.rank() if inside else 0
+            shards = saved["shards"]
+            saved = {**saved["state"], "outer optimizer": shards[rank % len(shards)]}
+        self.sync.load_state_dict(saved or self.sync._state.at_step(step))
 
     @staticmethod
-    def _before_forward_of_ddp(ddp, _):
+    def _before_forward_of_ddp(ddp: DistributedDataParallel, _: object) -> None:
         if ddp.will_sync_module_buffers():
-            ddp._sync_buffers()
+            sync_ddp_buffers(ddp)
         ddp.require_forward_param_sync = torch.is_grad_enabled() and ddp.require_backward_grad_sync
 
-    def _share_buffers(self):
+    def _share_buffers(self) -> None:
         if self._ddp:
             self._ddp.require_forward_param_sync = True
             self._before_forward_of_ddp(self._ddp, None)
 
-    def replace(self, owner, name, value):
+    def replace(self, owner: object, name: str, value: object) -> None:
         """Sets an attribute of the framework until the run ends."""
         if name in vars(owner):
             self._undo.callback(setattr, owner, name, vars(owner)[name])
@@ -88,12 +103,12 @@ class _Training:
             self._undo.callback(delattr, owner, name)
         setattr(owner, name, value)
 
-    def wrap(self, owner, name, context):
+    def wrap(self, owner: object, name: str, context: Callable[[], contextlib.ContextDecorator]) -> None:
         """Makes a method of the framework run in a context, until the run ends."""
         self.replace(owner, name, context()(getattr(owner, name)))
 
     @contextlib.contextmanager
-    def evaluating(self, is_for_checkpoint=True):
+    def evaluating(self, is_for_checkpoint: bool = True) -> Iterator[None]:
         self._share_buffers()
         with self.sync.averaged_model():
             if is_for_checkpoint and not self.is_bulk_synchronous and not self._run.membership:
@@ -101,80 +116,88 @@ class _Training:
             yield
 
     @contextlib.contextmanager
-    def saving(self):
-        """A checkpoint has the model that was evaluated in its step, so that the best one can be loaded. Any other has replica 0."""
+    def saving(self) -> Iterator[None]:
+        """A checkpoint has the model that was evaluated in its step, so that the best one can be loaded.
+
+        Without an evaluation, the checkpoint has replica 0.
+        """
         with self._run.replica.holding(self._evaluated) if self._evaluated else contextlib.nullcontext():
             yield
 
-    def evaluate_between(self, owner, first, last):
+    def evaluate_between(self, owner: object, first: str, last: str) -> None:
         """Puts the averaged model in place after one method of the framework, and until another."""
-        block, begin, end = (
-            self._undo.enter_context(contextlib.ExitStack()),
-            getattr(owner, first),
-            getattr(owner, last),
-        )
+        block = self._undo.enter_context(contextlib.ExitStack())
+        begin = getattr(owner, first)
+        end = getattr(owner, last)
 
-        def enter():
+        def enter() -> None:
             begin()
             block.enter_context(self.evaluating(is_for_checkpoint=False))
 
-        def leave():
+        def leave() -> object:
             block.close()
             return end()
 
         self.replace(owner, first, enter)
         self.replace(owner, last, leave)
 
-    def state_of_first_replica(self):
-        """Returns the state without the parts of the ranks, and the outer optimizer of each rank of replica 0. Only they communicate."""
-        state, inside = self.sync._lifecycle.state_dict(with_replica=False), self._run.parallelism.inside
+    def state_of_first_replica(self) -> StateDict:
+        """Returns the state without the ranks' parts, and the outer optimizer of each rank of replica 0.
+
+        Only the ranks of replica 0 communicate.
+        """
+        state = self.sync._lifecycle.state_dict(with_replica=False)
         if self._run.membership:  # the first rank has all of it
             return state
         outer = state.pop("outer optimizer")
-        return {
-            "state": state,
-            "shards": all_gather_values(outer, inside) if inside and self.sync.replica == 0 else [outer],
-        }
+        inside = self._run.parallelism.inside
+        shards = all_gather_values(outer, inside) if inside and self.sync.replica == 0 else [outer]
+        return {"state": state, "shards": shards}
 
-    def only_after_exchanges(self, owner, name):
-        """Makes a collective that the framework calls in every step run only when the replicas have just waited for each other anyway."""
-        original, last = getattr(owner, name), None
+    def only_after_exchanges(self, owner: object, name: str) -> None:
+        """Runs a collective of the framework only when the replicas have just waited for each other."""
+        original = getattr(owner, name)
+        seen: float | None = None
 
-        def occasionally():
-            nonlocal last
-            if last != (last := self.sync.statistics()["exchanges"]):
+        def occasionally() -> None:
+            nonlocal seen
+            exchanges = self.sync.statistics()["exchanges"]
+            if exchanges != seen:
+                seen = exchanges
                 original()
 
         self.replace(owner, name, occasionally)
 
-    def follow_run(self, schedulers):
-        """Returns the step of an elastic run, which can stall or jump, and brings the framework's schedulers to it."""
+    def follow_run(self, schedulers: list[LRScheduler]) -> int:
+        """Returns the step of an elastic run, which can stall or jump, and brings the schedulers to it."""
+        assert self._run.newcomers is not None
         step = self.sync.step
         self._run.newcomers.follow(schedulers, step)
         return step
 
-    def begin_step(self):
+    def begin_step(self) -> None:
         self._evaluated = None
 
-    def end_step(self, step):
+    def end_step(self, step: int) -> None:
         """Counts a step that the framework's GradScaler has skipped on this rank."""
         if self.sync.step < step:
             self.sync._steps.skip_step()
 
-    def metrics(self):
+    def metrics(self) -> dict[str, float]:
         statistics = self.sync.statistics()
         return {"tutti/sent_bytes": statistics["sent_bytes"], "tutti/waiting_seconds": statistics["seconds"]}
 
-    def finish(self):
+    def finish(self) -> None:
         self._share_buffers()
         self._evaluated = None
         self.sync.finish()
 
-    def keep_replicas_equal(self):
-        """Returns a function that gives all ranks the weights of replica 0, if the program has changed any since this call."""
-        run, before = self._run, self._run.replica.sample()
+    def keep_replicas_equal(self) -> Callable[[], None]:
+        """Returns a function that gives all ranks the weights of replica 0, if any have changed since now."""
+        run = self._run
+        before = run.replica.sample()
 
-        def repair():
+        def repair() -> None:
             rows = run.gather_from_job([not run.replica.has_weights(before)])
             if not self.is_bulk_synchronous and any(flag for ranks in rows for (flag,) in ranks):
                 weights = run.replica.weights()
@@ -182,81 +205,123 @@ class _Training:
 
         return repair
 
-    def close(self):
+    def close(self) -> None:
         """Gives the framework its methods and settings back. Without finish(), it leaves the run."""
         self._undo.close()
         self.sync._leave()
 
 
-def _calling_trainer(trainer_type):
+# ---- Hugging Face
+
+
+def _calling_trainer(trainer_type: type) -> tuple[Any, str | None]:
     """Returns the Trainer that has called a callback, and the checkpoint that it resumes.
 
-    Callbacks are given neither of them, nor the DistributedDataParallel that wraps the model, whose allreduce must be turned off.
+    Callbacks are given neither of them, nor the DistributedDataParallel that wraps the model, whose allreduce
+    must be turned off.
     """
-    trainer, checkpoint, frame = None, None, inspect.currentframe()
+    trainer = None
+    checkpoint = None
+    frame = inspect.currentframe()
     while frame and not checkpoint:
         if isinstance(frame.f_locals.get("self"), trainer_type):
-            trainer, checkpoint = frame.f_locals["self"], frame.f_locals.get("resume_from_checkpoint")
+            trainer = frame.f_locals["self"]
+            checkpoint = frame.f_locals.get("resume_from_checkpoint")
         frame = frame.f_back
     return trainer, checkpoint
 
 
+def _state_file(checkpoint: str, rank: int | None = None) -> str:
+    if rank is None:
+        rank = distributed.get_rank() if distributed.is_initialized() else 0
+    return os.path.join(checkpoint, f"tutti_rank_{rank}.pt")
+
+
+def _load_state(checkpoint: str) -> StateDict | None:
+    """A rank that the saved job did not have takes the step and the outer optimizer from rank 0's file."""
+    own = _state_file(checkpoint)
+    if os.path.exists(own):
+        return torch.load(own, map_location="cpu")
+    first = _state_file(checkpoint, rank=0)
+    if not os.path.exists(first):
+        return None
+    warnings.warn(
+        f"tutti: {own} does not exist, so this rank continues from the averaged model. That is expected if "
+        "the job has more ranks than before; otherwise an earlier checkpoint may be complete",
+        stacklevel=1,
+    )
+    return torch.load(first, map_location="cpu")
+
+
+def _schedulers_of(lr_scheduler: Any) -> list[LRScheduler]:
+    scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # Accelerate wraps it
+    return [scheduler] if scheduler and not isinstance(scheduler, ReduceLROnPlateau) else []
+
+
+def _follow_run_in_trainer(training: _Training, state: Any, control: Any, lr_scheduler: Any) -> None:
+    step = training.follow_run(_schedulers_of(lr_scheduler))
+    if step != state.global_step:
+        state.global_step = step
+        control.should_training_stop = step >= state.max_steps
+
+
+def _adapt_trainer(training: _Training, trainer: Any, args: Any, is_elastic: bool) -> None:
+    """Replaces methods and settings of the Trainer until the run ends."""
+    has_local_steps = args.world_size > 1 and not training.is_bulk_synchronous and not is_elastic
+    if args.average_tokens_across_devices and has_local_steps:
+        training.replace(args, "average_tokens_across_devices", False)
+        warnings.warn(
+            "tutti: average_tokens_across_devices is off during training, since it would make the replicas "
+            "wait for each other in every step; set it to False to confirm that",
+            stacklevel=1,
+        )
+    if args.save_on_each_node:
+        # Transformers 5 would write the weights only on rank 0, so that other hosts could not resume.
+        training.replace(trainer.model, "should_save_on_this_rank", lambda is_main_process: is_main_process)
+    training.wrap(trainer, "evaluate", training.evaluating)
+    training.wrap(trainer, "predict", training.evaluating)
+    training.wrap(trainer, "save_model", training.saving)
+    original_log = trainer.log
+
+    def log(logs: dict[str, float], *arguments: object, **keywords: object) -> object:
+        if "loss" in logs:
+            logs = {**logs, **training.metrics()}
+        return original_log(logs, *arguments, **keywords)
+
+    training.replace(trainer, "log", log)
+
+
 def trainer_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
-    """Returns a callback for the Hugging Face Trainer. It passes its arguments to `synchronize()`, and keeps the result in `sync`.
+    """Returns a callback for the Hugging Face Trainer.
 
-    Evaluations use the averaged model, and so does a checkpoint of the same step. Other checkpoints have the model of replica 0. Each rank
-    adds its `sync.state_dict()` to the checkpoint folder, so a resumed run is bit-identical to an uninterrupted one. The logs get
-    `tutti/sent_bytes` and `tutti/waiting_seconds`, the totals of the logging rank. In a single process, the callback does nothing.
+    The callback passes its arguments to `synchronize()`, and keeps the result in `sync`.
 
-    With a `Membership` as `across=`, start each site separately, with its own `data_seed` and `output_dir`. The Trainer's step and
-    learning rate then follow the run's step. A failed step still consumes its batch, so if the last epoch has none to spare, the run ends
-    that many steps early.
+    Evaluations use the averaged model, and so does a checkpoint of the same step. Other checkpoints have the
+    model of replica 0. Each rank adds its `sync.state_dict()` to the checkpoint folder, so a resumed run is
+    bit-identical to an uninterrupted one. The logs get `tutti/sent_bytes` and `tutti/waiting_seconds`, the
+    totals of the logging rank. In a single process, the callback does nothing.
+
+    With a `Membership` as `across=`, start each site separately, with its own `data_seed` and `output_dir`.
+    The Trainer's step and learning rate then follow the run's step. A failed step still consumes its batch,
+    so if the last epoch has none to spare, the run ends that many steps early.
     """
     import transformers
 
     is_elastic = isinstance(options.get("across"), Membership)
 
-    def file_of(folder, rank=None):
-        return os.path.join(
-            folder,
-            f"tutti_rank_{rank if rank is not None else distributed.get_rank() if distributed.is_initialized() else 0}.pt",
-        )
-
-    def load(checkpoint):
-        """A rank that the saved job did not have takes the common part from the file of rank 0."""
-        files = (
-            [file for file in (file_of(checkpoint), file_of(checkpoint, 0)) if os.path.exists(file)]
-            if checkpoint
-            else []
-        )
-        if files and files[0] != file_of(checkpoint):
-            warnings.warn(
-                f"tutti: {file_of(checkpoint)} does not exist, so this rank continues from the averaged model. That is expected if the job "
-                "has more ranks than before; otherwise an earlier checkpoint may be complete",
-                stacklevel=1,
-            )
-        return torch.load(files[0], map_location="cpu") if files else None
-
-    def schedulers_of(lr_scheduler):
-        scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # Accelerate wraps it
-        return (
-            [scheduler]
-            if scheduler and not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
-            else []
-        )
-
-    def follow_run(training, state, control, lr_scheduler):
-        step = training.follow_run(schedulers_of(lr_scheduler))
-        if step != state.global_step:
-            state.global_step, control.should_training_stop = step, step >= state.max_steps
-
-    def log(training, original, logs, *arguments, **keywords):
-        return original({**logs, **training.metrics()} if "loss" in logs else logs, *arguments, **keywords)
-
     class TuttiCallback(transformers.TrainerCallback):
-        sync = _training = None
+        sync: Synchronizer | None = None
+        _training: _Training | None = None
 
-        def on_train_begin(self, args, state, control, optimizer=None, lr_scheduler=None, **_):
+        def on_train_begin(
+            self,
+            args: Any,
+            state: Any,
+            control: Any,
+            optimizer: Any = None,
+            lr_scheduler: Any = None,
+            **_: object,
+        ) -> None:
             if self._training:  # an earlier train() has ended with an exception
                 self._training.close()
                 self._training = None
@@ -264,71 +329,55 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
                 return
             if is_elastic and args.load_best_model_at_end:
                 raise ValueError(
-                    "trainer_callback: load_best_model_at_end cannot be used with a membership, since each process has other "
-                    "checkpoints; load the best one of a single process after training"
+                    "trainer_callback: load_best_model_at_end cannot be used with a membership, since each "
+                    "process has other checkpoints; load the best one of a single process after training"
                 )
             trainer, checkpoint = _calling_trainer(transformers.Trainer)
-            self._training = training = _Training(
+            self._training = _Training(
                 "Trainer",
                 trainer.model_wrapped,
                 optimizer,
-                schedulers_of(lr_scheduler),
-                state.global_step,
-                state.max_steps,
-                load(checkpoint),
-                {"method": method, "codec": codec, **options},
+                _schedulers_of(lr_scheduler),
+                first_step=state.global_step,
+                last_step=state.max_steps,
+                saved=_load_state(checkpoint) if checkpoint else None,
+                arguments={"method": method, "codec": codec, **options},
             )
-            self.sync = training.sync
-            if (
-                args.average_tokens_across_devices
-                and args.world_size > 1
-                and not training.is_bulk_synchronous
-                and not is_elastic
-            ):
-                training.replace(args, "average_tokens_across_devices", False)
-                warnings.warn(
-                    "tutti: average_tokens_across_devices is off during training, since it would make the replicas wait for each other "
-                    "in every step; set it to False to confirm that",
-                    stacklevel=1,
-                )
-            if (
-                args.save_on_each_node
-            ):  # Transformers 5 would write the weights only on rank 0, so that other hosts could not resume
-                training.replace(
-                    trainer.model, "should_save_on_this_rank", lambda is_main_process: is_main_process
-                )
-            training.wrap(trainer, "evaluate", training.evaluating)
-            training.wrap(trainer, "predict", training.evaluating)
-            training.wrap(trainer, "save_model", training.saving)
-            training.replace(trainer, "log", functools.partial(log, training, trainer.log))
+            self.sync = self._training.sync
+            _adapt_trainer(self._training, trainer, args, is_elastic)
             if is_elastic:
-                follow_run(training, state, control, lr_scheduler)
+                _follow_run_in_trainer(self._training, state, control, lr_scheduler)
 
-        def on_step_begin(self, args, state, control, **_):
+        def on_step_begin(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if self._training:
                 self._training.begin_step()
 
-        def on_step_end(self, args, state, control, lr_scheduler=None, **_):
+        def on_step_end(
+            self, args: Any, state: Any, control: Any, lr_scheduler: Any = None, **_: object
+        ) -> None:
+            if not self._training:
+                return
             if is_elastic:
-                follow_run(self._training, state, control, lr_scheduler)
-            elif self._training:
+                _follow_run_in_trainer(self._training, state, control, lr_scheduler)
+            else:
                 self._training.end_step(state.global_step)
 
-        def on_save(self, args, state, control, **_):
+        def on_save(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if self._training and not args.save_only_model:
-                file = file_of(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"))
+                file = _state_file(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"))
                 os.makedirs(os.path.dirname(file), exist_ok=True)
-                torch.save(self.sync.state_dict(), file + ".partial")
+                torch.save(self._training.sync.state_dict(), file + ".partial")
                 os.replace(file + ".partial", file)
 
-        def on_train_end(self, args, state, control, **_):
+        def on_train_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if not self._training:
                 return
             self._training.finish()  # it keeps the best model, which the Trainer has loaded already
-            if is_elastic and self.sync.step < state.max_steps and state.epoch >= state.num_train_epochs:
+            step = self._training.sync.step
+            if is_elastic and step < state.max_steps and state.epoch >= state.num_train_epochs:
                 warnings.warn(
-                    f"tutti: the run ends after step {self.sync.step} of {state.max_steps}, since failed steps have used up batches "
-                    "of the last epoch",
+                    f"tutti: the run ends after step {step} of {state.max_steps}, since failed steps have "
+                    "used up batches of the last epoch",
                     stacklevel=2,
                 )
             self._training.close()
@@ -337,125 +386,133 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
     return TuttiCallback()
 
 
+# ---- Lightning
+
+
+def _follow_run_in_lightning(training: _Training, trainer: Any) -> None:
+    configs = trainer.lr_scheduler_configs
+    schedulers = [each.scheduler for each in configs if each.interval == "step" and each.frequency == 1]
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        progress = loop.automatic_optimization.optim_progress.optimizer.step
+    else:
+        progress = loop.manual_optimization.optim_step_progress
+    progress.total.completed = training.follow_run(schedulers)  # this is global_step
+
+
+def _adapt_lightning(training: _Training, trainer: Any, is_elastic: bool) -> None:
+    """Replaces methods of Lightning's Trainer until the run ends."""
+    from lightning.pytorch import callbacks
+
+    loop = trainer.fit_loop.epoch_loop
+    weight_averaging = getattr(callbacks, "WeightAveraging", ())
+    if any(isinstance(each, weight_averaging) for each in trainer.callbacks):
+        # That callback swaps in each rank's own average of weights, whose mean must be evaluated.
+        training.evaluate_between(loop.val_loop, "on_run_start", "on_run_end")
+    else:
+        training.wrap(loop.val_loop, "run", training.evaluating)
+    training.wrap(trainer, "save_checkpoint", training.saving)
+    if not is_elastic and not training.is_bulk_synchronous and hasattr(loop, "_broadcast_sigterm_tensor"):
+        training.only_after_exchanges(loop, "_broadcast_sigterm_tensor")
+
+
+def _call_after_all_callbacks(trainer: Any, function: Callable[[], None]) -> None:
+    """At the end of training, Lightning calls the strategy last."""
+    strategy = trainer.strategy
+    original = strategy.on_train_end
+
+    def call_both() -> None:
+        del strategy.on_train_end
+        function()
+        original()
+
+    strategy.on_train_end = call_both
+
+
 def lightning_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
     """Returns a callback for Lightning. Otherwise like `trainer_callback()`.
 
-    A Lightning checkpoint is a single file that rank 0 writes. It gets the step and the outer optimizer, and nothing crosses the link for
-    it. So all replicas resume from its model and optimizer, and not bit for bit.
+    A Lightning checkpoint is a single file that rank 0 writes. It gets the step and the outer optimizer, and
+    nothing crosses the link for it. So all replicas resume from its model and optimizer, and not bit for bit.
 
-    Lightning broadcasts before every batch whether rank 0 has received SIGTERM. With local steps, it does so only after each exchange.
+    Lightning broadcasts before every batch whether rank 0 has received SIGTERM. With local steps, it does so
+    only after each exchange.
 
-    With a `Membership` as `across=`, give the Trainer `max_steps`. Its `global_step`, and schedulers with the interval "step", then follow
-    the run.
+    With a `Membership` as `across=`, give the Trainer `max_steps`. Its `global_step`, and schedulers with the
+    interval "step", then follow the run.
     """
     import lightning.pytorch as lightning
 
     is_elastic = isinstance(options.get("across"), Membership)
 
-    def follow_run(training, trainer):
-        step = training.follow_run(
-            [
-                each.scheduler
-                for each in trainer.lr_scheduler_configs
-                if each.interval == "step" and each.frequency == 1
-            ]
-        )
-        loop = trainer.fit_loop.epoch_loop
-        is_automatic = trainer.lightning_module.automatic_optimization
-        progress = (
-            loop.automatic_optimization.optim_progress.optimizer.step
-            if is_automatic
-            else loop.manual_optimization.optim_step_progress
-        )
-        progress.total.completed = step  # this is global_step
-
     class TuttiCallback(lightning.Callback):
-        sync = _training = _saved = None
+        sync: Synchronizer | None = None
+        _training: _Training | None = None
+        _saved: StateDict | None = None  # from the loaded checkpoint, until training starts
 
-        def on_load_checkpoint(self, trainer, module, checkpoint):
+        def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: StateDict) -> None:
             self._saved = checkpoint.get("tutti")
 
-        def on_train_start(self, trainer, module):
+        def on_train_start(self, trainer: Any, module: Any) -> None:
             if not distributed.is_initialized() and not is_elastic:
                 return
             if is_elastic and trainer.max_steps < 0:
                 raise ValueError(
-                    "lightning_callback: with a membership, sites have different numbers of batches and epochs; give the Trainer "
-                    "max_steps"
+                    "lightning_callback: with a membership, sites have different numbers of batches and "
+                    "epochs; give the Trainer max_steps"
                 )
             if len(trainer.optimizers) != 1:
                 raise ValueError(
-                    f"tutti needs one optimizer to count steps by, but the module has {len(trainer.optimizers)}"
+                    "tutti needs one optimizer to count steps by, but the module has "
+                    f"{len(trainer.optimizers)}"
                 )
             last_step = trainer.max_steps if is_elastic else trainer.estimated_stepping_batches
             schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
-            self._training = training = _Training(
+            self._training = _Training(
                 "Lightning",
                 trainer.strategy.model,
                 trainer.optimizers[0],
                 schedulers,
-                trainer.global_step,
-                int(last_step) if math.isfinite(last_step) else 0,
-                self._saved,
-                {"method": method, "codec": codec, **options},
+                first_step=trainer.global_step,
+                last_step=int(last_step) if math.isfinite(last_step) else 0,
+                saved=self._saved,
+                arguments={"method": method, "codec": codec, **options},
             )
-            self.sync, self._saved = training.sync, None
-            validation = trainer.fit_loop.epoch_loop.val_loop
-            if any(
-                isinstance(each, getattr(lightning.callbacks, "WeightAveraging", ()))
-                for each in trainer.callbacks
-            ):
-                training.evaluate_between(
-                    validation, "on_run_start", "on_run_end"
-                )  # for the mean of the averages that it swaps in
-            else:
-                training.wrap(validation, "run", training.evaluating)
-            training.wrap(trainer, "save_checkpoint", training.saving)
+            self.sync = self._training.sync
+            self._saved = None
+            _adapt_lightning(self._training, trainer, is_elastic)
             if is_elastic:
-                follow_run(training, trainer)
-            elif not training.is_bulk_synchronous and hasattr(
-                trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"
-            ):
-                training.only_after_exchanges(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor")
+                _follow_run_in_lightning(self._training, trainer)
 
-        def on_train_batch_start(self, trainer, module, *_):
+        def on_train_batch_start(self, trainer: Any, module: Any, *_: object) -> None:
             if self._training:
                 self._training.begin_step()
 
-        def on_train_batch_end(self, trainer, module, *_):
-            if self._training:
-                follow_run(self._training, trainer) if is_elastic else self._training.end_step(
-                    trainer.global_step
-                )
-                module.log_dict(
-                    {name: float(value) for name, value in self._training.metrics().items()}, batch_size=1
-                )
+        def on_train_batch_end(self, trainer: Any, module: Any, *_: object) -> None:
+            if not self._training:
+                return
+            if is_elastic:
+                _follow_run_in_lightning(self._training, trainer)
+            else:
+                self._training.end_step(trainer.global_step)
+            metrics = {name: float(value) for name, value in self._training.metrics().items()}
+            module.log_dict(metrics, batch_size=1)
 
-        def on_save_checkpoint(self, trainer, module, checkpoint):
+        def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: StateDict) -> None:
             if self._training:
                 checkpoint["tutti"] = self._training.state_of_first_replica()
 
-        def on_train_end(self, trainer, module):
+        def on_train_end(self, trainer: Any, module: Any) -> None:
             if not self._training:
                 return
-            training, self._training = self._training, None
+            training = self._training
+            self._training = None
             training.finish()
             training.close()
-            # A later callback may put each rank's own average of weights into the model. The strategy is called last.
-            repair, strategy, original = (
-                training.keep_replicas_equal(),
-                trainer.strategy,
-                trainer.strategy.on_train_end,
-            )
+            # A later callback may put each rank's own average of weights into the model.
+            _call_after_all_callbacks(trainer, training.keep_replicas_equal())
 
-            def on_train_end():
-                del strategy.on_train_end
-                repair()
-                original()
-
-            strategy.on_train_end = on_train_end
-
-        def on_exception(self, trainer, module, exception):
+        def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
             if self._training:
                 self._training.close()
                 self._training = None

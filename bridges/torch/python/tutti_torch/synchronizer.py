@@ -1,11 +1,12 @@
-"""The synchronization methods of tutti for any model and optimizer. This file has the public calls; README.md lists the parts behind them."""
+"""The synchronization methods of tutti for any model and optimizer.
+
+This file has the public calls. Their parts are in _sync/; optimizer.step() enters them in _sync/hooks.py.
+"""
 
 import contextlib
-import functools
+import dataclasses
 import operator
 import os
-import pathlib
-import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -13,20 +14,18 @@ import torch
 from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 
-from . import advice, engine
-from ._backend.groups import tutti_backend
+from . import advice
 from ._model.parallelism import Parallelism
 from ._model.replica import Replica
 from ._sync import distributed_checkpoint
 from ._sync.checks import Checks
-from ._sync.gradients import Gradients
+from ._sync.gradients import Gradients, count_totals
 from ._sync.hooks import Hooks
 from ._sync.lifecycle import Lifecycle
 from ._sync.loads import LoadWatch
-from ._sync.newcomers import Newcomers
-from ._sync.run import FOREVER, Run
-from ._sync.site import Site
+from ._sync.run import FOREVER, Options, Run
 from ._sync.state import State
+from ._sync.statistics import Statistics
 from ._sync.steps import Phase, Steps
 from .membership import Membership
 from .settings import Codec, Method, strings_of
@@ -34,7 +33,7 @@ from .settings import Codec, Method, strings_of
 _Batch = TypeVar("_Batch")
 
 
-def _check_batch_size(batch_size, method):
+def _check_batch_size(batch_size: int | None, method: str) -> None:
     if batch_size is None:
         return
     if operator.index(batch_size) < 1:
@@ -49,87 +48,33 @@ def _check_batch_size(batch_size, method):
 class Synchronizer:
     """Keeps a model's replicas in sync. Created by `synchronize()`, which describes the arguments.
 
-    As a context manager, it calls `finish()` at the end of the block. After an exception it only leaves the run, and waits for nobody.
+    As a context manager, it calls `finish()` at the end of the block. After an exception it only leaves the
+    run, and waits for nobody.
 
-    Some methods *meet* the other ranks: this rank keeps taking part in their exchanges until all have made the call, so ranks may have taken
-    different numbers of steps. With a membership, only `finish()` meets the others.
+    Some calls are *synchronization points*: this rank keeps taking part in the exchanges of the others until
+    all have made the call, so ranks may have taken different numbers of steps. With a membership, only
+    `finish()` waits for the others.
     """
 
-    def __init__(
-        self,
-        model,
-        optimizer,
-        method,
-        codec,
-        across,
-        steps,
-        scheduler,
-        scaler,
-        seed,
-        journal,
-        replay,
-        offload,
-        batch_size,
-    ):
-        membership = across if isinstance(across, Membership) else None
-        strings = strings_of(method, codec)
-        _check_batch_size(batch_size, strings[0])
-        replica = Replica(Parallelism("synchronize", model, across), optimizer, method, codec, offload)
-        self._run = run = Run(replica, *strings, membership, scheduler, scaler)
-        checks = Checks(run)
-        gradients = Gradients(run, checks)
-        # The garbage collector cannot see references of the engine, so those that lead back to it are weak.
-        callbacks = {"access": replica.access, "is_constant": replica.is_constant}
-        if membership:
-            run.newcomers, run.site = (
-                Newcomers(run),
-                Site(replica, membership) if replica.parallelism.is_site else None,
-            )
-            owner = run.site or run.newcomers
-            names = {
-                "pack_state": "pack",
-                "unpack_state": "unpack",
-                **({"access": "access"} if run.site else {}),
-            }
-            callbacks |= {
-                key: functools.partial(getattr(type(owner), name), weakref.proxy(owner))
-                for key, name in names.items()
-            }
-        created = engine.Synchronizer(
-            membership._engine if membership else tutti_backend(run.parallelism.across),
-            replica.tensors,
-            method=run.method,
-            codec=run.codec,
-            steps=steps,
-            seed=seed,
-            totals=gradients.total_count,
-            uneven_data=True,
-            gpu=replica.gpu,
-            journal=os.fspath(journal or ""),
-            replay=pathlib.Path(replay).read_text() if replay else "",
-            **callbacks,
-        )
-        if membership:
-            membership._engine.add_identity(run.newcomers.identity())
-            membership._engine.add_identity(f"batch_size= {'set' if batch_size else 'not set'}")
-            ranks = distributed.get_world_size() if run.site else 1
-            created.set_batch_size(batch_size or ranks, 0)
-        elif batch_size:
-            created.set_batch_size(batch_size, sum(created.allgather([batch_size])))
-        if run.site:
-            run.site.attach(created, run.newcomers, gradients.total_count)
-        run.attach(run.site or created)
-        if journal and not run.depends_on_time:
+    def __init__(self, replica: Replica, options: Options) -> None:
+        run = Run(replica, options, count_totals(replica))
+        if options.journal and not run.depends_on_time:
             raise ValueError(
-                f"synchronize: no decision of {run.method!r} depends on timing, so journal= would stay empty; leave it out"
+                f"synchronize: no decision of {run.method!r} depends on timing, so journal= would stay "
+                "empty; leave it out"
             )
+        checks = Checks(run)
         checks.before_run()
-        if not membership:
+        if not run.membership:
             distributed_checkpoint.install()
-            if not run.traits.is_bulk_synchronous and run.parallelism.across.size() > 1:
+            if not run.traits.is_bulk_synchronous and run.rail.size() > 1:
                 distributed_checkpoint.save_only_first_replica(replica.optimizers)
         advice.watch("synchronize", run.codec, run.parallelism.module, replica.optimizers)
-        self._state, loads = State(run), LoadWatch(run)
+
+        gradients = Gradients(run, checks)
+        loads = LoadWatch(run)
+        self._run = run
+        self._state = State(run)
         self._steps = Steps(run, gradients, checks, loads)
         self._lifecycle = Lifecycle(run, self._steps, self._state, checks, loads)
         self._hooks = Hooks(run, self._steps, self._lifecycle, gradients, checks, loads)
@@ -137,49 +82,53 @@ class Synchronizer:
     def __enter__(self) -> "Synchronizer":
         return self
 
-    def __exit__(self, error_type, *_) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         try:
             if error_type is None:
                 self.finish()
         finally:
             self._leave()
 
-    def _leave(self):
+    def _leave(self) -> None:
         """Ends the run on this rank alone. The others get an error, or with a membership go on."""
         if self._steps.phase is not Phase.FINISHED:
             self._close()
             self._run.leave()
 
-    def _close(self):
+    def _close(self) -> None:
         self._lifecycle.close()
         self._hooks.remove()
         advice.forget(self._run.parallelism.module)
 
     @property
     def step(self) -> int:
-        """The number of steps the run has completed. It can stall or jump if `steps_differ`, or with a membership.
+        """The number of steps the run has completed.
 
-        With a membership, reading it joins the run if this process has not joined yet. In a site, all ranks must make that first read.
+        It can stall or jump if `steps_differ`, or with a membership. With a membership, reading it joins the
+        run if this process has not joined yet. In a site, all ranks must make that first read.
         """
         self._steps.epoch.note_limit_by_step()
         self._join()
         return self._state.pending["step"] if self._state.pending else self._run.step()
 
-    def _join(self):
-        if self._run.membership and self._steps.phase is Phase.WAITING:
+    def _join(self) -> None:
+        if self._run.membership and self._steps.phase is Phase.NOT_STARTED:
             self._lifecycle.open_request()
 
     @property
     def replica(self) -> int:
-        """The number of this rank's replica, from 0. Select the data by it. With a membership, it can change in any step."""
+        """The number of this rank's replica, from 0. Select the data by it.
+
+        With a membership, it can change in any step.
+        """
         self._join()
-        return self._run.membership.rank if self._run.membership else self._run.parallelism.across.rank()
+        return self._run.membership.rank if self._run.membership else self._run.rail.rank()
 
     @property
     def replicas(self) -> int:
         """The number of replicas. With a membership, it can change in any step."""
         self._join()
-        return self._run.membership.size if self._run.membership else self._run.parallelism.across.size()
+        return self._run.membership.size if self._run.membership else self._run.rail.size()
 
     @property
     def depends_on_time(self) -> bool:
@@ -188,30 +137,37 @@ class Synchronizer:
 
     @property
     def steps_differ(self) -> bool:
-        """Whether ranks may take different steps. Then call collectives only after `batches()` and inside `averaged_model()`."""
+        """Whether ranks may take different steps.
+
+        If so, call collectives only after `batches()` and inside `averaged_model()`.
+        """
         return self._run.steps_differ
 
     @property
     def plan(self) -> str:
-        """What the method "auto" now runs, as a string that `synchronize()` accepts as its method. Empty for other methods."""
-        return self._run.engine.statistics().plan
+        """What the method "auto" now runs, as a method for `synchronize()`. Empty for other methods."""
+        return self._run.plan()
 
     def statistics(self) -> dict[str, float]:
-        """Returns this rank's totals: `exchanges`, `sent_bytes`, and the `seconds` spent in tutti instead of computing.
+        """Returns this rank's measurements.
 
-        `drops` counts how often its replica was found bad and reset, and `pace` is the fraction of the run's steps that it now takes.
+        - `exchanges`: how many exchanges were made.
+        - `exchanges_due`: how many exchanges the method has called for.
+        - `exchanges_dropped`: how many were spoiled by a diverged replica, or broken off and repeated.
+        - `sent_bytes`: the payload of this rank's messages.
+        - `drops`: how often this rank's replica has diverged, and was reset to the global model.
+        - `pace`: the fraction of the run's steps that this rank now takes.
+        - `seconds`: the time spent in tutti instead of computing.
 
-        `exchanges_due` is how many exchanges the method has called for. `exchanges_dropped` counts
-        those that a failure has broken off, which are repeated, and those that a bad replica has
-        spoiled. With a membership, all counts of exchanges are those of the whole run.
+        With a membership, all counts of exchanges are those of the whole run.
         """
-        now = self._run.engine.statistics()
-        names = ("exchanges", "exchanges_due", "exchanges_dropped", "sent_bytes", "drops", "pace")
-        return {name: getattr(now, name) for name in names} | {"seconds": self._run.seconds}
+        figures = Statistics.copy_of(self._run.engine.statistics())
+        return dataclasses.asdict(figures) | {"seconds": self._run.seconds}
 
     def batches(self, loader: Iterable[_Batch], until: int | None = None) -> Iterator[_Batch]:
-        """Yields the batches of one epoch, at most until the run has completed `until` steps. Then
-        it meets the other ranks.
+        """Yields the batches of one epoch, at most until the run has completed `until` steps.
+
+        The end of the loop is a synchronization point.
 
         An epoch has as many steps as with DDP: those of the longest loader, or with a membership
         of this member's loader. A rank that skips steps gets fewer batches. If a loader has no
@@ -228,10 +184,11 @@ class Synchronizer:
         return self._lifecycle.batches(loader, until)
 
     def averaged_model(self) -> contextlib.AbstractContextManager[None]:
-        """A context manager in which all ranks have the mean of the replicas, to evaluate or export it. Meets the other ranks.
+        """A context manager in which all ranks have the mean of the replicas, to evaluate or export it.
 
-        On exit, each rank gets its own replica back, so no later result changes. With a codec, the changes are sent once as int4. A
-        schedule-free optimizer is in evaluation mode meanwhile. With a membership nothing is sent, and each process keeps its replica.
+        Entering it is a synchronization point. On exit, each rank gets its own replica back, so no later
+        result changes. With a codec, the deltas are sent once as int4. A schedule-free optimizer is in
+        evaluation mode meanwhile. With a membership nothing is sent, and each process keeps its replica.
 
         Raises:
             RuntimeError: On exit, if the block has left other weights in the model.
@@ -239,7 +196,7 @@ class Synchronizer:
         return self._lifecycle.averaged_model()
 
     def restart(self) -> None:
-        """Continues training from the weights that are now in the model. Meets the other ranks.
+        """Continues training from the weights that are now in the model. A synchronization point.
 
         Call it after loading or overwriting weights in the middle of a run, as after a loss spike.
         All replicas get the model of replica 0. The outer momentum, residuals and an exchange in
@@ -255,45 +212,52 @@ class Synchronizer:
         self._lifecycle.restart()
 
     def finish(self) -> None:
-        """Ends training: meets the other ranks, leaves the mean of the replicas on all of them, and removes the hooks."""
+        """Ends training at a synchronization point.
+
+        All ranks get the averaged model, and the hooks are removed.
+        """
         if self._steps.phase is not Phase.FINISHED:
             self._steps.require_training("finish()")
             self._lifecycle.finish()
             self._close()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns what the run needs beyond the program's own checkpoint, as a copy in host memory. It sends no tensors.
+        """Returns what the run needs beyond the program's own checkpoint, as a copy in host memory.
 
-        It has the step, the outer optimizer and the state of `scheduler=`, and under keys of its own this rank's trained weights, optimizer
-        state and residuals. Save it with torch.distributed.checkpoint, in a file for each rank, or on rank 0 alone.
+        The state has the step, the outer optimizer and the state of `scheduler=`, and under keys of its own
+        this rank's trained weights, optimizer state and residuals. Save it with torch.distributed.checkpoint,
+        in a file for each rank, or on rank 0 alone.
 
-        Any rank may call it alone, also inside `averaged_model()`. Only if `steps_differ`, it meets the other ranks, which may update the
-        model. After the end of the run, it has only the step and the scheduler.
+        The call sends no tensors, and any rank may make it alone, also inside `averaged_model()`. But if
+        `steps_differ`, the call is a synchronization point, and may update the model. After the end of the
+        run, the state has only the step and the scheduler.
         """
         return self._lifecycle.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resumes from a result of `state_dict()`. Load it before or after the model and the optimizer; it takes effect at the next step.
+        """Resumes from a result of `state_dict()`.
 
-        If every rank has its own state, from the same layout and method, the run continues bit for bit, unless it `depends_on_time`.
-        Otherwise all replicas go on from the model of replica 0, with the saved step and outer optimizer.
+        Load the state before or after the model and the optimizer; it takes effect at the next step.
 
-        With a membership, the run resumes from the newest state that any process has. That omits codec residuals and exchanges in flight.
-        In a site, only the state of rank 0 has more than the step and the scheduler; the program's own checkpoint has the rest.
+        If every rank has its own state, from the same layout and method, the run continues bit for bit,
+        unless it `depends_on_time`. Otherwise all replicas go on from the model of replica 0, with the saved
+        step and outer optimizer.
+
+        With a membership, the run resumes from the newest state that any process has. That omits codec
+        residuals and exchanges in flight. In a site, only the state of rank 0 has more than the step and the
+        scheduler; the program's own checkpoint has the rest.
 
         Raises:
-            ValueError: If this is no such state, if it is of another model, or if this process has already joined an elastic run. A
-                damaged state raises it at the next step, on all ranks.
+            ValueError: If this is no such state, if it is of another model, or if this process has already
+                joined an elastic run. A damaged state raises it at the next step, on all ranks.
         """
-        if (
-            self._steps.phase is Phase.FINISHED
-        ):  # the program goes back to its best checkpoint, whose model is all that matters
-            return
+        if self._steps.phase is Phase.FINISHED:
+            return  # the program goes back to its best checkpoint, whose model is all that matters
         self._steps.require_training("load_state_dict()")
-        if self._run.membership and self._steps.phase is not Phase.WAITING:
+        if self._run.membership and self._steps.phase is not Phase.NOT_STARTED:
             raise ValueError(
-                "load_state_dict after this process has joined the run; with a membership, load a state before the first step, "
-                "and before reading sync.step"
+                "load_state_dict after this process has joined the run; with a membership, load a state "
+                "before the first step, and before reading sync.step"
             )
         self._state.load(state)
         self._lifecycle.watch_forward()
@@ -315,39 +279,46 @@ def synchronize(
     offload: bool = False,
     batch_size: int | None = None,
 ) -> Synchronizer:
-    """Trains a model across ranks with a synchronization method. From now on, `optimizer.step()` exchanges what the method needs.
+    """Trains a model across ranks with a synchronization method.
 
-    Collective. It changes no weight: the run starts at the first forward pass in training, or else at the first step. Ranks wait
-    for each other there, and all replicas receive the model of replica 0. So a checkpoint may be loaded before or after this call. A later
-    load needs `Synchronizer.restart()`. After the last step, call `Synchronizer.finish()` on every rank, or use the
-    result in a `with` statement.
+    From now on, `optimizer.step()` exchanges what the method needs.
+
+    Collective. It changes no weight: the run starts at the first forward pass in training, or else at the
+    first step. Ranks wait for each other there, and all replicas receive the model of replica 0. So a
+    checkpoint may be loaded before or after this call. A later load needs `Synchronizer.restart()`. After the
+    last step, call `Synchronizer.finish()` on every rank, or use the result in a `with` statement.
 
     Args:
-        model: A module with float32, bfloat16 or float16 parameters. It may use DistributedDataParallel, FSDP2, HSDP and tensor
-            parallelism.
-        optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays in the replica unless the method has
-            the option `momentum=` or `second-moment=`.
-        method: Such as `Local(period=16, fragments=model.layers)`, `DiLoCo(period=100)`, or the string "local:period=16"; see
-            docs/methods.md. "auto" chooses a method and a codec from the speed of steps and link. With it, and with `pace=`, slow ranks skip
-            steps, so end the loop by `sync.batches(loader, until=…)` or by `sync.step`, and pass the scheduler.
-        codec: Compresses the gradients or changes that the method sends, such as "int4" or `Int4(skip=[model.norm])`.
-        across: Who the other replicas are: the slow dimension of a DeviceMesh, or a ProcessGroup with one rank of each replica. DDP and HSDP
-            then average gradients only inside a replica. The default is DDP's group, HSDP's replicate dimension, or all ranks.
+        model: A module with float32, bfloat16 or float16 parameters. It may use DistributedDataParallel,
+            FSDP2, HSDP and tensor parallelism.
+        optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays in the
+            replica unless the method has the option `momentum=` or `second-moment=`.
+        method: Such as `Local(period=16, fragments=model.layers)`, `DiLoCo(period=100)`, or the string
+            "local:period=16"; see docs/methods.md. "auto" chooses a method and a codec from the speed of
+            steps and link. With it, and with `pace=`, slow ranks skip steps, so end the loop by
+            `sync.batches(loader, until=…)` or by `sync.step`, and pass the scheduler.
+        codec: Compresses the gradients or deltas that the method sends, such as "int4" or
+            `Int4(skip=[model.norm])`.
+        across: Who the other replicas are: the slow dimension of a DeviceMesh, or a ProcessGroup with one
+            rank of each replica. DDP and HSDP then average gradients only inside a replica. The default is
+            DDP's group, HSDP's replicate dimension, or all ranks.
 
-            A `Membership` makes the run elastic; it requires bsp, local or auto. This whole job is then one replica, and other jobs, of any
-            size and sharding, may fail and join at any time. A newcomer receives the model, learning rate, scheduler, scaler and step, and
-            unless it begins at the center of local steps, the optimizer's state. A step interrupted by a failure changes nothing, so end the
-            loop based on `sync.step`.
+            A `Membership` makes the run elastic; it requires bsp, local or auto. This whole job is then one
+            replica, and other jobs, of any size and sharding, may fail and join at any time. A newcomer
+            receives the model, learning rate, scheduler, scaler and step, and unless it begins at the global
+            model of local SGD, the optimizer's state. A step interrupted by a failure changes nothing, so end
+            the loop based on `sync.step`.
         steps: The planned number of steps. Required by sync-switch and smooth-switch.
         scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
-        scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks exchange in the same
-            iteration. Otherwise a loop with its own collectives could deadlock.
+        scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks
+            exchange in the same iteration. Otherwise a loop with its own collectives could deadlock.
         seed: Seeds the random choices of the method and the codec.
         journal: A file to which rank 0 appends the decisions that depend on timing.
-        replay: Such a file, which all ranks can read. The run repeats its decisions, and has the same bits if it has the same data.
-        offload: For a model on a GPU, keeps the method's state in host memory, and encodes there. That frees 9 to 15 bytes of the GPU for each
-            parameter, but an exchange stalls it for 2 to 7 s per billion of them. If only some ranks pass it, the others also exchange
-            through host memory, with a warning.
+        replay: Such a file, which all ranks can read. The run repeats its decisions, and has the same bits if
+            it has the same data.
+        offload: For a model on a GPU, keeps the method's state in host memory, and encodes there. That frees
+            9 to 15 bytes of the GPU for each parameter, but an exchange stalls it for 2 to 7 s per billion of
+            them. If only some ranks pass it, the others also exchange through host memory, with a warning.
         batch_size: The samples of this replica in a step, over all its ranks. Replicas count in
             proportion to it, so bsp takes the mean over all samples. Pass it on all ranks or on
             none. By default, each rank has the same number, so a site counts by its ranks.
@@ -356,18 +327,20 @@ def synchronize(
         ValueError: If an argument is invalid, or cannot act on this model or optimizer.
         DistBackendError: If ranks disagree or fail.
     """
-    return Synchronizer(
-        model,
-        optimizer,
-        method,
-        codec,
-        across,
-        steps,
-        scheduler,
-        scaler,
-        seed,
-        journal,
-        replay,
-        offload,
-        batch_size,
+    method_spec, codec_spec = strings_of(method, codec)
+    _check_batch_size(batch_size, method_spec)
+    parallelism = Parallelism("synchronize", model, across)
+    replica = Replica(parallelism, optimizer, method, codec, offload)
+    options = Options(
+        method=method_spec,
+        codec=codec_spec,
+        membership=across if isinstance(across, Membership) else None,
+        steps=steps,
+        scheduler=scheduler,
+        scaler=scaler,
+        seed=seed,
+        journal=journal,
+        replay=replay,
+        batch_size=batch_size,
     )
+    return Synchronizer(replica, options)

@@ -19,23 +19,26 @@ import copy
 import dataclasses
 import itertools
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sized
 from typing import NamedTuple
 
 import torch
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .._model.buffers import checksum_of
-from .run import FOREVER
+from .._torch_private import tree_leaves
+from .run import FOREVER, Run
 
 _NO_LENGTH = -1
 
 
 def _length_of(loader: Iterable) -> int:
-    try:  # the length of an iterator includes the batches that it has already yielded
-        return _NO_LENGTH if isinstance(loader, Iterator) else len(loader)
+    # The length of an iterator includes the batches that it has already yielded.
+    if isinstance(loader, Iterator) or not isinstance(loader, Sized):
+        return _NO_LENGTH
+    try:
+        return len(loader)
     except (TypeError, NotImplementedError):
         return _NO_LENGTH
 
@@ -54,26 +57,27 @@ class _Progress(NamedTuple):
 class Epoch:
     """The end of the current call of batches(). The engine must pause at the step `pause`."""
 
-    def __init__(self, run):
+    def __init__(self, run: Run) -> None:
         self._run = run
+        self.pause = FOREVER
+        self.is_over = False
         self._length = _NO_LENGTH
         self._first_step = 0
         self._last_step = 0
         self._epochs = 0
         self._batches = 0  # that the program has got since its last step
         self._batches_left = 0
-        self._step_sizes = collections.deque(maxlen=64)  # numbers of batches
+        self._step_sizes: collections.deque[int] = collections.deque(maxlen=64)  # numbers of batches
         self._has_skipped = False
         self._has_jumped = False
         self._has_limit = False
-        self._first_batch = None  # checksums, from the last call with a loader without a length
+        self._first_batch: list[int] = []  # checksums, from the last loader without a length
         self._is_first_batch = False
-        self._warnings = set()
+        self._warnings: set[str] = set()
         self._is_step_known = False  # whether the program has ever asked for the step of the run
-        self.close()
 
     def begin(self, loader: Iterable, first_step: int, until: int) -> None:
-        self.close()
+        self._stop_pausing()
         self._length = self._batches_left = _length_of(loader)
         self._first_step = self._last_step = first_step
         self._epochs += 1
@@ -87,7 +91,7 @@ class Epoch:
 
     def end(self) -> None:
         """Call it when the loop has ended by itself."""
-        self.close()
+        self._stop_pausing()
         steps = self._run.step() - self._first_step
         has_no_end = not self._run.traits.is_lockstep and not self._has_limit
         if has_no_end and self._run.schedule.scheduler and 0 < self._length < 0.8 * steps:
@@ -97,7 +101,7 @@ class Epoch:
                 "last step of each epoch to batches() as until="
             )
 
-    def close(self) -> None:
+    def _stop_pausing(self) -> None:
         self.pause = FOREVER
         self.is_over = False
 
@@ -106,7 +110,7 @@ class Epoch:
             self._warnings.add(text)
             warnings.warn(f"synchronize: {text}", stacklevel=1)
 
-    def count_batch(self, batch) -> None:
+    def count_batch(self, batch: object) -> None:
         self._batches += 1
         self._batches_left -= 1
         if self._is_first_batch and self._length == _NO_LENGTH and self._has_skipped:
@@ -165,12 +169,12 @@ class Epoch:
         self.count_step()
         done = self._run.step() - self._first_step
         own = _Progress(
-            self._length,
-            self._batches_left,
-            self._last_step - self._first_step,
-            max(self._step_sizes, default=0),
-            len(set(self._step_sizes)) > 1,
-            self._has_skipped,
+            length=self._length,
+            batches_left=self._batches_left,
+            steps=self._last_step - self._first_step,
+            most_batches=max(self._step_sizes, default=0),
+            is_irregular=len(set(self._step_sizes)) > 1,
+            has_skipped=self._has_skipped,
         )
         # A replica of several ranks ends with its shortest loader.
         replicas = [_Progress(*min(ranks)) for ranks in self._run.gather_from_job(own)]
@@ -191,7 +195,7 @@ def _steps_of_epoch(replicas: list[_Progress]) -> int:
     longest_step = max(1, *(each.most_batches for each in replicas))
     is_irregular = any(each.is_irregular for each in replicas)
 
-    def steps_of(replica):
+    def steps_of(replica: _Progress) -> int:
         batches = replica.most_batches or longest_step
         if not replica.has_skipped:
             return replica.steps + replica.batches_left // batches
@@ -226,6 +230,17 @@ class _Stream:
     iterator: Iterator
     position: int
 
+    def fetch_next_now(self) -> None:
+        fetched = list(itertools.islice(self.iterator, 1))
+        self.iterator = itertools.chain(fetched, self.iterator)
+
+    def count_batch(self) -> None:
+        self.position += 1
+
+    def rewind(self) -> None:
+        self.position = 0
+        self.iterator = itertools.chain(self.loader)  # calls iter() only for the first batch
+
 
 class Positions:
     """Where this rank has stopped in its loaders.
@@ -234,7 +249,7 @@ class Positions:
     are not known takes the position of the last one with the same length.
     """
 
-    def __init__(self):
+    def __init__(self) -> None:
         self.load({})
 
     def save(self) -> dict[int, int]:
@@ -243,12 +258,12 @@ class Positions:
     def load(self, saved: dict[int, int]) -> None:
         self._by_length = dict(saved)
         self._by_data = WeakIdKeyDictionary()
-        self._by_first_value = {}
-        self._stream = None  # kept if its loader would have to read the skipped batches again
+        self._by_first_value: dict[float | str, dict[int, int]] = {}
+        self._stream: _Stream | None = None  # kept if its loader would have to read skipped batches again
 
     def _positions_in(self, loader: Iterable) -> dict[int, int]:
         """Returns the positions by length in a loader's data, without keeping the data alive."""
-        data = getattr(loader, "dataset", loader)
+        data: object = getattr(loader, "dataset", loader)
         if isinstance(data, (list, tuple, range)):  # weakref refuses these
             data = next(iter(tree_leaves(list(data[:1]))), None)
         if isinstance(data, (int, float, str)):
@@ -268,8 +283,7 @@ class Positions:
         if getattr(loader, "rng_types", None):
             # A loader of Accelerate broadcasts its seed before the first batch. So all ranks must
             # fetch that batch now, and none may begin a second pass alone.
-            first = list(itertools.islice(stream.iterator, 1))
-            stream.iterator = itertools.chain(first, stream.iterator)
+            stream.fetch_next_now()
             return self._take(stream, length, None)
         return self._wrap_around(stream, length)
 
@@ -278,14 +292,13 @@ class Positions:
         if not _has_random_access(stream.loader):
             self._stream = stream
         yield from self._take(stream, length, None)
-        stream.position = 0
-        stream.iterator = itertools.chain(stream.loader)  # calls iter() only for the first batch
+        stream.rewind()
         self._remember(stream, length)
         yield from self._take(stream, length, first)
 
     def _take(self, stream: _Stream, length: int, count: int | None) -> Iterator:
         for batch in itertools.islice(stream.iterator, count):
-            stream.position += 1
+            stream.count_batch()
             self._remember(stream, length)
             yield batch
 

@@ -1,70 +1,190 @@
-"""The hooks through which a program's backward(), optimizer.step() and scaler.update() answer the requests of the engine."""
+"""The hooks through which backward(), optimizer.step() and scaler.update() answer the engine's requests.
+
+To follow optimizer.step(), begin at Hooks._before_step() and Hooks._after_step().
+"""
 
 import functools
-import sys
 import warnings
+from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch import distributed
+from torch.optim import Optimizer
 
 from .._model import optimizers
 from .._model.bypass import keep_gradients_in_replica
+from .._torch_private import running_optimizer_steps
+from .checks import Checks
+from .gradients import Gradients
+from .lifecycle import Lifecycle
+from .loads import LoadWatch
+from .run import Run
 from .site import GradientAveraging
-from .steps import Phase
-
-
-def _running_steps():
-    """Counts the calls of step() with hooks on this thread's stack."""
-    frame, count = sys._getframe(), 0
-    while frame := frame.f_back:
-        count += (
-            frame.f_code.co_name == "wrapper"
-            and frame.f_globals.get("__name__") == torch.optim.Optimizer.__module__
-        )
-    return count
+from .steps import Phase, Steps
 
 
 class Hooks:
     """Everything that happens within a step."""
 
-    def __init__(self, run, steps, lifecycle, gradients, checks, loads):
+    def __init__(
+        self,
+        run: Run,
+        steps: Steps,
+        lifecycle: Lifecycle,
+        gradients: Gradients,
+        checks: Checks,
+        loads: LoadWatch,
+    ) -> None:
+        self._run = run
+        self._replica = run.replica
+        self._steps = steps
+        self._lifecycle = lifecycle
+        self._gradients = gradients
+        self._checks = checks
+        self._loads = loads
+        self.steps_of_program = 0  # completed by all of the program's optimizers
+        self._steps_at_scaler = 0  # steps_of_program at the last scaler.update()
         self._has_evaluated = False
-        self._run, self._replica, self._steps, self._lifecycle = run, run.replica, steps, lifecycle
-        self._gradients, self._checks, self._loads = gradients, checks, loads
-        self._depth = 0  # of calls of step(), which a subclass of an optimizer may nest
-        self._steps_on_stack = (
-            0  # in the outermost of them, which may be called by the step of another optimizer
-        )
-        self._request_of_step = None  # the request that it answers
-        self._is_empty_step = False  # whether it only creates the optimizer's state
-        self.steps_of_program = self._steps_at_scaler = 0
+
+        # A subclass of an optimizer may nest calls of step(). Only the outermost call counts.
+        self._depth = 0
+        self._steps_on_stack = 0  # in the outermost call, which another optimizer's step() may have made
+        self._request_of_step: object = None  # the request that the outermost call answers
+        self._is_empty_step = False  # whether the outermost call only creates the optimizer's state
+
         self._handles = keep_gradients_in_replica(run.parallelism, run.replica.parameters, self)
         if run.site and run.parallelism.is_plain():
             self._handles.append(GradientAveraging(run.site, run.replica.parameters))
-        for each in run.replica.optimizers:
-            self._handles += [
-                each.register_step_pre_hook(self._before_step),
-                each.register_step_post_hook(self._after_step),
-            ]
+        for optimizer in run.replica.optimizers:
+            self._handles.append(optimizer.register_step_pre_hook(self._before_step))
+            self._handles.append(optimizer.register_step_post_hook(self._after_step))
         if run.scaler:
-            run.scaler.update = functools.partial(self._update_scaler, run.scaler.update)
+            update = functools.partial(self._update_scaler, run.scaler.update)
+            run.scaler.update = update  # type: ignore[method-assign]  # GradScaler has no hooks
 
-    def remove(self):
+    def remove(self) -> None:
         for handle in self._handles:
             handle.remove()
         if self._run.scaler:
             del self._run.scaler.update
 
-    # ---- Backward, if DDP or HSDP would have averaged the gradients in it; see bypass.py. In rounds it stays local, so that clipping sees
-    # one gradient, as it does in a plain module.
+    # ---- The optimizers and the scaler
 
-    def after_evaluation(self):
-        """DDP would have given all ranks the statistics of rank 0."""
+    def _before_step(
+        self, optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        """The pre-hook of step(). If the step has a closure, it returns new arguments."""
+        if self._steps.takes_own_step:
+            return None
+        if self._depth > 0 and running_optimizer_steps() > self._steps_on_stack:
+            self._depth += 1
+            return None
+        if self._has_failed_step():
+            self._steps.complete_update(counts_as_step=True)
+        self._depth = 1
+        self._steps_on_stack = running_optimizer_steps()
+        self._request_of_step = None
+
+        closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")  # step(self, closure)
+        self._is_empty_step = closure is None and optimizers.is_empty_step(optimizer)
+        if self._is_empty_step:
+            return None
+        self._steps.require_training("optimizer.step()")
+        self._checks.before_step()
+        if closure is None:
+            self._submit_gradient(optimizer)
+            return None
+        self._lifecycle.open_request()
+        return arguments[:1], {**keywords, "closure": self._wrap_closure(optimizer, closure)}
+
+    def _submit_gradient(self, optimizer: Optimizer) -> None:
+        """Submits the gradient unless backward has done so, and prepares the optimizer's step."""
+        steps = self._steps
+        if steps.phase is Phase.DROPPED:  # by an earlier optimizer of this step
+            return
+        joins = self._run.membership and steps.phase in (Phase.NOT_STARTED, Phase.JOINING)
+        self._lifecycle.open_request(has_computed=True)
+        self._loads.before_step()
+        if not steps.request:
+            raise distributed.DistBackendError(
+                f"synchronize: other processes have ended the run after step {self._run.step()}; call "
+                "finish(), and end the loop by sync.step instead of by the data"
+            )
+        if joins:  # no hook has seen the forward pass, so the gradient belongs to the model from before
+            steps.drop_step()
+        elif steps.phase is Phase.COMPUTING:
+            if steps.shares_gradient:
+                self._checks.before_exchange_in_step(optimizer)
+                self._gradients.unscale(optimizer)
+                self._gradients.write_all()
+            if steps.submit_gradient():
+                self._gradients.read()
+        elif steps.shares_gradient:
+            self._checks.before_step_with_averaged_gradient(optimizer)
+        if steps.phase is not Phase.DROPPED:
+            steps.prepare_update(has_contributed=True)
+        self._request_of_step = steps.request
+
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        """The post-hook of step(). A step ends when all optimizers have taken it."""
+        if self._steps.takes_own_step:
+            return
+        self._depth -= 1
+        if self._depth > 0 or self._is_empty_step:
+            return
+        if waiting := self._steps.note_stepped(optimizer):
+            self._checks.after_part_of_step(waiting)
+            return
+        self._gradients.use_own_settings()
+        if getattr(optimizer, "found_inf", None) is not None and not self._run.traits.is_lockstep:
+            # Steps with the gradients of other ranks may follow, to which GradScaler's values do not apply.
+            vars(optimizer).update(grad_scale=None, found_inf=None)
+        self.steps_of_program += 1
+        if not self._run.parallelism.ddp:  # DDP does this in its next forward pass
+            self._run.timed(self._replica.buffer_kinds.copy_inside_replica)
+        self._checks.after_step()
+        self._steps.end_step()
+
+    def _has_failed_step(self) -> bool:
+        """Whether step() has raised an exception for the open request, so that its post-hook never ran."""
+        return self._depth > 0 and self._steps.request is self._request_of_step
+
+    def _wrap_closure(self, optimizer: Optimizer, closure: Callable[[], object]) -> Callable[[], object]:
+        """Returns a closure that also submits the gradient."""
+        has_run = False
+
+        def compute_and_submit() -> object:
+            nonlocal has_run
+            if has_run and self._steps.shares_gradient:
+                raise ValueError(
+                    f"synchronize: {type(optimizer).__name__} computes several gradients in a step, but "
+                    f"{self._run.method!r} averages one; use local"
+                )
+            has_run = True
+            self._checks.before_step()
+            loss = closure()
+            self._submit_gradient(optimizer)
+            return loss
+
+        return compute_and_submit
+
+    def _update_scaler(self, update: Callable[..., None], *arguments: object, **keywords: object) -> None:
+        update(*arguments, **keywords)
+        if self._steps_at_scaler == self.steps_of_program:  # the scaler has skipped the step
+            self._steps.skip_step()
+        self._steps_at_scaler = self.steps_of_program
+
+    # ---- Called by _model/bypass.py, where DDP or HSDP would have communicated
+
+    def after_evaluation(self) -> None:
+        """Warns once if DDP would have given all ranks the statistics of rank 0."""
         run = self._run
-        if self._has_evaluated or self.steps_of_program == 0 or self._steps.phase is Phase.COMMON:
+        if self._has_evaluated or self.steps_of_program == 0 or self._steps.phase is Phase.AVERAGED:
             return
         self._has_evaluated = True
-        if not run.traits.is_bulk_synchronous or not run.parallelism.ddp.broadcast_buffers:
+        ddp = run.parallelism.ddp
+        if not (run.traits.is_bulk_synchronous and ddp and ddp.broadcast_buffers):
             return
         changed = self._replica.buffer_kinds.statistics.intersection(self._replica.changed_names())
         layers = [run.parallelism.module.get_submodule(name.rpartition(".")[0]) for name in changed]
@@ -76,131 +196,35 @@ class Hooks:
                 stacklevel=1,
             )
 
-    def wants_backward(self):
-        if not self._run.traits.is_lockstep or self._steps.phase is Phase.COMMON:
-            return False
-        return self._steps.phase is not Phase.COMPUTING or self._steps.request.shares_gradient
+    def wants_backward(self) -> bool:
+        """Whether the gradients may have to be exchanged in backward.
 
-    def begin_backward(self, overlaps):
-        """Returns whether end_backward() must follow. If it `overlaps`, write_gradient() must be called for each gradient."""
-        if (
-            self._steps.phase is Phase.UPDATING
-            and not self._steps.stepped
-            and not self._run.scaler
-            and self.steps_of_program < 2
-        ):
+        Methods that run in rounds keep backward local, so clipping sees one gradient, as in a plain module.
+        """
+        if not self._run.traits.is_lockstep or self._steps.phase is Phase.AVERAGED:
+            return False
+        return self._steps.phase is not Phase.COMPUTING or self._steps.shares_gradient
+
+    def begin_backward(self, overlaps: bool) -> bool:
+        """Returns whether end_backward() must follow. With `overlaps`, so must each write_gradient()."""
+        has_exchanged = self._steps.phase is Phase.UPDATING and not self._steps.stepped
+        if has_exchanged and not self._run.scaler and self.steps_of_program < 2:
             warnings.warn(
-                "synchronize: each backward pass exchanges the gradients, and this step has several; run all but the last under DDP's "
-                "no_sync(), or with set_requires_gradient_sync(False) of FSDP2",
+                "synchronize: each backward pass exchanges the gradients, and this step has several; run all "
+                "but the last under DDP's no_sync(), or with set_requires_gradient_sync(False) of FSDP2",
                 stacklevel=1,
             )
         with self._replica.keeping_buffers():
-            self._steps.complete_update(counts=self._has_failed_step())
+            self._steps.complete_update(counts_as_step=self._has_failed_step())
         self._lifecycle.open_request(has_computed=True)
-        if self._steps.request.shares_gradient and overlaps:
+        if self._steps.shares_gradient and overlaps:
             self._gradients.begin_backward()
-        return self._steps.request.shares_gradient
+        return self._steps.shares_gradient
 
-    def write_gradient(self, number):
+    def write_gradient(self, number: int) -> None:
         self._gradients.write_early(number)
 
-    def end_backward(self):
+    def end_backward(self) -> None:
         self._gradients.write_all()
         if self._steps.submit_gradient():
             self._gradients.read()
-
-    # ---- The optimizers and the scaler
-
-    def _with_gradient(self, optimizer):
-        """Submits the gradient unless backward has done so, and prepares the optimizer's step."""
-        if self._steps.phase is Phase.DROPPED:  # by an earlier optimizer of this step
-            return
-        joins = self._run.membership and self._steps.phase in (Phase.WAITING, Phase.JOINING)
-        self._lifecycle.open_request(has_computed=True)
-        self._loads.before_step()
-        if not self._steps.request:
-            raise distributed.DistBackendError(
-                f"synchronize: other processes have ended the run after step {self._run.step()}; call "
-                "finish(), and end the loop by sync.step instead of by the data"
-            )
-        if joins:  # no hook has seen the forward pass, so the gradient belongs to the model from before
-            self._steps.drop_step()
-        elif self._steps.phase is Phase.COMPUTING:
-            if self._steps.request.shares_gradient:
-                self._checks.before_exchange_in_step(optimizer)
-                self._gradients.unscale(optimizer)
-                self._gradients.write_all()
-            if self._steps.submit_gradient():
-                self._gradients.read()
-        elif self._steps.request.shares_gradient:
-            self._checks.before_common_step(optimizer)
-        if self._steps.phase is not Phase.DROPPED:
-            self._steps.prepare_update(has_contributed=True)
-        self._request_of_step = self._steps.request
-
-    def _has_failed_step(self):
-        """Whether step() has raised an exception for the open request, so that its post-hook never ran."""
-        return self._depth > 0 and self._steps.request is self._request_of_step
-
-    def _before_step(self, optimizer, arguments, keywords):
-        if self._steps.takes_own_step:
-            return None
-        if self._depth > 0 and _running_steps() > self._steps_on_stack:
-            self._depth += 1
-            return None
-        if self._has_failed_step():
-            self._steps.complete_update(counts=True)
-        self._depth, self._steps_on_stack, self._request_of_step = 1, _running_steps(), None
-        closure = arguments[1] if len(arguments) > 1 else keywords.get("closure")
-        self._is_empty_step = closure is None and optimizers.is_empty_step(optimizer)
-        if self._is_empty_step:
-            return None
-        self._steps.require_training("optimizer.step()")
-        self._checks.before_step()
-        if closure is None:
-            return self._with_gradient(optimizer)
-        self._lifecycle.open_request()
-        return arguments[:1], {
-            **keywords,
-            "closure": functools.partial(self._run_closure, optimizer, closure, []),
-        }
-
-    def _run_closure(self, optimizer, closure, calls):
-        if calls and self._steps.request.shares_gradient:
-            raise ValueError(
-                f"synchronize: {type(optimizer).__name__} computes several gradients in a step, but {self._run.method!r} averages "
-                "one; use local"
-            )
-        calls.append(None)
-        self._checks.before_step()
-        loss = closure()
-        self._with_gradient(optimizer)
-        return loss
-
-    def _after_step(self, optimizer, *_):
-        if self._steps.takes_own_step:
-            return
-        self._depth -= 1
-        if self._depth > 0 or self._is_empty_step:
-            return
-        self._steps.stepped.add(optimizer)
-        if waiting := [each for each in self._replica.optimizers if each not in self._steps.stepped]:
-            self._checks.after_part_of_step(waiting)
-            return
-        self._gradients.use_own_settings()
-        if getattr(optimizer, "found_inf", None) is not None and not self._run.traits.is_lockstep:
-            optimizer.grad_scale, optimizer.found_inf = (
-                None,
-                None,
-            )  # for the steps with gradients of other ranks
-        self.steps_of_program += 1
-        if not self._run.parallelism.ddp:  # DDP does this in its next forward pass
-            self._run.timed(self._replica.buffer_kinds.copy_inside_replica)
-        self._checks.after_step()
-        self._steps.end_step()
-
-    def _update_scaler(self, update, *arguments, **keywords):
-        update(*arguments, **keywords)
-        if self._steps_at_scaler == self.steps_of_program:
-            self._steps.skip_step()
-        self._steps_at_scaler = self.steps_of_program

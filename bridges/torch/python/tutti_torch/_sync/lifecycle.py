@@ -1,59 +1,75 @@
 """How a run starts, pauses for an evaluation or a checkpoint, starts again from loaded weights, and ends.
 
-Starting and pausing are collective, except with a membership.
+Starting and pausing are collective, except in an elastic run.
 """
 
 import contextlib
 import warnings
 import weakref
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, TypeVar, cast
 
 import torch
+from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from .averaged_model import AveragedModel
-from .run import FOREVER
-from .steps import Meeting, Phase
+from .checks import Checks
+from .loads import LoadWatch
+from .run import Run
+from .state import State, StateDict
+from .steps import Phase, Steps, SyncPoint
 
-_lifecycles = weakref.WeakKeyDictionary()  # so that a copy of a model, which has the hooks too, has no run
+_Batch = TypeVar("_Batch")
+
+# The hooks look their runs up here, so that a copy of a model, which has the hooks too, has no run.
+_lifecycles: "weakref.WeakKeyDictionary[nn.Module, weakref.WeakSet[Lifecycle]]" = weakref.WeakKeyDictionary()
 
 
 @torch.compiler.disable
-def _forward_hook(module, _):
+def _forward_hook(module: nn.Module, inputs: object) -> None:
     for lifecycle in list(_lifecycles.get(module, ())):
-        lifecycle._before_forward()
+        lifecycle.before_forward()
 
 
-def _forward_hook_unless_compiled(module, inputs):
+def _forward_hook_unless_compiled(module: nn.Module, inputs: object) -> None:
     if not torch.compiler.is_compiling():  # a graph break would be an error under fullgraph=True
         _forward_hook(module, inputs)
+
+
+class _FinalLoad(NamedTuple):
+    """What a rank tells the others in finish()."""
+
+    is_seen: int  # whether the program has loaded weights since the last step
+    has_changed: int  # whether the loaded weights differ from the trained ones
 
 
 class Lifecycle:
     """Everything that happens between steps."""
 
-    def __init__(self, run, steps, state, checks, loads):
-        self._run, self._replica, self._steps, self._state, self._checks, self._loads = (
-            run,
-            run.replica,
-            steps,
-            state,
-            checks,
-            loads,
-        )
-        # Rounds, skipped steps and measurements must not begin while the program evaluates or saves, so they wait for a forward pass.
+    def __init__(self, run: Run, steps: Steps, state: State, checks: Checks, loads: LoadWatch) -> None:
+        self._run = run
+        self._replica = run.replica
+        self._steps = steps
+        self._state = state
+        self._checks = checks
+        self._loads = loads
+        # Rounds, skipped steps and measurements must not begin while the program evaluates or saves. So such
+        # methods get their next request only in a forward pass.
         self._is_lazy = run.steps_differ or run.depends_on_time
-        self._forward_hooks, self._common = [], None
+        self._forward_hooks: list[RemovableHandle] = []
+        self._averaged: AveragedModel | None = None  # set inside averaged_model()
         self._has_left_loop = False  # whether the program has left batches() before its end
         loads.attach(self._before_load, state.after_load_of_model)
         self.watch_forward()
 
-    def _before_load(self):
+    def _before_load(self) -> None:
         self._state.before_load_of_model()
         self.watch_forward()
 
-    def close(self):
-        self._steps.phase = Phase.FINISHED
-        with contextlib.suppress(RuntimeError):  # a closed group has ended the engine
-            self._run.last_step = self._run.step()
+    def close(self) -> None:
+        self._steps.finish()
+        self._run.end()
         self._stop_watching_forward()
         self._state.positions.load({})  # ends the workers of a loader
         self._checks.remove()
@@ -61,108 +77,113 @@ class Lifecycle:
 
     # ---- The start
 
-    def watch_forward(self):
-        """Makes the next forward pass in training, of any part of the model, start the run or open a request."""
+    def watch_forward(self) -> None:
+        """Makes the next forward pass in training, of any submodule, start the run or open a request."""
         if self._forward_hooks:
             return
         hook = _forward_hook if self._is_lazy or self._run.membership else _forward_hook_unless_compiled
         for module in self._run.parallelism.model.modules():
             if not isinstance(module, torch.jit.ScriptModule):
                 _lifecycles.setdefault(module, weakref.WeakSet()).add(self)
-                self._forward_hooks.append(
-                    module.register_forward_pre_hook(hook, prepend=True)
-                )  # before FSDP2 gathers the shards
+                # The hook must run before FSDP2 gathers the shards.
+                self._forward_hooks.append(module.register_forward_pre_hook(hook, prepend=True))
 
-    def _stop_watching_forward(self):
+    def _stop_watching_forward(self) -> None:
         for hook in self._forward_hooks:
             hook.remove()
         self._forward_hooks = []
 
-    def _before_forward(self):
-        if (
-            self._forward_hooks
-            and torch.is_grad_enabled()
-            and self._run.parallelism.module.training
-            and self._steps.phase is not Phase.COMMON
-        ):
+    def before_forward(self) -> None:
+        is_training = torch.is_grad_enabled() and self._run.parallelism.module.training
+        if self._forward_hooks and is_training and self._steps.phase is not Phase.AVERAGED:
             self.open_request()
 
-    def _start_if_due(self, has_computed=False):
-        """Begins the run, or begins it again from a loaded state."""
-        if self._steps.phase is not Phase.WAITING and self._state.pending:
-            with self._replica.keeping_weights():  # the meeting may merge steps of other ranks
-                self._steps.meet(Meeting.RESTART)
-        if self._steps.phase is Phase.WAITING or self._state.pending:
-            self._start(has_computed)
+    def open_request(self, has_computed: bool = False) -> None:
+        """Gets the request for the next gradient, unless a request is open. Starts the run if necessary.
 
-    def _require_no_load(self):
-        if not self._state.pending:
-            self._loads.require_no_load()
-
-    def _start(self, has_computed):
-        self._run.parallelism.reshard()
-        self._checks.before_start()
-        self._state.start(0 if self._steps.phase is Phase.WAITING else self._run.step(), has_computed)
-        self._steps.request, self._steps.phase = None, Phase.JOINING if self._run.membership else Phase.MET
-        self._checks.after_start()
-        self._loads.remember()
-        if self._run.membership and self._run.traits.skips_steps:
-            self._steps.join()
-
-    def open_request(self, has_computed=False):
-        """Asks for the next gradient if that has not been done. Steps for other ranks must not touch what backward has added up."""
+        `has_computed` says that the program has already run its forward pass.
+        """
         self._stop_watching_forward()
         self._loads.forget_swap()
         if has_computed or not self._steps.request:  # a forward pass alone may be an evaluation
             self._require_no_load()
         if self._steps.request and not self._state.pending:
             return
-        starts = self._state.pending or self._steps.phase is Phase.WAITING
-        gradients, before = [parameter.grad for parameter in self._replica.parameters], self._replica.sample()
+        # Steps with the gradients of other ranks must not touch what backward has added up.
+        gradients = [parameter.grad for parameter in self._replica.parameters]
         self._replica.clear_gradients()
+        starts_late = has_computed and self._is_start_due() and not self._run.membership
+        before = self._replica.sample() if starts_late else None
         self._start_if_due(has_computed)
-        if starts and has_computed and not self._run.membership and not self._replica.has_weights(before):
+        if before is not None and not self._replica.has_weights(before):
             warnings.warn(
-                "synchronize: no hook has seen the first forward pass, so its gradient belongs to weights that the start of the run "
-                "has replaced, and is left out; call model.train(), and torch.compile() before synchronize(), or else use the same "
-                "seed on all ranks, and load the state of tutti last",
+                "synchronize: no hook has seen the first forward pass, so its gradient belongs to weights "
+                "that the start of the run has replaced, and is left out; call model.train(), and "
+                "torch.compile() before synchronize(), or else use the same seed on all ranks, and load the "
+                "state of tutti last",
                 stacklevel=1,
             )
             gradients = [each if each is None else torch.zeros_like(each) for each in gradients]
-        if not self._steps.advance():  # the program steps beyond the end of batches()
-            self._steps.until = FOREVER
-            self._steps.advance()
+        self._steps.open_request()
         for parameter, gradient in zip(self._replica.parameters, gradients):
             parameter.grad = gradient
 
-    # ---- The calls of the program
+    def _require_no_load(self) -> None:
+        if not self._state.pending:
+            self._loads.require_no_load()
 
-    def _meet(self, reason):
-        if self._run.membership and self._steps.phase is Phase.WAITING:
+    def _is_start_due(self) -> bool:
+        return self._steps.phase is Phase.NOT_STARTED or bool(self._state.pending)
+
+    def _start_if_due(self, has_computed: bool = False) -> None:
+        """Begins the run, or begins it again from a loaded state."""
+        if not self._is_start_due():
             return
-        if (
-            self._run.site and reason is not Meeting.BATCHES
-        ):  # one of its ranks may be here alone, so the request stays open
+        if self._steps.phase is not Phase.NOT_STARTED:
+            with self._replica.keeping_weights():  # waiting may merge steps of other ranks
+                self._steps.wait_at(SyncPoint.RESTART)
+        self._start(has_computed)
+
+    def _start(self, has_computed: bool) -> None:
+        self._run.parallelism.reshard()
+        self._checks.before_start()
+        step = 0 if self._steps.phase is Phase.NOT_STARTED else self._run.step()
+        self._state.start(step, has_computed)
+        self._steps.start()
+        self._checks.after_start()
+        self._loads.remember()
+        if self._run.membership and self._run.traits.skips_steps:
+            self._steps.join()
+
+    # ---- Synchronization points
+
+    def _wait_at(self, point: SyncPoint) -> None:
+        if self._run.membership and self._steps.phase is Phase.NOT_STARTED:
+            return
+        if self._run.site and point is not SyncPoint.BATCHES:
+            # One rank of the site may be here alone, so the request stays open.
             self._run.parallelism.reshard()
             return
         self._start_if_due()
-        self._steps.meet(reason)
+        self._steps.wait_at(point)
         self._has_left_loop = False
 
-    def _resume(self):
-        """Goes on after the ranks have met."""
-        if self._steps.phase is Phase.MET and not self._is_lazy and not self._state.pending:
+    def _resume(self) -> None:
+        """Goes on after a synchronization point."""
+        if self._steps.phase is Phase.IDLE and not self._is_lazy and not self._state.pending:
             self._steps.advance()
-        elif self._steps.phase in (Phase.MET, Phase.JOINING, Phase.WAITING):
+        elif self._steps.phase in (Phase.IDLE, Phase.JOINING, Phase.NOT_STARTED):
             self.watch_forward()
 
-    def batches(self, loader, until):
+    # ---- The calls of the program, which Synchronizer describes
+
+    def batches(self, loader: Iterable[_Batch], until: int) -> Iterator[_Batch]:
         self._require_no_load()  # a slow rank may reach the next exchange without a step
         run = self._run
         steps = self._steps
-        must_meet = steps.request and (run.steps_differ or run.step() >= until)
-        if must_meet or self._has_left_loop:
-            self._meet(Meeting.BATCHES)
+        must_wait = steps.request and (run.steps_differ or run.step() >= until)
+        if must_wait or self._has_left_loop:
+            self._wait_at(SyncPoint.BATCHES)
         self._start_if_due()
         iterator = self._state.positions.one_pass(loader) if run.steps_differ else iter(loader)
         steps.begin_epoch(loader, until)
@@ -170,14 +191,12 @@ class Lifecycle:
             yield from self._take_batches(iterator, until)
             steps.epoch.end()
         finally:
-            steps.is_in_batches = False
+            steps.leave_epoch()
             # At the end of an epoch no request is open, but other ranks may have left earlier.
             self._has_left_loop = steps.epoch.is_over and run.step() < until
-            if not steps.request or run.traits.is_lockstep:  # rounds that have begun keep their end
-                steps.until = FOREVER
         self._resume()
 
-    def _take_batches(self, iterator, until):
+    def _take_batches(self, iterator: Iterator[_Batch], until: int) -> Iterator[_Batch]:
         run = self._run
         steps = self._steps
         epoch = steps.epoch
@@ -189,100 +208,102 @@ class Lifecycle:
             if not steps.request and (not epoch.is_over or run.step() >= until):
                 return
             batch = next(iterator, end) if epoch.wants_batch() else end
-            if not (run.site.has_batch(batch is not end) if run.site else batch is not end):
-                self._meet(Meeting.BATCHES)
+            has_batch = batch is not end
+            if run.site:
+                has_batch = run.site.has_batch(has_batch)
+            if not has_batch:
+                self._wait_at(SyncPoint.BATCHES)
                 return
             if not steps.request and not steps.advance():
                 return
             step = run.step()
             epoch.count_batch(batch)
-            yield batch
+            yield cast(_Batch, batch)
             if run.step() != step:
                 epoch.count_step()
 
     @contextlib.contextmanager
-    def averaged_model(self):
-        if self._steps.phase in (Phase.FINISHED, Phase.COMMON):
+    def averaged_model(self) -> Iterator[None]:
+        if self._steps.phase in (Phase.FINISHED, Phase.AVERAGED):
             yield
             return
-        self._meet(Meeting.AVERAGED_MODEL)
-        self._common, phase, self._steps.phase = AveragedModel(self._run), self._steps.phase, Phase.COMMON
+        self._wait_at(SyncPoint.AVERAGED_MODEL)
+        averaged = AveragedModel(self._run)
+        self._state.note_averaged_model(averaged.sample)
+        self._averaged = averaged
         try:
-            with self._loads.paused():
+            with self._steps.averaged(), self._loads.paused():
                 yield
         finally:
-            common, self._common, self._steps.phase = self._common, None, phase
-            is_intact = common.leave(self._loads)
+            self._averaged = None
+            is_intact = averaged.leave(self._loads)
         self._resume()
         if not is_intact:
             raise RuntimeError(
-                "synchronize: weights were changed inside averaged_model(), and each rank has now got its own replica back "
-                "instead; load weights outside the block, and undo a swap, such as that of an EMA, in the block that made it"
+                "synchronize: weights were changed inside averaged_model(), and each rank has now got its "
+                "own replica back instead; load weights outside the block, and undo a swap, such as that of "
+                "an EMA, in the block that made it"
             )
 
-    def state_dict(self, with_replica=True):
-        if self._common:
-            with self._common.own_model():
+    def state_dict(self, with_replica: bool = True) -> StateDict:
+        if self._averaged:
+            with self._averaged.own_model():
                 return self._save(with_replica)
-        is_running = self._steps.phase not in (Phase.WAITING, Phase.FINISHED) and not self._state.pending
-        meets = is_running and (self._run.steps_differ or self._run.membership)
-        if meets:
-            self._meet(Meeting.STATE)
-        elif is_running:
-            self._steps.complete_update()
-            self._run.parallelism.reshard()
-        state = self._save(with_replica)
-        if meets:
+        if not self._steps.is_running or self._state.pending:
+            return self._save(with_replica)
+        if self._run.steps_differ or self._run.membership:
+            self._wait_at(SyncPoint.STATE)
+            state = self._save(with_replica)
             self._resume()
-        return state
+            return state
+        self._steps.complete_update()
+        self._run.parallelism.reshard()
+        return self._save(with_replica)
 
-    def _save(self, with_replica):
+    def _save(self, with_replica: bool) -> StateDict:
         # After a load, the method's state belongs to other weights, and the next step would discard it.
-        has_method_state = (
-            self._steps.phase not in (Phase.WAITING, Phase.FINISHED) and not self._loads.has_loaded()
-        )
+        has_method_state = self._steps.is_running and not self._loads.has_loaded()
         return self._state.save(has_method_state, with_replica)
 
-    def restart(self):
+    def restart(self) -> None:
         if self._run.membership:
-            if self._steps.phase is Phase.WAITING:
+            if self._steps.phase is Phase.NOT_STARTED:
                 return
             raise RuntimeError(
                 "synchronize: restart() after this process has joined an elastic run, whose other "
                 "members keep training; to roll the run back, end all members, and start them "
                 "from the checkpoint with a new store"
             )
-        with self._replica.keeping_weights():  # the meeting may merge steps of other ranks
-            self._meet(Meeting.RESTART)
+        with self._replica.keeping_weights():  # waiting may merge steps of other ranks
+            self._wait_at(SyncPoint.RESTART)
         self._start(has_computed=False)
         self._resume()
 
-    def _meet_for_result(self):
-        """Loaded weights, such as the best ones of early stopping, are the result as they are.
-
-        Only the host of replica 0 may have the checkpoint. And a checkpoint of the last step may
-        change all replicas but replica 0, which has written it.
-        """
-        has_seen_load = self._loads.has_seen_load
-        has_loaded = self._loads.has_other_weights()
-        self._run.parallelism.reshard()
-        weights = self._replica.snapshot_after_load() if has_seen_load else {}
-        self._steps.meet(Meeting.FINISH)
-        replicas = self._run.gather_from_job([has_seen_load, has_loaded])
-        is_any_changed = any(changed for ranks in replicas for _, changed in ranks)
-        if is_any_changed and any(seen for seen, _ in replicas[0]):
-            self._replica.write(weights)
-            self._start(has_computed=False)
-
-    def finish(self):
+    def finish(self) -> None:
         run = self._run
         self._start_if_due()
         self._loads.before_finish()
         if run.membership:
             self._require_no_load()
-            self._steps.meet(Meeting.FINISH)
+            self._steps.wait_at(SyncPoint.FINISH)
         else:
-            self._meet_for_result()
+            self._wait_and_keep_loaded_weights()
         run.merge_buffers_in_replica()
         run.change_model(run.engine.finish)
         run.share_integer_buffers()
+
+    def _wait_and_keep_loaded_weights(self) -> None:
+        """Loaded weights, such as the best ones of early stopping, are the result as they are.
+
+        Only the host of replica 0 may have the checkpoint. And a checkpoint of the last step may
+        change all replicas but replica 0, which has written it.
+        """
+        own = _FinalLoad(is_seen=self._loads.has_seen_load, has_changed=self._loads.has_other_weights())
+        self._run.parallelism.reshard()
+        weights = self._replica.snapshot_after_load() if own.is_seen else {}
+        self._steps.wait_at(SyncPoint.FINISH)
+        replicas = [[_FinalLoad(*row) for row in ranks] for ranks in self._run.gather_from_job(own)]
+        has_any_changed = any(load.has_changed for ranks in replicas for load in ranks)
+        if has_any_changed and any(load.is_seen for load in replicas[0]):
+            self._replica.write(weights)
+            self._start(has_computed=False)

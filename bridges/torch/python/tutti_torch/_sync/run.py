@@ -1,89 +1,217 @@
-"""What the parts of a Synchronizer share."""
+"""What the parts of a Synchronizer share: the engine, the replica, and a few collectives."""
 
 import contextlib
+import dataclasses
+import functools
+import os
+import pathlib
 import time
+import types
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import ParamSpec, TypeVar
 
 import torch
+from torch import distributed
 
-from .._backend.groups import all_gather_numbers, assign, is_dtensor, local
+from .._backend.groups import all_gather_numbers, assign, is_dtensor, local, tutti_backend
 from .._model import optimizers
 from .._model.buffers import FLOATS, checksum_of
-from .._model.replica import sample_of
+from .._model.replica import Replica, sample_of
+from ..engine import Synchronizer as Engine
+from ..membership import Membership
+from .newcomers import Newcomers
+from .site import Site
 
-FOREVER = 2**64 - 1
+FOREVER = 2**64 - 1  # a step that no run reaches
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+@dataclasses.dataclass(frozen=True)
+class Options:
+    """Arguments of synchronize(), which describes them."""
+
+    method: str
+    codec: str
+    membership: Membership | None
+    steps: int
+    scheduler: torch.optim.lr_scheduler.LRScheduler | None
+    scaler: torch.amp.GradScaler | None
+    seed: int
+    journal: str | os.PathLike | None
+    replay: str | os.PathLike | None
+    batch_size: int | None
+
+
+def _weak(method: Callable[_P, _T]) -> Callable[_P, _T]:
+    """Returns a bound method that does not keep its object alive."""
+    assert isinstance(method, types.MethodType)
+    return functools.partial(method.__func__, weakref.proxy(method.__self__))
 
 
 class Run:
-    """The objects of one call of synchronize(). `engine` is a tutti::Synchronizer, which makes all decisions; attach() sets it."""
+    """The objects of one call of synchronize(). The constructor is collective.
 
-    def __init__(self, replica, method, codec, membership, scheduler, scaler):
-        self.replica, self.parallelism = replica, replica.parallelism
-        self.method, self.codec, self.membership, self.scaler = method, codec, membership, scaler
-        self.schedule = optimizers.Schedule(scheduler, replica.optimizers)
-        self.seconds = 0.0  # spent in timed()
-        # The engine counts each exchange of gradients as a step. With DDP, a step of the program may have several.
+    Attributes:
+        engine: The tutti::Synchronizer, which makes all decisions, or the `site` that stands in for it.
+        site: Set if the ranks of this job are together one member of an elastic run.
+        newcomers: Set in any elastic run.
+        seconds: The time spent in timed().
+        extra_exchanges: How far the engine's step is ahead of the program's. The engine counts each exchange
+            of gradients as a step, but with DDP, a step of the program may have several.
+        last_step: Set when the run has ended.
+    """
+
+    def __init__(self, replica: Replica, options: Options, total_count: int) -> None:
+        """`total_count` is the number of totals that travel with a gradient; see gradients.py."""
+        self.replica = replica
+        self.parallelism = replica.parallelism
+        self.method = options.method
+        self.codec = options.codec
+        self.membership = options.membership
+        self.scaler = options.scaler
+        self.schedule = optimizers.Schedule(options.scheduler, replica.optimizers)
+        self.seconds = 0.0
         self.extra_exchanges = 0
-        self.last_step = None  # set when the run has ended
-        self.evaluated = None  # the step and a sample of the latest averaged model
-        self.engine = self.traits = self.newcomers = None
-        self.site = None  # also the engine, if the ranks of this job are one member together
-        self.depends_on_time = self.steps_differ = False
-        self._waiting = membership._waiting.lock if membership else contextlib.nullcontext()
+        self.last_step: int | None = None
 
-    def attach(self, engine):
-        self.engine, self.traits, self.depends_on_time = engine, engine.traits(), engine.depends_on_time()
+        self.newcomers: Newcomers | None = None
+        self.site: Site | None = None
+        self._waiting: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
+        if self.membership:
+            self._waiting = self.membership._waiting.lock
+            self.newcomers = Newcomers(replica, self.schedule, self.scaler)
+            if self.parallelism.is_site:
+                self.site = Site(replica, self.membership, self.newcomers, total_count)
+
+        created = self._create_engine(options, total_count)
+        self._introduce_replica(created, options.batch_size)
+        self.traits = created.traits()
+        self.depends_on_time = created.depends_on_time()
         self.steps_differ = not self.traits.is_lockstep or self.traits.skips_steps
+        if self.site:
+            self.site.attach(created, self.method, self.codec)
+        self.engine: Engine | Site = self.site or created
 
-    def step(self):
-        return self.engine.step() - self.extra_exchanges if self.last_step is None else self.last_step
+    def _create_engine(self, options: Options, total_count: int) -> Engine:
+        ranks = self.membership._engine if self.membership else tutti_backend(self.rail)
+        assert ranks is not None
+        # The garbage collector cannot see the engine's references, so callbacks that lead back to the engine
+        # are weak.
+        packer = self.site or self.newcomers
+        return Engine(
+            ranks,
+            self.replica.tensors,
+            method=self.method,
+            codec=self.codec,
+            steps=options.steps,
+            seed=options.seed,
+            totals=total_count,
+            uneven_data=True,
+            gpu=self.replica.gpu,
+            journal=os.fspath(options.journal or ""),
+            replay=pathlib.Path(options.replay).read_text() if options.replay else "",
+            access=_weak(self.site.access) if self.site else self.replica.access,
+            is_constant=self.replica.is_constant,
+            pack_state=_weak(packer.pack) if packer else None,
+            unpack_state=_weak(packer.unpack) if packer else None,
+        )
 
-    def leave(self):
+    def _introduce_replica(self, created: Engine, batch_size: int | None) -> None:
+        """Tells the engine how much this replica counts, and what other members must agree on."""
+        if self.membership and self.newcomers:
+            self.membership._engine.add_identity(self.newcomers.identity())
+            self.membership._engine.add_identity(f"batch_size= {'set' if batch_size else 'not set'}")
+            ranks = distributed.get_world_size() if self.site else 1
+            created.set_batch_size(batch_size or ranks, 0)
+        elif batch_size:
+            created.set_batch_size(batch_size, sum(created.allgather([batch_size])))
+
+    @property
+    def rail(self) -> distributed.ProcessGroup:
+        """One rank of each replica. An elastic run has no such group."""
+        assert self.parallelism.across is not None
+        return self.parallelism.across
+
+    @property
+    def own_engine(self) -> Engine:
+        """The engine, for the calls that a site never makes."""
+        assert not isinstance(self.engine, Site)
+        return self.engine
+
+    def step(self) -> int:
+        """Returns the number of completed steps, as the program counts them."""
+        if self.last_step is not None:
+            return self.last_step
+        return self.engine.step() - self.extra_exchanges
+
+    def plan(self) -> str:
+        return self.site.plan if self.site else self.own_engine.statistics().plan
+
+    def count_extra_exchange(self) -> None:
+        self.extra_exchanges += 1
+
+    def adopt_extra_exchanges(self, count: int) -> None:
+        """Takes over the count of a checkpoint, or of the ranks that have had data."""
+        self.extra_exchanges = count
+
+    def end(self) -> None:
+        """Keeps the step, for which the program may still ask."""
+        with contextlib.suppress(RuntimeError):  # a closed group has ended the engine
+            self.last_step = self.step()
+
+    def leave(self) -> None:
+        """Keeps the other ranks from waiting for this one."""
         if self.membership:
             self.membership.close()
         if self.site or not self.membership:
             self.engine.abort()
 
-    def timed(self, function, *arguments):
+    def timed(self, function: Callable[_P, _T], *arguments: _P.args, **keywords: _P.kwargs) -> _T:
         """Calls a function that may wait for other ranks."""
         begin = time.perf_counter()
         with self._waiting:
-            result = function(*arguments)
+            result = function(*arguments, **keywords)
         self.seconds += time.perf_counter() - begin
         return result
 
-    def change_model(self, function, *arguments):
-        """Calls a function of the engine that may write to the tensors. All ranks of the replica do that together."""
-        result = self.timed(function, *arguments)
+    def change_model(self, function: Callable[_P, _T], *arguments: _P.args, **keywords: _P.kwargs) -> _T:
+        """Calls a function of the engine that may write to the tensors. Collective within the replica."""
+        result = self.timed(function, *arguments, **keywords)
         self.timed(self.replica.all_gather)
         return result
 
-    # ---- Collectives for the times when ranks have met. With a membership they never do, and each process acts as if it were alone.
+    # ---- Collectives for synchronization points. In an elastic run, each process acts as if it were alone.
 
-    def gather_from_rail(self, numbers):
-        """Returns the list of integers of each replica."""
-        found = list(numbers) if self.membership else self.timed(self.engine.allgather, numbers)
+    def gather_from_rail(self, numbers: Sequence[int]) -> list[list[int]]:
+        """Returns the integers of each replica."""
+        if self.membership:
+            return [list(numbers)]
+        found = self.timed(self.own_engine.allgather, numbers)
         return [found[at : at + len(numbers)] for at in range(0, len(found), len(numbers))]
 
-    def gather_from_job(self, numbers):
-        """Returns the integers of all ranks, as a list for each replica that has a list for each of its ranks."""
-        rails = all_gather_numbers(
-            [number for row in self.gather_from_rail(numbers) for number in row], self.parallelism.inside
-        )
-        return [
-            [rail[at : at + len(numbers)] for rail in rails] for at in range(0, len(rails[0]), len(numbers))
-        ]
+    def gather_from_job(self, numbers: Sequence[int]) -> list[list[list[int]]]:
+        """Returns the integers of all ranks, indexed by the replica and then by the rank within it."""
+        own_rail = [number for row in self.gather_from_rail(numbers) for number in row]
+        rails = all_gather_numbers(own_rail, self.parallelism.inside)
+        count = len(numbers)
+        return [[rail[at : at + count] for rail in rails] for at in range(0, len(own_rail), count)]
 
-    def copy_from(self, replica, tensors):
+    def copy_from(self, replica: int, tensors: Iterable[torch.Tensor]) -> None:
         """Broadcasts tensors in place along the rail."""
-        for tensor in () if self.membership else tensors:
+        if self.membership:
+            return
+        for tensor in tensors:
             values = local(tensor).detach().cpu().contiguous()
-            self.timed(self.engine.broadcast, values, replica)
+            self.timed(self.own_engine.broadcast, values, replica)
             assign(tensor, values)
 
-    def share_integer_buffers(self):
+    def share_integer_buffers(self) -> None:
         self.copy_from(0, self.replica.integer_buffers())
 
-    def share_other_parameters(self):
+    def share_other_parameters(self) -> None:
         """Copies frozen parameters of types that the engine lacks, if their samples differ."""
         found = [
             each
@@ -94,28 +222,29 @@ class Run:
             rows = self.gather_from_rail([checksum_of(sample_of(each, 1024)) for each in found])
             self.copy_from(0, [each for each, *sums in zip(found, *rows) if len(set(sums)) > 1])
 
-    def merge_buffers_in_replica(self):
-        """The engine merges buffers only along each rail, but with data parallelism inside a replica, each rank has its own statistics."""
+    def merge_buffers_in_replica(self) -> None:
+        """Averages the statistics of a replica's data-parallel ranks. The engine merges only along rails."""
         inside = self.parallelism.inside
+        if not inside:
+            return
         kinds = self.replica.buffer_kinds
-        if inside:
-            kinds.copy_inside_replica()
+        kinds.copy_inside_replica()
         buffers = {
             name: get()
             for name, get in self.replica.buffers().items()
             if not is_dtensor(get()) and name in kinds.statistics
         }
-        if not inside or not buffers or not self.parallelism.has_only_data_parallelism():
+        if not buffers or not self.parallelism.has_only_data_parallelism():
             return
-        changed = set(self.replica.changed_names())
-        for buffer, is_changed in zip(
-            buffers.values(), self.parallelism.on_any_rank_inside([name in changed for name in buffers])
-        ):
+        changed_here = set(self.replica.changed_names())
+        changed_anywhere = self.parallelism.on_any_rank_inside([name in changed_here for name in buffers])
+        for buffer, is_changed in zip(buffers.values(), changed_anywhere):
             if not is_changed:
                 continue
             values = buffer.detach().contiguous()
             if buffer.dtype in FLOATS:
-                torch.distributed.all_reduce(values := values.float() / inside.size(), group=inside)
+                values = values.float() / inside.size()
+                distributed.all_reduce(values, group=inside)
             else:
-                torch.distributed.broadcast(values, torch.distributed.get_global_rank(inside, 0), inside)
+                distributed.broadcast(values, distributed.get_global_rank(inside, 0), inside)
             assign(buffer, values)

@@ -1,25 +1,30 @@
 """Makes all ranks of a job, a *site*, one member of an elastic run.
 
-DDP, FSDP2 and tensor parallelism work inside the site as usual. Its first rank, the *leader*, has the engine, and shows it whole tensors.
-So other sites may have any size and sharding, and each value leaves the site once.
+DDP, FSDP2 and tensor parallelism work inside the site as usual. Its first rank, the *leader*, has the engine,
+and shows it whole tensors. So other sites may have any size and sharding, and each value leaves a site once.
 
-All ranks enter each call of the engine that may touch the model. While the leader is in the engine, the others carry out its commands:
-they gather a sharded tensor, take their parts of one that it has written, or help to pack the state for a newcomer. The last command has
-the result. Questions, such as for the step, are answered from that result, so any rank may ask them alone once the site has joined.
+All ranks enter each call of the engine that may touch the model. While the leader is in the engine, the other
+ranks carry out its commands: they gather a sharded tensor, take their parts of a tensor that the engine has
+written, or help to pack the state for a newcomer. The last command has the result. Questions, such as for the
+step, are answered from that result, so any rank may ask them alone once the site has joined.
 
-Nothing is repaired inside a site. If a rank fails, the leader leaves the run, and the launcher restarts the job as a newcomer.
+Nothing is repaired inside a site. If a rank fails, the leader leaves the run, and the launcher restarts the
+job as a newcomer.
 """
 
-import collections
 import contextlib
+import dataclasses
 import datetime
 import enum
 import threading
 import warnings
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import distributed
 
+from .. import engine
 from .._backend.groups import (
     all_gather_numbers,
     assign,
@@ -29,144 +34,234 @@ from .._backend.groups import (
     ranks_of,
     tutti_backend,
 )
-from .._backend.values import broadcast_value
-from .._model.replica import flat
+from .._backend.values import broadcast_value, short_hash
+from .._model.replica import Replica, flat
+from .._torch_private import call_after_backward, current_backward_pass
+from ..membership import Generation, Membership
+from .statistics import Statistics
 
-_Request = collections.namedtuple("_Request", ["wants_gradient", "shares_gradient", "step", "rate_factor"])
-_COUNTS = ("exchanges", "exchanges_due", "exchanges_dropped", "sent_bytes", "drops")
-_Statistics = collections.namedtuple("_Statistics", [*_COUNTS, "pace", "plan"])
-_CALLS = ("next", "next_without_data", "finish", "restore", "backward", "batches")
+if TYPE_CHECKING:
+    from .newcomers import Newcomers
+
 _PATIENCE = 10  # seconds after which a rank that begins alone says so
-_Command = enum.IntEnum("_Command", ["GATHER", "SCATTER", "PACK", "UNPACK", "RETURN", "RAISE"])
-_NUMBERS = 12 + len(_COUNTS)  # in a command
 
 
-def whole(tensor):
-    """Returns all of a DTensor, which is collective over its mesh, and any other value as it is."""
-    return tensor.detach().full_tensor() if is_dtensor(tensor) else tensor
+def whole(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns all of a DTensor, which is collective over its mesh, and any other tensor as it is."""
+    detached = tensor.detach()
+    return detached.full_tensor() if is_dtensor(detached) else tensor
 
 
-def placed_like(template, values):
-    """Turns whole values into a DTensor with the placements of `template`, if that is one. It does not communicate."""
+def placed_like(template: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
+    """Gives whole values the placements of `template`, if that is a DTensor. It does not communicate."""
     if not is_dtensor(template):
         return values
     from torch.distributed.tensor import Replicate, distribute_tensor
 
-    placements = (
-        template.placements if values.shape == template.shape else [Replicate()] * len(template.placements)
-    )
+    placements = template.placements
+    if values.shape != template.shape:
+        placements = (Replicate(),) * len(placements)
     return distribute_tensor(values.to(template.device), template.device_mesh, placements, src_data_rank=None)
 
 
-class Site:
-    """Takes the place of the engine on all ranks of the job. The constructor is collective; attach() completes it."""
+def _whole_from_shard(template: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
+    """Gathers a plain tensor that is sharded like `template`. Collective if that is a DTensor."""
+    if not is_dtensor(template):
+        return shard
+    placed = type(template).from_local(
+        shard, template.device_mesh, template.placements, shape=template.shape, stride=template.stride()
+    )
+    return whole(placed)
 
-    def __init__(self, replica, membership):
-        self._replica, self._membership, world = replica, membership, distributed.group.WORLD
+
+# ---- What the ranks of a site tell each other
+
+
+class _Call(enum.IntEnum):
+    """The calls that all ranks must make together. Errors show their names."""
+
+    NEXT = enum.auto()
+    NEXT_WITHOUT_DATA = enum.auto()
+    FINISH = enum.auto()
+    RESTORE = enum.auto()
+    BACKWARD = enum.auto()
+    BATCHES = enum.auto()
+
+
+class _Action(enum.IntEnum):
+    GATHER = enum.auto()
+    SCATTER = enum.auto()
+    PACK = enum.auto()
+    UNPACK = enum.auto()
+    RETURN = enum.auto()
+    RAISE = enum.auto()
+
+
+@dataclasses.dataclass(frozen=True)
+class Request:
+    """A copy of the leader's engine.Request."""
+
+    wants_gradient: bool = False
+    shares_gradient: bool = False
+    step: int = 0
+    rate_factor: float = 0.0
+
+    @classmethod
+    def copy_of(cls, source: engine.Request) -> "Request":
+        return cls(source.wants_gradient, source.shares_gradient, source.step, source.rate_factor)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Result:
+    """The outcome of a call of the leader's engine."""
+
+    has_request: bool = False
+    request: Request = Request()
+    step: int = 0
+    generation: Generation = Generation()
+    statistics: Statistics = Statistics()
+    has_new_plan: bool = False  # if so, the plan follows in a broadcast of its own
+
+
+@dataclasses.dataclass(frozen=True)
+class _Command:
+    """A message of the leader. It has only numbers, so that one broadcast of a fixed size can carry it."""
+
+    action: _Action
+    tensor: int = 0  # for GATHER and SCATTER: the tensor's number in the engine
+    with_optimizer: bool = False  # for PACK
+    byte_count: int = 0  # for UNPACK
+    result: _Result = _Result()  # for RETURN
+
+
+def _to_numbers(record: object) -> Iterator[float]:
+    """Flattens nested dataclasses of numbers."""
+    for value in vars(record).values():
+        if isinstance(value, (int, float)):
+            yield value
+        else:
+            yield from _to_numbers(value)
+
+
+def _from_numbers(kind: Any, numbers: Iterator[float]) -> Any:
+    """Undoes _to_numbers(). `kind` is the type of the result."""
+    if issubclass(kind, (int, float)):
+        return kind(next(numbers))
+    return kind(*[_from_numbers(field.type, numbers) for field in dataclasses.fields(kind)])
+
+
+_COMMAND_SIZE = len(list(_to_numbers(_Command(_Action.RETURN))))
+
+
+@dataclasses.dataclass(frozen=True)
+class _Gathered:
+    """A sharded tensor that the leader holds as a whole."""
+
+    number: int
+    values: torch.Tensor
+
+
+class Site:
+    """Stands in for the engine on all ranks of the job. The constructor and attach() are collective."""
+
+    _engine: engine.Synchronizer  # only on the leader, after attach()
+
+    def __init__(
+        self, replica: Replica, membership: Membership, newcomers: "Newcomers", total_count: int
+    ) -> None:
+        self._replica = replica
+        self._membership = membership
+        self._newcomers = newcomers
         self.is_leader = distributed.get_rank() == 0
+        world = distributed.group.WORLD
+        assert world is not None
         self._group = new_group_like(world, ranks_of(world), "tutti")
-        # The leader may wait for other sites for much longer than the timeout of the job. Its own waits have limits.
-        self._commands = distributed.new_group(backend="tutti", timeout=datetime.timedelta(days=365))
+        # The leader may wait for other sites for much longer than the job's timeout. Its waits have limits.
+        commands = distributed.new_group(backend="tutti", timeout=datetime.timedelta(days=365))
+        assert isinstance(commands, distributed.ProcessGroup)
+        self._commands = commands
         has_gpus = all(has_gpu for (has_gpu,) in all_gather_numbers([bool(replica.gpu)], self._group))
-        self._device = (
-            replica.gpu if has_gpus else "cpu"
-        )  # of whole tensors; on GPUs, the job's own backend carries them
-        self._engine = self._newcomers = self._traits = self._depends_on_time = None
-        self._open = None  # the number and the whole values of the sharded tensor that the engine is using
-        self._written = set()  # the numbers of tensors that the other ranks have yet to get
-        self._step, self._totals, self._statistics, self._texts = (
-            0,
-            None,
-            _Statistics(*[0] * len(_COUNTS), 1.0, ""),
-            ("", ""),
-        )
+        # The device of whole tensors. On GPUs, the job's own backend carries them.
+        self._device = replica.gpu if has_gpus else torch.device("cpu")
+        self._gathered: _Gathered | None = None  # the sharded tensor that the engine is using
+        self._written: set[int] = set()  # the numbers of tensors that the other ranks have yet to get
+        self._result = _Result()  # of the last call
+        self._totals = torch.zeros(total_count, device="cpu")
+        self.plan = ""
         self._has_begun = False
 
-    def attach(self, engine, newcomers, total_count):
-        """Each rank has created an engine, so that all have checked the options. Only that of the leader joins the run."""
-        identities = all_gather_numbers([int(newcomers.hash_of_identity(), 16)], self._group)
-        if other := next((rank for rank, each in enumerate(identities) if each != identities[0]), None):
-            raise ValueError(
-                f"synchronize: with a membership, all ranks of a job hold one model, but rank {other} has other parameters, "
-                "optimizers or options than rank 0; pipeline stages are not supported"
-            )
-        self._newcomers, self._totals = newcomers, torch.zeros(total_count, device="cpu")
-        self._traits, self._depends_on_time = engine.traits(), engine.depends_on_time()
+    def attach(self, created: engine.Synchronizer, method: str, codec: str) -> None:
+        """Each rank has created an engine, to check the options. Only the leader's engine joins the run."""
+        shapes = [(name, tuple(each.shape)) for name, each in self._replica.trained.items()]
+        own = short_hash([self._newcomers.identity(), shapes, self._replica.treatment, method, codec])
+        identities = all_gather_numbers([int(own, 16)], self._group)
+        for rank, identity in enumerate(identities):
+            if identity != identities[0]:
+                raise ValueError(
+                    f"synchronize: with a membership, all ranks of a job hold one model, but rank {rank} has "
+                    "other parameters, optimizers or options than rank 0; pipeline stages are not supported"
+                )
         if self.is_leader:
-            self._engine = engine
+            self._engine = created
         else:
-            self._membership._follow()
+            self._membership._follow(Generation())
 
-    def abort(self):
+    def abort(self) -> None:
         """Makes the other ranks fail, instead of waiting for this one."""
         for group in (self._commands, self._group):
             with contextlib.suppress(RuntimeError):
-                tutti_backend(group).abort()
+                if backend := tutti_backend(group):
+                    backend.abort()
 
     # ---- Questions, which any rank may ask alone
 
-    def traits(self):
-        return self._traits
+    def step(self) -> int:
+        return self._result.step
 
-    def depends_on_time(self):
-        return self._depends_on_time
+    def statistics(self) -> Statistics:
+        return self._result.statistics
 
-    def step(self):
-        return self._step
-
-    def statistics(self):
-        return self._statistics
-
-    def read_totals(self):
+    def read_totals(self) -> list[float]:
         return self._totals.tolist()
 
-    def write_totals(self, totals):
+    def write_totals(self, totals: Sequence[float]) -> None:
         if self.is_leader:
             self._engine.write_totals(totals)
 
-    def save(self, gathers_codec):
+    def save(self, gathers_codec: bool, /) -> dict[str, torch.Tensor | int | float | str]:
         return self._engine.save(gathers_codec) if self.is_leader else {}
 
-    def use_averaged_model(self):
-        """In an elastic run, that is the site's own replica."""
+    def use_averaged_model(self) -> None:
+        """Does nothing: in an elastic run, each member evaluates its own replica."""
 
-    def use_own_model(self):
+    def use_own_model(self) -> None:
         pass
 
     # ---- Calls, which all ranks make
 
-    def next(self, until):
-        return self._call("next", until)
+    def next(self, until: int, /) -> Request | None:
+        return self._call(_Call.NEXT, lambda: self._engine.next(until))
 
-    def next_without_data(self, until):
-        return self._call("next_without_data", until)
+    def next_without_data(self, until: int, /) -> Request | None:
+        return self._call(_Call.NEXT_WITHOUT_DATA, lambda: self._engine.next_without_data(until))
 
-    def finish(self):
-        self._call("finish")
+    def finish(self) -> None:
+        self._call(_Call.FINISH, lambda: self._engine.finish())
         self._replica.buffer_kinds.copy_inside_replica()
         self._share(get() for get in self._replica.buffers().values())
 
-    def restore(self, state):
+    def restore(self, state: engine.State | None, /) -> None:
         """Only the state of the leader counts. It is None for a newcomer."""
-        self._call("restore", state)
+        self._call(_Call.RESTORE, lambda: None if state is None else self._engine.restore(state))
 
-    def write_gradients(self, numbers, gradients):
+    def write_gradients(self, numbers: Sequence[int], gradients: Sequence[torch.Tensor | None], /) -> None:
         for number, gradient in zip(numbers, gradients):
-            parameter = self._replica.parameters[number]
-            if gradient is not None and is_dtensor(parameter):
-                gradient = whole(
-                    type(parameter).from_local(
-                        gradient,
-                        parameter.device_mesh,
-                        parameter.placements,
-                        shape=parameter.shape,
-                        stride=parameter.stride(),
-                    )
-                )
+            if gradient is not None:
+                gradient = _whole_from_shard(self._replica.parameters[number], gradient)
             if self.is_leader:
                 self._engine.write_gradients([number], [gradient])
 
-    def read_gradients(self, numbers, gradients):
+    def read_gradients(self, numbers: Sequence[int], gradients: Sequence[torch.Tensor], /) -> None:
         for number, gradient in zip(numbers, gradients):
             parameter = self._replica.parameters[number]
             values = torch.empty(parameter.shape, dtype=gradient.dtype, device=self._device)
@@ -174,51 +269,54 @@ class Site:
                 self._engine.read_gradients([number], [values])
             assign(gradient, local(placed_like(parameter, self._broadcast(values))))
 
-    def _call(self, name, *arguments):
+    def has_batch(self, has_own: bool) -> bool:
+        """Whether all ranks have a batch. DDP and FSDP2 need them all, so the shortest loader decides."""
+        found = self.require_same_call(_Call.BATCHES, has_own)
+        if self.is_leader and 0 < sum(found) < len(found):
+            warnings.warn(
+                f"synchronize: rank {found.index(0)} of this site has run out of data, so batches() ends on "
+                "all its ranks, and their remaining batches are not used",
+                stacklevel=1,
+            )
+        return all(found)
+
+    def require_same_call(self, call: _Call, number: int = 0) -> Sequence[int]:
+        """Checks that all ranks are in the same call. Returns the number that each has passed."""
+        calls, numbers = zip(*all_gather_numbers([call.value, number], self._group))
+        for rank, other in enumerate(calls):
+            if other != calls[0]:
+                raise RuntimeError(
+                    f"synchronize: rank 0 of this site is in {_Call(calls[0]).name.lower()}(), but rank "
+                    f"{rank} is in {_Call(other).name.lower()}(); all ranks of a site must take the same "
+                    "steps, which `for batch in sync.batches(…)` ensures"
+                )
+        return numbers
+
+    def _call(self, call: _Call, on_leader: Callable[[], engine.Request | None]) -> Request | None:
         try:
-            self._enter(name)
-            result = self._lead(name, arguments) if self.is_leader else self._serve()
+            self._enter(call)
+            error = self._lead(on_leader) if self.is_leader else self._serve()
         except BaseException:
             if self.is_leader:
                 self._membership.close()  # so the other sites do not wait for its answer
             self.abort()
             raise
-        if isinstance(result, BaseException):
-            raise result
-        return result
+        if error is not None:  # all ranks have it, so the site is still intact, and can save a checkpoint
+            raise error
+        return self._result.request if self._result.has_request else None
 
-    def meet(self, name, number=0):
-        """Checks that all ranks are in the same call. Returns the number that each has passed."""
-        calls, numbers = zip(*all_gather_numbers([_CALLS.index(name), number], self._group))
-        if other := next((rank for rank, each in enumerate(calls) if each != calls[0]), None):
-            raise RuntimeError(
-                f"synchronize: rank 0 of this site is in {_CALLS[calls[0]]}(), but rank {other} is in {_CALLS[calls[other]]}(); all "
-                "ranks of a site must take the same steps, which `for batch in sync.batches(…)` ensures"
-            )
-        return numbers
-
-    def has_batch(self, has_own):
-        """Whether all ranks have a batch. DDP and FSDP2 cannot take a step without one of them, so the shortest ends the loop."""
-        found = self.meet("batches", has_own)
-        if self.is_leader and 0 < sum(found) < len(found):
-            warnings.warn(
-                f"synchronize: rank {found.index(0)} of this site has run out of data, so batches() ends on all its ranks, and their "
-                "remaining batches are not used",
-                stacklevel=1,
-            )
-        return all(found)
-
-    def _enter(self, name):
+    def _enter(self, call: _Call) -> None:
         if self._has_begun:
-            self.meet(name)
+            self.require_same_call(call)
             return
         text = (
-            f"synchronize: rank {distributed.get_rank()} is waiting for the other ranks of its site, in order to join the run; the first "
-            "read of sync.step joins it, so all ranks must make that read"
+            f"synchronize: rank {distributed.get_rank()} is waiting for the other ranks of its site, in "
+            "order to join the run; the first read of sync.step joins it, so all ranks must make that read"
         )
-        (reminder := threading.Timer(_PATIENCE, warnings.warn, [text])).start()
+        reminder = threading.Timer(_PATIENCE, warnings.warn, [text])
+        reminder.start()
         try:
-            self.meet(name)
+            self.require_same_call(call)
         finally:
             reminder.cancel()
         if self._replica.parallelism.is_plain():
@@ -227,60 +325,46 @@ class Site:
 
     # ---- The leader
 
-    def _command(self, command, *numbers):
-        """Sends a command on the leader, and returns it on all ranks."""
-        message = torch.tensor(
-            [command, *numbers] + [0] * (_NUMBERS - 1 - len(numbers)), dtype=torch.float64, device="cpu"
-        )
+    def _send(self, command: _Command) -> None:
+        message = torch.tensor(list(_to_numbers(command)), dtype=torch.float64, device="cpu")
         distributed.broadcast(message, 0, self._commands)
-        return message.tolist()
 
-    def _lead(self, name, arguments):
-        """Returns the result of the engine, or its error, after which the site is still sound and can save a checkpoint."""
+    def _lead(self, call_engine: Callable[[], engine.Request | None]) -> BaseException | None:
+        """Calls the engine, and shares the result. Returns the engine's error, if any."""
         try:
-            request = None if arguments == (None,) else getattr(self._engine, name)(*arguments)
+            request = call_engine()
         except BaseException as error:
             self._flush()
-            self._command(_Command.RAISE)
-            broadcast_value((isinstance(error, ValueError), str(error) or repr(error)), 0, self._group)
+            self._send(_Command(_Action.RAISE))
+            report = {"is_value_error": isinstance(error, ValueError), "text": str(error) or repr(error)}
+            broadcast_value(report, 0, self._group)
             return error
         self._flush()
-        now, (generation, rank, size, change) = (
-            self._engine.statistics(),
-            self._membership._engine.generation(),
+        statistics = self._engine.statistics()
+        result = _Result(
+            has_request=request is not None,
+            request=Request.copy_of(request) if request else Request(),
+            step=self._engine.step(),
+            generation=self._membership._current(),
+            statistics=Statistics.copy_of(statistics),
+            has_new_plan=statistics.plan != self.plan,
         )
-        fields = (
-            (request.wants_gradient, request.shares_gradient, request.step, request.rate_factor)
-            if request
-            else (0, 0, 0, 0)
-        )
-        numbers = self._command(
-            _Command.RETURN,
-            request is not None,
-            *fields,
-            self._engine.step(),
-            generation,
-            rank,
-            size,
-            now.pace,
-            (change, now.plan) != self._texts,
-            *(getattr(now, name) for name in _COUNTS),
-        )
-        return self._return(numbers[1:], (change, now.plan))
+        self.plan = statistics.plan
+        self._send(_Command(_Action.RETURN, result=result))
+        self._adopt(result)
+        return None
 
-    def access(self, number, offset, view, writes):
-        """See Replica.access(). The engine goes through a tensor in chunks, so the last sharded one stays gathered."""
+    def access(self, number: int, offset: int, view: torch.Tensor, writes: bool) -> None:
+        """See Replica.access(). The engine goes through a tensor in chunks, so the tensor stays gathered."""
         tensor = self._replica.tensor(number)
         if tensor is None or not is_dtensor(tensor):
             self._replica.access(number, offset, view, writes)
         else:
-            if not self._open or self._open[0] != number:
+            if not self._gathered or self._gathered.number != number:
                 self._flush()
-                self._open = (
-                    number,
-                    self._gather(number, is_overwritten=writes and len(view) == tensor.numel()),
-                )
-            part = flat(self._open[1])[offset : offset + len(view)]
+                is_overwritten = writes and len(view) == tensor.numel()
+                self._gathered = _Gathered(number, self._gather(number, is_overwritten))
+            part = flat(self._gathered.values)[offset : offset + len(view)]
             if writes:
                 part.copy_(view)
             else:
@@ -288,151 +372,158 @@ class Site:
         if writes and tensor is not None:
             self._written.add(number)
 
-    def _gather(self, number, is_overwritten):
-        tensor = self._replica.tensor(number)
+    def _gather(self, number: int, is_overwritten: bool) -> torch.Tensor:
+        tensor = self._tensor(number)
         if is_overwritten:
             return torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
-        self._command(_Command.GATHER, number)
+        self._send(_Command(_Action.GATHER, tensor=number))
         return whole(tensor).contiguous()
 
-    def _flush(self):
+    def _flush(self) -> None:
         """Gives the other ranks what the engine has written."""
-        (gathered, values), self._open = self._open or (None, None), None
+        gathered = self._gathered
+        self._gathered = None
         while self._written:
             number = self._written.pop()
-            self._command(_Command.SCATTER, number)
-            self._scatter_written(number, values if number == gathered else self._replica.tensor(number))
+            self._send(_Command(_Action.SCATTER, tensor=number))
+            values = gathered.values if gathered and gathered.number == number else self._tensor(number)
+            self._scatter_written(number, values)
 
-    def pack(self, with_optimizer):
+    def pack(self, with_optimizer: bool) -> bytes:
         self._flush()
-        self._command(_Command.PACK, with_optimizer)
+        self._send(_Command(_Action.PACK, with_optimizer=with_optimizer))
         return self._newcomers.pack(with_optimizer)
 
-    def unpack(self, packed):
+    def unpack(self, packed: bytes) -> None:
         self._flush()
-        self._command(_Command.UNPACK, len(packed))
+        self._send(_Command(_Action.UNPACK, byte_count=len(packed)))
         self._broadcast(torch.frombuffer(bytearray(packed), dtype=torch.uint8))
         self._newcomers.unpack(packed)
 
     # ---- The other ranks
 
-    def _serve(self):
+    def _receive(self) -> _Command:
+        message = torch.empty(_COMMAND_SIZE, dtype=torch.float64, device="cpu")
+        distributed.broadcast(message, 0, self._commands)
+        return _from_numbers(_Command, iter(message.tolist()))
+
+    def _serve(self) -> BaseException | None:
+        """Carries out commands until the leader's engine has returned. Returns the engine's error, if any."""
         while True:
-            command, *numbers = self._command(0)
-            if command == _Command.GATHER:
-                whole(self._replica.tensor(int(numbers[0])))
-            elif command == _Command.SCATTER:
-                self._scatter_written(int(numbers[0]))
-            elif command == _Command.PACK:
-                self._newcomers.state(bool(numbers[0]))
-            elif command == _Command.UNPACK:
-                packed = bytearray(int(numbers[0]))
-                self._broadcast(torch.frombuffer(packed, dtype=torch.uint8))
-                self._newcomers.unpack(packed)
-            elif command == _Command.RAISE:
-                is_value_error, text = broadcast_value(None, 0, self._group)
-                return (ValueError if is_value_error else distributed.DistBackendError)(
-                    f"on rank 0 of this site: {text}"
-                )
-            else:
-                return self._return(numbers)
+            command = self._receive()
+            match command.action:
+                case _Action.GATHER:
+                    whole(self._tensor(command.tensor))
+                case _Action.SCATTER:
+                    self._scatter_written(command.tensor, None)
+                case _Action.PACK:
+                    self._newcomers.state(command.with_optimizer)
+                case _Action.UNPACK:
+                    packed = bytearray(command.byte_count)
+                    self._broadcast(torch.frombuffer(packed, dtype=torch.uint8))
+                    self._newcomers.unpack(packed)
+                case _Action.RAISE:
+                    report: dict[str, object] = broadcast_value({}, 0, self._group)
+                    kind = ValueError if report["is_value_error"] else distributed.DistBackendError
+                    return kind(f"on rank 0 of this site: {report['text']}")
+                case _Action.RETURN:
+                    self._membership._follow(command.result.generation)
+                    self._adopt(command.result)
+                    return None
 
-    # ---- Both
+    # ---- All ranks
 
-    def _broadcast(self, values):
+    def _tensor(self, number: int) -> torch.Tensor:
+        """Returns a tensor that the leader's engine has accessed."""
+        tensor = self._replica.tensor(number)
+        assert tensor is not None
+        return tensor
+
+    def _broadcast(self, values: torch.Tensor) -> torch.Tensor:
         if values.is_cpu:
             distributed.broadcast(values, 0, self._group)
         else:
             distributed.broadcast(values.view(-1).view(torch.uint8), 0)  # NCCL lacks some types
         return values
 
-    def _scatter(self, tensor, values=None):
-        """Gives each rank its part of the leader's whole `values`."""
-        values = (
-            values.detach().to(self._device).contiguous()
-            if self.is_leader
-            else torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
-        )
+    def _scatter(self, tensor: torch.Tensor, values: torch.Tensor | None) -> None:
+        """Gives each rank its part of the leader's whole `values`. The other ranks pass None."""
+        if values is None:
+            values = torch.empty(tensor.shape, dtype=tensor.dtype, device=self._device)
+        else:
+            values = values.detach().to(self._device).contiguous()
         assign(tensor, local(placed_like(tensor, self._broadcast(values))))
 
-    def _scatter_written(self, number, values=None):
+    def _scatter_written(self, number: int, values: torch.Tensor | None) -> None:
         if buffer := self._replica.buffer_at.get(number):
             buffer.broadcast(self._group)
         else:
-            self._scatter(self._replica.tensor(number), values)
+            self._scatter(self._tensor(number), values)
 
-    def _share(self, tensors):
+    def _share(self, tensors: Iterable[torch.Tensor]) -> None:
         for tensor in tensors:
             if not is_dtensor(tensor):
-                self._scatter(tensor, tensor)
+                self._scatter(tensor, tensor if self.is_leader else None)
 
-    def _return(self, numbers, texts=None):
-        has_request, wants_gradient, shares_gradient, step_of_request, rate_factor, step, *status = numbers[
-            :9
-        ]
-        pace, has_new_texts, *counts = numbers[9:]
-        if has_new_texts:
-            self._texts = tuple(broadcast_value(texts, 0, self._group))
-        self._step, self._statistics = int(step), _Statistics(*map(int, counts), pace, self._texts[1])
-        if not self.is_leader:
-            self._membership._follow(*map(int, status), self._texts[0])
-        if shares_gradient and not wants_gradient:
+    def _adopt(self, result: _Result) -> None:
+        """Keeps the result of a call, and shares the parts that do not fit into a command."""
+        self._result = result
+        if result.has_new_plan:
+            self.plan = broadcast_value(self.plan, 0, self._group)
+        if result.request.shares_gradient and not result.request.wants_gradient:
             if self.is_leader:
                 self._totals.copy_(torch.tensor(self._engine.read_totals(), device="cpu"))
             self._broadcast(self._totals)
-        return (
-            _Request(bool(wants_gradient), bool(shares_gradient), int(step_of_request), rate_factor)
-            if has_request
-            else None
-        )
+
+
+class _GradientKind(enum.IntEnum):
+    """If ranks have different kinds, the mean has the highest."""
+
+    ABSENT = 0
+    DENSE = 1
+    SPARSE = 2
+
+    @classmethod
+    def of(cls, parameter: torch.Tensor) -> "_GradientKind":
+        if parameter.grad is None:
+            return cls.ABSENT
+        return cls.SPARSE if parameter.grad.is_sparse else cls.DENSE
 
 
 class GradientAveraging:
-    """Averages the gradients of a plain module over the site at the end of each backward pass, as DDP would."""
+    """Averages the gradients of a plain module over the site after each backward pass, as DDP would."""
 
-    def __init__(self, site, parameters):
-        self._site, self._parameters, self._pass = site, parameters, None
+    def __init__(self, site: Site, parameters: Sequence[torch.Tensor]) -> None:
+        self._site = site
+        self._parameters = parameters
+        self._last_pass: int | None = None
         self._hooks = [each.register_post_accumulate_grad_hook(self._after_gradient) for each in parameters]
 
-    def remove(self):
+    def remove(self) -> None:
         for hook in self._hooks:
             hook.remove()
 
     @torch.compiler.disable
-    def _after_gradient(self, _):
-        if self._pass != (current := torch._C._current_graph_task_id()):
-            self._pass = current
-            torch.autograd.Variable._execution_engine.queue_callback(self._average)
+    def _after_gradient(self, parameter: torch.Tensor) -> None:
+        current = current_backward_pass()
+        if current != self._last_pass:
+            self._last_pass = current
+            call_after_backward(self._average)
+
+    def _agree_on_kinds(self) -> dict[torch.Tensor, int]:
+        own = [_GradientKind.of(each) for each in self._parameters]
+        kinds = torch.tensor(own, dtype=torch.uint8, device=self._parameters[0].device)
+        distributed.all_reduce(kinds, distributed.ReduceOp.MAX)
+        return dict(zip(self._parameters, kinds.tolist()))
 
     @torch.no_grad()
-    def _average(self):
-        self._site.meet("backward")
-        absent, dense, sparse = range(3)
-        kinds = torch.tensor(
-            [
-                absent if each.grad is None else sparse if each.grad.is_sparse else dense
-                for each in self._parameters
-            ],
-            dtype=torch.uint8,
-            device=self._parameters[0].device,
-        )
-        distributed.all_reduce(kinds, distributed.ReduceOp.MAX)
-        sums = []
-        for parameter, kind in zip(self._parameters, kinds.tolist()):
-            if kind != absent:
-                gradient = (
-                    torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
-                )
-                sums.append(
-                    (
-                        parameter,
-                        kind,
-                        gradient,
-                        distributed.all_reduce(
-                            flat(gradient.div_(distributed.get_world_size())), async_op=True
-                        ),
-                    )
-                )
-        for parameter, kind, gradient, work in sums:
+    def _average(self) -> None:
+        self._site.require_same_call(_Call.BACKWARD)
+        kinds = self._agree_on_kinds()
+        used = [each for each, kind in kinds.items() if kind != _GradientKind.ABSENT]
+        gradients = [torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in used]
+        ranks = distributed.get_world_size()
+        works = [distributed.all_reduce(flat(each.div_(ranks)), async_op=True) for each in gradients]
+        for parameter, gradient, work in zip(used, gradients, works):
             work.wait()
-            parameter.grad = gradient.to_sparse(1) if kind == sparse else gradient
+            parameter.grad = gradient.to_sparse(1) if kinds[parameter] == _GradientKind.SPARSE else gradient

@@ -1,320 +1,431 @@
 """The state of a run, for checkpoints.
 
-PyTorch expects one logical state, whose keys mean the same on all ranks. So what differs between ranks has keys of its own:
+PyTorch expects one logical state, whose keys mean the same on all ranks. So what differs between ranks has
+keys of its own:
 
     "step"              completed steps of the run
-    "run"               a JSON string: model, method and layout, and which arrays below are valid
+    "run"               a _Header as a JSON string
     "scheduler"         the state of scheduler=
-    "outer optimizer"   "center" and "momentum", by parameter. See shards.py for the keys of shards.
-    "replica N"         "shard K": weights and optimizer state by parameter, which ranks with the same shards of a replica have alike
-                        "rank R": the rest, such as buffers, residuals and an exchange in flight
+    "outer optimizer"   "global model" and "momentum", by parameter. See shards.py for the keys of shards.
+    "replica N"         "shard K": weights and optimizer state by parameter, which the ranks of a replica with
+                                   the same shards have alike
+                        "rank R": a _RankState with the rest
 
-A value in a tuple of one element is opaque to torch.distributed.checkpoint (DCP). It replaces that as a whole, whatever its size, and so
-can load an optimizer state that does not exist yet. It loads only keys that it is shown, so a run that has not begun shows them too.
+A value in a tuple of one element is opaque to torch.distributed.checkpoint (DCP). DCP replaces such a value
+as a whole, whatever its size, and so can load an optimizer state that does not exist yet. DCP loads only the
+keys that it is shown, so a run that has not begun has all keys too, with empty tuples.
 
-A run resumes *exactly* if every rank has its part, from the same layout and step. Otherwise all replicas go on from replica 0, as the
-program has loaded it, and from the outer optimizer.
+A run resumes *exactly* if every rank has its part, from the same layout and step. Otherwise all replicas go
+on from replica 0, as the program has loaded it, and from the outer optimizer.
 
-A site is a single replica, so the program's own checkpoint has its weights. Only its leader has "run" and "outer optimizer", as whole tensors.
-If steps differ, all its ranks have "loader positions", which other replicas keep under "rank R".
+A site is a single replica, so the program's own checkpoint has its weights. Only its leader has "run" and
+"outer optimizer", as whole tensors. If steps differ, all its ranks have "loader positions".
 """
 
-import collections
 import contextlib
+import dataclasses
 import json
 import logging
 import sys
 import warnings
+from collections.abc import Collection
+from typing import Any, NamedTuple, TypedDict
 
 import torch
-from torch.utils._pytree import tree_map_only
+from torch.optim import Optimizer
 
 from .. import engine
 from .._backend.groups import assign, is_dtensor, local
 from .._backend.values import short_hash
 from .._model import optimizers
 from .._model.replica import copy_to_host, flat
+from .._torch_private import map_tensors
 from . import distributed_checkpoint
 from .epochs import Positions
+from .run import Run
 from .shards import shard_key
 
+StateDict = dict[str, Any]
+_Entries = dict[str, torch.Tensor | int | float | str]  # of tutti::Synchronizer::save()
+
 _log = logging.getLogger("tutti")
-_CENTER, _PLAN = "method/center", "method/plan"  # entries of tutti::Synchronizer::save()
+# The names of some entries.
+_GLOBAL_MODEL = "method/center"
+_PLAN = "method/plan"
 _ABSENCES = "method/absences"
-# A program may resume with other settings. The remaining numbers in a parameter group are state, as in Prodigy.
+# A program may resume with other settings. The other numbers in a parameter group are state, as in Prodigy.
 _SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
-# What a rank tells the others about its pending state. `step` is -1 if it has none.
-_Offer = collections.namedtuple(
-    "_Offer", ["step", "header", "has_own_part", "has_outer_state", "has_other_weights"]
-)
+_NO_STATE = -1  # in place of a step
 
 
-def _copied(value):
-    return tree_map_only(torch.Tensor, copy_to_host, value)
+class _Array(TypedDict):
+    """How the engine knows an array of the outer optimizer."""
+
+    entry: str
+    dtype: str
 
 
-def _progress_of_member(entries):
-    """Returns which run an engine's state is of, and which exchanges and steps its replica has."""
-    progress = {"run_id": entries.get("run_id", 0)}
+@dataclasses.dataclass(frozen=True)
+class _Header:
+    """Says which run a state belongs to."""
+
+    model: str  # a hash of the names and shapes of the trained parameters
+    layout: str  # replicas, sharding, method and codec
+    outer_arrays: dict[str, _Array] = dataclasses.field(default_factory=dict)  # those with valid values
+    plan: str = ""  # of the method "auto"
+    elastic: dict[str, Any] = dataclasses.field(default_factory=dict)  # see _progress_of_member()
+
+    def to_json(self) -> str:
+        return json.dumps(dataclasses.asdict(self))
+
+    @classmethod
+    def of(cls, state: StateDict) -> "_Header":
+        return cls(**json.loads(state["run"]))
+
+
+class _RankState(TypedDict):
+    """What only one rank has. It is a plain dict, since torch.load() refuses classes by default."""
+
+    step: int  # these two tell whether the rest of the state was saved at the same time
+    run: str
+    engine: _Entries  # such as residuals and an exchange in flight
+    # The program saves this rank's replica or the averaged model. These samples recognize them.
+    own_sample: torch.Tensor
+    averaged_sample: torch.Tensor | None
+    optimizers: list[StateDict] | None  # without the state of parameters; None if all replicas are identical
+    buffers: dict[str, torch.Tensor]
+    loader_positions: dict[int, int]
+
+
+class _Offer(NamedTuple):
+    """What a rank tells the others about its pending state."""
+
+    step: int = _NO_STATE
+    header_hash: int = 0
+    has_own_part: int = False
+    has_outer_state: int = False
+    has_other_weights: int = False
+
+
+def _progress_of_member(entries: _Entries) -> dict[str, Any]:
+    """Returns which run an engine's state belongs to, and which exchanges and steps its replica has."""
+    progress: dict[str, Any] = {"run_id": entries.get("run_id", 0)}
     for key, value in entries.items():
         name = key.removeprefix("rank/0/")
-        if name == _ABSENCES:
+        if name == _ABSENCES and isinstance(value, torch.Tensor):
             progress[name] = value.tolist()
         elif name.startswith("method/") and isinstance(value, int):
             progress[name] = value
     return progress
 
 
-def _placed_like(template, values):
-    """Returns a copy of a saved tensor. It is a DTensor if `template` is one, and has a shard of this shape."""
-    if not is_dtensor(template) or local(template).shape != values.shape or values.dim() == 0:
-        return values.clone()
-    placed = torch.empty_like(template, dtype=values.dtype)
-    local(placed).copy_(values)
+def _entries_of_progress(progress: dict[str, Any], has_global_model: bool) -> _Entries:
+    """Undoes _progress_of_member()."""
+    if not has_global_model:  # the method begins anew
+        return {name: progress[name] for name in ("run_id", "method/model_version") if name in progress}
+    entries = dict(progress)
+    if _ABSENCES in progress:
+        entries[_ABSENCES] = torch.tensor(progress[_ABSENCES], dtype=torch.uint64, device="cpu")
+    return entries
+
+
+def _state_in_group(group: dict[str, Any]) -> StateDict:
+    return {
+        key: value
+        for key, value in group.items()
+        if key not in _SETTINGS and (type(value) in (bool, int, float) or torch.is_tensor(value))
+    }
+
+
+def _copy_placed_like(template: torch.Tensor, saved: object) -> object:
+    """Copies a saved tensor. The copy is a DTensor if `template` is one, and has a shard of that shape."""
+    if not isinstance(saved, torch.Tensor):
+        return saved
+    if not is_dtensor(template) or local(template).shape != saved.shape or saved.dim() == 0:
+        return saved.clone()
+    placed = torch.empty_like(template, dtype=saved.dtype)
+    local(placed).copy_(saved)
     return placed
 
 
+def _layout_of(run: Run) -> str:
+    """Returns a text that is equal for jobs that can resume each other's states exactly."""
+    inside = run.parallelism.inside
+    ranks = inside.size() if inside else 1
+    replicas = "an elastic run" if run.membership else f"{run.rail.size()} replicas of {ranks} ranks"
+    setting = f"{run.method}+{run.codec}" if run.codec else run.method
+    placements = [
+        (name, str(each.placements), tuple(each.device_mesh.shape)) if is_dtensor(each) else (name, "", ())
+        for name, each in run.replica.trained.items()
+    ]
+    return f"{replicas} with {setting} ({short_hash([placements, run.replica.treatment])})"
+
+
 class State:
-    """Saves the state of a run, and begins the run from a loaded one. `pending` is the state that waits for that, or None."""
+    """Saves the state of a run, and begins the run from a loaded one."""
 
-    def __init__(self, run):
-        self._run, self._replica, self._parallelism = run, run.replica, run.parallelism
-        self.pending = None
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._replica = run.replica
+        self._parallelism = run.parallelism
+        self.pending: StateDict = {}  # the loaded state that waits for start(), if not empty
         self.positions = Positions()
-        self._is_follower = bool(run.site) and not run.site.is_leader
-        self._is_model_newer = False  # whether the program has loaded weights after it
-        self._loaded_averaged_model = {}  # if this rank's weights have replaced that
-        across, inside = run.parallelism.across, run.parallelism.inside
-        self._own_key, self._rank_key = (
-            f"replica {across.rank() if across else 0}",
-            f"rank {inside.rank() if inside else 0}",
-        )
+        self._is_follower = run.site is not None and not run.site.is_leader
+        self._is_model_newer = False  # whether the program has loaded weights after the pending state
+        # The averaged model that the program has loaded, if this rank's weights have replaced it.
+        self._loaded_averaged_model: dict[str, torch.Tensor] = {}
+        self._averaged_samples: dict[int, torch.Tensor] = {}  # by step; only of the latest averaged model
+
+        across = run.parallelism.across
+        inside = run.parallelism.inside
         has_zero = any(optimizers.holder_of_state(each) is not each for each in run.replica.optimizers)
+        self._replica_key = f"replica {across.rank() if across else 0}"
+        self._rank_key = f"rank {inside.rank() if inside else 0}"
         self._shard_key = f"shard {self._rank_key if has_zero else run.parallelism.shard}"
-        self._model = short_hash(
-            sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items())
-        )
-        replicas = (
-            f"{across.size()} replicas of {inside.size() if inside else 1} ranks"
-            if across
-            else "an elastic run"
-        )
-        placements = [
-            (
-                name,
-                str(getattr(each, "placements", "")),
-                tuple(each.device_mesh.shape) if is_dtensor(each) else (),
-            )
-            for name, each in run.replica.trained.items()
-        ]
-        self._layout = f"{replicas} with {'+'.join(filter(None, [run.method, run.codec]))} ({short_hash([placements, run.replica.treatment])})"
+        shapes = sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items())
+        self._header = _Header(model=short_hash(shapes), layout=_layout_of(run))
 
-    def _header(self, arrays=(), plan=None, **more):
-        return json.dumps(
-            {"model": self._model, "layout": self._layout, "arrays": dict(arrays), "plan": plan, **more}
-        )
-
-    def at_step(self, step):
+    def at_step(self, step: int) -> StateDict:
         """Returns a state that has nothing but a step."""
-        return {"step": step, "run": self._header(), "scheduler": (None,), "outer optimizer": {}}
+        return {"step": step, "run": self._header.to_json(), "scheduler": (None,), "outer optimizer": {}}
+
+    def note_averaged_model(self, sample: torch.Tensor) -> None:
+        self._averaged_samples = {self._run.step(): sample}
+
+    # ---- The arrays of the outer optimizer, which the engine keeps flat
+
+    def _expected_arrays(self) -> list[str]:
+        traits = self._run.traits
+        keys = []
+        if traits.is_lockstep and traits.averages_parameters and traits.remembers_model:
+            keys.append("global model")
+        if traits.has_outer_momentum:
+            keys.append("momentum")
+        return keys
+
+    def _own_rows(self) -> dict[str, torch.Tensor]:
+        """Returns this rank's rows of each parameter, by their keys in the outer optimizer."""
+        if self._is_follower:
+            return {}
+        found = {}
+        for name, parameter in self._replica.trained.items():
+            rows = torch.atleast_1d(self._parallelism.own_rows(parameter).detach())
+            if self._run.site and is_dtensor(parameter):
+                rows = torch.empty(tuple(parameter.shape) or (1,), device="meta")
+            if self._parallelism.inside:
+                name = shard_key(name, self._parallelism.position(parameter), rows.shape)
+            found[name] = rows
+        return found
+
+    def _by_parameter(self, array: torch.Tensor | None) -> dict[str, torch.Tensor]:
+        """Cuts a flat array into views with the shapes of the parameters. None gives zeros."""
+        found = {}
+        at = 0
+        for name, rows in self._own_rows().items():
+            if array is None:
+                values = torch.zeros(rows.numel(), device="cpu")
+            else:
+                # DCP would clone a view of a larger storage. DLPack gives each part a storage of its own, on
+                # the same memory.
+                values = torch.from_dlpack(array[at : at + rows.numel()])
+            if rows.is_contiguous():
+                found[name] = values.view(rows.shape)
+            else:
+                found[name] = values.as_strided(rows.shape, rows.stride())
+            at += rows.numel()
+        return found
+
+    def _flattened(self, saved: dict[str, torch.Tensor], dtype: torch.dtype) -> torch.Tensor | None:
+        """Undoes _by_parameter(). Returns None if the saved shards are not those of this rank."""
+        own_rows = self._own_rows()
+        array = torch.empty(sum(rows.numel() for rows in own_rows.values()), dtype=dtype, device="cpu")
+        at = 0
+        for name, rows in own_rows.items():
+            values = saved.get(name)
+            if values is None or values.shape != rows.shape:
+                return None
+            in_memory_order = torch.empty_like(rows, dtype=values.dtype, device="cpu").copy_(values)
+            array[at : at + rows.numel()].copy_(flat(in_memory_order))
+            at += rows.numel()
+        return array
 
     # ---- Saving
 
-    def save(self, has_method_state, with_replica):
-        """The tensors must hold this rank's own replica. Before the start and after the end, the method has no state."""
+    def save(self, has_method_state: bool, with_replica: bool) -> StateDict:
+        """The tensors must hold this rank's own replica."""
         if "torch.distributed.checkpoint" in sys.modules:
             distributed_checkpoint.install()
         state = self._save(has_method_state and not self._is_follower, with_replica and not self._run.site)
         if self._run.site:
-            state.pop(self._own_key, None)
+            state.pop(self._replica_key, None)
         if self._is_follower:
             state = {key: state[key] for key in ("step", "scheduler")}
         if self._run.site and self._run.steps_differ:
             state["loader positions"] = (self.positions.save(),)
         return state
 
-    def _save(self, has_method_state, with_replica):
+    def _save(self, has_method_state: bool, with_replica: bool) -> StateDict:
         if self.pending:
-            return {**self._without_values(self.pending["step"]), **self.pending}
-        scheduler = self._run.schedule.scheduler
-        if not has_method_state:
-            # Nothing is loaded into a run that has ended, so that needs no further keys.
-            make = self._without_values if self._run.last_step is None else self.at_step
-            return {**make(self._run.step()), "scheduler": (scheduler and scheduler.state_dict(),)}
-        entries = self._run.timed(self._run.engine.save, False)
-        # All arrays that no rank owns have a value for each parameter.
-        arrays = {
-            "center" if name == _CENTER else "momentum": (name, values)
-            for name, values in entries.items()
-            if torch.is_tensor(values) and not name.startswith("rank/")
-        }
-        names = {
-            key: (name, str(values.dtype).removeprefix("torch.")) for key, (name, values) in arrays.items()
-        }
-        has_all_keys = with_replica or self._run.site
-        elastic = {"elastic": _progress_of_member(entries)} if self._run.membership else {}
-        state = {
-            "step": self._run.step(),
-            "run": self._header(names, entries.get(_PLAN), **elastic),
-            "scheduler": (scheduler and scheduler.state_dict(),),
-            "outer optimizer": {
-                key: self._by_parameter(arrays[key][1] if key in arrays else None)
-                for key in ("center", "momentum")
-                if key in arrays or (has_all_keys and key in self._expected_arrays())
-            },
-        }
-        if with_replica:
-            rest = {name: value for name, value in entries.items() if name not in dict(arrays.values())}
-            state[self._own_key] = self._save_replica(state, rest)
+            return self._without_values(self.pending["step"]) | self.pending
+        if has_method_state:
+            state = self._save_method(with_replica)
+        elif self._run.last_step is None:
+            state = self._without_values(self._run.step())
+        else:  # nothing is loaded into a run that has ended, so its state needs no further keys
+            state = self.at_step(self._run.step())
+        if scheduler := self._run.schedule.scheduler:
+            state["scheduler"] = (scheduler.state_dict(),)
         return state
 
-    def _expected_arrays(self):
-        traits = self._run.traits
-        return ["center"] * (traits.is_lockstep and traits.averages_parameters and traits.remembers_model) + [
-            "momentum"
-        ] * traits.has_outer_momentum
-
-    def _without_values(self, step):
+    def _without_values(self, step: int) -> StateDict:
         return {
             **self.at_step(step),
             "outer optimizer": {key: self._by_parameter(None) for key in self._expected_arrays()},
-            self._own_key: self._empty_replica(),
+            self._replica_key: self._empty_replica(),
         }
 
-    def _empty_replica(self):
+    def _empty_replica(self) -> StateDict:
         return {self._rank_key: (), self._shard_key: dict.fromkeys(self._replica.trained, ())}
 
-    def _parts(self):
-        """Yields the key of each parameter in the outer optimizer, and this rank's rows."""
-        for name, parameter in {} if self._is_follower else self._replica.trained.items():
-            rows = torch.atleast_1d(self._parallelism.own_rows(parameter).detach())
-            if self._run.site and is_dtensor(parameter):
-                rows = torch.empty(tuple(parameter.shape) or (1,), device="meta")
-            if self._parallelism.inside:
-                name = shard_key(name, self._parallelism.position(parameter), rows.shape)
-            yield name, rows
+    def _save_method(self, with_replica: bool) -> StateDict:
+        entries = self._run.timed(self._run.engine.save, False)
+        outer = {}
+        arrays = {}
+        rest: _Entries = {}
+        for name, values in entries.items():
+            # All arrays that no rank owns have a value for each parameter.
+            if isinstance(values, torch.Tensor) and not name.startswith("rank/"):
+                key = "global model" if name == _GLOBAL_MODEL else "momentum"
+                outer[key] = self._by_parameter(values)
+                arrays[key] = _Array(entry=name, dtype=str(values.dtype).removeprefix("torch."))
+            else:
+                rest[name] = values
+        if with_replica or self._run.site:  # the program may load into this state
+            outer |= {key: self._by_parameter(None) for key in self._expected_arrays() if key not in outer}
+        header = dataclasses.replace(
+            self._header,
+            outer_arrays=arrays,
+            plan=str(entries.get(_PLAN, "")),
+            elastic=_progress_of_member(entries) if self._run.membership else {},
+        )
+        state = self.at_step(self._run.step()) | {"run": header.to_json(), "outer optimizer": outer}
+        if with_replica:
+            state[self._replica_key] = self._save_replica(header, rest)
+        return state
 
-    def _by_parameter(self, array):
-        """Cuts a flat array of the engine into views with the shapes of the parameters. Without an array, they are zeros."""
-        found, at = {}, 0
-        for name, rows in self._parts():
-            # DCP would clone a view of a larger storage. DLPack gives each part a storage of its own, on the same memory.
-            values = (
-                torch.zeros(rows.numel(), device="cpu")
-                if array is None
-                else torch.from_dlpack(array[at : at + rows.numel()])
-            )
-            found[name] = (
-                values.view(rows.shape)
-                if rows.is_contiguous()
-                else values.as_strided(rows.shape, rows.stride())
-            )
-            at += rows.numel()
-        return found
-
-    def _save_replica(self, state, entries):
-        replica, own = self._replica, self._empty_replica()
-        # The program saves the model of this rank or the common one. These samples recognize them.
-        samples = [
-            replica.sample(),
-            *(sample for step, sample in filter(None, [self._run.evaluated]) if step == state["step"]),
-        ]
-        rest = {
-            "step": state["step"],
-            "run": state["run"],
-            "engine": entries,
-            "samples": _copied(samples),
-            "optimizers": None,
-            "buffers": replica.snapshot(
-                [name for name in replica.changed_names() if name not in replica.trained]
-            ),
+    def _save_replica(self, header: _Header, entries: _Entries) -> StateDict:
+        run = self._run
+        replica = self._replica
+        averaged_sample = self._averaged_samples.get(run.step())
+        untrained = [name for name in replica.changed_names() if name not in replica.trained]
+        own = _RankState(
+            step=run.step(),
+            run=header.to_json(),
+            engine=entries,
+            own_sample=copy_to_host(replica.sample()),
+            averaged_sample=None if averaged_sample is None else copy_to_host(averaged_sample),
+            optimizers=None,
+            buffers=replica.snapshot(untrained),
+            loader_positions=self.positions.save(),
+        )
+        only_shares_gradients = run.traits.is_lockstep and not run.traits.averages_parameters
+        if only_shares_gradients and run.own_engine.are_replicas_identical():
+            # The program's own checkpoint has the weights and the optimizer of all replicas.
+            return self._empty_replica() | {self._rank_key: (own,)}
+        parts: dict[torch.Tensor, StateDict] = {
+            parameter: {"weights": copy_to_host(parameter)} for parameter in replica.parameters
         }
-        rest["loader positions"] = self.positions.save()
-        own[self._rank_key] = (rest,)
-        if (
-            self._run.engine.are_replicas_identical()
-            and self._run.traits.is_lockstep
-            and not self._run.traits.averages_parameters
-        ):
-            return own  # the program's own checkpoint has the weights and the optimizer of all
-        parts = {parameter: {"weights": copy_to_host(parameter)} for parameter in replica.parameters}
-        own[self._shard_key] = {name: (parts[parameter],) for name, parameter in replica.trained.items()}
-        rest["optimizers"] = []
-        for optimizer in map(optimizers.holder_of_state, replica.optimizers):
-            saved = optimizer.state_dict()
-            states = dict(saved["state"])
-            for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
-                if number in states and parameter in parts:
-                    parts[parameter]["optimizer"] = _copied(states.pop(number))
-            groups = [
-                {
-                    key: value
-                    for key, value in group.items()
-                    if key not in _SETTINGS and (type(value) in (bool, int, float) or torch.is_tensor(value))
-                }
-                for group in saved["param_groups"]
-            ]
-            rest["optimizers"].append(_copied({"state": states, "groups": groups}))
-        return own
+        holders = map(optimizers.holder_of_state, replica.optimizers)
+        own["optimizers"] = [self._save_optimizer(each, parts) for each in holders]
+        by_name = {name: (parts[parameter],) for name, parameter in replica.trained.items()}
+        return {self._rank_key: (own,), self._shard_key: by_name}
+
+    @staticmethod
+    def _save_optimizer(optimizer: Optimizer, parts: dict[torch.Tensor, StateDict]) -> StateDict:
+        """Adds the state of each parameter to its part, and returns the rest of the optimizer's state."""
+        saved = optimizer.state_dict()
+        states = dict(saved["state"])
+        for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
+            if number in states and parameter in parts:
+                parts[parameter]["optimizer"] = map_tensors(copy_to_host, states.pop(number))
+        groups = [_state_in_group(group) for group in saved["param_groups"]]
+        return map_tensors(copy_to_host, {"state": states, "groups": groups})
 
     # ---- Loading
 
-    def load(self, state):
-        """Checks a state as far as this rank alone can, and keeps it for start(). Its weights go into the model at once, because the first
-        forward pass may bypass our hooks."""
-        try:
-            if self._is_follower:
-                state = {**state, "run": self._header(), "outer optimizer": {}}
-            missing = [key for key in ("step", "run", "scheduler") if key not in state]
-            header = missing or json.loads(state["run"])
-            problem = (
-                f"it lacks {missing}"
-                if missing
-                else None
-                if int(state["step"]) >= 0
-                else f"its step is {state['step']}"
-            )
-        except (TypeError, ValueError) as error:
-            problem = repr(error)
-        if problem:
-            raise ValueError(
-                f"load_state_dict: this is not a result of the Synchronizer's state_dict(): {problem}"
-            )
-        if header["model"] != self._model:
-            raise ValueError(
-                "load_state_dict: the state is of another model, whose trained parameters have other names or shapes; resume "
-                "without it"
-            )
-        self.pending = {"outer optimizer": {}, **state, "step": int(state["step"])}
-        self._is_model_newer, self._loaded_averaged_model = False, {}
+    def load(self, state: StateDict) -> None:
+        """Checks a state as far as this rank alone can, and keeps it for start().
+
+        The state's weights go into the model at once, because the first forward pass may bypass our hooks.
+        """
+        self.pending = self._checked(state)
+        self._is_model_newer = False
+        self._loaded_averaged_model = {}
         own = self._own_part()
         [positions_of_site] = state.get("loader positions", [{}])
-        self.positions.load(own.get("loader positions", {}) if own else positions_of_site)
+        self.positions.load(own["loader_positions"] if own else positions_of_site)
         self._write_weights()
 
-    def before_load_of_model(self):
+    def _checked(self, state: StateDict) -> StateDict:
+        try:
+            if self._is_follower:
+                state = {**state, "run": self._header.to_json(), "outer optimizer": {}}
+            if missing := [key for key in ("step", "run", "scheduler") if key not in state]:
+                raise ValueError(f"it lacks {missing}")
+            header = _Header.of(state)
+            step = int(state["step"])
+            if step < 0:
+                raise ValueError(f"its step is {step}")
+        except (TypeError, ValueError) as error:
+            raise ValueError(
+                f"load_state_dict: this is not a result of the Synchronizer's state_dict(): {error}; if "
+                "another version of tutti has saved it, resume from the model alone"
+            ) from None
+        if header.model != self._header.model:
+            raise ValueError(
+                "load_state_dict: the state is of another model, whose trained parameters have other names "
+                "or shapes; resume without it"
+            )
+        return {"outer optimizer": {}, **state, "step": step}
+
+    def before_load_of_model(self) -> None:
         self._is_model_newer = True
 
-    def after_load_of_model(self):
-        """The model of the checkpoint gives way to this rank's. Other weights stay, since the program may only evaluate them."""
-        if self.pending and self._has_saved_weights():
+    def after_load_of_model(self) -> None:
+        """Replaces the checkpoint's model by this rank's. Other weights stay, as for an evaluation."""
+        if self._has_saved_weights():
             self._write_weights()
 
-    def _has_saved_weights(self):
-        """Whether the model has this rank's weights of the pending state, or the common ones."""
-        own = self._own_part()
-        return bool(own) and any(map(self._replica.has_weights, own["samples"]))
+    def _own_part(self) -> _RankState | None:
+        """Returns this rank's part of the pending state, if there is one that belongs to this layout."""
+        saved = self.pending.get(self._replica_key, {}).get(self._rank_key)
+        if not saved or self._run.site:
+            return None
+        [own] = saved
+        is_current = own["step"] == self.pending["step"] and own["run"] == self.pending["run"]
+        return own if is_current and _Header.of(self.pending).layout == self._header.layout else None
 
-    def _has_other_weights(self):
-        """Whether the program has loaded weights after the pending state that do not belong to it. Only replica 0 can tell."""
+    def _saved_parts(self) -> dict[torch.Tensor, StateDict]:
+        """Returns the weights and the optimizer state in the pending state, by parameter."""
+        by_name = self.pending[self._replica_key][self._shard_key]
+        trained = self._replica.trained
+        return {parameter: part for name, parameter in trained.items() for part in by_name[name]}
+
+    def _has_weights(self, sample: torch.Tensor | None) -> bool:
+        return sample is not None and self._replica.has_weights(sample)
+
+    def _has_saved_weights(self) -> bool:
+        """Whether the model has this rank's weights of the pending state, or the averaged ones."""
         own = self._own_part()
-        if (
-            not own
-            or own["optimizers"] is None
-            or not self._is_model_newer
-            or self._own_key != "replica 0"
-            or self._has_saved_weights()
-        ):
+        if not own:
+            return False
+        return self._has_weights(own["own_sample"]) or self._has_weights(own["averaged_sample"])
+
+    def _has_other_weights(self) -> bool:
+        """Whether the program has loaded foreign weights after the pending state. Only replica 0 can tell."""
+        own = self._own_part()
+        can_tell = own and own["optimizers"] is not None and self._replica_key == "replica 0"
+        if not can_tell or not self._is_model_newer or self._has_saved_weights():
             return False
         modes = optimizers.modes_of(self._replica.optimizers)  # the program may have switched them since
         with self._replica.keeping_weights() if modes else contextlib.nullcontext():
@@ -323,209 +434,203 @@ class State:
             optimizers.set_modes(modes)
         return not is_saved
 
-    def _own_part(self):
-        """Returns this rank's entry of the pending state if it has one that belongs to this layout, or else None."""
-        for own in () if self._run.site else self.pending.get(self._own_key, {}).get(self._rank_key, ()):
-            if (own["step"], own["run"]) == (self.pending["step"], self.pending["run"]) and json.loads(
-                own["run"]
-            )["layout"] == self._layout:
-                return own
-        return None
+    def _write_weights(self, with_buffers: bool = True) -> None:
+        own = self._own_part()
+        if not own:
+            return
+        self._parallelism.reshard()
+        if self._has_weights(own["averaged_sample"]) and not self._has_weights(own["own_sample"]):
+            self._loaded_averaged_model = self._replica.snapshot([*self._replica.trained, *own["buffers"]])
+        for parameter, part in self._saved_parts().items():
+            assign(parameter, part["weights"])
+        if with_buffers:
+            self._replica.write(own["buffers"])
 
-    def _saved_parts(self):
-        """Returns the weights and the optimizer state in the pending state, by parameter."""
-        by_name = self.pending[self._own_key][self._shard_key]
-        return {
-            parameter: part for name, parameter in self._replica.trained.items() for part in by_name[name]
-        }
-
-    def _write_weights(self, with_buffers=True):
-        if own := self._own_part():
-            self._parallelism.reshard()
-            if any(map(self._replica.has_weights, own["samples"][1:])) and not self._replica.has_weights(
-                own["samples"][0]
-            ):
-                self._loaded_averaged_model = self._replica.snapshot(
-                    [*self._replica.trained, *own["buffers"]]
-                )
-            for parameter, part in self._saved_parts().items():
-                assign(parameter, part["weights"])
-            self._replica.write(own["buffers"] if with_buffers else {})
-
-    def _outer_arrays(self):
-        """Returns the outer optimizer of the pending state as entries for the engine, or None if it has other shards than this rank."""
-        entries = {}
-        parts = list(self._parts())
-        for key, (name, dtype) in json.loads(self.pending["run"])["arrays"].items():
+    def _outer_arrays(self) -> _Entries | None:
+        """Returns the outer optimizer of the pending state, or None if it has other shards than this rank."""
+        entries: _Entries = {}
+        for key, array in _Header.of(self.pending).outer_arrays.items():
             saved = self.pending["outer optimizer"].get(key)
             if saved is None:
                 continue
-            array, at = (
-                torch.empty(
-                    sum(rows.numel() for _, rows in parts), dtype=getattr(torch, dtype), device="cpu"
-                ),
-                0,
-            )
-            for part, rows in parts:
-                values = saved.get(part)
-                if values is None or values.shape != rows.shape:
-                    return None
-                array[at : at + rows.numel()].copy_(
-                    flat(torch.empty_like(rows, dtype=values.dtype, device="cpu").copy_(values))
-                )
-                at += rows.numel()
-            entries[name] = array
+            values = self._flattened(saved, getattr(torch, array["dtype"]))
+            if values is None:
+                return None
+            entries[array["entry"]] = values
         return entries
+
+    # ---- The start
 
     @torch.inference_mode(False)  # optimizers could not update tensors that were created in that mode
     @torch.no_grad()
-    def start(self, step, has_computed):
+    def start(self, step: int, has_computed: bool) -> None:
         """Begins the run from the pending state, or else at `step` from the model of replica 0. Collective.
 
         `has_computed` says that a forward pass has already updated the buffers.
         """
         pending = self.pending
-        own, arrays = (self._own_part(), self._outer_arrays()) if pending else (None, None)
-        offer = _Offer(
-            pending["step"] if pending else -1,
-            int(short_hash(pending and pending["run"]), 16),
-            own is not None,
-            arrays is not None,
-            bool(pending) and self._has_other_weights(),
-        )
-        offers = [_Offer(*row) for replica in self._run.gather_from_job(offer) for row in replica]
-        is_one_state = len({(each.step, each.header) for each in offers}) == 1 and offer.step >= 0
-        has_outer_state = is_one_state and all(each.has_outer_state for each in offers)
-        has_other_weights = any(each.has_other_weights for each in offers)
-        step = next((each.step for each in offers if each.step >= 0), step)
+        arrays = self._outer_arrays() if pending else None
+        offers = self._gather_offers(has_outer_state=arrays is not None)
+        step = next((each.step for each in offers if each.step != _NO_STATE), step)
         try:
-            if has_other_weights:  # the center would pull them back
-                self._start_from_first_replica(step, {}, is_one_state)
-                self._log_once(
-                    "all replicas go on at step %d from the weights that were loaded after the state, which are not those of its "
-                    "checkpoint",
-                    step,
-                )
-            elif has_outer_state and all(each.has_own_part for each in offers):
-                self._start_exactly(own, arrays, has_computed)
-            else:
-                self._replica.write(self._loaded_averaged_model)
-                self._start_from_first_replica(step, arrays if has_outer_state else {}, is_one_state)
-                self._report_inexact_start(
-                    step, any(each.step >= 0 for each in offers), is_one_state, has_outer_state
-                )
+            self._start_from_offers(offers, step, arrays or {}, has_computed)
         finally:
-            self.pending, self._loaded_averaged_model = None, {}
-        if self._run.schedule.scheduler and pending and pending["scheduler"][0]:
-            self._run.schedule.scheduler.load_state_dict(pending["scheduler"][0])
-        self._run.schedule.continue_at(pending["step"] if pending else step)
+            self.pending = {}
+            self._loaded_averaged_model = {}
+        schedule = self._run.schedule
+        if schedule.scheduler and pending:
+            [scheduler_state] = pending["scheduler"]
+            if scheduler_state:
+                schedule.scheduler.load_state_dict(scheduler_state)
+        schedule.continue_at(pending.get("step", step))
 
-    def _restore(self, entries):
-        is_newcomer = self._run.membership and entries["step"] == 0
-        if self._run.site or not is_newcomer:  # the ranks of a site need not all have loaded a state
-            self._run.change_model(self._run.engine.restore, None if is_newcomer else engine.State(entries))
+    def _gather_offers(self, has_outer_state: bool) -> list[_Offer]:
+        own = _Offer()
+        if self.pending:
+            own = _Offer(
+                step=self.pending["step"],
+                header_hash=int(short_hash(self.pending["run"]), 16),
+                has_own_part=self._own_part() is not None,
+                has_outer_state=has_outer_state,
+                has_other_weights=self._has_other_weights(),
+            )
+        return [_Offer(*row) for ranks in self._run.gather_from_job(own) for row in ranks]
 
-    def _start_from_first_replica(self, step, arrays, is_one_state):
-        header = json.loads(self.pending["run"]) if is_one_state else {}
+    def _start_from_offers(
+        self, offers: list[_Offer], step: int, arrays: _Entries, has_computed: bool
+    ) -> None:
+        has_state = any(each.step != _NO_STATE for each in offers)
+        is_one_state = has_state and len({(each.step, each.header_hash) for each in offers}) == 1
+        has_outer_state = is_one_state and all(each.has_outer_state for each in offers)
+        if any(each.has_other_weights for each in offers):  # the global model would pull them back
+            self._start_from_first_replica(step, {}, is_one_state)
+            self._log_once(
+                f"all replicas go on at step {step} from the weights that were loaded after the state, which "
+                "are not those of its checkpoint"
+            )
+        elif has_outer_state and all(each.has_own_part for each in offers):
+            self._start_exactly(arrays, has_computed)
+        else:
+            self._replica.write(self._loaded_averaged_model)
+            self._start_from_first_replica(step, arrays if has_outer_state else {}, is_one_state)
+            if not has_state:
+                self._warn_of_missing_state(step)
+            elif not has_outer_state:
+                self._warn_of_unusable_state(step, is_one_state)
+            else:
+                self._log_inexact_start(step)
+
+    def _restore(self, entries: _Entries) -> None:
+        run = self._run
+        is_newcomer = run.membership and entries["step"] == 0
+        if not is_newcomer:
+            run.change_model(run.engine.restore, engine.State(entries))
+        elif run.site:  # other ranks of the site may have loaded a state
+            run.change_model(run.site.restore, None)
+
+    def _start_from_first_replica(self, step: int, arrays: _Entries, is_one_state: bool) -> None:
+        entries: _Entries = {"step": step, "ranks_differ": 0, **arrays}
+        header = _Header.of(self.pending) if is_one_state else None
+        if header and self._run.membership:
+            entries |= _entries_of_progress(header.elastic, has_global_model=bool(arrays))
         # After restart(), "auto" must not return to bsp, since the optimizers may differ.
-        header.setdefault("plan", self._run.engine.statistics().plan)
-        plan, elastic = header.get("plan"), header.get("elastic", {}) if self._run.membership else {}
-        if not arrays:  # without its center, the method begins anew
-            elastic = {name: elastic[name] for name in ("run_id", "method/model_version") if name in elastic}
-        if _ABSENCES in elastic:
-            elastic[_ABSENCES] = torch.tensor(elastic[_ABSENCES], dtype=torch.uint64, device="cpu")
-        self._restore(
-            {"step": step, "ranks_differ": 0, **arrays, **elastic, **({_PLAN: plan} if plan else {})}
-        )
-        self._run.extra_exchanges = 0
+        plan = header.plan if header else self._run.plan()
+        if plan:
+            entries[_PLAN] = plan
+        self._restore(entries)
+        self._run.adopt_extra_exchanges(0)
         self._run.share_integer_buffers()
         self._run.share_other_parameters()
         self._replica.note_constants()
 
-    def _is_first_rank(self):
-        return (self._own_key, self._rank_key) == ("replica 0", "rank 0") and not self._is_follower
-
-    def _log_once(self, text, *arguments):
-        if self._is_first_rank():
-            _log.warning("tutti: " + text, *arguments)
-
-    def _report_inexact_start(self, step, has_state, is_one_state, has_outer_state):
-        traits, method = self._run.traits, self._run.method
-        if not self._is_first_rank():
-            return
-        if not has_state:
-            lost = ["outer momentum"] * traits.has_outer_momentum + ["schedule"] * traits.has_phases
-            if lost and step == 0 and any(map(optimizers.has_trained, self._replica.optimizers)):
-                warnings.warn(
-                    f"synchronize: the optimizer has been trained before, but {method!r} begins its {' and its '.join(lost)} anew; "
-                    "to continue a run, save sync.state_dict() too, and load it",
-                    stacklevel=1,
-                )
-        elif not has_outer_state:
-            reason = (
-                "has other shards of the outer optimizer"
-                if is_one_state
-                else "is missing on some ranks, or of different steps"
-            )
-            warnings.warn(
-                f"synchronize: the loaded state {reason}, so training goes on at step {step} from the model of replica 0, without the "
-                "method's state; save it in the same step on all ranks, with torch.distributed.checkpoint or in a file for each",
-                stacklevel=1,
-            )
-        elif step > 0 and not traits.is_bulk_synchronous and not self._run.site:
-            saved = json.loads(self.pending["run"])["layout"]
-            self._log_once(
-                "all replicas go on at step %d from the model of replica 0, since %s",
-                step,
-                "the state does not have the part of each rank"
-                if saved == self._layout
-                else f"the state is of {saved}, but this is {self._layout}",
-            )
-
-    def _start_exactly(self, own, arrays, has_computed):
+    def _start_exactly(self, arrays: _Entries, has_computed: bool) -> None:
+        own = self._own_part()
+        assert own is not None
         modes = optimizers.modes_of(self._replica.optimizers)
         self._write_weights(with_buffers=not has_computed)
         for optimizer, saved in zip(self._replica.optimizers, own["optimizers"] or ()):
             self._load_optimizer(optimizers.holder_of_state(optimizer), saved)
-        self._restore({**own["engine"], **arrays})
-        self._run.extra_exchanges = own["engine"]["step"] - own["step"]
+        self._restore(own["engine"] | arrays)
+        self._run.adopt_extra_exchanges(int(own["engine"]["step"]) - own["step"])
         optimizers.set_modes(modes)
-        self._share_constants(own["buffers"])
+        self._share_constants(changed=own["buffers"])
 
-    def _share_constants(self, changed):
-        """What training does not change is in no state of tutti, and perhaps in no checkpoint. All get that of replica 0, as at first."""
-        numbers, weights = self._replica.fingerprints(), self._replica.weights()
-        own = {*changed, *self._replica.buffer_kinds.private}
-        if numbers:
-            columns = zip(
-                *self._run.gather_from_rail(
-                    [-1 if name in own else number for name, number in numbers.items()]
-                )
-            )
-            self._run.copy_from(
-                0,
-                [
-                    weights[name]
-                    for name, column in zip(numbers, columns)
-                    if -1 not in column and len(set(column)) > 1
-                ],
-            )
-        self._run.share_other_parameters()
-        self._replica.note_constants(changed)
-
-    def _load_optimizer(self, optimizer, saved):
-        states, parts = dict(saved["state"]), self._saved_parts()
+    def _load_optimizer(self, optimizer: Optimizer, saved: StateDict) -> None:
+        states = dict(saved["state"])
+        parts = self._saved_parts()
         for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
             if "optimizer" in parts.get(parameter, {}):
                 present = optimizer.state.get(parameter, {})
                 states[number] = {
-                    key: _placed_like(present.get(key, parameter), values)
-                    if torch.is_tensor(values)
-                    else values
+                    key: _copy_placed_like(present.get(key, parameter), values)
                     for key, values in parts[parameter]["optimizer"].items()
                 }
         now = optimizer.state_dict()
-        groups = [group | numbers for group, numbers in zip(now["param_groups"], saved["groups"])] + now[
-            "param_groups"
-        ][len(saved["groups"]) :]
+        groups = [dict(group) for group in now["param_groups"]]
+        for group, state in zip(groups, saved["groups"]):
+            group.update(state)
         optimizers.load_exactly(optimizer, {**now, "state": states, "param_groups": groups})
+
+    def _share_constants(self, changed: Collection[str]) -> None:
+        """Gives all replicas the tensors of replica 0 that training does not change, as at the first start.
+
+        Such tensors are in no state of tutti, and perhaps in no checkpoint.
+        """
+        if fingerprints := self._replica.fingerprints():
+            not_constant = -1
+            excluded = {*changed, *self._replica.buffer_kinds.private}
+            own = [not_constant if name in excluded else number for name, number in fingerprints.items()]
+            weights = self._replica.weights()
+            for name, *numbers in zip(fingerprints, *self._run.gather_from_rail(own)):
+                if not_constant not in numbers and len(set(numbers)) > 1:
+                    self._run.copy_from(0, [weights[name]])
+        self._run.share_other_parameters()
+        self._replica.note_constants(changed)
+
+    # ---- Reports of a start that is not exact. Only the first rank makes them.
+
+    def _is_first_rank(self) -> bool:
+        return self._replica_key == "replica 0" and self._rank_key == "rank 0" and not self._is_follower
+
+    def _log_once(self, text: str) -> None:
+        if self._is_first_rank():
+            _log.warning("tutti: %s", text)
+
+    def _warn_of_missing_state(self, step: int) -> None:
+        if step > 0 or not self._is_first_rank():
+            return
+        lost = []
+        if self._run.traits.has_outer_momentum:
+            lost.append("its outer momentum")
+        if self._run.traits.has_phases:
+            lost.append("its schedule")
+        if lost and any(map(optimizers.has_trained, self._replica.optimizers)):
+            warnings.warn(
+                f"synchronize: the optimizer has been trained before, but {self._run.method!r} begins "
+                f"{' and '.join(lost)} anew; to continue a run, save sync.state_dict() too, and load it",
+                stacklevel=1,
+            )
+
+    def _warn_of_unusable_state(self, step: int, is_one_state: bool) -> None:
+        if not self._is_first_rank():
+            return
+        if is_one_state:
+            reason = "has other shards of the outer optimizer"
+        else:
+            reason = "is missing on some ranks, or of different steps"
+        warnings.warn(
+            f"synchronize: the loaded state {reason}, so training goes on at step {step} from the model of "
+            "replica 0, without the method's state; save it in the same step on all ranks, with "
+            "torch.distributed.checkpoint or in a file for each",
+            stacklevel=1,
+        )
+
+    def _log_inexact_start(self, step: int) -> None:
+        if step == 0 or self._run.traits.is_bulk_synchronous or self._run.site:
+            return
+        saved_layout = _Header.of(self.pending).layout
+        if saved_layout == self._header.layout:
+            reason = "the state does not have the part of each rank"
+        else:
+            reason = f"the state is of {saved_layout}, but this is {self._header.layout}"
+        self._log_once(f"all replicas go on at step {step} from the model of replica 0, since {reason}")

@@ -1,44 +1,67 @@
-"""Carries out the requests of the engine. This is the only place that calls its next().
+"""Carries out the requests of the engine. This is the only place that calls the engine's next().
 
-The engine asks for a gradient or for an optimizer step, and _next() completes the open request. Normally a gradient request is open while
-the program runs forward and backward. The optimizer's pre-hook submits the gradient and gets the request for the step; the post-hook
-completes that. advance() takes any further steps itself, as on a rank without data.
+The engine asks for a gradient or for an optimizer step. Its next() completes the open request, and returns
+the following one. A normal step goes like this:
 
-Each call that completes a request may wait for other ranks, and may change the model.
+1. A request for a gradient is open while the program runs forward and backward.
+2. The optimizer's pre-hook calls submit_gradient(), which gets the request for the optimizer step. With bsp,
+   the engine averages the gradients in that call.
+3. The optimizer's post-hook calls end_step(), which gets the next request for a gradient. With local SGD, the
+   engine merges and starts its exchanges in that call, also delayed ones.
+
+advance() takes any further optimizer steps itself, as on a rank without data. Each call that completes a
+request may wait for other ranks, and may change the model.
 """
 
+import contextlib
 import enum
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 import torch
+from torch.optim import Optimizer
 
+from .. import engine
 from .._model import optimizers
+from . import site
+from .checks import Checks
 from .epochs import Epoch
-from .run import FOREVER
+from .gradients import Gradients
+from .loads import LoadWatch
+from .run import FOREVER, Run
 
 
 class Phase(enum.Enum):
-    """Where a rank is in the run.
+    """Where a rank is in the run. Only these methods of Steps change the phase:
 
-        WAITING ──start──▶ MET ◀──────meeting────── COMPUTING ◀──step ends── UPDATING or DROPPED
-                            │ ╲──next forward pass──▶   │                             ▲
-                            ▼                           ╰─────gradient submitted──────╯
-                     COMMON or FINISHED
+        from                  method                        to
+        NOT_STARTED, IDLE     start()                       IDLE
+        IDLE                  advance(), open_request()     COMPUTING
+        COMPUTING             submit_gradient()             UPDATING or DROPPED
+        COMPUTING             drop_step()                   DROPPED
+        UPDATING, DROPPED     end_step()                    COMPUTING, or IDLE at the end of batches()
+        UPDATING              complete_update()             likewise
+        COMPUTING, UPDATING   skip_step()                   likewise
+        COMPUTING, UPDATING   wait_at()                     IDLE
+        IDLE                  averaged()                    AVERAGED, and back
+        any                   finish()                      FINISHED
 
-    An elastic run has JOINING in place of MET wherever the next request may bring other members.
+    An elastic run has JOINING in place of IDLE wherever the next request may bring other members, as after
+    start() and join().
     """
 
-    WAITING = enum.auto()  # the run has not begun, so the program may load weights and states in any order
-    MET = enum.auto()  # no request is open
-    JOINING = enum.auto()  # likewise, but the next one may replace the model
+    NOT_STARTED = enum.auto()  # the program may still load weights and states in any order
+    IDLE = enum.auto()  # no request is open
+    JOINING = enum.auto()  # no request is open, and the next one may replace the model
     COMPUTING = enum.auto()  # the engine waits for a gradient
-    UPDATING = enum.auto()  # it waits for the optimizer step
-    DROPPED = enum.auto()  # the members have changed since the gradient was computed, so the current optimizer step must do nothing
-    COMMON = enum.auto()  # inside averaged_model()
+    UPDATING = enum.auto()  # the engine waits for the optimizer step
+    DROPPED = enum.auto()  # the members have changed since backward, so the optimizer step must do nothing
+    AVERAGED = enum.auto()  # inside averaged_model()
     FINISHED = enum.auto()
 
 
-class Meeting(enum.Enum):
-    """Why ranks wait for each other. All must have the same reason."""
+class SyncPoint(enum.Enum):
+    """A synchronization point: a call in which ranks wait for each other. All must be in the same one."""
 
     BATCHES = "the end of batches()"
     AVERAGED_MODEL = "averaged_model()"
@@ -47,180 +70,251 @@ class Meeting(enum.Enum):
     RESTART = "restart(), or the first step after load_state_dict()"
 
 
+class _Arrival(NamedTuple):
+    """What a rank tells the others at a synchronization point."""
+
+    point: int  # an index into SyncPoint
+    steps_without_data: int
+    extra_exchanges: int
+
+
 class Steps:
     """The open request of this rank, and the ways to complete it."""
 
-    def __init__(self, run, gradients, checks, loads):
-        self._run, self._replica, self._gradients, self._checks, self._loads = (
-            run,
-            run.replica,
-            gradients,
-            checks,
-            loads,
-        )
-        self.phase, self.request = Phase.WAITING, None
-        self.until, self.is_in_batches = (
-            FOREVER,
-            False,
-        )  # the step at which the ranks meet, and whether batches() has set it
+    def __init__(self, run: Run, gradients: Gradients, checks: Checks, loads: LoadWatch) -> None:
+        self._run = run
+        self._replica = run.replica
+        self._gradients = gradients
+        self._checks = checks
+        self._loads = loads
+        self.phase = Phase.NOT_STARTED
+        self.request: engine.Request | site.Request | None = None
         self.epoch = Epoch(run)
-        self._joined_at = None  # the step of an elastic run, until the first step or epoch
+        self.stepped: set[Optimizer] = set()  # the optimizers that have taken the current step
+        self.takes_own_step = False  # whether this class is calling the optimizers, instead of the program
+        self._until = FOREVER  # the step at which the engine stops making requests
+        self._is_in_batches = False
+        self._joined_at: int | None = None  # the step of an elastic run, until the first step or epoch
         self._has_submitted = False
-        self.stepped = set()  # the optimizers that have taken the current step
-        self.takes_own_step = False  # whether advance() is calling the optimizers
-        self._steps_without_data = self._drops = self._exchanges = 0
+        self._steps_without_data = 0  # since the last synchronization point
+        self._drops = 0  # as last seen in the engine's statistics
+        self._exchanges = 0  # likewise
 
-    def require_training(self, call):
-        if self.phase in (Phase.FINISHED, Phase.COMMON):
-            raise RuntimeError(
-                f"synchronize: {call} {'inside averaged_model()' if self.phase is Phase.COMMON else 'after the run has ended'}"
-            )
+    @property
+    def shares_gradient(self) -> bool:
+        """Whether a request is open, and the ranks average the gradient of its step."""
+        return self.request is not None and self.request.shares_gradient
 
-    def _next(self, has_data=True):
-        """Gets the next request. Of the pauses of an epoch, the program notices only the last."""
-        while not self._next_before_pause(has_data) and self._run.step() >= self.epoch.pause:
+    @property
+    def is_running(self) -> bool:
+        return self.phase not in (Phase.NOT_STARTED, Phase.FINISHED)
+
+    def require_training(self, call: str) -> None:
+        if self.phase is Phase.AVERAGED:
+            raise RuntimeError(f"synchronize: {call} inside averaged_model()")
+        if self.phase is Phase.FINISHED:
+            raise RuntimeError(f"synchronize: {call} after the run has ended")
+
+    # ---- Between steps
+
+    def start(self) -> None:
+        """Call it when the engine has got its first state, or a new one."""
+        self.request = None
+        self.phase = Phase.JOINING if self._run.membership else Phase.IDLE
+
+    def join(self) -> None:
+        """Joins an elastic run without opening a request, for which a slow member would skip steps."""
+        self._advance_until(self._run.step(), has_data=True)
+        self.phase = Phase.JOINING
+        self._joined_at = self._run.step()
+
+    def open_request(self) -> None:
+        """Gets a request for a gradient, even if the program steps beyond the end of batches()."""
+        if not self.advance():
+            self._until = FOREVER
+            self.advance()
+
+    def skip_no_further_than(self, step: int) -> None:
+        """Limits a loop without batches(), whose slow rank would skip steps beyond the schedule."""
+        self._until = step
+        self.epoch.note_limit_by_step()
+
+    def begin_epoch(self, loader: Iterable, until: int) -> None:
+        self._until = until
+        self._is_in_batches = True
+        first_step = self._run.step() if self._joined_at is None else self._joined_at
+        self._joined_at = None
+        self.epoch.begin(loader, first_step, until)
+
+    def leave_epoch(self) -> None:
+        """Call it when the program leaves batches(), at its end or earlier."""
+        self._is_in_batches = False
+        if not self.request or self._run.traits.is_lockstep:  # rounds that have begun keep their end
+            self._until = FOREVER
+
+    @contextlib.contextmanager
+    def averaged(self) -> Iterator[None]:
+        """A context in which the tensors hold the averaged model, so that no step is allowed."""
+        before = self.phase
+        self.phase = Phase.AVERAGED
+        try:
+            yield
+        finally:
+            self.phase = before
+
+    def finish(self) -> None:
+        self.phase = Phase.FINISHED
+
+    # ---- A step of the program
+
+    def submit_gradient(self) -> bool:
+        """Completes the request for a gradient. Returns whether a step with an averaged gradient follows."""
+        if not self._is_in_batches and self._has_submitted:  # a loop may read the step at its end
+            self.epoch.note_step_outside()
+        self._has_submitted = True
+        self._joined_at = None
+        self._next(has_data=True)
+        self._checks.after_exchange_of_gradients()
+        if self._run.membership and self.phase is not Phase.UPDATING:
+            self.drop_step()
+        return self.phase is Phase.UPDATING and self.shares_gradient
+
+    def prepare_update(self, has_contributed: bool) -> None:
+        """Call it just before an optimizer step."""
+        if self.request and self.request.shares_gradient:
+            self._gradients.use_mean_settings(self.request.rate_factor, has_contributed)
+        if not self._run.traits.is_lockstep:
+            first_group = self._replica.optimizers[0].param_groups[0]
+            self._run.own_engine.set_learning_rate(float(first_group.get("lr") or 0))
+
+    def note_stepped(self, optimizer: Optimizer) -> list[Optimizer]:
+        """Returns the optimizers that have yet to take the current step."""
+        self.stepped.add(optimizer)
+        return [each for each in self._replica.optimizers if each not in self.stepped]
+
+    def end_step(self) -> None:
+        """Completes the request that the program's optimizer step has answered."""
+        if self.phase is Phase.DROPPED:  # the next request is open already
+            self.stepped.clear()
+            self._follow_request()
+        else:
+            self._advance(has_data=True)
+        self._loads.remember()
+
+    def drop_step(self) -> None:
+        """Makes the program's call of step() do nothing: optimizers skip parameters without a gradient."""
+        self.phase = Phase.DROPPED
+        self._follow_schedule()
+        self._replica.clear_gradients()
+
+    def complete_update(self, counts_as_step: bool = False) -> None:
+        """Ends an exchange in backward that no optimizer step has followed.
+
+        That happens when the program accumulates gradients, or when all ranks skip a step.
+        """
+        if self.phase is not Phase.UPDATING:
+            return
+        if self.shares_gradient and not counts_as_step and not self.stepped:
+            self._run.count_extra_exchange()
+        self._gradients.use_own_settings()
+        self.advance()
+
+    def skip_step(self) -> None:
+        """Counts a step that this rank has not taken, to stay in the same iteration as the others."""
+        if self.phase is Phase.COMPUTING:
+            if self.shares_gradient:
+                self._gradients.write_all(is_zero=True)
+            if self.submit_gradient():
+                self._step_with_averaged_gradient()
+            self._follow_request()
+        self.complete_update(counts_as_step=True)
+
+    # ---- Calls of the engine
+
+    def advance(self, has_data: bool = True) -> bool:
+        """Completes the open request, and takes the optimizer steps for which the engine asks.
+
+        Returns whether the engine then wants a gradient. Otherwise no request is open.
+        """
+        with self._loads.while_engine_writes():
+            self._advance(has_data)
+        return self.request is not None
+
+    def _advance_until(self, step: int, has_data: bool) -> None:
+        before = self._until
+        self._until = step
+        self.advance(has_data)
+        self._until = before
+
+    def _advance(self, has_data: bool) -> None:
+        self.stepped.clear()
+        while True:
+            self._next(has_data)
+            self._follow_schedule()
+            if not self.request and not self._is_in_batches:
+                self._until = FOREVER
+            if self.phase is not Phase.UPDATING:
+                return
+            self._step_with_averaged_gradient()
+            if not has_data:
+                self._steps_without_data += 1
+
+    def _next(self, has_data: bool) -> None:
+        """Gets the next request. A new generation of an elastic run may then be several steps ahead."""
+        may_jump = self._run.membership and self.request and has_data
+        expected_step = self._run.step() + 1 if may_jump else None
+        self._next_across_pauses(has_data)
+        if expected_step is not None:
+            self.epoch.note_jump(self._run.step() - expected_step)
+
+    def _next_across_pauses(self, has_data: bool) -> None:
+        """Of the pauses of an epoch, the program notices only the last; see epochs.py."""
+        while True:
+            self._call_engine(has_data)
+            if self.request or self._run.step() < self.epoch.pause:
+                return
             self.epoch.pass_pause()
-            ends_loop = self.epoch.is_over and self.is_in_batches and has_data
-            if ends_loop or self._run.step() >= self.until:
-                break
-        return self.request
+            ends_loop = self.epoch.is_over and self._is_in_batches and has_data
+            if ends_loop or self._run.step() >= self._until:
+                return
 
-    def _next_before_pause(self, has_data):
+    def _call_engine(self, has_data: bool) -> None:
         run = self._run
         if run.membership:  # if the call raises an error, the process is in no generation
-            self.request, self.phase = None, Phase.JOINING
-        until = min(min(self.until, self.epoch.pause) + run.extra_exchanges, FOREVER)
+            self.request = None
+            self.phase = Phase.JOINING
+        until = min(min(self._until, self.epoch.pause) + run.extra_exchanges, FOREVER)
         self.request = run.change_model(run.engine.next if has_data else run.engine.next_without_data, until)
         self._follow_request()
         if run.membership:
             run.membership._report_change()
         if run.traits.remembers_model:
-            self._follow_statistics(run.engine.statistics())
-        return self.request
+            self._follow_statistics()
 
-    def _follow_statistics(self, now):
+    def _follow_request(self) -> None:
+        if not self.request:
+            self.phase = Phase.IDLE
+        elif self.request.wants_gradient:
+            self.phase = Phase.COMPUTING
+        else:
+            self.phase = Phase.UPDATING
+
+    def _follow_statistics(self) -> None:
+        now = self._run.engine.statistics()
         self.epoch.note_pace(now.pace)
-        if now.drops != self._drops:
+        if now.drops != self._drops:  # the replica has diverged, and the engine has reset it
+            self._drops = now.drops
             for optimizer in self._replica.optimizers:
                 optimizers.clear(optimizer, self._run.parallelism.sharers)
-        has_exchanged, self._drops, self._exchanges = (
-            now.exchanges != self._exchanges,
-            now.drops,
-            now.exchanges,
-        )
-        if has_exchanged:
+        if now.exchanges != self._exchanges:
+            self._exchanges = now.exchanges
             self._loads.require_no_jump()
 
-    def _follow_request(self):
-        self.phase = (
-            Phase.MET
-            if not self.request
-            else Phase.COMPUTING
-            if self.request.wants_gradient
-            else Phase.UPDATING
-        )
+    def _follow_schedule(self) -> None:
+        step = self.request.step - self._run.extra_exchanges if self.request else self._run.step()
+        self._run.schedule.follow(step)
 
-    def _follow_schedule(self):
-        self._run.schedule.follow(
-            self.request.step - self._run.extra_exchanges if self.request else self._run.step()
-        )
-
-    def join(self):
-        """Joins an elastic run without a request, for which a slow member would skip steps."""
-        until = self.until
-        self.until = self._run.step()
-        self.advance()
-        self.until = until
-        self.phase = Phase.JOINING
-        self._joined_at = self._run.step()
-
-    def skip_no_further_than(self, step):
-        """For a loop without batches(), whose slow rank would skip steps beyond the schedule."""
-        self.until = step
-        self.epoch.note_limit_by_step()
-
-    def begin_epoch(self, loader, until):
-        self.until = until
-        self.is_in_batches = True
-        first_step = self._run.step() if self._joined_at is None else self._joined_at
-        self._joined_at = None
-        self.epoch.begin(loader, first_step, until)
-
-    def submit_gradient(self):
-        """Completes the request for a gradient. Returns whether an optimizer step with a common gradient follows."""
-        if not self.is_in_batches and self._has_submitted:  # a loop may read the step at its end
-            self.epoch.note_step_outside()
-        self._has_submitted = True
-        self._joined_at = None
-        step = self._run.step()
-        self._next()
-        self._checks.after_exchange_of_gradients()
-        if self._run.membership and self.phase is not Phase.UPDATING:
-            self.epoch.note_jump(self._run.step() - step - 1)
-            self.drop_step()
-        return self.phase is Phase.UPDATING and self.request.shares_gradient
-
-    def drop_step(self):
-        """The program's call of step() cannot be cancelled, but optimizers leave parameters without a gradient alone."""
-        self.phase = Phase.DROPPED
-        self._follow_schedule()
-        self._replica.clear_gradients()
-
-    def end_step(self):
-        """Completes the request that the program's optimizer step has answered."""
-        if self.phase is Phase.DROPPED:  # the next one is open already
-            self.stepped.clear()
-            self._follow_request()
-        else:
-            step = self._run.step()
-            self._advance(has_data=True)
-            if self._run.membership:
-                self.epoch.note_jump(self._run.step() - step - 1)
-        self._loads.remember()
-
-    def advance(self, has_data=True):
-        """Completes the open request, and takes optimizer steps until the engine wants a gradient or nothing. Returns that request."""
-        with self._loads.while_engine_writes():
-            return self._advance(has_data)
-
-    def _advance(self, has_data):
-        self.stepped.clear()
-        while True:
-            request = self._next(has_data)
-            self._follow_schedule()
-            if not request and not self.is_in_batches:
-                self.until = FOREVER
-            if self.phase is not Phase.UPDATING:
-                return request
-            self._step_with_common_gradient()
-            self._steps_without_data += not has_data
-
-    def complete_update(self, counts=False):
-        """Ends an exchange in backward that no optimizer step has followed, as when the program accumulates, or all ranks skip a step."""
-        if self.phase is Phase.UPDATING:
-            self._run.extra_exchanges += self.request.shares_gradient and not counts and not self.stepped
-            self._gradients.use_own_settings()
-            self.advance()
-
-    def skip_step(self):
-        """Counts a step that this rank has not taken, so that it stays in the same iteration as the others."""
-        if self.phase is Phase.COMPUTING:
-            if self.request.shares_gradient:
-                self._gradients.write_all(is_zero=True)
-            if self.submit_gradient():
-                self._step_with_common_gradient()
-            self._follow_request()
-        self.complete_update(counts=True)
-
-    def prepare_update(self, has_contributed):
-        if self.request.shares_gradient:
-            self._gradients.use_common_settings(self.request.rate_factor, has_contributed)
-        if not self._run.traits.is_lockstep:
-            self._run.engine.set_learning_rate(
-                float(self._replica.optimizers[0].param_groups[0].get("lr") or 0)
-            )
-
-    def _step_with_common_gradient(self):
+    def _step_with_averaged_gradient(self) -> None:
         self._gradients.read()
         self.prepare_update(has_contributed=False)
         self.takes_own_step = True
@@ -230,63 +324,71 @@ class Steps:
         finally:
             self.takes_own_step = False
             self._gradients.use_own_settings()
-        self._replica.clear_gradients()  # the program may have cleared its gradients already
+        self._replica.clear_gradients()  # the program may have called zero_grad() already
 
-    # ---- Meetings
+    # ---- Synchronization points
 
-    @torch.inference_mode(
-        False
-    )  # a rank without data may take its first optimizer step here, which creates state
-    def meet(self, reason):
-        """Takes part in the exchanges of the other ranks until all have called this. With a membership, only finish() waits."""
-        run, until = self._run, self.until
+    # A rank without data may take its first optimizer step here, which creates the optimizer's state.
+    @torch.inference_mode(False)
+    def wait_at(self, point: SyncPoint) -> None:
+        """Takes part in the exchanges of the other ranks until all have reached the point.
+
+        In an elastic run, only finish() waits.
+        """
+        until = self._until  # advance() may reset it
         self.complete_update()
-        run.parallelism.reshard()
-        if run.membership:
-            self.until = (
-                FOREVER if reason is Meeting.FINISH else run.step()
-            )  # otherwise the open request is just withdrawn
-            if self.request or reason is Meeting.FINISH:
-                self.advance(has_data=False)
-            else:  # a new request could change the members, and so the model, while the program saves or evaluates it
-                self.phase = Phase.JOINING
-            self.until = until
+        self._run.parallelism.reshard()
+        if self._run.membership:
+            self._stop_member_at(point)
+            self._until = until
             return
         self.advance(has_data=False)
-        if (
-            run.step() >= until
-        ):  # the other ranks need not be here, and this one has taken the same steps as they
-            return
-        reasons = list(Meeting)
-        numbers, idle_steps, extra = zip(
-            *run.gather_from_rail([reasons.index(reason), self._steps_without_data, run.extra_exchanges])
-        )
-        for rank, other in enumerate(numbers):
-            if other != numbers[0]:
+        # At `until`, the other ranks need not be here, and this one has taken the same steps as they.
+        if self._run.step() < until:
+            self._compare_arrivals(point)
+
+    def _stop_member_at(self, point: SyncPoint) -> None:
+        if point is SyncPoint.FINISH:
+            self._advance_until(FOREVER, has_data=False)
+        elif self.request:
+            self._advance_until(self._run.step(), has_data=False)  # only withdraws the request
+        else:
+            # A new request could change the members, and so the model, while the program saves or evaluates.
+            self.phase = Phase.JOINING
+
+    def _compare_arrivals(self, point: SyncPoint) -> None:
+        run = self._run
+        points = list(SyncPoint)
+        own = _Arrival(points.index(point), self._steps_without_data, run.extra_exchanges)
+        arrivals = [_Arrival(*row) for row in run.gather_from_rail(own)]
+        first = arrivals[0]
+        for replica, other in enumerate(arrivals):
+            if other.point != first.point:
                 raise RuntimeError(
-                    f"synchronize: replica 0 is at {reasons[numbers[0]].value}, but replica {rank} is at {reasons[other].value}; "
-                    "all ranks must make these calls equally often, for example after each `for batch in sync.batches(…)`"
+                    f"synchronize: replica 0 is at {points[first.point].value}, but replica {replica} is at "
+                    f"{points[other.point].value}; all ranks must make these calls equally often, for "
+                    "example after each `for batch in sync.batches(…)`"
                 )
-        self._steps_without_data, run.extra_exchanges = 0, max(extra)
+        self._steps_without_data = 0
+        run.adopt_extra_exchanges(max(each.extra_exchanges for each in arrivals))
+        idle_steps = [each.steps_without_data for each in arrivals]
         if max(idle_steps) > 0:
             self._checks.stop_comparing_drift()
-            if run.traits.is_lockstep and run.engine.are_replicas_identical():
-                self._repair_idle_replicas(idle_steps.index(min(idle_steps)))
+            if run.traits.is_lockstep and run.own_engine.are_replicas_identical():
+                self._repair_idle_replicas(source=idle_steps.index(min(idle_steps)))
 
-    def _repair_idle_replicas(self, source):
-        """A program may clip the average before a step, or clamp weights after it, which a rank without data has not done."""
-        replica, scaler = self._replica, self._run.scaler
+    def _repair_idle_replicas(self, source: int) -> None:
+        """A program may clip gradients or clamp weights, which a rank without data has not done."""
+        replica = self._replica
         states = [
             values
             for each in replica.parameters
             for values in replica.optimizer_of[each].state.get(each, {}).values()
         ]
         self._run.copy_from(source, [*replica.parameters, *filter(torch.is_tensor, states)])
+        scaler = self._run.scaler
         if scaler and scaler.is_enabled():
-            state = scaler.state_dict()
-            self._run.copy_from(
-                source, [numbers := torch.tensor(list(state.values()), dtype=torch.float64, device="cpu")]
-            )
-            scaler.load_state_dict(
-                {key: type(state[key])(number) for key, number in zip(state, numbers.tolist())}
-            )
+            own = scaler.state_dict()
+            numbers = torch.tensor(list(own.values()), dtype=torch.float64, device="cpu")
+            self._run.copy_from(source, [numbers])
+            scaler.load_state_dict({key: type(own[key])(each) for key, each in zip(own, numbers.tolist())})
