@@ -65,7 +65,8 @@ checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output
 # The Trainer would take one more step if it resumed a complete run.
 is_complete = checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps
 model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint if is_complete else options.model)
-model.should_save_on_this_rank = bool  # otherwise only rank 0 writes weights, despite save_on_each_node
+# Despite save_on_each_node, only rank 0 would write the result. The callback fixes that only during train().
+model.should_save_on_this_rank = bool
 trainer = transformers.Trainer(
     model,
     transformers.TrainingArguments(
