@@ -2,11 +2,9 @@
 
 import contextlib
 import dataclasses
-import functools
 import os
 import pathlib
 import time
-import types
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import ParamSpec, TypeVar
@@ -47,8 +45,14 @@ class Options:
 
 def _weak(method: Callable[_P, _T]) -> Callable[_P, _T]:
     """Returns a bound method that does not keep its object alive."""
-    assert isinstance(method, types.MethodType)
-    return functools.partial(method.__func__, weakref.proxy(method.__self__))
+    reference = weakref.WeakMethod(method)
+
+    def call(*arguments: _P.args, **keywords: _P.kwargs) -> _T:
+        alive = reference()
+        assert alive is not None
+        return alive(*arguments, **keywords)
+
+    return call
 
 
 class Run:
