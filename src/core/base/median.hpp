@@ -1,7 +1,9 @@
 #pragma once
 
 #include <algorithm>
+#include <functional>
 #include <iterator>
+#include <utility>
 #include <vector>
 
 #include "base/clock.hpp"
@@ -9,12 +11,18 @@
 namespace tutti::base {
 
 /// Returns the median (the upper median for an even count), or zero if `values` is empty.
-template <class T>
-T median(std::vector<T> values) {
+template <class T, class Less = std::ranges::less>
+T median(std::vector<T> values, Less less = {}) {
   if (values.empty()) return T{};
   const auto middle = values.begin() + std::ssize(values) / 2;
-  std::ranges::nth_element(values, middle);
+  std::ranges::nth_element(values, middle, less);
   return *middle;
+}
+
+/// Like median(), but returns the lower of two middle values.
+template <class T>
+T lower_median(std::vector<T> values) {
+  return median(std::move(values), std::ranges::greater());
 }
 
 /// Runs `call` repeatedly, and returns its median duration in seconds.

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "base/finite.hpp"
+#include "base/median.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/diverged_alone.hpp"
 #include "synchronizer/payload.hpp"
@@ -36,8 +37,7 @@ methods::Graph graph_from_step(const methods::Graph& graph, std::uint64_t first_
 Seconds median_step(std::span<const RankReport> reports) {
   std::vector<double> steps;
   for (const RankReport& report : reports) steps.push_back(report.last_duration);
-  std::ranges::sort(steps);
-  return Seconds(steps.empty() ? 0 : steps[(steps.size() - 1) / 2]);
+  return Seconds(base::lower_median(std::move(steps)));
 }
 
 /// Ranks take local steps while their replicas are averaged in rounds in the background.

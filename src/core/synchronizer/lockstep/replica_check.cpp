@@ -11,6 +11,7 @@
 #include <tuple>
 #include <utility>
 
+#include "base/median.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
@@ -30,13 +31,6 @@ constexpr std::uint8_t max_drops = 3;
 /// Values of the optimizer's state that are checked in an exchange.
 constexpr std::size_t max_sample = 256;
 
-/// Of two middle values, the upper or the lower.
-double median_of(std::vector<double> values, bool is_upper) {
-  const auto middle = values.begin() + (std::ssize(values) - (is_upper ? 0 : 1)) / 2;
-  std::ranges::nth_element(values, middle);
-  return *middle;
-}
-
 /// Whether a report tells how large the deltas of a healthy rank are.
 bool is_reference(const Report& report) {
   return report.steps > 0 && report.presence > 0 && report.largest_norm > 0 &&
@@ -55,7 +49,7 @@ std::optional<double> expected_norm(const Report& own, std::span<const Report> r
     if (own.size == Report::Size::familiar && more_steps > 1) continue;
     others.push_back(static_cast<double>(other.largest_norm) * more_steps);
   }
-  return others.empty() ? std::nullopt : std::optional(median_of(std::move(others), true));
+  return others.empty() ? std::nullopt : std::optional(base::median(std::move(others)));
 }
 
 /// Saturates at infinity.
@@ -229,7 +223,7 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
   if (norms.empty()) return;
   // The reference norm is at most halved per period, so that one small delta does not lower the threshold.
   usual_norm_ = std::max(usual_norm_ / std::exp2(1 / exchanges_per_period),
-                         static_cast<float>(median_of(std::move(norms), false)));
+                         static_cast<float>(base::lower_median(std::move(norms))));
   if (!is_healthy[rank] || own.steps == 0) return;
   part.norm = own.norm;
   usual_norm_ = std::max(usual_norm_, own.norm);
