@@ -273,7 +273,10 @@ def test_unusual_buffers_and_layers_that_change_their_own_weights_raise_no_alarm
             "ids": torch.arange(3).expand(2, 3),
         }.items():
             model.register_buffer(name, buffer)
-        with no_warning(), synchronize(model, optimizer := adam(model), "diloco:period=2", "int4") as sync:
+        with (
+            no_warning(),
+            synchronize(model, optimizer := adam(model), "diloco:period=2", "int4", batch_size=8) as sync,
+        ):
             for _ in range(3):
                 for tokens in torch.arange(48).view(16, 3):
                     model(tokens).sum().backward()

@@ -22,9 +22,7 @@ CLASSES = {name: getattr(tutti_torch, name) for name in catalog.__all__}
 def test_each_method_and_codec_has_a_class_with_its_defaults_and_a_stub():
     for base, option in ((Method, "--list-sync"), (Codec, "--list-codecs")):
         offered = {name for name, text in listed(option).items() if "Only in tutti train" not in text}
-        assert {
-            str(each()) for each in CLASSES.values() if issubclass(each, base) and each is not DiLoCo
-        } == offered
+        assert {str(each()) for each in CLASSES.values() if issubclass(each, base)} == offered
     stub = ast.parse(pathlib.Path(catalog.__file__).with_suffix(".pyi").read_text())
     assert {node.name for node in stub.body if isinstance(node, ast.ClassDef)} == CLASSES.keys()
     assert (
@@ -38,7 +36,8 @@ def test_a_value_is_its_string():
         str(Local(period=32, fragments=4, outer_momentum="auto", pace=[1, 0.5]))
         == "local:period=32:outer-momentum=auto:fragments=4:pace=1,0.5"
     )
-    assert str(DiLoCo(period=100)) == "local:period=100:outer-lr=0.7:outer-momentum=0.9:nesterov=on"
+    assert str(DiLoCo(period=100)) == "diloco:period=100"
+    assert str(DiLoCo(nesterov=False)) == "diloco:nesterov=off"
     assert str(dataclasses.replace(Int4(feedback=False), block=128)) == "int4:block=128:feedback=off"
     # These defaults depend on the number of ranks, and on another option.
     assert (

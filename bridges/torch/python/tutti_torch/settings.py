@@ -15,7 +15,6 @@ from torch import nn
 from . import engine
 
 _Kind = engine.Option.Kind
-_DILOCO = {"outer-lr": "0.7", "outer-momentum": "0.9", "nesterov": "on"}  # Douillard et al., DiLoCo, 2023
 
 
 def _spelled(value: object) -> str:
@@ -24,7 +23,8 @@ def _spelled(value: object) -> str:
     return ",".join(map(_spelled, value)) if isinstance(value, tuple) else str(value)
 
 
-def _default_of(option: engine.Option, text: str) -> bool | int | float | str | None:
+def _default_of(option: engine.Option) -> bool | int | float | str | None:
+    text = option.fallback
     if not text:
         return None
     if option.kind == _Kind.flag:
@@ -97,7 +97,7 @@ class _Setting:
             value = getattr(self, field)
             if option.name == "fragments" and isinstance(value, tuple):
                 value = len(value)
-            if value is not None and value != _default_of(option, option.fallback):
+            if value is not None and value != _default_of(option):
                 parts.append(f"{option.name}={_spelled(value)}")
         return ":".join(parts)
 
@@ -129,12 +129,10 @@ class Codec(_Setting):
         object.__setattr__(self, "skip", _items(self.skip))
 
 
-def _class_of(
-    name: str, entry: engine.CatalogEntry, base: type[_Setting], defaults: Mapping[str, str] | None = None
-) -> type[_Setting]:
+def _class_of(name: str, entry: engine.CatalogEntry, base: type[_Setting]) -> type[_Setting]:
     fields = []
     for option in entry.options:
-        default = _default_of(option, (defaults or {}).get(option.name, option.fallback))
+        default = _default_of(option)
         annotation = _type_of(option) + (" | None" if default is None else "")
         fields.append((option.name.replace("-", "_"), annotation, default))
     made = dataclasses.make_dataclass(
@@ -150,14 +148,9 @@ def make_classes() -> dict[str, type[_Setting]]:
     classes: dict[str, type[_Setting]] = {}
     for base, entries in ((Method, engine.list_methods()), (Codec, engine.list_codecs())):
         for entry in entries:
-            name = "".join(map(str.capitalize, entry.name.split("-")))
-            if name in classes:
-                name += base.__name__
+            words = entry.name.split("-")
+            name = "DiLoCo" if entry.name == "diloco" else "".join(map(str.capitalize, words))
             classes[name] = _class_of(name, entry, base)
-    classes["DiLoCo"] = _class_of("DiLoCo", classes["Local"]._entry, classes["Local"], _DILOCO)
-    classes[
-        "DiLoCo"
-    ].__doc__ = "`Local` with the outer optimizer of Douillard et al., DiLoCo, 2023: Nesterov momentum."
     return classes
 
 
@@ -219,13 +212,6 @@ def strings_of(method: Method | str, codec: Codec | str | None) -> tuple[str, st
     codec = codec_string("synchronize", codec)
     if not codec:
         text, codec = engine.split_setting(text)
-    name, given = parse_method(text)
-    if name == "diloco":
-        text = (
-            "local"
-            + text.removeprefix(name)
-            + "".join(f":{key}={value}" for key, value in _DILOCO.items() if key not in given)
-        )
     return text, codec
 
 

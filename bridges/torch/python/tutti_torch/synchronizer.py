@@ -38,10 +38,10 @@ def _check_batch_size(batch_size: int | None, method: str) -> None:
         return
     if operator.index(batch_size) < 1:
         raise ValueError(f"synchronize: batch_size={batch_size}; expected at least one sample")
-    if not method.startswith(("bsp", "local", "auto")):
+    if not method.startswith(("bsp", "local", "diloco", "auto")):
         raise ValueError(
             f"synchronize: {method!r} does not weight replicas by batch_size=; "
-            "use bsp, local or auto, or leave it out"
+            "use bsp, local, diloco or auto, or leave it out"
         )
 
 
@@ -292,7 +292,7 @@ def synchronize(
         model: A module with float32, bfloat16 or float16 parameters. It may use DistributedDataParallel,
             FSDP2, HSDP and tensor parallelism.
         optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays in the
-            replica unless the method has the option `momentum=` or `second-moment=`.
+            replica unless the method has the option `optimizer-state=` or `second-moment=`.
         method: Such as `Local(period=16, fragments=model.layers)`, `DiLoCo(period=100)`, or the string
             "local:period=16"; see docs/methods.md. "auto" chooses a method and a codec from the speed of
             steps and link. With it, and with `pace=`, slow ranks skip steps, so end the loop by

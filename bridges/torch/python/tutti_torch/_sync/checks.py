@@ -186,8 +186,8 @@ class Checks:
 
     def _refuse_momentum(self, optimizer: Optimizer) -> NoReturn:
         raise ValueError(
-            f"synchronize: {type(optimizer).__name__} has no momentum that tutti can find, so momentum= in "
-            f"{self._run.method!r} would do nothing; leave that option out"
+            f"synchronize: {type(optimizer).__name__} has no momentum that tutti can find, so "
+            f"optimizer-state= in {self._run.method!r} would do nothing; leave that option out"
         )
 
     def _require_lasting_exchanges(self, optimizer: Optimizer) -> None:
