@@ -41,10 +41,9 @@ def accuracy_in(log):
 
 
 def listed(option):
-    """Maps the names that --list-codecs or --list-sync prints, without auto, to their descriptions
-    on one line."""
+    """Maps the names that --list-codecs or --list-sync prints to their descriptions on one line."""
     entries = re.findall(
-        r"^(?!auto )([a-z0-9-]+)\s(.*\n(?: .*\n)*)",
+        r"^([a-z0-9-]+)\s(.*\n(?: .*\n)*)",
         subprocess.check_output([TUTTI, "train", option], text=True),
         re.MULTILINE,
     )

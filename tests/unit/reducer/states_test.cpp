@@ -254,11 +254,14 @@ TEST_CASE("after a change of the codec, the residuals of ranks and owners have t
   const auto second = codecs::make_codec("int8");
   for (const Op op : {Op::sum, Op::average}) {
     run_local(3, {}, [&](Communicator& world) {
-      reducer::CodecStates states(world, std::array{Reducer::Parameter{.name = "a", .count = 1}}, op);
-      states.assign(0, first.get(), "blocktopk");
-      states.all()[0]->local.array(residual_name, 1)[0] = 2;  // a part of this rank's gradient
-      states.all()[0]->owner.array(residual_name, 1)[0] = 5;  // a part of the result
-      states.assign(0, second.get(), "int8");
+      const std::array parameters{Reducer::Parameter{.name = "a", .count = 1}};
+      reducer::CodecStates before(world, parameters, op);
+      before.assign(0, *first, "blocktopk");
+      before.all()[0]->local.array(residual_name, 1)[0] = 2;  // a part of this rank's gradient
+      before.all()[0]->owner.array(residual_name, 1)[0] = 5;  // a part of the result
+      reducer::CodecStates states(world, parameters, op);
+      states.assign(0, *second, "int8");
+      states.restore(before.save_local(1), {}, true);
       double sent = 0;
       while (states.has_residual(0)) sent += static_cast<double>(states.next_residual_part(0)[0]);
       CHECK(sent == Approx(2 + 5 * (op == Op::average ? 3 : 1)));

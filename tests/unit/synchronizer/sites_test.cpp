@@ -319,7 +319,7 @@ TEST_CASE("a rank on which the last exchange has failed gets its record, and not
     const Driver after(world, tensors, options, true);
     const std::uint64_t sent = world.traffic().bytes;
     const Transfer transfer = transfer_state(
-        after.run(), own, {.last_merge = world.rank() == 0 ? LastMerge() : before.run().last_merge});
+        after.run(), own, {.last_merge = world.rank() == 0 ? LastMerge() : before.run().elastic->last_merge});
     bytes += transfer.sent_bytes + world.traffic().bytes - sent;
     const std::span<const float> global_model = own.array<float>("method/center");
     global_models[static_cast<std::size_t>(world.rank())].assign(global_model.begin(), global_model.end());
