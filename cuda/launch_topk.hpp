@@ -66,6 +66,9 @@ struct Scatter {
   const float* value = nullptr;
   float* out = nullptr;
   std::uint64_t count = 0;  ///< maximum number of entries
+  /// Elements of `out`. Entries beyond them are ignored: after an aborted transfer, the kernels that are
+  /// already on the stream still run, on a message that has never arrived.
+  std::uint64_t size = 0;
 };
 
 /// Writes all entries to their places in `out`, or adds them if `add` is true. If `sends_bf16` is true,

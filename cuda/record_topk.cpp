@@ -110,7 +110,8 @@ class TopKRecorder {
                        .index = at<std::uint32_t>(message, layout.index),
                        .value = at<float>(message, layout.value),
                        .out = request_.bucket.data() + run.at,
-                       .count = layout.max_count});
+                       .count = layout.max_count,
+                       .size = run.count});
       message += layout.bytes;
     }
     commands_.add([calls, add, sends_bf16 = selection_.sends_bf16](DeviceApi& api, Stream stream) {

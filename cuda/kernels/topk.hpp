@@ -399,7 +399,7 @@ struct ScatterEntries {
       const unsigned which = args.table.holder(unit);
       const Scatter& item = args.table.of[which];
       const std::uint32_t i = (unit - args.table.begin[which]) * threads + cta.thread();
-      if (i >= *item.selected || i >= item.count) continue;
+      if (i >= *item.selected || i >= item.count || item.index[i] >= item.size) continue;
       float value = item.value[i];
       if (args.sends_bf16) value = codecs::from_bfloat16(codecs::to_bfloat16(value));
       float* const place = item.out + item.index[i];

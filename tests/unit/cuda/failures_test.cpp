@@ -4,7 +4,9 @@
 #include <limits>
 #include <thread>
 
+#include "codecs/codec.hpp"
 #include "collectives/communicator/state.hpp"
+#include "compressed_allreduce/device.hpp"
 #include "reducer/layout.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
@@ -143,6 +145,29 @@ TEST_CASE("a Reducer does not save the residuals of a step that has failed on th
     static_cast<void>(reducer.save_local());
   });
   CHECK_THAT(errors[0], ContainsSubstring("it has had enough"));
+}
+
+TEST_CASE("no codec writes outside its buffers when it decodes a message that has never arrived") {
+  for (const CodecDescriptor& codec : codecs::codec_table()) {
+    if (!compressed_allreduce::has_kernels(codec.name)) continue;
+    INFO(codec.name);
+    Setup setup(2, true, 1, {.hang_at = 2});  // in the first step, so no earlier message is in the memory
+    std::atomic<int> ready = 0;
+    run_local(2, setup.options, [&](Communicator& world) {
+      DeviceArray<float> any(setup, world, {0});
+      Reducer reducer(world, {{.name = "a", .count = 400, .rows = 20}},
+                      {.stream = any.stream(), .codec = codec.name});
+      ++ready;
+      wait_for_peer([&] { return ready == 2; });
+      world.set_timeout(0.1);
+      expect(throws<Error>([&] {
+               reducer.finish();
+               world.wait_all();
+             }),
+             "no error");
+      expect(any.get() == std::vector{0.0F}, "another array has changed");
+    });
+  }
 }
 
 TEST_CASE("a Reducer can be destroyed while its step hangs on the GPU, and wait_all() still reports that") {
