@@ -78,19 +78,19 @@ class Ranks {
   }
 
   /// Waits until all have ended, and passes signals on. Returns 0, or the status of the first one that
-  /// failed. In an elastic run, failures before the first success do not count; without a success, the
-  /// status is that of the last process.
+  /// failed. In an elastic run, failures of single processes before the end do not count; without a success,
+  /// the status is that of the last process.
   int wait() {
     while (std::ranges::any_of(processes_, is_running)) {
       const int signal = sigwaitinfo(&signals_, nullptr);
       if (signal == SIGCHLD) {
         reap();
-        if (is_elastic_ ? is_complete_ : status_ != 0) kill_if_all_suspended();
-      } else if (signal == SIGALRM && is_complete_) {
-        fmt::print(stderr,
-                   "tutti: killing the processes that still run {:g} s after the end of training; if one was "
-                   "saving the final model, raise TUTTI_TIMEOUT\n",
-                   membership::collective_timeout({}).count());
+        if (is_elastic_ ? has_run_ended_ : status_ != 0) kill_if_all_suspended();
+      } else if (signal == SIGALRM && has_run_ended_) {
+        fmt::print(
+            stderr,
+            "tutti: killing the processes that still run {:g} s after the end of training (TUTTI_TIMEOUT)\n",
+            membership::collective_timeout({}).count());
         kill_all();
       } else if (signal > 0) {
         replacements_left_ = 0;
@@ -164,21 +164,22 @@ class Ranks {
       else if (status_ == 0)
         status_ = status;
       // After a usage error, rank 0 has printed the message, and the others would only repeat it.
-      if (rank == 0 && status == usage_error_status && !is_complete_) kill_all();
+      if (rank == 0 && status == usage_error_status && !has_run_ended_) kill_all();
     }
   }
 
   /// The first process that succeeds has only learned that training is complete. Rank 0 of the last
   /// generation still tests and saves the final model, so the launcher waits for all processes. The timeout
-  /// ends those that hang, and that the run has left behind.
+  /// ends those that hang, and that the run has left behind. Only rank 0 learns that the final model has
+  /// diverged, so no later success overrides that status.
   void note_elastic_exit(int status) {
-    if (is_complete_) {
+    if (has_run_ended_) {
       if (status_ == 0 && status != stopped_early) status_ = status;
       return;
     }
     status_ = status;
-    if (status != 0) return;
-    is_complete_ = true;
+    if (status != 0 && status != FailedRun::status) return;
+    has_run_ended_ = true;
     replacements_left_ = 0;
     alarm(static_cast<unsigned>(std::min(std::ceil(membership::collective_timeout({}).count()), 1e9)));
   }
@@ -193,8 +194,8 @@ class Ranks {
   std::string token_ = net::make_token();
   net::Socket port_ = net::Socket::reserve({"127.0.0.1", 0}, false);  ///< for rank 0
   int status_ = 0;
-  bool is_complete_ = false;  ///< whether a process of an elastic run has succeeded
-  bool is_decided_ = false;   ///< whether the status is final, and the remaining processes are killed
+  bool has_run_ended_ = false;  ///< whether an elastic run is complete, or has failed for good
+  bool is_decided_ = false;     ///< whether the status is final, and the remaining processes are killed
 };
 
 }  // namespace

@@ -342,16 +342,36 @@ def test_a_complete_run_is_not_trained_again_unless_it_gets_more_steps(tmp_path)
         assert hash_in(run.log) == hash_in(plain(tmp_path, 20, "--output-dir", "", *SHARDS))
 
 
+# Rank 0 still tests and saves a model of this size when the other members have learned of the end.
+LARGE = ("--sync", "local", "--model", "1024,2048")
+
+
+def assert_final_model_is_that_of_a_fixed_job(folder):
+    plain(folder, 2, "--output-dir", "fixed", "--ranks", 2, *LARGE)
+    for name in ("run", "fixed"):
+        subprocess.check_call([TUTTI, "export", name, f"{name}.safetensors"], cwd=folder)
+    assert filecmp.cmp(folder / "run.safetensors", folder / "fixed.safetensors", shallow=False)
+
+
 def test_the_launcher_waits_for_the_final_model(tmp_path):
-    """The model is so large that rank 0 still tests and saves it when the other process has exited."""
-    options = ("--ranks", 2, "--sync", "local", "--model", "1024,2048")
-    with Run(tmp_path, *options, steps=2) as run:
+    with Run(tmp_path, "--ranks", 2, *LARGE, steps=2) as run:
         assert run.add().wait() == [0], run.log
         assert "bit-identical on 2 ranks" in run.log, run.log
-    plain(tmp_path, 2, "--output-dir", "fixed", *options)
-    for folder in ("run", "fixed"):
-        subprocess.check_call([TUTTI, "export", folder, f"{folder}.safetensors"], cwd=tmp_path)
-    assert filecmp.cmp(tmp_path / "run.safetensors", tmp_path / "fixed.safetensors", shallow=False)
+    assert_final_model_is_that_of_a_fixed_job(tmp_path)
+
+
+@pytest.mark.parametrize("sent", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=long)])
+def test_another_member_saves_the_final_model_if_rank_0_fails_after_the_end(tmp_path, sent):
+    options = ("--min-ranks", 2, "--stragglers", "300ms", *LARGE)
+    with Run(tmp_path, *options, steps=2, variables={"TUTTI_TIMEOUT": "15"}) as run:
+        run.grow_to(2)
+        first = run.rank_0()
+        run.wait_until(
+            lambda: len(list((tmp_path / "run/members").rglob("*decision"))) == 2, "end of the run"
+        )
+        run.processes[first].send_signal(sent)
+        assert run.processes[1 - first].wait(60) == 0, run.log
+        assert_final_model_is_that_of_a_fixed_job(tmp_path)
 
 
 @long

@@ -6,7 +6,10 @@
 #include <utility>
 #include <vector>
 
+#include "base/wait.hpp"
+#include "membership/member.hpp"
 #include "synchronizer/saved_state.hpp"
+#include "train/checkpoints/checkpoint_store.hpp"
 
 namespace tutti::train {
 
@@ -60,8 +63,28 @@ Summary TrainingLoop::finish() {
 
 void TrainingLoop::write_checkpoint(bool last) {
   if (setup_.takes_part_in_tests()) return checkpoints_.write(*stepper_, metrics_, step_, last);
-  // Rank 0 may have exited at the end of the run, but then its checkpoint is there.
+  if (last) return secure_final_model();
   if (!is_locked(setup_.options().output_dir, true)) save_alone();
+}
+
+/// An elastic run has ended when rank 0 tests and saves the final model, so nobody would replace rank 0 if it
+/// failed now. Every member has that model, and stays until its folder has the model too.
+void TrainingLoop::secure_final_model() {
+  const std::string& folder = setup_.options().output_dir;
+  const auto is_saved = [&] {
+    const CheckpointPosition saved = newest_position(folder).value_or(CheckpointPosition{});
+    return step_ == 0 || saved.step > step_ || (saved.step == step_ && saved.is_final);
+  };
+  const double deadline = now() + membership::collective_timeout({}).count();
+  base::Backoff backoff({.first_sleep = Seconds(0.005), .longest_sleep = Seconds(0.5)});
+  while (!is_saved() && is_locked(folder, true) && now() < deadline) backoff.wait_once();
+  if (is_saved()) return;
+  save_alone();
+  if (!is_saved())
+    base::fail<SystemError>(
+        "the run has ended after step {}, but its final model could not be saved in '{}'; see the warning "
+        "above",
+        step_, folder);
 }
 
 void TrainingLoop::save_after_failure(const std::exception& error) {

@@ -8,7 +8,8 @@
 namespace tutti::train {
 
 CheckpointPosition position_of(const State& checkpoint) {
-  return {checkpoint.find_integer("run_number").value_or(0), checkpoint.integer("step")};
+  return {checkpoint.find_integer("run_number").value_or(0), checkpoint.integer("step"),
+          checkpoint.contains("final")};
 }
 
 void require_checkpoint(const State& state) {

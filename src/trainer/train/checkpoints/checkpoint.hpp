@@ -18,6 +18,9 @@ struct CheckpointPosition {
   /// Distinguishes runs that have replaced each other in one folder; a later run has a higher number.
   std::uint64_t run_number = 0;
   std::uint64_t step = 0;
+  /// Whether it has the averaged model with which an elastic run has ended. That replaces a single replica of
+  /// the same step.
+  bool is_final = false;
 
   std::strong_ordering operator<=>(const CheckpointPosition&) const = default;
 };

@@ -216,6 +216,7 @@ class SynchronizedStepper final : public TrainingStepper {
   void add_common(State& checkpoint, const State& saved) const {
     checkpoint.add(method_prefix, saved.part(method_prefix));
     checkpoint.set_integer("updates", own_part(saved).integer("updates"));
+    if (final_state_) checkpoint.set_integer("final", 1);
     if (const auto id = saved.find_integer(synchronizer::run_id_name))
       checkpoint.set_integer(synchronizer::run_id_name, *id);
   }
