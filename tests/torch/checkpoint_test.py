@@ -29,6 +29,7 @@ from parallelism_test import (
 from programs import ROOT
 from ranks import PATIENCE, PROCESSES, run_ranks
 from torch import distributed, nn
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
@@ -137,6 +138,37 @@ def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layo
     saved = run_ranks(4, save_and_resume, OVER_TCP)[0]
     for shape in ((2, 2), (1, 2), (3, 1)):
         run_ranks(shape[0] * shape[1], lambda _, shape=shape: resume_elsewhere(shape, saved))
+
+
+def test_a_consolidated_checkpoint_keeps_the_outer_optimizer(tmp_path):
+    """All ranks have the same data, so one process without shards must continue as the whole job does."""
+
+    def start(model):
+        optimizer = torch.optim.SGD(model.parameters(), 0.05, foreach=False)
+        return optimizer, synchronize(model, optimizer, "diloco:period=2")
+
+    def save(_):
+        model = sharded(create(), mesh_of(2, 2))
+        optimizer, sync = start(model)
+        train(model, optimizer, range(2), 0)
+        dcp.save({"model": model.state_dict(), "sync": sync}, checkpoint_id=tmp_path / "shards")
+        train(model, optimizer, range(2, 4), 0)
+        sync.finish()
+        return whole(model).tolist()
+
+    def resume(_):
+        dcp_to_torch_save(tmp_path / "shards", tmp_path / "whole.pt")
+        state = torch.load(tmp_path / "whole.pt", weights_only=False)
+        model = create(seed=1)
+        optimizer, sync = start(model)
+        model.load_state_dict(state["model"])
+        sync.load_state_dict(state["sync"])
+        train(model, optimizer, range(2, 4), 0)
+        sync.finish()
+        return whole(model).tolist()
+
+    expected = run_ranks(4, save)[0]
+    assert run_ranks(1, resume)[0] == pytest.approx(expected, abs=1e-6)
 
 
 def test_the_example_of_the_guide_resumes_to_the_bit(tmp_path):

@@ -180,6 +180,21 @@ def test_hsdp_keeps_a_divide_factor_that_the_program_changes_in_each_step():
     run_ranks(4, body)
 
 
+def test_hsdp_with_an_allreduce_of_the_program_is_refused():
+    def body(_):
+        mesh = mesh_of(2, 1)
+        model = sharded(create(), mesh)
+        if not hasattr(model, "set_custom_all_reduce"):  # before PyTorch 2.16
+            return
+        model[2].set_custom_all_reduce(lambda *_, **__: None)
+        with pytest.raises(ValueError, match="synchronize: the allreduce from set_custom_all_reduce"):
+            synchronize(model, torch.optim.SGD(model.parameters(), 0.01), "local")
+        with pytest.raises(ValueError, match="compress: the allreduce from set_custom_all_reduce"):
+            compress(model, "int8", across=mesh["site"])
+
+    run_ranks(2, body)
+
+
 def test_the_averaged_model_has_the_statistics_of_all_ranks():
     def body(rank):
         mesh = mesh_of(2, 2)

@@ -381,6 +381,17 @@ class FsdpParameterGroup:
         if getattr(self.record, used) is not group:
             raise _missing("HSDP", "HSDPMeshInfo.replicate_process_group")
 
+    def has_custom_allreduce(self) -> bool:
+        """Whether the program has called set_custom_all_reduce(), which PyTorch has from 2.16 on."""
+        from torch.distributed.fsdp import FSDPModule
+
+        if not hasattr(FSDPModule, "set_custom_all_reduce"):
+            return False
+        default = _imported(
+            "HSDP", "torch.distributed.fsdp._fully_shard._fsdp_collectives", "DefaultAllReduce"
+        )
+        return type(_attribute("HSDP", self.record, "_all_reduce_comm")) is not default
+
     def _process_group(self, dimension: str, name: str) -> distributed.ProcessGroup | None:
         mesh_info = _attribute(_FSDP, self.record, "mesh_info")
         return None if _attribute(_FSDP, mesh_info, dimension) is None else _attribute(_FSDP, mesh_info, name)

@@ -10,7 +10,7 @@ than the launcher's. The keys begin with the identity of the job. The session st
 the store finds exactly the launcher's ranks.
 
 Either way, process groups form through the store as under torchrun, and use the session's MPI if all their
-members have it.
+ranks have it.
 
 The session starts only when it is needed, since a process that merely imports the package may not be a rank:
 DataLoader workers inherit all variables, and MPI can be initialized only once for each rank.

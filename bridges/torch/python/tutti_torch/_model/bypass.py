@@ -274,11 +274,19 @@ class NarrowedHsdp:
         self._originals = {
             each: group for each in parallelism.fsdp_groups() if (group := each.replicate_group())
         }
-        for parameters in self._originals:
-            whole = replicate_group_of(parameters)
-            if whole and parallelism.crosses(whole):
-                narrowed = NarrowedGroup(whole, parallelism.part_inside(whole), end.request if end else None)
-                parameters.set_replicate_group(narrowed)
+        crossing = {
+            parameters: whole
+            for parameters in self._originals
+            if (whole := replicate_group_of(parameters)) and parallelism.crosses(whole)
+        }
+        if any(parameters.has_custom_allreduce() for parameters in crossing):
+            raise ValueError(
+                f"{parallelism.call}: the allreduce from set_custom_all_reduce() would average the gradients "
+                "between the replicas, which is up to tutti; remove that call, and use a codec to compress"
+            )
+        for parameters, whole in crossing.items():
+            narrowed = NarrowedGroup(whole, parallelism.part_inside(whole), end.request if end else None)
+            parameters.set_replicate_group(narrowed)
 
     def remove(self) -> None:
         for parameters, group in self._originals.items():

@@ -11,7 +11,7 @@ import collections
 import dataclasses
 import functools
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -19,7 +19,8 @@ import torch
 if TYPE_CHECKING:
     from torch.distributed.checkpoint import DefaultLoadPlanner, LoadPlan, ReadItem
 
-_KEY = re.compile(r"(?P<whole>(.*\.)?outer optimizer\..*?)(\[(?P<slices>\d+:\d+(,\d+:\d+)*)\])?")
+_KEY = re.compile(r"(?P<whole>.*?)(\[(?P<slices>\d+:\d+(,\d+:\d+)*)\])?")
+_OUTER_OPTIMIZER = "outer optimizer."  # in the flattened keys of DCP
 
 
 def shard_key(name: str, offsets: Sequence[int], shape: Sequence[int]) -> str:
@@ -33,44 +34,75 @@ class _Shard:
     whole_key: str
     ranges: list[range]  # of the indices in the whole tensor, for each dimension
 
+    def slices_of(self, part: list[range]) -> tuple[slice, ...]:
+        """Returns where a part of the whole tensor is in this shard."""
+        return tuple(
+            slice(each.start - own.start, each.stop - own.start) for each, own in zip(part, self.ranges)
+        )
 
-def _parse(key: str, shape: Sequence[int]) -> _Shard | None:
-    """Returns None unless the key is part of an outer optimizer. A key without slices has a whole tensor."""
+
+def _parse(key: str, shape: Sequence[int]) -> _Shard:
+    """A key without slices has a whole tensor."""
     match = _KEY.fullmatch(key)
-    if not match:
-        return None
+    assert match
     if not match["slices"]:
         return _Shard(key, match["whole"], [range(size) for size in shape])
     ranges = [range(*map(int, each.split(":"))) for each in match["slices"].split(",")]
     return _Shard(key, match["whole"], ranges)
 
 
-def _read_of_overlap(source: _Shard, target: _Shard) -> ReadItem | None:
+def _by_whole_key(shards: Iterable[_Shard]) -> dict[str, list[_Shard]]:
+    found = collections.defaultdict(list)
+    for shard in shards:
+        found[shard.whole_key].append(shard)
+    return found
+
+
+def _overlaps(target: _Shard, sources: list[_Shard]) -> Iterator[tuple[_Shard, list[range]]]:
+    """Yields each source that has a part of the target, and the indices of that part."""
+    for source in sources:
+        part = [
+            range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(source.ranges, target.ranges)
+        ]
+        if all(part):
+            yield source, part
+
+
+class SavedShards:
+    """Shards in memory, such as those of all ranks after dcp_to_torch_save()."""
+
+    def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        self._tensors = tensors
+        self._shards = _by_whole_key(_parse(key, each.shape) for key, each in tensors.items())
+
+    def read(self, key: str, out: torch.Tensor) -> bool:
+        """Copies the values of the shard with this key to `out`. Returns whether all were found."""
+        target = _parse(key, out.shape)
+        count = 0
+        for source, part in _overlaps(target, self._shards.get(target.whole_key, [])):
+            values = self._tensors[source.key][source.slices_of(part)]
+            out[target.slices_of(part)].copy_(values)
+            count += values.numel()
+        return count == out.numel()
+
+
+def _read_of(part: list[range], source: _Shard, target: _Shard) -> ReadItem:
     from torch.distributed.checkpoint.metadata import MetadataIndex
     from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 
-    overlap = [
-        range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(source.ranges, target.ranges)
-    ]
-    if not all(overlap):
-        return None
-
-    def offsets_in(shard: _Shard) -> torch.Size:
-        return torch.Size(part.start - own.start for part, own in zip(overlap, shard.ranges))
-
-    origin = [0] * len(overlap)
+    origin = [0] * len(part)
     return ReadItem(
         type=LoadItemType.TENSOR,
         dest_index=MetadataIndex(target.key, origin),
-        dest_offsets=offsets_in(target),
+        dest_offsets=torch.Size(each.start for each in target.slices_of(part)),
         storage_index=MetadataIndex(source.key, origin),
-        storage_offsets=offsets_in(source),
-        lengths=torch.Size(map(len, overlap)),
+        storage_offsets=torch.Size(each.start for each in source.slices_of(part)),
+        lengths=torch.Size(map(len, part)),
     )
 
 
 def _reads_for(target: _Shard, count: int, sources: list[_Shard]) -> list[ReadItem]:
-    reads = [read for source in sources if (read := _read_of_overlap(source, target))]
+    reads = [_read_of(part, source, target) for source, part in _overlaps(target, sources)]
     found = sum(read.lengths.numel() for read in reads)
     if found != count:
         raise ValueError(
@@ -89,17 +121,22 @@ def with_resharding(
     def extended(planner: DefaultLoadPlanner) -> LoadPlan:
         assert planner.metadata
         saved = planner.metadata.state_dict_metadata
-        unsaved = {key: value for key, value in planner.state_dict.items() if key not in saved}
+        unsaved = {
+            key: value
+            for key, value in planner.state_dict.items()
+            if key not in saved and _OUTER_OPTIMIZER in key and isinstance(value, torch.Tensor)
+        }
         plan = create_local_plan(planner)
-        sources = collections.defaultdict(list)
-        for key, metadata in saved.items():
-            if source := _parse(key, getattr(metadata, "size", ())):
-                sources[source.whole_key].append(source)
+        if not unsaved:  # parsing the keys of all ranks takes seconds in a large job
+            return plan
+        sources = _by_whole_key(
+            _parse(key, getattr(metadata, "size", ()))
+            for key, metadata in saved.items()
+            if _OUTER_OPTIMIZER in key
+        )
         for key, value in unsaved.items():
-            if not isinstance(value, torch.Tensor):
-                continue
             target = _parse(key, value.shape)
-            if target and target.whole_key in sources:
+            if target.whole_key in sources:
                 plan.items.extend(_reads_for(target, value.numel(), sources[target.whole_key]))
                 planner.state_dict[key] = value
         return plan

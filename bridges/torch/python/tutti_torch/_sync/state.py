@@ -43,7 +43,7 @@ from .._torch_private import map_tensors
 from . import distributed_checkpoint
 from .epochs import Positions
 from .run import Run
-from .shards import shard_key
+from .shards import SavedShards, shard_key
 
 StateDict = dict[str, Any]
 _Entries = dict[str, torch.Tensor | int | float | str]  # of tutti::Synchronizer::save()
@@ -236,15 +236,15 @@ class State:
         return found
 
     def _flattened(self, saved: dict[str, torch.Tensor], dtype: torch.dtype) -> torch.Tensor | None:
-        """Undoes _by_parameter(). Returns None if the saved shards are not those of this rank."""
+        """Undoes _by_parameter(). Returns None if the saved shards lack values of this rank."""
         own_rows = self._own_rows()
         array = torch.empty(sum(rows.numel() for rows in own_rows.values()), dtype=dtype, device="cpu")
+        shards = SavedShards(saved)
         at = 0
         for name, rows in own_rows.items():
-            values = saved.get(name)
-            if values is None or values.shape != rows.shape:
+            in_memory_order = torch.empty_like(rows, dtype=dtype, device="cpu")
+            if not shards.read(name, in_memory_order):
                 return None
-            in_memory_order = torch.empty_like(rows, dtype=values.dtype, device="cpu").copy_(values)
             array[at : at + rows.numel()].copy_(flat(in_memory_order))
             at += rows.numel()
         return array
