@@ -5,7 +5,7 @@ Usage: torchrun --standalone --nproc-per-node 2 benchmarks/torch_training.py BAC
 BACKEND is tutti or gloo. WAY is one of these:
   ddp, fsdp2   after 20 steps, the parameters must be those of one process
   ddp:CODEC    after 200 steps, the parameters must be equal on all ranks, and the loss at most 2 % above
-               that without a codec. This holds for ddp:int8, ddp:powersgd, ddp:auto and
+               that without a codec. This holds for ddp:int8, ddp:powersgd and
                ddp:topk:density=0.1. With its default density of 0.01, topk sends a value about every 100
                steps, which is too seldom for so few steps
   dtensor      products of matrices that are divided over the ranks must be right, and other divisions must

@@ -105,7 +105,9 @@ struct SyncOptions {
 /// Measurements of one rank. With a Membership, the three counts of exchanges are those of the whole run, and
 /// a newcomer inherits them. No count is part of a saved state.
 struct SyncStatistics {
-  std::uint64_t exchanges = 0;  ///< how often gradients or parameters of other ranks were merged
+  /// How often gradients or parameters of other ranks were merged. The averaging in finish() counts only if
+  /// it sends deltas or weights the replicas.
+  std::uint64_t exchanges = 0;
   /// How many exchanges the method has called for. After finish(), it exceeds `exchanges` only by those that
   /// a diverged replica has spoiled, whose deltas went with a later exchange.
   std::uint64_t exchanges_due = 0;
@@ -191,8 +193,8 @@ class TUTTI_API Synchronizer {
     /// averaged model. See "Buffers" in docs/methods.md. It never passes through a codec, and may be
     /// infinite.
     buffer,
-    /// Optimizer state: SGD's momentum buffer, or Adam's `exp_avg`. A method's `momentum=` option says how it
-    /// is synchronized. It is also sent to ranks that join an elastic run.
+    /// Optimizer state: SGD's momentum buffer, or Adam's `exp_avg`. A method's `optimizer-state=` option says
+    /// how it is synchronized. It is also sent to ranks that join an elastic run.
     momentum,
     /// Optimizer state: Adam's `exp_avg_sq`. The method options `optimizer-state=average` and
     /// `second-moment=N` average it across ranks. It is also sent to ranks that join an elastic run.

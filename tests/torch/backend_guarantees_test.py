@@ -409,6 +409,8 @@ def test_every_call_has_a_row():
     without_peers = {
         "Backend",
         "getBackendName",
+        "getBackendOptions",
+        "setTimeout",
         "setSequenceNumberForGroup",
         "getSequenceNumberForGroup",
         "supportsSplitting",
@@ -416,8 +418,8 @@ def test_every_call_has_a_row():
         "get_reconfigure_handle",
     }
     # abort() is a column. shutdown() is a part of several, and of promises_test.py.
-    # reconfigure_test.py has the row of reconfigure().
-    assert overrides - without_peers - {"abort", "shutdown", "reconfigure"} == {
+    # reconfigure_test.py has the row of reconfigure(), and features_test.py tests split().
+    assert overrides - without_peers - {"abort", "shutdown", "reconfigure", "split"} == {
         name.split()[0] for name in CALLS
     }
 

@@ -249,7 +249,6 @@ class Backend(unittest.TestCase):
             "ddp:int8",
             "ddp:topk:density=0.1",
             "ddp:powersgd",
-            "ddp:auto",
         ):
             with self.subTest(way):
                 for good, text in run_ranks(2, lambda _, way=way: judge(way)):

@@ -381,7 +381,7 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
         schedulers = torch.optim.lr_scheduler
         for text, optimizer, arguments in (
             (
-                "momentum= .* would do nothing",
+                "optimizer-state= .* would do nothing",
                 torch.optim.SGD(model.parameters()),
                 {"method": "local:optimizer-state=average"},
             ),

@@ -1,4 +1,4 @@
-"""Own pace, bad replicas and "auto" through PyTorch. tests/unit/synchronizer checks their arithmetic."""
+"""Own pace, diverged replicas and "auto" through PyTorch. tests/unit/synchronizer checks their arithmetic."""
 
 import copy
 import itertools
@@ -108,7 +108,7 @@ def test_measured_decisions_are_journaled_and_replayed(method, tmp_path):
 
 
 @pytest.mark.parametrize("factor", [math.nan, 1e30])
-def test_a_bad_replica_restarts_with_a_new_optimizer_and_sound_statistics(factor, capfd):
+def test_a_diverged_replica_restarts_with_a_new_optimizer_and_healthy_statistics(factor, capfd):
     def body(rank):
         for method in ("local:period=4", "local:period=4:fragments=2:delay=1+int4"):
             model = create(nn.BatchNorm1d)

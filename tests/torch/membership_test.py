@@ -406,7 +406,7 @@ def test_invalid_arguments(tmp_path):
         program = Program()
         members = Membership(tmp_path)
         with pytest.raises(
-            ValueError, match="'gossip' cannot be used with a membership; use one of auto, bsp, local"
+            ValueError, match="'gossip' cannot be used with a membership; use one of auto, bsp, diloco, local"
         ):
             synchronize(program.model, program.optimizer, "gossip", across=members)
         with pytest.raises(TypeError, match="or a tutti_torch.Membership"):

@@ -27,7 +27,11 @@ NEUTRAL_GRADIENTS, NEUTRAL_PARAMETERS = (
     neutral_settings("bsp", 2),
     neutral_settings("bsp:payload=parameters", 2),
 )
-METHODS = [setting.partition(":")[0] for setting in NEUTRAL_GRADIENTS + NEUTRAL_PARAMETERS]
+# Each method with its defaults. auto keeps its neutral setting, since its plan would depend on the load.
+METHODS = [
+    setting if setting.startswith("auto") else setting.partition(":")[0]
+    for setting in NEUTRAL_GRADIENTS + NEUTRAL_PARAMETERS
+]
 STREAMING = "local:period=6:fragments=2:delay=2"
 WRAPPERS = [lambda module: module, DistributedDataParallel]
 

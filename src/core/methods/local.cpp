@@ -21,7 +21,7 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
   }
   double factor = 0;
   base::require(base::read_number(momentum, factor) && factor >= 0 && factor <= 0.9999,
-                "local: outer-momentum='{}': expected auto, or a number from 0 to 0.9999", momentum);
+                "local SGD: outer-momentum='{}': expected auto, or a number from 0 to 0.9999", momentum);
   return {.rate = rate, .momentum = static_cast<float>(factor), .nesterov = nesterov};
 }
 
@@ -52,17 +52,17 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
                         .drops_diverged_replicas = true};
   policy.momentum = momentum_from(setup.options);
   policy.second_moment_interval = setup.options.number("second-moment", 0, 0, max_steps);
-  base::require(
-      policy.second_moment_interval == 0 || policy.momentum != MomentumPolicy::average,
-      "local: optimizer-state=average already averages the second moments; omit one of it and second-moment");
+  base::require(policy.second_moment_interval == 0 || policy.momentum != MomentumPolicy::average,
+                "local SGD: optimizer-state=average already averages the second moments; omit one of it and "
+                "second-moment");
   const std::uint64_t fragments = setup.options.number("fragments", 1, 1, std::min(period, max_fragments));
   const std::uint64_t delay = setup.options.number("delay", 0, 0, period / fragments);
   policy.schedule = {period, fragments, delay};
   policy.pace = pace_from(setup.options, setup.rank, setup.ranks);
-  base::require(
-      policy.momentum == MomentumPolicy::keep || (fragments == 1 && delay == 0),
-      "local: fragments and delay need optimizer-state=keep, since there is no step after which all of the "
-      "model is merged");
+  base::require(policy.momentum == MomentumPolicy::keep || (fragments == 1 && delay == 0),
+                "local SGD: fragments and delay need optimizer-state=keep, since there is no step after "
+                "which all of the "
+                "model is merged");
   if (fragments > 1) {
     // The fragments that have been due after some steps: one more at each period / fragments, rounded up.
     const auto due = [=](std::uint64_t steps) { return (steps - warmup) * fragments / period; };

@@ -139,7 +139,7 @@ struct Run : private base::NonCopyable {
   Rank state_owner() const { return elastic ? 0 : world.rank(); }
 
   /// Counts an exchange in the statistics, and records it in the trace. Unless it is `delayed`, it has begun
-  /// in this call.
+  /// in this call. Gradients are exchanged before `step` counts their step, and parameters afterwards.
   void count_exchange(std::optional<double> staleness, std::optional<double> distance,
                       std::optional<ExchangeStart> delayed = {});
   /// Returns the distance of the parameters from `first` on to `reference`, if SyncOptions::measures_distance
@@ -168,9 +168,9 @@ struct Run : private base::NonCopyable {
   std::uint64_t updates = 0;  ///< optimizer steps so far
   std::uint64_t batch = 0;    ///< number of this rank's next batch
   std::uint64_t rounds = 0;   ///< rounds so far; each has its own number in the journal
-  /// Orders models by the last exchange that they include. It is the step of that exchange, or more if a step
-  /// has had several. So it is equal on ranks that have merged the same exchanges, and also orders
-  /// checkpoints with different histories.
+  /// Orders models by the last exchange that they include. It is the step at which that exchange started, or
+  /// more if a step has had several. So it is equal on ranks that have merged the same exchanges, and also
+  /// orders checkpoints with different histories.
   std::uint64_t version = 0;
   std::uint64_t last_gradient_step = 0;  ///< the last step, from 1, in which this rank computed a gradient
   /// The step at which the current phase or the planned run ends. Steppers get an `until` capped at it.

@@ -51,10 +51,11 @@ Pace pace_from(OptionParser& options, Rank rank, Rank ranks) {
   for (std::size_t begin = 0, end = 0; begin <= text.size(); begin = end + 1) {
     end = std::min(text.find(',', begin), text.size());
     double& pace = paces.emplace_back();
-    base::require(base::read_number(std::string_view(text).substr(begin, end - begin), pace) &&
-                      pace >= min_pace && pace <= 1,
-                  "local: pace='{}': expected auto, or a number from {} to 1 for each rank, such as 1,1,0.2",
-                  text, min_pace);
+    base::require(
+        base::read_number(std::string_view(text).substr(begin, end - begin), pace) && pace >= min_pace &&
+            pace <= 1,
+        "local SGD: pace='{}': expected auto, or a number from {} to 1 for each rank, such as 1,1,0.2", text,
+        min_pace);
   }
   const std::size_t listed = paces.size();
   const bool is_uneven = std::ranges::min(paces) < 1;

@@ -167,7 +167,7 @@ void require_pace_of_known_ranks(std::span<const Phase> phases, Rank ranks) {
     const auto* const lockstep = std::get_if<LockstepPolicy>(&phase.policy);
     const std::size_t listed = lockstep != nullptr ? lockstep->pace.listed : 0;
     base::require(std::cmp_less_equal(listed, ranks),
-                  "local: pace= has {} values, but the job has {} ranks; give at most one for each rank",
+                  "local SGD: pace= has {} values, but the job has {} ranks; give at most one for each rank",
                   listed, ranks);
   }
 }

@@ -202,20 +202,20 @@ void Site::share(const std::optional<Request>& request) {
     const bool has_news = !written_.empty() || unpacked_ || status.generation != outcome_.generation ||
                           statistics.plan != plan_;
     plan_ = statistics.plan;
-    outcome_ = {request.value_or(Request{}),
-                request.has_value(),
-                elastic_.is_stopped(),
-                status.is_complete,
-                has_news,
-                status.rank,
-                status.size,
-                status.generation,
-                step(),
-                statistics.exchanges,
-                statistics.exchanges_due,
-                statistics.exchanges_dropped,
-                statistics.drops,
-                statistics.pace};
+    outcome_ = {.request = request.value_or(Request{}),
+                .has_request = request.has_value(),
+                .is_stopped = elastic_.is_stopped(),
+                .is_complete = status.is_complete,
+                .has_news = has_news,
+                .rank = status.rank,
+                .size = status.size,
+                .generation = status.generation,
+                .step = step(),
+                .exchanges = statistics.exchanges,
+                .exchanges_due = statistics.exchanges_due,
+                .exchanges_dropped = statistics.exchanges_dropped,
+                .drops = statistics.drops,
+                .pace = statistics.pace};
   }
   outcomes_.broadcast(outcome_, 0, {.name = "request of a site"});
   if (outcome_.has_news) share_news();

@@ -26,7 +26,8 @@ namespace tutti::synchronizer {
 /// 3. The leader broadcasts the result, the new values, and the gradient if the call has changed it.
 ///
 /// Invariant: between calls, all ranks have the same tensors, as long as they take the same optimizer steps.
-/// Only statistics may differ, until finish() averages them. Buffers are those of the first rank with data.
+/// Only those with Role::statistic may differ, until finish() averages them. Buffers are those of the first
+/// rank with data.
 ///
 /// Nothing is repaired inside a site. After any error, the leader leaves the run for good, and aborts the
 /// site. The other ranks have an Elastic too, but it never joins, and only answers questions about options.

@@ -130,7 +130,7 @@ class ParameterStepper final : public LockstepStepper {
 
   void finish() override {
     if (deltas_) return deltas_->finish();
-    if (check_.drops()) return leave_out_bad_replicas();
+    if (check_.drops()) return leave_out_diverged_replicas();
     if (!may_run_out_ || policy_.graph) return;
     // The final model is the mean of the replicas. Those without data since the last exchange are left out.
     Announcement changed(run_.world, Control{.has_data = has_changed() ? 1.0F : 0.0F,
@@ -334,7 +334,7 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   /// Leaves only replicas that count for the final model, or copies of their mean.
-  void leave_out_bad_replicas() {
+  void leave_out_diverged_replicas() {
     const std::vector<Report> reports = gather_reports();
     const std::vector<bool> is_healthy = judge(reports);
     check_.require_any_healthy(is_healthy);
@@ -376,7 +376,7 @@ class ParameterStepper final : public LockstepStepper {
   Array<float> payload_;  ///< allocated only if the program asks for it
   Array<float> mean_;
   OwnSteps own_steps_;
-  std::uint64_t last_exchange_;  ///< the last step after which replicas were exchanged
+  std::uint64_t last_exchange_;  ///< the last step after which an exchange was started
   bool has_stepped_ = false;     ///< whether this rank has taken the current step
   ReplicaCheck check_;
   std::uint64_t drops_before_buffers_ = 0;  ///< when their last round started

@@ -53,7 +53,7 @@ MomentExchange::MomentExchange(const Run& run, std::size_t fragments, bool is_de
       sent_(workspace_, run.second_moments.size() / fragments + 1),
       senders_(static_cast<std::size_t>(run.world.size())) {
   base::require(!run.second_moments.entries().empty(),
-                "local: second-moment= needs an optimizer with second moments, such as Adam; leave the "
+                "local SGD: second-moment= needs an optimizer with second moments, such as Adam; leave the "
                 "option out, or in C++ and C pass those tensors with Role::second_moment");
 }
 
