@@ -65,7 +65,7 @@ TEST_CASE("errors name what is wrong with a method's name or options") {
   CHECK_THROWS_WITH(make("backup:deadline=-1"), ContainsSubstring("deadline='-1'"));
   CHECK_THROWS_WITH(make("async:quorum=5"), ContainsSubstring("from 1 to 4"));
   CHECK_THROWS_WITH(make("easgd:alpha=0"), ContainsSubstring("alpha"));
-  CHECK_THROWS_WITH(make("local:momentum=lose"), ContainsSubstring("keep or average or reset"));
+  CHECK_THROWS_WITH(make("local:optimizer-state=lose"), ContainsSubstring("keep or average or reset"));
   // Options without an effect are refused.
   for (const char* idle :
        {"bsp:optimizer-state=reset", "selsync:payload=gradient:optimizer-state=reset", "gossip:period=4",

@@ -170,8 +170,9 @@ TEST_CASE("a view stays the gradient of its parameter, in whatever order gradien
         for (std::size_t i = 0; i < views.size(); ++i) {
           base::require(reducer.gradient(i).data() == views[i].data(), "the view of parameter {} has moved",
                         i);
-          for (const float x : views[i])
-            base::require(x == static_cast<float>(10 * i) + 0.5F, "'{}': parameter {} is {}", codec, i, x);
+          for (const float x : views[i])  // onebit sends the mean of a block, which is rounded
+            base::require(std::abs(x - (static_cast<float>(10 * i) + 0.5F)) < 1e-4F,
+                          "'{}': parameter {} is {}", codec, i, x);
         }
       } while (std::ranges::next_permutation(order).found);
     });

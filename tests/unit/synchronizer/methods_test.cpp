@@ -268,5 +268,5 @@ TEST_CASE("advice is that of the descriptor, and for auto that of the codecs tha
   for (const char* codec : {"", "int8"}) CHECK(codec_advice(codec).reason.empty());
   CHECK_THROWS_AS(codec_advice("zip"), InvalidArgument);
   CHECK_THROWS_AS(codec_advice("topk:density=2"), InvalidArgument);
-  CHECK_THROWS_AS(method_advice("diloco"), InvalidArgument);
+  CHECK_THROWS_AS(method_advice("fedavg"), InvalidArgument);
 }

@@ -77,13 +77,15 @@ Rank search_on_all_ranks(Communicator& world, const std::string& run, Checkpoint
     return search.found ? std::optional(position_of(search.found->checkpoint)) : std::nullopt;
   };
   const auto newest_of_all = [&] {
-    // Lexicographic max of (run_number, step) in two allreduces. Run number -1 means no checkpoint.
+    // Lexicographic max of the positions, with an allreduce for each field. Run number -1 means no
+    // checkpoint.
     std::int64_t run_number = own() ? static_cast<std::int64_t>(own()->run_number) : -1;
     world.allreduce(run_number, Op::max, {.name = "newest run"});
     std::uint64_t step = own() && std::cmp_equal(own()->run_number, run_number) ? own()->step : 0;
     world.allreduce(step, Op::max, {.name = "newest step"});
-    return run_number < 0 ? std::nullopt
-                          : std::optional(CheckpointPosition{static_cast<std::uint64_t>(run_number), step});
+    CheckpointPosition newest{static_cast<std::uint64_t>(run_number), step};
+    newest.is_final = collectives::on_any_rank(world, own() > newest);
+    return run_number < 0 ? std::nullopt : std::optional(newest);
   };
   agreed(world, [&] {
     if (world.rank() == 0) search = search_checkpoint(run);
