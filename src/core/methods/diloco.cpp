@@ -16,6 +16,8 @@ Method describe_diloco() {
           .source = "Douillard et al., DiLoCo, 2023",
           .make = make_diloco,
           .neutral = "period=1:outer-lr=1:outer-momentum=0:nesterov=off",
+          .advice = {.without_momentum = true,
+                     .reason = "it would overshoot together with an outer momentum above 0.8"},
           .supports_membership = true};
 }
 

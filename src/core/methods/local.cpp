@@ -61,8 +61,7 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
   policy.pace = pace_from(setup.options, setup.rank, setup.ranks);
   base::require(policy.momentum == MomentumPolicy::keep || (fragments == 1 && delay == 0),
                 "local SGD: fragments and delay need optimizer-state=keep, since there is no step after "
-                "which all of the "
-                "model is merged");
+                "which all of the model is merged");
   if (fragments > 1) {
     // The fragments that have been due after some steps: one more at each period / fragments, rounded up.
     const auto due = [=](std::uint64_t steps) { return (steps - warmup) * fragments / period; };

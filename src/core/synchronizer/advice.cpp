@@ -14,7 +14,13 @@ const Advice& codec_advice(std::string_view codec) {
 }
 
 const Advice& method_advice(std::string_view method) {
-  return methods::find_method(split_setting(method).first).advice;
+  const std::string spec = split_setting(method).first;
+  const methods::Method& named = methods::find_method(spec);
+  if (named.name != "local" && named.name != "diloco") return named.advice;
+  // The two differ only in their defaults, so the outer momentum decides, and not the name.
+  const std::vector<methods::Phase> phases = methods::make_phases(spec, 0, 1, 0, 0);
+  const auto& policy = std::get<methods::LockstepPolicy>(phases.back().policy);
+  return methods::find_method(policy.global_model.options().momentum > 0.8F ? "diloco" : "local").advice;
 }
 
 }  // namespace tutti
