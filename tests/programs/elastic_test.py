@@ -363,15 +363,25 @@ def test_the_launcher_waits_for_the_final_model(tmp_path):
 @pytest.mark.parametrize("sent", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=long)])
 def test_another_member_saves_the_final_model_if_rank_0_fails_after_the_end(tmp_path, sent):
     options = ("--min-ranks", 2, "--stragglers", "300ms", *LARGE)
-    with Run(tmp_path, *options, steps=2, variables={"TUTTI_TIMEOUT": "15"}) as run:
+    with Run(tmp_path, *options, steps=2) as run:
         run.grow_to(2)
         first = run.rank_0()
         run.wait_until(
             lambda: len(list((tmp_path / "run/members").rglob("*decision"))) == 2, "end of the run"
         )
         run.processes[first].send_signal(sent)
+        if sent == signal.SIGSTOP:  # without a signal, the other member would wait for the whole timeout
+            run.processes[1 - first].terminate()
         assert run.processes[1 - first].wait(60) == 0, run.log
         assert_final_model_is_that_of_a_fixed_job(tmp_path)
+
+
+def test_no_member_saves_a_final_model_that_rank_0_has_found_diverged(tmp_path):
+    with Run(tmp_path, "--ranks", 2, steps=100) as run:
+        assert run.add().wait() == [0], run.log
+        good = (tmp_path / "run/checkpoint.tutti").read_bytes()
+        assert run.add("--steps", 106, "--lr", 20, "--checkpoint-interval", 3).wait() == [0, 3], run.log
+        assert (tmp_path / "run/checkpoint.tutti").read_bytes() == good
 
 
 @long

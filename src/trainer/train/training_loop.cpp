@@ -71,13 +71,15 @@ void TrainingLoop::write_checkpoint(bool last) {
 /// failed now. Every member has that model, and stays until its folder has the model too.
 void TrainingLoop::secure_final_model() {
   const std::string& folder = setup_.options().output_dir;
-  const auto is_saved = [&] {
-    const CheckpointPosition saved = newest_position(folder).value_or(CheckpointPosition{});
-    return step_ == 0 || saved.step > step_ || (saved.step == step_ && saved.is_final);
-  };
-  const double deadline = now() + membership::collective_timeout({}).count();
+  const auto is_saved = [&] { return step_ == 0 || has_final_checkpoint(folder, step_); };
+  constexpr double wait_after_signal = 10;  // seconds; batch systems usually kill 30 s after their signal
+  const auto& has_signal = setup_.environment().stop_requested;
+  double deadline = now() + membership::collective_timeout({}).count();
   base::Backoff backoff({.first_sleep = Seconds(0.005), .longest_sleep = Seconds(0.5)});
-  while (!is_saved() && is_locked(folder, true) && now() < deadline) backoff.wait_once();
+  while (!is_saved() && is_locked(folder, true) && now() < deadline) {
+    if (has_signal && has_signal()) deadline = std::min(deadline, now() + wait_after_signal);
+    backoff.wait_once();
+  }
   if (is_saved()) return;
   save_alone();
   if (!is_saved())

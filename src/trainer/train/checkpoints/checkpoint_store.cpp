@@ -231,7 +231,10 @@ void CheckpointStore::rescue(const State& checkpoint, std::optional<double> last
   const fs::path folder(folder_);
   const CheckpointPosition position = position_of(checkpoint);
   for (const auto& [other, file] : complete_checkpoints(folder)) {
-    if (other >= position && search_checkpoint(file.string()).found) return;
+    if (other < position || !search_checkpoint(file.string()).found) continue;
+    // The writer may have died before it has linked the file, and no later checkpoint will repair that.
+    if (position.is_final && newest_position(folder_) < other) link_as(file, folder / newest_name);
+    return;
   }
   if (const std::string reason = divergence(checkpoint, last_test_loss, best_test_loss_); !reason.empty())
     base::fail("the model has diverged: {}", reason);
@@ -365,6 +368,15 @@ bool has_checkpoint(const std::string& folder) {
 
 std::optional<CheckpointPosition> newest_position(const std::string& folder) {
   return read_position((fs::path(folder) / newest_name).string());
+}
+
+bool has_final_checkpoint(const std::string& folder, std::uint64_t step) {
+  const auto is_final = [step](const std::optional<CheckpointPosition>& saved) {
+    return saved && saved->step == step && saved->is_final;
+  };
+  const auto newest = newest_position(folder);
+  return is_final(newest) || (newest && newest->step > step) ||
+         is_final(read_position((fs::path(folder) / diverged_name).string()));
 }
 
 std::uint64_t next_run_number(const std::string& folder) {

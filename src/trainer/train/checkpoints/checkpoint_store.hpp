@@ -108,6 +108,10 @@ bool has_checkpoint(const std::string& folder);
 /// none.
 std::optional<CheckpointPosition> newest_position(const std::string& folder);
 
+/// Whether an elastic run that has ended after this step has nothing left to save in the folder: its final
+/// model is the newest checkpoint, or was set aside as diverged, or a later run has gone on.
+bool has_final_checkpoint(const std::string& folder, std::uint64_t step);
+
 /// Returns a run number that is higher than those of all checkpoints in the folder.
 std::uint64_t next_run_number(const std::string& folder);
 
