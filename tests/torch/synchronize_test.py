@@ -32,6 +32,7 @@ METHODS = [
     setting if setting.startswith("auto") else setting.partition(":")[0]
     for setting in NEUTRAL_GRADIENTS + NEUTRAL_PARAMETERS
 ]
+LIMIT_FOR_ALL_METHODS = 20 * len(METHODS)  # seconds; each method takes 2 or more beside other tests
 STREAMING = "local:period=6:fragments=2:delay=2"
 WRAPPERS = [lambda module: module, DistributedDataParallel]
 
@@ -164,7 +165,7 @@ def test_every_method_learns_from_uneven_data(wrap):
             with torch.no_grad():
                 assert loss_of(model, 999) < 0.8, method  # it begins near 2
 
-    run_ranks(3, body)
+    run_ranks(3, body, limit=LIMIT_FOR_ALL_METHODS)
 
 
 def test_a_rank_without_data_does_not_hold_the_model_back():
@@ -183,7 +184,7 @@ def test_a_rank_without_data_does_not_hold_the_model_back():
             # They add at most (1 - 0.95^5) / 3 to the final mean.
             assert model.weight.item() == pytest.approx(1, abs=0.08), method
 
-    run_ranks(3, body)
+    run_ranks(3, body, limit=LIMIT_FOR_ALL_METHODS)
 
 
 def test_fast_ranks_take_the_batches_of_a_stalled_one():
