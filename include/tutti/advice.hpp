@@ -30,9 +30,9 @@ struct Advice {
 /// options is unknown.
 TUTTI_API const Advice& codec_advice(std::string_view codec);
 
-/// Returns the advice for a value of SyncOptions::method, whose options are ignored. Its factor applies in
-/// addition to the codec's. The result is valid until the process ends. Thread-safe. Throws InvalidArgument
-/// if the method is unknown.
+/// Returns the advice for a value of SyncOptions::method. Of its options, only the outer momentum of `local`
+/// and `diloco` matters. Its factor applies in addition to the codec's. The result is valid until the process
+/// ends. Thread-safe. Throws InvalidArgument if the method is unknown, or an option of these two is wrong.
 TUTTI_API const Advice& method_advice(std::string_view method);
 
 }  // namespace tutti
