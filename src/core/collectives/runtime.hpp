@@ -16,6 +16,7 @@
 #include "collectives/progress_engine.hpp"
 #include "collectives/thresholds.hpp"
 #include "collectives/tuning_profile.hpp"
+#include "collectives/workspace_pool.hpp"
 #include "schedule/cost.hpp"
 #include "tutti/network.hpp"
 
@@ -66,6 +67,7 @@ struct Runtime {
   /// devices, or null and the reason.
   std::function<std::pair<std::shared_ptr<Devices>, std::string>()> open_devices = {};
   std::shared_ptr<OpenCommunicators> communicators = std::make_shared<OpenCommunicators>();
+  std::shared_ptr<WorkspacePool> workspaces = std::make_shared<WorkspacePool>();
 
   /// The cost of messages between nodes, as measured at the start, or else for the tuning profile.
   std::optional<schedule::LinkCost> measured_link_between_nodes() const;

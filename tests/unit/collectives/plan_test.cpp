@@ -8,7 +8,6 @@
 #include <tuple>
 #include <vector>
 
-#include "collectives/p2p/workspace.hpp"
 #include "support/catch.hpp"
 #include "tutti/error.hpp"
 #include "unit/schedule/stored.hpp"
@@ -125,16 +124,17 @@ TEST_CASE("a single rank only copies its input") {
   CHECK(written == 1);
 }
 
-TEST_CASE("the memory of a segment is used again") {
-  const auto plans = plans_of({.count = 100, .type = DType::bf16}, "recursive_doubling", 4);
-  auto first = plans[0]->take_workspace();
-  auto second = plans[0]->take_workspace();
-  CHECK(first != second);
-  CHECK(first->partial.data() != nullptr);
-  CHECK(first->channels.size() == plans[0]->channels().size());
-  const Workspace* const known = second.get();
-  plans[0]->give_back(std::move(second));
-  CHECK(plans[0]->take_workspace().get() == known);
+TEST_CASE("plans of similar sizes use the same memory, one after the other") {
+  WorkspacePool pool;
+  const auto take = [&](std::size_t count) {
+    return plans_of({.count = count, .type = DType::bf16}, "recursive_doubling", 4)[0]->take_workspace(pool);
+  };
+  auto first = take(100);
+  const std::byte* const memory = first->memory.data();
+  CHECK(take(100)->memory.data() != memory);
+  pool.give_back(std::move(first));
+  CHECK(take(1)->memory.data() != memory);
+  CHECK(take(103)->memory.data() == memory);
 }
 
 TEST_CASE("a schedule that breaks the rules is refused, with rank, channel and blocks") {

@@ -26,11 +26,12 @@ struct ScheduledRank {
     const schedule::GeneratedSchedule schedule(schedule::require_algorithm(call.collective, algorithm),
                                                count_of_ranks, call.root);
     const auto plan = std::make_shared<Plan>(schedule, call, rank, segment_bytes, 3);
-    task = make_schedule_task(plan, call, ranks.detector(rank), ranks.add(rank, call));
+    task = make_schedule_task(plan, *workspaces, call, ranks.detector(rank), ranks.add(rank, call));
   }
 
   std::vector<std::int32_t> input;
   std::vector<std::int32_t> output;
+  std::unique_ptr<WorkspacePool> workspaces = std::make_unique<WorkspacePool>();
   std::unique_ptr<Task> task;
 };
 

@@ -27,6 +27,7 @@ ScheduleBackend::ScheduleBackend(BackendContext& communicator)
       options_(communicator.runtime().options),
       detector_(communicator.detector()),
       topology_(communicator.topology()),
+      workspaces_(*communicator.runtime().workspaces),
       selector_(communicator.runtime(), transport_.size()) {}
 
 /// Whether one schedule over all ranks can give the bits that the call asks for.
@@ -42,7 +43,7 @@ std::string ScheduleBackend::connection() const {
                        : fmt::format("point-to-point messages over {}", transport_.name());
 }
 
-std::shared_ptr<Plan> ScheduleBackend::plan_for(const Call& call) {
+std::shared_ptr<const Plan> ScheduleBackend::plan_for(const Call& call) {
   const bool in_place = call.in_place(transport_.rank());
   if (auto known = plans_.find(call, in_place)) return known;
   Call chosen = call;
@@ -56,7 +57,7 @@ std::shared_ptr<Plan> ScheduleBackend::plan_for(const Call& call) {
 
 std::unique_ptr<Operation> ScheduleBackend::start(const NumberedCall& numbered) {
   const auto& [call, sequence, signature, blocking] = numbered;
-  std::unique_ptr<Task> task = make_schedule_task(plan_for(call), call, detector_, sequence);
+  std::unique_ptr<Task> task = make_schedule_task(plan_for(call), workspaces_, call, detector_, sequence);
   if (needs_agreement(call)) task = with_agreement(std::move(task), detector_, sequence);
   return std::make_unique<TaskOperation>(call, sequence, detector_, std::move(task));
 }

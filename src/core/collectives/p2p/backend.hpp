@@ -17,9 +17,9 @@
 namespace tutti::collectives {
 
 /// Creates the task that executes a plan with messages. `call` contains the buffers, and `sequence` is its
-/// number in the communicator. `detector` must outlive the task.
-std::unique_ptr<Task> make_schedule_task(std::shared_ptr<Plan> plan, const Call& call,
-                                         FailureDetector& detector, std::uint32_t sequence);
+/// number in the communicator. `workspaces` and `detector` must outlive the task.
+std::unique_ptr<Task> make_schedule_task(std::shared_ptr<const Plan> plan, WorkspacePool& workspaces,
+                                         const Call& call, FailureDetector& detector, std::uint32_t sequence);
 
 /// The backend that executes schedules with messages. It supports every call. Its AlgorithmSelector selects
 /// the algorithm and the segments.
@@ -62,12 +62,13 @@ class ScheduleBackend final : public Backend {
 
  private:
   bool may_ignore_levels(const Call& call) const;
-  std::shared_ptr<Plan> plan_for(const Call& call);
+  std::shared_ptr<const Plan> plan_for(const Call& call);
 
   transport::Transport& transport_;
   const base::CoreOptions& options_;
   FailureDetector& detector_;
   const Topology& topology_;
+  WorkspacePool& workspaces_;
   AlgorithmSelector selector_;
   PlanCache plans_;
 };

@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "collectives/p2p/workspace.hpp"
 #include "simd/simd.hpp"
 
 namespace tutti::collectives {
@@ -448,32 +447,21 @@ Plan::Plan(const schedule::Schedule& schedule, const Call& call, Rank rank, std:
   PlanCompiler(*this, schedule, call).compile();
 }
 
-Plan::~Plan() = default;
-
-std::unique_ptr<Workspace> Plan::take_workspace() {
-  {
-    const std::scoped_lock lock(pool_mutex_);
-    if (!pool_.empty()) {
-      auto workspace = std::move(pool_.back());
-      pool_.pop_back();
-      return workspace;
-    }
-  }
-  auto workspace = std::make_unique<Workspace>();
-  if (needs_partial_)
-    workspace->partial = AlignedBytes(geometry_.segment_elements() * size_of(accumulator_type_));
-  for (const Channel& channel : channels_) {
-    ChannelState& state = workspace->channels.emplace_back();
-    state.messages.resize(channel.max_steps);
-    state.scratch = AlignedBytes(channel.scratch_bytes);
+std::unique_ptr<Workspace> Plan::take_workspace(WorkspacePool& pool) const {
+  const std::size_t partial_bytes =
+      needs_partial_ ? align_up(geometry_.segment_elements() * size_of(accumulator_type_)) : 0;
+  std::size_t bytes = partial_bytes;
+  for (const Channel& channel : channels_) bytes += channel.scratch_bytes;
+  std::unique_ptr<Workspace> workspace = pool.take(bytes);
+  workspace->channels.resize(channels_.size());
+  std::byte* scratch = workspace->memory.data() + partial_bytes;
+  for (std::size_t i = 0; i < channels_.size(); ++i) {
+    workspace->channels[i].messages.resize(channels_[i].max_steps);
+    workspace->channels[i].scratch = scratch;
+    scratch += channels_[i].scratch_bytes;
   }
   workspace->contributions.resize(static_cast<std::size_t>(ranks_));
   return workspace;
-}
-
-void Plan::give_back(std::unique_ptr<Workspace> workspace) {
-  const std::scoped_lock lock(pool_mutex_);
-  pool_.push_back(std::move(workspace));
 }
 
 }  // namespace tutti::collectives

@@ -3,13 +3,13 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <mutex>
 #include <span>
 #include <vector>
 
 #include "base/non_copyable.hpp"
 #include "collectives/call.hpp"
 #include "collectives/p2p/geometry.hpp"
+#include "collectives/workspace_pool.hpp"
 #include "schedule/schedule.hpp"
 
 /// The terms of this header: A schedule divides a buffer into numbered blocks, and sends, receives and adds
@@ -68,13 +68,8 @@ struct Channel {
   std::uint32_t max_steps = 0;    ///< largest number of steps in a round
 };
 
-/// The memory that one segment in flight needs. Later segments and operations reuse it. It is defined in
-/// collectives/p2p/workspace.hpp.
-struct Workspace;
-
 /// A schedule compiled for one rank, count, element type and op. Executing it needs no allocation and no
-/// virtual call for each step. A plan is immutable except for its pool of workspaces, so several operations
-/// may use it at once.
+/// virtual call for each step. A plan is immutable, so several operations may use it at once.
 ///
 /// The plan also decides where values are rounded. Partial sums keep the accumulator type, in memory and in
 /// messages; the last addition rounds to the element type.
@@ -84,7 +79,6 @@ class Plan : private base::NonCopyable {
   /// time. Throws Error if the schedule violates the rules in schedule.hpp.
   Plan(const schedule::Schedule& schedule, const Call& call, Rank rank, std::uint64_t segment_bytes,
        std::uint32_t in_flight);
-  ~Plan();
 
   const Geometry& geometry() const { return geometry_; }
 
@@ -136,9 +130,8 @@ class Plan : private base::NonCopyable {
   /// The number that the last addition divides by: the contributors of an average. If 0, it does not divide.
   std::uint64_t divisor() const { return divisor_; }
 
-  /// Takes a workspace from the pool, or allocates one. Thread-safe, like give_back().
-  std::unique_ptr<Workspace> take_workspace();
-  void give_back(std::unique_ptr<Workspace> workspace);
+  /// Takes the memory for one segment from `pool`, and divides it among the channels.
+  std::unique_ptr<Workspace> take_workspace(WorkspacePool& pool) const;
 
  private:
   friend class PlanCompiler;
@@ -161,8 +154,6 @@ class Plan : private base::NonCopyable {
   std::vector<BlockRun> runs_;
   std::vector<BlockRun> copied_blocks_;
   bool needs_partial_ = false;
-  std::mutex pool_mutex_;
-  std::vector<std::unique_ptr<Workspace>> pool_;
 };
 
 }  // namespace tutti::collectives

@@ -16,7 +16,7 @@ namespace tutti::collectives {
 class PlanCache {
  public:
   /// The plan for an equal call, or null.
-  std::shared_ptr<Plan> find(const Call& call, bool in_place) {
+  std::shared_ptr<const Plan> find(const Call& call, bool in_place) {
     const auto known = std::find_if(entries_.begin(), entries_.end(),
                                     [&](const Entry& entry) { return entry.serves(call, in_place); });
     if (known == entries_.end()) return nullptr;
@@ -24,7 +24,7 @@ class PlanCache {
     return entries_.front().plan;
   }
 
-  void insert(const Call& call, bool in_place, std::shared_ptr<Plan> plan) {
+  void insert(const Call& call, bool in_place, std::shared_ptr<const Plan> plan) {
     Entry entry{call, {call.counts.begin(), call.counts.end()}, in_place, std::move(plan)};
     entries_.push_front(std::move(entry));
     if (entries_.size() > limit) entries_.pop_back();
@@ -37,7 +37,7 @@ class PlanCache {
     Call call;  ///< its pointers, spans and names are dangling; `counts` replaces Call::counts
     std::vector<std::size_t> counts;
     bool in_place;
-    std::shared_ptr<Plan> plan;
+    std::shared_ptr<const Plan> plan;
 
     /// Whether the plan can execute another call.
     bool serves(const Call& other, bool other_in_place) const {

@@ -9,7 +9,6 @@
 #include "collectives/call.hpp"
 #include "collectives/failure_detector.hpp"
 #include "collectives/p2p/plan.hpp"
-#include "collectives/p2p/workspace.hpp"
 #include "collectives/task_operation.hpp"
 #include "simd/simd.hpp"
 #include "transport/transport.hpp"
@@ -30,10 +29,11 @@ constexpr std::uint64_t none = std::numeric_limits<std::uint64_t>::max();
 class ScheduleTask final : public Task {
  public:
   /// `call` contains the buffers. `sequence` is the number of the operation in its communicator.
-  /// `detector` must outlive the task.
-  ScheduleTask(std::shared_ptr<Plan> plan, const Call& call, FailureDetector& detector,
-               std::uint32_t sequence)
+  /// `workspaces` and `detector` must outlive the task.
+  ScheduleTask(std::shared_ptr<const Plan> plan, WorkspacePool& workspaces, const Call& call,
+               FailureDetector& detector, std::uint32_t sequence)
       : plan_(std::move(plan)),
+        workspaces_(workspaces),
         input_(static_cast<const std::byte*>(call.input)),
         output_(static_cast<std::byte*>(call.output)),
         transport_(detector.transport()),
@@ -49,7 +49,7 @@ class ScheduleTask final : public Task {
     for (Segment& segment : segments_) {
       if (!segment.workspace) continue;
       if (segment.index != none) cancel_messages(segment);
-      if (segment.workspace) plan_->give_back(std::move(segment.workspace));
+      if (segment.workspace) workspaces_.give_back(std::move(segment.workspace));
     }
   }
 
@@ -128,7 +128,7 @@ class ScheduleTask final : public Task {
   }
 
   void start(Segment& segment) {
-    if (!segment.workspace) segment.workspace = plan_->take_workspace();
+    if (!segment.workspace) segment.workspace = plan_->take_workspace(workspaces_);
     if (plan_->contributes_accumulator_type()) scale_input(segment);
     if (plan_->collective() == Collective::allgather) copy_own_block(segment);
     segment.open_channels = 0;
@@ -219,7 +219,7 @@ class ScheduleTask final : public Task {
     if (count == 0 && !step.opening) return;
     const transport::Signature* opening = step.opening ? &signature_ : nullptr;
     const std::size_t bytes = count * size_of(step.message_type);
-    std::byte* scratch = channel.scratch.data() + step.scratch_offset;
+    std::byte* scratch = channel.scratch + step.scratch_offset;
     if (step.kind == StepKind::send) {
       const std::byte* from = scratch;
       if (step.staged) {
@@ -281,7 +281,7 @@ class ScheduleTask final : public Task {
 
   /// Applies a received message to its blocks.
   void apply_received(const Segment& segment, ChannelState& channel, const PlanStep& step) {
-    const std::byte* received = channel.scratch.data() + step.scratch_offset;
+    const std::byte* received = channel.scratch + step.scratch_offset;
     if (step.kind == StepKind::recv) {
       if (!step.staged) return;
       for (const BlockRun& run : plan_->runs(step)) {
@@ -317,7 +317,7 @@ class ScheduleTask final : public Task {
         (plan_->geometry().max_elements(step.blocks) * size_of(step.message_type) + 63) / 64 * 64;
     auto& contributions = segment.workspace->contributions;
     for (std::size_t r = 0; r < contributions.size(); ++r)
-      contributions[r] = channel.scratch.data() + step.scratch_offset + r * stride;
+      contributions[r] = channel.scratch + step.scratch_offset + r * stride;
     contributions[static_cast<std::size_t>(plan_->rank())] = at(segment, run.from, step.blocks);
     const DType to = run.becomes_final ? plan_->output_type() : plan_->accumulator_type();
     simd::reduce_many(plan_->op(), plan_->type(), {at(segment, run.to, step.blocks), to}, contributions,
@@ -388,7 +388,7 @@ class ScheduleTask final : public Task {
         return output_ + geometry.in_output(segment.index, blocks).offset * size_of(plan_->output_type());
       case BufferKind::partial: break;
     }
-    return segment.workspace->partial.data() +
+    return segment.workspace->memory.data() +
            geometry.in_segment(segment.index, blocks).offset * size_of(plan_->accumulator_type());
   }
 
@@ -397,7 +397,8 @@ class ScheduleTask final : public Task {
     return buffer == BufferKind::output ? plan_->output_type() : plan_->type();
   }
 
-  std::shared_ptr<Plan> plan_;
+  std::shared_ptr<const Plan> plan_;
+  WorkspacePool& workspaces_;
   const std::byte* input_;
   std::byte* output_;
   transport::Transport& transport_;
@@ -409,9 +410,10 @@ class ScheduleTask final : public Task {
 
 }  // namespace
 
-std::unique_ptr<Task> make_schedule_task(std::shared_ptr<Plan> plan, const Call& call,
-                                         FailureDetector& detector, std::uint32_t sequence) {
-  return std::make_unique<ScheduleTask>(std::move(plan), call, detector, sequence);
+std::unique_ptr<Task> make_schedule_task(std::shared_ptr<const Plan> plan, WorkspacePool& workspaces,
+                                         const Call& call, FailureDetector& detector,
+                                         std::uint32_t sequence) {
+  return std::make_unique<ScheduleTask>(std::move(plan), workspaces, call, detector, sequence);
 }
 
 }  // namespace tutti::collectives
