@@ -308,7 +308,8 @@ std::unique_ptr<collectives::Task> CommunicatorDevices::make_dense_task(const Nu
       return record_nccl_collective(commands, call, rank, ranks);
     const bool may_reorder =
         call.order != Order::canonical || collectives::any_order_gives_equal_bits(call, ranks);
-    record_collective(commands, call, may_reorder ? fastest_levels_ : canonical_levels_, rank, ranks);
+    record_collective(commands, call, may_reorder ? fastest_levels_ : canonical_levels_,
+                      communicator_.topology(), rank);
   });
 }
 

@@ -11,6 +11,7 @@
 namespace tutti::cuda {
 
 using collectives::Call;
+using collectives::Topology;
 using schedule::Collective;
 
 namespace {
@@ -82,35 +83,132 @@ void reduce_in_subtrees(CommandList& commands, const Reduction& reduction,
   record_reduce(commands, above, sums, target, count);
 }
 
+/// The bytes of an element of the contributions or the target of a reduction.
+std::size_t element_bytes_of(const Reduction& reduction, bool is_wide) {
+  return size_of(is_wide ? simd::accumulator(reduction.type, reduction.op) : reduction.type);
+}
+
 /// Does a reduce-scatter in the lowest level, an allreduce of this rank's slice in the others, and an
 /// allgather. Reduction::wide_contributions selects the type of `in`; `out` always has the element type.
-void reduce_through_levels(CommandList& commands, std::span<const Level> levels, const Reduction& reduction,
-                           const void* in, std::byte* out, std::size_t count) {
+void reduce_through_levels(CommandList& commands, std::span<const Level> levels,
+                           std::span<const Reduction> reductions, const void* in, std::byte* out,
+                           std::size_t count) {
   const Level& level = levels.front();
+  const Reduction& reduction = reductions.front();
   const std::size_t element = size_of(reduction.type);
-  const std::size_t accumulator = size_of(simd::accumulator(reduction.type, reduction.op));
   const std::vector<ByteRange> slices = equal_slices(count, level.owners, element);
-  const auto contributions =
-      send_to_owners(commands, level, in,
-                     equal_slices(count, level.owners, reduction.wide_contributions ? accumulator : element));
+  const auto contributions = send_to_owners(
+      commands, level, in,
+      equal_slices(count, level.owners, element_bytes_of(reduction, reduction.wide_contributions)));
   if (!contributions.empty()) {
     std::byte* const result = out + slices[level.own].offset;
     const std::size_t own_count = slices[level.own].bytes / element;
     if (levels.size() == 1) {
       record_reduce(commands, reduction, contributions, result, own_count);
     } else {
-      Reduction here = reduction;
-      Reduction above = reduction;
-      here.divisor = 0;
-      here.wide_target = above.wide_contributions = accumulator != element;
-      std::byte* const partial = commands.allocate(own_count * accumulator);
-      record_reduce(commands, here, contributions, partial, own_count);
-      reduce_through_levels(commands, levels.subspan(1), above, partial, result, own_count);
+      std::byte* const partial =
+          commands.allocate(own_count * element_bytes_of(reduction, reduction.wide_target));
+      record_reduce(commands, reduction, contributions, partial, own_count);
+      reduce_through_levels(commands, levels.subspan(1), reductions.subspan(1), partial, result, own_count);
     }
   }
   gather_from_owners(commands, level, out, slices);
   commands.end_round();
 }
+
+/// A reduce-scatter in levels. Each block travels on one rail, whose rank in the block's top-level group
+/// *carries* it: that rank gets the sum, and hands it on. So each value crosses the slowest links once.
+class BlocksInLevels {
+ public:
+  /// `reductions` has an element for each inner level, and one for the rail.
+  BlocksInLevels(CommandList& commands, const Topology& topology, Rank rank,
+                 std::vector<Reduction> reductions)
+      : commands_(commands),
+        rank_(rank),
+        levels_(collectives::levels_of(topology, rank)),
+        reductions_(std::move(reductions)),
+        element_(size_of(reductions_.front().type)),
+        groups_(topology.top_group_sizes.size()),
+        carriers_(topology.shares() * groups_) {
+    std::vector<std::size_t> next_shares(groups_);
+    for (Rank each = 0; each < topology.ranks(); ++each) {
+      const auto group = static_cast<std::size_t>(topology.top_group_of(each));
+      carriers_[next_shares[group]++ % topology.shares() * groups_ + group].blocks.push_back(each);
+      if (topology.has_share(each))
+        carriers_[topology.first_share(each, topology.inner.size()) * groups_ + group].rank = each;
+    }
+  }
+
+  /// Reduces `pieces` of `in`, one for each rank, and writes this rank's piece to `out`.
+  void record(const std::byte* in, std::span<const ByteRange> pieces, std::byte* out) {
+    const auto piece = [&](Rank rank) { return pieces[static_cast<std::size_t>(rank)]; };
+    std::size_t bytes = 0;
+    for (const ByteRange& each : pieces) bytes += each.bytes;
+    std::byte* const sorted = commands_.allocate(bytes);
+    std::vector<std::size_t> bounds{0};
+    for (std::size_t at = 0; const Carrier& carrier : carriers_) {
+      for (const Rank block : carrier.blocks) {
+        commands_.copy(sorted + at, in + piece(block).offset, piece(block).bytes);
+        at += piece(block).bytes;
+      }
+      bounds.push_back(at / element_);
+    }
+    const std::byte* sums = add(sorted, bounds);
+    const std::byte* own = out;
+    for (const Carrier& carrier : carriers_) {
+      for (const Rank block : carrier.blocks) {
+        if (carrier.rank != rank_) {
+          if (block == rank_) commands_.receive(carrier.rank, out, piece(block).bytes);
+          continue;
+        }
+        if (block == rank_)
+          own = sums;
+        else
+          commands_.send(block, sums, piece(block).bytes);
+        sums += piece(block).bytes;
+      }
+    }
+    commands_.copy(out, own, piece(rank_).bytes);
+  }
+
+ private:
+  struct Carrier {
+    Rank rank = 0;
+    std::vector<Rank> blocks;
+  };
+
+  /// Returns the sums of the blocks that this rank carries, or null if there are none. Carrier i has the
+  /// elements of `values` from bounds[i] to bounds[i + 1] - 1. Each level divides the carriers among its
+  /// owners.
+  const std::byte* add(const std::byte* values, std::span<const std::size_t> bounds) {
+    for (std::size_t i = 0; i < levels_.size(); ++i) {
+      const Level& level = levels_[i];
+      const Reduction& reduction = reductions_[i];
+      const std::size_t element = element_bytes_of(reduction, reduction.wide_contributions);
+      const std::size_t carriers = (bounds.size() - 1) / level.owners;
+      std::vector<ByteRange> slices;
+      for (std::size_t first = 0; first + 1 < bounds.size(); first += carriers)
+        slices.push_back({(bounds[first] - bounds.front()) * element,
+                          (bounds[first + carriers] - bounds[first]) * element});
+      const auto contributions = send_to_owners(commands_, level, values, slices);
+      if (contributions.empty()) return nullptr;
+      bounds = bounds.subspan(level.own * carriers, carriers + 1);
+      const std::size_t count = bounds.back() - bounds.front();
+      std::byte* const sums = commands_.allocate(count * element_bytes_of(reduction, reduction.wide_target));
+      record_reduce(commands_, reduction, contributions, sums, count);
+      values = sums;
+    }
+    return values;
+  }
+
+  CommandList& commands_;
+  Rank rank_;
+  Levels levels_;
+  std::vector<Reduction> reductions_;
+  std::size_t element_;  ///< bytes of an element
+  std::size_t groups_;
+  std::vector<Carrier> carriers_;  ///< by share, and then by top-level group
+};
 
 /// Records the collective of one call.
 class DenseCall {
@@ -142,16 +240,19 @@ class DenseCall {
     }
   }
 
-  void by_rounds(const Levels& levels) {
+  void by_rounds(const Levels& levels, const Topology& topology) {
     switch (call_.collective) {
       case Collective::broadcast: return broadcast();
       case Collective::allgather: return allgather();
       case Collective::alltoall: return alltoall();
       case Collective::reduce_scatter:
-        if (levels.front().owners == peers()) return reduce_scatter(levels.front());
+        if (topology.has_levels() && (call_.order != Order::canonical || topology.canonical))
+          return reduce_scatter_in_levels(topology);
+        if (!topology.has_levels() || levels.front().owners == peers())
+          return reduce_scatter(level_of_all(ranks_, rank_));
         [[fallthrough]];
       case Collective::reduce:
-      case Collective::allreduce: return reduce(levels);
+      case Collective::allreduce: return reduce(levels, reductions_on(levels.size(), topology));
       default: schedule::fail_without_backend(call_.collective);
     }
   }
@@ -194,6 +295,20 @@ class DenseCall {
 
   Reduction reduction() const {
     return {.op = call_.op, .type = call_.type, .divisor = ranks_ > 1 ? call_.divisor(peers()) : 0};
+  }
+
+  /// Returns how each of so many levels adds. Only the last one divides and rounds, except for GroupRounding.
+  std::vector<Reduction> reductions_on(std::size_t levels, const Topology& topology) const {
+    const auto rounding = topology.group_rounding(call_.type, call_.op, call_.order);
+    const bool widens = simd::accumulator(call_.type, call_.op) != call_.type;
+    std::vector<Reduction> all(levels, reduction());
+    for (std::size_t next = 1; next < levels; ++next) {
+      const bool rounds = rounding && next == topology.inner.size();
+      all[next - 1].divisor = rounds ? rounding->before : 0;
+      all[next - 1].wide_target = all[next].wide_contributions = widens && !rounds;
+    }
+    if (rounding) all.back().divisor = rounding->after;
+    return all;
   }
 
   /// ncclAvg multiplies each contribution by 1 / ranks, but an average must be divided after the last
@@ -279,15 +394,23 @@ class DenseCall {
     });
   }
 
+  void reduce_scatter_in_levels(const Topology& topology) {
+    BlocksInLevels recorder(commands_, topology, rank_, reductions_on(topology.inner.size() + 1, topology));
+    const std::size_t longest = std::ranges::max(blocks(), {}, &ByteRange::bytes).bytes;
+    for_each_chunk(commands_, longest, peers(), [&](ByteRange chunk) {
+      recorder.record(in_, chunks_of_blocks(chunk), out_ + std::min(chunk.offset, own_block().bytes));
+    });
+  }
+
   /// Does an allreduce. A rank that gets only a part of the result, or none, keeps it in scratch memory.
-  void reduce(const Levels& levels) {
+  void reduce(const Levels& levels, const std::vector<Reduction>& reductions) {
     const ByteRange result = own_result();
     const bool uses_scratch = !are_aligned() || result.bytes != input_bytes();
     for_each_chunk(commands_, input_bytes(), 1, [&](ByteRange chunk) {
       const std::byte* in = in_ + chunk.offset;
       std::byte* const out = uses_scratch ? commands_.allocate(chunk.bytes) : out_ + chunk.offset;
       if (!are_aligned()) commands_.copy(out, std::exchange(in, out), chunk.bytes);
-      record_allreduce(commands_, levels, reduction(), in, out, chunk.bytes / element_);
+      record_allreduce(commands_, levels, reductions, in, out, chunk.bytes / element_);
       if (const ByteRange kept = intersection(chunk, result); kept.bytes > 0)
         commands_.copy(out_ + (kept.offset - result.offset), out + (kept.offset - chunk.offset), kept.bytes);
     });
@@ -318,19 +441,21 @@ void record_nccl_collective(CommandList& commands, const Call& call, Rank rank, 
   DenseCall(commands, call, rank, ranks).by_nccl();
 }
 
-void record_collective(CommandList& commands, const Call& call, const Levels& levels, Rank rank, Rank ranks) {
-  DenseCall(commands, call, rank, ranks).by_rounds(levels);
+void record_collective(CommandList& commands, const Call& call, const Levels& levels,
+                       const Topology& topology, Rank rank) {
+  DenseCall(commands, call, rank, topology.ranks()).by_rounds(levels, topology);
 }
 
-void record_allreduce(CommandList& commands, std::span<const Level> levels, const Reduction& reduction,
-                      const void* in, void* out, std::size_t count) {
+void record_allreduce(CommandList& commands, std::span<const Level> levels,
+                      std::span<const Reduction> reductions, const void* in, void* out, std::size_t count) {
+  const Reduction& reduction = reductions.front();
   const Level& level = levels.front();
   const std::size_t bytes = count * size_of(reduction.type);
   // A rank that owns nothing has a single level too, although there are more.
   const bool is_only_level = levels.size() == 1 && level.is_owner();
   if (is_only_level && level.ranks.size() == 1) return commands.copy(out, in, bytes);
   if (!is_only_level || bytes * level.ranks.size() > one_round_bytes)
-    return reduce_through_levels(commands, levels, reduction, in, static_cast<std::byte*>(out), count);
+    return reduce_through_levels(commands, levels, reductions, in, static_cast<std::byte*>(out), count);
   const std::vector<ByteRange> everything(level.owners, {0, bytes});
   record_reduce(commands, reduction, send_to_owners(commands, level, in, everything), out, count);
 }

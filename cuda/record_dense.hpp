@@ -16,15 +16,14 @@ bool nccl_meets_guarantees(const collectives::Call& call);
 /// Records NCCL's own collective. nccl_meets_guarantees() must be true.
 void record_nccl_collective(CommandList& commands, const collectives::Call& call, Rank rank, Rank ranks);
 
-/// Records a collective as sends and receives; tutti's kernels add. `levels` are those of all ranks. The
+/// Records a collective as sends and receives; tutti's kernels add. `levels` are those of levels_in(). The
 /// prescale must be 1, and the accumulator type may have at most 64 bits.
-void record_collective(CommandList& commands, const collectives::Call& call, const Levels& levels, Rank rank,
-                       Rank ranks);
+void record_collective(CommandList& commands, const collectives::Call& call, const Levels& levels,
+                       const collectives::Topology& topology, Rank rank);
 
-/// Records an allreduce of `count` aligned elements, with the operation, type and divisor of `reduction`.
-/// Partial results have the accumulator type, so the result is rounded once. `in` may be `out`.
-void record_allreduce(CommandList& commands, std::span<const Level> levels, const Reduction& reduction,
-                      const void* in, void* out, std::size_t count);
+/// Records an allreduce of `count` aligned elements. Level i adds as reductions[i] says. `in` may be `out`.
+void record_allreduce(CommandList& commands, std::span<const Level> levels,
+                      std::span<const Reduction> reductions, const void* in, void* out, std::size_t count);
 
 /// Records a kernel that combines contributions; see reduce_many(). Does nothing without contributions.
 void record_reduce(CommandList& commands, const Reduction& reduction,

@@ -54,7 +54,8 @@ class PowerSgdRecorder {
     for (Matrix& matrix : matrices_) matrix.sums = std::exchange(free, free + rank_ * matrix.rows);
     run({LowRankStep::warm_up, LowRankStep::project});
     copy_others(free, false);
-    record_allreduce(commands_, exchange_.levels, {}, sums, sums, count);
+    record_allreduce(commands_, exchange_.levels, std::vector<Reduction>(exchange_.levels.size()), sums, sums,
+                     count);
     run({LowRankStep::basis});
     copy_others(free, true);
   }
@@ -74,7 +75,8 @@ class PowerSgdRecorder {
       if (room > 0) matrix.groups = std::exchange(free, free + room);
     }
     run({LowRankStep::back, LowRankStep::add, LowRankStep::subtract});
-    record_allreduce(commands_, exchange_.levels, {}, sums, sums, count);
+    record_allreduce(commands_, exchange_.levels, std::vector<Reduction>(exchange_.levels.size()), sums, sums,
+                     count);
     run({LowRankStep::expand, LowRankStep::keep});
   }
 

@@ -117,11 +117,12 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
   const PhysicalLimit limit = limit_of(world, clock, options);
   const double predicted = selected.backend->predict(call).count();
   const double median = row.out_of_place.spread.median;
-  std::string text =
-      fmt::format("{} {}of {} {} ({} bytes) on {} ranks, in {}\n", schedule::name_of(options.collective),
-                  schedule::is_reduction(options.collective) ? fmt::format("{} ", name_of(options.op)) : "",
-                  elements, name_of(options.type), options.begin, world.size(),
-                  describe_order(call.order, state.topology().canonical));
+  std::string text = fmt::format(
+      "{} {}of {} {} ({} bytes) on {} ranks, in {}\n", schedule::name_of(options.collective),
+      schedule::is_reduction(options.collective) ? fmt::format("{} ", name_of(options.op)) : "", elements,
+      name_of(options.type), options.begin, world.size(),
+      describe_order(call.order, state.topology().canonical &&
+                                     !state.topology().group_rounding(call.type, call.op, call.order)));
   text += fmt::format("layout     {}\n", state.selector().connection());
   text += fmt::format("selected   {}: {}\n", text_of(call.algorithm), reason);
   if (const std::string schedule = selected.backend->describe_schedule(call, ""); !schedule.empty())

@@ -88,7 +88,7 @@ class Bench {
         mpi_(mpi),
         clock_(clock),
         options_(options),
-        pattern_(options.type, options.op, world.size()),
+        pattern_(options.type, options.op, collectives::state_of(world).topology()),
         input_(world, max_bytes(), options.host_memory, options.device_memory.get()),
         output_(world, max_bytes(), options.host_memory, options.device_memory.get()),
         mpi_input_(world, mpi != nullptr ? max_bytes() : 0, HostMemory::private_memory),

@@ -57,6 +57,29 @@ Pattern::Pattern(DType type, Op op, Rank ranks) : type_(type) {
   for (const auto& sum : sums) results_.push_back(encode(sum, op == Op::average ? ranks : 1));
 }
 
+Pattern::Pattern(DType type, Op op, const collectives::Topology& topology)
+    : Pattern(type, op, topology.ranks()) {
+  const auto rounding = topology.group_rounding(type, op, Order::levels);
+  if (!rounding) return;
+  const auto divisor = [](std::uint64_t number) { return std::max(static_cast<double>(number), 1.0); };
+  for (std::uint64_t variant = 0; variant < variants; ++variant) {
+    std::vector of_groups(topology.top_group_sizes.size(), std::vector<double>(period));
+    for (Rank rank = 0; rank < topology.ranks(); ++rank) {
+      std::vector<double>& sums = of_groups[static_cast<std::size_t>(topology.top_group_of(rank))];
+      for (std::size_t i = 0; i < period; ++i) sums[i] += value(i, rank, variant, op);
+    }
+    // The rounded values have so few bits that fp32 adds thousands of them exactly.
+    std::vector<double> total(period);
+    std::vector<float> rounded(period);
+    for (const std::vector<double>& sums : of_groups) {
+      simd::convert(type, op, {rounded.data()}, {encode(sums, divisor(rounding->before)).data(), type},
+                    period);
+      for (std::size_t i = 0; i < period; ++i) total[i] += static_cast<double>(rounded[i]);
+    }
+    results_in_levels_.push_back(encode(total, divisor(rounding->after)));
+  }
+}
+
 std::vector<std::byte> Pattern::encode(const std::vector<double>& values, double divisor) const {
   std::vector<std::byte> bytes(period * size_of(type_));
   switch (type_) {
@@ -70,7 +93,7 @@ std::vector<std::byte> Pattern::encode(const std::vector<double>& values, double
     case DType::u64: store<std::uint64_t>(bytes, values, divisor); break;
     case DType::f16:
     case DType::bf16: {
-      // Half types are computed in fp32 and rounded once, as in the collectives.
+      // Half types are computed in fp32 and then rounded, as in the collectives.
       std::vector<std::byte> wide(period * sizeof(float));
       store<float>(wide, values, divisor);
       simd::convert(type_, Op::sum, {bytes.data(), type_}, {wide.data(), DType::f32}, period);
@@ -105,7 +128,9 @@ std::size_t Pattern::wrong(std::span<const std::byte> buffer, const std::vector<
 
 std::size_t Pattern::wrong_part(std::span<const std::byte> buffer, std::uint64_t iteration,
                                 std::size_t first) const {
-  return wrong(buffer, results_[iteration % variants], first);
+  const std::size_t count = wrong(buffer, results_[iteration % variants], first);
+  if (count == 0 || results_in_levels_.empty()) return count;
+  return std::min(count, wrong(buffer, results_in_levels_[iteration % variants], first));
 }
 
 std::size_t Pattern::wrong_copy(std::span<const std::byte> buffer, Rank rank, std::uint64_t iteration,

@@ -5,6 +5,7 @@
 #include <span>
 #include <vector>
 
+#include "collectives/topology.hpp"
 #include "schedule/schedule.hpp"
 #include "tutti/types.hpp"
 
@@ -16,6 +17,9 @@ class Pattern {
  public:
   /// Computes the inputs of `ranks` ranks and their reduction with `op`.
   Pattern(DType type, Op op, Rank ranks);
+  /// Also accepts the reduction in which the top-level groups round their sums; see GroupRounding. The order
+  /// and the algorithm of a call decide whether they do.
+  Pattern(DType type, Op op, const collectives::Topology& topology);
 
   /// A prime number, so that it does not divide the size of any block, segment or cache line.
   static constexpr std::size_t period = 1021;
@@ -40,8 +44,9 @@ class Pattern {
                     std::size_t first) const;
 
   DType type_;
-  std::vector<std::vector<std::byte>> contributions_;  ///< inputs, at rank * variants + variant
-  std::vector<std::vector<std::byte>> results_;        ///< reductions, by variant
+  std::vector<std::vector<std::byte>> contributions_;      ///< inputs, at rank * variants + variant
+  std::vector<std::vector<std::byte>> results_;            ///< reductions, by variant
+  std::vector<std::vector<std::byte>> results_in_levels_;  ///< empty unless top-level groups may round
 };
 
 }  // namespace tutti::bench

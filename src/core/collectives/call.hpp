@@ -25,6 +25,10 @@ struct ProgramCall;
 /// AlgorithmSelector.
 inline constexpr std::uint64_t large_call_bytes = 1 << 20;
 
+/// Over TCP, a message costs about 220 bytes of headers and acknowledgements. Where tutti chooses into how
+/// many messages a buffer is cut, it aims at this size or more, so that they add less than 2 %.
+inline constexpr std::size_t efficient_message_bytes = 16 << 10;
+
 /// How the sub-calls of a hierarchical collective share the slowest link. Sharing makes bandwidth matter more
 /// than latency.
 struct LinkUse {
@@ -63,7 +67,7 @@ struct Call {
   /// The call of the program that this one is a part of, for error messages. Null if this is that call.
   const ProgramCall* program_call = nullptr;
   /// Whether the input or output is a partial sum in the accumulator type. The hierarchical backend reduces
-  /// level by level. Only the last reduction may round the result.
+  /// level by level, and no inner level rounds its result.
   bool partial_input = false;
   bool partial_output = false;
   std::uint64_t contributors = 0;    ///< the divisor of an average; if 0, the number of ranks

@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -56,6 +57,13 @@ struct Grouping {
   std::size_t largest() const;
 };
 
+/// How the top-level groups round their sums to a half type, so that the slowest links carry two bytes for
+/// each element. The rails add these in fp32, so a result is rounded twice, whatever the number of ranks.
+struct GroupRounding {
+  std::uint64_t before = 0;  ///< divides the sum of a top-level group before it is rounded; 0 for no division
+  std::uint64_t after = 0;   ///< divides the sum of all top-level groups; 0 for no division
+};
+
 /// How the ranks of a communicator are distributed over nodes and sites. Both are numbered by their lowest
 /// ranks, and the ranks of a node by their order. A communicator that does not know its placement has one
 /// node.
@@ -77,6 +85,9 @@ struct Topology {
   Rank largest() const;
 
   bool has_levels() const { return !inner.empty(); }
+
+  /// Empty if a reduction with these arguments keeps its partial sums in the accumulator type to the end.
+  std::optional<GroupRounding> group_rounding(DType type, Op op, Order order) const;
 
   /// The number of top-level groups.
   Rank top_groups() const { return has_levels() ? static_cast<Rank>(inner.back().units.size()) : ranks(); }

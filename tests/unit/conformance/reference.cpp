@@ -4,6 +4,7 @@
 #include <bit>
 #include <cmath>
 #include <cstring>
+#include <functional>
 #include <limits>
 #include <map>
 #include <mutex>
@@ -121,8 +122,35 @@ auto sum_in(const Placement& placement, const Value& value, const Add& add) {
   });
 }
 
+/// The sites, or else the nodes, each as a placement of its own.
+std::vector<Placement> top_groups_of(const Placement& placement) {
+  std::vector<Placement> groups;
+  if (placement.size() > 1) {
+    for (const auto& site : placement) groups.emplace_back(1, site);
+  } else {
+    for (const auto& node : placement.front()) groups.emplace_back(1, std::vector(1, node));
+  }
+  return groups;
+}
+
+/// The groups whose sums are rounded before the slowest link, as tutti/types.hpp says. Empty if none are.
+std::vector<Placement> rounded_groups(const Case& test, Rank ranks, const Placement& placement) {
+  std::vector<Placement> groups = top_groups_of(placement);
+  if (groups.size() == 1 || std::ssize(groups) == ranks) return {};
+  const bool are_equal = std::ranges::all_of(groups, [&](const Placement& group) {
+    return sum_in(
+               group, [](Rank) { return 1; }, std::plus()) *
+               std::ssize(groups) ==
+           ranks;
+  });
+  if (test.type == DType::bf16 && (test.op == Op::sum || test.op == Op::average)) return groups;
+  if (test.type == DType::f16 && test.op == Op::average && are_equal) return groups;
+  return {};
+}
+
 template <class T>
-T reduced_element(const Case& test, Rank ranks, const Placement& placement, std::size_t index) {
+T reduced_element(const Case& test, Rank ranks, const Placement& placement,
+                  const std::vector<Placement>& rounded, std::size_t index) {
   using A = Arithmetic<T>;
   const auto value = [&](Rank rank) {
     auto x = A::load(element<T>(test, rank, index));
@@ -132,6 +160,16 @@ T reduced_element(const Case& test, Rank ranks, const Placement& placement, std:
     return x;
   };
   const auto p = static_cast<std::uint32_t>(ranks);
+  if constexpr (is_half_type<T>) {
+    if (const auto groups = static_cast<std::uint32_t>(rounded.size()); groups > 0) {
+      const std::uint32_t before = std::is_same_v<T, float16> ? p / groups : 1;
+      const std::uint32_t after = test.op == Op::average ? p / before : 1;
+      const auto of_group = [&](std::uint32_t i) {
+        return A::load(A::store(sum_in(rounded[i], value, std::plus()) / static_cast<float>(before)));
+      };
+      return A::store(base::canonical_sum(groups, of_group, std::plus()) / static_cast<float>(after));
+    }
+  }
   if (test.op == Op::average) {
     using Total = typename A::Total;
     const Total sum = sum_in(
@@ -216,10 +254,12 @@ std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count, 
   static std::vector<std::byte> last_result;
   const std::scoped_lock lock(mutex);
   if (key == last_key) return last_result;
+  const std::vector<Placement> rounded = rounded_groups(test, ranks, placement);
   last_result = dispatch(test.type, [&](auto kind) {
     using T = decltype(kind);
     std::vector<T> values(count);
-    for (std::size_t i = 0; i < count; ++i) values[i] = reduced_element<T>(test, ranks, placement, i);
+    for (std::size_t i = 0; i < count; ++i)
+      values[i] = reduced_element<T>(test, ranks, placement, rounded, i);
     return bytes_of(values);
   });
   last_key = key;

@@ -27,15 +27,23 @@ constexpr std::size_t short_link_segment_bytes = 1 << 20;
 constexpr double slow_link_segment_seconds = 0.008;
 constexpr std::size_t min_segment_bytes = 96 << 10;
 
-/// With many rails, segments grow, so that a share still fills a few packets.
-constexpr std::size_t min_share_bytes = 16 << 10;
-
 /// A rail selects the same for all longer rows of calls, so that they share one plan.
 constexpr double longest_row_of_calls = 32;
 
-/// The size of a part, with the pieces of all blocks. These are also copied, so parts are twice as long.
-std::size_t part_bytes_of_blocks(std::size_t segment_bytes) {
-  return 2 * segment_bytes;
+/// The size of the parts into which a call is cut. `segment_bytes` is that of HierarchicalBackend.
+std::size_t part_bytes(const Call& call, const Topology& topology, std::size_t segment_bytes) {
+  // The pieces of all blocks are also copied, so their parts are twice as long.
+  const std::size_t bytes = schedule::is_by_rank(call.collective) ? 2 * segment_bytes : segment_bytes;
+  // An allreduce or an allgather can take few, long messages. In the other calls, the algorithm with the
+  // fewest bytes sends a slice to each top-level group. That includes the allreduce of half types, whose
+  // partial sums would travel as fp32.
+  const bool has_long_messages =
+      call.collective == Collective::allgather ||
+      (call.collective == Collective::allreduce && !topology.group_rounding(call.type, call.op, call.order));
+  if (has_long_messages) return bytes;
+  constexpr std::size_t max_bytes = 16 << 20;  // bounds the scratch memory
+  const std::size_t slices = topology.shares() * static_cast<std::size_t>(topology.top_groups());
+  return std::max(bytes, std::min(slices * efficient_message_bytes, max_bytes));
 }
 
 /// Predicts the reduce-scatter and allgather of one inner level, for an allreduce pipelined in `parts`
@@ -76,7 +84,8 @@ bool uses_all_rails(const Call& call) {
 }
 
 std::size_t segment_count(const Call& call, const Topology& topology, std::size_t segment_bytes) {
-  return std::max(segment_bytes / call.element_bytes() / topology.shares(), std::size_t{1}) *
+  return std::max(part_bytes(call, topology, segment_bytes) / call.element_bytes() / topology.shares(),
+                  std::size_t{1}) *
          topology.shares();
 }
 
@@ -89,7 +98,7 @@ RailCalls::RailCalls(const Call& whole, const Topology& topology, std::size_t se
   const bool has_blocks = schedule::is_by_rank(whole.collective);
   if (!has_blocks && !uses_all_rails(whole)) return;
   const std::size_t elements = bytes / whole.element_bytes();
-  const std::size_t longest = has_blocks ? part_bytes_of_blocks(segment_bytes) / whole.element_bytes()
+  const std::size_t longest = has_blocks ? part_bytes(whole, topology, segment_bytes) / whole.element_bytes()
                                          : segment_count(whole, topology, segment_bytes);
   call.count = std::min(elements, longest) / topology.shares();
   if (has_blocks) call.count /= static_cast<std::size_t>(topology.top_groups());
@@ -128,7 +137,7 @@ std::size_t HierarchicalBackend::segment_bytes_for(const AlgorithmSelector& sele
     const double for_peers = static_cast<double>(min_segment_bytes) * (topology.top_groups() - 1);
     bytes = static_cast<std::size_t>(std::min<double>(std::max(needed, for_peers), short_link_segment_bytes));
   }
-  return std::max(bytes, min_share_bytes * topology.shares());
+  return std::max(bytes, efficient_message_bytes * topology.shares());
 }
 
 void HierarchicalBackend::connect(const std::vector<BackendContext*>& stages, std::size_t segment_bytes) {
@@ -138,10 +147,10 @@ void HierarchicalBackend::connect(const std::vector<BackendContext*>& stages, st
 }
 
 std::size_t HierarchicalBackend::parts_of(const Call& call) const {
-  const std::size_t parts =
-      schedule::is_by_rank(call.collective)
-          ? base::ceil_div(message_bytes(call, topology().ranks()), part_bytes_of_blocks(segment_bytes_))
-          : base::ceil_div(call.count, segment_count(call, topology(), segment_bytes_));
+  const std::size_t parts = schedule::is_by_rank(call.collective)
+                                ? base::ceil_div(message_bytes(call, topology().ranks()),
+                                                 part_bytes(call, topology(), segment_bytes_))
+                                : base::ceil_div(call.count, segment_count(call, topology(), segment_bytes_));
   return std::max<std::size_t>(parts, 1);
 }
 

@@ -25,6 +25,8 @@ HierarchicalTask::HierarchicalTask(HierarchicalBackend& hierarchy, const Call& c
       calls_per_part_(calls_per_part),
       first_ticket_(pipeline_.draw(parts * calls_per_part)) {
   call_.link_use = RailCalls(call, topology(), hierarchy.segment_bytes()).call.link_use;
+  if (schedule::is_reduction(call.collective))
+    rounding_ = topology().group_rounding(call.type, call.op, call.order);
   call_.algorithm = {};  // the parts select their own algorithms
   // The caller's text and counts may no longer exist when later parts start.
   call_.name = name_;
@@ -91,7 +93,18 @@ std::unique_ptr<Operation> HierarchicalTask::start_stage(Part& part) {
   BackendContext* const ranks = pipeline_.communicator(part.stage);
   if (ranks == nullptr) return nullptr;
   if (part.stage < top()) return down(part, part.stage, *ranks);
-  return part.stage == top() ? along_rail(part, *ranks) : up(part, 2 * top() - part.stage, *ranks);
+  if (part.stage > top()) return up(part, 2 * top() - part.stage, *ranks);
+  if (rounding_) round_sums(part);
+  return along_rail(part, *ranks);
+}
+
+/// Replaces the fp32 sums of this rank's share by values of the element type; see GroupRounding.
+void HierarchicalTask::round_sums(Part& part) {
+  const std::size_t count = range_on(part, top()).size();
+  std::byte* const rounded = allocate(part, count * call_.element_bytes());
+  simd::convert(call_.type, call_.op, {rounded, call_.type}, {part.data, DType::f32}, count,
+                rounding_->before);
+  part.data = rounded;
 }
 
 void HierarchicalTask::release(Part& part) {
@@ -144,6 +157,10 @@ Call HierarchicalTask::call_on(std::size_t level, Collective collective) const {
     call.link_use.rails = static_cast<std::uint32_t>(topology().shares() / topology().shares(level));
   if (level > 0 || !schedule::is_reduction(collective)) call.prescale = 1.0;
   if (!schedule::is_reduction(collective)) return call;
+  if (level == top() && rounding_) {
+    call.contributors = rounding_->after;
+    return call;
+  }
   const bool widens = simd::accumulator(call.type, call.op) != call.type;
   call.partial_input = widens && level > 0;
   call.partial_output = widens && level < top();

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <list>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -76,8 +77,8 @@ class HierarchicalTask : public Task {
   /// Returns memory that lasts as long as the part.
   std::byte* allocate(Part& part, std::size_t bytes);
 
-  /// Returns the call of a level without its buffers. For a reduction, only the first level scales, and only
-  /// the top level divides and rounds.
+  /// Returns the call of a level without its buffers. For a reduction, only the first level scales, and the
+  /// inner levels neither divide nor round.
   Call call_on(std::size_t level, schedule::Collective collective) const;
 
   /// Starts a reduce-scatter of Part::data within a group. Part::data then points to this rank's slice of the
@@ -99,12 +100,14 @@ class HierarchicalTask : public Task {
   bool advance(Part& part);
   std::unique_ptr<Operation> start_stage(Part& part);
   std::vector<std::size_t> slice_counts(const Part& part, std::size_t level) const;
+  void round_sums(Part& part);
   void release(Part& part);
 
   Pipeline::Ticket ticket_of(std::size_t part) const { return first_ticket_ + part * calls_per_part_; }
 
   HierarchicalBackend& hierarchy_;
   Pipeline& pipeline_;
+  std::optional<GroupRounding> rounding_;
   std::string name_;
   std::vector<std::size_t> counts_;
   ProgramCall program_call_;

@@ -32,8 +32,8 @@ ScheduleBackend::ScheduleBackend(BackendContext& communicator)
 
 /// Whether one schedule over all ranks can give the bits that the call asks for.
 bool ScheduleBackend::may_ignore_levels(const Call& call) const {
-  return call.order != Order::levels || topology_.canonical ||
-         any_order_gives_equal_bits(call, transport_.size());
+  if (call.order != Order::levels || any_order_gives_equal_bits(call, transport_.size())) return true;
+  return topology_.canonical && !topology_.group_rounding(call.type, call.op, call.order);
 }
 
 std::string ScheduleBackend::connection() const {

@@ -180,10 +180,28 @@ class PlanCompiler {
         broken(step, "sends a block without a value");
       compiled.message_type =
           !uniform || state == BlockState::partial ? plan_.accumulator_type_ : type_of(state);
-      compiled.staged = runs.size() > 1 || type_of(state) != compiled.message_type;
+      compiled.sends_result = is_result_for_root(step);
+      if (compiled.sends_result) compiled.message_type = plan_.output_type_;
+      compiled.staged = compiled.sends_result || runs.size() > 1 || type_of(state) != compiled.message_type;
       if (compiled.staged) compiled.scratch_offset = take_scratch(blocks, compiled.message_type);
       plan_.steps_.push_back(compiled);
     });
+  }
+
+  /// Whether the root of a reduce takes a message as its result. The sender has no output, so its sums are
+  /// not divided and rounded yet; see add_sum_runs().
+  bool is_result_for_root(const Step& send) const {
+    if (plan_.collective_ != Collective::reduce || send.peer != root_) return false;
+    const auto takes_message = [&](const Step& step) {
+      return step.kind == StepKind::recv && step.peer == plan_.rank_ &&
+             step.blocks.first == send.blocks.first;
+    };
+    bool is_result = false;
+    schedule::StepList of_root;
+    walk(schedule_, root_, channel_, of_root, [&](std::uint32_t, std::span<const Step> steps) {
+      is_result = is_result || std::ranges::any_of(steps, takes_message);
+    });
+    return is_result;
   }
 
   void add_receive(const Step& step, std::uint32_t number, const std::vector<BlockContent>& before) {
@@ -207,10 +225,7 @@ class PlanCompiler {
         compiled.scratch_offset = take_scratch(blocks, compiled.message_type);
         add_sum_runs(step, compiled, blocks, number, before);
       } else {
-        // In a reduce, the sender has no output, so its sum is not rounded yet; see add_sum_runs().
-        compiled.staged = plan_.collective_ == Collective::reduce;
-        compiled.message_type = compiled.staged ? plan_.accumulator_type_ : plan_.output_type_;
-        if (compiled.staged) compiled.scratch_offset = take_scratch(blocks, compiled.message_type);
+        compiled.message_type = plan_.output_type_;
         cut(blocks, describe);
         finish_runs(compiled);
       }

@@ -44,6 +44,7 @@ struct PlanStep {
   DType message_type = DType::f32;  ///< type of the message
   bool staged = false;              ///< is sent from or received into scratch memory, not the buffer itself
   bool after_sends = false;         ///< must wait for sends of the round that read the same blocks
+  bool sends_result = false;        ///< divides and rounds complete sums for the root of a reduce
   bool opening = false;  ///< the first message to or from this peer in the channel; carries the signature
   Rank peer = -1;
   schedule::Block blocks;

@@ -227,7 +227,8 @@ class ScheduleTask final : public Task {
         for (const BlockRun& run : plan_->runs(step)) {
           const std::size_t n = elements(segment, run.blocks);
           simd::convert(plan_->type(), plan_->op(), {to, step.message_type},
-                        {at(segment, run.from, run.blocks), type_at(run.from, run.state)}, n);
+                        {at(segment, run.from, run.blocks), type_at(run.from, run.state)}, n,
+                        step.sends_result ? plan_->divisor() : 0);
           to += n * size_of(step.message_type);
         }
       } else {
@@ -286,13 +287,7 @@ class ScheduleTask final : public Task {
       if (!step.staged) return;
       for (const BlockRun& run : plan_->runs(step)) {
         const std::size_t n = elements(segment, run.blocks);
-        std::byte* const to = at(segment, BufferKind::output, run.blocks);
-        if (plan_->collective() == Collective::reduce) {
-          simd::convert(plan_->type(), plan_->op(), {to, plan_->output_type()}, {received, step.message_type},
-                        n, plan_->divisor());
-        } else {
-          simd::copy(to, received, n * size_of(step.message_type));
-        }
+        simd::copy(at(segment, BufferKind::output, run.blocks), received, n * size_of(step.message_type));
         received += n * size_of(step.message_type);
       }
       return;

@@ -159,7 +159,12 @@ bool is_bsp(std::span<const Phase> phases) {
 }
 
 bool may_compress(std::span<const Phase> phases, std::string_view codec) {
-  return !codec.empty() || std::ranges::any_of(phases, has<PlanningPolicy>);
+  const auto sends_bf16 = [](const Phase& phase) {
+    const auto* const lockstep = std::get_if<LockstepPolicy>(&phase.policy);
+    return lockstep != nullptr && lockstep->second_moment_interval > 0;
+  };
+  return !codec.empty() || std::ranges::any_of(phases, has<PlanningPolicy>) ||
+         std::ranges::any_of(phases, sends_bf16);
 }
 
 void require_pace_of_known_ranks(std::span<const Phase> phases, Rank ranks) {
