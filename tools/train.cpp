@@ -199,7 +199,9 @@ int run_elastic(const train::TrainOptions& options) {
     if (!result.message.empty()) printer.last_line("tutti: " + result.message);
     return result.is_complete ? 0 : stopped_early;
   } catch (const train::TrainingFailed& error) {
-    throw FailedRun(error.what());
+    // Possibly only this member knows, and its rank in the run is not the one that the launcher gave it.
+    fmt::print(stderr, "tutti: error: {}\n", error.what());
+    return FailedRun::status;
   }
 }
 

@@ -376,11 +376,13 @@ def test_another_member_saves_the_final_model_if_rank_0_fails_after_the_end(tmp_
         assert_final_model_is_that_of_a_fixed_job(tmp_path)
 
 
-def test_no_member_saves_a_final_model_that_rank_0_has_found_diverged(tmp_path):
+@pytest.mark.parametrize("interval", [0, 3])
+def test_no_member_saves_a_final_model_that_has_diverged(tmp_path, interval):
     with Run(tmp_path, "--ranks", 2, steps=100) as run:
         assert run.add().wait() == [0], run.log
         good = (tmp_path / "run/checkpoint.tutti").read_bytes()
-        assert run.add("--steps", 106, "--lr", 20, "--checkpoint-interval", 3).wait() == [0, 3], run.log
+        run.add("--steps", 106, "--lr", 20, "--checkpoint-interval", interval)
+        assert run.wait() == [0, 3] and "tutti: error: " in run.log, run.log
         assert (tmp_path / "run/checkpoint.tutti").read_bytes() == good
 
 

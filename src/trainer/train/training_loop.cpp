@@ -47,8 +47,12 @@ void TrainingLoop::take_steps(const std::function<bool()>& stop_requested) {
 
 Summary TrainingLoop::finish() {
   if (members_ != nullptr) {
-    // The store must not say that the run has ended while no file has its model.
-    if (setup_.takes_part_in_tests()) save_alone();
+    // The store must not say that the run has ended while no file has its model. The test keeps a model
+    // that has diverged in the last steps from replacing a good checkpoint.
+    if (setup_.takes_part_in_tests()) {
+      setup_.output().note_test_loss(metrics_.test(*stepper_).loss);
+      save_alone();
+    }
     stepper_->finish();
     metrics_.forget_test();
   }
@@ -74,14 +78,25 @@ void TrainingLoop::secure_final_model() {
   const auto is_saved = [&] { return step_ == 0 || has_final_checkpoint(folder, step_); };
   constexpr double wait_after_signal = 10;  // seconds; batch systems usually kill 30 s after their signal
   const auto& has_signal = setup_.environment().stop_requested;
-  double deadline = now() + membership::collective_timeout({}).count();
+  const double timeout = membership::collective_timeout({}).count();
+  double deadline = now() + timeout;
   base::Backoff backoff({.first_sleep = Seconds(0.005), .longest_sleep = Seconds(0.5)});
   while (!is_saved() && is_locked(folder, true) && now() < deadline) {
     if (has_signal && has_signal()) deadline = std::min(deadline, now() + wait_after_signal);
     backoff.wait_once();
   }
-  if (is_saved()) return;
-  save_alone();
+  // Of the members that share a folder, one writes at a time, unless that one hangs too.
+  const auto save = [&] {
+    if (!is_saved()) save_alone();
+  };
+  deadline = now() + timeout;
+  while (!is_saved() && !try_exclusively(folder + "/.final-model.lock", save)) {
+    if (now() >= deadline) {
+      save();
+      break;
+    }
+    backoff.wait_once();
+  }
   if (!is_saved())
     base::fail<SystemError>(
         "the run has ended after step {}, but its final model could not be saved in '{}'; see the warning "

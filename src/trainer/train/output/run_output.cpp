@@ -92,6 +92,14 @@ bool is_locked(const std::string& folder, bool also_shared) {
          errno == EWOULDBLOCK;
 }
 
+bool try_exclusively(const std::string& path, const std::function<void()>& action) {
+  const transport::Descriptor file(open(path.c_str(), O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0666));
+  if (file && flock(file.number(), LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK) return false;
+  action();
+  unlink(path.c_str());
+  return true;
+}
+
 RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : path_(options.output_dir) {
   std::error_code error;
   if (path_ == new_run_folder) {
