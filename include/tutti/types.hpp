@@ -30,7 +30,7 @@ inline constexpr std::size_t dtype_count = 10;  ///< number of DType enumerators
 /// Reductions, like MPI_Op; applied to each element.
 ///
 /// - `sum` and `product` of integers wrap on overflow. Those of half types are accumulated in fp32 and are
-///   rounded once, at the end.
+///   rounded at the end. Order::levels says when a sum is rounded once more.
 /// - `average` is the sum divided by the number of ranks. It is divided after the last addition, and before
 ///   the final rounding. Integers are summed in twice as many bits, at least 64, so every average that fits
 ///   in its type is right. The quotient is rounded toward zero.
@@ -41,12 +41,17 @@ inline constexpr std::size_t op_count = 5;  ///< number of Op enumerators
 /// Order in which a reduction adds the contributions of the ranks. Floating-point sums depend on it.
 ///
 /// `levels` and `canonical` are fixed: a sum does not depend on the algorithm, the message size or timing.
-/// They give the same bits on one node, with one rank on each node, and, without a codec, on equal nodes of
-/// 2^k consecutive ranks. That holds for jobs without sites; see TUTTI_SITE.
+/// They give the same bits on one node, with one rank on each node, and, without a codec or half types, on
+/// equal nodes of 2^k consecutive ranks. That holds for jobs without sites; see TUTTI_SITE.
 enum class Order : std::uint8_t {
   /// A fixed binary tree within each node, then over the nodes of each site, then over the sites. Each value
   /// crosses the slowest links once, and codecs compress only there. The bits depend on which ranks share a
   /// node and a site.
+  ///
+  /// So that half types cross those links with two bytes, each site, or else each node, rounds its sum of
+  /// bf16.
+  /// It rounds fp16 only in an average over equally large sites or nodes, after dividing by its ranks. That
+  /// also holds for `any`, but not if each site or node has a single rank.
   levels,
   /// One fixed binary tree over all rank numbers, so the bits do not depend on nodes and sites. Codecs
   /// compress the gradient of each rank. Several ranks on a node can multiply the bytes on its link.

@@ -5,14 +5,14 @@
 
 #include <atomic>
 #include <barrier>
+#include <bit>
+#include <cmath>
 #include <mutex>
 #include <numeric>
 
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "collectives/p2p/algorithm_selector.hpp"
-#include "compressed_allreduce/compressed_allreduce.hpp"
-#include "reducer/layout.hpp"
 #include "schedule/schedule.hpp"
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
@@ -29,6 +29,8 @@ namespace {
 constexpr std::size_t count = 1 << 20;
 constexpr double buffer_bytes = count * sizeof(float);
 constexpr double allowed = 1.25;
+/// What a message costs over TCP besides its payload, with acknowledgements, as measured between namespaces.
+constexpr std::size_t header_bytes = 220;
 
 /// Each shape has slow links. The short test gives each codec and method some of them, in turns.
 std::vector<std::string_view> real_shapes() {
@@ -50,6 +52,7 @@ std::vector<std::string_view> real_shapes() {
 }
 
 constexpr std::string_view large_nodes = "a1:48 a2:48";
+constexpr std::string_view many_nodes = "a1:8 a2:8 a3:8 a4:8 a5:8 a6:8 a7:8 a8:8";
 
 /// Counts the bytes on the slowest links of a shape.
 class Links {
@@ -73,8 +76,8 @@ class Links {
       const auto top_group = [this](Rank rank) { return ends_[static_cast<std::size_t>(rank)]; };
       if (top_group(from) == top_group(to)) return;
       const std::scoped_lock lock(mutex_);
-      bytes_[{top_group(from), true}] += static_cast<double>(bytes);
-      bytes_[{top_group(to), false}] += static_cast<double>(bytes);
+      bytes_[{top_group(from), true}] += static_cast<double>(bytes + header_bytes);
+      bytes_[{top_group(to), false}] += static_cast<double>(bytes + header_bytes);
     };
     run_local(shape_.ranks(), options, [&](Communicator& world) {
       try {
@@ -138,6 +141,15 @@ void check_collectives(std::string_view text, bool shared_memory) {
       check("broadcast", bytes, [&] { world.broadcast(all, root); });
       check("reduce", bytes, [&] { world.reduce(all, Op::max, root); });
     }
+    std::ranges::fill(all, 1.0F);
+    const View halves(all.data(), 2 * all.size(), DType::bf16);
+    check("bf16 allreduce", links.allreduce_minimum(bytes), [&] { world.allreduce(halves, Op::sum); });
+    check("bf16 reduce", bytes, [&] { world.reduce(halves, Op::average, 1); });
+    check("bf16 reduce_scatter", of_others,
+          [&] { world.reduce_scatter(halves, View(own.data(), 2 * block, DType::bf16), Op::average); });
+    if (smallest * links.top_groups() == world.size())
+      check("fp16 allreduce", links.allreduce_minimum(bytes),
+            [&] { world.allreduce(View(all.data(), 2 * all.size(), DType::f16), Op::average); });
     // One rank has all the data, as in a broadcast.
     std::vector<std::size_t> counts(ranks);
     counts[ranks / 2] = all.size();
@@ -241,6 +253,7 @@ TEST_CASE("each collective sends nearly the minimum over the slowest links") {
     if (is_long_test()) check_collectives(text, shared_memory);
   }
   check_collectives(large_nodes, true);
+  if (is_long_test()) check_collectives(many_nodes, true);
 }
 
 TEST_CASE("the link of a node carries a few buffers, however much larger its site is than the smallest") {
@@ -278,6 +291,59 @@ TEST_CASE("large reductions among unequal top-level groups have the bits of smal
   }
 }
 
+TEST_CASE("a sum of bf16 has the error of two roundings, and the same bits for every size and collective") {
+  for (const std::string_view text : {"a1:4 a2:4 a3:4 a4:4", "a1:2 b1 c1:2 a2:3 b1 d1:2"}) {
+    INFO(text);
+    run_on(Shape(text), [](Communicator& world) {
+      constexpr std::size_t block = 60'013;
+      const auto widen = [](bfloat16 x) { return std::bit_cast<float>(std::uint32_t{x.bits} << 16U); };
+      base::Random random(1, static_cast<std::uint64_t>(world.rank()));
+      std::vector<bfloat16> all(block * static_cast<std::size_t>(world.size()));
+      for (bfloat16& value : all)
+        value.bits = static_cast<std::uint16_t>(
+            std::bit_cast<std::uint32_t>(static_cast<float>(random.unit() - 0.5)) >> 16U);
+      std::vector<bfloat16> first(all.begin(), all.begin() + 5000);
+      std::vector<bfloat16> canonical = first;
+      std::vector<double> exact(first.size());
+      std::ranges::transform(first, exact.begin(), widen);
+      world.allreduce(exact, Op::sum);
+      const auto error_of = [&](const std::vector<bfloat16>& sums) {
+        double squares = 0;
+        for (std::size_t i = 0; i < exact.size(); ++i)
+          squares += std::pow(static_cast<double>(widen(sums[i])) - exact[i], 2);
+        return std::sqrt(squares / std::inner_product(exact.begin(), exact.end(), exact.begin(), 0.0));
+      };
+      world.allreduce(first, Op::sum);
+      world.allreduce(canonical, Op::sum, {.order = Order::canonical});
+      base::require(error_of(first) <= 0.0025 && error_of(canonical) <= 0.0018,
+                    "the relative errors are {} and {}", error_of(first), error_of(canonical));
+      std::vector<bfloat16> own(block);
+      world.reduce_scatter(all, own, Op::sum);
+      world.allreduce(all, Op::sum);
+      base::require(std::ranges::equal(first, std::span(all).first(first.size())),
+                    "a long allreduce has other bits");
+      base::require(std::ranges::equal(
+                        own, std::span(all).subspan(block * static_cast<std::size_t>(world.rank()), block)),
+                    "reduce_scatter has other bits");
+    });
+  }
+}
+
+TEST_CASE("the sum of a node does not overflow fp16 if the result fits") {
+  for (const std::string_view text : {"a1:3 a2:3", "a1:2 a2:4"}) {
+    run_on(Shape(text), [](Communicator& world) {
+      constexpr float16 largest{0x7bff};
+      constexpr float16 lowest{0xfbff};
+      std::vector average{largest};
+      std::vector sum{world.rank() < 3 ? largest : lowest};
+      world.allreduce(average, Op::average);
+      world.allreduce(sum, Op::sum);
+      base::require(average[0] == largest && sum[0] == float16{}, "the results are {:x} and {:x}",
+                    average[0].bits, sum[0].bits);
+    });
+  }
+}
+
 TEST_CASE("each codec sends as little over the slowest links as it does with one rank behind each") {
   std::vector<std::string_view> shapes = real_shapes();
   std::size_t turn = 0;
@@ -299,36 +365,7 @@ TEST_CASE("each codec sends as little over the slowest links as it does with one
       check(shapes[++turn % shapes.size()], codec.name);
   }
   check(large_nodes, "int8");
-}
-
-// Too many ranks to run, but the slices of the owners determine the bytes.
-TEST_CASE("on many large nodes, no link carries much more than its part of a codec's sums") {
-  for (const auto& [nodes, ranks_per_node] :
-       {std::pair(3, 48), std::pair(8, 96), std::pair(16, 6), std::pair(64, 48)}) {
-    std::vector<std::int32_t> node_of;
-    for (int rank = 0; rank < nodes * ranks_per_node; ++rank) node_of.push_back(rank / ranks_per_node);
-    const collectives::Topology topology = collectives::topology_of(node_of);
-    for (const CodecDescriptor& descriptor : codecs::codec_table()) {
-      const auto codec = codecs::make_codec(descriptor.name);
-      if (codec->aggregation() != Aggregation::by_owner) continue;
-      // Blocks cannot be split, so a model needs many for each owner.
-      const std::size_t size = std::max(count, 64 * codec->block() * static_cast<std::size_t>(nodes));
-      const compressed_allreduce::ParameterSlice whole{.count = size, .size = size};
-      std::vector<double> owned(static_cast<std::size_t>(nodes));
-      for (const auto& runs : compressed_allreduce::slices_of(
-               {&whole, 1}, static_cast<Rank>(size / reducer::chunk_elements + 1), codec->block())) {
-        const auto slices = compressed_allreduce::chunk_in_levels(runs, *codec, topology).slices;
-        for (std::size_t i = 0; i < slices.size(); ++i) {
-          for (const auto& run : slices[i])
-            owned[i % owned.size()] += static_cast<double>(run.count) / static_cast<double>(size);
-        }
-      }
-      // An owner sends its contributions to the slices of the others, and its own sums to each of them.
-      const double most = std::ranges::max(owned);
-      INFO(descriptor.name << " on " << nodes << " nodes of " << ranks_per_node);
-      CHECK(1 - most + (nodes - 1) * most <= allowed * 2 * (nodes - 1) / nodes);
-    }
-  }
+  check(many_nodes, "onebit");
 }
 
 TEST_CASE("each exchange of a method sends nearly the minimum over the slowest links") {
@@ -348,6 +385,7 @@ TEST_CASE("each exchange of a method sends nearly the minimum over the slowest l
       if (methods::why_no_codec(phases).empty()) check_method(shapes[turn % shapes.size()], spec, "int8");
     }
   }
+  if (is_long_test()) check_method(many_nodes, "local:period=1", "onebit");
 }
 
 TEST_CASE("no measurement of the network can make a large call select a wasteful algorithm") {

@@ -86,25 +86,25 @@ def test_int8_sends_a_quarter_however_many_ranks_are_behind_a_link(shape):
         assert 0.23 <= bytes_of_a_repeat(hosts, train, 64, "100mbit") / model_bytes <= 0.28
 
 
+def buffers_sent_by_pytorch(shape, *options):
+    """Returns the column "buffers sent" of benchmarks/levels.py, for the rows of tutti."""
+    output = run(BENCHMARKS / "on-hosts", shape, "1gbit", CONFIG.torch_python, BENCHMARKS / "levels.py", "--turns", 3, *options,
+        env={"PYTHONPATH": BUILD / "python", "OMP_NUM_THREADS": 1}, timeout=600)
+    rows = re.findall(r"^\| (tutti[^|]*) \| \d+ \| ([\d.]+) \|", output, re.MULTILINE)
+    return {name: float(sent) for name, sent in rows}
+
+
 @pytest.mark.long("networks")
 @pytest.mark.skipif(not CONFIG.torch_python, reason="needs PyTorch")
 def test_compress_sends_a_quarter_with_four_ranks_on_each_host():
-    output = run(
-        BENCHMARKS / "on-hosts",
-        "4+4",
-        "1gbit",
-        CONFIG.torch_python,
-        BENCHMARKS / "levels.py",
-        "--turns",
-        3,
-        env={"PYTHONPATH": BUILD / "python", "OMP_NUM_THREADS": 1},
-        timeout=600,
-    )
-    buffers = {
-        name: float(sent)
-        for name, sent in re.findall(r"^\| (tutti[^|]*) \| \d+ \| ([\d.]+) \|", output, re.MULTILINE)
-    }
-    assert 1 <= buffers["tutti"] <= 1.05 and 0.25 <= buffers["tutti, int8"] <= 0.28, output
+    buffers = buffers_sent_by_pytorch("4+4")
+    assert 1 <= buffers["tutti"] <= 1.05 and 0.25 <= buffers["tutti, int8"] <= 0.28
+
+
+@pytest.mark.long("networks")
+@pytest.mark.skipif(not CONFIG.torch_python, reason="needs PyTorch")
+def test_fsdp2_in_bf16_sends_the_minimum_with_two_ranks_on_each_host():
+    assert 1.5 <= buffers_sent_by_pytorch("2+2+2+2", "--fsdp2")["tutti"] <= 1.1 * 1.5
 
 
 def test_info_names_the_levels_and_their_owners():

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <optional>
 
 #include "base/bits.hpp"
 #include "base/error.hpp"
@@ -35,7 +36,6 @@ reducer::CollectiveCost network_cost(AllreducePredictor& allreduce) {
   if (allreduce.compresses_in_levels()) {
     cost.message_latency = link.latency_s * (1 + link.further_message * (topology.top_groups() - 2));
     cost.message_per_byte = link.seconds_per_byte;
-    cost.shares = static_cast<double>(topology.shares());
     // The sums of linear codecs use only the rails.
     cost.dense_per_byte = 2 * link.seconds_per_byte * (topology.top_groups() - 1) / topology.top_groups();
     return cost;
@@ -61,10 +61,13 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
   const Codec* const codec = training.codec.codec.get();
   const std::vector kinds(counts.size(), codec ? reducer::BucketKind::encoded : reducer::BucketKind::exact);
   const bool overlaps = training.local_steps == 0;
+  std::optional<reducer::Chunker> chunker;
+  if (codec != nullptr) chunker.emplace(*codec, allreduce.topology(), allreduce.compresses_in_levels());
+  std::size_t bucket_bytes = reducer::bucket_bytes_or_default(training.bucket_bytes, false);
+  if (chunker && training.bucket_bytes == 0) bucket_bytes = chunker->enlarge_bucket(bucket_bytes);
   const reducer::Layout layout =
-      reducer::lay_out(counts, kinds, overlaps ? training.first_bucket_bytes : ~std::size_t{0},
-                       reducer::bucket_bytes_or_default(training.bucket_bytes, false));
-  const reducer::CollectiveCost network = codec ? network_cost(allreduce) : reducer::CollectiveCost{};
+      reducer::lay_out(counts, kinds, overlaps ? training.first_bucket_bytes : ~std::size_t{0}, bucket_bytes);
+  reducer::CollectiveCost network = codec ? network_cost(allreduce) : reducer::CollectiveCost{};
   // Compressed chunks follow each other without a pause, so only the last one adds the latency of the link.
   reducer::CollectiveCost streaming = network;
   if (codec != nullptr && allreduce.topology().nodes() > 1) {
@@ -78,9 +81,8 @@ std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training
     const Rank encoders = in_levels ? allreduce.topology().top_groups() : allreduce.ranks();
     BucketCost cost;
     double chunks = 0;
-    // Chunks do not depend on the number of ranks; only their slices do, which are not needed here.
-    for (const auto& chunk :
-         reducer::split_into_chunks(reducer::contents_of(layout, bucket, parameters), *codec, 1)) {
+    for (const auto& chunk : chunker->split(reducer::contents_of(layout, bucket, parameters), parameters)) {
+      network.shares = streaming.shares = static_cast<double>(chunker->rails_for(chunk.range().size()));
       const double seconds = reducer::predict(streaming, training.codec, encoders, chunk.runs);
       cost.seconds += seconds;
       cost.delay = reducer::predict(network, training.codec, encoders, chunk.runs) - seconds;

@@ -70,7 +70,7 @@ std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlic
 struct Chunk {
   std::vector<ParameterSlice> runs;  ///< parameters, or parts of them
   /// In levels, the consecutive parts of `runs` that each rail carries; see collectives/topology.hpp. Empty
-  /// if each rank encodes its own gradients.
+  /// if each rank encodes its own gradients. A rail that the chunk does not use has an empty part.
   std::vector<std::vector<ParameterSlice>> shares = {};
   /// For Aggregation::by_owner, the parts of `runs` that each rank owns. In levels, they are in the order of
   /// the shares, and of the top-level groups within each.
@@ -88,10 +88,6 @@ struct Chunk {
 
 /// Returns a chunk in which each of `ranks` ranks encodes its own gradients.
 Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks);
-/// Returns a chunk whose rails encode the sums of their top-level groups. Codecs without owners need whole
-/// parameters, so their shares can be uneven.
-Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
-                      const collectives::Topology& topology);
 
 /// How a compressed allreduce on GPUs uses NCCL.
 enum class UseOfNccl : std::uint8_t {

@@ -1,19 +1,18 @@
 #include <algorithm>
 #include <utility>
 
-#include "base/random.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 
 namespace tutti::compressed_allreduce {
 
 namespace {
 
-/// Where slice `r` of `ranks` begins in the bucket: an even split, less `shift` elements, rounded up to the
-/// next block or parameter boundary.
+/// Where slice `r` of `ranks` begins in the bucket: an even split, rounded up to the next block or parameter
+/// boundary.
 std::size_t border(std::span<const ParameterSlice> whole, std::size_t size, Rank r, Rank ranks,
-                   std::size_t block, std::size_t shift) {
+                   std::size_t block) {
   const std::size_t even = size * static_cast<std::size_t>(r) / static_cast<std::size_t>(ranks);
-  const std::size_t wanted = whole.front().at + even - std::min(even, shift);
+  const std::size_t wanted = whole.front().at + even;
   for (const ParameterSlice& run : whole) {
     if (wanted > run.at + run.count) continue;
     const std::size_t inside = wanted <= run.at ? 0 : wanted - run.at;
@@ -22,15 +21,17 @@ std::size_t border(std::span<const ParameterSlice> whole, std::size_t size, Rank
   return whole.front().at + size;
 }
 
-std::vector<std::vector<ParameterSlice>> shifted_slices(std::span<const ParameterSlice> whole, Rank ranks,
-                                                        std::size_t block, std::size_t shift) {
+}  // namespace
+
+std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlice> whole, Rank ranks,
+                                                   std::size_t block) {
   std::vector<std::vector<ParameterSlice>> slices(static_cast<std::size_t>(ranks));
   if (whole.empty()) return slices;
   const std::size_t begin = whole.front().at;
   const std::size_t size = whole.back().at + whole.back().count - begin;
   for (Rank r = 0; r < ranks; ++r) {
-    const std::size_t first = r == 0 ? begin : border(whole, size, r, ranks, block, shift);
-    const std::size_t last = r + 1 == ranks ? begin + size : border(whole, size, r + 1, ranks, block, shift);
+    const std::size_t first = r == 0 ? begin : border(whole, size, r, ranks, block);
+    const std::size_t last = r + 1 == ranks ? begin + size : border(whole, size, r + 1, ranks, block);
     for (const ParameterSlice& run : whole) {
       const std::size_t from = std::max(first, run.at);
       const std::size_t to = std::min<std::size_t>(last, run.at + run.count);
@@ -44,13 +45,6 @@ std::vector<std::vector<ParameterSlice>> shifted_slices(std::span<const Paramete
     }
   }
   return slices;
-}
-
-}  // namespace
-
-std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlice> whole, Rank ranks,
-                                                   std::size_t block) {
-  return shifted_slices(whole, ranks, block, 0);
 }
 
 base::Range Chunk::range() const {
@@ -81,29 +75,6 @@ Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks)
   Chunk chunk{std::move(runs)};
   if (codec.aggregation() == Aggregation::by_owner)
     chunk.slices = slices_of(chunk.runs, ranks, codec.block());
-  return chunk;
-}
-
-Chunk chunk_in_levels(std::vector<ParameterSlice> runs, const Codec& codec,
-                      const collectives::Topology& topology) {
-  Chunk chunk{std::move(runs)};
-  const bool has_owners = codec.aggregation() == Aggregation::by_owner;
-  chunk.shares = slices_of(chunk.runs, static_cast<Rank>(topology.shares()),
-                           has_owners ? codec.block() : collectives::max_elements);
-  if (!has_owners) return chunk;
-  // With many rails and top-level groups, a slice has a block or none. If all shares were rounded alike, the
-  // same top-level groups would own all blocks, and their links would carry several times the minimum. So the
-  // shares round at different points, which also differ from chunk to chunk.
-  const std::size_t phase =
-      chunk.runs.empty()
-          ? 0
-          : base::mix(base::mix(chunk.runs.front().parameter) + chunk.runs.front().offset) % codec.block();
-  for (std::size_t share = 0; share < chunk.shares.size(); ++share) {
-    const std::size_t shift = (share * codec.block() + phase) / chunk.shares.size();
-    for (std::vector<ParameterSlice>& slice :
-         shifted_slices(chunk.shares[share], topology.top_groups(), codec.block(), shift))
-      chunk.slices.push_back(std::move(slice));
-  }
   return chunk;
 }
 

@@ -19,18 +19,6 @@ bool compresses_in_levels(Communicator& communicator, std::optional<Order> order
   return state.topology().has_levels() && state.order_for(order) != Order::canonical;
 }
 
-std::vector<compressed_allreduce::Chunk> chunks_in_host_memory(
-    Communicator& communicator, std::optional<Order> order,
-    std::span<const compressed_allreduce::ParameterSlice> contents, const Codec& codec,
-    std::span<const Reducer::Parameter> parameters) {
-  const collectives::Topology& topology = collectives::state_of(communicator).topology();
-  const std::size_t elements = contents.empty() ? 0 : contents.back().at + contents.back().count;
-  const std::size_t target = std::max(chunk_elements, elements / max_chunks);
-  return compresses_in_levels(communicator, order)
-             ? split_into_chunks(contents, codec, topology, parameters, target)
-             : split_into_chunks(contents, codec, topology.ranks(), target);
-}
-
 void DenseBucket::start() {
   work_ = settings_.communicator.allreduce_async(values_, settings_.exact_op(), settings_.call_options());
 }
@@ -46,21 +34,6 @@ void DenseBucket::finish() {
 
 void DenseBucket::average_over(Rank active) {
   settings_.buffer.divide(values_, static_cast<std::uint64_t>(active));
-}
-
-CompressedBucket::CompressedBucket(const BucketSettings& settings, std::span<float> values,
-                                   std::span<const compressed_allreduce::ParameterSlice> contents,
-                                   Codec& codec, const CodecStates& states, const std::uint64_t& step)
-    : settings_(settings), values_(values), codec_(codec), states_(states), step_(step) {
-  const collectives::Topology& topology = collectives::state_of(settings.communicator).topology();
-  // On a GPU, a bucket is encoded at once, and by all rails at the same time.
-  if (!settings.options.stream)
-    chunks_ = chunks_in_host_memory(settings.communicator, settings.options.order, contents, codec,
-                                    settings.parameters);
-  else if (!compresses_in_levels(settings.communicator, settings.options.order))
-    chunks_ = split_into_chunks(contents, codec, topology.ranks(), values.size() + 1);
-  else if (!contents.empty())
-    chunks_ = {compressed_allreduce::chunk_in_levels({contents.begin(), contents.end()}, codec, topology)};
 }
 
 void CompressedBucket::start() {
@@ -113,9 +86,8 @@ void SparseBucket::finish() {
 }
 
 void BucketQueue::assign(std::vector<std::unique_ptr<GradientBucket>> buckets,
-                         const std::vector<Bucket>& places, std::vector<std::string> codecs) {
+                         const std::vector<Bucket>& places) {
   places_ = places;
-  codecs_ = std::move(codecs);
   buckets_ = std::move(buckets);
   begin_step();
 }
@@ -146,9 +118,9 @@ void BucketQueue::start_all() {
 void BucketQueue::trace_bucket(std::size_t bucket, std::uint64_t step, Seconds wait_began,
                                Seconds end) const {
   const Seconds start = bucket < started_at_.size() ? started_at_[bucket] : wait_began;
-  const std::string args =
-      fmt::format(R"("bucket":{},"step":{},"bytes":{},"buckets":{},"codec":{})", bucket, step,
-                  times_[bucket].bytes, buckets_.size(), base::json_string(codecs_[bucket]));
+  const std::string args = fmt::format(R"("bucket":{},"step":{},"bytes":{},"buckets":{},"codec":{})", bucket,
+                                       step, times_[bucket].bytes, buckets_.size(),
+                                       base::json_string(buckets_[bucket]->chunks().empty() ? "" : codec_));
   trace_->add({base::TraceCategory::bucket, "waiting for gradients", first_gradient_at_.value_or(start),
                start, args});
   trace_->add({base::TraceCategory::bucket, "in flight", start, end, args});

@@ -6,6 +6,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "base/clock.hpp"
@@ -24,19 +25,11 @@ namespace tutti::reducer {
 /// Results then depend on the placement, so canonical order rules it out.
 bool compresses_in_levels(Communicator& communicator, std::optional<Order> order);
 
-/// Divides a bucket in host memory into chunks for a codec, in levels if the order allows it. `contents` are
-/// whole parameters of the list `parameters`.
-std::vector<compressed_allreduce::Chunk> chunks_in_host_memory(
-    Communicator& communicator, std::optional<Order> order,
-    std::span<const compressed_allreduce::ParameterSlice> contents, const Codec& codec,
-    std::span<const Reducer::Parameter> parameters);
-
 /// The parts of a Reducer that all of its buckets use.
 struct BucketSettings {
   Communicator& communicator;
   const ReducerOptions& options;
   GradientBuffer& buffer;
-  std::span<const Reducer::Parameter> parameters = {};
 
   CallOptions call_options() const;
 
@@ -81,11 +74,16 @@ class DenseBucket final : public GradientBucket {
 /// Gradients that a codec compresses.
 class CompressedBucket final : public GradientBucket {
  public:
-  /// `contents` describes the parameters in `values`. `states` and `step`, the number of completed steps,
-  /// must outlive the bucket.
+  /// `chunks` cover `values`. `states` and `step`, the number of completed steps, must outlive the bucket.
   CompressedBucket(const BucketSettings& settings, std::span<float> values,
-                   std::span<const compressed_allreduce::ParameterSlice> contents, Codec& codec,
-                   const CodecStates& states, const std::uint64_t& step);
+                   std::vector<compressed_allreduce::Chunk> chunks, Codec& codec, const CodecStates& states,
+                   const std::uint64_t& step)
+      : settings_(settings),
+        values_(values),
+        codec_(codec),
+        states_(states),
+        step_(step),
+        chunks_(std::move(chunks)) {}
 
   void start() override;
   void finish() override;
@@ -123,13 +121,11 @@ class SparseBucket final : public GradientBucket {
 /// All buckets of a Reducer. They start in a fixed order, which is the same on all ranks.
 class BucketQueue {
  public:
-  /// `trace` may be null.
-  explicit BucketQueue(base::Trace* trace) : trace_(trace) {}
+  /// `trace` may be null. `codec` is the name that it shows for compressed buckets.
+  BucketQueue(base::Trace* trace, std::string codec) : trace_(trace), codec_(std::move(codec)) {}
 
-  /// Replaces the buckets between two steps. `places` has an element for each, and so has `codecs`, which
-  /// names them for the trace.
-  void assign(std::vector<std::unique_ptr<GradientBucket>> buckets, const std::vector<Bucket>& places,
-              std::vector<std::string> codecs);
+  /// Replaces the buckets between two steps. `places` has an element for each.
+  void assign(std::vector<std::unique_ptr<GradientBucket>> buckets, const std::vector<Bucket>& places);
 
   /// Marks one of a bucket's gradients as ready. Starts each bucket that is complete and whose predecessors
   /// have started, except the last one: no computation is left to overlap with it.
@@ -161,7 +157,7 @@ class BucketQueue {
   base::SteadyClock clock_;
 
   base::Trace* trace_;
-  std::vector<std::string> codecs_;
+  std::string codec_;
   // Of the current step, and only with a trace.
   std::optional<Seconds> first_gradient_at_;
   std::vector<Seconds> started_at_;

@@ -13,8 +13,7 @@
 
 namespace tutti::reducer {
 
-/// A codec and its cost on this machine. Without a codec, buckets are sent
-/// uncompressed.
+/// A codec and its cost on this machine. Without a codec, buckets are sent uncompressed.
 struct CodecCandidate {
   std::string spec;  ///< argument of make_codec(); "dense" without a codec
   std::unique_ptr<Codec> codec = {};
@@ -47,8 +46,7 @@ double work_with_owners(const CodecCandidate& candidate, Rank ranks);
 /// Predicts the seconds that the allreduce of a bucket takes if nothing else runs.
 ///
 /// It adds the times of encoding and communication, although they overlap in long buckets.
-/// `ranks` is the number of
-/// those that encode each value: in levels, that of the top-level groups.
+/// `ranks` is the number of those that encode each value: in levels, that of the top-level groups.
 double predict(const CollectiveCost& network, const CodecCandidate& candidate, Rank ranks,
                std::span<const compressed_allreduce::ParameterSlice> bucket);
 

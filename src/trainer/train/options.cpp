@@ -7,6 +7,7 @@
 #include <cmath>
 
 #include "base/error.hpp"
+#include "reducer/layout.hpp"
 #include "tutti/advice.hpp"
 
 namespace tutti::train {
@@ -98,6 +99,10 @@ std::vector<TrainOption> describe(TrainOptions& options) {
   {flag_of(#field), &options.field, form, group, Agreement::agreement, help},
 #include "train/options.inl"
   };
+}
+
+std::size_t bucket_bytes_of(const TrainOptions& options) {
+  return reducer::bucket_bytes_or_default(options.bucket_size, options.device != "cpu");
 }
 
 std::vector<std::pair<std::string, std::string>> values_of(TrainOptions options, Agreement agreement) {

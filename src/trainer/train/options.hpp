@@ -50,6 +50,9 @@ std::vector<TrainOption> describe(TrainOptions& options);
 /// Flag and value of every option whose level is at least `agreement`.
 std::vector<std::pair<std::string, std::string>> values_of(TrainOptions options, Agreement agreement);
 
+/// Returns --bucket-size in bytes, or its default. With a codec, a Reducer may enlarge that default.
+std::size_t bucket_bytes_of(const TrainOptions& options);
+
 /// Chooses the options that are empty, such as the learning rate. The values depend on the samples for
 /// training, the batch size, optimizer, loss, model, codec and synchronization method. All other options stay
 /// as they are.

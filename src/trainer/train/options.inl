@@ -80,7 +80,7 @@ TUTTI_OPTION(
     std::string, codec, "", "CODEC", "Communication", replay,
     "Compress gradients, or the deltas that --sync local sends, for example int8:block=128. See --list-codecs")
 TUTTI_OPTION(std::size_t, bucket_size, 0, "BYTES", "Communication", replay,
-             "Reduce gradients in buckets of about this size during the backward pass; 0 means 4M, or 25M on GPUs")
+             "Reduce gradients in buckets of about this size during the backward pass; 0 means 4M, or 25M on GPUs, and more for a codec on many nodes")
 TUTTI_OPTION(std::size_t, first_bucket_size, 1 << 20, "BYTES", "Communication", replay,
              "Make the first bucket of a step smaller, so that communication starts earlier")
 TUTTI_OPTION(std::string, algorithm, "", "NAME", "Communication", replay,

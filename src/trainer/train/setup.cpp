@@ -6,7 +6,6 @@
 #include "collectives/choice.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "data/text.hpp"
-#include "reducer/layout.hpp"
 #include "train/agreement.hpp"
 #include "train/conflicts.hpp"
 #include "train/layouts/placement.hpp"
@@ -15,19 +14,10 @@
 
 namespace tutti::train {
 
-namespace {
-
-TrainOptions with_bucket_size(TrainOptions options) {
-  options.bucket_size = reducer::bucket_bytes_or_default(options.bucket_size, options.device != "cpu");
-  return options;
-}
-
-}  // namespace
-
 Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
              std::size_t first_step)
     : world_(world),
-      options_(with_bucket_size(std::move(options))),
+      options_(std::move(options)),
       environment_(environment),
       output_(collectives::log_of(world)) {
   const MemoryCheck memory = MemoryCheck::of(world_);
@@ -169,8 +159,7 @@ bool Setup::adapt_layout(std::size_t step, double step_seconds, const std::funct
 
 synchronizer::JournalHeader journal_header(const TrainOptions& options, const std::string& data,
                                            std::size_t step) {
-  synchronizer::JournalHeader header{.step = step,
-                                     .options = values_of(with_bucket_size(options), Agreement::replay)};
+  synchronizer::JournalHeader header{.step = step, .options = values_of(options, Agreement::replay)};
   header.options.emplace_back("data", data);
   // The Synchronizer looks for its own entries when it replays this journal.
   for (auto& option : synchronizer::journal_header(step, options.sync, options.codec).options)

@@ -4,7 +4,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
-#include "support/local.hpp"
+#include "support/shapes.hpp"
 #include "tutti/communicator.hpp"
 
 using namespace tutti;
@@ -68,4 +68,27 @@ TEST_CASE("a part of a result is compared from its own offset") {
   pattern.fill(data, 0, 0);
   CHECK(pattern.wrong_part(std::span(data).subspan(4 * 777), 0, 777) == 0);
   CHECK(pattern.wrong_part(std::span(data).subspan(4 * 777), 0, 778) > 0);
+}
+
+TEST_CASE("half types are right with one rounding, and with that of each node") {
+  // The sum of a node must exceed 256 to be rounded in bf16.
+  for (const auto& [text, type] : {std::pair("a1:3 a2:3", DType::f16), {"a1:101 a2", DType::bf16}}) {
+    const Shape shape(text);
+    const Pattern pattern(type, Op::average, collectives::topology_of(shape.nodes));
+    std::vector<std::vector<std::byte>> results;
+    run_on(shape, [&, element = type](Communicator& world) {
+      for (const Order order : {Order::levels, Order::canonical}) {
+        std::vector<std::byte> data(Pattern::period * size_of(element));
+        pattern.fill(data, world.rank(), 1);
+        world.allreduce({data.data(), Pattern::period, element}, Op::average, {.order = order});
+        if (world.rank() == 0) results.push_back(data);
+      }
+    });
+    CHECK((results[0] != results[1]));
+    for (std::vector<std::byte>& result : results) {
+      CHECK(pattern.wrong_part(result, 1) == 0);
+      result[0] ^= std::byte{1};
+      CHECK(pattern.wrong_part(result, 1) == 1);
+    }
+  }
 }

@@ -21,6 +21,7 @@ TEST_CASE("reduce_scatter, allgather, broadcast and reduce have the same bits on
     options.shared_memory = true;
     options.nodes = nodes;
     options.core.timeout = Seconds(60);
+    if (is_half(type)) options.core.order = Order::canonical;  // by default, each node rounds its sum
     std::vector<std::vector<std::byte>> results(4);
     run_local(4, options, [&](Communicator& world) {
       using schedule::Collective;

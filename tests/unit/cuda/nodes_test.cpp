@@ -61,7 +61,7 @@ std::string formula(const std::vector<cuda::Levels>& levels, Rank rank, std::siz
       });
 }
 
-/// The most that any rank has sent.
+/// The most that any node has sent, and the most peers and collectives of a rank.
 struct Counted {
   double to_other_nodes = 0;  ///< in units of the buffer's size
   std::size_t peers = 0;
@@ -87,9 +87,10 @@ Counted count_step(const Nodes& nodes, ReducerOptions options) {
       expect(std::abs(average - 0.5F) < 1e-6F, "the average is {}", average);
   });
   Counted most;
+  std::map<std::int32_t, double> of_nodes;
   for (std::size_t rank = 0; rank < nodes.size(); ++rank) {
     const fakes::FakeNccl::Traffic traffic = cluster.nccls[rank]->take_traffic();
-    double remote = 0;
+    double& remote = of_nodes[nodes[rank]];
     for (const auto& [peer, bytes] : traffic.sent)
       remote += nodes[static_cast<std::size_t>(peer)] != nodes[rank] ? static_cast<double>(bytes) : 0;
     most = {std::max(most.to_other_nodes, remote / (count * sizeof(float))),
@@ -168,12 +169,12 @@ TEST_CASE("each byte leaves a node once, and the default is NCCL's own allreduce
     const Counted canonical = count_step(layout, {.order = Order::canonical});
     const Counted int8 = count_step(layout, {.codec = "int8"});
     fmt::print(
-        "{} nodes of 8 GPUs: a GPU sends {:.3f} n to other nodes in canonical order, {:.3f} n with int8; {} "
+        "{} nodes of 8 GPUs: a node sends {:.3f} n to other nodes in canonical order, {:.3f} n with int8; {} "
         "peers\n",
         nodes, canonical.to_other_nodes, int8.to_other_nodes, canonical.peers);
     CHECK((plain.collectives == 1 && plain.peers == 0));
-    CHECK(canonical.to_other_nodes == 2.0 * (nodes - 1) / nodes / 8);
-    CHECK((int8.to_other_nodes > 0 && int8.to_other_nodes <= 0.07));
+    CHECK(canonical.to_other_nodes == 2.0 * (nodes - 1) / nodes);
+    CHECK((int8.to_other_nodes > 0 && int8.to_other_nodes <= 0.28 * canonical.to_other_nodes));
     CHECK(canonical.peers == static_cast<std::size_t>(7 + nodes - 1));
     CHECK(int8.peers == canonical.peers);
   }
@@ -364,6 +365,54 @@ TEST_CASE("each byte of GPUs leaves a site once, also in the default order") {
     CHECK(leaving >= minimum * count * sizeof(float));
     CHECK(leaving <= 1.05 * minimum * count * sizeof(float));
   }
+}
+
+TEST_CASE("half types cross the slowest links of GPUs with two bytes, also in a reduce-scatter") {
+  using schedule::Collective;
+  for (const std::string_view text : {"a1:3 a2:3", "a1:2 b1:2 a2:3 b2:3"}) {
+    const Shape shape(text);
+    for (const DType type : {DType::bf16, DType::f16}) {
+      const Collective collective = GENERATE(Collective::allreduce, Collective::reduce_scatter);
+      INFO(schedule::name_of(collective) << " of " << name_of(type) << " on " << text);
+      constexpr std::size_t count = 1920;
+      Cluster cluster(shape);
+      cluster.run([&](Communicator& world) {
+        fakes::DeviceBufferMemory memory(cluster.device(world.rank()), true);
+        const std::size_t blocks = collective == Collective::allreduce ? 1 : shape.nodes.size();
+        const conformance::Case test{.collective = collective,
+                                     .type = type,
+                                     .op = Op::average,
+                                     .count = count / blocks,
+                                     .exact = false};
+        const std::string problem = run_case(world, test, &memory);
+        expect(problem.empty(), "{}", problem);
+      });
+      std::size_t leaving = 0;
+      for (std::size_t rank = 0; rank < shape.nodes.size(); ++rank) {
+        for (const auto& [peer, bytes] : cluster.nccls[rank]->take_traffic().sent) {
+          if (shape.top_groups()[rank] == 0 && shape.top_groups()[static_cast<std::size_t>(peer)] != 0)
+            leaving += bytes;
+        }
+      }
+      CHECK(leaving == (collective == Collective::allreduce ? 2 * count : count));
+    }
+  }
+}
+
+TEST_CASE("buckets that take some of the rails in turn have the bits of the host, also after a restore") {
+  using namespace reducer_runs;
+  Cluster cluster(even_nodes(2, 3));
+  cluster.run([&](Communicator& world) {
+    const ReducerScenario scenario{.counts = {33'001, 33'003},
+                                   .order = {1, 0},
+                                   .missing = 2,
+                                   .bucket_bytes = 64,
+                                   .codec = "bf16:feedback=on",
+                                   .order_of_additions = Order::levels};
+    const auto device = cluster.devices[static_cast<std::size_t>(world.rank())];
+    const State state = shared(world, on_host(world, scenario).state);
+    expect(on_device(world, scenario, device, state) == on_host(world, scenario, state), "other bits");
+  });
 }
 
 TEST_CASE("a level adds more contributions than one kernel launch takes") {

@@ -232,6 +232,19 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
   });
 }
 
+TEST_CASE("deltas that fill only some of the rails have the bits of the host") {
+  Job("a1:3 a2:3").run([](Communicator& world, const auto& gpu) {
+    const auto model_on = [&](std::shared_ptr<fakes::FakeDevice> device) {
+      Program program(std::move(device), DType::f32, 34'001);
+      program.source = world.rank();
+      program.start(setting("local:period=1+bf16:feedback=on"), world);
+      program.train(2);
+      return program.model();
+    };
+    expect(model_on(gpu) == model_on(nullptr), "other bits");
+  });
+}
+
 TEST_CASE("GPUs treat ranks without data and diverged replicas as the host does") {
   const char* const method = GENERATE(as<const char*>(), "bsp+int8", "local:period=2", streaming);
   const bool has_nan = GENERATE(false, true);

@@ -39,7 +39,8 @@ TEST_CASE("a bucket has the same result with and without start(), step after ste
     const std::uint64_t step = 0;
     const compressed_allreduce::ParameterSlice whole{.count = bucket_elements, .size = bucket_elements};
     DenseBucket dense(settings, values);
-    CompressedBucket compressed(settings, values, std::span(&whole, 1), *codec, states, step);
+    CompressedBucket compressed(settings, values, {compressed_allreduce::chunk_of({whole}, *codec, 2)},
+                                *codec, states, step);
     for (GradientBucket* const bucket :
          {static_cast<GradientBucket*>(&dense), static_cast<GradientBucket*>(&compressed)}) {
       for (const bool starts : {true, false, true}) {
@@ -89,10 +90,9 @@ TEST_CASE("buckets start in order, and the last one only at the end") {
   std::string calls;
   std::vector<std::unique_ptr<GradientBucket>> buckets;
   for (const char name : {'a', 'b', 'c'}) buckets.push_back(std::make_unique<Recorder>(calls, name));
-  BucketQueue queue(nullptr);
+  BucketQueue queue(nullptr, "");
   queue.assign(std::move(buckets),
-               {{.count = 1, .parameters = 1}, {.count = 2, .parameters = 2}, {.count = 3, .parameters = 1}},
-               {"", "", ""});
+               {{.count = 1, .parameters = 1}, {.count = 2, .parameters = 2}, {.count = 3, .parameters = 1}});
   for (int step = 0; step < 2; ++step) {
     calls.clear();
     queue.ready(1);

@@ -27,6 +27,8 @@ const std::vector<Reducer::Parameter> model{{.name = "large", .count = 512 * 520
                                             {.name = "bias", .count = 7},
                                             {.name = "small", .count = 20 * 31, .rows = 20}};
 const std::vector<Reducer::Parameter> small_model(model.begin() + 2, model.end());
+/// With owners, a chunk must be long to take several rails; see Chunker. This one fills two with int4.
+const std::vector<Reducer::Parameter> for_two_rails{{.name = "w", .count = 125'001}, model.back()};
 
 /// Multiples of 2^-10 in [-1, 1], so that sums over a few ranks are exact in any order.
 float gradient_of(Rank rank, std::uint64_t step, std::size_t element) {
@@ -243,7 +245,7 @@ TEST_CASE("with the same top-level groups, a run in levels continues to the bit"
     const Shape shape(text);
     const bool has_owners = codecs::make_codec(codec)->aggregation() == Aggregation::by_owner;
     Training training{
-        .codec = codec, .parameters = has_owners ? small_model : model, .steps = 4, .shuffles = true};
+        .codec = codec, .parameters = has_owners ? for_two_rails : model, .steps = 4, .shuffles = true};
     const std::vector<Values> whole = train(shape, training).results;
     training.steps = 2;
     const Outcome first = train(shape, training);
@@ -269,8 +271,10 @@ TEST_CASE(
     for (const bool counts : {false, true}) {
       INFO(text << (counts ? ", with state for the parameter" : ""));
       // Only state for elements and blocks can follow them to other buckets.
-      Training training{
-          .codec = counts ? "remembering:counts=on" : "remembering", .steps = 4, .shuffles = !counts};
+      Training training{.codec = counts ? "remembering:counts=on" : "remembering",
+                        .parameters = for_two_rails,
+                        .steps = 4,
+                        .shuffles = !counts};
       const std::vector<Values> whole = train(Shape(text), training).results;
       training.steps = 2;
       training.state = train(Shape(text), training).state;
@@ -311,6 +315,7 @@ TEST_CASE("no gradient is lost when a run moves from placement to placement", "[
   for (const std::string codec : {"int4", "topk:density=0.1", "randomk", "powersgd:rank=1"}) {
     for (const bool is_local : {false, true}) {
       Training training{.codec = codec, .op = Op::average, .shuffles = true};
+      if (codec == "int4") training.parameters = for_two_rails;
       std::vector<Values> results;
       std::vector<Rank> ranks;
       std::vector<std::string_view> moves{"a1:4 a2:4", "a1:3 a2:3 a3:2", "a1 a2:7", "a1:8",

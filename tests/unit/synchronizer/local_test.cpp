@@ -233,6 +233,32 @@ TEST_CASE("what a codec has not sent stays in the replicas, in every shape", "[s
   }
 }
 
+TEST_CASE("deltas that fill only some of the rails lose nothing") {
+  const std::string_view shape = GENERATE("a1:3 a2:4", "a1:2 a2:2 b1:2 b2:2");
+  constexpr std::size_t count = 125'001;  // two rails with int4
+  const auto delta = [](std::size_t i) { return static_cast<float>(i * 7919 % 101) / 100; };
+  const auto errors = on_shape(shape, [&](Communicator& world) {
+    Values w(2 * count + 7);
+    Synchronizer sync(world,
+                      {{.name = "a", .values = std::span(w).first(count)},
+                       {.name = "b", .values = std::span(w).subspan(count, 7), .compress = false},
+                       {.name = "c", .values = std::span(w).last(count)}},
+                      {.method = "local:period=1+int4"});
+    while (const auto request = sync.next(5)) {
+      if (request->wants_gradient || request->step > 0) continue;
+      for (std::size_t i = 0; i < w.size(); ++i) w[i] = delta(i + static_cast<std::size_t>(world.rank()));
+    }
+    Values mean(w.size());
+    for (std::size_t i = 0; i < w.size(); ++i) {
+      for (Rank rank = 0; rank < world.size(); ++rank)
+        mean[i] += delta(i + static_cast<std::size_t>(rank)) / static_cast<float>(world.size());
+    }
+    return largest_difference(w, mean);
+  });
+  // One exchange is wrong by up to 0.1, and each further one sends most of what remains.
+  CHECK(std::ranges::max(errors) < 1e-3F);
+}
+
 TEST_CASE("the averaged model is the mean of the replicas, and changes no later result") {
   const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3");
   const std::string method =

@@ -318,7 +318,8 @@ Phase& phase_at(std::span<Phase> phases, std::uint64_t step);
 /// Whether the phases are those of plain bsp.
 bool is_bsp(std::span<const Phase> phases);
 
-/// Whether a run with this codec, which may be empty, can compress anything.
+/// Whether a run with this codec, which may be empty, can compress anything. Second moments count,
+/// since they travel as bf16.
 bool may_compress(std::span<const Phase> phases, std::string_view codec);
 
 /// Throws InvalidArgument if a pace is given for more ranks than a job has. An elastic run may get them

@@ -303,7 +303,8 @@ class PlanningStepper final : public Stepper {
   /// Returns a description of the job that lacks only the link. Collective.
   methods::Job measure_steps(bool has_data) {
     if (!codec_costs_) {
-      add_codec_costs(codec_costs_.emplace(), collectives::state_of(run_.world).topology(),
+      codec_costs_.emplace().parameters = static_cast<double>(run_.parameters.size());
+      add_codec_costs(*codec_costs_, collectives::state_of(run_.world).topology(),
                       reducer::compresses_in_levels(run_.world, run_.options.reducer.order));
       const std::array costs{&codec_costs_->int8, &codec_costs_->int4, &codec_costs_->sparse};
       std::array slowest{costs[0]->seconds, costs[1]->seconds, costs[2]->seconds};
@@ -313,7 +314,6 @@ class PlanningStepper final : public Stepper {
       if (run_.may_use_gpu) codec_costs_->int8.seconds = codec_costs_->int4.seconds = 0;
     }
     methods::Job job = *codec_costs_;
-    job.parameters = static_cast<double>(run_.parameters.size());
     job.may_use_bsp = run_.replicas == Replicas::identical;
     // A simulated step may take no time at all.
     const bool has_stepped = !stepper_ || run_.timer.computed() > Seconds(0);
@@ -486,7 +486,8 @@ void add_codec_costs(methods::Job& job, const collectives::Topology& topology, b
   const auto cost_of = [&](std::string_view spec) {
     reducer::CodecCandidate codec{.spec = std::string(spec), .codec = codecs::make_codec(spec)};
     reducer::measure_codec(codec);
-    const double shares = in_levels ? static_cast<double>(topology.shares()) : 1;
+    const reducer::Chunker chunker(*codec.codec, topology, in_levels);
+    const auto shares = static_cast<double>(chunker.rails_for(static_cast<std::size_t>(job.parameters)));
     return methods::CodecCost{.bytes = codec.bytes,
                               .seconds = reducer::work_with_owners(codec, job.senders) / shares};
   };

@@ -143,15 +143,13 @@ void FragmentSum::cut_into_pieces() {
     tensors.push_back({.name = entry.tensor.name, .count = count, .rows = rows});
   }
   ends_of_spans.push_back(runs.size());
-  for (std::size_t first = 0; const std::size_t end : ends_of_spans) {
-    const auto span = std::span(runs).subspan(first, end - first);
-    first = end;
-    if (span.empty()) continue;
-    std::ranges::move(
-        reducer::chunks_in_host_memory(run_.world, run_.options.reducer.order, span, *codec_, tensors),
-        std::back_inserter(chunks_));
-  }
   const collectives::Topology& topology = collectives::state_of(run_.world).topology();
+  reducer::Chunker chunker(*codec_, topology, is_in_levels_);
+  for (std::size_t first = 0; const std::size_t end : ends_of_spans) {
+    std::ranges::move(chunker.split(std::span(runs).subspan(first, end - first), tensors),
+                      std::back_inserter(chunks_));
+    first = end;
+  }
   std::vector<ParameterSlice> own_share;
   for (const compressed_allreduce::Chunk& chunk : chunks_) {
     if (is_in_levels_ && topology.has_share(run_.world.rank()))

@@ -64,7 +64,7 @@ std::unique_ptr<parallel::Placement> LayoutSelector::select(std::size_t step) {
                                    .optimizer = optimizer,
                                    .samples = replica_.samples_in_batch(0),
                                    .x = replica_.batch(step).x,
-                                   .buckets = {options_.first_bucket_size, options_.bucket_size},
+                                   .buckets = {options_.first_bucket_size, bucket_bytes_of(options_)},
                                    .options = calls,
                                    .stop_requested = environment_.stop_requested});
   const parallel::Planner::Result found = planner.choose();

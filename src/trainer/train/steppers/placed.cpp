@@ -24,8 +24,8 @@ class PlacedStepper final : public TrainingStepper {
         gradient_(context.replica.model().parameters.size()),
         order_(order_of(context.options)),
         sums_(placement_, context.replica.model().sequential->spans(), gradient_,
-              {std::min(context.options.first_bucket_size, context.options.bucket_size),
-               context.options.bucket_size},
+              {std::min(context.options.first_bucket_size, bucket_bytes_of(context.options)),
+               bucket_bytes_of(context.options)},
               {.name = "gradients", .order = order_, .algorithm = context.options.algorithm}) {}
 
   StepResult advance(bool stop, std::size_t /*until*/) override {

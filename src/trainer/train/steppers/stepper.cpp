@@ -39,7 +39,7 @@ std::unique_ptr<TrainingStepper> make_stepper(const StepContext& context,
 
 ReducerOptions reducer_options(const TrainOptions& options) {
   return {.bucket_bytes = options.bucket_size,
-          .first_bucket_bytes = std::min(options.first_bucket_size, options.bucket_size),
+          .first_bucket_bytes = std::min(options.first_bucket_size, bucket_bytes_of(options)),
           .op = Op::sum,
           .order = order_of(options),
           .algorithm = options.algorithm,
