@@ -92,6 +92,13 @@ void test_host(const Input& input) {
     real_clients.push_back(call(address, invited, {.from = rank, .size = size}));
     if (real_clients.back()) real_clients.back()->send_frame(contact(1).encode());
   }
+  // Rank 0 waits until each client has confirmed the book or has ended.
+  const auto end_after_book = [](std::unique_ptr<Stream>& stream) {
+    if (stream && stream->take_frame(1 << 20).value_or("").starts_with('g')) stream.reset();
+  };
+  for (std::unique_ptr<Stream>& stream : streams) stream.reset();
+  while (rendezvous.wait_for(Seconds(1e-4)) != std::future_status::ready)
+    std::ranges::for_each(real_clients, end_after_book);
   const AddressBook book = rendezvous.get();
   check_address_book(book, 0);
   check(std::ranges::count(book.contacts, 0, &Contact::port) == 0, "all ranks listen");
@@ -175,9 +182,15 @@ std::vector<Input> examples() {
             {send_frame, text_of(0, "HERE")},
             {second + greet, hello(2)},
             {second + send_frame, text_of(2, "far")},
-            {send_frame, text_of(1, "HERE")}}},
+            {send_frame, text_of(1, "HERE")},
+            {send_frame, "?"},
+            {send_frame, "!"}}},
           {host, {{greet, hello(1)}, {send_bytes, frame(text_of(1, "far"))}, {hang_up}, {greet, hello(3)}}},
           {client, {{send_frame, "mrank 2"}, {send_frame, "l127.0.0.1"}, {send_frame, 'g' + token + table}}},
+          {client,
+           {{send_frame, "l127.0.0.1"},
+            {send_frame, 'p' + token + text_of(1, "HERE")},
+            {send_frame, 'g' + token + table}}},
           {client, {{send_bytes, frame("l")}, {send_frame, "rthe reason"}}},
           {client, {{send_frame, "trank 2"}}},
           {invitation, {{0, token + ' '}, {0, text_of(1, "HERE")}}},

@@ -1,4 +1,4 @@
-tutti_layer(bootstrap SOURCES job.cpp mpi_module.cpp network.cpp rendezvous.cpp store.cpp tcp_job.cpp LIBRARIES ${CMAKE_DL_LIBS})
+tutti_layer(bootstrap SOURCES book_relay.cpp job.cpp mpi_module.cpp network.cpp rendezvous.cpp store.cpp tcp_job.cpp LIBRARIES ${CMAKE_DL_LIBS})
 
 # Everything that includes mpi.h is compiled once for each MPI library, as a module that start_mpi() loads.
 set(mpi_transport control_channel.cpp message_channel.cpp mpi_call.cpp mpi_collectives.cpp mpi_transport.cpp)

@@ -13,33 +13,30 @@
 #include "base/host.hpp"
 #include "base/random.hpp"
 #include "base/settings.hpp"
+#include "bootstrap/book_relay.hpp"
 
 namespace tutti::bootstrap {
 namespace {
 
-/// The first byte of each message from rank 0. The other ranks send only their contacts.
+/// The first byte of each message from rank 0.
 enum class Announcement : char {
   missing = 'm',       ///< followed by the missing ranks in words
   listen = 'l',        ///< followed by the argument for Contact::listen()
   refusal = 'r',       ///< followed by the reason
   timeout = 't',       ///< followed by the missing ranks in words
   address_book = 'g',  ///< followed by the token, and a line for each contact
+  parent = 'p',        ///< followed by the token, and the contact of the rank that will have the address book
 };
 
-constexpr std::size_t max_contact_bytes = 2048;
-constexpr Seconds rendezvous_keep_alive{2};
+/// The other ranks first send their contacts, and after the token only these messages.
+constexpr std::string_view book_request = "?";
+constexpr std::string_view book_confirmation = "!";
+
+constexpr Seconds report_interval{2};
 constexpr const char* invitation_key = "rank 0";
 
 void announce(net::Stream& stream, Announcement kind, std::string_view content) {
   stream.send_frame(std::string(1, static_cast<char>(kind)).append(content));
-}
-
-/// Whether a connection of a rendezvous should be given up. That does no harm, since a rank can come again,
-/// and so the limit is short: a host that has vanished may already have a successor with the same name.
-bool has_vanished(const net::Stream& stream, net::Poller& poller) {
-  constexpr Seconds limit{6};
-  poller.wake_at(poller.now() + rendezvous_keep_alive);
-  return stream.socket().stalled_for() > limit;
 }
 
 /// Returns "rank 3" or "ranks 3, 5-9", for ranks in ascending order. Long lists are cut.
@@ -65,15 +62,16 @@ class RendezvousDeadline {
 
   bool has_passed(const net::Poller& poller) const { return poller.now() >= start_ + participant_.timeout; }
 
-  /// Waits for the next event. Throws TimeoutError at the timeout.
-  void wait(net::Poller& poller, const std::function<std::string()>& awaited) {
+  /// Waits for the next event. Throws TimeoutError at the timeout. `level` is that of the log lines.
+  void wait(net::Poller& poller, const std::function<std::string()>& awaited,
+            base::Level level = base::Level::warning) {
     const Seconds waited = poller.now() - start_;
     if (has_passed(poller))
       base::fail<TimeoutError>("rank {} of {} on {} timed out after {:g} s waiting for {}", participant_.rank,
                                participant_.size, base::host_name(), participant_.timeout.count(), awaited());
     if (waited >= next_warning_) {
-      participant_.log(base::Level::warning, "has waited {:.0f} s (the timeout is {:g} s) for {}",
-                       waited.count(), participant_.timeout.count(), awaited());
+      participant_.log(level, "has waited {:.0f} s (the timeout is {:g} s) for {}", waited.count(),
+                       participant_.timeout.count(), awaited());
       next_warning_ = 4 * waited;
     }
     if (participant_.check) {
@@ -113,11 +111,7 @@ class RendezvousServer {
       const bool are_all_present =
           std::all_of(clients_.begin() + 1, clients_.end(), std::mem_fn(&Client::is_present));
       if (are_all_present && assign_listen_addresses()) return send_address_book(deadline);
-      report_missing(deadline.has_passed(poller_));
-      for (const Client& client : clients_) {
-        if (client.stream) client.stream->watch(poller_);
-      }
-      deadline.wait(poller_, [this] { return missing(); });
+      wait(deadline, [this] { return missing(); });
     }
   }
 
@@ -127,8 +121,9 @@ class RendezvousServer {
     std::optional<net::Contact> contact = {};
     std::optional<std::string> assigned_host = {};  ///< where rank 0 has told it to listen
     std::size_t pending_assignments = 0;            ///< `listen` messages that it has not answered
-    std::string last_report = {};
     Seconds next_report{0};
+    bool awaits_book = false;    ///< from the new token until its confirmation
+    bool was_sent_book = false;  ///< by rank 0 itself
 
     bool is_present() const { return contact.has_value(); }
 
@@ -164,11 +159,13 @@ class RendezvousServer {
     client = {.stream = std::move(caller.stream), .next_report = poller_.now() + Seconds(0.25)};
   }
 
+  bool has_news(const Client& client) const {
+    return client.stream &&
+           (!poller_.is_quiet(client.stream->socket().descriptor()) || client.stream->has_input());
+  }
+
   void read(Client& client) {
-    if (!client.stream) return;
-    const bool is_idle =
-        poller_.is_quiet(client.stream->socket().descriptor()) && !client.stream->has_input();
-    if (is_idle) return;
+    if (!has_news(client)) return;
     client.stream->flush();
     try {
       while (const auto frame = client.stream->take_frame(max_contact_bytes)) {
@@ -223,24 +220,58 @@ class RendezvousServer {
                        absent.size() == 1 ? "it was" : "they were", self_.location);
   }
 
-  void report_missing(bool has_timed_out) {
+  /// Names the ranks that hold up the address book, but not the ranks below them in the tree.
+  std::string missing_confirmations() const {
+    const auto awaits_book = [this](Rank rank) {
+      return clients_[static_cast<std::size_t>(rank)].awaits_book;
+    };
+    std::vector<Rank> late;
+    for (Rank rank = 1; rank < participant_.size; ++rank) {
+      if (awaits_book(rank) && !awaits_book(net::parent_in_tree(rank))) late.push_back(rank);
+    }
+    return list_ranks(late) +
+           " to take the addresses of the others; look for a stopped process, or for a firewall that does "
+           "not admit TUTTI_PORTS";
+  }
+
+  /// Tells the clients whom rank 0 waits for, and waits for the next event.
+  void wait(RendezvousDeadline& deadline, const std::function<std::string()>& awaited) {
+    const bool has_timed_out = deadline.has_passed(poller_);
     std::string text;
     for (Client& client : clients_) {
       if (!client.stream) continue;
       const bool is_due = poller_.now() >= client.next_report;
       if (is_due && has_vanished(*client.stream, poller_)) {
         client = {};
+        poller_.wake_at(poller_.now());  // it may have been the last one that rank 0 waited for
         continue;
       }
       if (is_due || has_timed_out) {
-        if (text.empty()) text = missing();
-        if (has_timed_out || text != client.last_report)
-          announce(*client.stream, has_timed_out ? Announcement::timeout : Announcement::missing, text);
-        client.last_report = text;
-        client.next_report = poller_.now() + Seconds(2);
+        if (text.empty()) text = awaited();
+        announce(*client.stream, has_timed_out ? Announcement::timeout : Announcement::missing, text);
+        client.next_report = poller_.now() + report_interval;
       }
       poller_.wake_at(client.next_report);
+      client.stream->watch(poller_);
     }
+    deadline.wait(poller_, awaited);
+  }
+
+  static void send_book_once(Client& client, const std::string& table) {
+    if (!std::exchange(client.was_sent_book, true))
+      announce(*client.stream, Announcement::address_book, table);
+  }
+
+  void read_confirmation(Client& client, const std::string& table) {
+    if (has_news(client)) {
+      client.stream->flush();
+      while (const auto frame = client.stream->take_frame(book_confirmation.size())) {
+        if (*frame == book_request) send_book_once(client, table);
+        if (*frame == book_confirmation) client.awaits_book = false;
+      }
+    }
+    // The group will report the loss of this rank.
+    if (client.stream && client.stream->is_broken()) client = {};
   }
 
   net::AddressBook send_address_book(RendezvousDeadline& deadline) {
@@ -254,19 +285,20 @@ class RendezvousServer {
       book.contacts.push_back(*client.contact);
       table += client.contact->encode() + '\n';
     }
-    for (Client& client : std::span(clients_).subspan(1))
-      announce(*client.stream, Announcement::address_book, table);
+    for (Rank rank = 1; rank < participant_.size; ++rank) {
+      Client& client = clients_[static_cast<std::size_t>(rank)];
+      client.awaits_book = true;
+      const auto parent = static_cast<std::size_t>(net::parent_in_tree(rank));
+      if (parent == 0)
+        send_book_once(client, table);
+      else
+        announce(*client.stream, Announcement::parent,
+                 book.credentials.token + book.contacts[parent].encode());
+    }
     while (true) {
-      std::vector<Rank> slow;
-      for (Rank rank = 1; rank < participant_.size; ++rank) {
-        std::unique_ptr<net::Stream>& stream = clients_[static_cast<std::size_t>(rank)].stream;
-        if (stream && (stream->flush() || stream->is_broken())) stream.reset();
-        if (!stream) continue;
-        poller_.watch(stream->socket().descriptor(), POLLOUT);
-        slow.push_back(rank);
-      }
-      if (slow.empty()) return book;
-      deadline.wait(poller_, [&] { return list_ranks(slow) + " to take the addresses of the others"; });
+      for (Client& client : clients_) read_confirmation(client, table);
+      if (std::ranges::none_of(clients_, &Client::awaits_book)) return book;
+      wait(deadline, [this] { return missing_confirmations(); });
     }
   }
 
@@ -304,17 +336,17 @@ class RendezvousClient {
       if (dial_) advance_dial();
       if (stream_) {
         stream_->flush();
-        const std::size_t max_address_book_bytes =
-            2 * max_contact_bytes * static_cast<std::size_t>(participant_.size);
-        while (const auto frame = stream_->take_frame(max_address_book_bytes)) {
-          if (auto book = handle(*frame)) return std::move(*book);
+        while (const auto frame = stream_->take_frame(max_book_bytes(participant_.size))) handle(*frame);
+        if (relay_) advance_relay();
+        if (stream_->is_broken() || has_vanished(*stream_, poller_)) {
+          if (relay_ && relay_->has_book()) return std::move(*relay_).finish();
+          forget_invitation();  // rank 0 has ended, and may be started again
         }
-        // Rank 0 has ended, and may be started again.
-        if (stream_->end() != net::Stream::End::none || has_vanished(*stream_, poller_)) forget_invitation();
       }
       if (stream_) stream_->watch(poller_);
       poller_.wake_at(next_lookup_);
-      deadline.wait(poller_, [this] { return awaited(); });
+      deadline.wait(
+          poller_, [this] { return awaited(); }, hears_rank_0() ? base::Level::info : base::Level::warning);
     }
   }
 
@@ -347,6 +379,8 @@ class RendezvousClient {
     stream_.reset();
     // The address book may have been lost with the connection. The others must not wait at this address then.
     listener_ = {};
+    relay_.reset();
+    has_confirmed_ = false;
     missing_.clear();
     next_lookup_ = poller_.now() + lookup_interval_;
   }
@@ -364,6 +398,7 @@ class RendezvousClient {
     dial_.reset();
     stream_->socket().keep_alive(rendezvous_keep_alive, rendezvous_keep_alive);
     next_lookup_ = poller_.now() + slow_lookup_interval;
+    last_heard_ = poller_.now();
     self_ = net::Contact::of_this_process();
     const std::string host = stream_->socket().local().host;
     const bool is_beside_rank_0 = net::is_loopback(host) || host == stream_->socket().remote().host;
@@ -371,47 +406,57 @@ class RendezvousClient {
     stream_->send_frame(self_.encode());
   }
 
-  /// Handles a message from rank 0. Returns the address book once that arrives.
-  std::optional<net::AddressBook> handle(const std::string& frame) {
+  /// Handles a message from rank 0.
+  void handle(const std::string& frame) {
+    last_heard_ = poller_.now();
     const auto kind = static_cast<Announcement>(frame.empty() ? '\0' : frame.front());
     const std::string content = frame.substr(frame.empty() ? 0 : 1);
     switch (kind) {
-      case Announcement::missing: missing_ = content; return std::nullopt;
+      case Announcement::missing: missing_ = content; return;
       case Announcement::listen:
         listener_ = {};
         listener_ = self_.listen(content, participant_.options);
         stream_->send_frame(self_.encode());
-        return std::nullopt;
+        return;
       case Announcement::refusal:
         base::fail<InvalidArgument>("rank 0 has refused rank {} ({}): {}", participant_.rank, self_.location,
                                     content);
       case Announcement::timeout: base::fail<TimeoutError>("rank 0 timed out waiting for {}", content);
-      case Announcement::address_book: return read_address_book(content);
+      case Announcement::address_book:
+        start_relay(content.substr(0, net::Credentials::token_size));
+        return relay_->set_book(content.substr(net::Credentials::token_size));
+      case Announcement::parent:
+        start_relay(content.substr(0, net::Credentials::token_size));
+        return relay_->call_parent(
+            net::Contact::decode(content.substr(net::Credentials::token_size)).addresses_for(self_));
     }
     stream_->reject();
-    return std::nullopt;
   }
 
-  net::AddressBook read_address_book(const std::string& table) {
-    net::AddressBook book{.rank = participant_.rank,
-                          .contacts = {},
-                          .credentials = credentials_,
-                          .listener = std::move(listener_)};
-    book.credentials.token = table.substr(0, net::Credentials::token_size);
-    for (std::size_t begin = net::Credentials::token_size; begin < table.size();) {
-      const std::size_t end = std::min(table.find('\n', begin), table.size());
-      book.contacts.push_back(net::Contact::decode(table.substr(begin, end - begin)));
-      begin = end + 1;
-    }
-    base::require(net::is_token(book.credentials.token),
-                  "rank 0 has sent a malformed token; use the same version of tutti on all hosts");
-    base::require(std::ssize(book.contacts) == participant_.size && book.listener,
-                  "rank 0 has sent {} addresses for {} ranks; use the same version of tutti on all hosts",
-                  book.contacts.size(), participant_.size);
-    return book;
+  void start_relay(const std::string& token) {
+    base::require(
+        net::is_token(token) && (relay_ || listener_),
+        "rank 0 has sent a malformed or premature token; use the same version of tutti on all hosts");
+    if (relay_) return;
+    net::Credentials of_group = credentials_;
+    of_group.token = token;
+    relay_.emplace(participant_, std::move(of_group), std::exchange(listener_, {}));
+    missing_ =
+        "the addresses of the others to reach all ranks; look for a stopped process, or for a firewall that "
+        "does not admit TUTTI_PORTS";
   }
+
+  void advance_relay() {
+    if (!relay_->advance(poller_)) stream_->send_frame(book_request);
+    if (relay_->has_book() && !std::exchange(has_confirmed_, true)) stream_->send_frame(book_confirmation);
+  }
+
+  bool hears_rank_0() const { return stream_ && poller_.now() - last_heard_ < 5 * report_interval; }
 
   std::string awaited() const {
+    if (stream_ && !hears_rank_0())
+      return fmt::format("rank 0 at {}, which has accepted this rank and then stopped answering",
+                         stream_->socket().peer());
     if (!missing_.empty()) return missing_;
     if (stream_)
       return fmt::format("rank 0 at {}, which has accepted this rank, to send the addresses of the others",
@@ -435,8 +480,11 @@ class RendezvousClient {
   std::optional<net::Dial> dial_;
   std::unique_ptr<net::Stream> stream_;  ///< the connection to rank 0
   net::Contact self_;
-  net::Socket listener_;
-  std::string missing_;  ///< rank 0's latest report
+  net::Socket listener_;  ///< this rank's port in the group, until `relay_` takes it
+  std::optional<BookRelay> relay_;
+  bool has_confirmed_ = false;
+  Seconds last_heard_{0};  ///< when rank 0 last sent anything
+  std::string missing_;    ///< rank 0's latest report
   bool has_guessed_ports_ = false;
   std::string other_secret_;  ///< describes a listener at a guessed port whose secret differs
 };

@@ -13,7 +13,7 @@
 #include "net/socket.hpp"
 #include "tutti/join.hpp"
 
-/// Forms a group without MPI: all ranks connect to rank 0, which sends them everyone's address.
+/// Forms a group without MPI: all ranks connect to rank 0, which collects everyone's address.
 ///
 /// 1. Rank 0 listens on one of the ports of a MeetingPoint, or on a free port that it publishes in the store.
 ///    The key may be stale from an earlier attempt, so the other ranks poll it until they have connected and
@@ -22,10 +22,18 @@
 ///    as rank 0 connect over loopback, so rank 0 assigns their listen address: the one that remote ranks
 ///    connected to, or loopback in a single-host job.
 /// 3. A rank is registered while its connection is open, and a restarted rank replaces its earlier
-///    registration. Rank 0 periodically reports the missing ranks.
-/// 4. Rank 0 sends all contacts and a new token to every rank, and closes the rendezvous port.
+///    registration. Rank 0 periodically reports the missing ranks. As long as its reports arrive, only rank 0
+///    logs the wait.
+/// 4. Rank 0 closes the rendezvous port, and sends every rank a new token. Its children in the binomial tree
+///    also get the address book, and the other ranks the contact of their parent.
+/// 5. These ranks call their parent's port with the new token, and get the book there (BookRelay).
+///    ProcessWatch will make the same calls, so firewalls and NAT need to admit no others. A rank whose call
+///    fails asks rank 0 for the book, and leaves it to the group to report the lost or unreachable parent.
+/// 6. Each rank confirms the book, so rank 0 can name a rank that holds up the others. When all ranks have
+///    confirmed or ended, rank 0 closes the connections, which ends the rendezvous.
 ///
-/// So a start takes a few messages for each rank, and nothing is left that a stranger could join or read.
+/// So a start takes a few messages for each rank, no rank sends the book more than ceil(log2(size)) times,
+/// and nothing is left that a stranger could join or read.
 namespace tutti::bootstrap {
 
 /// A rank that is about to meet the others.

@@ -22,4 +22,16 @@ struct AddressBook {
   std::unique_ptr<Stream> rendezvous_port = {};
 };
 
+/// The ranks of a group form a binomial tree. The parent of a rank has the same bits, except for the lowest
+/// one that is set. Returns -1 for rank 0.
+inline Rank parent_in_tree(Rank rank) {
+  return rank == 0 ? -1 : rank & (rank - 1);
+}
+
+inline std::vector<Rank> children_in_tree(Rank rank, Rank size) {
+  std::vector<Rank> children;
+  for (Rank bit = 1; bit < size - rank && (rank & bit) == 0; bit *= 2) children.push_back(rank + bit);
+  return children;
+}
+
 }  // namespace tutti::net

@@ -15,7 +15,7 @@ namespace tutti::net {
 namespace {
 
 /// Begins the hello and the answer. The digits change with any protocol that follows them.
-constexpr std::string_view protocol_name = "TUTTI/03";
+constexpr std::string_view protocol_name = "TUTTI/04";
 
 enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption };
 
@@ -313,6 +313,11 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
 void Listener::welcome(Stream& stream) const {
   stream.send(HandshakeRecord{}.encode(listeners_half(credentials_)));
   if (!credentials_.encrypts) stream.stop_tls();
+}
+
+Socket Listener::release() && {
+  closed_in_children_.reset();
+  return std::move(socket_);
 }
 
 void Listener::refuse(Unverified& unverified, std::string_view reason) {

@@ -149,6 +149,8 @@ class Listener {
   std::vector<Caller> advance(Poller& poller);
   /// Tells a caller that its connection is accepted.
   void welcome(Stream& stream) const;
+  /// Returns the socket, which still listens, for another Listener.
+  Socket release() &&;
 
  private:
   struct Unverified {

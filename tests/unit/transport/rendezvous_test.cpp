@@ -30,7 +30,115 @@ bool is_ready(const std::future<AddressBook>& rendezvous) {
   return rendezvous.wait_for(Seconds(0)) == std::future_status::ready;
 }
 
+/// Returns the connection, or null if the listener has refused it.
+std::unique_ptr<net::Stream> call_once(const net::Address& address, const std::string& token,
+                                       const net::Hello& hello) {
+  const net::Credentials credentials{.token = token};
+  net::Dial dial({address}, credentials, hello);
+  for (net::Poller poller; dial.failures() == 0; poller.wait()) {
+    if (auto stream = dial.advance(poller)) return stream;
+  }
+  return nullptr;
+}
+
+/// A rendezvous of 8 ranks, of which the test plays one. Rank 4 is the parent of 5 and 6, and 6 that of 7.
+struct PlayedRank {
+  static constexpr Rank size = 8;
+
+  /// Returns when rank 0 has sent the new token.
+  explicit PlayedRank(Rank played, Seconds timeout_of_rank_0 = Seconds(30)) {
+    for (Rank rank = size - 1; rank >= 0; --rank) {
+      if (rank == played) continue;
+      others.push_back(
+          start_rendezvous(store, participant(rank, size, {}, rank == 0 ? timeout_of_rank_0 : Seconds(30))));
+    }
+    const net::Address address = endpoint(store);
+    old_token = store.functions().get("rank 0").substr(0, net::Credentials::token_size);
+    stream = call_once(address, old_token, {.from = played, .size = size});
+    REQUIRE(stream);
+    stream->send_frame(contact.encode());
+    std::string frame;
+    REQUIRE(transport::eventually([&] {
+      frame = stream->take_frame(1 << 20).value_or("m");
+      return frame.front() != 'm';
+    }));
+    token = frame.substr(1, net::Credentials::token_size);
+    content = frame.substr(1 + net::Credentials::token_size);
+  }
+
+  void check_books_of_others() {
+    for (auto& other : others) {
+      const AddressBook book = other.get();
+      CHECK(book.credentials.token == token);
+      CHECK(book.contacts.at(static_cast<std::size_t>(book.rank)).port == book.listener.local().port);
+    }
+  }
+
+  MemoryStore store;
+  std::vector<std::future<AddressBook>> others;
+  net::Contact contact = net::Contact::of_this_process();
+  net::Socket port = contact.listen("127.0.0.1", {});
+  std::unique_ptr<net::Stream> stream;  ///< to rank 0
+  std::string old_token;
+  std::string token;
+  std::string content;  ///< the address book, or the contact of the parent
+};
+
 }  // namespace
+
+TEST_CASE("a rank gets the address book from its parent, which gives it to nobody else") {
+  PlayedRank rank(7);
+  const net::Address parent("127.0.0.1", net::Contact::decode(rank.content).port);
+  const net::Hello hello{.from = 7, .to = 6, .size = 8};
+  const net::Socket silent_stranger = net::Socket::connect(parent, Seconds(20));
+  CHECK_FALSE(call_once(parent, rank.old_token, hello));
+  CHECK_FALSE(call_once(parent, rank.token, {.from = 3, .to = 6, .size = 8}));
+  const auto stream = call_once(parent, rank.token, hello);
+  REQUIRE(stream);
+  std::optional<std::string> book;
+  REQUIRE(transport::eventually([&] { return (book = stream->take_frame(1 << 20)).has_value(); }));
+  CHECK(book->ends_with(rank.content + '\n' + rank.contact.encode() + '\n'));
+  rank.stream->send_frame("!");
+  rank.check_books_of_others();
+}
+
+TEST_CASE("the address book gets past a rank that has ended or cannot be called") {
+  PlayedRank rank(GENERATE(4, 6, 7));
+  rank.port = {};
+  if (GENERATE(false, true))
+    rank.stream.reset();
+  else
+    rank.stream->send_frame("!");
+  rank.check_books_of_others();
+}
+
+TEST_CASE("the address book gets past a rank that ends while it passes the book on") {
+  PlayedRank rank(6);
+  const net::Credentials credentials{.token = rank.token};
+  net::Listener listener(std::move(rank.port), credentials, base::Log(base::Level::error, "test"));
+  std::vector<net::Caller> children;
+  for (net::Poller poller; (children = listener.advance(poller)).empty();) poller.wait();
+  listener.welcome(*children.front().stream);
+  children.front().stream->send("\1");
+  children.clear();
+  rank.stream.reset();
+  rank.check_books_of_others();
+}
+
+TEST_CASE("all ranks name a frozen rank that holds up the address book, and none below it", "[slow]") {
+  PlayedRank rank(4, Seconds(3));
+  for (auto& other : rank.others)
+    CHECK_THROWS_WITH(other.get(), ContainsSubstring("waiting for rank 4 to take the addresses"));
+}
+
+TEST_CASE("the address book travels down the tree with a secret", "[slow]") {
+  if (!net::PreSharedKey::available()) return;
+  const Folder folder;
+  const auto books = transport::form_group(
+      4, {.secret_file = folder.write("secret", std::string(32, 's')), .encrypts = GENERATE(false, true)});
+  for (const AddressBook& book : books)
+    CHECK(books[3].contacts.at(static_cast<std::size_t>(book.rank)).port == book.listener.local().port);
+}
 
 TEST_CASE("ranks on one host learn the same addresses, which are all on loopback") {
   const std::vector<AddressBook> books = transport::form_group(5, {.interface = "no-such-interface"});
@@ -103,7 +211,7 @@ TEST_CASE("strangers neither join nor delay a rendezvous, and its port is closed
   const net::Address address = endpoint(store);
   std::vector<net::Socket> strangers;
   for (int i = 0; i < 200; ++i) strangers.push_back(net::Socket::connect(address, Seconds(20)));
-  for (const std::string& guess : {"TUTTI/03" + std::string(48, 'a'), std::string(100, '\xff')}) {
+  for (const std::string& guess : {"TUTTI/04" + std::string(48, 'a'), std::string(100, '\xff')}) {
     net::Socket stranger = net::Socket::connect(address, Seconds(20));
     stranger.send(std::as_bytes(std::span(guess)));
     std::byte answer{};

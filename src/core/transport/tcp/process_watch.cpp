@@ -28,11 +28,6 @@ constexpr Seconds repair_delay{0.5};
 /// Time between two calls of the function that after_loss() sets.
 constexpr Seconds after_loss_interval{0.1};
 
-/// The parent of a rank has the same bits, except for the lowest one that is set.
-Rank parent_in_tree(Rank rank) {
-  return rank == 0 ? -1 : rank & (rank - 1);
-}
-
 /// A Loss as it is sent.
 using LossRecord = std::array<std::int32_t, 3>;
 
@@ -57,7 +52,7 @@ std::optional<Loss> decode_loss(std::string_view bytes, Rank size) {
 ProcessWatch::ProcessWatch(std::shared_ptr<Connector> connector)
     : connector_(std::move(connector)),
       interval_(std::clamp(std::floor(connector_->options().host_timeout.count() / 50), 1.0, 3600.0)),
-      parent_(parent_in_tree(connector_->rank())),
+      parent_(net::parent_in_tree(connector_->rank())),
       is_lost_(static_cast<std::size_t>(connector_->size())) {
   const std::scoped_lock lock(connector_->mutex());
   connector_->set_client(net::Purpose::watch, this);
@@ -89,7 +84,7 @@ std::string ProcessWatch::await_parent(Seconds timeout) {
   std::unique_lock lock(connector_->mutex());
   if (has_connected_.wait_for(lock, timeout, [this] { return startup_result_.has_value(); }))
     return startup_result_.value_or("");
-  const Rank parent = parent_in_tree(connector_->rank());
+  const Rank parent = net::parent_in_tree(connector_->rank());
   const std::vector<net::Address> addresses = connector_->addresses_of(parent);
   return fmt::format("rank {} ({}) has not answered at {} within {:g} s", parent,
                      connector_->contact(parent).location,
@@ -202,7 +197,7 @@ void ProcessWatch::unreachable(Rank peer, std::uint8_t number, net::Dial::Failur
 void ProcessWatch::adopt_next_parent(Seconds delay) {
   // Try rank - 1, rank - 2, ..., skipping lost ranks and the original parent. If none is left, this rank
   // becomes the root.
-  const Rank first = parent_in_tree(connector_->rank());
+  const Rank first = net::parent_in_tree(connector_->rank());
   parent_ = parent_ == first ? connector_->rank() - 1 : parent_ - 1;
   while (parent_ >= 0 && (parent_ == first || is_lost_[static_cast<std::size_t>(parent_)])) --parent_;
   if (parent_ >= 0) connector_->connect(net::Purpose::watch, parent_, tree_connection, delay);
@@ -345,9 +340,8 @@ void ProcessWatch::probe_neighbors_of(Rank ended) {
     if (is_watching_ && !is_watched && !is_lost_[static_cast<std::size_t>(rank)])
       connector_->connect(net::Purpose::watch, rank, probe_connection, repair_delay);
   };
-  if (ended > 0) probe_rank(parent_in_tree(ended));
-  for (Rank bit = 1; bit < connector_->size() - ended && (ended & bit) == 0; bit *= 2)
-    probe_rank(ended + bit);
+  if (ended > 0) probe_rank(net::parent_in_tree(ended));
+  for (const Rank child : net::children_in_tree(ended, connector_->size())) probe_rank(child);
 }
 
 void ProcessWatch::check(Rank peer, const net::Stream& stream, bool is_behind_nat) {
