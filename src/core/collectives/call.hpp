@@ -146,7 +146,7 @@ class Operation : private base::NonCopyable {
   /// accepts calls from several threads at the same time. advance() then completes the operation.
   virtual void run_in_caller() noexcept {}
 
-  /// Whether this rank should print a warning about a long wait. False if a lower rank of the node prints it.
+  /// Whether this rank should print a warning about a long wait. False if a lower rank prints it.
   virtual bool speaks_for_waiting_ranks() const { return true; }
 
   /// Checks whether the operation can still complete, and throws if not. It is called periodically while the

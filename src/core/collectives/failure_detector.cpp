@@ -14,6 +14,9 @@ namespace {
 /// The first inquiries of a wait come sooner, so that a short timeout can name the cause, too.
 constexpr Seconds time_between_inquiries{2};
 
+/// Time for which an inquiry shows that its sender is waiting.
+constexpr Seconds inquiry_lifetime = 5 * time_between_inquiries;
+
 /// Time after which a rank that has not answered counts as absent.
 constexpr Seconds time_to_answer{0.4};
 
@@ -84,6 +87,7 @@ void FailureDetector::receive_messages() {
     unread_.pop_front();
     if (message.kind == ControlMessage::Kind::inquiry) {
       note_absence(message);
+      note_waiting_rank(message);
       answer_inquiry(message);
     } else if (message.kind == ControlMessage::Kind::answer) {
       note_absence(message);
@@ -218,6 +222,17 @@ std::string FailureDetector::describe_absent() const {
       "; the cause is probably {}, which has not responded: it is stopped, cut off, or busy outside "
       "the calls of this communicator",
       transport_.describe(absence_->rank));
+}
+
+void FailureDetector::note_waiting_rank(const ControlMessage& inquiry) {
+  const Seconds now = clock_.now();
+  std::erase_if(lower_inquiries_, [now](const auto& entry) { return now - entry.second > inquiry_lifetime; });
+  if (inquiry.from < transport_.rank()) lower_inquiries_[inquiry.sequence] = now;
+}
+
+bool FailureDetector::lower_rank_waits_in(std::uint32_t sequence) const {
+  const auto found = lower_inquiries_.find(sequence);
+  return found != lower_inquiries_.end() && clock_.now() - found->second <= inquiry_lifetime;
 }
 
 /// If this rank called a different operation under that number, the asking rank would wait forever.

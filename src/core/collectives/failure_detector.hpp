@@ -98,6 +98,11 @@ class FailureDetector {
   /// none is known.
   std::string describe_absent() const;
 
+  /// Whether a lower rank has just shown by an inquiry that it is stalled in this operation. Warnings are
+  /// left to that rank, so only the lowest waiting rank prints them, and any rank whose lower neighbors are
+  /// all absent.
+  bool lower_rank_waits_in(std::uint32_t sequence) const;
+
   /// Returns why a rank sends and receives no more messages: it is lost, or it has destroyed its
   /// communicator. Empty if it may still do so. Without `peer`, that must be true of all other ranks.
   std::string silence_of(std::optional<Rank> peer);
@@ -148,6 +153,7 @@ class FailureDetector {
 
   bool knows_absence() const { return absence_ && absence_->observed >= waiting_since_; }
 
+  void note_waiting_rank(const transport::ControlMessage& inquiry);
   void answer_inquiry(const transport::ControlMessage& inquiry);
   void check_missing(std::uint32_t sequence, Seconds idle, const std::function<std::string()>& describe);
 
@@ -167,6 +173,8 @@ class FailureDetector {
   std::map<Rank, Seconds> unanswered_;  ///< when each neighbor was first asked in vain
   std::optional<Absence> absence_;      ///< the newest finding of any rank
   Seconds waiting_since_{0};            ///< findings from before are stale
+  /// For recent operations, when a lower rank last asked about them.
+  std::map<std::uint32_t, Seconds> lower_inquiries_;
 };
 
 /// The kind of failure that an exception stands for. Other errors than mismatches and timeouts count as a

@@ -55,6 +55,11 @@ void TaskOperation::run_in_caller() noexcept {
   }
 }
 
+bool TaskOperation::speaks_for_waiting_ranks() const {
+  // The operation at the head of the queue has the warning that names the cause.
+  return !waits_for_turn() && !detector_.lower_rank_waits_in(sequence_);
+}
+
 void TaskOperation::check_peers(Seconds idle) {
   // Until the operations before this one have ended, it is no failure if a rank does not take part.
   if (waits_for_turn()) return;

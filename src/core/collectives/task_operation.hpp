@@ -90,6 +90,7 @@ class TaskOperation final : public Operation {
 
   Status advance() override;
   std::string describe() const override;
+  bool speaks_for_waiting_ranks() const override;
   void check_peers(Seconds idle) override;
   void cancel(const std::string& reason) noexcept override;
   void run_in_caller() noexcept override;

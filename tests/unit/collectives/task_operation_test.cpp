@@ -1,6 +1,7 @@
 #include "collectives/task_operation.hpp"
 
 #include <chrono>
+#include <latch>
 #include <memory>
 #include <string>
 #include <thread>
@@ -41,6 +42,31 @@ class CountingTask final : public Task {
 };
 
 }  // namespace
+
+TEST_CASE("the lowest rank that waits in an operation speaks for all, whichever rank is absent") {
+  constexpr Rank ranks = 7;
+  const Rank absent = GENERATE(0, 1, 4, 6);
+  std::latch have_asked(ranks);
+  std::latch have_read(ranks);
+  std::vector<int> speaks(ranks);
+  run_local(ranks, {}, [&](Communicator& world) {
+    FailureDetector& detector = collectives::state_of(world).detector();
+    const std::uint32_t sequence = detector.calls().next();
+    std::string log;
+    TaskOperation operation({.name = "weights"}, sequence, detector,
+                            std::make_unique<CountingTask>(log, '1', 0));
+    const bool waits = world.rank() != absent;
+    if (waits) operation.check_peers(Seconds(1));
+    have_asked.arrive_and_wait();
+    if (waits) operation.check_peers(Seconds(1));
+    speaks[static_cast<std::size_t>(world.rank())] = waits && operation.speaks_for_waiting_ranks();
+    have_read.arrive_and_wait();
+    base::require(!detector.lower_rank_waits_in(sequence + 1), "another operation needs its own warning");
+  });
+  std::vector<int> expected(ranks);
+  expected[absent == 0 ? 1 : 0] = 1;
+  CHECK(speaks == expected);
+}
 
 TEST_CASE("tasks of a queue start in the order of their calls, and end with the first failure") {
   run_local(1, {}, [](Communicator& world) {
