@@ -16,6 +16,7 @@
 #include <string_view>
 #include <utility>
 
+#include "base/bits.hpp"
 #include "base/error.hpp"
 #include "base/fork.hpp"
 #include "base/host.hpp"
@@ -52,16 +53,6 @@ struct Mapping final : SharedMemory {
   /// a child wrote would change the buffers of its parent.
   void protect_from_children() {
     protection_ = base::in_forked_children([this] { mprotect(data_, bytes_, PROT_READ); });
-  }
-
-  /// Maps all pages now, so that the first collective does not wait for page faults.
-  void populate() const {
-#ifdef MADV_POPULATE_WRITE
-    if (madvise(data_, bytes_, MADV_POPULATE_WRITE) == 0) return;
-#endif
-    constexpr std::size_t page = 4096;
-    for (std::size_t at = 0; at < bytes_; at += page)
-      static_cast<void>(*static_cast<volatile std::byte*>(data_ + at));
   }
 
  private:
@@ -121,7 +112,6 @@ class ProcessSharer final : public SharedMemoryFactory {
     }
     throw_if_any_failed(place, error_message);
     probe(place, *mapping, part_bytes);
-    mapping->populate();
     mapping->protect_from_children();
     return mapping;
   }
@@ -174,7 +164,7 @@ class ProcessSharer final : public SharedMemoryFactory {
     return memory;
   }
 
-  /// Tests that every rank reads what every other one has written.
+  /// Tests that every rank reads what the next one has written. Reading all parts would map pages of each.
   static void probe(const LocalRank& place, const Mapping& mapping, std::size_t part_bytes) {
     const auto word = [&](Rank rank) {
       return reinterpret_cast<volatile std::uint64_t*>(mapping.data() +
@@ -185,12 +175,10 @@ class ProcessSharer final : public SharedMemoryFactory {
     *word(place.rank) = nonce;
     std::string error_message;
     const auto all = place.gather(record_of(fmt::format("{}", nonce)));
-    for (Rank rank = 0; rank < place.ranks; ++rank) {
-      if (fmt::format("{}", *word(rank)) != text_of(all[static_cast<std::size_t>(rank)]))
-        error_message =
-            fmt::format("shared memory does not work on {}: rank {} cannot read what rank {} wrote",
-                        base::host_name(), place.rank, rank);
-    }
+    const Rank next = (place.rank + 1) % place.ranks;
+    if (fmt::format("{}", *word(next)) != text_of(all[static_cast<std::size_t>(next)]))
+      error_message = fmt::format("shared memory does not work on {}: rank {} cannot read what rank {} wrote",
+                                  base::host_name(), place.rank, next);
     throw_if_any_failed(place, error_message);
     *word(place.rank) = 0;
     place.gather(SetupRecord{});
@@ -238,6 +226,14 @@ class ThreadSharer final : public SharedMemoryFactory {
     return memory;
   }
 };
+
+/// A process counts as ended even if its parent has not yet waited for it, which kill() would not show.
+bool has_process_ended(int pid) {
+  const Descriptor process(static_cast<int>(syscall(SYS_pidfd_open, pid, 0)));
+  if (!process) return errno == ESRCH;
+  pollfd watched{process.number(), POLLIN, 0};
+  return poll(&watched, 1, 0) > 0 && (watched.revents & POLLIN) != 0;
+}
 
 }  // namespace
 
@@ -290,21 +286,15 @@ ProcessMonitor::ProcessMonitor(const LocalRank& place) {
     const std::string text(text_of(all[static_cast<std::size_t>(rank)]));
     const int pid = std::atoi(text.c_str());
     if (pid == getpid() || space.empty() || text.substr(text.find(' ') + 1) != space) continue;
-    const auto descriptor = static_cast<int>(syscall(SYS_pidfd_open, pid, 0));
-    if (descriptor < 0) continue;
-    fcntl(descriptor, F_SETFD, FD_CLOEXEC);
-    descriptors_.emplace_back(rank, descriptor);
+    processes_.emplace_back(rank, pid);
   }
 }
 
-ProcessMonitor::~ProcessMonitor() {
-  for (const auto& [rank, descriptor] : descriptors_) close(descriptor);
-}
-
 std::optional<Rank> ProcessMonitor::ended_rank() const {
-  for (const auto& [rank, descriptor] : descriptors_) {
-    pollfd watched{descriptor, POLLIN, 0};
-    if (poll(&watched, 1, 0) > 0 && (watched.revents & POLLIN) != 0) return rank;
+  if (processes_.empty()) return std::nullopt;
+  const std::size_t turns = base::ceil_div(processes_.size(), processes_per_call);
+  for (std::size_t i = calls_++ % turns; i < processes_.size(); i += turns) {
+    if (has_process_ended(processes_[i].second)) return processes_[i].first;
   }
   return std::nullopt;
 }

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <array>
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -57,18 +58,22 @@ std::unique_ptr<SharedMemoryFactory> make_process_memory_factory(std::uint64_t l
 /// Shares memory between ranks that are threads of this process, for tests.
 std::unique_ptr<SharedMemoryFactory> make_thread_memory_factory();
 
-/// Detects that a process of the node has ended.
+/// Detects that a process of the node has ended. It keeps no descriptors, since a node would need one for
+/// each pair of ranks.
 class ProcessMonitor : private base::NonCopyable {
  public:
   /// Collective over the ranks of the node. Ranks that are threads of this process, or in another PID
   /// namespace, cannot be monitored and are ignored.
   explicit ProcessMonitor(const LocalRank& place);
-  ~ProcessMonitor();
-  /// Returns a rank whose process has ended, or nothing if all are running.
+  /// Returns a rank whose process has ended, or nothing. Call it repeatedly: on a large node, successive
+  /// calls examine different processes.
   std::optional<Rank> ended_rank() const;
 
  private:
-  std::vector<std::pair<Rank, int>> descriptors_;  ///< ranks and their pidfds
+  static constexpr std::size_t processes_per_call = 8;
+
+  std::vector<std::pair<Rank, int>> processes_;  ///< ranks and their process IDs
+  mutable std::atomic<std::size_t> calls_ = 0;
 };
 
 }  // namespace tutti::transport

@@ -110,6 +110,30 @@ TEST_CASE("the end of another process is detected") {
   CHECK(failed == 0);
 }
 
+TEST_CASE(
+    "on a large node, the end of any process is detected, whether or not its parent has waited for it") {
+  constexpr Rank ranks = 30;
+  const pid_t child = fork();
+  if (child == 0) _exit(0);
+  for (const int flags : {WEXITED | WNOWAIT, WEXITED}) {
+    siginfo_t status{};
+    REQUIRE(waitid(P_PID, static_cast<id_t>(child), &status, flags) == 0);
+    for (Rank ended = 1; ended < ranks; ++ended) {
+      const auto gather = [&](const SetupRecord& own) {
+        std::vector<SetupRecord> all;
+        for (Rank rank = 0; rank < ranks; ++rank)
+          fmt::format_to(all.emplace_back().data(), "{}{}", rank == ended ? child : 1,
+                         std::strchr(own.data(), ' '));
+        return all;
+      };
+      const ProcessMonitor monitor({.rank = 0, .ranks = ranks, .gather = gather});
+      std::optional<Rank> found;
+      for (Rank call = 0; call < ranks && !found; ++call) found = monitor.ended_rank();
+      CHECK(found == ended);
+    }
+  }
+}
+
 TEST_CASE("a descriptor is sent only to a process that knows the name of the server") {
   const DescriptorServer server;
   CHECK_FALSE(connect_to(server.name() + "x"));
