@@ -25,12 +25,17 @@ struct Dataset {
   std::size_t labels_per_sample = 1;
   bool words = false;    ///< as in Format
   std::vector<float> x;  ///< features, with a row for each sample
-  /// The same in memory that a feed owns. `x` is then empty.
+  /// The same in memory that several processes share. `x` is then empty.
   std::span<const float> shared_x = {};
   std::vector<std::uint32_t> labels;  ///< numbers of classes; each sample has labels_per_sample of them
-  std::vector<float> targets;         ///< for regression only; see Format::target()
+  std::span<const std::uint32_t> shared_labels = {};  ///< replaces `labels`, as `shared_x` does `x`
+  std::vector<float> targets;                         ///< for regression only; see Format::target()
 
   std::span<const float> values() const { return shared_x.empty() ? std::span(x) : shared_x; }
+
+  std::span<const std::uint32_t> all_labels() const {
+    return shared_labels.empty() ? std::span(labels) : shared_labels;
+  }
 
   std::size_t samples() const { return features == 0 ? 0 : values().size() / features; }
 

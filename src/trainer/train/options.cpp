@@ -165,10 +165,10 @@ double baseline_loss(const data::Dataset& train, bool squared) {
     return 0.5 * (squares / samples - sum / samples * (sum / samples));
   }
   std::vector<double> counts(train.classes);
-  for (const std::uint32_t label : train.labels) ++counts[label];
+  for (const std::uint32_t label : train.all_labels()) ++counts[label];
   double total = 0;
   for (const double count : counts) {
-    const double part = count / static_cast<double>(train.labels.size());
+    const double part = count / static_cast<double>(train.all_labels().size());
     if (count > 0) total += squared ? 0.5 * part * (1 - part) : -part * std::log(part);
   }
   return total;

@@ -31,7 +31,12 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
       environment_(environment),
       output_(collectives::log_of(world)) {
   const MemoryCheck memory = MemoryCheck::of(world_);
-  agreed(world_, [&] { load_data(memory); });
+  agreed(world_, [&] {
+    order_of(options_);  // checks it
+    require_combinable(options_, world_.size());
+  });
+  std::optional<NodeData> loaded = load_once_per_node(world_, options_, memory);
+  agreed(world_, [&] { create_replica(memory, std::move(loaded)); });
   require_same_data(world_, options_.data, replica_->data());
   place_model(memory, first_step);
   agreed(world_, [&] { create_model(memory); });
@@ -41,10 +46,8 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
                   std::make_shared<ComputeLock>(world_, options_.interleave, environment_.clock)});
 }
 
-void Setup::load_data(const MemoryCheck& memory) {
-  order_of(options_);  // checks it
-  require_combinable(options_, world_.size());
-  replica_ = std::make_unique<Replica>(world_.rank(), world_.size(), options_, memory);
+void Setup::create_replica(const MemoryCheck& memory, std::optional<NodeData> loaded) {
+  replica_ = std::make_unique<Replica>(world_.rank(), world_.size(), options_, memory, std::move(loaded));
   phases_ = methods::make_phases(options_.sync, world_.rank(), world_.size(), replica_->total_steps(),
                                  options_.seed);
   if (!options_.algorithm.empty())
@@ -88,7 +91,7 @@ double Setup::expected_bytes() {
   const double gradients =
       options_.codec.empty() ? 1 : 3;  // with a codec, also its encoding and its residual
   const double models = with_optimizer + gradients + footprint().models;
-  return replica_->data().bytes() + models * static_cast<double>(model().parameters.size() * sizeof(float));
+  return replica_->data_bytes() + models * static_cast<double>(model().parameters.size() * sizeof(float));
 }
 
 /// Whether results depend on --checkpoint-interval, because rounds end before a checkpoint. They also end

@@ -83,7 +83,7 @@ class Setup : private base::NonCopyable {
   bool adapt_layout(std::size_t step, double step_seconds, const std::function<void()>& before_move);
 
  private:
-  void load_data(const MemoryCheck& memory);
+  void create_replica(const MemoryCheck& memory, std::optional<NodeData> loaded);
   void place_model(const MemoryCheck& memory, std::size_t first_step);
   void create_model(const MemoryCheck& memory);
   double expected_bytes();

@@ -45,6 +45,9 @@ TEST_CASE("files of data count with their content and their values") {
   for (const auto& [source, mebibytes] : {std::pair{table, 15U}, {folder.path(), 5U}}) {
     INFO(source);
     MemoryCheck(limited(mebibytes), 1).require_data(source);
+    MemoryCheck(limited(mebibytes), 4).require_data(source, 4);
+    CHECK_THROWS_WITH(MemoryCheck(limited(mebibytes - 1), 4).require_data(source, 4),
+                      ContainsSubstring("for one copy"));
     CHECK_THROWS_WITH(MemoryCheck(limited(mebibytes - 1), 1).require_data(source),
                       ContainsSubstring(fmt::format("--data '{}' would need {}.0 MiB", source, mebibytes)));
   }

@@ -38,10 +38,10 @@ double bytes_to_read(const std::filesystem::path& path) {
 }  // namespace
 
 MemoryCheck MemoryCheck::of(Communicator& world) {
-  base::Memory memory = base::find_memory();
-  const std::string memory_id = base::host_name() + ":" + memory.group;
-  const std::vector<std::string> all = world.allgather_strings(memory_id, "memory");
-  return {std::move(memory), static_cast<std::size_t>(std::ranges::count(all, memory_id))};
+  MemoryCheck check(base::find_memory(), 1);
+  const std::vector<std::string> all = world.allgather_strings(check.id(), "memory");
+  check.sharing_ = static_cast<std::size_t>(std::ranges::count(all, check.id()));
+  return check;
 }
 
 std::string MemoryCheck::shared() const {
@@ -60,7 +60,7 @@ void MemoryCheck::require_buffers(Communicator& world, std::uint64_t bytes) {
   agreed(world, [&] { memory.require(2 * static_cast<double>(bytes), fmt::format("--maxbytes {}", bytes)); });
 }
 
-void MemoryCheck::require_data(const std::string& source) const {
+void MemoryCheck::require_data(const std::string& source, std::size_t ranks) const {
   if (source == "digits" || source == "fashion-mnist") return;
   std::error_code error;
   double bytes = 0;
@@ -75,7 +75,12 @@ void MemoryCheck::require_data(const std::string& source) const {
         bytes += bytes_to_read(entry.path());
     }
   }
-  require(bytes, fmt::format("--data '{}'", source));
+  if (ranks == 1) return require(bytes, fmt::format("--data '{}'", source));
+  if (bytes <= part() * static_cast<double>(ranks)) return;
+  base::fail<SystemError>(
+      "--data '{}' would need {} of memory for one copy, but {}; use a node with more memory, or a higher "
+      "limit",
+      source, base::text_of_bytes(bytes), shared());
 }
 
 void MemoryCheck::require_model(double parameters, double data_bytes, const TrainOptions& options) const {

@@ -30,8 +30,8 @@ class MemoryCheck {
   static void require_buffers(Communicator& world, std::uint64_t bytes);
 
   /// Throws SystemError if the files of --data are too large. Compressed files are checked while they are
-  /// read.
-  void require_data(const std::string& source) const;
+  /// read. `ranks` share one copy of the data.
+  void require_data(const std::string& source, std::size_t ranks = 1) const;
 
   /// Throws SystemError if a model with this number of parameters, its gradient and its optimizer are too
   /// large, together with `data_bytes` of samples.
@@ -42,6 +42,9 @@ class MemoryCheck {
 
   /// This rank's part of the available memory, in bytes.
   double part() const { return static_cast<double>(memory_.available) / static_cast<double>(sharing_); }
+
+  /// Equal for ranks with the same memory limit, on the same host.
+  std::string id() const { return base::host_name() + ":" + memory_.group; }
 
  private:
   std::string shared() const;

@@ -17,17 +17,6 @@ namespace {
 
 constexpr std::size_t max_steps = 1'000'000'000'000;
 
-data::SourceOptions source_of(const TrainOptions& options, const MemoryCheck& memory) {
-  return {.source = options.data,
-          .split_seed = options.split_seed,
-          .test_fraction = options.test_fraction,
-          .label = options.label,
-          .regression = options.loss == "squared" && options.data != "digits",
-          .ignore = options.ignore,
-          .standardize = options.standardize,
-          .max_bytes = memory.part()};
-}
-
 Shards shards_for(const TrainOptions& options, Rank rank, Rank ranks) {
   if (options.shards == 0) return {};
   base::require(options.global_batch_size >= options.shards,
@@ -60,20 +49,21 @@ std::vector<base::Range> test_batches(std::size_t samples, Rank rank, Rank ranks
   return batches;
 }
 
-Replica::Replica(Rank rank, Rank ranks, const TrainOptions& options, const MemoryCheck& memory)
+Replica::Replica(Rank rank, Rank ranks, const TrainOptions& options, const MemoryCheck& memory,
+                 std::optional<NodeData> loaded)
     : options_(options),
       feed_(feed_of(options)),
-      split_(feed_ ? feed_->samples().split()
-                   : (memory.require_data(options.data), data::load(source_of(options, memory)))),
+      data_(loaded ? std::move(*loaded)
+                   : NodeData{feed_ ? feed_->samples().split() : read_data(options, memory)}),
       augmentation_(feed_ ? feed_->samples().augment_options().augment : options.augment,
                     feed_ ? feed_->samples().augment_options().seed : options.seed) {
   set_rank(rank, ranks);
-  const data::Dataset& train = split_.train;
+  const data::Dataset& train = data_.split.train;
   augmentation_.require_images(train, options.data);
-  order_ =
-      std::make_unique<data::SampleOrder>(train.samples(), options.global_batch_size,
-                                          feed_ ? feed_->samples().augment_options().seed : options.seed,
-                                          data::parse_data_partition(options.data_partition), train.labels);
+  order_ = std::make_unique<data::SampleOrder>(train.samples(), options.global_batch_size,
+                                               feed_ ? feed_->samples().augment_options().seed : options.seed,
+                                               data::parse_data_partition(options.data_partition),
+                                               train.all_labels());
   order_->require_all_classes(ranks);
   stragglers_ = StragglerModel::parse(options.stragglers);
   base::require(stragglers_.min_ranks() <= ranks,
@@ -122,7 +112,7 @@ std::size_t Replica::samples_in_batch(std::size_t batch_number) const {
 }
 
 void Replica::require_memory(const MemoryCheck& memory) const {
-  memory.require_model(static_cast<double>(parameter_count()), split_.bytes(), options_);
+  memory.require_model(static_cast<double>(parameter_count()), data_bytes(), options_);
 }
 
 void Replica::create_model(const MemoryCheck& memory, parallel::Placement* placement) {
@@ -134,7 +124,7 @@ void Replica::create_model(const MemoryCheck& memory, parallel::Placement* place
   }
   // A Sequential has an object for each layer, so the number of parameters is checked before it is created.
   const std::size_t parameters = placement != nullptr ? placement->own_size() : parameter_count();
-  memory.require_model(static_cast<double>(parameters), split_.bytes(), options_);
+  memory.require_model(static_cast<double>(parameters), data_bytes(), options_);
   model_.sequential = placement != nullptr ? placement->make_sequential()
                                            : std::make_unique<model::Sequential<float>>(shape_);
   model_.loss = model::loss_from(options_.loss);
@@ -144,8 +134,8 @@ void Replica::create_model(const MemoryCheck& memory, parallel::Placement* place
                   options_.loss);
     model_.loss = model::Loss::in_model;
   }
-  model_.classes = split_.train.classes;
-  model_.labels_per_sample = split_.train.labels_per_sample;
+  model_.classes = data_.split.train.classes;
+  model_.labels_per_sample = data_.split.train.labels_per_sample;
   model_.parameters.resize(parameters);
   model_.sequential->initialize(model_.parameters, options_.seed);
   model_.optimizer_options = optimizer_options();
@@ -216,7 +206,7 @@ void Replica::gather(const data::Dataset& set, std::span<const std::uint32_t> sa
       continue;
     }
     const std::size_t count = set.labels_per_sample;
-    for (const std::uint32_t label : std::span(set.labels).subspan(sample * count, count)) {
+    for (const std::uint32_t label : set.all_labels().subspan(sample * count, count)) {
       labels_.push_back(label);
       for (std::size_t c = 0; model_.loss == model::Loss::squared && c < set.classes; ++c)
         targets_.push_back(c == label ? 1.0F : 0.0F);
@@ -226,27 +216,27 @@ void Replica::gather(const data::Dataset& set, std::span<const std::uint32_t> sa
 }
 
 std::uint64_t Replica::samples_before(std::size_t batch_number) const {
-  return batch_number / steps_per_epoch() * split_.train.samples() +
+  return batch_number / steps_per_epoch() * data_.split.train.samples() +
          batch_number % steps_per_epoch() * options_.global_batch_size;
 }
 
 void Replica::gather_augmented(std::size_t batch_number, std::span<const std::uint32_t> samples) {
-  gather(split_.train, samples);
+  gather(data_.split.train, samples);
   if (!augmentation_) return;
-  const std::size_t features = split_.train.features;
+  const std::size_t features = data_.split.train.features;
   std::uint64_t position = samples_before(batch_number);
   if (feed_) position += static_cast<std::size_t>(samples.data() - order_->global_batch(batch_number).data());
   for (std::size_t i = 0; i < samples.size(); ++i) {
     const std::span<float> image = std::span(x_).subspan(i * features, features);
     if (feed_ && feed_->copy(position + i, image)) continue;
-    augmentation_.apply(split_.train, samples[i], batch_number / steps_per_epoch(), image);
+    augmentation_.apply(data_.split.train, samples[i], batch_number / steps_per_epoch(), image);
   }
   if (feed_) feed_->skip_to(samples_before(batch_number + 1));
 }
 
 ModelExecutor::Batch Replica::gathered_batch() const {
   // A model that computes its loss reads the label as the last feature.
-  const std::size_t features = split_.train.features + (computes_own_loss() ? 1 : 0);
+  const std::size_t features = data_.split.train.features + (computes_own_loss() ? 1 : 0);
   return {.x = x_, .labels = labels_, .targets = targets_, .samples = x_.size() / features};
 }
 
@@ -312,11 +302,11 @@ SampleTotals Replica::test(std::vector<float>& parameters) {
 SampleTotals Replica::test_part() {
   SampleTotals sums;
   for (const auto& [first, last] :
-       test_batches(split_.test.samples(), reader_, readers_,
+       test_batches(data_.split.test.samples(), reader_, readers_,
                     std::max<std::size_t>(1, executor_->max_samples() / readers_together_))) {
     std::vector<std::uint32_t> samples(last - first);
     std::iota(samples.begin(), samples.end(), static_cast<std::uint32_t>(first));
-    gather(split_.test, samples);
+    gather(data_.split.test, samples);
     const model::BatchResult result = executor_->evaluate(gathered_batch());
     sums += {result.loss, result.correct, static_cast<double>(samples.size())};
   }

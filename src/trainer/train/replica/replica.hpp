@@ -18,6 +18,7 @@
 #include "train/options.hpp"
 #include "train/replica/memory_check.hpp"
 #include "train/replica/model_executor.hpp"
+#include "train/replica/node_data.hpp"
 #include "train/replica/straggler_model.hpp"
 #include "tutti/shards.hpp"
 
@@ -57,9 +58,10 @@ void join_feed(Communicator& world, Replica& replica, std::size_t step);
 /// use it.
 class Replica {
  public:
-  /// Loads the data. Not collective. Throws InvalidArgument or SystemError if options or data are wrong, or
-  /// too large to fit in memory.
-  Replica(Rank rank, Rank ranks, const TrainOptions& options, const MemoryCheck& memory);
+  /// Loads the data, unless they are `loaded` already. Not collective. Throws InvalidArgument or SystemError
+  /// if options or data are wrong, or too large to fit in memory.
+  Replica(Rank rank, Rank ranks, const TrainOptions& options, const MemoryCheck& memory,
+          std::optional<NodeData> loaded = {});
 
   /// Changes the rank and keeps the loaded data. Call create_model() and select_device() again afterwards.
   void set_rank(Rank rank, Rank ranks);
@@ -88,12 +90,15 @@ class Replica {
   /// The options of the run, with a value for each that was left to with_defaults().
   const TrainOptions& options() const { return options_; }
 
-  const data::Split& data() const { return split_; }
+  const data::Split& data() const { return data_.split; }
+
+  /// This rank's part of the memory for the data.
+  double data_bytes() const { return data_.split.bytes() / static_cast<double>(data_.ranks); }
 
   /// The source of augmented images for --data feed:NAME; otherwise null.
   feed::Reader* feed() const { return feed_.get(); }
 
-  bool classification() const { return split_.train.classes > 0; }
+  bool classification() const { return data_.split.train.classes > 0; }
 
   Model& model() { return model_; }
 
@@ -160,8 +165,8 @@ class Replica {
   base::Range reducing_ranks_{};      ///< ranks that add up their gradients
   Shards shards_;                     ///< shards of each batch that this rank computes, with --shards
   TrainOptions options_;
-  std::unique_ptr<feed::Reader> feed_;  ///< owns the features of split_
-  data::Split split_;
+  std::unique_ptr<feed::Reader> feed_;  ///< owns the features of data_
+  NodeData data_;
   std::unique_ptr<data::SampleOrder> order_;
   data::Augmentation augmentation_;
   /// Offset from this run's batch numbers to the feed's, in whole epochs. It wraps around (unsigned) if the
