@@ -6,12 +6,13 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from pathlib import Path
 
 import pytest
 from network import MASTER, Hosts, wait_until
-from programs import CONFIG, RUN_MPI, TUTTI, execute
+from programs import BENCHMARKS, BUILD, CONFIG, RUN_MPI, TUTTI, execute, run
 
 pytestmark = pytest.mark.mpi("openmpi")
 SHORT_RUN = (TUTTI, "train", "--model", "16", "--steps", "5", "--output-dir", "")
@@ -64,12 +65,13 @@ def test_hosts_know_their_own_names_only_as_loopback_addresses():
 @pytest.mark.root
 def test_a_rank_waits_for_a_name_that_resolves_late_and_says_so():
     with Hosts(3) as hosts:
-        early = hosts.start_rank(1, *SHORT_RUN, MASTER_ADDR="first")
         first = hosts.start_rank(0, *SHORT_RUN, MASTER_ADDR="first")
         stopped = hosts.start_rank(2, *SHORT_RUN)
+        wait_until(lambda: "bytes_received" in hosts.run(3, "ss -Htin"), lambda: stopped.output)
+        early = hosts.start_rank(1, *SHORT_RUN, MASTER_ADDR="first")
         early.wait_for("cannot find the host 'first'")
         first.wait_for("for rank 1 to join")
-        stopped.wait_for("for rank 1 to join")
+        assert "to join" not in stopped.output  # it has waited longer than `early`, but rank 0 speaks for it
         stopped.signal(signal.SIGTERM)
         assert stopped.status(10) == -signal.SIGTERM
         hosts.set_names(2, {"first": MASTER})
@@ -621,6 +623,60 @@ def test_the_soft_limit_of_descriptors_is_raised():
 @pytest.mark.long("networks")
 def test_512_ranks():
     train_with_few_descriptors(512, 1024)
+
+
+@pytest.mark.root
+def test_rank_0_sends_the_address_book_only_to_its_children():
+    with Hosts("1+23") as hosts:
+        # A contact has about 130 bytes, so only the book makes a packet of this length.
+        hosts.filter_input(2, "tcp sport 29500 meta length > 1400 counter")
+        for rank in hosts.start_ranks(TUTTI, "info"):
+            assert rank.status(300) == 0, rank.output
+        books = int(re.search(r"bytes (\d+)", hosts.run(2, "nft list ruleset"))[1]) / (24 * 130)
+        assert 3 < books < 12  # five children, and retransmissions
+
+
+@pytest.mark.root
+@pytest.mark.long("networks")
+def test_the_bytes_of_a_start_grow_slowly_and_the_benchmark_counts_them():
+    run("cmake", "--build", BUILD, "--target", "bench_ranks", "bench_ranks_mpi", timeout=1200)
+    options = ("--ranks", "12 48", "--ranks-per-host", 1, "--max-mpi-ranks", 12, "--bytes", "64K")
+    table = run(BENCHMARKS / "many_ranks.py", *options, timeout=1200)
+    few, many = (int(kib.replace(",", "")) for kib in re.findall(r"\| tutti \| (\S+)", table))
+    assert few < many <= 8 * few, table  # n log n is a factor of 6.2
+    assert "| 12 | Open MPI |" in table
+
+
+@pytest.mark.root
+@pytest.mark.long("networks")
+@pytest.mark.parametrize("victim", [0, 3])
+def test_one_rank_warns_for_all_that_wait_for_a_frozen_one(victim):
+    with Hosts("2+2+2") as hosts:
+        ranks = hosts.start_ranks(*ENDLESS_RUN)
+        ranks[0].wait_for("training ")
+        ranks[victim].signal(signal.SIGSTOP)
+
+        def speakers():
+            return [rank.output for rank in ranks if "no progress for" in rank.output]
+
+        wait_until(speakers, "no rank warns", 200)
+        time.sleep(5)  # the warnings of the other ranks are due by now
+        # Some ranks may have completed the operation in which the victim froze, and wait in the next one.
+        operations = [
+            set(re.findall(r"no progress for \d+ s: operation #(\d+)", text)) for text in speakers()
+        ]
+        assert all(operations) and sum(map(len, operations)) == len(set.union(*operations)), speakers()
+        assert f"the cause is probably rank {victim} (" in "".join(speakers())
+
+
+@pytest.mark.root
+@pytest.mark.long("networks")
+def test_a_waiting_rank_speaks_for_itself_if_rank_0_freezes():
+    with Hosts(3) as hosts:
+        first, second = (hosts.start_rank(rank, *SHORT_RUN) for rank in range(2))
+        first.wait_for("for rank 2 to join")
+        first.signal(signal.SIGSTOP)
+        second.wait_for("has accepted this rank and then stopped answering", 200)
 
 
 def packets_for_a_start(count):
