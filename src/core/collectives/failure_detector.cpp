@@ -226,7 +226,8 @@ void FailureDetector::answer_inquiry(const ControlMessage& inquiry) {
       {.kind = ControlMessage::Kind::answer, .text = encode_absence(), .to = inquiry.from});
   if (!calls_.contains(inquiry.sequence)) return;
   const transport::Signature own = calls_.at(inquiry.sequence);
-  if (own == inquiry.signature) return;
+  const bool was_overwritten = !calls_.contains(inquiry.sequence);
+  if (was_overwritten || own == inquiry.signature) return;
   fail(ControlMessage::Kind::mismatch, inquiry.sequence,
        fmt::format("{}: {} called {}; {}",
                    label_of(inquiry.sequence, own, transport_.describe(transport_.rank())),

@@ -73,6 +73,8 @@ std::uint32_t CallLog::add(const Call& call, transport::Signature& signature) {
   history_ = base::mix(history_ * 0x9e3779b97f4a7c15ULL ^ hash_of(signature));
   const std::uint32_t sequence = next_.load(std::memory_order_relaxed);
   Entry& entry = entries_[sequence % kept];
+  // A reader of the new words must also see that the old entry has expired. Pairs with the fence in at().
+  std::atomic_thread_fence(std::memory_order_release);
   for (std::size_t i = 0; i < signature.words.size(); ++i)
     entry.words[i].store(signature.words[i], std::memory_order_relaxed);
   next_.store(sequence + 1, std::memory_order_release);
@@ -83,6 +85,7 @@ transport::Signature CallLog::at(std::uint32_t sequence) const {
   transport::Signature signature;
   for (std::size_t i = 0; i < signature.words.size(); ++i)
     signature.words[i] = entries_[sequence % kept].words[i].load(std::memory_order_relaxed);
+  std::atomic_thread_fence(std::memory_order_acquire);
   return signature;
 }
 

@@ -123,6 +123,8 @@ void Group::report_failure(transport::ControlMessage::Kind kind, const std::stri
   if (has_reported_.exchange(true)) return;
   text.copy(status.text.data(), status.text.size() - 1);
   status.failure.store(1 + static_cast<std::uint32_t>(kind), std::memory_order_release);
+  // The program may now reuse its buffers. A rank that reads the new contents must also see the failure.
+  std::atomic_thread_fence(std::memory_order_release);
   wake();
 }
 

@@ -50,6 +50,8 @@ Status SharedMemoryOperation::advance() {
     progressed = true;
     throw_if_peer_failed();
     run_directly();
+    // The buffers must have been read before the flags are. Pairs with the fence in Group::report_failure().
+    std::atomic_thread_fence(std::memory_order_acquire);
     throw_if_peer_failed();
     publish(&Control::done, stamp());
     phase_ = Phase::leaving;
