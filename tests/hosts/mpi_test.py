@@ -79,7 +79,8 @@ def test_behind_a_firewall_mpi_sends_all_messages(hosts):
         assert "Out of bounds values : 0 OK" in output_of(job)
         return job.output
 
-    assert_line("by MPI, and .* by TCP", bench())
+    # Without the firewall, tutti tries its own TCP, also if MPI could send GPU memory.
+    assert_line("by MPI, and .* by TCP", bench(TUTTI_CUDA_AWARE="on"))
     hosts.filter_input(1, "tcp dport 29500 reject")
     assert_line("cannot connect the ranks by TCP, on rank 1:.*TUTTI_PORTS", bench(TUTTI_PORTS=29500))
 

@@ -144,8 +144,7 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   }
   if (!options.cuda_aware) options.cuda_aware = job.supports_gpu_memory();
   const std::uint64_t hash = base::hash_string(common);
-  // TCP cannot send GPU memory.
-  const bool may_use_tcp = options.tcp && !options.link && !*options.cuda_aware;
+  const bool may_use_tcp = options.tcp && !options.link;
   // The root of a trace is the first rank that records one already, or else the first that has the variable.
   const std::int64_t ranks = job.size();
   const std::int64_t claim = job.rank() + (tracing::is_active()    ? 0
