@@ -7,8 +7,9 @@ import signal
 
 import pytest
 from jobs import hash_in, ranks_in, saved_step
-from network import RECOVERY, wait_until
-from programs import BUILD, TUTTI, assert_line, text_of
+from launchers import UCX
+from network import RECOVERY, wait_until, with_rdma_device
+from programs import BUILD, ROOT, TUTTI, assert_line, assert_lines, run, text_of
 
 pytestmark = [pytest.mark.root, pytest.mark.mpi("openmpi")]
 TWO_BY_TWO = (1, 1, 2, 2)
@@ -83,6 +84,23 @@ def test_behind_a_firewall_mpi_sends_all_messages(hosts):
     assert_line("by MPI, and .* by TCP", bench(TUTTI_CUDA_AWARE="on"))
     hosts.filter_input(1, "tcp dport 29500 reject")
     assert_line("cannot connect the ranks by TCP, on rank 1:.*TUTTI_PORTS", bench(TUTTI_PORTS=29500))
+
+
+@pytest.mark.parametrize("tcp", ["on", pytest.param("off", marks=pytest.mark.long("networks"))])
+def test_an_rdma_device_that_mpi_leaves_idle_gets_one_warning(hosts, tcp):
+    job = hosts.start_mpirun(*with_rdma_device(), TUTTI, "info", places=(1, 2), TUTTI_TCP=tcp)
+    assert_lines(output_of(job), once=["TCP on net0, and the RDMA device mlx5_0 stays idle; .*--mca pml ucx"])
+
+
+@pytest.mark.long("networks")
+@pytest.mark.parametrize("variables", [{}, {"TUTTI_INTERFACE": "net0"}])
+def test_gradients_stay_on_a_network_that_is_not_ip(hosts, folder, variables):
+    run("cc", "-shared", "-fPIC", ROOT / "tests/hosts/fabric.c", "-o", "fabric.so")
+    fabric = UCX | {"UCX_TLS": "sysv,self", "LD_PRELOAD": folder / "fabric.so"}
+    # On one processor, MPI's latency is as high as that of TCP.
+    info = ("taskset", "-c", min(os.sched_getaffinity(0)), *with_rdma_device(), TUTTI, "info")
+    job = hosts.start_mpirun(*info, places=(1, 2), TUTTI_LOG_LEVEL="info", **fabric, **variables)
+    assert_lines(output_of(job), once=["MPI's own network"], never=["us by TCP", "stays idle"])
 
 
 def test_training_has_the_same_result_with_and_without_mpi(hosts):

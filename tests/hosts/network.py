@@ -50,6 +50,13 @@ def parse_shape(text):
     )
 
 
+def with_rdma_device(state="4: ACTIVE"):
+    """Returns the words before a command that shall find the device mlx5_0 on its simulated host."""
+    port = "/sys/class/infiniband/mlx5_0/ports/1"
+    script = f'mount -t tmpfs tmpfs /sys/class && mkdir -p {port} && echo {state} >{port}/state && exec "$@"'
+    return ["sh", "-c", script, "sh"]
+
+
 class Process:
     """A program whose standard output and error are in one file."""
 

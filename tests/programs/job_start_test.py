@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from jobs import hash_in
 from launchers import UCX, slurm_variables
-from network import Hosts
+from network import Hosts, with_rdma_device
 from programs import ANY_FAILURE, BUILD, TUTTI, Background, assert_lines, mpirun, run, text_of
 from waiting import wait_until
 
@@ -282,15 +282,10 @@ def test_slurm_without_pmi_keeps_to_the_ports_of_a_firewall():
     [("4: ACTIVE", {}, 1), ("1: DOWN", {}, 0), ("4: ACTIVE", {"TUTTI_INTERFACE": "net0"}, 0)],
 )
 def test_an_idle_rdma_device_gets_one_warning(state, variables, warnings):
-    port = "/sys/class/infiniband/mlx5_0/ports/1"
-    with_device = [
-        "sh",
-        "-c",
-        f'mount -t tmpfs tmpfs /sys/class && mkdir -p {port} && echo {state} >{port}/state && exec "$@"',
-        "sh",
-    ]
     with Hosts(2) as hosts:
-        output = "".join(map(info_on, start_step_of_slurm(hosts, *with_device, TUTTI, "info", **variables)))
+        output = "".join(
+            map(info_on, start_step_of_slurm(hosts, *with_rdma_device(state), TUTTI, "info", **variables))
+        )
     assert (
         len(re.findall("TCP on net0, and the RDMA device mlx5_0 stays idle; .*srun --mpi=pmix", output))
         == warnings

@@ -121,8 +121,8 @@ class Job : private base::NonCopyable {
   /// Creates watch(). Throws AgreedError if the variables for it are wrong. Collective.
   virtual void start_watch() {}
 
-  /// Whether watch() uses a network that gradients may use too: one that MPI uses, or that the user has
-  /// named. The same on every rank.
+  /// Whether gradients may use the network of watch(): MPI uses TCP between all nodes, or the job encrypts
+  /// and the user has named a network. The same on every rank.
   bool may_use_own_network() const { return may_use_own_network_; }
 
   /// The IP address at which MPI receives messages from other nodes. Empty if they do not come by TCP.

@@ -242,7 +242,8 @@ class MpiJob final : public Job {
     }
     throw_if_any_failed(mistake);
     const bool requires_watch = !all_true(!book.credentials.key);
-    may_use_own_network_ = all_true(!mpi_host.empty() || !options.interface.empty());
+    const bool encrypts_on_named_network = book.credentials.encrypts && !options.interface.empty();
+    may_use_own_network_ = all_true(!mpi_host.empty() || encrypts_on_named_network);
     book.credentials.token = broadcast(book.credentials.token, 0);
     for (const std::string& contact : allgather(own.encode()))
       book.contacts.push_back(net::Contact::decode(contact));

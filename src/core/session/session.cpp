@@ -45,9 +45,9 @@ bootstrap::StartOptions start_options(int* argc, char*** argv, const SessionOpti
   return start;
 }
 
-WorldOptions world_options(const SessionOptions& options) {
+WorldOptions world_options(const bootstrap::Job& job, const SessionOptions& options) {
   // If the launcher offers MPI and the job does not use it, start_job() has already said why.
-  return {.session = options, .warns_of_idle_fabric = !find_launcher().offers_mpi};
+  return {.session = options, .warns_of_idle_fabric = job.uses_mpi() || !find_launcher().offers_mpi};
 }
 
 void require_valid(const Rendezvous& rendezvous, const JoinOptions& options) {
@@ -131,7 +131,7 @@ class Session::Impl {
   Impl(int* argc, char*** argv, const SessionOptions& options)
       : job_(bootstrap::start_job(start_options(argc, argv, options))),
         exceptions_(std::uncaught_exceptions()),
-        world_(std::make_unique<Communicator>(make_world(*job_, world_options(options)))) {
+        world_(std::make_unique<Communicator>(make_world(*job_, world_options(*job_, options)))) {
     const collectives::CommunicatorState& state = collectives::state_of(*world_);
     runtimes_.add(state.shared_runtime());
     guard_calls(true);

@@ -62,6 +62,19 @@ std::string active_fabric() {
   return slingshot == fs::directory_iterator() ? "" : slingshot->path().filename().string();
 }
 
+/// Says how this job would get RDMA, for use in warnings.
+const char* way_to_fabric(const bootstrap::Job& job) {
+  // Debian's Open MPI turns UCX and libfabric off in its configuration file.
+  if (job.library().starts_with("Open MPI"))
+    return "give mpirun --mca pml ucx (for libfabric: --mca pml cm --mca mtl ofi)";
+  if (job.uses_mpi()) return "select the device with UCX_NET_DEVICES or FI_PROVIDER";
+  const Launcher launcher = find_launcher();
+  if (launcher.offers_mpi) return "form a group of all ranks of the job first";
+  if (launcher.kind == Launcher::Kind::slurm)
+    return "start the job with srun --mpi=pmix (or --mpi=pmi2 for MPICH)";
+  return "start the job with mpirun";
+}
+
 }  // namespace
 
 void warn_of_thread_level(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log) {
@@ -105,21 +118,17 @@ void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base:
   }
 }
 
-void warn_of_idle_fabric(const NetworkInfo& network, const base::Log& log) {
+void warn_of_idle_fabric(const bootstrap::Job& job, const NetworkInfo& network, const base::Log& log) {
   static std::atomic<bool> has_warned = false;
   const base::NetworkOptions options = base::NetworkOptions::from_environment();
-  const Launcher launcher = find_launcher();
-  if (!options.interface.empty() || !options.secret_file.empty()) return;
+  const bool encrypts = !options.secret_file.empty() && options.encrypts;
+  if (!options.interface.empty() || encrypts) return;
   const std::string device = active_fabric();
   if (device.empty() || has_warned.exchange(true)) return;
-  const char* const cure = launcher.offers_mpi ? "form a group of all ranks of the job first"
-                           : launcher.kind == Launcher::Kind::slurm
-                               ? "start the job with srun --mpi=pmix (or --mpi=pmi2 for MPICH)"
-                               : "start the job with mpirun";
   log(base::Level::warning,
       "messages between hosts use TCP on {}, and the RDMA device {} stays idle; {} to use it through MPI, or "
       "choose a network with TUTTI_INTERFACE",
-      network.interface, device, cure);
+      network.interface, device, way_to_fabric(job));
 }
 
 }  // namespace tutti

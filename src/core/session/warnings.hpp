@@ -16,8 +16,8 @@ void warn_of_thread_level(const bootstrap::Job& job, const SessionOptions& optio
 /// are idle.
 void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base::Log& log);
 
-/// Warns, once in a process, if a group uses TCP although the host has a network that MPI would use with
-/// RDMA. A user who has named a network gets no warning.
-void warn_of_idle_fabric(const NetworkInfo& network, const base::Log& log);
+/// Warns, once in a process, if a group uses TCP, directly or through MPI, although the host has an
+/// RDMA device. A user who has named a network or asked for encryption gets no warning.
+void warn_of_idle_fabric(const bootstrap::Job& job, const NetworkInfo& network, const base::Log& log);
 
 }  // namespace tutti

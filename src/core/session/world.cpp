@@ -381,8 +381,9 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
                                    ? bootstrap::connect_group(job, *options.enclosing)
                                    : bootstrap::connect_ranks(job, sites, settings.may_use_tcp, log);
   auto runtime = make_runtime(job, options, settings, log, network, sites);
-  if (options.warns_of_idle_fabric && !network.uses_mpi && job.rank() == 0 && !job.has_one_node())
-    warn_of_idle_fabric(runtime->network, log);
+  const bool uses_only_ip = !network.uses_mpi || job.may_use_own_network();
+  if (options.warns_of_idle_fabric && uses_only_ip && job.rank() == 0 && !job.has_one_node())
+    warn_of_idle_fabric(job, runtime->network, log);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
   Rank node = job.node_leader();
   const std::optional<base::EmulatedLink> link = runtime->options.link;

@@ -21,7 +21,7 @@ struct WorldOptions {
   bool may_trace = true;   ///< false for a group that does not belong to the program's run
   /// Whether the group is a generation of an elastic run, which no single process may make fail.
   bool is_generation = false;
-  /// Whether to advise MPI if the group uses TCP beside an idle RDMA device. Elastic runs cannot use MPI.
+  /// Whether to warn if the group uses TCP beside an idle RDMA device. Elastic runs cannot use MPI.
   bool warns_of_idle_fabric = false;
   /// The job that connects the group if all its processes name the same one; see JoinOptions::session.
   const bootstrap::EnclosingJob* enclosing = nullptr;
