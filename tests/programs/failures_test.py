@@ -5,11 +5,14 @@ A host without a shared folder is a rank with a working directory of its own. TU
 the program.
 """
 
+import fcntl
 import functools
 import os
 import re
+import shutil
 import signal
 import subprocess
+import time
 
 import pytest
 from jobs import SAME_COMMAND, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
@@ -198,6 +201,26 @@ def test_a_damaged_checkpoint_is_skipped_but_never_a_reason_to_begin_again(share
     for file in run.glob("*.tutti"):
         os.truncate(file, size)
     assert "run/checkpoint.tutti" in attempt(shared, command(), status=2)
+
+
+@pytest.mark.long("programs")
+def test_a_lock_that_is_never_released_outlasts_a_lease_and_a_copy_of_the_folder_continues(tutti):
+    lease_seconds = 90
+    tutti("train --steps 5 --output-dir run", ranks=2)
+    with open("run/metrics.jsonl") as metrics:
+        fcntl.flock(metrics, fcntl.LOCK_EX)
+        begin = time.monotonic()
+        output = tutti(
+            "train --steps 9 --resume run --output-dir run",
+            ranks=2,
+            status=1,
+            env={"TUTTI_TIMEOUT": 30},
+            timeout=300,
+        )
+        assert time.monotonic() - begin > lease_seconds
+        assert "copy the folder" in output and "timeout" not in output, output
+        shutil.copytree("run", "copy")
+        assert first_steps(tutti("train --steps 9 --resume copy --output-dir copy", ranks=2)) == [5]
 
 
 def test_an_attempt_waits_for_the_one_before_and_continues_from_its_checkpoint(tmp_path):

@@ -27,7 +27,8 @@
 namespace tutti::train {
 namespace {
 
-constexpr Seconds lock_timeout{30};
+/// An NFS 4 server keeps the lock of a dead host until its lease expires, on Linux after 90 s.
+constexpr Seconds lock_timeout{120};
 
 /// Whether two paths name the same folder, which need not exist.
 bool is_same_folder(const std::filesystem::path& a, const std::filesystem::path& b) {
@@ -52,14 +53,19 @@ void await_earlier_attempt(Communicator& world, const std::string& folder,
                                lock_timeout.count());
   const Seconds deadline = environment.clock.now() + lock_timeout;
   const auto is_stopping = [&] { return environment.stop_requested && environment.stop_requested(); };
-  while (locked && environment.clock.now() < deadline && !is_stopping()) {
+  // All ranks take part in each turn, since the whole wait may exceed the timeout of a collective.
+  while (on_any_rank(world, locked)) {
+    const bool gives_up = environment.clock.now() >= deadline || is_stopping();
+    // Not an AgreedError, which would tell the launcher that retrying is pointless.
+    if (on_any_rank(world, gives_up))
+      base::fail<SystemError>(
+          "another run still writes to '{}'; end its processes, or choose another --output-dir. If its host "
+          "is "
+          "down, NFS 3 keeps its lock: copy the folder, and resume in the copy",
+          folder);
     std::this_thread::sleep_for(std::chrono::milliseconds(100));
-    locked = is_locked(folder);
+    locked = locked && is_locked(folder);
   }
-  // Not an AgreedError, which would tell the launcher that retrying is pointless.
-  if (on_any_rank(world, locked))
-    base::fail<SystemError>(
-        "another run still writes to '{}'; end its processes, or choose another --output-dir", folder);
 }
 
 /// Returns the lowest rank's non-empty string, prefixed with rank and host unless it is rank 0's. Collective.
