@@ -10,6 +10,7 @@
 #include <filesystem>
 #include <map>
 #include <memory>
+#include <set>
 #include <vector>
 
 #include "base/host.hpp"
@@ -18,6 +19,7 @@
 #include "base/wait.hpp"
 #include "collectives/communicator/state.hpp"
 #include "cuda/availability.hpp"
+#include "net/socket.hpp"
 #include "net/tls.hpp"
 #include "simd/simd.hpp"
 #include "tools/build_description.hpp"
@@ -116,8 +118,24 @@ Row levels(Communicator& world) {
   return result;
 }
 
+/// Adds the congestion controls that the ranks have got for tutti's own TCP on long links. Collective.
+void add_congestion_control(Communicator& world, Row& links) {
+  if (!collectives::state_of(world).runtime().uses_tcp) return;
+  const auto of_ranks = world.allgather_strings(net::long_link_congestion_control(), "congestion");
+  std::set<std::string> names(of_ranks.begin(), of_ranks.end());
+  names.erase("");
+  if (names.empty()) return;
+  const std::string text = fmt::format("{}", fmt::join(names, " and "));
+  links.value["congestion_control"] = text;
+  links.text += "; congestion control " + text;
+  if (!std::ranges::all_of(names, [](const std::string& name) { return name.starts_with("bbr"); }))
+    links.text += " (BBR was refused; try `modprobe tcp_bbr` on every host)";
+}
+
 /// Returns the latency and rate that algorithms are selected for, on each kind of link that the job has.
-Row links(const collectives::CommunicatorState& state) {
+/// Collective.
+Row links(Communicator& world) {
+  const collectives::CommunicatorState& state = collectives::state_of(world);
   const collectives::Topology& topology = state.topology();
   Row result{"links", "", base::Json::object()};
   const auto add = [&](const std::string& ends, const schedule::LinkCost& link) {
@@ -129,7 +147,10 @@ Row links(const collectives::CommunicatorState& state) {
   };
   if (topology.nodes() > topology.sites) add("nodes", state.runtime().link_between_nodes());
   if (topology.sites > 1) add("sites", state.runtime().slowest_link(topology.sites));
-  if (result.text.empty()) result.text = "none (one host)";
+  if (result.text.empty())
+    result.text = "none (one host)";
+  else
+    add_congestion_control(world, result);
   return result;
 }
 
@@ -234,7 +255,7 @@ std::vector<Row> collect(Session& session) {
       processors(rank_infos),
       row("transport", network.transport),
       interface_row(network, world.node_count()),
-      links(collectives::state_of(world)),
+      links(world),
       row("paths", collectives::state_of(world).selector().connection()),
       profile_row(collectives::state_of(world).runtime().profile.get()),
       row("shared memory", shared_memory()),

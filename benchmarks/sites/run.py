@@ -259,8 +259,10 @@ class Run:
         if (initial_loss := self.held_out_loss(evaluated)) <= self.scenario.target:
             raise Failure(f"the held-out loss is {initial_loss:.3f} before training; choose a lower --target")
         with self.hosts as hosts:
-            # Long packets save processor time.
-            hosts.add_long_link(ROUND_TRIP, rate=self.scenario.mbit * 10**6, mtu=9000)
+            # Long packets save processor time. The published figures were measured with BBR.
+            hosts.add_long_link(
+                ROUND_TRIP, rate=self.scenario.mbit * 10**6, mtu=9000, congestion_control="bbr"
+            )
             for site in SITES:
                 hosts.cut_off(site)  # from the fast network
                 hosts.set_names(site, {f"h{other}": f"10.94.9.{other}" for other in SITES})

@@ -216,10 +216,11 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount \\
                 ],
             )
 
-    def add_long_link(self, round_trip, loss=0.0, rate=0, mtu=1500):
+    def add_long_link(self, round_trip, loss=0.0, rate=0, mtu=1500, congestion_control="lock cubic"):
         """Connects each host I to the others by the interface farI, with the address 10.94.9.I.
 
-        Each may send `rate` bit/s.
+        Each may send `rate` bit/s. `congestion_control` has the format of `ip route`: without "lock", a
+        program can choose another one. The default is what a user without root gets on Debian.
         """
         program = Path(__file__).with_name("delay_line.py")
         self.start("switch", sys.executable, program, self.count, round_trip / 2, loss).wait_for("ready")
@@ -230,6 +231,7 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount \\
                 [
                     f"address add 10.94.9.{host}/24 dev far{host}",
                     f"link set far{host} mtu {mtu} txqueuelen 10000 up",
+                    f"route replace 10.94.9.0/24 dev far{host} congctl {congestion_control}",
                 ],
             )
             if rate:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from network import MASTER, Hosts, wait_until
-from programs import CONFIG, RUN_MPI, TUTTI, execute
+from programs import CONFIG, RUN_MPI, TUTTI, assert_line, execute
 
 pytestmark = pytest.mark.mpi("openmpi")
 SHORT_RUN = (TUTTI, "train", "--model", "16", "--steps", "5", "--output-dir", "")
@@ -641,7 +641,7 @@ def test_the_packets_of_a_start_grow_slowly():
 @pytest.mark.root
 def test_more_segments_are_in_flight_on_a_long_link():
     with Hosts(2) as hosts:
-        hosts.add_long_link(round_trip=0.05, mtu=65000)
+        hosts.add_long_link(round_trip=0.05)
         explanation = hosts.start_ranks(TUTTI, "explain", "--bytes", "1M", MASTER_ADDR="10.94.9.1")[0]
         assert explanation.status() == 0 and "64 in flight" in explanation.output, explanation.output
 
@@ -652,7 +652,7 @@ def test_more_segments_are_in_flight_on_a_long_link():
 )
 def test_messages_use_many_connections_on_a_long_link(places, options):
     with Hosts(2) as hosts:
-        hosts.add_long_link(round_trip=0.02, mtu=65000)
+        hosts.add_long_link(round_trip=0.02)
         ranks = hosts.start_ranks(
             *ENDLESS_RUN, "--model", "2048,2048", *options, places=places, MASTER_ADDR="10.94.9.1"
         )
@@ -663,6 +663,44 @@ def test_messages_use_many_connections_on_a_long_link(places, options):
             )
 
         wait_until(lambda: busy_connections() >= 8, lambda: ranks[0].output)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("model", ["128,64", pytest.param("384,384", marks=pytest.mark.long("networks"))])
+def test_short_messages_of_a_codec_use_many_connections_on_a_long_link(model):
+    """The messages have about 4 and 45 KiB, which is less and more than TCP's initial window."""
+    with Hosts(2) as hosts:
+        hosts.add_long_link(round_trip=0.005, loss=0.001)
+        ranks = hosts.start_ranks(*ENDLESS_RUN, "--model", model, "--codec", "int4", MASTER_ADDR="10.94.9.1")
+        ranks[0].wait_for("training")
+
+        def sent_by_ports():
+            found = re.findall(r":(\d+ +\S+) *\n.* bytes_acked:(\d+)", hosts.run(2, "ss -Htin"))
+            return Counter({tuple(ports.split()): int(sent) for ports, sent in found})
+
+        before = sent_by_ports()
+
+        def is_spread():
+            sent = sent_by_ports() - before
+            return sent.total() > 100_000 and max(sent.values()) < sent.total() / 4
+
+        wait_until(is_spread, lambda: f"{sent_by_ports() - before} {ranks[0].output}")
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("route", "shown"),
+    [("cubic", "bbr$"), ("lock cubic", "cubic .*modprobe tcp_bbr")],
+    ids=["free", "locked"],
+)
+def test_both_ends_of_a_long_link_ask_for_bbr(route, shown):
+    if "bbr" not in Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text():
+        pytest.skip("run modprobe tcp_bbr")
+    with Hosts(2) as hosts:
+        hosts.add_long_link(round_trip=0.012, congestion_control=route)
+        ranks = hosts.start_ranks(TUTTI, "info", MASTER_ADDR="10.94.9.1")
+        assert [rank.status() for rank in ranks] == [0, 0], ranks[0].output
+        assert_line(f"^links .*; congestion control {shown}", ranks[0].output)
 
 
 @pytest.mark.long("networks")

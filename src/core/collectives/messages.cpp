@@ -5,6 +5,13 @@
 #include <type_traits>
 
 namespace tutti::collectives {
+namespace {
+
+/// The payload that fits into one TCP packet, and into the ten with which a connection starts after a pause.
+constexpr std::size_t packet_bytes = 1 << 10;
+constexpr std::size_t initial_window_bytes = 12 << 10;
+
+}  // namespace
 
 PeerMessages::PeerMessages(FailureDetector& detector, std::uint32_t sequence, std::uint8_t channel,
                            std::size_t longest, bool on_device)
@@ -31,18 +38,23 @@ void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post
   constexpr bool is_receive = !std::is_const_v<Byte>;
   const std::size_t before = open_.size();
   const std::uint32_t connections = on_device_ ? 1 : transport_.connections_per_peer();
-  // A large buffer is often sent as many single-message calls, so the starting connection rotates with the
-  // sequence number. Small messages always use connection 0, which avoids opening more connections.
-  const std::uint32_t first_connection = bytes.size() > longest_ / 4 ? tag_.sequence : 0;
+  // Parts that fit into the initial window arrive without a slow start. Long messages keep their connections
+  // busy anyway, and are slower in such parts.
+  const bool is_short = bytes.size() <= longest_ / 4;
+  const std::size_t part_bytes = connections > 1 && is_short ? initial_window_bytes : longest_;
+  // A large buffer is often sent as many calls of one size, so each call continues where the previous one has
+  // ended. A single packet is not worth opening another connection.
+  const std::size_t first_connection =
+      bytes.size() > packet_bytes ? tag_.sequence * ((bytes.size() - 1) / part_bytes + 1) : 0;
   if (on_device_ || bytes.empty())
     open_.push_back({peer, post(tag_, &signature_, bytes.first(0)), is_receive});
-  for (std::size_t at = 0, part = 0; at < bytes.size(); at += longest_, ++part) {
+  for (std::size_t at = 0, part = 0; at < bytes.size(); at += part_bytes, ++part) {
     const transport::Tag tag{
         tag_.sequence, static_cast<std::uint32_t>((first_connection + part) % connections), tag_.channel};
     const bool opens = part < connections && !on_device_;
     open_.push_back(
         {peer,
-         post(tag, opens ? &signature_ : nullptr, bytes.subspan(at, std::min(longest_, bytes.size() - at))),
+         post(tag, opens ? &signature_ : nullptr, bytes.subspan(at, std::min(part_bytes, bytes.size() - at))),
          is_receive});
   }
   (is_receive ? receives_ : sends_) += open_.size() - before;

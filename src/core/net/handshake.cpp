@@ -204,6 +204,7 @@ bool Dial::converse(Seconds now) {
   if (answer->verdict != Verdict::welcome || !answer->has_half(listeners_half(credentials_)))
     return refuse(Failure::hung_up, "it belongs to another group");
   if (!credentials_.encrypts) stream.stop_tls();
+  stream.socket().prefer_bbr_on_long_link();
   return true;
 }
 
@@ -313,6 +314,7 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
 void Listener::welcome(Stream& stream) const {
   stream.send(HandshakeRecord{}.encode(listeners_half(credentials_)));
   if (!credentials_.encrypts) stream.stop_tls();
+  stream.socket().prefer_bbr_on_long_link();
 }
 
 void Listener::refuse(Unverified& unverified, std::string_view reason) {

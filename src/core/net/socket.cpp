@@ -112,6 +112,27 @@ std::optional<tcp_info> tcp_info_of(int descriptor) {
                                                                           : std::nullopt;
 }
 
+/// Returns the congestion control of a TCP connection on a long link, and "" for any other descriptor.
+std::string long_link_congestion_control_of(int descriptor) {
+  constexpr std::uint32_t not_measured = ~0U;
+  const std::optional<tcp_info> info = tcp_info_of(descriptor);
+  if (!info || info->tcpi_min_rtt == not_measured) return "";
+  if (std::chrono::microseconds(info->tcpi_min_rtt) < long_link_round_trip) return "";
+  std::array<char, 32> name{};
+  socklen_t size = name.size() - 1;
+  return getsockopt(descriptor, IPPROTO_TCP, TCP_CONGESTION, name.data(), &size) == 0 ? name.data() : "";
+}
+
+std::vector<int> open_descriptors() {
+  std::vector<int> descriptors;
+  std::error_code error;
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd", error)) {
+    int descriptor = -1;
+    if (base::read_number(entry.path().filename().string(), descriptor)) descriptors.push_back(descriptor);
+  }
+  return descriptors;
+}
+
 std::optional<Address> local_address_of(int descriptor) {
   SystemAddress name;
   return getsockname(descriptor, name.get(), &name.size) == 0 ? std::optional(name.address()) : std::nullopt;
@@ -358,6 +379,13 @@ void Socket::keep_alive(Seconds idle, Seconds interval) const {
   set_keep_alive(descriptor_, idle, interval, max_probes);
 }
 
+void Socket::prefer_bbr_on_long_link() const {
+  constexpr std::string_view bbr = "bbr";
+  const std::string current = long_link_congestion_control_of(descriptor_);
+  if (current.empty() || current.starts_with(bbr)) return;
+  static_cast<void>(setsockopt(descriptor_, IPPROTO_TCP, TCP_CONGESTION, bbr.data(), bbr.size()));
+}
+
 Seconds Socket::stalled_for() const {
   const std::optional<tcp_info> info = tcp_info_of(descriptor_);
   // One probe is unanswered for a moment whenever the kernel tests an idle connection or a closed window.
@@ -479,15 +507,21 @@ std::string source_address_towards(const std::string& host) {
 
 std::map<std::string, std::uint64_t> received_bytes_by_address() {
   std::map<std::string, std::uint64_t> bytes;
-  std::error_code error;
-  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd", error)) {
-    int descriptor = -1;
-    if (!base::read_number(entry.path().filename().string(), descriptor)) continue;
+  for (const int descriptor : open_descriptors()) {
     const auto info = tcp_info_of(descriptor);
     if (const auto address = info ? local_address_of(descriptor) : std::nullopt)
       bytes[address->host] += info->tcpi_bytes_received;
   }
   return bytes;
+}
+
+std::string long_link_congestion_control() {
+  std::string found;
+  for (const int descriptor : open_descriptors()) {
+    const std::string name = long_link_congestion_control_of(descriptor);
+    if (found.empty() || name.starts_with("bbr")) found = name;
+  }
+  return found;
 }
 
 }  // namespace tutti::net

@@ -15,6 +15,9 @@
 
 namespace tutti::net {
 
+/// From this round trip on, a link is long. Below it, TCP recovers from a lost packet within milliseconds.
+inline constexpr Seconds long_link_round_trip{4e-3};
+
 /// A host name or IP address and a port. If the host has several addresses, each is tried.
 struct Address {
   std::string host;
@@ -103,6 +106,9 @@ class Socket {
   /// Makes the kernel test the connection after it was idle for `idle`, and again after each `interval`
   /// without an answer. It gives up only after 127 of these, since the owner decides; see stalled_for().
   void keep_alive(Seconds idle, Seconds interval) const;
+  /// Asks for the congestion control BBR if the kernel has measured a long round trip. Unlike CUBIC, BBR does
+  /// not slow down after a random loss or a pause. If the system refuses, nothing changes.
+  void prefer_bbr_on_long_link() const;
   /// Returns the time since the other host has last acknowledged anything, if the kernel is repeating a
   /// packet. Returns 0 if it is not, which includes a peer that just does not read.
   Seconds stalled_for() const;
@@ -176,5 +182,9 @@ std::string source_address_towards(const std::string& host);
 /// Returns how many bytes the open TCP connections of this process have received, for each local address.
 /// These include the connections of other libraries.
 std::map<std::string, std::uint64_t> received_bytes_by_address();
+
+/// The congestion control that this process has got on long links, such as "cubic"; empty without such a
+/// link. BBR takes precedence, since the sockets of other libraries do not ask for it.
+std::string long_link_congestion_control();
 
 }  // namespace tutti::net

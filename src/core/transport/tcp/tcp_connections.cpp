@@ -28,9 +28,6 @@ constexpr std::size_t buffer_bytes = 16 << 10;
 /// tested message.
 constexpr std::uint32_t tests_between_advances = 8;
 
-/// From this one-way latency on, two hosts use `long_link_connections`. Below it, a connection recovers
-/// from a lost packet within a few milliseconds.
-constexpr Seconds long_link_latency{2e-3};
 constexpr std::uint32_t long_link_connections = 16;
 
 /// How long a receiver waits for the sender to connect before it tries itself. The sender may have left, or
@@ -156,7 +153,7 @@ void TcpConnections::await_acknowledgements(std::unique_lock<std::recursive_mute
 
 void TcpConnections::set_latency(Seconds latency) {
   if (connector_.options().connections == 0)
-    connections_per_peer_ = latency >= long_link_latency ? long_link_connections : 1;
+    connections_per_peer_ = 2 * latency >= net::long_link_round_trip ? long_link_connections : 1;
 }
 
 bool TcpConnections::is_on_this_machine(Rank peer) const {
