@@ -15,22 +15,57 @@ from programs import BUILD, ROOT, SCRIPTS, run
 FASHION = Path("/usr/share/datasets/fashion-mnist")
 
 
-@pytest.mark.parametrize(
-    ("library", "ranks", "shared_memory"), [("openmpi", 5, "on"), ("openmpi", 5, "off"), ("mpich", 3, "on")]
-)
-def test_a_program_passes_its_own_communicator(library, ranks, shared_memory):
+def compile_with(library, name):
     if not (shutil.which(f"mpicc.{library}") and (BUILD / f"libtutti-mpi-{library}.so").exists()):
         pytest.skip(f"{library} is not installed")
     run(
         f"mpicc.{library}",
         *"-std=c99 -Wall -Wextra -pedantic".split(),
         *("-Werror", f"-I{ROOT}/include"),
-        ROOT / "tests/c_api/own_mpi.c",
+        ROOT / f"tests/c_api/{name}.c",
         f"-L{BUILD}",
         f"-Wl,-rpath,{BUILD}",
-        *"-ltutti_c -o own_mpi".split(),
+        *("-ltutti_c", "-o", name),
     )
+
+
+@pytest.mark.parametrize(
+    ("library", "ranks", "shared_memory"), [("openmpi", 5, "on"), ("openmpi", 5, "off"), ("mpich", 3, "on")]
+)
+def test_a_program_passes_its_own_communicator(library, ranks, shared_memory):
+    compile_with(library, "own_mpi")
     run(f"mpiexec.{library}", "-n", ranks, "./own_mpi", env={"TUTTI_SHM": shared_memory})
+
+
+def long(*values):
+    return pytest.param(*values, marks=pytest.mark.long("mpi"))
+
+
+@pytest.mark.parametrize("library", ["openmpi", "mpich"])
+@pytest.mark.parametrize(
+    ("level", "ranks", "shared_memory"),
+    [
+        ("funneled", 2, "on"),
+        ("multiple", 2, "on"),
+        long("single", 3, "on"),
+        long("serialized", 3, "on"),
+        long("funneled", 3, "off"),
+        long("multiple", 3, "off"),
+    ],
+)
+def test_the_requests_of_a_program_advance_in_every_wait(library, level, ranks, shared_memory):
+    compile_with(library, "own_requests")
+    output = run(f"mpiexec.{library}", "-n", ranks, "./own_requests", level, env={"TUTTI_SHM": shared_memory})
+    assert "complete after" in output
+
+
+@pytest.mark.root
+@pytest.mark.long("networks")
+@pytest.mark.parametrize("level", ["funneled", "multiple"])
+def test_the_requests_of_a_program_advance_between_hosts(hosts, folder, level):
+    compile_with("openmpi", "own_requests")
+    job = hosts.start_mpirun(folder / "own_requests", level, places=(1, 1, 2, 2))
+    assert job.status(120) == 0 and "complete after" in job.output, job.output
 
 
 @pytest.mark.skipif(

@@ -127,6 +127,22 @@ void drain(const transport::SessionLinks& links) {
   }
 }
 
+/// Lets MPI advance all requests of the process, by testing a generalized request that is not complete.
+///
+/// MPI_Iprobe is not enough: it returns without progress if it finds a message, and in MPICH on every
+/// communicator of one process.
+void advance_requests() {
+  const auto on_query = [](void*, MPI_Status*) { return MPI_SUCCESS; };
+  const auto on_free = [](void*) { return MPI_SUCCESS; };
+  const auto on_cancel = [](void*, int) { return MPI_SUCCESS; };
+  MPI_Request request = MPI_REQUEST_NULL;
+  if (MPI_Grequest_start(on_query, on_free, on_cancel, nullptr, &request) != MPI_SUCCESS) return;
+  int is_complete = 0;
+  MPI_Test(&request, &is_complete, MPI_STATUS_IGNORE);
+  MPI_Grequest_complete(request);
+  MPI_Request_free(&request);
+}
+
 /// What is left to do for a session when MPI is finalized, by tutti or by the program. That is the only
 /// moment at which all ranks meet again, since a session may end without a collective call.
 struct Finalization {
@@ -342,10 +358,7 @@ class MpiJob final : public Job {
     // MPI may transfer messages only inside its calls: those between nodes, and those of a program that uses
     // MPI.
     if (has_one_node() && initialized_here_ && !shares_mpi_) return {};
-    return [] {
-      int flag = 0;
-      MPI_Iprobe(MPI_ANY_SOURCE, MPI_ANY_TAG, MPI_COMM_SELF, &flag, MPI_STATUS_IGNORE);
-    };
+    return advance_requests;
   }
 
   void abort(int status) const override {

@@ -50,6 +50,7 @@
 #include "collectives/communicator/state.hpp"
 #include "membership/admission.hpp"
 #include "net/handshake.hpp"
+#include "session/mpi_progress.hpp"
 #include "session/world.hpp"
 #include "transport/tcp/tcp_connections.hpp"
 #include "tutti/version.hpp"
@@ -174,6 +175,7 @@ std::string Member::propose(const std::string& key, const std::string& value) {
 }
 
 void Member::call_on_wait(bool has_too_few) const {
+  advance_mpi_of_session();
   if (options_.on_wait) options_.on_wait(has_too_few);
 }
 

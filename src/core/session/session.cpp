@@ -19,6 +19,7 @@
 #include "bootstrap/job.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
+#include "session/mpi_progress.hpp"
 #include "session/warnings.hpp"
 #include "session/world.hpp"
 #include "tracing/tracing.hpp"
@@ -135,7 +136,9 @@ class Session::Impl {
     const collectives::CommunicatorState& state = collectives::state_of(*world_);
     runtimes_.add(state.shared_runtime());
     guard_calls(true);
+    if (job_->uses_mpi()) shared_progress_.emplace(*job_);
     job_->on_finalize([this] {
+      shared_progress_.reset();
       end_communicators();
       job_->wait_for_all();
       has_ended_ = true;
@@ -227,6 +230,7 @@ class Session::Impl {
   base::OwningProcess process_;
   SessionInfo info_;
   Runtimes runtimes_;
+  std::optional<SharedMpiProgress> shared_progress_;
   bool has_ended_ = false;               ///< whether the program has finalized MPI
   std::unique_ptr<Communicator> world_;  ///< declared last, so that it is destroyed before MPI is finalized
 };
@@ -256,7 +260,12 @@ void Session::abort(int status) {
 Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {
   require_valid(rendezvous, options);
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rendezvous.rank, rendezvous.size));
-  const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, options, log);
+  JoinOptions with_progress = options;
+  with_progress.on_wait = [&options] {
+    advance_mpi_of_session();
+    if (options.on_wait) options.on_wait();
+  };
+  const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, with_progress, log);
   const WorldOptions world{
       .timeout = Seconds(options.timeout), .is_session = false, .warns_of_idle_fabric = true};
   Communicator group =

@@ -20,6 +20,7 @@
 #include "cuda/backend.hpp"
 #include "cuda/open_system.hpp"
 #include "schedule/schedule.hpp"
+#include "session/mpi_progress.hpp"
 #include "session/warnings.hpp"
 #include "tracing/tracing.hpp"
 #include "transport/emulated_link.hpp"
@@ -301,8 +302,9 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   runtime->network.hosts = job.host_names();
   runtime->uses_mpi = network.uses_mpi;
   runtime->uses_tcp = network.connections != nullptr;
-  runtime->progress->set_poll_library(with_mpi.poll());
-  if (network.connections) use_connections(*runtime->progress, network.connections, with_mpi.poll());
+  const std::function<void()> poll_mpi = with_mpi.uses_mpi() ? with_mpi.poll() : advance_mpi_of_session;
+  runtime->progress->set_poll_library(poll_mpi);
+  if (network.connections) use_connections(*runtime->progress, network.connections, poll_mpi);
   if (with_mpi.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
   runtime->progress->set_warning([log](const std::string& text) { log(base::Level::warning, "{}", text); });
   runtime->progress->set_find_cause([connections = network.connections,
