@@ -68,6 +68,7 @@ static void allreduces(tutti_comm_t comm, const char* algorithm) {
   tutti_call_t call = TUTTI_CALL_INIT;
   tutti_work_t work = NULL;
   call.algorithm = algorithm;
+  if (algorithm != NULL) call.order = TUTTI_ORDER_ANY;
   WAIT(tutti_allreduce(in, out, 1, TUTTI_F32, TUTTI_SUM, comm, &call));
   WAIT(tutti_allreduce(in, out, count, TUTTI_F32, TUTTI_SUM, comm, &call));
   WAIT(tutti_iallreduce(in, out, count, TUTTI_F32, TUTTI_SUM, comm, &call, &work) || tutti_wait(&work));
