@@ -641,7 +641,7 @@ def test_the_packets_of_a_start_grow_slowly():
 @pytest.mark.root
 def test_more_segments_are_in_flight_on_a_long_link():
     with Hosts(2) as hosts:
-        hosts.add_long_link(round_trip=0.05)
+        hosts.add_long_link(round_trip=0.05, mtu=65000)
         explanation = hosts.start_ranks(TUTTI, "explain", "--bytes", "1M", MASTER_ADDR="10.94.9.1")[0]
         assert explanation.status() == 0 and "64 in flight" in explanation.output, explanation.output
 
@@ -652,7 +652,7 @@ def test_more_segments_are_in_flight_on_a_long_link():
 )
 def test_messages_use_many_connections_on_a_long_link(places, options):
     with Hosts(2) as hosts:
-        hosts.add_long_link(round_trip=0.02)
+        hosts.add_long_link(round_trip=0.02, mtu=65000)
         ranks = hosts.start_ranks(
             *ENDLESS_RUN, "--model", "2048,2048", *options, places=places, MASTER_ADDR="10.94.9.1"
         )
