@@ -60,8 +60,7 @@ void await_earlier_attempt(Communicator& world, const std::string& folder,
     if (on_any_rank(world, gives_up))
       base::fail<SystemError>(
           "another run still writes to '{}'; end its processes, or choose another --output-dir. If its host "
-          "is "
-          "down, NFS 3 keeps its lock: copy the folder, and resume in the copy",
+          "is down, NFS 3 keeps its lock: copy the folder, and resume in the copy",
           folder);
     std::this_thread::sleep_for(std::chrono::milliseconds(100));
     locked = locked && is_locked(folder);
