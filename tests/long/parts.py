@@ -12,6 +12,7 @@ PARTS = {
     "faults": "a fault at every system call",
     "elastic": "elastic runs, also on hosts with partitions (root)",
     "networks": "long partitions, 512 ranks, traces and predictions on hosts (root)",
+    "vm": "NFS, and verbs on software RoCE, in QEMU (setup --vm; with AVX-512, the preset ci)",
     "kills": "200 ranks killed at random (root)",
     "launchers": "restarts by torchrun and run-mpi",
     "slurm": "job scripts under a real Slurm (root, setup --slurm)",
