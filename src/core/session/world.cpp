@@ -20,6 +20,7 @@
 #include "cuda/backend.hpp"
 #include "cuda/open_system.hpp"
 #include "schedule/schedule.hpp"
+#include "session/mpi_progress.hpp"
 #include "session/warnings.hpp"
 #include "tracing/tracing.hpp"
 #include "transport/emulated_link.hpp"
@@ -144,8 +145,7 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   }
   if (!options.cuda_aware) options.cuda_aware = job.supports_gpu_memory();
   const std::uint64_t hash = base::hash_string(common);
-  // TCP cannot send GPU memory.
-  const bool may_use_tcp = options.tcp && !options.link && !*options.cuda_aware;
+  const bool may_use_tcp = options.tcp && !options.link;
   // The root of a trace is the first rank that records one already, or else the first that has the variable.
   const std::int64_t ranks = job.size();
   const std::int64_t claim = job.rank() + (tracing::is_active()    ? 0
@@ -302,8 +302,9 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   runtime->network.hosts = job.host_names();
   runtime->uses_mpi = network.uses_mpi;
   runtime->uses_tcp = network.connections != nullptr;
-  runtime->progress->set_poll_library(with_mpi.poll());
-  if (network.connections) use_connections(*runtime->progress, network.connections, with_mpi.poll());
+  const std::function<void()> poll_mpi = with_mpi.uses_mpi() ? with_mpi.poll() : advance_mpi_of_session;
+  runtime->progress->set_poll_library(poll_mpi);
+  if (network.connections) use_connections(*runtime->progress, network.connections, poll_mpi);
   if (with_mpi.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
   runtime->progress->set_warning([log](const std::string& text) { log(base::Level::warning, "{}", text); });
   runtime->progress->set_find_cause([connections = network.connections,
@@ -382,8 +383,9 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
                                    ? bootstrap::connect_group(job, *options.enclosing)
                                    : bootstrap::connect_ranks(job, sites, settings.may_use_tcp, log);
   auto runtime = make_runtime(job, options, settings, log, network, sites);
-  if (options.warns_of_idle_fabric && !network.uses_mpi && job.rank() == 0 && !job.has_one_node())
-    warn_of_idle_fabric(runtime->network, log);
+  const bool uses_only_ip = !network.uses_mpi || job.may_use_own_network();
+  if (options.warns_of_idle_fabric && uses_only_ip && job.rank() == 0 && !job.has_one_node())
+    warn_of_idle_fabric(job, runtime->network, log);
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
   Rank node = job.node_leader();
   const std::optional<base::EmulatedLink> link = runtime->options.link;
