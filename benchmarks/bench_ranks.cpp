@@ -75,6 +75,8 @@ int main(int argc, char* argv[]) {
   end_phase("start");
   std::vector<float> values(count);
   repeat("dense", calls, [&] { session.world().allreduce(values, tutti::Op::sum); });
+  const tutti::View halves(values.data(), 2 * count, tutti::DType::bf16);
+  repeat("bf16", calls, [&] { session.world().allreduce(halves, tutti::Op::sum); });
   values = std::vector<float>();
   tutti::Reducer reducer(session.world(), {{.name = "weights", .count = count}}, {.codec = "int4"});
   repeat("int4", calls, [&] {

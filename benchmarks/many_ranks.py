@@ -44,8 +44,8 @@ class Contender:
 
 
 CONTENDERS = (
-    Contender("tutti", BUILD / "benchmarks/bench_ranks", False, ("dense", "int4")),
-    Contender("tutti under mpirun", BUILD / "benchmarks/bench_ranks", True, ("dense", "int4")),
+    Contender("tutti", BUILD / "benchmarks/bench_ranks", False, ("dense", "bf16", "int4")),
+    Contender("tutti under mpirun", BUILD / "benchmarks/bench_ranks", True, ("dense", "bf16", "int4")),
     Contender("Open MPI", BUILD / "benchmarks/bench_ranks_mpi", True, ("dense",)),
 )
 
@@ -117,7 +117,7 @@ def measure(hosts, contender, buffer_bytes):
 
 def cells_of(costs, buffer_bytes):
     def traffic(cost):
-        return f"{cost.packets / CALLS:,.0f} ({cost.bytes / CALLS / buffer_bytes:.2f})" if cost else "-"
+        return f"{cost.packets / CALLS:,.0f} ({cost.bytes / CALLS / buffer_bytes:.3f})" if cost else "-"
 
     start = costs["start"]
     return {
@@ -127,6 +127,7 @@ def cells_of(costs, buffer_bytes):
         "memory: MiB": f"{costs['dense'].memory_kib / 1024:.1f}",
         "dense: packets (buffers)": traffic(costs["dense"]),
         "`int4`: packets (buffers)": traffic(costs.get("int4")),
+        "bf16: packets (buffers)": traffic(costs.get("bf16")),
     }
 
 
