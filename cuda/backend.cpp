@@ -68,8 +68,9 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
     // A buffer that this rank does not use may point anywhere.
     const Rank rank = communicator_.rank();
     const void* const input = call.input_count(rank, communicator_.size()) > 0 ? call.input : nullptr;
+    const bool writes = call.collective != schedule::Collective::reduce || rank == call.root;
     const void* const output =
-        call.collective != schedule::Collective::reduce || rank == call.root ? call.output : nullptr;
+        writes && call.output_count(rank, communicator_.size()) > 0 ? call.output : nullptr;
     const Place in = place_of(input);
     const Place out = place_of(output);
     const bool input_on_gpu = in.device >= 0;

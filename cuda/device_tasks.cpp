@@ -429,7 +429,7 @@ std::unique_ptr<Task> make_host_task(Gpu& gpu, BackendContext& communicator, con
     Call call = numbered.call;
     const Rank rank = communicator.rank();
     const std::size_t input_bytes = call.input_count(rank, communicator.size()) * call.element_bytes();
-    const std::size_t output_bytes = call.output_count(communicator.size()) * call.element_bytes();
+    const std::size_t output_bytes = call.output_count(rank, communicator.size()) * call.element_bytes();
     const std::size_t all = std::max(input_bytes, output_bytes);
     const bool separate = call.collective == schedule::Collective::alltoall;  // it cannot be called in place
     const std::size_t own_block = call.block_start(rank) * call.element_bytes();

@@ -39,6 +39,9 @@ ncclRedOp_t op_of(Op op) {
     case Op::average: return ncclAvg;
     case Op::min: return ncclMin;
     case Op::max: return ncclMax;
+    case Op::bit_and:
+    case Op::bit_or:
+    case Op::bit_xor: base::fail<InvalidArgument>("NCCL has no reduction {}", name_of(op));
     case Op::product: break;
   }
   return ncclProd;

@@ -266,8 +266,11 @@ class DenseCall {
 
   /// In a single level, the blocks are the slices, and nothing is gathered.
   void reduce_scatter(const Level& level) {
-    for_each_chunk(commands_, own_block().bytes, peers(), [&](ByteRange chunk) {
+    const std::size_t longest = std::ranges::max(blocks(), {}, &ByteRange::bytes).bytes;
+    for_each_chunk(commands_, longest, peers(), [&](ByteRange chunk) {
       auto contributions = send_to_owners(commands_, level, in_, chunks_of_blocks(chunk));
+      chunk = intersection(chunk, {0, own_block().bytes});
+      if (chunk.bytes == 0) return;
       std::byte* target = out_ + chunk.offset;
       if (!are_aligned()) {
         target = commands_.allocate(chunk.bytes);
@@ -308,6 +311,7 @@ class DenseCall {
 // sum for an integer average wraps. Its minimum and maximum drop NaN, and do not order the two zeros.
 bool nccl_meets_guarantees(const Call& call) {
   if (!schedule::is_reduction(call.collective)) return call.collective != Collective::alltoall;
+  if (is_bitwise(call.op) || !call.counts.empty()) return false;  // NCCL has no such reductions
   if (!is_floating(call.type)) return call.op != Op::average;
   const bool may_round_often =
       !is_half(call.type) || (call.has_named_algorithm && call.algorithm.backend == "nccl");

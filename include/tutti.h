@@ -72,7 +72,17 @@ enum {
 typedef int32_t tutti_op_t;
 
 /// Values of tutti_op_t.
-enum { TUTTI_SUM = 0, TUTTI_AVERAGE = 1, TUTTI_MIN = 2, TUTTI_MAX = 3, TUTTI_PRODUCT = 4 };
+enum {
+  TUTTI_SUM = 0,
+  TUTTI_AVERAGE = 1,
+  TUTTI_MIN = 2,
+  TUTTI_MAX = 3,
+  TUTTI_PRODUCT = 4,
+  TUTTI_BIT_AND = 5,  ///< the three bitwise reductions take only integers
+  TUTTI_BIT_OR = 6,
+  TUTTI_BIT_XOR = 7,
+  TUTTI_CUSTOM = 100  ///< the function `combine` of tutti_call_t; host memory only
+};
 
 /// Order of additions; see tutti::Order. Defaults to the TUTTI_ORDER variable, or else to levels in host
 /// memory and any on GPUs. In levels, the bits of a sum depend only on which ranks share a node and a site.
@@ -192,10 +202,20 @@ typedef struct {
   void* stream;
   int32_t has_stream;  ///< needed only for the default stream, which is null
   tutti_order_t order;
+  /// For TUTTI_CUSTOM: an associative function that replaces left[i] by left[i] op right[i], for `count`
+  /// operands; see tutti::CustomOp. It may run on another thread, and must not call tutti. If it fails, the
+  /// other ranks get TUTTI_PEER_LOST.
+  tutti_result_t (*combine)(void* user, void* left, const void* right, size_t count);
+  void* user;  ///< must stay valid until the call is complete
+  /// The size of an operand; 0 means that of the call's type. The counts of the call stay in elements of that
+  /// type, so pass structs as TUTTI_U8, with counts in bytes.
+  size_t element_bytes;
+  int32_t is_commutative;  ///< if 0, operands stay in the order of the ranks
+  int32_t reserved;
 } tutti_call_t;
 
 #define TUTTI_CALL_INIT \
-  { sizeof(tutti_call_t), 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_call_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// Reduces `count` elements over all ranks. In place if `in` is `out`.
 tutti_result_t tutti_allreduce(const void* in, void* out, size_t count, tutti_dtype_t type, tutti_op_t op,
@@ -218,6 +238,14 @@ tutti_result_t tutti_reduce_scatter(const void* in, void* out, size_t count, tut
 tutti_result_t tutti_ireduce_scatter(const void* in, void* out, size_t count, tutti_dtype_t type,
                                      tutti_op_t op, tutti_comm_t comm, const tutti_call_t* options,
                                      tutti_work_t* work);
+/// Like tutti_reduce_scatter(), but block r has counts[r] elements. Blocks have no gaps. All ranks pass the
+/// same p counts.
+tutti_result_t tutti_reduce_scatterv(const void* in, void* out, const size_t* counts, tutti_dtype_t type,
+                                     tutti_op_t op, tutti_comm_t comm, const tutti_call_t* options);
+/// Nonblocking tutti_reduce_scatterv().
+tutti_result_t tutti_ireduce_scatterv(const void* in, void* out, const size_t* counts, tutti_dtype_t type,
+                                      tutti_op_t op, tutti_comm_t comm, const tutti_call_t* options,
+                                      tutti_work_t* work);
 /// Copies `data` from `root` to all ranks.
 tutti_result_t tutti_broadcast(void* data, size_t count, tutti_dtype_t type, int32_t root, tutti_comm_t comm,
                                const tutti_call_t* options);

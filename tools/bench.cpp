@@ -158,7 +158,9 @@ std::vector<bench::Options> combinations(const bench::Options& options, const Be
   };
   const schedule::CollectiveProperties& collective = schedule::properties_of(options.collective);
   if (arguments.type == "all") vary(&bench::Options::type, dtype_count);
-  if (arguments.op == "all" && collective.reduces) vary(&bench::Options::op, op_count);
+  // As in nccl-tests, these are the reductions that every type has.
+  if (arguments.op == "all" && collective.reduces)
+    vary(&bench::Options::op, static_cast<std::size_t>(Op::product) + 1);
   if (arguments.root == "all" && collective.rooted)
     vary(&bench::Options::root, static_cast<std::size_t>(ranks));
   return all;

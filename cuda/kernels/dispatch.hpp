@@ -118,6 +118,13 @@ struct ReduceCall {
                                         .wide_target = reduction.wide_target});
   }
 
+  /// One kernel serves a bitwise reduction of all types.
+  template <Op op>
+  int run_on_bytes() const {
+    const ReduceCall bytes{launch, reduction, contributions, target, count * size_of(reduction.type)};
+    return bytes.template run<DType::u8, op>();
+  }
+
   template <DType type>
   int by_op() const {
     // An average of floating-point values is a sum that is divided by the divisor of the call.
@@ -139,6 +146,9 @@ struct ReduceCall {
       case Op::min: return run<type, Op::min>();
       case Op::max: return run<type, Op::max>();
       case Op::product: return run<unsigned_type, Op::product>();
+      case Op::bit_and: return run_on_bytes<Op::bit_and>();
+      case Op::bit_or: return run_on_bytes<Op::bit_or>();
+      case Op::bit_xor: return run_on_bytes<Op::bit_xor>();
     }
     return no_such_kernel;
   }

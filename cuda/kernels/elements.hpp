@@ -80,6 +80,9 @@ TUTTI_DEVICE T combined(T a, T b) {
     // Unsigned 64-bit arithmetic has a defined overflow, and its low bits are right for all integer types.
     const auto x = static_cast<std::uint64_t>(a);
     const auto y = static_cast<std::uint64_t>(b);
+    if constexpr (op == Op::bit_and) return static_cast<T>(x & y);
+    if constexpr (op == Op::bit_or) return static_cast<T>(x | y);
+    if constexpr (op == Op::bit_xor) return static_cast<T>(x ^ y);
     return static_cast<T>(op == Op::product ? x * y : x + y);
   }
 }

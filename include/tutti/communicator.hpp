@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "tutti/buffer.hpp"
+#include "tutti/custom_op.hpp"
 #include "tutti/error.hpp"
 #include "tutti/export.hpp"
 #include "tutti/network.hpp"
@@ -33,7 +34,7 @@ struct CallOptions {
   /// Name of the tensor, for error messages. The string is copied.
   std::string_view name = {};
   /// Scales each rank's contribution, in the accumulator type, before the reduction. Requires a
-  /// floating-point element type. Only allreduce, reduce_scatter and reduce accept a factor other than 1.
+  /// floating-point element type. Only reductions with an Op accept a factor other than 1.
   double prescale = 1.0;
   /// Order of additions. Defaults to TUTTI_ORDER or, if that is unset, to Order::levels for host memory
   /// and Order::any for GPU buffers, which can then use NCCL's own collectives.
@@ -63,10 +64,20 @@ struct ReceiveOptions {
 };
 
 namespace detail {
+/// Either kind of op. It refers to the caller's CustomOp.
+struct OpArgument {
+  OpArgument(Op op) : built_in(op) {}
+
+  OpArgument(const CustomOp& op) : custom(&op) {}
+
+  Op built_in = Op::sum;
+  const CustomOp* custom = nullptr;
+};
+
 /// A collective without its buffers, as the templates of Communicator pass it to the library.
 struct CallArguments {
   Collective collective = Collective::allreduce;
-  Op op = Op::sum;
+  OpArgument op = Op::sum;
   Rank root = 0;
   std::span<const std::size_t> in_counts = {};
   std::span<const std::size_t> out_counts = {};
@@ -204,49 +215,73 @@ class TUTTI_API Communicator {
   }
 
   // ---- Collectives. tutti/view.hpp lists what `data`, `in` and `out` may be. Sizes are in elements.
+  // `op` is an Op or a CustomOp.
 
   /// Replaces each element of `data` by its reduction over all ranks. `data` has the same size on every rank.
-  template <class Data = View>
-  void allreduce(Data&& data, Op op, const CallOptions& options = {}) {
-    run({.collective = Collective::allreduce, .op = op}, detail::in_place<detail::reduces, Data>(data),
-        options);
+  template <class Data = View, detail::AnyOp Reduction = Op>
+  void allreduce(Data&& data, const Reduction& op, const CallOptions& options = {}) {
+    run({.collective = Collective::allreduce, .op = op},
+        detail::in_place<detail::use_of<Reduction>, Data>(data), options);
   }
 
   /// Writes the reduction of `in` over all ranks to `out`, which has the same size. `in` is not changed.
-  template <class In = ConstView, detail::NotOp Out = View>
-  void allreduce(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
-    run({.collective = Collective::allreduce, .op = op}, detail::operands<detail::reduces, In, Out>(in, out),
-        options);
+  template <class In = ConstView, detail::NotOp Out = View, detail::AnyOp Reduction = Op>
+  void allreduce(In&& in, Out&& out, const Reduction& op, const CallOptions& options = {}) {
+    run({.collective = Collective::allreduce, .op = op},
+        detail::operands<detail::use_of<Reduction>, In, Out>(in, out), options);
   }
 
   /// The nonblocking allreduce, in place.
-  template <class Data = View>
-  [[nodiscard]] Work allreduce_async(Data&& data, Op op, const CallOptions& options = {}) {
+  template <class Data = View, detail::AnyOp Reduction = Op>
+  [[nodiscard]] Work allreduce_async(Data&& data, const Reduction& op, const CallOptions& options = {}) {
     return start({.collective = Collective::allreduce, .op = op},
-                 detail::in_place<detail::reduces, Data>(data), options);
+                 detail::in_place<detail::use_of<Reduction>, Data>(data), options);
   }
 
   /// The nonblocking allreduce, out of place.
-  template <class In = ConstView, detail::NotOp Out = View>
-  [[nodiscard]] Work allreduce_async(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
+  template <class In = ConstView, detail::NotOp Out = View, detail::AnyOp Reduction = Op>
+  [[nodiscard]] Work allreduce_async(In&& in, Out&& out, const Reduction& op,
+                                     const CallOptions& options = {}) {
     return start({.collective = Collective::allreduce, .op = op},
-                 detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
+                 detail::operands<detail::use_of<Reduction> | detail::nonblocking, In, Out>(in, out),
+                 options);
   }
 
   /// Reduces `in` over all ranks and gives each rank one block of the result, like MPI_Reduce_scatter_block.
   /// `in` has size() blocks of out.size() elements; rank r receives block r in `out`. To call in place, pass
   /// block rank() of `in` as `out`. The other blocks are not changed.
-  template <class In = ConstView, class Out = View>
-  void reduce_scatter(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
+  template <class In = ConstView, class Out = View, detail::AnyOp Reduction = Op>
+  void reduce_scatter(In&& in, Out&& out, const Reduction& op, const CallOptions& options = {}) {
     run({.collective = Collective::reduce_scatter, .op = op},
-        detail::operands<detail::reduces, In, Out>(in, out), options);
+        detail::operands<detail::use_of<Reduction>, In, Out>(in, out), options);
   }
 
   /// The nonblocking reduce_scatter.
-  template <class In = ConstView, class Out = View>
-  [[nodiscard]] Work reduce_scatter_async(In&& in, Out&& out, Op op, const CallOptions& options = {}) {
+  template <class In = ConstView, class Out = View, detail::AnyOp Reduction = Op>
+  [[nodiscard]] Work reduce_scatter_async(In&& in, Out&& out, const Reduction& op,
+                                          const CallOptions& options = {}) {
     return start({.collective = Collective::reduce_scatter, .op = op},
-                 detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
+                 detail::operands<detail::use_of<Reduction> | detail::nonblocking, In, Out>(in, out),
+                 options);
+  }
+
+  /// A reduce_scatter of blocks of different sizes, like MPI_Reduce_scatter. `in` has the blocks in rank
+  /// order, without gaps; rank r receives counts[r] elements in `out`. `counts` has size() elements, the same
+  /// on every rank. It is copied. To call in place, pass this rank's block of `in` as `out`.
+  template <class In = ConstView, class Out = View, detail::AnyOp Reduction = Op>
+  void reduce_scatterv(In&& in, Out&& out, std::span<const std::size_t> counts, const Reduction& op,
+                       const CallOptions& options = {}) {
+    run({.collective = Collective::reduce_scatterv, .op = op, .in_counts = counts},
+        detail::operands<detail::use_of<Reduction>, In, Out>(in, out), options);
+  }
+
+  /// The nonblocking reduce_scatterv.
+  template <class In = ConstView, class Out = View, detail::AnyOp Reduction = Op>
+  [[nodiscard]] Work reduce_scatterv_async(In&& in, Out&& out, std::span<const std::size_t> counts,
+                                           const Reduction& op, const CallOptions& options = {}) {
+    return start({.collective = Collective::reduce_scatterv, .op = op, .in_counts = counts},
+                 detail::operands<detail::use_of<Reduction> | detail::nonblocking, In, Out>(in, out),
+                 options);
   }
 
   /// Gathers every rank's `in` on all ranks. `out` has size() blocks of in.size() elements; block r comes
@@ -380,31 +415,34 @@ class TUTTI_API Communicator {
   }
 
   /// Replaces `data` on rank `root` by its reduction over all ranks. On other ranks `data` is not changed.
-  template <class Data = View>
-  void reduce(Data&& data, Op op, Rank root, const CallOptions& options = {}) {
+  template <class Data = View, detail::AnyOp Reduction = Op>
+  void reduce(Data&& data, const Reduction& op, Rank root, const CallOptions& options = {}) {
     run({.collective = Collective::reduce, .op = op, .root = root},
-        detail::in_place<detail::reduces, Data>(data), options);
+        detail::in_place<detail::use_of<Reduction>, Data>(data), options);
   }
 
   /// Writes the reduction of `in` to `out` on rank `root`. Other ranks may pass an empty `out`.
-  template <class In = ConstView, detail::NotOp Out = View>
-  void reduce(In&& in, Out&& out, Op op, Rank root, const CallOptions& options = {}) {
+  template <class In = ConstView, detail::NotOp Out = View, detail::AnyOp Reduction = Op>
+  void reduce(In&& in, Out&& out, const Reduction& op, Rank root, const CallOptions& options = {}) {
     run({.collective = Collective::reduce, .op = op, .root = root},
-        detail::operands<detail::reduces, In, Out>(in, out), options);
+        detail::operands<detail::use_of<Reduction>, In, Out>(in, out), options);
   }
 
   /// The nonblocking reduce, in place.
-  template <class Data = View>
-  [[nodiscard]] Work reduce_async(Data&& data, Op op, Rank root, const CallOptions& options = {}) {
+  template <class Data = View, detail::AnyOp Reduction = Op>
+  [[nodiscard]] Work reduce_async(Data&& data, const Reduction& op, Rank root,
+                                  const CallOptions& options = {}) {
     return start({.collective = Collective::reduce, .op = op, .root = root},
-                 detail::in_place<detail::reduces, Data>(data), options);
+                 detail::in_place<detail::use_of<Reduction>, Data>(data), options);
   }
 
   /// The nonblocking reduce, out of place.
-  template <class In = ConstView, detail::NotOp Out = View>
-  [[nodiscard]] Work reduce_async(In&& in, Out&& out, Op op, Rank root, const CallOptions& options = {}) {
+  template <class In = ConstView, detail::NotOp Out = View, detail::AnyOp Reduction = Op>
+  [[nodiscard]] Work reduce_async(In&& in, Out&& out, const Reduction& op, Rank root,
+                                  const CallOptions& options = {}) {
     return start({.collective = Collective::reduce, .op = op, .root = root},
-                 detail::operands<detail::reduces | detail::nonblocking, In, Out>(in, out), options);
+                 detail::operands<detail::use_of<Reduction> | detail::nonblocking, In, Out>(in, out),
+                 options);
   }
 
   /// Blocks until every rank has called it.

@@ -18,6 +18,7 @@
 #include "tutti/catalog.hpp"
 #include "tutti/codec.hpp"
 #include "tutti/communicator.hpp"
+#include "tutti/custom_op.hpp"
 #include "tutti/error.hpp"
 #include "tutti/join.hpp"
 #include "tutti/launcher.hpp"

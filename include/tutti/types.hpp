@@ -35,8 +35,11 @@ inline constexpr std::size_t dtype_count = 10;  ///< number of DType enumerators
 ///   the final rounding. Integers are summed in twice as many bits, at least 64, so every average that fits
 ///   in its type is right. The quotient is rounded toward zero.
 /// - `min` and `max` order −0 below +0. They return NaN if any operand is NaN.
-enum class Op : std::uint8_t { sum, average, min, max, product };
-inline constexpr std::size_t op_count = 5;  ///< number of Op enumerators
+/// - `bit_and`, `bit_or` and `bit_xor` take only integers; other types give InvalidArgument.
+///
+/// For any other reduction, see CustomOp.
+enum class Op : std::uint8_t { sum, average, min, max, product, bit_and, bit_or, bit_xor };
+inline constexpr std::size_t op_count = 8;  ///< number of Op enumerators
 
 /// Order in which a reduction adds the contributions of the ranks. Floating-point sums depend on it.
 ///
@@ -103,6 +106,11 @@ constexpr bool is_half(DType type) noexcept {
   return type == DType::f16 || type == DType::bf16;
 }
 
+/// True for the reductions that take only integers.
+constexpr bool is_bitwise(Op op) noexcept {
+  return op == Op::bit_and || op == Op::bit_or || op == Op::bit_xor;
+}
+
 /// The name of an element type, as the enumerator is spelled: "f32", "bf16", "i64".
 TUTTI_API std::string_view name_of(DType type) noexcept;
 /// The name of a reduction, as the enumerator is spelled: "sum", "average".
@@ -165,7 +173,8 @@ enum class Collective : std::uint8_t {
   allgatherv,
   alltoallv,
   gather,
-  scatter
+  scatter,
+  reduce_scatterv
 };
 }  // namespace detail
 

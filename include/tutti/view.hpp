@@ -10,6 +10,7 @@
 #include <type_traits>
 #include <utility>
 
+#include "tutti/custom_op.hpp"
 #include "tutti/error.hpp"
 #include "tutti/types.hpp"
 
@@ -21,8 +22,9 @@
 ///     world.allreduce({pointer, count}, op);               // a View of numbers, also on a GPU
 ///     world.allreduce({address, count, DType::bf16}, op);  // … whose type is known only at run time
 ///
-/// Reductions need elements that have a DType. Calls that only move data also take bool, enums, other numbers
-/// and plain structs, and send their bytes; pointers inside a struct mean nothing to other ranks.
+/// An Op needs elements that have a DType. Calls that only move data also take bool, enums, other numbers and
+/// plain structs, and a CustomOp takes any trivially copyable type. These are sent as bytes; pointers inside
+/// a struct mean nothing to other ranks.
 ///
 /// Other types, const or temporary outputs, and temporary inputs of nonblocking collectives are compile
 /// errors. A span or Eigen block that refers to a temporary is not detected. Passing a non-contiguous Eigen
@@ -68,9 +70,12 @@ template <class T>
 concept AnyView =
     std::is_same_v<std::remove_cvref_t<T>, View> || std::is_same_v<std::remove_cvref_t<T>, ConstView>;
 
+template <class T>
+concept AnyOp = std::is_same_v<T, Op> || std::is_same_v<T, CustomOp>;
+
 /// Keeps allreduce(data, op, {}) from matching allreduce(in, out, op).
 template <class T>
-concept NotOp = !std::is_same_v<std::remove_cvref_t<T>, Op>;
+concept NotOp = !AnyOp<std::remove_cvref_t<T>>;
 
 // clang-format off
 // Eigen's types are recognized by their members, so that this header does not depend on Eigen.
@@ -130,6 +135,7 @@ struct BufferTraits {
 
   static constexpr bool is_typed = !AnyView<T>;
   static constexpr bool is_valid = !is_typed || PlainData<Scalar>;
+  static constexpr bool is_copyable = !is_typed || std::is_trivially_copyable_v<Scalar>;
   static constexpr bool is_reducible = !is_typed || has_dtype<Scalar>;
 
   /// Whether the elements are destroyed at the end of the caller's statement.
@@ -180,7 +186,11 @@ struct Operands {
 };
 
 /// What a call does with its buffers, as flags.
-enum Use : std::uint8_t { copies = 0, reduces = 1, nonblocking = 2 };
+enum Use : std::uint8_t { copies = 0, reduces = 1, nonblocking = 2, combines = 4 };
+
+/// The use of the buffers in a reduction with an Op or a CustomOp.
+template <class Reduction>
+inline constexpr int use_of = std::is_same_v<Reduction, Op> ? reduces : combines;
 
 /// Checks the types of a call. A mistake fails exactly one assertion, and causes no further error.
 template <int use, class In, class Out>
@@ -190,14 +200,15 @@ Operands operands(std::remove_reference_t<In>& in, std::remove_reference_t<Out>&
   if constexpr (std::is_pointer_v<typename I::Object> || std::is_pointer_v<typename O::Object>) {
     static_assert(always_false<In>,
                   "tutti: a pointer has no size; pass std::span(pointer, count), or the value itself");
-  } else if constexpr (!I::is_valid || !O::is_valid) {
+  } else if constexpr ((use & combines) != 0 ? !(I::is_copyable && O::is_copyable)
+                                             : !(I::is_valid && O::is_valid)) {
     static_assert(always_false<In>,
                   "tutti: expected a number, a plain struct, a contiguous range of these (not vector<bool>), "
                   "or an evaluated dense object of Eigen");
   } else if constexpr ((use & reduces) != 0 && !(I::is_reducible && O::is_reducible)) {
     static_assert(always_false<In>,
                   "tutti: reductions need float, double, tutti::float16, tutti::bfloat16, or integers of 8, "
-                  "32 or 64 bits");
+                  "32 or 64 bits; for other types, pass a tutti::CustomOp");
   } else if constexpr (std::is_const_v<typename O::Element>) {
     static_assert(always_false<In>, "tutti: the buffer for the result is const");
   } else if constexpr (O::is_temporary()) {

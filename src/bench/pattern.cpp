@@ -21,6 +21,9 @@ double combine(double a, double b, Op op) {
     case Op::average: return a + b;
     case Op::min: return std::min(a, b);
     case Op::max: return std::max(a, b);
+    case Op::bit_and: return static_cast<unsigned>(a) & static_cast<unsigned>(b);
+    case Op::bit_or: return static_cast<unsigned>(a) | static_cast<unsigned>(b);
+    case Op::bit_xor: return static_cast<unsigned>(a) ^ static_cast<unsigned>(b);
     case Op::product: break;
   }
   return a * b;

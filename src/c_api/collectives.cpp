@@ -12,10 +12,6 @@ DType element_type(tutti_dtype_t type) {
   return enumerator(type, DType::u64, "type");
 }
 
-Op reduction(tutti_op_t op) {
-  return enumerator(op, Op::product, "op");
-}
-
 /// Converts the arguments common to all collectives, and builds views from pointers and per-rank counts.
 class Call {
  public:
@@ -28,6 +24,19 @@ class Call {
                 .order = order_from(given.order),
                 .algorithm = or_empty(given.algorithm),
                 .stream = stream_from(given.stream, given.has_stream)};
+    if (given.combine == nullptr) return;
+    const auto combine = [function = given.combine, user = given.user](void* left, const void* right,
+                                                                       std::size_t count) {
+      check_callback(function(user, left, right, count), "combine");
+    };
+    custom_op_ = {combine, given.element_bytes != 0 ? given.element_bytes : size_of(type_),
+                  given.is_commutative != 0};
+  }
+
+  /// Calls `reduce` with the Op or the CustomOp that a constant stands for.
+  template <class Reduce>
+  auto with_op(tutti_op_t op, const Reduce& reduce) const {
+    return op == TUTTI_CUSTOM ? reduce(custom_op_) : reduce(enumerator(op, Op::bit_xor, "op"));
   }
 
   Communicator& group() const { return *comm_->communicator; }
@@ -43,7 +52,8 @@ class Call {
     return {data, count, type_};
   }
 
-  ConstView own_block(const void* data, const std::size_t* counts) const {
+  template <class Void>
+  BasicView<Void> own_block(Void* data, const std::size_t* counts) const {
     return block(data, per_rank(counts)[static_cast<std::size_t>(group().rank())]);
   }
 
@@ -67,6 +77,7 @@ class Call {
   std::shared_ptr<CommObject> comm_;
   DType type_;
   CallOptions options_;
+  CustomOp custom_op_;
 };
 
 /// Starts a nonblocking operation by calling `post`, and stores its handle in `*work`.
@@ -112,7 +123,9 @@ tutti_result_t tutti_allreduce(const void* in, void* out, size_t count, tutti_dt
                                tutti_comm_t comm, const tutti_call_t* options) {
   return guard(__func__, [&] {
     const Call call(comm, type, options);
-    call.group().allreduce(call.block(in, count), call.block(out, count), reduction(op), call.options());
+    call.with_op(op, [&](const auto& reduction) {
+      call.group().allreduce(call.block(in, count), call.block(out, count), reduction, call.options());
+    });
   });
 }
 
@@ -120,8 +133,10 @@ tutti_result_t tutti_iallreduce(const void* in, void* out, size_t count, tutti_d
                                 tutti_comm_t comm, const tutti_call_t* options, tutti_work_t* work) {
   return start(__func__, work, [&] {
     const Call call(comm, type, options);
-    return call.group().allreduce_async(call.block(in, count), call.block(out, count), reduction(op),
-                                        call.options());
+    return call.with_op(op, [&](const auto& reduction) {
+      return call.group().allreduce_async(call.block(in, count), call.block(out, count), reduction,
+                                          call.options());
+    });
   });
 }
 
@@ -129,7 +144,9 @@ tutti_result_t tutti_reduce(const void* in, void* out, size_t count, tutti_dtype
                             int32_t root, tutti_comm_t comm, const tutti_call_t* options) {
   return guard(__func__, [&] {
     const Call call(comm, type, options);
-    call.group().reduce(call.block(in, count), call.block(out, count), reduction(op), root, call.options());
+    call.with_op(op, [&](const auto& reduction) {
+      call.group().reduce(call.block(in, count), call.block(out, count), reduction, root, call.options());
+    });
   });
 }
 
@@ -138,8 +155,10 @@ tutti_result_t tutti_ireduce(const void* in, void* out, size_t count, tutti_dtyp
                              tutti_work_t* work) {
   return start(__func__, work, [&] {
     const Call call(comm, type, options);
-    return call.group().reduce_async(call.block(in, count), call.block(out, count), reduction(op), root,
-                                     call.options());
+    return call.with_op(op, [&](const auto& reduction) {
+      return call.group().reduce_async(call.block(in, count), call.block(out, count), reduction, root,
+                                       call.options());
+    });
   });
 }
 
@@ -147,8 +166,9 @@ tutti_result_t tutti_reduce_scatter(const void* in, void* out, size_t count, tut
                                     tutti_op_t op, tutti_comm_t comm, const tutti_call_t* options) {
   return guard(__func__, [&] {
     const Call call(comm, type, options);
-    call.group().reduce_scatter(call.blocks(in, count), call.block(out, count), reduction(op),
-                                call.options());
+    call.with_op(op, [&](const auto& reduction) {
+      call.group().reduce_scatter(call.blocks(in, count), call.block(out, count), reduction, call.options());
+    });
   });
 }
 
@@ -157,8 +177,33 @@ tutti_result_t tutti_ireduce_scatter(const void* in, void* out, size_t count, tu
                                      tutti_work_t* work) {
   return start(__func__, work, [&] {
     const Call call(comm, type, options);
-    return call.group().reduce_scatter_async(call.blocks(in, count), call.block(out, count), reduction(op),
-                                             call.options());
+    return call.with_op(op, [&](const auto& reduction) {
+      return call.group().reduce_scatter_async(call.blocks(in, count), call.block(out, count), reduction,
+                                               call.options());
+    });
+  });
+}
+
+tutti_result_t tutti_reduce_scatterv(const void* in, void* out, const size_t* counts, tutti_dtype_t type,
+                                     tutti_op_t op, tutti_comm_t comm, const tutti_call_t* options) {
+  return guard(__func__, [&] {
+    const Call call(comm, type, options);
+    call.with_op(op, [&](const auto& reduction) {
+      call.group().reduce_scatterv(call.blocks(in, counts), call.own_block(out, counts),
+                                   call.per_rank(counts), reduction, call.options());
+    });
+  });
+}
+
+tutti_result_t tutti_ireduce_scatterv(const void* in, void* out, const size_t* counts, tutti_dtype_t type,
+                                      tutti_op_t op, tutti_comm_t comm, const tutti_call_t* options,
+                                      tutti_work_t* work) {
+  return start(__func__, work, [&] {
+    const Call call(comm, type, options);
+    return call.with_op(op, [&](const auto& reduction) {
+      return call.group().reduce_scatterv_async(call.blocks(in, counts), call.own_block(out, counts),
+                                                call.per_rank(counts), reduction, call.options());
+    });
   });
 }
 

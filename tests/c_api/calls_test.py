@@ -16,6 +16,22 @@ from waiting import wait_until
 SIZE = 5000
 
 
+def test_a_custom_op_combines_structs_in_rank_order_and_can_fail():
+    def keep_first_and_last(_user, left, right, count):
+        floats(left, 2 * count)[1::2] = floats(right, 2 * count)[1::2]
+        return K.SUCCESS
+
+    def body(comm, rank):
+        pairs = np.full(6, rank + 1, np.float32)
+        arguments = (pairs, pairs, pairs.nbytes, K.U8, K.CUSTOM, comm)
+        assert raw("allreduce", *arguments, None) == K.INVALID_ARGUMENT
+        call("allreduce", *arguments, struct("call", combine=keep_first_and_last, element_bytes=8))
+        assert list(pairs) == [1, 3] * 3
+        return raw("allreduce", *arguments, struct("call", combine=lambda *_: K.OTHER_ERROR))
+
+    assert sorted(on_ranks(3, body)) == [K.PEER_LOST, K.PEER_LOST, K.OTHER_ERROR]
+
+
 def test_waiting_ends_handles_and_reports_the_first_failure():
     def body(comm, _):
         data = np.zeros(3, np.int32)

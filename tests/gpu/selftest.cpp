@@ -18,7 +18,8 @@ namespace {
 
 constexpr std::array types{DType::f32, DType::f64, DType::f16, DType::bf16, DType::i8,
                            DType::u8,  DType::i32, DType::u32, DType::i64,  DType::u64};
-constexpr std::array ops{Op::sum, Op::average, Op::min, Op::max, Op::product};
+constexpr std::array ops{Op::sum,     Op::average, Op::min,    Op::max,
+                         Op::product, Op::bit_and, Op::bit_or, Op::bit_xor};
 
 /// Returns the exponent bits of a floating-point type, or 0 for integers.
 std::uint64_t exponent_of(DType type) {
@@ -62,6 +63,7 @@ class Check {
   Group reductions(DType type, std::size_t most) {
     Group group{fmt::format("reductions of {}", name_of(type))};
     for (const Op op : ops) {
+      if (is_bitwise(op) && is_floating(type)) continue;
       if (simd::accumulator(type, op) == detail::i128) continue;  // the host computes these averages
       for (const DType contribution : forms(type, op)) {
         for (const DType target : forms(type, op)) {

@@ -42,6 +42,14 @@ class CCollective final : public Subject {
       options.order = given.options.order == Order::any      ? TUTTI_ORDER_ANY
                       : given.options.order == Order::levels ? TUTTI_ORDER_LEVELS
                                                              : TUTTI_ORDER_CANONICAL;
+    if (test_.custom) {
+      options.combine = [](void* user, void* left, const void* right, std::size_t count) -> tutti_result_t {
+        conformance::custom_op_of(*static_cast<conformance::Case*>(user)).combine(left, right, count);
+        return TUTTI_SUCCESS;
+      };
+      options.user = &test_;
+      options.is_commutative = 1;
+    }
     const auto call = [&](auto blocking, auto nonblocking, auto... arguments) {
       return test_.async ? nonblocking(arguments..., comm_.get(), &options, &work_)
                          : blocking(arguments..., comm_.get(), &options);
@@ -50,7 +58,7 @@ class CCollective final : public Subject {
     void* const out = given.out.data;
     const std::size_t n = test_.count;
     const auto type = static_cast<tutti_dtype_t>(test_.type);
-    const auto op = static_cast<tutti_op_t>(test_.op);
+    const auto op = test_.custom ? tutti_op_t{TUTTI_CUSTOM} : static_cast<tutti_op_t>(test_.op);
     if (test_.is_barrier)
       return test_.async ? tutti_ibarrier(comm_.get(), &work_) : tutti_barrier(comm_.get());
     switch (test_.collective) {
@@ -58,6 +66,9 @@ class CCollective final : public Subject {
       case Collective::scatter: return call(tutti_scatter, tutti_iscatter, in, out, n, type, test_.root);
       case Collective::allreduce: return call(tutti_allreduce, tutti_iallreduce, in, out, n, type, op);
       case Collective::reduce_scatter:
+        if (test_.uneven)
+          return call(tutti_reduce_scatterv, tutti_ireduce_scatterv, in, out, given.in_counts.data(), type,
+                      op);
         return call(tutti_reduce_scatter, tutti_ireduce_scatter, in, out, n, type, op);
       case Collective::reduce: return call(tutti_reduce, tutti_ireduce, in, out, n, type, op, test_.root);
       case Collective::broadcast: return call(tutti_broadcast, tutti_ibroadcast, out, n, type, test_.root);

@@ -442,32 +442,37 @@ auto prepare(More... more) {
 }
 
 /// Adds the blocking and the asynchronous call, of C++ and of C. `form` has the fields of a case that select
-/// the collective.
+/// the collective. With a custom op, a blocking call only waits for the asynchronous one, so `form` selects
+/// one.
 void add_collective(std::vector<Call>& all, const std::string& name, const Case& form) {
   const bool adds = schedule::is_reduction(form.collective);
   const bool is_barrier = form.is_barrier;
-  const bool has_schedule = schedule::properties_of(form.collective).has_schedule && name != "alltoallv";
+  const bool has_schedule =
+      schedule::properties_of(form.collective).has_schedule && name != "alltoallv" && !form.custom;
   std::vector<Argument> arguments;
   if (!is_barrier) arguments = {Argument::count, Argument::type, Argument::name};
   if (!is_barrier && schedule::properties_of(form.collective).rooted) arguments.push_back(Argument::root);
-  if (adds) arguments.push_back(Argument::op);
+  if (adds && !form.custom) arguments.push_back(Argument::op);
   const auto is_refused = [=](const Path& path) {
     if (is_barrier) return false;
-    if (path.algorithm == "mpi") return !has_schedule || name == "reduce" || name == "allgatherv";
+    if (path.algorithm == "mpi") return !has_schedule || name == "reduce" || form.uneven;
     return path.gpu != Path::Gpu::none && !has_schedule;
   };
+  const std::string variant = form.custom ? "+custom" : "";
   for (const bool async : {false, true}) {
+    if (form.custom && async != form.async) continue;
     const auto prepare_call = [=](bool in_c, Job& job, Communicator& group, Case test) {
       test.collective = form.collective;
       test.is_barrier = form.is_barrier;
       test.uneven = form.uneven;
       test.async = async;
+      if (form.custom) test = conformance::with_custom_op(test);
       return in_c ? prepare_c_collective(job, group, test) : prepare<CollectiveSubject>()(job, group, test);
     };
-    all.push_back({async ? name + "_async" : name, std::bind_front(prepare_call, false), arguments, async,
-                   adds, is_refused});
-    all.push_back({(async ? "tutti_i" : "tutti_") + name, std::bind_front(prepare_call, true), arguments,
-                   false, adds, is_refused});
+    all.push_back({(async ? name + "_async" : name) + variant, std::bind_front(prepare_call, false),
+                   arguments, async, adds, is_refused});
+    all.push_back({(async ? "tutti_i" : "tutti_") + name + variant, std::bind_front(prepare_call, true),
+                   arguments, false, adds, is_refused});
   }
 }
 
@@ -476,6 +481,11 @@ std::vector<Call> list_calls() {
   add_collective(all, "allreduce", {.collective = Collective::allreduce});
   add_collective(all, "reduce_scatter", {.collective = Collective::reduce_scatter});
   add_collective(all, "reduce", {.collective = Collective::reduce});
+  add_collective(all, "reduce_scatterv", {.collective = Collective::reduce_scatter, .uneven = true});
+  add_collective(all, "allreduce", {.collective = Collective::allreduce, .custom = true});
+  add_collective(all, "reduce", {.collective = Collective::reduce, .async = true, .custom = true});
+  add_collective(all, "reduce_scatterv",
+                 {.collective = Collective::reduce_scatter, .uneven = true, .custom = true});
   add_collective(all, "broadcast", {.collective = Collective::broadcast});
   add_collective(all, "allgather", {.collective = Collective::allgather});
   add_collective(all, "allgatherv", {.collective = Collective::allgather, .uneven = true});

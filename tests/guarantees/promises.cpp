@@ -50,9 +50,10 @@ void expect_no_wrong_writes(Subject& subject, std::string_view when) {
 
 void right_values(Job& job, Communicator& group, const Call& call) {
   const std::pair<DType, Op> kinds[] = {
-      {DType::f32, Op::sum}, {DType::i64, Op::product}, {DType::i8, Op::max}};
+      {DType::f32, Op::sum}, {DType::i64, Op::product}, {DType::i8, Op::max}, {DType::u32, Op::bit_xor}};
   std::uint64_t seed = 1;
   for (const auto& [type, op] : kinds) {
+    if (is_bitwise(op) && call.name.find("reduce") == std::string::npos) continue;
     Case test = arguments_for(job.path(), seed++);
     test.type = type;
     test.op = op;
@@ -79,26 +80,28 @@ void same_bits(Job& job, Communicator& group, const Call& call) {
 /// docs/guarantees.md, and for calls whose bytes do not depend on the size of a tensor. A new call is held to
 /// that of an allreduce.
 std::optional<schedule::Collective> bound_of(const Call& call) {
-  std::string name = call.name;
+  std::string name = call.name.substr(0, call.name.find("+custom"));
   if (name.ends_with("_async")) name.resize(name.size() - std::string_view("_async").size());
-  constexpr std::string_view exempt[] = {"alltoall",
-                                         "alltoallv",
-                                         "gather",
-                                         "scatter",
-                                         "send",
-                                         "receive",
-                                         "Reducer::finish+sparse",
-                                         "Synchronizer::next+changes",
-                                         "Reducer::save",
-                                         "Reducer::restore",
-                                         "Synchronizer::save",
-                                         "Synchronizer::restore",
-                                         "barrier",
-                                         "allgather_value",
-                                         "allgather_strings",
-                                         "split",
-                                         "allocate",
-                                         "allgatherv"};  // shapes_test.cpp has it, and the codecs and methods
+  constexpr std::string_view exempt[] = {
+      "alltoall",
+      "alltoallv",
+      "gather",
+      "scatter",
+      "send",
+      "receive",
+      "Reducer::finish+sparse",
+      "Synchronizer::next+changes",
+      "Reducer::save",
+      "Reducer::restore",
+      "Synchronizer::save",
+      "Synchronizer::restore",
+      "barrier",
+      "allgather_value",
+      "allgather_strings",
+      "split",
+      "allocate",
+      "reduce_scatterv",  // shapes_test.cpp has these two, codecs and methods
+      "allgatherv"};
   if (std::ranges::count(exempt, name) > 0 || call.is_of_c_api()) return {};
   for (const schedule::Collective collective : schedule::backend_collectives) {
     if (name == schedule::name_of(collective)) return collective;
@@ -155,6 +158,13 @@ void refuse_invalid_sizes(Communicator& group, const Call& call) {
   if (name == "scatter") refused("a short input", [&] { group.scatter(in(8), out(8), me); });
   if (name == "allgatherv")
     refused("counts that overflow", [&] { group.allgatherv(in(2), out(1), wrapping); });
+  if (name == "reduce_scatterv") {
+    refused("counts that overflow", [&] { group.reduce_scatterv(in(1), out(2), wrapping, Op::sum); });
+    refused("no counts", [&] { group.reduce_scatterv(in(ranks), out(1), {}, Op::sum); });
+    refused("a short output", [&] {
+      group.reduce_scatterv(in(2 * ranks), out(1), std::vector<std::size_t>(ranks, 2), Op::sum);
+    });
+  }
   if (name == "alltoallv")
     refused("counts that overflow", [&] { group.alltoallv(in(1), wrapping, out(1), wrapping); });
   if (name == "gather_async")
@@ -370,7 +380,9 @@ std::span<const Promise> promises() {
       {"values", right_values, messages::values, if_supported},
       // MPI's own collectives have no canonical order, and run only if the caller allows any.
       {"bits", same_bits, nullptr,
-       [](const Path& path, const Call& call) { return call.adds && path.algorithm != "mpi"; }},
+       [](const Path& path, const Call& call) {
+         return call.adds && path.algorithm != "mpi" && !call.is_refused(path);
+       }},
       {"bytes", few_bytes, nullptr,
        [](const Path& path, const Call& call) {
          return !path.shape.empty() && path.gpu == Path::Gpu::none && path.count == long_count &&

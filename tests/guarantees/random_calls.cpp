@@ -70,12 +70,14 @@ Case random_call(const Path& path, std::uint64_t seed, Rank ranks) {
   test.count = is_long ? random.below(max_count) : test.count % 300 + (has_gpu ? 1 : 0);
   if (has_gpu || random.below(4) != 0) return test;
   // The calls without a schedule.
+  test.algorithm.clear();
+  if (schedule::is_reduction(test.collective) && random.below(2) == 0)
+    return conformance::with_custom_op(test);
   constexpr std::array others{Collective::gather, Collective::scatter, Collective::broadcast,
                               Collective::alltoall};
   test.collective = others[random.below(others.size())];
   test.is_barrier = test.collective == Collective::broadcast;
   test.uneven = test.collective == Collective::alltoall;
-  test.algorithm.clear();
   test.prescale = 1;
   return test;
 }

@@ -133,6 +133,16 @@ void check_collectives(std::string_view text, bool shared_memory) {
     };
     check("allreduce", links.allreduce_minimum(bytes), [&] { world.allreduce(all, Op::average); });
     check("reduce_scatter", of_others, [&] { world.reduce_scatter(all, own, Op::sum); });
+    const auto check_in_few_shapes = [&](std::string_view what, double minimum,
+                                         const std::function<void()>& call) {
+      if (is_long_test() || (ranks <= 8 && links.top_groups() > 2)) check(what, minimum, call);
+    };
+    // Only a commutative op can combine the ranks of a node first if their numbers are not consecutive.
+    const CustomOp custom{[](void*, const void*, std::size_t) {}, sizeof(float),
+                          !std::ranges::is_sorted(links.shape().top_groups())};
+    check_in_few_shapes("custom allreduce", links.allreduce_minimum(bytes),
+                        [&] { world.allreduce(all, custom); });
+    check_in_few_shapes("custom reduce", bytes, [&] { world.reduce(all, custom, world.size() - 1); });
     check("allgather", of_others, [&] { world.allgather(own, all); });
     for (const Rank root : {0, world.size() - 1}) {
       check("broadcast", bytes, [&] { world.broadcast(all, root); });
@@ -141,8 +151,10 @@ void check_collectives(std::string_view text, bool shared_memory) {
     // One rank has all the data, as in a broadcast.
     std::vector<std::size_t> counts(ranks);
     counts[ranks / 2] = all.size();
-    const std::vector<float> given(counts[static_cast<std::size_t>(world.rank())]);
+    std::vector<float> given(counts[static_cast<std::size_t>(world.rank())]);
     check("allgatherv", bytes, [&] { world.allgatherv(given, all, counts); });
+    check_in_few_shapes("reduce_scatterv", bytes,
+                        [&] { world.reduce_scatterv(all, given, counts, Op::sum); });
     // Blocks of different sizes. A top-level group needs those of all others, and must send its own.
     for (const bool is_random : {true, false}) {
       std::map<std::int32_t, double> of_top_groups;
@@ -157,6 +169,10 @@ void check_collectives(std::string_view text, bool shared_memory) {
         needed =
             std::max({needed, of_top_group, static_cast<double>(all.size() * sizeof(float)) - of_top_group});
       check("uneven allgatherv", needed, [&] { world.allgatherv(own, all, counts); });
+      check_in_few_shapes("uneven reduce_scatterv", needed,
+                          [&] { world.reduce_scatterv(all, own, counts, Op::sum); });
+      check_in_few_shapes("custom reduce_scatterv", needed,
+                          [&] { world.reduce_scatterv(all, own, counts, custom); });
     }
   });
 }

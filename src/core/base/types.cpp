@@ -12,7 +12,8 @@ namespace {
 
 constexpr std::array<std::string_view, dtype_count> dtype_names{"f32", "f64", "f16", "bf16", "i8",
                                                                 "u8",  "i32", "u32", "i64",  "u64"};
-constexpr std::array<std::string_view, op_count> op_names{"sum", "average", "min", "max", "product"};
+constexpr std::array<std::string_view, op_count> op_names{"sum",     "average", "min",    "max",
+                                                          "product", "bit_and", "bit_or", "bit_xor"};
 constexpr std::array<std::string_view, 3> order_names{"levels", "canonical", "any"};
 
 constexpr std::array<std::pair<std::string_view, DType>, 15> dtype_aliases{{{"float", DType::f32},

@@ -6,5 +6,5 @@ tutti_layer(collectives SOURCES
   communicator/blocks.cpp communicator/broadcast_state.cpp communicator/common_errors.cpp communicator/layout.cpp communicator/send_receive.cpp
   hierarchical/backend.cpp hierarchical/blocks.cpp hierarchical/pipeline.cpp hierarchical/segments.cpp hierarchical/task.cpp
   mpi/backend.cpp
-  p2p/algorithm_selector.cpp p2p/backend.cpp p2p/geometry.cpp p2p/plan.cpp p2p/schedule_task.cpp
+  p2p/algorithm_selector.cpp p2p/backend.cpp p2p/direct_reduction.cpp p2p/geometry.cpp p2p/plan.cpp p2p/schedule_task.cpp
   shm/operation.cpp shm/staged_collective.cpp shm/symmetric_heap.cpp)

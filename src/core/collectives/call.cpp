@@ -28,9 +28,9 @@ std::size_t Call::input_count(Rank rank, Rank ranks) const {
   return counts.empty() ? count * static_cast<std::size_t>(ranks) : count;
 }
 
-std::size_t Call::output_count(Rank ranks) const {
-  const bool blocks = schedule::properties_of(collective).output_by_rank && counts.empty();
-  return blocks ? count * static_cast<std::size_t>(ranks) : count;
+std::size_t Call::output_count(Rank rank, Rank ranks) const {
+  if (!schedule::properties_of(collective).output_by_rank) return block_count(rank);
+  return counts.empty() ? count * static_cast<std::size_t>(ranks) : count;
 }
 
 std::size_t sum_of_counts(std::string_view call, std::span<const std::size_t> counts) {
@@ -53,7 +53,7 @@ bool overlap(std::span<const std::byte> a, std::span<const std::byte> b) {
 std::string buffer_problem(const Call& call, Rank rank, Rank ranks) {
   const std::size_t in = call.input_count(rank, ranks);
   const bool writes = call.collective != schedule::Collective::reduce || rank == call.root;
-  const std::size_t out = writes ? call.output_count(ranks) : 0;
+  const std::size_t out = writes ? call.output_count(rank, ranks) : 0;
   if (in != 0 && call.input == nullptr)
     return fmt::format("the input is a null pointer, but {} elements are expected", in);
   if (out != 0 && call.output == nullptr)

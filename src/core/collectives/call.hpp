@@ -15,6 +15,7 @@
 #include "collectives/choice.hpp"
 #include "schedule/schedule.hpp"
 #include "simd/simd.hpp"
+#include "tutti/custom_op.hpp"
 #include "tutti/types.hpp"
 
 namespace tutti::collectives {
@@ -49,8 +50,7 @@ struct Call {
   Op op = Op::sum;
   Rank root = 0;          ///< used by broadcast and reduce
   double prescale = 1.0;  ///< factor that each input is multiplied by
-  /// The elements of each rank's block if they differ: for allgatherv, and for a reduce_scatter of the
-  /// hierarchical backend. Otherwise empty.
+  /// The elements of each rank's block if they differ: for allgatherv and reduce_scatterv. Otherwise empty.
   std::span<const std::size_t> counts = {};
   Order order = Order::levels;
   /// True if neither the call nor the session specifies a reduction order. GPU buffers then use Order::any.
@@ -72,6 +72,7 @@ struct Call {
   LinkUse link_use = {};             ///< set by the hierarchical backend, for the selection of the algorithm
   /// Set if the call reduces only this many of its `count` elements. The ranks still compare `count`.
   std::optional<std::size_t> chunk_count = {};
+  const CustomOp* custom_op = nullptr;  ///< replaces `op`; valid only until the call has started
 
   /// Whether input and output are the same memory on this rank, as tutti/communicator.hpp defines it.
   bool in_place(Rank rank) const;
@@ -93,9 +94,9 @@ struct Call {
   std::size_t block_start(Rank rank) const;
 
   /// The elements of the input and of the output if `ranks` ranks take part. All ranks have the same, except
-  /// for the input of allgatherv.
+  /// for the input of allgatherv and the output of reduce_scatterv.
   std::size_t input_count(Rank rank, Rank ranks) const;
-  std::size_t output_count(Rank ranks) const;
+  std::size_t output_count(Rank rank, Rank ranks) const;
 
   /// The element type of the output.
   DType output_type() const { return partial_output ? simd::accumulator(type, op) : type; }

@@ -33,6 +33,8 @@ class PeerMessages : private base::NonCopyable {
   void keep_alive(std::shared_ptr<const void> memory) { memory_.push_back(std::move(memory)); }
 
   void send(Rank peer, std::span<const std::byte> bytes);
+  /// Only one receive from a peer may be open on a channel: under MPI, a second one could take the payload of
+  /// the first for its signature.
   void receive(Rank peer, std::span<std::byte> bytes);
   /// Tests all open messages. Returns whether one of them has completed.
   bool advance();

@@ -20,6 +20,20 @@ constexpr std::size_t shown_name = 16;
 
 /// Stands for the op in the signature of a collective that only copies.
 constexpr std::uint64_t no_op = 0xff;
+constexpr std::uint64_t custom_op_code = 0xfe;
+
+/// Returns two bytes: the op and, for error messages, the element size of a custom op if it fits.
+std::uint64_t op_field_of(const Call& call) {
+  if (const CustomOp* const op = call.custom_op)
+    return custom_op_code << 8U | (op->element_bytes <= 0xff ? op->element_bytes : 0);
+  return (schedule::is_reduction(call.collective) ? static_cast<std::uint64_t>(call.op) : no_op) << 8U;
+}
+
+std::string describe_op(std::uint64_t op, std::uint64_t element_bytes) {
+  if (op == no_op) return {};
+  if (op != custom_op_code) return fmt::format(" {}", name_of(static_cast<Op>(op)));
+  return element_bytes == 0 ? " custom" : fmt::format(" custom ({}-byte operands)", element_bytes);
+}
 
 /// Hashes eight characters at a time, because every call hashes its name.
 std::uint64_t hash_of(std::string_view text, std::uint64_t hash) {
@@ -38,14 +52,15 @@ std::uint64_t hash_of(std::string_view text, std::uint64_t hash) {
 
 transport::Signature signature_of(const Call& call) {
   transport::Signature signature;
-  const bool reduces = schedule::is_reduction(call.collective);
-  signature.words[word_kind] =
-      static_cast<std::uint64_t>(call.collective) << 56U | static_cast<std::uint64_t>(call.type) << 48U |
-      (reduces ? static_cast<std::uint64_t>(call.op) : no_op) << 40U | static_cast<std::uint32_t>(call.root);
+  signature.words[word_kind] = static_cast<std::uint64_t>(call.collective) << 56U |
+                               static_cast<std::uint64_t>(call.type) << 48U | op_field_of(call) << 32U |
+                               static_cast<std::uint32_t>(call.root);
   signature.words[word_count] = call.count;
   std::uint64_t rest =
       base::mix(std::bit_cast<std::uint64_t>(call.prescale) + static_cast<std::uint64_t>(call.order));
   for (const std::size_t count : call.counts) rest = base::mix(rest ^ count);
+  if (const CustomOp* const op = call.custom_op)
+    rest = base::mix(rest ^ (2 * op->element_bytes + (op->is_commutative ? 1 : 0)));
   if (call.on_device) rest = base::mix(rest ^ 0x6465766963650001ULL);
   if (call.parent_signature != 0) rest = base::mix(rest ^ call.parent_signature);
   if (const AlgorithmChoice& choice = call.algorithm; !choice.automatic()) {
@@ -112,7 +127,7 @@ std::string describe(const transport::Signature& signature) {
   const std::uint64_t op = kind >> 40U & 0xff;
   // The signature may be that of another rank, and these numbers are indices of tables.
   if (kind >> 56U >= schedule::collective_table.size() || type > detail::i128 ||
-      (op >= op_count && op != no_op))
+      (op >= op_count && op != no_op && op != custom_op_code))
     return fmt::format("an unknown operation [{:016x}]", kind);
   std::string name(shown_name, '\0');
   std::memcpy(name.data(), &signature.words[word_name], name.size());
@@ -124,9 +139,8 @@ std::string describe(const transport::Signature& signature) {
   const std::string count =
       collective == schedule::Collective::alltoallv ? "" : fmt::format("{} ", signature.words[word_count]);
   return fmt::format("{}{} of {}{}{}{} [{:08x}]", schedule::name_of(collective),
-                     op == no_op ? "" : fmt::format(" {}", name_of(static_cast<Op>(op))), count,
-                     name_of(type), name.empty() ? "" : fmt::format(" '{}'", name), root,
-                     signature.words[word_rest] >> 32U);
+                     describe_op(op, kind >> 32U & 0xff), count, name_of(type),
+                     name.empty() ? "" : fmt::format(" '{}'", name), root, signature.words[word_rest] >> 32U);
 }
 
 std::string label_of(std::uint32_t number, const transport::Signature& signature, std::string_view rank) {

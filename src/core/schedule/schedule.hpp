@@ -40,10 +40,11 @@ inline constexpr std::array collective_table{
         .name = "alltoallv", .input_by_rank = true, .output_by_rank = true, .has_schedule = false},
     CollectiveProperties{.name = "gather", .rooted = true, .output_by_rank = true, .has_schedule = false},
     CollectiveProperties{.name = "scatter", .rooted = true, .input_by_rank = true, .has_schedule = false},
+    CollectiveProperties{.name = "reduce_scatterv", .reduces = true, .input_by_rank = true},
 };
 
 /// The collectives that a backend can receive, and that can therefore be tuned, measured and explained. An
-/// allgatherv reaches it as an allgather with unequal blocks.
+/// allgatherv reaches it as an allgather with unequal blocks, and a reduce_scatterv as such a reduce_scatter.
 inline constexpr std::array backend_collectives{Collective::allreduce, Collective::reduce_scatter,
                                                 Collective::allgather, Collective::broadcast,
                                                 Collective::reduce,    Collective::alltoall};

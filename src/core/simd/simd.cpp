@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <array>
 #include <cstring>
+#include <functional>
 #include <limits>
 
 #include "base/error.hpp"
@@ -37,8 +38,35 @@ void require_divisor(const char* call, Op op, DType type, std::uint64_t divisor)
                 call, divisor, name_of(type));
 }
 
+/// Bitwise reductions are the same for all types and orders, so one loop over bytes serves, which the
+/// compiler vectorizes. Results pass through a block on the stack, because the target may be any of the
+/// sources.
+template <class Combine>
+void combine_bytes(const ReduceJob& job, std::size_t bytes, Combine combine) {
+  std::array<std::byte, 4096> block;
+  for (std::size_t at = 0; at < bytes; at += block.size()) {
+    const std::size_t count = std::min(block.size(), bytes - at);
+    simd::copy(block.data(), static_cast<const std::byte*>(job.sources[0]) + at, count);
+    for (std::uint32_t source = 1; source < job.source_count; ++source) {
+      const std::byte* const from = static_cast<const std::byte*>(job.sources[source]) + at;
+      for (std::size_t i = 0; i < count; ++i) block[i] = combine(block[i], from[i]);
+    }
+    simd::copy(static_cast<std::byte*>(job.target) + at, block.data(), count);
+    for (void* to : job.copies) simd::copy(static_cast<std::byte*>(to) + at, block.data(), count);
+  }
+}
+
+[[gnu::noinline]] void combine_bitwise(DType type, const ReduceJob& job) {
+  base::require(!is_floating(type), "simd: {} needs an integer type, not {}", name_of(job.op), name_of(type));
+  const std::size_t bytes = job.count * size_of(type);
+  if (job.op == Op::bit_and) return combine_bytes(job, bytes, std::bit_and());
+  if (job.op == Op::bit_or) return combine_bytes(job, bytes, std::bit_or());
+  combine_bytes(job, bytes, std::bit_xor());
+}
+
 /// Calls the loops for an element type. The flags job.wide_* refer to this type.
 void run(DType type, ReduceJob&& job) {
+  if (is_bitwise(job.op)) return combine_bitwise(type, job);
   const DType wide = accumulator(type, job.op);
   if (wide == detail::i128) return combine_long_average(type, job);
   if (wide != type && job.wide_sources && job.wide_target) {  // no array has the narrow type

@@ -16,6 +16,7 @@ TEST_CASE(
     for (std::size_t o = 0; o < op_count; ++o) {
       const auto type = static_cast<DType>(t);
       const auto op = static_cast<Op>(o);
+      if (is_bitwise(op) && is_floating(type)) continue;
       run_local(3, {}, [&](Communicator& world) {
         const Pattern pattern(type, op, 3);
         constexpr std::size_t count = 2500;

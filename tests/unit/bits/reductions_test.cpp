@@ -66,7 +66,9 @@ std::uint64_t divisor_of(Op op, Rank ranks) {
 template <class Each>
 void for_types_and_ops(const Each& each) {
   for (std::size_t type = 0; type < dtype_count; ++type) {
-    for (std::size_t op = 0; op < op_count; ++op) each(static_cast<DType>(type), static_cast<Op>(op));
+    // Bitwise reductions leave no choice of bits, so they need no record.
+    for (const Op op : {Op::sum, Op::average, Op::min, Op::max, Op::product})
+      each(static_cast<DType>(type), op);
   }
 }
 

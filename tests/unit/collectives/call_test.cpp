@@ -97,7 +97,7 @@ TEST_CASE("a call is in place if the rank's part of one buffer is the other buff
 TEST_CASE("buffers have the sizes that their collective needs") {
   const auto sizes = [](Collective collective, std::span<const std::size_t> counts = {}) {
     const Call call{.collective = collective, .count = 6, .counts = counts};
-    return std::pair(call.input_count(1, 4), call.output_count(4));
+    return std::pair(call.input_count(1, 4), call.output_count(1, 4));
   };
   for (const Collective whole : {Collective::allreduce, Collective::reduce, Collective::broadcast})
     CHECK(sizes(whole) == std::pair<std::size_t, std::size_t>(6, 6));

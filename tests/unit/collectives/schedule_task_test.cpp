@@ -18,7 +18,7 @@ namespace {
 struct ScheduledRank {
   ScheduledRank(Endpoints& ranks, Rank rank, Rank count_of_ranks, Call call, const char* algorithm,
                 std::uint64_t segment_bytes)
-      : input(call.input_count(rank, count_of_ranks)), output(call.output_count(count_of_ranks), -1) {
+      : input(call.input_count(rank, count_of_ranks)), output(call.output_count(rank, count_of_ranks), -1) {
     for (std::size_t i = 0; i < input.size(); ++i) input[i] = 100 * rank + static_cast<std::int32_t>(i) + 1;
     call.type = DType::i32;
     call.input = input.data();

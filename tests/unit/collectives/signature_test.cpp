@@ -76,9 +76,9 @@ TEST_CASE("any signature that arrives can be described") {
     std::size_t known;  ///< number of values that tutti sends
   };
 
-  // Besides the public values, there is a type for sums of integers, and a mark instead of an op.
+  // Besides the public values, there is a type for sums of integers, and marks for no op and a custom op.
   for (const Field field :
-       {Field{56, schedule::collective_table.size()}, Field{48, dtype_count + 1}, Field{40, op_count + 1}}) {
+       {Field{56, schedule::collective_table.size()}, Field{48, dtype_count + 1}, Field{40, op_count + 2}}) {
     std::size_t unknown = 0;
     for (std::uint64_t value = 0; value < 256; ++value) {
       transport::Signature signature;

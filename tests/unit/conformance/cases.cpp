@@ -12,8 +12,29 @@ namespace tutti::conformance {
 
 using schedule::Collective;
 
+namespace {
+
+/// The number of ops that a type has. The bitwise ones come last.
+std::size_t ops_of(DType type) {
+  return is_floating(type) ? static_cast<std::size_t>(Op::bit_and) : op_count;
+}
+
+bool takes_counts(Collective collective) {
+  return collective == Collective::allgather || collective == Collective::reduce_scatter;
+}
+
+}  // namespace
+
+Case with_custom_op(Case test) {
+  test.custom = true;
+  test.prescale = 1;
+  if (is_half(test.type)) test.type = DType::f64;
+  if (test.op == Op::average) test.op = Op::sum;
+  return test;
+}
+
 std::string describe(const Case& test) {
-  return fmt::format("{} {} {} {} count={} misalignment={} root={} prescale={}{}{}{}{}{}{} seed={}",
+  return fmt::format("{} {} {} {} count={} misalignment={} root={} prescale={}{}{}{}{}{}{}{} seed={}",
                      test.is_barrier ? "barrier" : schedule::name_of(test.collective),
                      test.algorithm.empty() ? "(chosen)" : test.algorithm, name_of(test.type),
                      name_of(test.op), test.count, test.misalignment, test.root, test.prescale,
@@ -23,7 +44,8 @@ std::string describe(const Case& test) {
                      : test.any_order       ? " any-order"
                      : test.canonical_order ? " canonical"
                                             : "",
-                     test.symmetric ? " symmetric" : "", test.mixed ? " mixed" : "", test.seed);
+                     test.symmetric ? " symmetric" : "", test.mixed ? " mixed" : "",
+                     test.custom ? " custom" : "", test.seed);
 }
 
 bool canonical(const Case& test, Rank ranks) {
@@ -55,7 +77,9 @@ std::vector<Case> systematic_cases(Rank ranks) {
   for (const auto& algorithm : schedule::algorithms()) {
     const bool reduces = schedule::is_reduction(algorithm.collective);
     for (std::size_t t = 0; t < dtype_count; ++t) {
-      for (std::size_t o = 0; o < (reduces ? op_count : 1); ++o) {
+      for (std::size_t o = 0; o < (reduces ? ops_of(static_cast<DType>(t)) : 1); ++o) {
+        // Bitwise reductions treat all types as bytes, so each of them gets one of the six integer types.
+        if (is_bitwise(static_cast<Op>(o)) && (t + 2 * o) % 6 != 0) continue;
         Case test{.collective = algorithm.collective,
                   .algorithm = std::string(algorithm.name),
                   .type = static_cast<DType>(t),
@@ -69,7 +93,7 @@ std::vector<Case> systematic_cases(Rank ranks) {
         test.exact = seed % 4 < 2;
         test.root = static_cast<Rank>(seed % p);
         test.prescale = is_floating(test.type) && reduces && seed % 5 == 0 ? 0.25 : 1.0;
-        test.uneven = algorithm.collective == Collective::allgather && seed % 3 == 0;
+        test.uneven = takes_counts(algorithm.collective) && seed % 3 == 0;
         cases.push_back(test);
       }
     }
@@ -84,7 +108,7 @@ Case random_case(std::uint64_t seed, Rank ranks) {
   Case test{.collective = algorithm.collective, .seed = seed};
   if (random.below(3) != 0) test.algorithm = algorithm.name;
   test.type = static_cast<DType>(random.below(dtype_count));
-  test.op = static_cast<Op>(random.below(op_count));
+  test.op = static_cast<Op>(random.below(ops_of(test.type)));
   constexpr std::array<std::size_t, 5> limits{4, 40, 400, 4000, 20000};
   test.count = random.below(limits[random.below(limits.size())]);
   test.misalignment = random.below(64);
@@ -92,7 +116,7 @@ Case random_case(std::uint64_t seed, Rank ranks) {
   test.in_place = random.below(2) == 0;
   test.async = random.below(4) == 0;
   test.exact = random.below(2) == 0;
-  test.uneven = algorithm.collective == Collective::allgather && random.below(2) == 0;
+  test.uneven = takes_counts(algorithm.collective) && random.below(2) == 0;
   if (reduces && is_floating(test.type) && random.below(4) == 0) test.prescale = 0.375;
   return test;
 }
@@ -131,9 +155,10 @@ Case random_library_case(std::uint64_t seed, Rank ranks) {
   if (is_floating(test.type)) test.op = any(ops);
   if (!is_floating(test.type) && test.op == Op::average) test.op = Op::sum;
   const bool sums = test.op == Op::sum || test.op == Op::product;
-  if (!is_floating(test.type) && !is_signed_integer(test.type) && !sums) test.op = Op::sum;
+  if (!is_floating(test.type) && !is_signed_integer(test.type) && !sums && !is_bitwise(test.op))
+    test.op = Op::sum;
   if (test.type == DType::u8) test.type = DType::u64;
-  if (test.type == DType::i8) test.op = random.below(2) == 0 ? Op::min : Op::max;
+  if (test.type == DType::i8 && !is_bitwise(test.op)) test.op = random.below(2) == 0 ? Op::min : Op::max;
   test.prescale = 1.0;
   test.uneven = false;
   test.any_order = ranks > 2 || random.below(2) == 0;

@@ -35,12 +35,16 @@ struct Case {
   bool streamed = false;   ///< a call on a GPU has a stream
   bool any_order = false;
   bool canonical_order = false;  ///< without either, the order is that of the levels
-  bool uneven = false;           ///< allgatherv or alltoallv
+  bool uneven = false;           ///< allgatherv, alltoallv or reduce_scatterv
+  bool custom = false;           ///< a CustomOp computes `op`; see with_custom_op()
   std::uint64_t seed = 1;
   std::string_view name = "conformance";
 };
 
 std::string describe(const Case& test);
+
+/// Returns a similar reduction with a CustomOp, which can neither widen, nor scale, nor divide.
+Case with_custom_op(Case test);
 
 /// Other memory for the buffers of a call, such as that of a device.
 class BufferMemory {

@@ -176,3 +176,26 @@ TEST_CASE("a subgroup has levels of its own, by its own rank numbers") {
     }
   });
 }
+
+TEST_CASE("a large reduce_scatterv, whose owners are balanced, has the bits of the reference") {
+  for (const std::string_view text : {"a1 a2 a3 a4", "a1:2 a2 a3:2", "a1:2 a2:2 a3:2"}) {
+    const Shape shape(text);
+    std::vector<Case> cases;
+    for (std::uint64_t seed = 0; seed < amount(1U, 30U); ++seed) {
+      constexpr DType types[] = {DType::f32, DType::i64, DType::bf16};
+      const DType type = types[seed % 3];
+      cases.push_back({.collective = schedule::Collective::reduce_scatter,
+                       .type = type,
+                       .op = Op::average,
+                       .count = 1'100'000 / size_of(type),
+                       .prescale = is_floating(type) && seed % 2 == 0 ? 0.375 : 1,
+                       .exact = false,
+                       .mixed = true,
+                       .uneven = true,
+                       .seed = seed});
+    }
+    const auto problems = problems_of(shape.ranks(), shape.options(), cases);
+    INFO(fmt::format("{}: {}", text, fmt::join(problems, "\n")));
+    CHECK(problems.empty());
+  }
+}

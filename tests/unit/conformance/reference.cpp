@@ -76,6 +76,9 @@ A wrapping(Op op, A a, A b) {
   using U = std::make_unsigned_t<std::conditional_t<(sizeof(A) < 4), std::int64_t, A>>;
   const auto x = static_cast<U>(a);
   const auto y = static_cast<U>(b);
+  if (op == Op::bit_and) return static_cast<A>(x & y);
+  if (op == Op::bit_or) return static_cast<A>(x | y);
+  if (op == Op::bit_xor) return static_cast<A>(x ^ y);
   return static_cast<A>(op == Op::product ? x * y : x + y);
 }
 
@@ -264,6 +267,13 @@ double order_error(const Case& test, Rank ranks, std::size_t first, std::size_t 
           std::max(worst, allowed > 0 ? std::abs(x - y) / allowed : std::numeric_limits<double>::infinity());
     }
     return worst;
+  });
+}
+
+CustomOp custom_op_of(const Case& test) {
+  return dispatch(test.type, [&](auto kind) {
+    using T = typename Arithmetic<decltype(kind)>::Wide;
+    return custom_op<T>([op = test.op](T a, T b) { return combine(op, a, b); }, true);
   });
 }
 

@@ -30,6 +30,9 @@ std::vector<std::byte> reduced(const Case& test, Rank ranks, std::size_t count,
 double order_error(const Case& test, Rank ranks, std::size_t first, std::size_t count, const std::byte* found,
                    const std::byte* expected);
 
+/// Returns a commutative function that computes the op of a case.
+CustomOp custom_op_of(const Case& test);
+
 /// Returns the element counts of all ranks in a case with uneven blocks: 0 to twice the count.
 std::vector<std::size_t> uneven_counts(const Case& test, Rank ranks);
 

@@ -19,6 +19,10 @@ std::size_t sum_of(std::span<const std::size_t> counts) {
   return std::accumulate(counts.begin(), counts.end(), std::size_t{0});
 }
 
+std::vector<std::size_t> block_sizes(const Case& test, Rank ranks) {
+  return test.uneven ? uneven_counts(test, ranks) : std::vector(static_cast<std::size_t>(ranks), test.count);
+}
+
 /// The elements that a rank sends to each rank in an alltoall.
 std::vector<std::size_t> counts_sent_by(Rank sender, Case test, Rank ranks) {
   if (!test.uneven) return std::vector(static_cast<std::size_t>(ranks), test.count);
@@ -45,8 +49,10 @@ std::string compare(const Case& test, Rank rank, Rank ranks, std::span<const std
   const std::size_t elements = expected.size() / width;
   const bool any_bits = !test.exact && !canonical(test, ranks);
   if (any_bits) {
-    const std::size_t block =
-        test.collective == Collective::reduce_scatter ? static_cast<std::size_t>(rank) * elements : 0;
+    const std::vector<std::size_t> sizes = block_sizes(test, ranks);
+    const std::size_t block = test.collective == Collective::reduce_scatter
+                                  ? sum_of(std::span(sizes).first(static_cast<std::size_t>(rank)))
+                                  : 0;
     const double error = order_error(test, ranks, block, elements, found.data(), expected.data());
     return error <= 1 ? "" : fmt::format("{:.3g} times the error that another order may make", error);
   }
@@ -131,7 +137,7 @@ void Trial::describe_blocks() {
   } else if (test_.collective == Collective::gather && !is_root) {
     out_.count = 0;
   } else if (test_.collective == Collective::gather || test_.collective == Collective::allgather) {
-    out_counts_ = test_.uneven ? uneven_counts(test_, ranks) : std::vector(p, n);
+    out_counts_ = block_sizes(test_, ranks);
     in_ = {sum_of(std::span(out_counts_).first(r)), out_counts_[r]};
     out_.count = sum_of(out_counts_);
     for (std::size_t peer = 0; peer < p; ++peer)
@@ -139,10 +145,12 @@ void Trial::describe_blocks() {
   } else if (test_.collective == Collective::alltoall) {
     describe_alltoall();
   } else if (test_.collective == Collective::reduce_scatter) {
-    in_.count = n * p;
-    out_.first = r * n;
-    append(expected_, std::span<const std::byte>(reduced(test_, ranks, n * p, placement_of(world_, test_)))
-                          .subspan(r * block_bytes, block_bytes));
+    in_counts_ = block_sizes(test_, ranks);
+    in_.count = sum_of(in_counts_);
+    out_ = {sum_of(std::span(in_counts_).first(r)), in_counts_[r]};
+    append(expected_,
+           std::span<const std::byte>(reduced(test_, ranks, in_.count, placement_of(world_, test_)))
+               .subspan(out_.first * size_of(test_.type), out_.count * size_of(test_.type)));
   } else if (test_.collective == Collective::broadcast) {
     expected_ = contribution(test_, test_.root, n);
   } else if (test_.collective == Collective::allreduce || is_root) {
@@ -188,7 +196,28 @@ Trial::Arguments Trial::arguments() const {
   return {{in, in_.count, test_.type}, {out, out_.count, test_.type}, in_counts_, out_counts_, options};
 }
 
+template <class Reduction>
+Work Trial::reduce(const Reduction& op) {
+  const auto [in, out, in_counts, out_counts, options] = arguments();
+  if (test_.collective == Collective::allreduce) {
+    if (test_.async) return world_.allreduce_async(in, out, op, options);
+    world_.allreduce(in, out, op, options);
+  } else if (test_.collective == Collective::reduce) {
+    if (test_.async) return world_.reduce_async(in, out, op, test_.root, options);
+    world_.reduce(in, out, op, test_.root, options);
+  } else if (test_.uneven) {
+    if (test_.async) return world_.reduce_scatterv_async(in, out, in_counts, op, options);
+    world_.reduce_scatterv(in, out, in_counts, op, options);
+  } else {
+    if (test_.async) return world_.reduce_scatter_async(in, out, op, options);
+    world_.reduce_scatter(in, out, op, options);
+  }
+  return {};
+}
+
 Work Trial::start() {
+  if (!test_.is_barrier && schedule::is_reduction(test_.collective))
+    return test_.custom ? reduce(custom_op_of(test_)) : reduce(test_.op);
   if (test_.async) return call_async();
   call_blocking();
   return {};
@@ -200,9 +229,6 @@ void Trial::call_blocking() {
   switch (test_.collective) {
     case Collective::gather: return world_.gather(in, out, test_.root, options);
     case Collective::scatter: return world_.scatter(in, out, test_.root, options);
-    case Collective::allreduce: return world_.allreduce(in, out, test_.op, options);
-    case Collective::reduce_scatter: return world_.reduce_scatter(in, out, test_.op, options);
-    case Collective::reduce: return world_.reduce(in, out, test_.op, test_.root, options);
     case Collective::broadcast: return world_.broadcast(out, test_.root, options);
     case Collective::alltoall:
       if (!test_.uneven) return world_.alltoall(in, out, options);
@@ -219,9 +245,6 @@ Work Trial::call_async() {
   switch (test_.collective) {
     case Collective::gather: return world_.gather_async(in, out, test_.root, options);
     case Collective::scatter: return world_.scatter_async(in, out, test_.root, options);
-    case Collective::allreduce: return world_.allreduce_async(in, out, test_.op, options);
-    case Collective::reduce_scatter: return world_.reduce_scatter_async(in, out, test_.op, options);
-    case Collective::reduce: return world_.reduce_async(in, out, test_.op, test_.root, options);
     case Collective::broadcast: return world_.broadcast_async(out, test_.root, options);
     case Collective::alltoall:
       if (!test_.uneven) return world_.alltoall_async(in, out, options);

@@ -53,6 +53,8 @@ class Trial : private base::NonCopyable {
   void describe_blocks();
   void describe_alltoall();
   std::span<std::byte> bytes_of(const GuardedBuffer& buffer, Part part) const;
+  template <class Reduction>
+  Work reduce(const Reduction& op);
   void call_blocking();
   Work call_async();
   void fetch_copies();
@@ -62,7 +64,7 @@ class Trial : private base::NonCopyable {
   BufferMemory* other_memory_;
   Part in_;                              ///< in a call in place, both lie in `output_`
   Part out_;                             ///< has no elements on a rank that gets no result
-  std::vector<std::size_t> in_counts_;   ///< for alltoallv
+  std::vector<std::size_t> in_counts_;   ///< for alltoallv and reduce_scatterv
   std::vector<std::size_t> out_counts_;  ///< for alltoallv and allgatherv
   std::vector<std::byte> expected_;
   std::vector<std::byte> before_;  ///< the content of `output_` before the call

@@ -83,8 +83,8 @@ double floating(Op op, T a, T b) {
     case Op::product: return static_cast<double>(a * b);
     case Op::min: return extreme(true, static_cast<double>(a), static_cast<double>(b));
     case Op::max: return extreme(false, static_cast<double>(a), static_cast<double>(b));
+    default: return 0;
   }
-  return 0;
 }
 
 bool less(DType type, Uint128 a, Uint128 b) {
@@ -160,8 +160,8 @@ Number apply(Op op, DType wide, Number a, Number b) {
     case Op::product: return cut(wide, a.integer * b.integer);
     case Op::min: return less(wide, b.integer, a.integer) ? b : a;
     case Op::max: return less(wide, a.integer, b.integer) ? b : a;
+    default: return {};
   }
-  return {};
 }
 
 Number divide(DType wide, Number a, std::uint64_t divisor) {

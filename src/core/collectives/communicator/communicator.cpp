@@ -8,6 +8,7 @@
 #include "base/error.hpp"
 #include "collectives/communicator/blocks.hpp"
 #include "collectives/communicator/state.hpp"
+#include "collectives/p2p/direct_reduction.hpp"
 
 namespace tutti {
 
@@ -153,8 +154,9 @@ Call plain_call(const detail::CallArguments& arguments, const detail::Operands& 
           .output = buffers.out.data,
           .count = buffers.in.count,
           .type = buffers.in.type,
-          .op = arguments.op,
-          .root = arguments.root};
+          .op = arguments.op.built_in,
+          .root = arguments.root,
+          .custom_op = arguments.op.custom};
 }
 
 /// Checks that the per-rank counts add up to the buffer size, and scales them by `width` (see Operands).
@@ -172,16 +174,55 @@ std::vector<std::size_t> checked_counts(std::string_view call, std::string_view 
   return scaled;
 }
 
-std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
-                                           std::span<const std::size_t> counts,
-                                           const detail::Operands& buffers) {
+/// Returns the scaled counts of an allgatherv or a reduce_scatterv. One buffer has the blocks of all ranks,
+/// and the other the block of this rank.
+std::vector<std::size_t> block_counts(const CommunicatorState& state, const detail::CallArguments& arguments,
+                                      const detail::Operands& buffers) {
+  const bool gathers = arguments.collective == Collective::allgatherv;
+  const std::string_view call = schedule::name_of(arguments.collective);
+  const std::span<const std::size_t> counts = gathers ? arguments.out_counts : arguments.in_counts;
+  const std::size_t width = gathers ? buffers.out_width : buffers.in_width;
+  const std::size_t all = gathers ? buffers.out.count : buffers.in.count;
+  const std::size_t block = gathers ? buffers.in.count : buffers.out.count;
   std::vector<std::size_t> scaled =
-      checked_counts("allgatherv", "output", counts, buffers.out.count, buffers.out_width, state.size());
+      checked_counts(call, gathers ? "output" : "input", counts, all, width, state.size());
   const auto own = static_cast<std::size_t>(state.rank());
-  base::require(scaled[own] == buffers.in.count,
-                "allgatherv: counts[{}] is {}, but the input of rank {} has {} elements", own, counts[own],
-                own, buffers.in.count / buffers.out_width);
+  base::require(scaled[own] == block, "{}: counts[{}] is {}, but the {} of rank {} has {} elements", call,
+                own, counts[own], gathers ? "input" : "output", own, block / width);
   return scaled;
+}
+
+/// Describes why a call cannot use its CustomOp; empty if it can. `width` is that of the input; see Operands.
+std::string custom_op_problem(const CommunicatorState& state, const Call& call, std::size_t width) {
+  if (!call.custom_op->combine) return "the custom op has no function; set `combine`";
+  if (call.prescale != 1.0 || !call.algorithm.automatic())
+    return "a custom op takes no prescale and no algorithm; leave them unset";
+  const std::size_t operand = call.custom_op->element_bytes;
+  const std::size_t element = width * call.element_bytes();
+  if (operand == 0 || operand % element != 0)
+    return fmt::format(
+        "element_bytes of the custom op is {}; expected a positive multiple of {}, the size of the buffer's "
+        "elements",
+        operand, element);
+  for (const std::size_t count : call.counts.empty() ? std::span(&call.count, 1) : call.counts) {
+    if (count * call.element_bytes() % operand != 0)
+      return fmt::format(
+          "a buffer or block has {} bytes; expected a multiple of {}, element_bytes of the custom op",
+          count * call.element_bytes(), operand);
+  }
+  return state.is_on_device(call) ? "a custom op cannot reduce GPU memory; copy the buffers to host memory"
+                                  : "";
+}
+
+Work start_custom_reduction(CommunicatorState& state, const Call& call, std::size_t width) {
+  state.check_open(call.operation());
+  state.check(call);  // the type must be known, and the sizes must not overflow
+  if (const std::string problem = custom_op_problem(state, call, width); !problem.empty())
+    base::fail<InvalidArgument>("{} on {}: {}", call.operation(), state.transport().describe(state.rank()),
+                                problem);
+  return Work(state.start(call, [&](collectives::FailureDetector& /*detector*/, std::uint32_t sequence) {
+    return collectives::make_direct_reduction(state, call, sequence);
+  }));
 }
 
 /// Checks that the input and output buffers match, and builds the Call; CommunicatorState checks the rest.
@@ -215,9 +256,14 @@ std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
       expect(in.count == out.count * ranks(), larger_input);
       call.count = out.count;
       break;
+    case Collective::reduce_scatterv:
+      counts = block_counts(state, arguments, buffers);
+      call.counts = counts;
+      call.collective = Collective::reduce_scatter;
+      break;
     case Collective::allgather: expect(out.count == in.count * ranks(), larger_output); break;
     case Collective::allgatherv:
-      counts = allgatherv_counts(state, arguments.out_counts, buffers);
+      counts = block_counts(state, arguments, buffers);
       call.counts = counts;
       call.collective = Collective::allgather;
       call.count = out.count;
@@ -247,7 +293,7 @@ std::vector<std::size_t> allgatherv_counts(const CommunicatorState& state,
 
 void Communicator::run(const detail::CallArguments& arguments, const detail::Operands& buffers,
                        const CallOptions& options) {
-  if (!schedule::properties_of(arguments.collective).has_schedule)
+  if (!schedule::properties_of(arguments.collective).has_schedule || arguments.op.custom != nullptr)
     return start(arguments, buffers, options).wait();
   std::vector<std::size_t> counts;
   state_->run(state_->prepare(checked_call(*state_, arguments, buffers, counts), options));
@@ -258,6 +304,7 @@ Work Communicator::start(const detail::CallArguments& arguments, const detail::O
   std::vector<std::size_t> counts;
   Call plain = checked_call(*state_, arguments, buffers, counts);
   const Call& call = state_->prepare(std::move(plain), options);
+  if (call.custom_op != nullptr) return start_custom_reduction(*state_, call, buffers.in_width);
   switch (arguments.collective) {
     case Collective::gather: return collectives::start_gather(*state_, call);
     case Collective::scatter: return collectives::start_scatter(*state_, call);

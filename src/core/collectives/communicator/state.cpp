@@ -108,7 +108,7 @@ const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) 
   const bool on_device = is_on_device(call);
   if (!options.algorithm.empty()) {
     call.algorithm = parse_choice(call.collective, options.algorithm, on_device);
-  } else if (call.collective == Collective::allreduce && !on_device) {
+  } else if (call.collective == Collective::allreduce && !on_device && call.custom_op == nullptr) {
     call.algorithm = default_algorithm_;
     if (default_algorithm_.algorithm == nullptr && !selector_.unsupported(call).empty()) call.algorithm = {};
   }
@@ -133,6 +133,9 @@ std::string CommunicatorState::problem(const Call& call) const {
   if (!has_known_type_and_op(call))
     return fmt::format("the element type {} or the op {} is not an enumerator of DType or Op",
                        static_cast<int>(call.type), static_cast<int>(call.op));
+  if (is_bitwise(call.op) && is_floating(call.type))
+    return fmt::format("{} needs an integer type, not {}; to combine bit patterns, pass them as integers",
+                       name_of(call.op), name_of(call.type));
   if (call.root < 0 || call.root >= size())
     return fmt::format("root {} is not a rank of this communicator (0 to {})", call.root, size() - 1);
   const bool has_schedule = schedule::properties_of(call.collective).has_schedule;
@@ -156,6 +159,7 @@ std::string CommunicatorState::problem(const Call& call) const {
 bool CommunicatorState::is_trivially_valid(const Call& call) const {
   if (call.collective != Collective::allreduce || call.prescale != 1.0 || call.root != 0) return false;
   if (call.count == 0 || call.count > max_elements || !has_known_type_and_op(call)) return false;
+  if (is_bitwise(call.op) && is_floating(call.type)) return false;
   const auto input = reinterpret_cast<std::uintptr_t>(call.input);
   const auto output = reinterpret_cast<std::uintptr_t>(call.output);
   const std::size_t apart = input < output ? output - input : input - output;

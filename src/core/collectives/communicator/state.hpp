@@ -143,6 +143,8 @@ class CommunicatorState final : public BackendContext {
   /// reason if there is none. `what` names the call.
   DeviceBackend& require_devices(std::string_view what);
 
+  /// Whether the buffers of a call are on a GPU. Throws InvalidArgument if only one of them is.
+  bool is_on_device(const Call& call) const;
   /// Whether a buffer is on a GPU. False if it is empty.
   bool is_device_memory(std::span<const std::byte> buffer) const;
 
@@ -166,7 +168,6 @@ class CommunicatorState final : public BackendContext {
   void check_alive(std::string_view call);
   transport::LocalRank place();
   std::unique_ptr<Operation> operation_for(const NumberedCall& numbered);
-  bool is_on_device(const Call& call) const;
   std::shared_ptr<AsyncOperation> start_checked(Call call, bool on_device, const TaskMaker& make,
                                                 Seconds timeout);
   std::vector<Backend*> all_backends();

@@ -12,12 +12,12 @@
 // Part::whole has the blocks in the order of HierarchicalBackend::block_order(), so that every share and
 // every bundle is contiguous.
 #include <algorithm>
+#include <cmath>
 #include <functional>
 #include <numeric>
 #include <tuple>
 #include <utility>
 
-#include "base/bits.hpp"
 #include "collectives/backend_context.hpp"
 #include "collectives/hierarchical/task.hpp"
 #include "simd/simd.hpp"
@@ -50,35 +50,42 @@ std::size_t sum_before(std::span<const std::size_t> counts, std::size_t index) {
 /// Cuts the block of each rank into a piece for each part. Usually these are equal.
 ///
 /// A fixed-order reduce_scatter uses the direct algorithm, in which each top-level group receives its blocks
-/// from all others. That overloads the link of a top-level group with many ranks. So the *common* parts cap
+/// from all others. That overloads the link of a top-level group with much data. So the *common* parts cap
 /// each top-level group's data, and the excess goes into extra parts. On the rails, an extra part is a reduce
 /// to that top-level group, which spreads the traffic over all links.
 class Pieces {
  public:
   Pieces(const HierarchicalBackend& hierarchy, const Call& call)
       : topology_(hierarchy.topology()), parts_(hierarchy.parts_of(call)), common_parts_(parts_) {
-    const auto ranks = static_cast<std::size_t>(topology_.ranks());
     if (call.collective == Collective::allgather || message_bytes(call, topology_.ranks()) < large_call_bytes)
       return;
-    const std::vector<Rank>& sizes = topology_.top_group_sizes;
-    const auto limit = static_cast<std::size_t>(common_size(sizes));
-    for (const Rank each : sizes) {
-      const auto size = static_cast<std::size_t>(each);
-      const std::size_t common = std::min(size, limit);
-      const std::size_t own_parts = base::ceil_div((size - common) * common_parts_, ranks);
+    std::vector<double> sizes(static_cast<std::size_t>(topology_.top_groups()));
+    for (Rank rank = 0; rank < topology_.ranks(); ++rank)
+      sizes[static_cast<std::size_t>(topology_.top_group_of(rank))] +=
+          static_cast<double>(call.block_count(rank));
+    const double total = std::accumulate(sizes.begin(), sizes.end(), 0.0);
+    const double limit = common_size(sizes);
+    for (const double size : sizes) {
+      const double excess = std::max(size - limit, 0.0);
+      const auto own_parts =
+          static_cast<std::size_t>(std::ceil(excess * static_cast<double>(common_parts_) / total));
       top_groups_.push_back(
-          {.common_count = call.count * common / size, .own_parts = {parts_, parts_ + own_parts}});
+          {.common_fraction = excess > 0 ? limit / size : 1, .own_parts = {parts_, parts_ + own_parts}});
       parts_ += own_parts;
     }
   }
 
   std::size_t parts() const { return parts_; }
 
+  /// Whether a part is a common part of a large reduce_scatter.
+  bool is_capped(std::size_t part) const { return !top_groups_.empty() && part < common_parts_; }
+
   /// The elements of a rank's block, which has `count` of them, that belong to a part.
   base::Range of(std::size_t part, Rank rank, std::size_t count) const {
     if (top_groups_.empty()) return base::part_of(count, part, parts_);
-    const auto& [common_count, own_parts] =
+    const auto& [common_fraction, own_parts] =
         top_groups_[static_cast<std::size_t>(topology_.top_group_of(rank))];
+    const auto common_count = static_cast<std::size_t>(static_cast<double>(count) * common_fraction);
     if (part < common_parts_) return base::part_of(common_count, part, common_parts_);
     if (part < own_parts.first || part >= own_parts.last) return {};
     const base::Range rest = base::part_of(count - common_count, part - own_parts.first, own_parts.size());
@@ -86,15 +93,15 @@ class Pieces {
   }
 
  private:
-  /// Returns the largest number of blocks that a top-level group may have in the common parts. More parts
+  /// Returns the largest number of elements that a top-level group may have in the common parts. More parts
   /// cost more messages, so some bytes above the minimum are accepted.
-  static Rank common_size(std::vector<Rank> sizes) {
+  static double common_size(std::vector<double> sizes) {
     constexpr double max_excess = 1.15;
     std::ranges::sort(sizes, std::greater());
     const double minimum = std::accumulate(sizes.begin(), sizes.end(), 0.0) - sizes.back();
-    double of_larger = 0;  // the blocks of the top-level groups before the i-th
+    double of_larger = 0;  // the elements of the top-level groups before the i-th
     std::size_t i = 0;
-    // With the cap at sizes[i], a top-level group receives that many blocks from each peer, plus the excess
+    // With the cap at sizes[i], a top-level group receives that many elements from each peer, plus the excess
     // of all larger top-level groups.
     while (static_cast<double>(sizes.size() - 1 - i) * sizes[i] + of_larger > max_excess * minimum)
       of_larger += sizes[i++];
@@ -102,7 +109,7 @@ class Pieces {
   }
 
   struct TopGroup {
-    std::size_t common_count = 0;  ///< elements of each of its blocks
+    double common_fraction = 1;  ///< of each of its blocks
     base::Range own_parts;
   };
 
@@ -180,6 +187,14 @@ class BlocksTask final : public HierarchicalTask {
       std::byte* const bundle = allocate(part, counts[own] * element_);
       call.input = std::exchange(part.data, bundle);
       call.output = bundle;
+      // The cap assumes the direct algorithm on all rails. With counts, a rail might select a ring or a
+      // reduce.
+      if (!call_.counts.empty() && pieces_.is_capped(part.index) && part.count() > 0) {
+        call.algorithm = parse_choice(Collective::reduce_scatter, "direct");
+        call.counts = counts;
+        call.count = sum_before(counts, counts.size());
+        return ranks.make(call);
+      }
     }
     return start_by_blocks(call, counts, ranks);
   }

@@ -80,7 +80,7 @@ std::string MpiBackend::unsupported(const Call& call) const {
   if (!mpi_->supports(call.type, 1)) return fmt::format("MPI has no type {}", name_of(call.type));
   if (!mpi_->supports(call.type, call.count))
     return fmt::format("MPI cannot count {} elements of {}", call.count, name_of(call.type));
-  if (!call.counts.empty()) return "it does not support allgatherv";
+  if (!call.counts.empty()) return "it supports neither allgatherv nor reduce_scatterv";
   if (call.prescale != 1.0) return "MPI does not scale";
   if (call.partial_input || call.partial_output) return "MPI rounds every sum";
   if (!schedule::is_reduction(call.collective)) return {};

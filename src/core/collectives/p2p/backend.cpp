@@ -4,6 +4,7 @@
 
 #include "collectives/agreement.hpp"
 #include "collectives/backend_context.hpp"
+#include "collectives/p2p/direct_reduction.hpp"
 
 namespace tutti::collectives {
 namespace {
@@ -23,7 +24,8 @@ bool needs_agreement(const Call& call) {
 }  // namespace
 
 ScheduleBackend::ScheduleBackend(BackendContext& communicator)
-    : transport_(communicator.transport()),
+    : communicator_(communicator),
+      transport_(communicator.transport()),
       options_(communicator.runtime().options),
       detector_(communicator.detector()),
       topology_(communicator.topology()),
@@ -56,6 +58,9 @@ std::shared_ptr<Plan> ScheduleBackend::plan_for(const Call& call) {
 
 std::unique_ptr<Operation> ScheduleBackend::start(const NumberedCall& numbered) {
   const auto& [call, sequence, signature, blocking] = numbered;
+  if (needs_balanced_owners(call, topology_))
+    return std::make_unique<TaskOperation>(call, sequence, detector_,
+                                           make_direct_reduction(communicator_, call, sequence));
   std::unique_ptr<Task> task = make_schedule_task(plan_for(call), call, detector_, sequence);
   if (needs_agreement(call)) task = with_agreement(std::move(task), detector_, sequence);
   return std::make_unique<TaskOperation>(call, sequence, detector_, std::move(task));

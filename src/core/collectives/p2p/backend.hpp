@@ -64,6 +64,7 @@ class ScheduleBackend final : public Backend {
   bool may_ignore_levels(const Call& call) const;
   std::shared_ptr<Plan> plan_for(const Call& call);
 
+  BackendContext& communicator_;
   transport::Transport& transport_;
   const base::CoreOptions& options_;
   FailureDetector& detector_;

@@ -18,8 +18,7 @@ void combine_floating_type(const ReduceJob& job) {
     case Op::min: return Loop<type, type, Lanes, Extreme<true>>::all(job);
     case Op::max: return Loop<type, type, Lanes, Extreme<false>>::all(job);
     case Op::product: return Loop<type, type, Lanes, Product>::all(job);
-    case Op::sum:
-    case Op::average: break;
+    default: break;
   }
   if (job.divisor != 0) return Loop<type, type, Lanes, Sum, true>::all(job);
   Loop<type, type, Lanes, Sum>::all(job);

@@ -35,8 +35,7 @@ void combine_half_type(const ReduceJob& job) {
     case Op::min: return Loop<half, half, OneVector<std::int16_t>, HalfExtreme<true, half>>::all(job);
     case Op::max: return Loop<half, half, OneVector<std::int16_t>, HalfExtreme<false, half>>::all(job);
     case Op::product: return combine_half_by<half, Product, false>(job);
-    case Op::sum:
-    case Op::average: break;
+    default: break;
   }
   if (job.divisor != 0) return combine_half_by<half, Sum, true>(job);
   combine_half_by<half, Sum, false>(job);

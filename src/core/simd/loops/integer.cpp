@@ -40,9 +40,7 @@ void combine_ordered(const ReduceJob& job) {
   switch (job.op) {
     case Op::min: return Loop<type, type, Lanes, Extreme<true>>::all(job);
     case Op::max: return Loop<type, type, Lanes, Extreme<false>>::all(job);
-    case Op::sum:
-    case Op::average:
-    case Op::product: break;
+    default: break;
   }
   if constexpr (sizeof(Stored<type>) == 8) {
     if (job.divisor != 0) return Loop<type, type, Lanes, Sum, true>::few(job);

@@ -34,6 +34,9 @@ MPI_Op mpi_op(Op op) {
     case Op::average: return MPI_SUM;
     case Op::min: return MPI_MIN;
     case Op::max: return MPI_MAX;
+    case Op::bit_and: return MPI_BAND;
+    case Op::bit_or: return MPI_BOR;
+    case Op::bit_xor: return MPI_BXOR;
     case Op::product: break;
   }
   return MPI_PROD;
