@@ -33,7 +33,10 @@ Communicator join_through(const Backend::Place& place, Group& group) {
     return std::string(value.begin(), value.end());
   };
   const std::chrono::duration<double> timeout = place.timeout;
-  const auto on_wait = [&group] { group.require_connectable(); };
+  const auto on_wait = [&] {
+    group.require_connectable();
+    if (place.parent != nullptr) place.parent->require_connectable();
+  };
   const Group::Busy busy(group);
   Session* const session = place.identity.is_elastic ? nullptr : current_session();
   return join({.rank = place.rank, .size = place.size, .put = put, .get = get},
@@ -136,6 +139,7 @@ c10::intrusive_ptr<c10d::Backend> Backend::split(const c10::intrusive_ptr<c10d::
     if constexpr (requires { given.group_name; }) return given.group_name;
     return std::string();
   };
+  const std::shared_ptr<Group> parent = group();
   // Unlike Communicator::split(), this needs no other ranks, and the new group survives an abort() of this
   // one.
   return c10::make_intrusive<Backend>(Place{.store = store,
@@ -145,7 +149,8 @@ c10::intrusive_ptr<c10d::Backend> Backend::split(const c10::intrusive_ptr<c10d::
                                             .common_host = common_host_,
                                             .identity = {.backend = group_->identity().backend,
                                                          .name = name_in(*options),
-                                                         .is_elastic = group_->identity().is_elastic}});
+                                                         .is_elastic = group_->identity().is_elastic},
+                                            .parent = parent.get()});
 }
 
 #ifdef C10D_BACKEND_HAS_RECONFIGURE

@@ -32,6 +32,7 @@ class Backend final : public c10d::Backend {
     std::string common_host = {};          ///< see JoinOptions
     Group::Identity identity = {};
     bool waits_for_reconfigure = false;  ///< if set, the group has no members until reconfigure()
+    const Group* parent = nullptr;  ///< for split(): aborting this group also ends the wait for the members
   };
 
   /// Collective and blocking, unless it `waits_for_reconfigure`.

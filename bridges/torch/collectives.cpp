@@ -8,6 +8,7 @@
 #include <numeric>
 #include <optional>
 #include <string>
+#include <variant>
 #include <vector>
 
 #include "types.hpp"
@@ -90,39 +91,25 @@ View view_of(const at::Tensor& tensor, DType type = DType::u8) {
   return {tensor.data_ptr(), tensor.nbytes() / size_of(type), type};
 }
 
-/// Combines two tensors by an operation that tutti does not have for their type.
-at::Tensor combine(const at::Tensor& a, const at::Tensor& b, const c10d::ReduceOp& op) {
-  switch (op.op_) {
-    case c10d::ReduceOp::SUM:
-    case c10d::ReduceOp::AVG: return a + b;
-    case c10d::ReduceOp::PRODUCT: return a * b;
-    case c10d::ReduceOp::MIN: return at::minimum(a, b);
-    case c10d::ReduceOp::MAX: return at::maximum(a, b);
-    case c10d::ReduceOp::BAND: return at::bitwise_and(a, b);
-    case c10d::ReduceOp::BOR: return at::bitwise_or(a, b);
-    default: return at::bitwise_xor(a, b);  // require_reduction() has refused all others
+/// Calls reduce(in, out, op, options) with the arguments of libtutti for a reduction of plain tensors.
+template <class Reduce>
+void with_reduction(const at::Tensor& input, const at::Tensor& output, const c10d::ReduceOp& op,
+                    const Reduce& reduce) {
+  if (input.scalar_type() == at::kShort && op.op_ == c10d::ReduceOp::AVG) {  // the sum may not fit in int16
+    const at::Tensor wide_input = input.to(at::kInt);
+    const at::Tensor wide_output = at::empty(output.sizes(), wide_input.options());
+    reduce(view_of(wide_input, DType::i32), view_of(wide_output, DType::i32), Op::average, typed(input));
+    output.copy_(wide_output);
+    return;
   }
-}
-
-/// Fallback for reductions that libtutti lacks: allgathers the plain tensor and combines it in rank order.
-/// Returns a flat tensor. `call` keeps different collectives from matching each other.
-at::Tensor reduce_by_gathering(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op,
-                               const std::string& call) {
-  const at::Tensor all = at::empty({group.size(), tensor.numel()}, tensor.options());
-  const std::string name = c10::str(tensor.scalar_type(), " ", name_of_reduction(op), " ", call);
-  group.allgather(view_of(tensor), view_of(all), {.name = name});
-  // Only int16 is averaged here. Its sum may not fit into that type.
-  const bool averages = op.op_ == c10d::ReduceOp::AVG;
-  at::Tensor result = averages ? all[0].to(at::kLong) : all[0];
-  for (Rank rank = 1; rank < group.size(); ++rank) result = combine(result, all[rank], op);
-  return averages ? at::div(result, group.size(), "trunc") : result;
-}
-
-/// Complex numbers are added as twice as many real ones.
-at::Tensor as_real(const at::Tensor& tensor, const c10d::ReduceOp& op) {
-  const bool by_parts =
-      op.op_ == c10d::ReduceOp::SUM || op.op_ == c10d::ReduceOp::AVG || op.op_ == c10d::ReduceOp::PREMUL_SUM;
-  return tensor.is_complex() && by_parts ? at::view_as_real(tensor) : tensor;
+  const Reduction reduction = reduction_for(op, input.scalar_type());
+  const View in = view_of(input, reduction.type);
+  const View out = view_of(output, reduction.type);
+  if (const Op* const known = std::get_if<Op>(&reduction.op))
+    return reduce(in, out, *known, typed(input, reduction.prescale));
+  // Ranks cannot compare functions, but they compare names.
+  const std::string name = c10::str(input.scalar_type(), " ", name_of_reduction(op));
+  reduce(in, out, std::get<CustomOp>(reduction.op), CallOptions{.name = name});
 }
 
 /// Returns the tensors of all ranks, which differ only in the size of one dimension. Ranks with different
@@ -179,13 +166,10 @@ void require_same_lists(Communicator& group, const std::vector<at::Tensor>& tens
 }
 
 void allreduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op) {
-  modify_in_place(tensor, [&](const at::Tensor& values) {
-    const at::Tensor data = as_real(values, op);
-    if (const auto known = reduction_for(op, data.scalar_type())) {
-      group.allreduce(view_of(data, known->type), known->op, typed(tensor, known->prescale));
-    } else {
-      data.view(-1).copy_(reduce_by_gathering(group, data, op, "all_reduce"));
-    }
+  modify_in_place(tensor, [&](const at::Tensor& data) {
+    with_reduction(data, data, op, [&](View in, View out, const auto& reduction, const CallOptions& options) {
+      group.allreduce(in, out, reduction, options);
+    });
   });
 }
 
@@ -206,14 +190,11 @@ void allreduce_sparse(Communicator& group, const at::Tensor& tensor) {
 
 void reduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp& op, Rank root) {
   const bool is_root = group.rank() == root;
-  const auto use = [&](const at::Tensor& values) {
-    const at::Tensor data = as_real(values, op);
-    if (const auto known = reduction_for(op, data.scalar_type())) {
-      group.reduce(view_of(data, known->type), known->op, root, typed(tensor, known->prescale));
-    } else {
-      const at::Tensor result = reduce_by_gathering(group, data, op, "reduce to " + std::to_string(root));
-      if (is_root) data.view(-1).copy_(result);
-    }
+  const auto use = [&](const at::Tensor& data) {
+    with_reduction(data, is_root ? data : data.new_empty({0}), op,
+                   [&](View in, View out, const auto& reduction, const CallOptions& options) {
+                     group.reduce(in, out, reduction, root, options);
+                   });
   };
   is_root ? modify_in_place(tensor, use) : use(plain(tensor));
 }
@@ -221,15 +202,11 @@ void reduce(Communicator& group, const at::Tensor& tensor, const c10d::ReduceOp&
 void reduce_scatter(Communicator& group, const at::Tensor& input, const at::Tensor& output,
                     const c10d::ReduceOp& op) {
   modify_in_place(output, [&](const at::Tensor& block) {
-    const at::Tensor data = as_real(unaliased_from(block, plain(input), -offset_of_own(group, block)), op);
-    const at::Tensor result = as_real(block, op);
-    if (const auto known = reduction_for(op, data.scalar_type())) {
-      group.reduce_scatter(view_of(data, known->type), view_of(result, known->type), known->op,
-                           typed(input, known->prescale));
-    } else {
-      const at::Tensor all = reduce_by_gathering(group, data, op, "reduce_scatter");
-      result.view(-1).copy_(all.view({group.size(), result.numel()})[group.rank()]);
-    }
+    const at::Tensor data = unaliased_from(block, plain(input), -offset_of_own(group, block));
+    with_reduction(data, block, op,
+                   [&](View in, View out, const auto& reduction, const CallOptions& options) {
+                     group.reduce_scatter(in, out, reduction, options);
+                   });
   });
 }
 
@@ -239,11 +216,15 @@ void reduce_scatter(Connection& group, const std::vector<at::Tensor>& inputs, co
   const std::vector<std::size_t> sizes = sizes_of(inputs);
   if (std::ranges::count(sizes, output.nbytes()) == group.size())
     return reduce_scatter(group, all, output, op);
-  // libtutti scatters only equal blocks.
-  require_same_lists(group, inputs);
-  allreduce(group, all, op);
-  const std::size_t before = std::accumulate(sizes.begin(), sizes.begin() + group.rank(), std::size_t{0});
-  copy_elements(all.narrow(0, static_cast<std::int64_t>(before / all.itemsize()), output.numel()), output);
+  modify_in_place(output, [&](const at::Tensor& block) {
+    with_reduction(all, block, op, [&](View in, View out, const auto& reduction, const CallOptions& options) {
+      const std::size_t per_element = in.count / static_cast<std::size_t>(all.numel());
+      std::vector<std::size_t> counts;
+      for (const at::Tensor& input : inputs)
+        counts.push_back(static_cast<std::size_t>(input.numel()) * per_element);
+      group.reduce_scatterv(in, out, counts, reduction, options);
+    });
+  });
 }
 
 // Where nothing is added, all element types are transferred as bytes.

@@ -1,5 +1,10 @@
 #include "types.hpp"
 
+#include <algorithm>
+#include <cstdint>
+#include <functional>
+#include <optional>
+
 namespace tutti::pytorch {
 namespace {
 
@@ -19,28 +24,32 @@ std::optional<DType> dtype_for(at::ScalarType type) {
   }
 }
 
-std::optional<Op> op_for(ReduceOp op) {
+Op op_for(ReduceOp op) {
   switch (op) {
-    case ReduceOp::SUM:
-    case ReduceOp::PREMUL_SUM: return Op::sum;
     case ReduceOp::AVG: return Op::average;
     case ReduceOp::PRODUCT: return Op::product;
     case ReduceOp::MIN: return Op::min;
     case ReduceOp::MAX: return Op::max;
-    default: return {};
+    case ReduceOp::BAND: return Op::bit_and;
+    case ReduceOp::BOR: return Op::bit_or;
+    case ReduceOp::BXOR: return Op::bit_xor;
+    default: return Op::sum;
   }
 }
 
-/// Booleans are bytes with the value 0 or 1, so a logical or is their maximum.
-std::optional<Op> boolean_op_for(ReduceOp op) {
+/// Returns a commutative reduction of a type that tutti lacks.
+template <class T, class Function>
+Reduction custom_reduction(Function function) {
+  return {.type = DType::u8,
+          .op = custom_op<T>([=](T a, T b) { return static_cast<T>(function(a, b)); }, true)};
+}
+
+Reduction int16_reduction(Op op) {
   switch (op) {
-    case ReduceOp::SUM:
-    case ReduceOp::MAX:
-    case ReduceOp::BOR: return Op::max;
-    case ReduceOp::PRODUCT:
-    case ReduceOp::MIN:
-    case ReduceOp::BAND: return Op::min;
-    default: return {};
+    case Op::product: return custom_reduction<std::int16_t>(std::multiplies());
+    case Op::min: return custom_reduction<std::int16_t>([](int a, int b) { return std::min(a, b); });
+    case Op::max: return custom_reduction<std::int16_t>([](int a, int b) { return std::max(a, b); });
+    default: return custom_reduction<std::int16_t>(std::plus());
   }
 }
 
@@ -71,13 +80,21 @@ bool is_defined(ReduceOp op, at::ScalarType type) {
 
 }  // namespace
 
-std::optional<Reduction> reduction_for(const c10d::ReduceOp& op, at::ScalarType type) {
-  const bool is_boolean = type == at::kBool;
-  const std::optional<DType> known_type = is_boolean ? DType::u8 : dtype_for(type);
-  const std::optional<Op> known_op = is_boolean ? boolean_op_for(op.op_) : op_for(op.op_);
-  if (!known_type || !known_op) return {};
-  return Reduction{
-      .type = *known_type, .op = *known_op, .prescale = op.op_ == ReduceOp::PREMUL_SUM ? factor_of(op) : 1};
+Reduction reduction_for(const c10d::ReduceOp& op, at::ScalarType type) {
+  const Op known = op_for(op.op_);
+  if (is_bitwise(known)) return {.type = DType::u8, .op = known};
+  // Booleans are bytes with the value 0 or 1, so a logical or is their maximum.
+  if (type == at::kBool)
+    return {.type = DType::u8, .op = known == Op::sum || known == Op::max ? Op::max : Op::min};
+  if (type == at::kShort) return int16_reduction(known);
+  if (known == Op::product && type == at::kComplexFloat)
+    return custom_reduction<c10::complex<float>>(std::multiplies());
+  if (known == Op::product && type == at::kComplexDouble)
+    return custom_reduction<c10::complex<double>>(std::multiplies());
+  // Complex numbers are added as twice as many real ones.
+  return {.type = dtype_for(c10::toRealValueType(type)).value(),
+          .op = known,
+          .prescale = op.op_ == ReduceOp::PREMUL_SUM ? factor_of(op) : 1};
 }
 
 void require_reduction(const char* call, const c10d::ReduceOp& op, at::ScalarType type) {

@@ -12,7 +12,7 @@ import time
 
 import pytest
 import torch
-from calls import CALLS, DAMAGES, Attempt, Case, Guarded
+from calls import CALLS, DAMAGES, SPLIT, Attempt, Case, Guarded
 from programs import ROOT
 from ranks import (
     ON_FAKE_DEVICE,
@@ -44,6 +44,9 @@ LAST = SIZE - 1
 LONG = (8_001, 3)  # too long for the paths of short calls
 HUGE = (1 << 23,)  # too long for the buffers of a socket, so that a send cannot complete without its receiver
 PROMISES = {}
+ROWS = CALLS | {"split": SPLIT}
+# These learn only at their time limit that another rank has died or aborted.
+WAIT_FOR_TIME_LIMIT = (CALLS["monitoredBarrier"], SPLIT)
 
 
 def promise(*kinds, killed=()):
@@ -83,7 +86,10 @@ def right_values(rank, calls, _):
                 Case(dtype=torch.int64, op=ReduceOp.BXOR),
                 Case(shape=(0,), dtype=torch.int16),
                 Case(op=ReduceOp.MAX),
+                Case(dtype=torch.int16, op=ReduceOp.AVG),
             ]
+        if call is CALLS["allreduce operator"]:  # torch.distributed.all_reduce refuses complex products
+            cases += [Case(dtype=dtype, op=ReduceOp.PRODUCT) for dtype in (torch.complex64, torch.complex128)]
         for case in cases:
             for layout in ("contiguous", "transposed"):
                 Attempt(call, case, rank, lambda layout=layout: layout).run(world()).check_results()
@@ -154,6 +160,8 @@ def other_arguments_reported(rank, calls, barrier):
             check_disagreement(
                 rank, call, barrier, Case(dtype=torch.int32, op=ReduceOp.BOR), op=ReduceOp.BAND
             )
+        if call is CALLS["allreduce"]:  # both are custom ops
+            check_disagreement(rank, call, barrier, Case(dtype=torch.int16), op=ReduceOp.MAX)
         # The last rank makes another call.
         group = set_timeout(distributed.new_group(), PATIENCE)
         with pytest.raises(DistBackendError, match="instead"):
@@ -200,9 +208,11 @@ def dead_rank_named(rank, calls, barrier):
 
     def check(call, group):
         text = f"[Rr]ank {LAST}"
-        # This call waits for its time limit, and only rank 0 knows who is missing.
-        if call is CALLS["monitoredBarrier"]:
+        if call in WAIT_FOR_TIME_LIMIT:
             set_timeout(group, 1)
+        if call is SPLIT:  # the error counts in the new group, where the last two have changed places
+            text = f"waiting for ranks? {LAST - 1}" if rank == 0 else "rank"
+        if call is CALLS["monitoredBarrier"]:  # only rank 0 knows who is missing
             text = text if rank == 0 else "rank 0 names"
         if call is CALLS["recvAnysource"] and rank != 0:  # it fails when nobody is left who could send
             distributed.destroy_process_group(group)
@@ -255,7 +265,7 @@ def abort_ends_the_call(rank, calls, barrier):
         barrier.wait(PATIENCE)
         aborter = threading.Timer(0.005, group.abort if rank == 0 else lambda: None)
         aborter.start()
-        if rank == 0 or (rank != LAST and call is not CALLS["monitoredBarrier"]):
+        if rank == 0 or (rank != LAST and call not in WAIT_FOR_TIME_LIMIT):
             assert fail_without_last_rank(rank, call, group, "abort") < PATIENCE
         aborter.join()
         barrier.wait(PATIENCE)
@@ -341,7 +351,7 @@ def rows_of(column, path):
     """Sparse tensors must be on the CPU."""
     return [
         name
-        for name, call in CALLS.items()
+        for name, call in ROWS.items()
         if call.kind in PROMISES[column][1] and (call.kind, path) != ("sparse", "device")
     ]
 
@@ -351,7 +361,7 @@ def run_cells(column, names, path):
     barrier = PROCESSES.Barrier(SIZE)
     run_ranks(
         SIZE,
-        lambda rank: function(rank, [CALLS[name] for name in names], barrier),
+        lambda rank: function(rank, [ROWS[name] for name in names], barrier),
         ALL_PATHS[path],
         killed,
         limit=3 * PATIENCE,
@@ -418,9 +428,9 @@ def test_every_call_has_a_row():
         "get_reconfigure_handle",
     }
     # abort() is a column. shutdown() is a part of several, and of promises_test.py.
-    # reconfigure_test.py has the row of reconfigure(), and features_test.py tests split().
-    assert overrides - without_peers - {"abort", "shutdown", "reconfigure", "split"} == {
-        name.split()[0] for name in CALLS
+    # reconfigure_test.py has the row of reconfigure().
+    assert overrides - without_peers - {"abort", "shutdown", "reconfigure"} == {
+        name.split()[0] for name in ROWS
     }
 
 

@@ -1,8 +1,10 @@
 """Every call of the backend with its reference, and tensors between guard pages to call it with."""
 
+import collections
 import ctypes
 import dataclasses
 import functools
+import itertools
 import math
 import mmap
 from collections.abc import Callable
@@ -341,6 +343,21 @@ CALLS |= {
         "scatter", lambda g, c, i, o: distributed.scatter(o[0], i or None, c.root, g)
     ),
 }
+
+
+def _split(group, case, _inputs, _outputs):
+    """Makes a group of all ranks in which the last two have changed places, and checks its order."""
+    ranks = [*range(case.size - 2), case.size - 1, case.size - 2]
+    part = group.split_group(ranks, group_name=f"{group.group_name} part {next(_splits[group.group_name])}")
+    found = torch.zeros(case.size, dtype=torch.int64)
+    part._allgather_base(found, torch.tensor([group.rank()])).wait()
+    part.shutdown()
+    assert found.tolist() == ranks
+
+
+_splits = collections.defaultdict(itertools.count)
+# It is not among CALLS, which also run on Gloo and on versions of PyTorch that cannot split.
+SPLIT = Call(_nothing, _nothing, _split, kind="barrier")
 
 
 def bits(tensor):
