@@ -27,7 +27,7 @@ PARTS = {
         "C++ and PyTorch under seven real launchers on two hosts, and mpi4py (root, setup "
         "--slurm, micromamba)"
     ),
-    "torch-frameworks": "the examples for frameworks against Gloo (root, setup --frameworks)",
+    "torch-frameworks": "the examples for frameworks against Gloo or MPI (root, setup --frameworks)",
     "torch-recipes": (
         "torchtitan, TRL, the Trainer and Lightning through a kill and a resume (root, setup --frameworks, "
         "a model hub)"
