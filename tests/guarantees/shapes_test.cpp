@@ -154,7 +154,8 @@ void check_collectives(std::string_view text, bool shared_memory) {
     std::ranges::fill(all, 1.0F);
     const View halves(all.data(), 2 * all.size(), DType::bf16);
     check("bf16 allreduce", links.allreduce_minimum(bytes), [&] { world.allreduce(halves, Op::sum); });
-    check("bf16 reduce", bytes, [&] { world.reduce(halves, Op::average, 1); });
+    for (const Rank root : {1, world.size() - 1})
+      check("bf16 reduce", bytes, [&] { world.reduce(halves, Op::average, root); });
     check("bf16 reduce_scatter", of_others,
           [&] { world.reduce_scatter(halves, View(own.data(), 2 * block, DType::bf16), Op::average); });
     if (smallest * links.top_groups() == world.size())
@@ -268,6 +269,7 @@ TEST_CASE("each collective sends nearly the minimum over the slowest links") {
     shared_memory = !shared_memory;
     if (is_long_test()) check_collectives(text, shared_memory);
   }
+  check_collectives("a1:2 a2:2 a3:5", true);
   check_collectives(large_nodes, true);
   if (is_long_test()) check_collectives(many_nodes, true);
 }
@@ -343,6 +345,53 @@ TEST_CASE("a sum of bf16 has the error of two roundings, and the same bits for e
                     "reduce_scatter has other bits");
     });
   }
+}
+
+TEST_CASE("on equal nodes, the average of equal values of a half type is that value") {
+  run_on(Shape("a1:3 a2:3 a3:3"), [](Communicator& world) {
+    std::vector<std::uint16_t> values(0x7c00);
+    std::iota(values.begin(), values.end(), std::uint16_t{0});
+    for (const DType type : {DType::bf16, DType::f16}) {
+      std::vector<std::uint16_t> average = values;
+      world.allreduce(View(average.data(), average.size(), type), Op::average);
+      base::require(average == values, "values of {} have changed", name_of(type));
+    }
+  });
+}
+
+TEST_CASE("short buckets and fragments spread their load over links and rails") {
+  constexpr std::size_t tensors = 64;
+  Links links("a1:2 a2:2 a3:2 a4:2 a5:2 a6:2 a7:2 a8:2");
+  links.run(true, [&](Communicator& world) {
+    std::vector<Reducer::Parameter> parameters;
+    for (std::size_t i = 0; i < tensors; ++i)
+      parameters.push_back({.name = std::to_string(i), .count = 8192});
+    // A bucket has two blocks. If the same nodes owned them all, their links would carry 2.3 times the
+    // minimum.
+    Reducer reducer(world, parameters,
+                    {.bucket_bytes = 1, .first_bucket_bytes = 1, .codec = "int8:block=4096"});
+    const double bytes = links.during(world, [&] { reducer.finish(); }) - tensors * 2 * 7 * header_bytes;
+    const double ratio = bytes / links.allreduce_minimum(tensors * 8192);
+    base::require(ratio < 1.4, "the busiest link carries {:.2f} times the minimum", ratio);
+
+    std::vector<float> model(1 << 17);
+    Synchronizer sync(world, {{.name = "w", .values = model}}, {.method = "local:period=4:fragments=4+int8"});
+    const std::uint64_t before = world.traffic().bytes;
+    while (sync.next(4)) std::ranges::fill(model, 1.0F);
+    const auto [least, most] = std::ranges::minmax(world.allgather_value(world.traffic().bytes - before));
+    base::require(most < 2 * least, "the ranks send {} to {} bytes", least, most);
+  });
+}
+
+TEST_CASE("a short custom allreduce of many nodes takes few messages") {
+  run_on(Shape("a1 a2 a3 a4 a5 a6 a7 a8 a9 a10 a11 a12"), [](Communicator& world) {
+    std::vector<int> values(4100, 1);
+    const std::uint64_t before = world.traffic().messages;
+    world.allreduce(values, custom_op<int>(std::plus()));
+    std::uint64_t messages = world.traffic().messages - before;
+    world.allreduce(messages, Op::sum);
+    base::require(values == std::vector(4100, 12) && messages == 2 * 11, "it takes {} messages", messages);
+  });
 }
 
 TEST_CASE("the sum of a node does not overflow fp16 if the result fits") {

@@ -75,15 +75,17 @@ Rank Topology::largest() const {
 }
 
 // bf16 has the range of fp32. The sum of a group could overflow fp16 although the result does not, so fp16 is
-// rounded only where the result is the average of the groups' averages.
+// rounded only where the result is the average of the groups' averages. That form also leaves equal values
+// unchanged, such as frozen weights.
 std::optional<GroupRounding> Topology::group_rounding(DType type, Op op, Order order) const {
   if (!has_levels() || order == Order::canonical) return std::nullopt;
   if (type == DType::bf16 && op == Op::sum) return GroupRounding{};
   if (op != Op::average) return std::nullopt;
-  if (type == DType::bf16) return GroupRounding{.after = node_of.size()};
   const Rank size = top_group_sizes.front();
-  if (type != DType::f16 || std::ranges::count(top_group_sizes, size) != top_groups()) return std::nullopt;
-  return GroupRounding{.before = static_cast<std::uint64_t>(size), .after = top_group_sizes.size()};
+  if (is_half(type) && std::ranges::count(top_group_sizes, size) == top_groups())
+    return GroupRounding{.before = static_cast<std::uint64_t>(size), .after = top_group_sizes.size()};
+  if (type == DType::bf16) return GroupRounding{.after = node_of.size()};
+  return std::nullopt;
 }
 
 std::size_t Topology::shares(std::size_t level) const {

@@ -62,9 +62,9 @@ struct ParameterSlice {
 /// size and end at block boundaries.
 ///
 /// `whole` lists the contents of the bucket: whole parameters, or parts of them that begin at a block
-/// boundary.
+/// boundary. `shift` is less than a block, and changes which borders are rounded up and which down.
 std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlice> whole, Rank ranks,
-                                                   std::size_t block);
+                                                   std::size_t block, std::size_t shift = 0);
 
 /// A part of a bucket that is encoded and sent at once.
 struct Chunk {

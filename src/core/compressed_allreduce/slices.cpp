@@ -7,12 +7,12 @@ namespace tutti::compressed_allreduce {
 
 namespace {
 
-/// Where slice `r` of `ranks` begins in the bucket: an even split, rounded up to the next block or parameter
-/// boundary.
+/// Where slice `r` of `ranks` begins in the bucket: an even split, less `shift` elements, rounded up to the
+/// next block or parameter boundary.
 std::size_t border(std::span<const ParameterSlice> whole, std::size_t size, Rank r, Rank ranks,
-                   std::size_t block) {
+                   std::size_t block, std::size_t shift) {
   const std::size_t even = size * static_cast<std::size_t>(r) / static_cast<std::size_t>(ranks);
-  const std::size_t wanted = whole.front().at + even;
+  const std::size_t wanted = whole.front().at + even - std::min(even, shift);
   for (const ParameterSlice& run : whole) {
     if (wanted > run.at + run.count) continue;
     const std::size_t inside = wanted <= run.at ? 0 : wanted - run.at;
@@ -24,14 +24,14 @@ std::size_t border(std::span<const ParameterSlice> whole, std::size_t size, Rank
 }  // namespace
 
 std::vector<std::vector<ParameterSlice>> slices_of(std::span<const ParameterSlice> whole, Rank ranks,
-                                                   std::size_t block) {
+                                                   std::size_t block, std::size_t shift) {
   std::vector<std::vector<ParameterSlice>> slices(static_cast<std::size_t>(ranks));
   if (whole.empty()) return slices;
   const std::size_t begin = whole.front().at;
   const std::size_t size = whole.back().at + whole.back().count - begin;
   for (Rank r = 0; r < ranks; ++r) {
-    const std::size_t first = r == 0 ? begin : border(whole, size, r, ranks, block);
-    const std::size_t last = r + 1 == ranks ? begin + size : border(whole, size, r + 1, ranks, block);
+    const std::size_t first = r == 0 ? begin : border(whole, size, r, ranks, block, shift);
+    const std::size_t last = r + 1 == ranks ? begin + size : border(whole, size, r + 1, ranks, block, shift);
     for (const ParameterSlice& run : whole) {
       const std::size_t from = std::max(first, run.at);
       const std::size_t to = std::min<std::size_t>(last, run.at + run.count);

@@ -77,6 +77,16 @@ std::uint32_t last_addition(const Schedule& schedule, Rank rank, std::uint32_t c
   return schedule.rounds(rank, channel);
 }
 
+/// Whether a schedule is a reduce along a tree, in which only the root ever has final values.
+bool reduces_along_tree(const Schedule& schedule, std::uint32_t channel, StepList& step_list) {
+  if (schedule.collective() != Collective::reduce || schedule.ranks() <= 2) return false;
+  for (std::uint32_t round = 0; round < schedule.rounds(schedule.root(), channel); ++round) {
+    schedule.emit(schedule.root(), channel, round, step_list);
+    if (std::ranges::count(step_list.steps(), StepKind::recv_reduce, &Step::kind) > 0) return true;
+  }
+  return false;
+}
+
 /// Adds up the cost of one segment from the steps of some nodes.
 class SegmentFormula {
  public:
@@ -144,6 +154,7 @@ class SegmentFormula {
   template <class Visit>
   void each_round(Rank rank, std::uint32_t channel, const Visit& visit) {
     double width = widths_.contribution;
+    const bool has_only_sums = widths_.sum != 1 && reduces_along_tree(schedule_, channel, step_list_);
     const std::uint32_t last = widths_.sum == 1 ? 0 : last_addition(schedule_, rank, channel, step_list_);
     for (std::uint32_t round = 0; round < schedule_.rounds(rank, channel); ++round) {
       schedule_.emit(rank, channel, round, step_list_);
@@ -153,7 +164,7 @@ class SegmentFormula {
       const bool gets =
           std::ranges::any_of(steps, [](const Step& step) { return step.kind == StepKind::recv; });
       if (gets || round > last) width = 1;
-      visit(round, work_of(rank, steps, block_bytes_ * width));
+      visit(round, work_of(rank, steps, block_bytes_ * (has_only_sums ? widths_.sum : width)));
       if (std::ranges::any_of(steps, receives_contribution)) width = widths_.sum;
     }
   }

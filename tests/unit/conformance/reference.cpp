@@ -136,18 +136,19 @@ std::vector<Placement> top_groups_of(const Placement& placement) {
   return groups;
 }
 
+bool are_equal(const std::vector<Placement>& groups, Rank ranks) {
+  const auto one = [](Rank) { return 1; };
+  return std::ranges::all_of(groups, [&](const Placement& group) {
+    return sum_in(group, one, std::plus()) * std::ssize(groups) == ranks;
+  });
+}
+
 /// The groups whose sums are rounded before the slowest link, as tutti/types.hpp says. Empty if none are.
 std::vector<Placement> rounded_groups(const Case& test, Rank ranks, const Placement& placement) {
   std::vector<Placement> groups = top_groups_of(placement);
   if (groups.size() == 1 || std::ssize(groups) == ranks) return {};
-  const bool are_equal = std::ranges::all_of(groups, [&](const Placement& group) {
-    return sum_in(
-               group, [](Rank) { return 1; }, std::plus()) *
-               std::ssize(groups) ==
-           ranks;
-  });
   if (test.type == DType::bf16 && (test.op == Op::sum || test.op == Op::average)) return groups;
-  if (test.type == DType::f16 && test.op == Op::average && are_equal) return groups;
+  if (test.type == DType::f16 && test.op == Op::average && are_equal(groups, ranks)) return groups;
   return {};
 }
 
@@ -165,7 +166,7 @@ T reduced_element(const Case& test, Rank ranks, const Placement& placement,
   const auto p = static_cast<std::uint32_t>(ranks);
   if constexpr (is_half_type<T>) {
     if (const auto groups = static_cast<std::uint32_t>(rounded.size()); groups > 0) {
-      const std::uint32_t before = std::is_same_v<T, float16> ? p / groups : 1;
+      const std::uint32_t before = test.op == Op::average && are_equal(rounded, ranks) ? p / groups : 1;
       const std::uint32_t after = test.op == Op::average ? p / before : 1;
       const auto of_group = [&](std::uint32_t i) {
         return A::load(A::store(sum_in(rounded[i], value, std::plus()) / static_cast<float>(before)));

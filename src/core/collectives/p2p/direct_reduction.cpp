@@ -34,8 +34,8 @@ namespace {
 
 using schedule::Collective;
 
-/// A group uses fewer owners rather than shorter slices.
-constexpr std::size_t min_slice_bytes = 16 << 10;
+/// A node or site uses fewer owners rather than shorter slices.
+constexpr std::size_t min_slice_bytes = efficient_message_bytes;
 
 /// The ranks of each unit of a group, in the order in which the units are combined.
 using Units = std::vector<std::vector<Rank>>;
@@ -163,7 +163,10 @@ class DirectReduction final : public Task {
     std::span<const Grouping> levels = topology.inner;
     if (call.order == Order::canonical && !topology.canonical) levels = {};
     groups_ = groups_of(rank_, communicator.size(), levels, keeps_rank_order);
-    if (count_ * element_bytes_ > min_slice_bytes) {
+    // In a short call of many nodes, the slices between all pairs would consist mostly of headers.
+    const std::size_t for_all_pairs =
+        std::min<std::size_t>(groups_.back().size() * (min_slice_bytes / 8), large_call_bytes - 1);
+    if (count_ * element_bytes_ > std::max(min_slice_bytes, for_all_pairs)) {
       result_ = blocks_.empty() ? equal_shares() : balanced_blocks();
       return;
     }

@@ -145,6 +145,10 @@ void FragmentSum::cut_into_pieces() {
   ends_of_spans.push_back(runs.size());
   const collectives::Topology& topology = collectives::state_of(run_.world).topology();
   reducer::Chunker chunker(*codec_, topology, is_in_levels_);
+  // Fragments have about equal sizes, and take the rails in turn.
+  const std::size_t earlier_fragments =
+      (range_.first + range_.size() / 2) / std::max<std::size_t>(range_.size(), 1);
+  chunker.skip_rails(earlier_fragments * chunker.rails_for(range_.size()));
   for (std::size_t first = 0; const std::size_t end : ends_of_spans) {
     std::ranges::move(chunker.split(std::span(runs).subspan(first, end - first), tensors),
                       std::back_inserter(chunks_));
