@@ -47,12 +47,8 @@ void TrainingLoop::take_steps(const std::function<bool()>& stop_requested) {
 
 Summary TrainingLoop::finish() {
   if (members_ != nullptr) {
-    // The store must not say that the run has ended while no file has its model. The test keeps a model
-    // that has diverged in the last steps from replacing a good checkpoint.
-    if (setup_.takes_part_in_tests()) {
-      setup_.output().note_test_loss(metrics_.test(*stepper_).loss);
-      save_alone();
-    }
+    // The store must not say that the run has ended while no file has its model.
+    if (setup_.takes_part_in_tests()) test_and_save_alone();
     stepper_->finish();
     metrics_.forget_test();
   }
@@ -71,6 +67,14 @@ void TrainingLoop::write_checkpoint(bool last) {
   if (!is_locked(setup_.options().output_dir, true)) save_alone();
 }
 
+/// The test keeps a model that has diverged in the last steps from replacing a good checkpoint. After a
+/// signal, there may be no time for it.
+void TrainingLoop::test_and_save_alone() {
+  const auto& has_signal = setup_.environment().stop_requested;
+  if (!has_signal || !has_signal()) setup_.output().note_test_loss(metrics_.test(*stepper_).loss);
+  save_alone();
+}
+
 /// An elastic run has ended when rank 0 tests and saves the final model, so nobody would replace rank 0 if it
 /// failed now. Every member has that model, and stays until its folder has the model too.
 void TrainingLoop::secure_final_model() {
@@ -78,25 +82,22 @@ void TrainingLoop::secure_final_model() {
   const auto is_saved = [&] { return step_ == 0 || has_final_checkpoint(folder, step_); };
   constexpr double wait_after_signal = 10;  // seconds; batch systems usually kill 30 s after their signal
   const auto& has_signal = setup_.environment().stop_requested;
-  const double timeout = membership::collective_timeout({}).count();
-  double deadline = now() + timeout;
-  base::Backoff backoff({.first_sleep = Seconds(0.005), .longest_sleep = Seconds(0.5)});
-  while (!is_saved() && is_locked(folder, true) && now() < deadline) {
-    if (has_signal && has_signal()) deadline = std::min(deadline, now() + wait_after_signal);
-    backoff.wait_once();
-  }
-  // Of the members that share a folder, one writes at a time, unless that one hangs too.
-  const auto save = [&] {
-    if (!is_saved()) save_alone();
-  };
-  deadline = now() + timeout;
-  while (!is_saved() && !try_exclusively(folder + "/.final-model.lock", save)) {
-    if (now() >= deadline) {
-      save();
-      break;
+  const auto wait_until = [&](const auto& condition) {
+    double deadline = now() + membership::collective_timeout({}).count();
+    base::Backoff backoff({.first_sleep = Seconds(0.005), .longest_sleep = Seconds(0.5)});
+    while (!is_saved() && !condition()) {
+      if (has_signal && has_signal()) deadline = std::min(deadline, now() + wait_after_signal);
+      if (now() >= deadline) return false;
+      backoff.wait_once();
     }
-    backoff.wait_once();
-  }
+    return true;
+  };
+  const auto save = [&] {
+    if (!is_saved()) test_and_save_alone();
+  };
+  wait_until([&] { return !is_locked(folder, true); });
+  // Of the members that share a folder, one writes at a time, unless that one hangs too.
+  if (!wait_until([&] { return try_exclusively(folder + "/.final-model.lock", save); })) save();
   if (!is_saved())
     base::fail<SystemError>(
         "the run has ended after step {}, but its final model could not be saved in '{}'; see the warning "

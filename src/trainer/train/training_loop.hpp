@@ -64,6 +64,7 @@ class TrainingLoop {
   void take_step(const std::function<bool()>& stop_requested);
   void run_periodic_actions();
   void write_checkpoint(bool last);
+  void test_and_save_alone();
   void secure_final_model();
   State save_progress() const;
   void load_progress(const State& progress);
