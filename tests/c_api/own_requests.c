@@ -41,7 +41,11 @@ static void open_requests(const char* call) {
   puts(call);
   fflush(stdout);
   for (int peer = 1; peer < ranks; ++peer) {
-    while (unlink(marker_of(peer)) != 0) usleep(200);
+    while (unlink(marker_of(peer)) != 0) {
+      int found = 0;  // the peer may still need this rank's progress for its previous call
+      MPI_Iprobe(MPI_ANY_SOURCE, 1, MPI_COMM_WORLD, &found, MPI_STATUS_IGNORE);
+      usleep(200);
+    }
   }
   usleep(3000);  // lets the others get past any calls of MPI with which their wait begins
   for (int peer = 1; peer < ranks; ++peer) MPI_Ssend(&waits, 1, MPI_INT, peer, 0, MPI_COMM_WORLD);

@@ -750,7 +750,8 @@ def test_short_messages_of_a_codec_use_many_connections_on_a_long_link(model):
     ids=["free", "locked"],
 )
 def test_both_ends_of_a_long_link_ask_for_bbr(route, shown):
-    if "bbr" not in Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text():
+    available = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text()
+    if route == "cubic" and "bbr" not in available:
         pytest.skip("run modprobe tcp_bbr")
     with Hosts(2) as hosts:
         hosts.add_long_link(round_trip=0.012, congestion_control=route)

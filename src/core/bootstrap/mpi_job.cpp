@@ -79,14 +79,17 @@ int initialize(const StartOptions& options) {
   const Launcher launcher = find_launcher();
   accept_any_pmix_launcher(launcher.kind);
   const base::Log log(base::Level::warning, fmt::format("rank {}, {}", launcher.rank, base::host_name()));
-  const auto watch = [&log, timeout = options.arrival_timeout](const std::future<void>& has_returned) {
+  const auto watch = [&log, rank = launcher.rank,
+                      timeout = options.arrival_timeout](const std::future<void>& has_returned) {
     const auto is_late = [&](Seconds time) {
       return has_returned.wait_for(time) == std::future_status::timeout;
     };
     constexpr std::string_view awaited =
         "in MPI_Init, which waits for every process of the job; check that none has failed or is busy before "
         "it starts tutti";
-    const bool warns = timeout == Seconds(0) || timeout > default_start_limit;
+    // The ranks cannot talk yet. Rank 0 may be the late one, so ranks 1, 2, 4, … speak too.
+    const bool speaks = (rank & (rank - 1)) == 0;
+    const bool warns = speaks && (timeout == Seconds(0) || timeout > default_start_limit);
     if (warns && is_late(default_start_limit))
       log(base::Level::warning, "has waited {:g} s {}", default_start_limit.count(), awaited);
     if (timeout == Seconds(0) || !is_late(warns ? timeout - default_start_limit : timeout)) return;

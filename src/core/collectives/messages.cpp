@@ -37,10 +37,13 @@ template <class Byte, class Post>
 void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post) {
   constexpr bool is_receive = !std::is_const_v<Byte>;
   const std::size_t before = open_.size();
-  const std::uint32_t connections = on_device_ ? 1 : transport_.connections_per_peer();
+  const bool is_short = bytes.size() <= longest_ / 4;
+  std::uint32_t connections = on_device_ ? 1 : transport_.connections_per_peer();
+  // Many peers make enough streams by themselves, and each connection costs a descriptor.
+  if (is_short)
+    connections = (connections - 1) / static_cast<std::uint32_t>(std::max(transport_.size() - 1, 1)) + 1;
   // Parts that fit into the initial window arrive without a slow start. Long messages keep their connections
   // busy anyway, and are slower in such parts.
-  const bool is_short = bytes.size() <= longest_ / 4;
   const std::size_t part_bytes = connections > 1 && is_short ? initial_window_bytes : longest_;
   // A large buffer is often sent as many calls of one size, so each call continues where the previous one has
   // ended. A single packet is not worth opening another connection.

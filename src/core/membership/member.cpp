@@ -175,7 +175,7 @@ std::string Member::propose(const std::string& key, const std::string& value) {
 }
 
 void Member::call_on_wait(bool has_too_few) const {
-  advance_mpi_of_session();
+  advance_mpi_of_session_repeatedly();
   if (options_.on_wait) options_.on_wait(has_too_few);
 }
 

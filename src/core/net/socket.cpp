@@ -382,7 +382,7 @@ void Socket::keep_alive(Seconds idle, Seconds interval) const {
 void Socket::prefer_bbr_on_long_link() const {
   constexpr std::string_view bbr = "bbr";
   const std::string current = long_link_congestion_control_of(descriptor_);
-  if (current.empty() || current.starts_with(bbr)) return;
+  if (current != "cubic" && current != "reno") return;  // any other is a deliberate choice, such as DCTCP
   static_cast<void>(setsockopt(descriptor_, IPPROTO_TCP, TCP_CONGESTION, bbr.data(), bbr.size()));
 }
 

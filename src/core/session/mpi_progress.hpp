@@ -18,4 +18,9 @@ class SharedMpiProgress : private base::NonCopyable {
 /// may forbid a call from this thread now. Thread-safe; does not block.
 void advance_mpi_of_session();
 
+/// The same for waits that sleep long between two calls. Each poll moves only a part of a long message.
+inline void advance_mpi_of_session_repeatedly() {
+  for (int i = 0; i < 100; ++i) advance_mpi_of_session();
+}
+
 }  // namespace tutti

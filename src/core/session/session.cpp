@@ -262,7 +262,7 @@ Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rendezvous.rank, rendezvous.size));
   JoinOptions with_progress = options;
   with_progress.on_wait = [&options] {
-    advance_mpi_of_session();
+    advance_mpi_of_session_repeatedly();
     if (options.on_wait) options.on_wait();
   };
   const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, with_progress, log);

@@ -43,11 +43,12 @@ struct DataOffer {
 };
 
 /// Returns a number that is equal for ranks that can share their data, or 0 if this rank does not share.
-std::uint64_t sharing_key(const TrainOptions& options, const MemoryCheck& memory) {
+std::uint64_t sharing_key(const TrainOptions& options, const MemoryCheck& memory, Rank node) {
   // The digits are tiny, and a feed is shared already.
   if (options.data == "digits" || options.data.starts_with("feed:")) return 0;
   if (!base::CoreOptions::from_environment().shared_memory) return 0;
-  std::string key = memory.id() + '\n' + options.data;
+  std::string key =
+      fmt::format("{}\n{}\n{}", node, memory.id(), options.data);  // host names need not be unique
   // The same path may lead to different files, as in different working directories.
   const auto text = data::text_source(options.data);
   for (const std::string& path :
@@ -117,12 +118,12 @@ transport::Descriptor move_to_shared_memory(Communicator& world, data::Split spl
                       {"labels", append(std::span(set.labels))},
                       {"targets", append(std::span(set.targets))}};
   };
-  const base::Json json{{"train", describe(split.train)},
-                        {"test", describe(split.test)},
-                        {"format", to_json(split.format)},
-                        {"summary", split.summary},
-                        {"hash", split.hash}};
-  std::string description = json.dump();
+  base::Json json{{"train", describe(split.train)},
+                  {"test", describe(split.test)},
+                  {"summary", split.summary},
+                  {"hash", split.hash}};
+  json["format"] = to_json(split.format);  // large for wide data, and an initializer list would copy it
+  std::string description = std::exchange(json, base::Json::object()).dump();
   header.description_at = end;
   append(std::span(description));
   header.total_bytes = end;
@@ -224,7 +225,9 @@ std::optional<NodeData> load_once_per_node(Communicator& world, const TrainOptio
                                            const MemoryCheck& memory) {
   if (world.size() == 1) return std::nullopt;
   std::uint64_t key = 0;
-  agreed(world, [&] { key = sharing_key(options, memory); });
+  // Behind an emulated link, each rank counts as a node.
+  const Rank node = options.emulate_link.empty() ? world.node_of(world.rank()) : 0;
+  agreed(world, [&] { key = sharing_key(options, memory, node); });
   const std::vector<std::uint64_t> keys = world.allgather_value(key, {.name = "data"});
   if (std::ranges::max(keys) == 0) return std::nullopt;
   const auto ranks = key == 0 ? 1 : static_cast<std::size_t>(std::ranges::count(keys, key));
@@ -257,6 +260,10 @@ std::optional<NodeData> load_once_per_node(Communicator& world, const TrainOptio
     } catch (const SystemError& error) {
       warn_of_private_copy(world, error.what());
     }
+    if (result) return;
+    // The ranks of other nodes may have their data, and wait for this rank.
+    std::packaged_task<data::Split()> read([&] { return read_data(options, memory); });
+    result = {.split = read_with_heartbeats(world, std::move(read))};
   });
   return result;
 }
