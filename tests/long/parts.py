@@ -13,6 +13,7 @@ PARTS = {
     "elastic": "elastic runs, also on hosts with partitions (root)",
     "networks": "long partitions, 512 ranks, traces and predictions on hosts (root)",
     "vm": "NFS, and verbs on software RoCE, in QEMU (setup --vm; with AVX-512, the preset ci)",
+    "arm": "a build for aarch64, under QEMU in jobs with x86 ranks (root, setup --arm-qemu)",
     "kills": "200 ranks killed at random (root)",
     "launchers": "restarts by torchrun and run-mpi",
     "slurm": "job scripts under a real Slurm (root, setup --slurm)",
