@@ -158,6 +158,9 @@ consteval DType dtype_of() {
         always_false<T>,
         "tutti: expected float, double, tutti::float16, tutti::bfloat16, or an integer of 8, 32 or 64 bits");
     return DType::u8;
+  } else if constexpr (std::is_same_v<U, char> || std::is_same_v<U, wchar_t>) {
+    // These are signed on x86 and unsigned on ARM, but all ranks of a job must name the same type.
+    return sizeof(U) == 1 ? DType::i8 : DType::i32;
   } else if constexpr (sizeof(U) == 1) {
     return std::is_signed_v<U> ? DType::i8 : DType::u8;
   } else if constexpr (sizeof(U) == 4) {

@@ -16,6 +16,9 @@
 
 using tutti::DType;
 
+// The signs of these two types depend on the processor.
+static_assert(tutti::dtype_of<char> == DType::i8 && tutti::dtype_of<wchar_t> == DType::i32);
+
 namespace {
 
 enum class Values { any_bits, near_one, subnormal, zero_or_infinite };
