@@ -403,11 +403,11 @@ TEST_CASE("buckets that take some of the rails in turn have the bits of the host
   using namespace reducer_runs;
   Cluster cluster(even_nodes(2, 3));
   cluster.run([&](Communicator& world) {
-    const ReducerScenario scenario{.counts = {33'001, 33'003},
+    const ReducerScenario scenario{.counts = {65'001, 65'003},
                                    .order = {1, 0},
                                    .missing = 2,
                                    .bucket_bytes = 64,
-                                   .codec = "bf16:feedback=on",
+                                   .codec = "int8:feedback=on",
                                    .order_of_additions = Order::levels};
     const auto device = cluster.devices[static_cast<std::size_t>(world.rank())];
     const State state = shared(world, on_host(world, scenario).state);

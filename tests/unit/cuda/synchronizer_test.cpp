@@ -235,9 +235,9 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
 TEST_CASE("deltas that fill only some of the rails have the bits of the host") {
   Job("a1:3 a2:3").run([](Communicator& world, const auto& gpu) {
     const auto model_on = [&](std::shared_ptr<fakes::FakeDevice> device) {
-      Program program(std::move(device), DType::f32, 34'001);
+      Program program(std::move(device), DType::f32, 66'001);
       program.source = world.rank();
-      program.start(setting("local:period=1+bf16:feedback=on"), world);
+      program.start(setting("local:period=1+int8:feedback=on"), world);
       program.train(2);
       return program.model();
     };

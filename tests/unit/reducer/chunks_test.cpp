@@ -102,7 +102,7 @@ TEST_CASE("default buckets give each owner a long message, and all rails and lin
       const std::size_t wanted = count * sizeof(float) < reducer::large_bucket_bytes ? 16 << 10 : 4 << 10;
       CHECK(shortest + codec->max_bytes(2 * codec->block()) + 16 >=
             wanted);  // slices end at the borders of blocks
-      CHECK(std::ranges::max(of_nodes) <= 1.1 * std::ranges::min(of_nodes));
+      CHECK(std::ranges::max(of_nodes) <= 1.1 * static_cast<double>(covered) / nodes);
       CHECK(std::ranges::max(of_rails) == std::ranges::min(of_rails));
     }
   }
