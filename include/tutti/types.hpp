@@ -52,9 +52,8 @@ enum class Order : std::uint8_t {
   /// node and a site.
   ///
   /// So that half types cross those links with two bytes, each site, or else each node, rounds its sum of
-  /// bf16.
-  /// It rounds fp16 only in an average over equally large sites or nodes, after dividing by its ranks. That
-  /// also holds for `any`, but not if each site or node has a single rank.
+  /// bf16. In an average over equally large sites or nodes, each rounds its own average instead, also of
+  /// fp16. The same holds for `any`, but not if each site or node has a single rank.
   levels,
   /// One fixed binary tree over all rank numbers, so the bits do not depend on nodes and sites. Codecs
   /// compress the gradient of each rank. Several ranks on a node can multiply the bytes on its link.
