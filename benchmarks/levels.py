@@ -12,8 +12,8 @@ DistributedDataParallel with compress(), for a model that computes almost nothin
 of the turns. Bytes are those that the busiest site, or else host, sends in a call, including the headers of
 TCP, as a multiple of the fp32 buffer.
 
-With --fsdp2, a call is a step of FSDP2 for a bf16 model of that size: an allgather and a reduce-scatter, which
-together need as many bytes as an allreduce.
+With --fsdp2, a call is a step of FSDP2 for a bf16 model of that size: an allgather and a reduce-scatter,
+which together need as many bytes as an allreduce.
 """
 
 import argparse
@@ -88,9 +88,7 @@ def contenders_of(options):
     has_han = int(os.environ.get("OMPI_MCA_coll_han_priority", 0)) > 0
     return {
         "Open MPI with han" if has_han else "Open MPI": open_mpi_all_reduce(tensor),
-        "Gloo": functools.partial(
-            distributed.all_reduce, tensor, group=gloo
-        ),
+        "Gloo": functools.partial(distributed.all_reduce, tensor, group=gloo),
         "tutti": functools.partial(distributed.all_reduce, tensor),
         f"tutti, {options.codec}": compressed_step(tensor.numel(), options.codec),
     }
@@ -116,7 +114,12 @@ def main():
         print(tutti_torch.network())
     peers = [name for name in contenders if not name.startswith("tutti")]
     print_table(
-        ["FSDP2 step" if options.fsdp2 else "allreduce", "ms", "buffers sent", *(f"times as fast as {peer}" for peer in peers)],
+        [
+            "FSDP2 step" if options.fsdp2 else "allreduce",
+            "ms",
+            "buffers sent",
+            *(f"times as fast as {peer}" for peer in peers),
+        ],
         (
             [
                 name,

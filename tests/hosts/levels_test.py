@@ -99,8 +99,18 @@ def test_64_processes_send_the_minimum_with_all_headers():
 
 def buffers_sent_by_pytorch(shape, *options):
     """Returns the column "buffers sent" of benchmarks/levels.py, for the rows of tutti."""
-    output = run(BENCHMARKS / "on-hosts", shape, "1gbit", CONFIG.torch_python, BENCHMARKS / "levels.py", "--turns", 3, *options,
-        env={"PYTHONPATH": BUILD / "python", "OMP_NUM_THREADS": 1}, timeout=600)
+    output = run(
+        BENCHMARKS / "on-hosts",
+        shape,
+        "1gbit",
+        CONFIG.torch_python,
+        BENCHMARKS / "levels.py",
+        "--turns",
+        3,
+        *options,
+        env={"PYTHONPATH": BUILD / "python", "OMP_NUM_THREADS": 1},
+        timeout=600,
+    )
     rows = re.findall(r"^\| (tutti[^|]*) \| \d+ \| ([\d.]+) \|", output, re.MULTILINE)
     return {name: float(sent) for name, sent in rows}
 
