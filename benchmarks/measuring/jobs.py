@@ -6,8 +6,8 @@ A job has a session of its own, so only the script decides which signals reach i
 terminal or the process group. The script blocks its signals and receives them while it waits, so they never
 interrupt the writing of a result.
 
-After the first signal, a job is stopped in three stages. Each begins when the time of the previous one is
-over, or at once if the user repeats Ctrl-C or SIGTERM:
+After the first signal, or its timeout, a job is stopped in three stages. Each begins when the time of the
+previous one is over, or at once if the user repeats Ctrl-C or SIGTERM:
 1. The launcher gets SIGUSR1 if the job can write a checkpoint, and otherwise SIGTERM.
 2. It gets SIGTERM, on which scripts/run-mpi and srun end all ranks at once.
 3. It is killed.
@@ -17,6 +17,7 @@ job. If the script itself is killed, the kernel sends the signal of the first st
 
 import contextlib
 import ctypes
+import math
 import os
 import shlex
 import signal
@@ -47,6 +48,7 @@ class Result(NamedTuple):
     output: str  # standard output and standard error
     seconds: float
     interrupted: bool
+    timed_out: bool
 
     def failure(self, problem):
         return Failure(
@@ -55,6 +57,8 @@ class Result(NamedTuple):
         )
 
     def require_success(self):
+        if self.timed_out:
+            raise self.failure(f"did not end, and was stopped after {self.seconds:.0f} s")
         if self.status != 0:
             raise self.failure(f"failed with exit status {self.status}")
         return self
@@ -106,10 +110,10 @@ class Runner:
         if self.signals_received:
             raise Stopped()
 
-    def run_to_end(self, command, *, env=None, saves_checkpoint=False):
+    def run_to_end(self, command, *, env=None, saves_checkpoint=False, timeout=math.inf):
         """Runs a command without input, and returns its Result.
 
-        A signal that has arrived before does not stop it.
+        A signal that has arrived before does not stop it. `timeout` is in seconds.
         """
         command = [str(word) for word in command]
         first_stage = (
@@ -135,9 +139,8 @@ class Runner:
             except OSError as error:
                 raise Failure(f"cannot start '{command[0]}': {error.strerror}") from None
             try:
-                self.wait_for(
-                    job, [first_stage, (signal.SIGTERM, EXIT_SECONDS), (signal.SIGKILL, EXIT_SECONDS)]
-                )
+                stages = [first_stage, (signal.SIGTERM, EXIT_SECONDS), (signal.SIGKILL, EXIT_SECONDS)]
+                timed_out = self.wait_for(job, stages, begin + timeout)
                 seconds = time.monotonic() - begin
             finally:
                 self.end_children()
@@ -146,14 +149,18 @@ class Runner:
                 pass
             output.seek(0)
             status = job.returncode if job.returncode >= 0 else 128 - job.returncode
-            return Result(command, status, output.read(), seconds, self.signals_received > 0)
+            return Result(command, status, output.read(), seconds, self.signals_received > 0, timed_out)
 
-    def wait_for(self, job, stages):
-        """`stages` contains a signal and a time in seconds for each stage of stopping the job."""
-        handled, deadline = self.signals_received, float("inf")
+    def wait_for(self, job, stages, deadline):
+        """Returns whether the job was stopped because it has reached the deadline.
+
+        `stages` contains a signal and a time in seconds for each stage of stopping the job.
+        """
+        handled, timed_out = self.signals_received, False
         while job.poll() is None:
             if stages and (self.signals_received > handled or time.monotonic() > deadline):
                 number, seconds = stages.pop(0)
+                timed_out = timed_out or not self.signals_received
                 if number == signal.SIGUSR1:
                     self.progress.print(
                         "All ranks are asked to save their state and stop. A second Ctrl-C or SIGTERM ends "
@@ -162,7 +169,10 @@ class Runner:
                 job.send_signal(number)
                 handled, deadline = self.signals_received, time.monotonic() + seconds
             self.progress.refresh()
+            before = time.monotonic()
             self.receive_signal(TICK_SECONDS, job)
+            deadline += max(0.0, time.monotonic() - before - TICK_SECONDS)  # a pause does not count
+        return timed_out
 
     def receive_signal(self, seconds, job=None):
         """Waits at most this long for a signal or the end of a child, and returns whether one has come."""

@@ -42,6 +42,11 @@ class Progress:
         self.waiting.update(keys)
         self.total += len(keys)
 
+    def replace_waiting(self, keys):
+        self.total -= self.waiting.total()
+        self.waiting.clear()
+        self.add(keys)
+
     @contextlib.contextmanager
     def task(self, key, label):
         begin = self.clock()

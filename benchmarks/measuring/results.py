@@ -2,17 +2,33 @@
 
 import csv
 import itertools
+import json
 import re
 from statistics import median
 
 
-def bench_rows(output):
-    """Returns the rows of `tutti bench --format csv`, each by the names of its columns.
+def csv_lines(output, first_column):
+    """Returns the header that begins with this column, and its rows, without what a launcher has printed."""
+    lines = list(
+        itertools.dropwhile(lambda line: not line.startswith(f"{first_column},"), output.splitlines())
+    )
+    return [
+        line for line in lines if line.count(",") == lines[0].count(",") and re.match(r"[^\s,]+,\S", line)
+    ]
 
-    Other lines are skipped.
-    """
-    lines = list(itertools.dropwhile(lambda line: not line.startswith("bytes,"), output.splitlines()))
-    return list(csv.DictReader(lines[:1] + [line for line in lines if re.match(r"\d+,", line)]))
+
+def bench_rows(output, first_column="bytes"):
+    """Returns the rows of `tutti bench --format csv`, each by the names of its columns."""
+    return list(csv.DictReader(csv_lines(output, first_column)))
+
+
+def json_in(result):
+    """Returns the first object that a job has printed. Launchers may print more lines around it."""
+    found = re.search(r"^\{$.*?^\}$", result.output, re.MULTILINE | re.DOTALL)
+    try:
+        return json.loads(found[0] if found else "")
+    except ValueError:
+        raise result.failure("printed no JSON object") from None
 
 
 def format_median(values, decimals):

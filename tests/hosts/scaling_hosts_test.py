@@ -1,9 +1,12 @@
 """Tests the scripts that measure on simulated hosts."""
 
-from pathlib import Path
+import contextlib
+import subprocess
 
 import pytest
+from network import Hosts
 from programs import BENCHMARKS, SCRIPTS, TUTTI, assert_line, csv_rows, run
+from slurm import slurm_on
 
 pytestmark = [pytest.mark.root, pytest.mark.mpi("openmpi")]
 
@@ -26,28 +29,45 @@ def test_compare_limits_the_links_of_hosts():
     assert float(slow["seconds"]) > 0.8 * int(slow["sent_bytes"]) * 8 / 20e6 > 0.5
 
 
-@pytest.mark.long("networks")
-def test_a_measurement_continues_only_on_the_same_hosts(hosts, monkeypatch):
-    for name, value in hosts.open_mpi_settings().items():
-        monkeypatch.setenv(f"OMPI_MCA_{name}", value)
-    command = [
-        *hosts.enter(1),
-        SCRIPTS / "scaling/run",
-        *"--no-report --hostfile hosts --sizes 1M --batches 32".split(),
-        *("--kinds", "bench-strong train-weak", "--bench", "-n 5", "--train", "--model none --steps 40"),
-    ]
-    Path("hosts").write_text("h1 slots=1\nh2 slots=1\n")
-    before = hosts.sent_bytes(2, "net0")
-    run(*command, "--repeats", 1)
-    # tutti and MPI make ten calls each, and each host sends at least 1 MiB in a call.
-    assert hosts.sent_bytes(2, "net0") - before >= 20 * 2**20
-    assert "scaling.csv: 4 rows measured, 4 were there" in run(*command, "--repeats", 2)
-    assert [tuple(row.values())[:5] for row in csv_rows("scaling.csv")] == [
-        (kind, ranks, size, repeat, where)
-        for repeat in "12"
-        for kind, size in (("bench-strong", "1048576"), ("train-weak", "32"))
-        for ranks, where in (("1", "h1=0"), ("2", "h1=0;h2=1"))
-    ]
-    Path("hosts").write_text("h1 slots=2\n")
-    assert "was measured on other hosts" in run(*command, "--repeats", 3, status=1)
-    run(SCRIPTS / "scaling/summary", "scaling.csv")
+@contextlib.contextmanager
+def scaling_run(hosts, launcher, slots, *options):
+    """Yields the process of a scaling run on all hosts, whose files are in `hosts.folder`."""
+    variables = {f"OMPI_MCA_{name}": value for name, value in hosts.open_mpi_settings().items()}
+    variables["OMPI_MCA_hwloc_base_binding_policy"] = "none"  # all hosts have the same processors
+    command = [SCRIPTS / "scaling/run", "--tutti", TUTTI, *options]
+    if launcher == "mpirun":
+        (hosts.folder / "hosts").write_text("".join(f"h{host} slots={slots}\n" for host in hosts.numbers))
+        yield hosts.start(1, *command, "--hostfile", "hosts", **variables)
+    else:
+        with slurm_on(hosts) as slurm:
+            allocation = ["salloc", "--no-kill", "--nodes", hosts.count, "--ntasks-per-node", slots]
+            yield hosts.start(1, *allocation, *command, "--launcher-args", "--mpi=pmix", **variables, **slurm)
+
+
+def power_off(hosts, host):
+    hosts.cut_off(host)
+    subprocess.run(["kill", "-KILL", *run("ip", "netns", "pids", hosts.namespace(host)).split()])
+
+
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        pytest.param(name, marks=pytest.mark.long(part))
+        for name, part in [("mpirun", "networks"), ("srun", "slurm")]
+    ],
+)
+def test_a_scaling_run_names_a_slow_host_and_outlives_a_dead_one(launcher):
+    with Hosts(5) as hosts:
+        hosts.limit_links("100mbit")
+        hosts.run(3, "tc qdisc replace dev net0 root tbf rate 25mbit burst 32kb latency 50ms")
+        with scaling_run(hosts, launcher, 1, "--kinds", "bench", "--bench", "--algorithm ring") as job:
+            job.wait_for("bench selected, 5 ranks:", 200)
+            power_off(hosts, 2)
+            assert job.status(400) == 1, job.output
+        assert {(row["kind"], row["hosts"]) for row in csv_rows(hosts.folder / "scaling.csv")} == {
+            ("bench", "h1=0;h2=1;h3=2;h4=3;h5=4"),
+            ("lost", "h2"),
+            ("bench", "h1=0;h3=1;h4=2;h5=3"),
+            ("bench", "h1=0;h3=1"),
+        }, job.output
+        assert_line(r"^1\. .*h2.*\n2\. .*h3.*\n(?!3\.)", job.output)

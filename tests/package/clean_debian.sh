@@ -53,6 +53,7 @@ step_deb() {
   /sbin/ldconfig -p | grep libtutti_c
   sudo apt-get satisfy -qy --no-install-recommends "$(dpkg-deb --field /tmp/tutti.deb Recommends)" 'cmake, g++, make, pkg-config'
   tests/package/use_installed.sh /usr
+  sudo tutti-scaling --help >/dev/null
   sudo tutti-report --help >/dev/null  # writes Python's cache
   sudo apt-get purge -qy tutti
   [ ! -e /usr/share/tutti ]

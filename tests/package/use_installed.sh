@@ -31,3 +31,4 @@ done
 
 tutti train --ranks 2 --epochs 2 --output-dir run | grep 'bit-identical on 2 ranks'
 tutti report run
+tutti-scaling --ranks 2 --kinds bench --bench "-e 4K" | grep "wrote scaling.html"

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from programs import (
+    BUILD,
     ROOT,
     SCRIPTS,
     TUTTI,
@@ -31,70 +32,76 @@ from waiting import wait_until
 
 pytestmark = pytest.mark.mpi
 RUN = [SCRIPTS / "scaling/run", "--no-report"]
-SUMMARY = SCRIPTS / "scaling/summary"
-HEADER = (
-    "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,"
-    "samples_per_s,communication_percent"
-)
 FAKE = [*RUN, "--tutti", "tutti", "--launcher", "./launcher"]
-SMALL = [
-    *("--ranks", "1 2", "--repeats", 2, "--kinds", "bench-weak train-strong", "--sizes", "4K 64k"),
-    *("--batches", 32, "--bench", "-n 3"),
-]
-ONCE = ["--ranks", 2, "--repeats", 1]
-ENDLESS_TRAINING = [
-    *ONCE,
-    "--kinds",
-    "train-strong",
-    "--batches",
-    32,
-    "--train",
-    "--model 512 --steps 1000000",
-]
+SMALL = ["--ranks", "1 2", "--bench", "-n 3"]  # seven jobs
+ONCE = ["--ranks", 2]
+SELECTED = ["--kinds", "bench", "--bench", "--algorithm shm"]  # one collective for each rank count
 
 
 @pytest.fixture(autouse=True)
 def fakes(folder):
-    """The launcher starts one process for up to $SLOTS ranks, and logs its calls.
+    """The launcher starts one process for up to $SLOTS ranks, tells it their hosts, and logs its calls.
 
-    It hangs in the call whose number is in $HALT.
+    It hangs in the call whose number is in $HALT. From call $DEATH on, it fails for the host $DEAD.
     """
     write_program(
         "launcher",
-        """
+        r"""
         echo "$*" >>calls
         mapfile calls <calls
         if [ ${#calls[@]} = "${HALT:-}" ]; then echo $$ >halted; exec sleep 600; fi
         if [ "$2" -gt "${SLOTS:-$2}" ]; then echo not enough slots; exit 1; fi
-        export RANKS=$2
+        export RANKS=$2 PLACES=
+        add() { for ((i = 0; i < $2; ++i)); do PLACES+=" $1"; done; }
         shift 2
-        while [[ $1 == --* ]]; do if [ "$1" = --hostfile ]; then shift; fi; shift; done
+        while [[ $1 == -* ]]; do
+          case $1 in
+            -machinefile) shift; while IFS=' :' read -r h n _; do n=${n:-1}; add $h ${n#*=}; done <$1 ;;
+            --nodelist=*) nodes=${1#*=} ;;
+            --ntasks-per-node=*) for h in ${nodes//,/ }; do add $h ${1#*=}; done ;;
+          esac
+          shift
+        done
+        if [[ "$PLACES " =~ \ (${DEAD:-none})\  && ${#calls[@]} -ge ${DEATH:-0} ]]; then exit 255; fi
         exec "$@" """,
     )
     write_program(
         "tutti",
         r"""
-        case $1 in
-          info) printf '%s\n' 'version  tutti 1' 'build  Release' 'MPI  Some MPI' \
-                  "ranks  ${FOUND_RANKS:-$RANKS}" \
-                  "layout  ${LAYOUT:-h: ranks $(seq -s ', ' 0 $((RANKS - 1)))}" \
-                  "variables set  TUTTI_BUILD=$TUTTI_BUILD ${SETTING:-}" ;;
-          bench) printf '%s\n' 'a warning' bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_ratio \
-                  "${SIZE:-$3},10,9,11,1.5,${MPI_US-20},2" ;;
-          train) echo "training digits (1437 samples, 360 to test): global batch ${SIZE:-$3}, 40 steps"
-                 echo 'parameters  650'
-                 mkdir -p "$5"
-                 epoch='{"event":"epoch","step":%s,"seconds":%s,"step_seconds":0.001,'
-                 epoch+='"samples_per_second":%s,"communication_fraction":%s}'
-                 [ "${NO_METRICS:-}" = $RANKS ] ||
-                   printf "$epoch\n" ${EPOCHS:-10 9 1 0.99 30 0.04 $((500 * $3)) 0.3} >"$5/metrics.jsonl" ;;
-          explain) exec "$TUTTI_BUILD/tutti" "$@" ;;
+        read -ra places <<<"${LAYOUT:-${PLACES:-}}"
+        echo 'a warning, of the launcher'
+        case $* in
+          ${FAILING:-none}) echo 'tutti: error: out of memory, sorry'; exit 1 ;;
+          --version) echo tutti 1 ;;
+          info*) layout=
+            for ((r = 0; r < RANKS; ++r)); do layout+=',{"rank":'$r',"host":"'${places[r]:-h}'"}'; done
+            printf '%s\n' '{' '"version":"1","build":"Release","NCCL":"2.28","paths":"shared memory",' \
+              '"MPI":"'${MPI:-Some}'","ranks":'${FOUND_RANKS:-$RANKS}',"layout":['${layout#,}'],"links":{},' \
+              '"memory limit":{"available":'${MEMORY:-1e12}'},' \
+              '"variables set":{"TUTTI_BUILD":"'$TUTTI_BUILD'"'${SETTING:-}'}' '}' ;;
+          *--links*) printf '%s\n' sender,receiver,latency_us,GBps "a,b,20,${RATE:-1.25}" ;;
+          *--parameters*) echo parameters,compute_us,steps,step_us,method
+            echo "$9,${11%ms}e3,5,3e5,local:period=8" ;;
+          bench*) echo bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_library,min_link_bytes,limit_us
+            [ -n "${NO_ROWS:-}" ] || printf '%s,1000,9,11,1.5,2000,Some MPI,0,\n' 1024 67108864 ;;
+          explain*) exec "$TUTTI_BUILD/tutti" "$@" ;;
         esac""",
     )
 
 
 def keys(path="scaling.csv"):
-    return [(row["kind"], int(row["ranks"]), int(row["size"]), int(row["repeat"])) for row in csv_rows(path)]
+    """Returns the jobs that have been measured."""
+    rows = [row for row in csv_rows(path) if row["time_us"]]
+    return list(dict.fromkeys((row["kind"], row["variant"], int(row["ranks"])) for row in rows))
+
+
+def column(name, kind):
+    return list(dict.fromkeys(row[name] for row in csv_rows("scaling.csv") if row["kind"] == kind))
+
+
+def on_hosts(names, slots=1):
+    Path("hosts").write_text("".join(f"{name} slots={slots}\n" for name in names))
+    return [*FAKE, "--hostfile", "hosts"]
 
 
 def calls():
@@ -111,12 +118,11 @@ def test_a_file_system_without_locks(folder):
     Path("sitecustomize.py").write_text(
         "import errno, fcntl\ndef flock(*_): raise OSError(errno.ENOSYS, 'no locks')\nfcntl.flock = flock\n"
     )
-    assert "12 rows measured" in run(*FAKE, *SMALL, env={"PYTHONPATH": str(folder)})
+    assert "7 jobs measured" in run(*FAKE, *SMALL, env={"PYTHONPATH": str(folder)})
 
 
-def test_killed_runs_continue_and_have_each_row_once(folder):
-    # Calls 1 and 2 find the hosts of the ranks. A row of bench then needs one call, and a row of train two.
-    for halt, rows in (1, None), (3, 0), (4, 1), (6, 4), (4, 4), (5, 5):
+def test_killed_runs_continue_and_have_each_job_once(folder):
+    for halt, jobs in (1, None), (3, 1), (5, 4):
         for name in "calls", "halted":
             Path(name).unlink(missing_ok=True)
         job = Background(*FAKE, *SMALL, env={"HALT": str(halt)})
@@ -126,41 +132,115 @@ def test_killed_runs_continue_and_have_each_row_once(folder):
         job.kill()
         job.wait()
         wait_until(lambda: not processes_in(folder), "the launcher has outlived the script")
-        assert (len(keys()) if Path("scaling.csv").exists() else None) == rows
-    assert "scaling.csv: 7 rows measured, 5 were there" in run(*FAKE, *SMALL)
-    assert keys() == [
-        (kind, ranks, size, repeat)
-        for repeat in (1, 2)
-        for kind, size in (("bench-weak", 4096), ("bench-weak", 65536), ("train-strong", 32))
-        for ranks in (1, 2)
-    ]
+        assert (len(keys()) if Path("scaling.csv").exists() else None) == jobs
+    assert "scaling.csv: 3 jobs measured, 4 were there" in run(*FAKE, *SMALL)
     assert not Path("scaling.csv.work").exists()
-    assert "0 rows measured, 12 were there" in run(*FAKE, *SMALL)
+    assert "7 jobs measured, 7 were there" in run(*FAKE, *SMALL, "--repeats", 2)
+    assert len(csv_rows("scaling.csv")) == 2 * (3 * 2 + 4)
     lines = text_of("scaling.csv").splitlines()
-    assert lines[6] == HEADER
-    assert "bench-weak,2,65536,1,h=0-1,131072,10,9,11,20,2,1.5,,,," in lines
-    assert "train-strong,2,32,1,h=0-1,2600,10,9,11,20,2,1.5,32,2.0000,16000.0,30.0" in lines
+    assert "bench,selected,2,1,h=0-1,1024,1000,9,11,1.5,Some MPI,2000,0,,,," in lines
+    assert "train-weak,local,2,2,h=0-1,25600000,3e5,,,,,,,,200.000000e3,2,--sync local:period=8" in lines
+
+
+def test_the_default_sweep_fills_a_host_and_then_takes_whole_hosts():
+    Path("hosts").write_text("# three notations\na slots=3 max_slots=9\n\nb:2\nc  # slots=7\nd\nc\ne:4\n")
+    output = run(*FAKE, "--hostfile", "hosts")
+    assert output.startswith("28 jobs on 1, 2, 3, 5, 8, 12 ranks of 5 hosts.\n")
+    assert column("hosts", "bench") == [
+        "a=0-2;b=3-4;c=5-6;d=7;e=8-11",
+        "a=0-2",
+        "a=0-2;b=3-4;c=5-6;d=7",
+        "a=0-2;b=3-4",
+        "a=0-1",
+    ]
+    for variant in "ring", "tree", "int8", "local":
+        assert {ranks for _, name, ranks in keys() if name == variant} == {3, 5, 8, 12}
+    assert calls()[1].startswith("-n 12 ") and calls()[1].endswith("--links")
+    assert [row["GBps"] for row in csv_rows("scaling.links.csv")] == ["1.25"]
+    assert [call.split()[1] for call in calls() if "--limit" in call] == ["3", "2"]
+
+
+def announced_seconds(output):
+    minutes, seconds = re.search(r"takes at most (?:(\d+) min )?(\d+) s", output).groups("0")
+    return 60 * int(minutes) + int(seconds)
+
+
+@pytest.mark.parametrize("budget", [None, 200, 900])
+def test_the_jobs_fit_the_announced_time(budget):
+    output = run(*on_hosts("ab"), *(["--time-budget", f"{budget}s"] if budget else []))
+    measuring = sum(map(float, re.findall(r"--seconds (\S+)", text_of("calls"))))
+    assert measuring < announced_seconds(output) == (budget or announced_seconds(output))
+    assert measuring > 0.3 * announced_seconds(output)
+
+
+def test_a_dry_run_of_a_large_cluster_starts_nothing():
+    output = run(*on_hosts([f"n{number}" for number in range(128)], 8), "--dry-run")
+    assert "jobs on 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024 ranks of 128 hosts" in output
+    assert announced_seconds(output) < 30 * 60 and not calls() and not list(Path().glob("scaling*"))
+
+
+@pytest.mark.long("programs")
+def test_a_time_budget_ends_a_command_and_keeps_the_rest():
+    command = ["--kinds", "command-weak", "--", "sh", "-c", "[ {ranks} = 1 ] || sleep 600"]
+    output = run(*FAKE, "--ranks", "1 2 3", "--time-budget", "30s", *command)
+    assert "1 job measured, 0 were there, 2 beyond the time budget" in output
+    assert column("ranks", "skipped") == ["2", "3"]
 
 
 @pytest.mark.parametrize(
-    "epochs, expected",
+    "env, options, parameters, compute_ms",
     [
-        # After the first epoch, 15 steps with 400 samples take 0.4 s, of which rank 0 waits for 0.25 s.
-        # The median step takes 1 ms.
-        ("10 9 1 0.99  20 0.1 2800 0.1  25 0.3 400 0.8", "32,26.6667,1000.0,62.5"),
-        ("10 0.5 640 0.2", "32,50.0000,640.0,20.0"),
+        ({}, [], 25_600_000, 200),
+        ({"RATE": "0.0125"}, [], 1_600_000, 12.5),  # a step of the default model would take 16 s
+        ({"MEMORY": "1e9"}, [], 12_800_000, 100),
+        ({"RATE": "0.0125"}, ["--parameters", "1.3B", "--compute", "2s"], 1_300_000_000, 2000),
     ],
 )
-def test_training_counts_all_steps_after_the_first_epoch(epochs, expected):
-    run(*FAKE, *ONCE, "--kinds", "train-strong", "--batches", 32, env={"EPOCHS": epochs})
-    assert text_of("scaling.csv").endswith(f",{expected}\n")
+def test_only_the_default_model_shrinks_to_fit(env, options, parameters, compute_ms):
+    run(*on_hosts("ab"), "--kinds", "links train", *options, env=env)
+    # A continued run keeps the model, whatever it would choose now.
+    run(*on_hosts("ab"), "--kinds", "train-strong", *options, env={"MEMORY": "1e8"})
+    for row in csv_rows("scaling.csv"):
+        share = 1 / int(row["ranks"]) if row["kind"] == "train-strong" else 1
+        assert (int(row["size"]), float(row["compute_us"])) == (parameters, 1000 * compute_ms * share)
 
 
-def test_training_does_not_take_the_times_of_the_previous_row():
-    output = run(
-        *FAKE, "--ranks", "1 2", "--repeats", 1, "--kinds", "train-strong", status=1, env={"NO_METRICS": "2"}
-    )
-    assert "--output must be in a shared folder" in output and keys() == [("train-strong", 1, 128, 1)]
+@pytest.mark.parametrize(
+    "options, env, expected",
+    [
+        ([], {}, "-f 4 --compare mpi --limit\n"),
+        ([], {"MPI": "none"}, "-f 4 --limit\n"),
+        (["--bench", "-d bf16"], {}, "-f 4 --limit -d bf16\n"),
+        (["--bench", "all_gather_perf"], {}, "-f 4 --compare mpi all_gather_perf\n"),
+        (["--device", "cuda"], {}, "-f 4 --compare nccl\n-n 2 env NCCL_ALGO=Ring "),
+    ],
+)
+def test_a_collective_is_compared_with_what_the_job_has(options, env, expected):
+    run(*FAKE, *ONCE, "--kinds", "bench", *options, env=env)
+    assert expected in text_of("calls")
+
+
+@pytest.mark.parametrize(
+    "dead, death, layouts",
+    [
+        ("a", 1, ["b=0;c=1;d=2;e=3", "b=0;c=1"]),  # before the run
+        ("b|e", 2, ["a=0;c=1;d=2", "a=0;c=1"]),  # while the links are measured
+        ("b", 5, ["a=0;b=1;c=2;d=3;e=4", "a=0;c=1;d=2;e=3", "a=0;c=1"]),
+    ],
+)
+def test_a_host_that_dies_costs_only_its_own_points(dead, death, layouts):
+    command = [*on_hosts("abcde"), *SELECTED]
+    output = run(*command, status=1, env={"DEAD": dead, "DEATH": str(death)})
+    assert column("hosts", "bench") == layouts and column("hosts", "lost") == dead.split("|")
+    assert output.endswith(f"  the host {dead[-1]}\n") and not column("note", "failed")
+    run(*command)  # the hosts are back
+    assert not column("hosts", "lost") and "a=0;b=1;c=2;d=3;e=4" in column("hosts", "bench")
+    assert "# ranks: 5" in text_of("scaling.links.csv")
+
+
+def test_a_broken_launcher_is_not_taken_for_lost_hosts():
+    output = run(*on_hosts("abc"), status=1, env={"DEAD": "a|b|c"})
+    assert "no job starts" in output and "without this host" not in output
 
 
 def test_other_experiments_and_damaged_files_are_refused():
@@ -168,45 +248,33 @@ def test_other_experiments_and_damaged_files_are_refused():
     whole = text_of("scaling.csv")
     assert_refused("now:         # bench: -n 4", *FAKE, *SMALL, "--bench", "-n 4")
     assert_refused("in the file: # launcher: ./launcher", *FAKE, *SMALL, "--launcher", "env ./launcher")
-    assert_refused("now:         # variables: TUTTI_SHM=off", *FAKE, *SMALL, env={"SETTING": "TUTTI_SHM=off"})
+    assert_refused("TUTTI_SHM=off", *FAKE, *SMALL, env={"SETTING": ',"TUTTI_SHM":"off"'})
     assert_refused("UCX_TLS=tcp", *FAKE, *SMALL, env={"UCX_TLS": "tcp"})
+    assert_refused("# train: 1,000 parameters", *FAKE, *SMALL, "--parameters", "1K")
     assert_refused("now:         # command: true", *FAKE, *SMALL, "--kinds", "command-weak", "--", "true")
-    assert_refused(
-        "with 1 ranks they were h=0, and are a=0-2+5;b=3-4;c=6 now",
-        *FAKE,
-        *SMALL,
-        "--repeats",
-        3,
-        env={"LAYOUT": "a: ranks 0, 1, 2, 5; b: ranks 3, 4; c: rank 6"},
-    )
     run(*FAKE, *SMALL, env={"TUTTI_BUILD": "/another/folder"})
     for content, text in [
-        (
-            whole.replace("mpi_us", "other_us"),
-            "in the file: kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,other_us",
-        ),
-        (
-            whole + "bench-weak,1,4096,3,vm",
-            "'scaling.csv' is damaged: line 20: 5 columns where 16 are expected",
-        ),
-        (whole + whole.splitlines()[8] + "\n", "line 20: a second row of bench-weak"),
-        (whole[:-2], "the last line is cut"),
+        (whole.replace("p1_us", "other_us"), "scaling.csv:10: expected the header"),
+        (whole + "bench,ring,1,3,vm\n", "scaling.csv:21: 5 columns where 17 are expected"),
+        (whole.replace(",1000,", ",,"), "scaling.csv:11: could not convert"),
+        (whole + whole.splitlines()[10] + "\n", "scaling.csv:21: a second row of bench selected"),
+        (whole[:-2], "scaling.csv:20: the last line is cut"),
     ]:
         Path("scaling.csv").write_text(content)
         assert_refused(text, *FAKE, *SMALL)
-        run(SUMMARY, "scaling.csv", status=1)
-    assert "cannot read 'none.csv'" in run(SUMMARY, "none.csv", status=1)
 
 
-def test_a_name_for_the_hosts_permits_other_ones():
-    run(*FAKE, *ONCE, "--kinds", "bench-strong", "--sizes", 4, "--hosts", "alike")
-    run(
-        *FAKE,
-        *ONCE,
-        *"--kinds bench-strong --sizes 4 --hosts alike --repeats 2".split(),
-        env={"LAYOUT": "other: ranks 0, 1"},
-    )
-    assert [row["hosts"] for row in csv_rows("scaling.csv")] == ["alike", "alike"]
+def test_a_run_continues_on_other_hosts_only_if_they_are_alike():
+    run(*on_hosts("ab"), *SELECTED)
+    assert_refused("add --any-hosts", *on_hosts("cd"), *SELECTED)
+    assert_refused("# slots: 2 2", *on_hosts("cd", 2), *SELECTED, "--any-hosts")
+    run(*on_hosts("cd"), *SELECTED, "--any-hosts", "--repeats", 2)
+    assert column("hosts", "bench") == ["a=0;b=1", "c=0;d=1"]
+
+
+def test_a_launcher_may_place_the_ranks_itself():
+    run(*FAKE, *SELECTED, "--ranks", 7, env={"LAYOUT": "a a a b b a c"})
+    assert column("hosts", "bench") == ["a=0-2+5;b=3-4;c=6"] and Path("scaling.links.csv").exists()
 
 
 @pytest.mark.parametrize(
@@ -214,7 +282,7 @@ def test_a_name_for_the_hosts_permits_other_ones():
     [
         ("unknown option '--rank'", "--rank 2"),
         ("--ranks: '0' is not a positive whole number", "--ranks 0"),
-        ("--sizes: 'big' is not a number of bytes", "--sizes big"),
+        ("--time-budget: '10' is not a time", "--time-budget 10"),
         ("unknown kind 'strong'", "--kinds strong"),
         ("cannot read --hostfile 'none'", "--hostfile none"),
         ("need a command", "--kinds command"),
@@ -224,31 +292,28 @@ def test_a_name_for_the_hosts_permits_other_ones():
         ("--work 3 cannot be divided among 4 ranks", "--ranks 4 --work 3 -- echo {work_per_rank}"),
         ("expected one of {s}, {ms} and {us}", "--time-from took --kinds command-weak -- true"),
         ("--launcher none is only for", "--launcher none"),
-        ("--bench contains -b, which this script sets; use the script's own --sizes", "--bench -b1K"),
-        ("--bench contains --maxbytes", "--bench --maxbytes=1K"),
-        (
-            "--bench contains --format, which this script sets; leave it out",
-            "--bench '-n 3 --limit --format json'",
-        ),
-        ("--train contains --global-batch-size", "--train '--steps 30 --global-batch-size 16'"),
+        ("--bench contains --seconds, which this script sets; use the script's own", "--bench --seconds=1"),
+        ("--bench contains --format, which this script sets; leave it out", "--bench '-n 3 --format json'"),
+        ("--bench contains -d all", "--bench -dall"),
+        ("hosts:2: 'many' slots", "--hostfile hosts"),
     ],
 )
 def test_wrong_options(text, options):
+    Path("hosts").write_text("a\nb slots=many\n")
     assert_refused(text, *FAKE, *shlex.split(options))
+
+
+def test_ranks_in_other_places_than_planned_are_refused():
+    assert_refused("started 2 ranks, but tutti has found 1", *FAKE, *ONCE, env={"FOUND_RANKS": "1"})
+    assert_refused("should have used 2 hosts", *on_hosts("ab"), *ONCE, env={"LAYOUT": "a a"})
 
 
 @pytest.mark.parametrize(
     "text, options, env",
     [
-        ("there are only 1437 samples", ["--kinds", "train-weak", "--batches", 1000], {}),
-        ("with the times of tutti and MPI", ["--kinds", "bench"], {"MPI_US": ""}),
-        (
-            "should have measured 4096 bytes, but has measured 4080",
-            ["--kinds", "bench-strong", "--sizes", "4K"],
-            {"SIZE": "4080"},
-        ),
-        ("batches of 256, but has used 16", ["--kinds", "train-weak"], {"SIZE": "16"}),
-        ("should have started 2 ranks, but tutti has found 1", [], {"FOUND_RANKS": "1"}),
+        ("printed no times", ["--kinds", "bench"], {"NO_ROWS": "1"}),
+        ("there is nothing to measure", ["--kinds", "links"], {}),
+        ("but one job and the report need", ["--time-budget", "19s"], {}),
         (
             "printed nothing like 'took {s}'",
             ["--kinds", "command-weak", "--time-from", "took {s}", "--", "echo", "5"],
@@ -271,7 +336,7 @@ def test_placeholders_and_the_time_from_the_output():
         "echo {ranks} {work} {work_per_rank} {other} >>arguments; printf 'step (all):  %s s\\n' 100 1e-3 "
         ".{work_per_rank} 50"
     )
-    output = run(
+    run(
         *FAKE,
         *("--ranks", "1 3", "--repeats", 1, "--work", 8, "--time-from", "step (all): {s} s", "--", "sh"),
         *("-c", script),
@@ -282,13 +347,12 @@ def test_placeholders_and_the_time_from_the_output():
         "1 8 8 {other}",
         "3 24 8 {other}",
     ]
-    assert text_of("scaling.csv").splitlines()[-4:] == [
-        "command-strong,1,8,1,h=0,,,,,,,,8,800,10,",
-        "command-strong,3,8,1,h=0-2,,,,,,,,6,200,30,",
-        "command-weak,1,8,1,h=0,,,,,,,,8,800,10,",
-        "command-weak,3,8,1,h=0-2,,,,,,,,24,800,30,",
+    assert [(row["size"], row["work"], row["time_us"]) for row in csv_rows("scaling.csv")] == [
+        ("8", "8", "800000"),
+        ("8", "6", "200000"),
+        ("8", "8", "800000"),
+        ("8", "24", "800000"),
     ]
-    assert_line(r"^ +3 +1 +200\.000 \S+ +30 +3\.00 \S+ +100 \S+$", output)
 
 
 @pytest.mark.parametrize(
@@ -326,16 +390,7 @@ def test_a_command_that_starts_its_own_ranks():
     )
     [row] = csv_rows("scaling.csv")
     assert text_of("arguments") == "2\n" and row["hosts"] == socket.gethostname()
-    assert float(row["step_ms"]) >= 50 and float(row["samples_per_s"]) == pytest.approx(
-        1000 / float(row["step_ms"]), rel=1e-4
-    )
-
-
-def test_a_host_file_gives_the_ranks():
-    Path("hosts").write_text("# two kinds\na slots=3 max_slots=9\n\nb:2\nc  # slots=7\n")
-    run(*FAKE, "--hostfile", "hosts", "--repeats", 1, "--kinds", "bench-strong", "--sizes", 4)
-    assert [ranks for _, ranks, _, _ in keys()] == [1, 2, 4, 6]
-    assert all(" --hostfile hosts " in call for call in calls())
+    assert float(row["time_us"]) >= 50_000
 
 
 def start_command(script):
@@ -378,13 +433,13 @@ def test_ctrl_z_pauses_the_job():
     wait_until(lambda: is_stopped(job.pid) and is_stopped(rank), "both stop")
     Path("done").touch()
     job.send_signal(signal.SIGCONT)
-    assert "1 rows measured" in job.finish(0)
+    assert "1 job measured" in job.finish(0)
 
 
 def test_a_child_that_the_script_has_inherited_is_not_ended():
-    run("bash", "-c", 'exec > >(exec cat >copy); exec "$@"', "bash", *FAKE, *ONCE, "--kinds", "bench-strong")
+    run("bash", "-c", 'exec > >(exec cat >copy); exec "$@"', "bash", *FAKE, *ONCE, "--kinds", "bench")
     wait_until(
-        lambda: "3 rows measured" in text_of("copy") and not processes_in("."), lambda: text_of("copy"), 10
+        lambda: "3 jobs measured" in text_of("copy") and not processes_in("."), lambda: text_of("copy"), 10
     )
 
 
@@ -403,208 +458,105 @@ def test_a_terminal_shows_a_bar_and_a_log_does_not():
             while True:
                 shown += os.read(reader, 4096)
     assert re.search(
-        rb"\r\[#{10}\.{10}\] 6/12, \d+ s to go; now bench-weak, 1 ranks", shown
+        rb"\r\[#{8}\.{12}\] 3/7, \d+ s to go; now train-weak local, 2 ranks", shown
     ) and shown.endswith(b"\r\x1b[K")
 
 
-def copy_scripts_without_report():
-    shutil.copytree(SCRIPTS, "scripts", ignore=shutil.ignore_patterns("report"))
-    shutil.copytree(ROOT / "benchmarks", "benchmarks")
+def with_report(script):
+    """Returns the command of a copy of the scripts, which has this one in place of the report."""
+    shutil.copytree(SCRIPTS, "scripts", ignore=shutil.ignore_patterns("report"), dirs_exist_ok=True)
+    shutil.copytree(ROOT / "benchmarks/measuring", "benchmarks/measuring", dirs_exist_ok=True)
+    write_program("scripts/report", script)
+    return ["scripts/scaling/run", *FAKE[2:]]
 
 
-def test_the_model_continues_the_measured_points():
-    copy_scripts_without_report()
-    write_program("scripts/report", "ls *.csv")
-    command = [
-        "scripts/scaling/run",
-        *FAKE[2:],
-        *ONCE,
-        "--kinds",
-        "bench-weak train",
-        "--sizes",
-        "1M",
-        "--batches",
-        32,
-    ]
-    assert "scaling.model.csv" in run(*command, env={"TUTTI_TUNING_FILE": "off"})
-    rows = {(row["kind"], int(row["ranks"])): row for row in csv_rows("scaling.model.csv")}
+def test_predictions_continue_the_measured_points():
+    on_hosts("ab")
+    command = [*with_report("ls *.csv"), "--hostfile", "hosts"]
+    # A long budget also gives the predictions enough time on a busy machine.
+    run(*command, "--time-budget", "10h", env={"TUTTI_TUNING_FILE": "off"})
+    rows = {(row["variant"], int(row["ranks"])): row for row in csv_rows("scaling.model.csv")}
     assert list(rows) == [
-        (kind, ranks)
-        for kind in ("bench-weak", "train-strong", "train-weak")
-        for ranks in (2, 8, 32, 128)
-        if (kind, ranks) != ("train-strong", 128)
+        (variant, ranks) for ranks in (2, 8, 32, 128) for variant in ("selected", "dense", "int8", "local")
     ]
-    # The assumed link carries 1.25 GB/s. The measured step computes for 1.4 ms.
-    assert rows["bench-weak", 128]["bytes"] == str(128 << 20)
-    assert float(rows["bench-weak", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.05)
-    assert float(rows["train-weak", 2]["step_ms"]) == pytest.approx(1.4, rel=0.01)
-    assert float(rows["train-weak", 128]["step_ms"]) > 1.5 > 1 > float(rows["train-strong", 32]["step_ms"])
-    output = run(
-        *command, "--output", "other.csv", "--bench", "--collective allgather", "--train", "--sync gossip"
-    )
-    assert (
-        "no model for bench: the prediction does not cover --collective" in output
-        and "other.model.csv" not in output
-    )
-    output = run(
-        *command, "--output", "third.csv", "--kinds", "bench-weak", "--bench", "-n3 all_gather_perf -w 1"
-    )
-    assert (
-        "no model for bench: the prediction does not cover all_gather_perf\n" in output
-        and "third.model.csv" not in output
-    )
+    assert float(rows["selected", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.05)
+    # An exchange sends twice 102 MB at 1.25 GB/s, after 8 steps of 200 ms.
+    assert float(rows["local", 128]["time_us"]) == pytest.approx(200e3 + 163e3 / 8, rel=0.01)
+    output = run(*command, "--output", "other.csv", "--kinds", "bench", "--bench", "-n3 all_gather_perf")
+    assert "other.model.csv" not in output
 
 
-def test_the_report_comes_last_and_may_fail():
-    copy_scripts_without_report()
-    command = ["scripts/scaling/run", *FAKE[2:], *ONCE, "--kinds", "bench-strong", "--output", "a.b.csv"]
-    write_program("scripts/report", 'echo "report of $* with $(grep -c ^bench "$1") rows"')
-    assert run(*command).endswith("report of a.b.csv --output a.b.html with 3 rows\n")
-    write_program("scripts/report", "echo install matplotlib; exit 1")
-    assert re.search(
-        "all results are in 'a.b.csv', but there is no report.*install matplotlib", run(*command), re.DOTALL
-    )
+def test_the_report_comes_last_and_decides_on_the_baseline():
+    options = [*ONCE, *SELECTED, "--output", "a.b.csv"]
+    output = run(*with_report('echo "report of $* with $(grep -c ^bench "$1") rows"'), *options)
+    assert output.endswith("report of a.b.csv --output a.b.html with 2 rows\n")
+    broken = with_report("echo install matplotlib; exit 1")
+    assert re.search("install matplotlib\n.*all results are in 'a.b.csv'", run(*broken, *options))
+    compared = [*ONCE, *SELECTED, "--baseline", "a.b.csv", "--tolerance", "5%"]
+    run(*broken, *compared, status=1)
+    assert "--baseline a.b.csv --tolerance 5" in run(*with_report("echo $*; exit 3"), *compared, status=3)
+    assert_refused("is also the output", *broken, *compared, "--output", "a.b.csv")
+    assert_refused("launcher:2: expected the header", *broken, "--baseline", "launcher")
 
 
-def test_failed_rows_block_neither_the_others_nor_the_report():
-    copy_scripts_without_report()
-    write_program("scripts/report", "echo report of *.csv")
-    command = [
-        "scripts/scaling/run",
-        *FAKE[2:],
-        *("--ranks", "4 2 1", "--repeats", 1, "--kinds", "train-weak bench-strong", "--sizes", 4),
-        *("--batches", "800"),
-    ]
-    for counts in "3 rows measured, 0 were there, 3 failed", "0 rows measured, 3 were there, 3 failed":
-        output = run(*command, status=1, env={"SLOTS": "2"})
-        assert (
-            counts in output
-            and "not enough slots" in output
-            and "report of scaling.csv scaling.model.csv" in output
-        )
-        assert output.splitlines()[-3:] == [
-            "  train-weak, 4 ranks, size 800, repeat 1",
-            "  bench-strong, 4 ranks, size 4, repeat 1",
-            "  train-weak, 2 ranks, size 800, repeat 1",
-        ]
-        assert keys() == [("train-weak", 1, 800, 1), ("bench-strong", 2, 4, 1), ("bench-strong", 1, 4, 1)]
-
-
-def test_default_batches_beyond_the_data_set_are_skipped():
-    output = run(*FAKE, "--ranks", "11 12", "--repeats", 1, "--kinds", "train")
-    assert (
-        "train-weak, 12 ranks, size 128, repeat 1: skipped, since the batch is 1536, but there are only "
-        "1437 samples" in output
-    )
-    assert (
-        "3 rows measured, 0 were there, 1 skipped\n" in output
-        and "--global-batch-size 1536" not in text_of("calls")
-    )
+def test_failed_jobs_block_neither_the_others_nor_the_report():
+    command = [*with_report("echo report"), "--ranks", "4 2", "--kinds", "bench"]
+    for counts in "2 jobs measured, 0 were there, 5 failed", "0 jobs measured, 2 were there, 5 failed":
+        output = run(*command, status=1, env={"SLOTS": "2", "FAILING": "*ring*"})
+        assert counts in output and "not enough slots" in output and "\nreport\n" in output
+        assert output.endswith("  bench tree, 4 ranks\n  bench ring, 2 ranks\n")
+        assert keys() == [("bench", "selected", 2), ("bench", "tree", 2)]
+        assert column("note", "failed") == ["this command failed with exit status 1", "out of memory sorry"]
 
 
 def batch_job(folder, *options):
     """Returns the command that runs a copy of job.sbatch, as Slurm does."""
     shutil.copy(SCRIPTS / "scaling/job.sbatch", "job")
+    write_program("bin/scontrol", "echo n1 n2 n3")
+    write_program("bin/srun", f'cd {folder} && exec ./launcher "$@"')
     return [
         "env",
         f"PATH={folder}/bin:{os.environ['PATH']}",
-        *("SLURM_JOB_ID=7", "SLURM_NTASKS=2"),
+        *("SLURM_JOB_ID=7", "SLURM_JOB_NODELIST=n[1-3]", "SLURM_TASKS_PER_NODE=2(x2),1"),
         f"SLURM_SUBMIT_DIR={ROOT}",
         f"CSV={folder}/scaling.csv",
         *"bash job --no-report --launcher-args --mpi=pmix".split(),
-        *options,
+        *("--tutti", folder / "tutti", *options),
     ]
 
 
-def test_a_slurm_job_uses_srun_and_its_tasks(folder):
-    write_program("bin/srun", f'cd {folder} && exec ./launcher "$@"')
-    output = run(
-        *batch_job(
-            folder,
-            *("--tutti", folder / "tutti", "--repeats", 1, "--kinds", "bench-strong train-weak"),
-            *"--sizes 4K --batches 32".split(),
-        )
-    )
+def test_a_slurm_job_uses_srun_and_its_nodes(folder):
+    run(*batch_job(folder, *SELECTED))
     assert text_of("job").count("\n#SBATCH --signal=B:USR1@60\n") == 1
-    assert {ranks for _, ranks, _, _ in keys()} == {1, 2}
-    assert "\n# launcher: srun --mpi=pmix\n" in text_of("scaling.csv") and "efficiency %" in output
-    start = f"-n 2 --mpi=pmix {folder}/tutti"
-    assert f"{start} bench -b 4096 -e 4096 --compare mpi --format csv" in calls()
-    assert (
-        f"{start} train --global-batch-size 64 --output-dir {folder}/scaling.csv.work/train --overwrite "
-        in text_of("calls")
-    )
-    assert text_of("calls").count(" bench -b 4096 ") == 2
+    assert column("hosts", "bench") == ["n1=0-1;n2=2-3;n3=4", "n1=0-1", "n1=0-1;n2=2-3"]
+    assert "\n# launcher: srun --mpi=pmix\n" in text_of("scaling.csv")
+    assert calls()[-1].startswith("-n 4 --nodes=2 --nodelist=n1,n2 --ntasks-per-node=2 ")
 
 
-def test_summary_of_known_numbers():
-    # Both 4 and 2 ranks took longer in the second repeat.
-    Path("known.csv").write_text(f"""# bench: -n 3
-{HEADER}
-train-strong,2,64,1,h=0-1,400,10,9,11,20,2,1,64,1.0,64000.0,10.0
-train-strong,2,64,2,h=0-1,400,10,9,11,30,3,1,64,2.0,32000.0,10.0
-train-strong,4,64,1,h=0-3,400,10,9,11,10,1,1,64,0.8,80000.0,30.0
-train-strong,4,64,2,h=0-3,400,10,9,11,20,2,1,64,1.25,51200.0,50.0
-bench-strong,16,4096,1,h=0-15,4096,10,9,11,10,1,1.5,,,,
-bench-strong,2,4096,1,h=0-1,4096,5,4,6,10,2,1.5,,,,
-""")
-    lines = [" ".join(line.split()) for line in run(SUMMARY, "known.csv").splitlines()]
-    assert lines[0] == "# bench: -n 3"
-    assert (
-        "4 2 1.025 (0.800..1.250) 65600 1.43 (1.25..1.60) 71 (62..80) 40 10.0 (10.0..10.0) 1.50 (1.00..2.00)"
-        in lines
-    )
-    assert lines[-2] == "2 1 4096 5.00 (5.00..5.00) 4.00..6.00 10.00 (10.00..10.00) 2.00 (2.00..2.00) 1.50"
-    assert lines[-1].startswith("16 ")
+def test_a_signal_that_only_the_ranks_of_a_slurm_job_receive(folder):
+    run(*batch_job(folder, "--kinds", "command-weak", "--", "sh", "-c", "kill -USR1 $$"), status=75)
+    assert csv_rows("scaling.csv") == []
 
 
-def test_real_measurement(folder):
+def test_real_measurement_by_an_installed_tutti(folder):
+    run("cmake", "--install", BUILD, "--prefix", "installed")
     # As the Python of a virtual environment does, this program hides one in /usr/bin.
     write_program("bin/tac", "echo $RANK $LOCAL_RANK $WORLD_SIZE $MASTER_ADDR $MASTER_PORT >>variables")
-    run(
-        *RUN,
-        *"--ranks 3 --repeats 1".split(),
-        *("--kinds", "bench-strong train-strong command-weak", "--sizes", "4K", "--batches", 32),
-        *("--bench", "-n 3 --collective allgather", "--train", "--model none --steps 60"),
+    output = run(
+        *("installed/bin/tutti-scaling", "--ranks", 3, "--kinds", "bench train command-weak"),
+        *("--bench", "-e 4K -n 3 --collective allgather", "--parameters", "10K", "--compute", "1ms"),
         *"--torchrun-variables -- tac".split(),
         env={"PATH": f"{folder}/bin:{os.environ['PATH']}"},
     )
     host, csv = socket.gethostname(), text_of("scaling.csv")
-    assert_line(rf"^bench-strong,3,4096,1,{host}=0-2,4092(,[0-9.]+){{6}},,,,$", csv)
-    assert_line(rf"^train-strong,3,32,1,{host}=0-2,2600(,[0-9.]+){{6}},32(,[0-9.]+){{3}}$", csv)
+    assert_line(rf"^bench,selected,3,1,{host}=0-2,4092(,[-0-9.e]+){{4}},[^,]*MPI[^,]*,[0-9.]+,", csv)
+    assert column("variant", "train-weak") == ["dense", "int8", "local"]
+    assert min(map(float, column("time_us", "train-weak"))) >= 1000
     assert sorted(text_of("variables").splitlines()) == [f"{rank} {rank} 3 {host} 29500" for rank in range(3)]
-    assert "efficiency %" in run(SUMMARY, "scaling.csv")
+    assert "wrote scaling.html" in output
 
 
-@pytest.mark.parametrize(
-    "text, options",
-    [
-        ("MPI has no data type for f16", ["--kinds", "bench-strong", "--bench", "-d f16"]),
-        ("unknown option --modle", ["--kinds", "train-weak", "--train", "--modle 3"]),
-    ],
-)
-def test_real_failures_show_the_command_and_its_output(text, options):
-    output = run(*RUN, *ONCE, *options, status=1)
-    assert text in output
-    assert_line(r"run-mpi 2 \S*tutti (bench|train) ", output)
-    assert keys() == []
-
-
-def test_real_training_stops_with_a_checkpoint():
-    job = Background(*RUN, *ENDLESS_TRAINING)
-    job.wait_for("scaling.csv.work/train/metrics.jsonl", '"epoch":1')
-    job.terminate()
-    assert "with a checkpoint in 'scaling.csv.work/train'" in job.finish(75)
-    assert Path("scaling.csv.work/train/checkpoint.tutti").stat().st_size > 0
-    assert keys() == []
-
-
-def test_real_signal_that_only_the_ranks_of_a_slurm_job_receive(folder):
-    write_program(
-        "bin/srun", f'echo $$ >{folder}/srun.pid; unset ${{!SLURM_*}}; exec {SCRIPTS}/run-mpi "$2" "${{@:4}}"'
-    )
-    job = Background(*batch_job(folder, "--tutti", TUTTI, *ENDLESS_TRAINING))
-    job.wait_for("scaling.csv.work/train/metrics.jsonl", '"epoch":1')
-    os.kill(int(text_of("srun.pid")), signal.SIGUSR1)
-    job.finish(75)
-    assert keys() == []
+def test_real_failures_show_the_command_and_its_output():
+    output = run(*RUN, *ONCE, "--kinds", "bench", "--bench", "--algorithm rign", status=1)
+    assert_line(rf"run-mpi 2 {TUTTI} bench ", output)
+    assert keys() == [] and "rign" in column("note", "failed")[0]

@@ -42,8 +42,8 @@ def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
     )
     job = [
         *"scripts/scaling/job.sbatch --launcher-args --mpi=pmix --repeats 1".split(),
-        *("--kinds", "bench-strong command train", "--sizes", "4K", "--bench", "-n 3"),
-        *("--train", "--model 64 --steps 40", "--work", 8, "--time-from", "took {ms} ms", "--", "sh"),
+        *("--kinds", "bench train command", "--bench", "-e 4K -n 3", "--parameters", "10K"),
+        *("--compute", "1ms", "--work", 8, "--time-from", "took {ms} ms", "--", "sh"),
         *("-c", command),
     ]
     Path("hang").touch()
@@ -62,17 +62,15 @@ def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
     Path("hang").unlink()
     sbatch("--wait", *job)
     print(text_of("job.out"))
-    assert "scaling.csv: 7 rows measured, 3 were there" in text_of("job.out")
+    assert "scaling.csv: 5 jobs measured, 6 were there" in text_of("job.out")
     rows = csv_rows("scaling.csv")
-    assert rows[:3] == first_part
-    assert [(row["kind"], row["ranks"]) for row in rows] == [
-        (kind, ranks)
-        for kind in ("bench-strong", "command-strong", "command-weak", "train-strong", "train-weak")
-        for ranks in "12"
-    ]
+    assert rows[: len(first_part)] == first_part
+    assert {(row["kind"], row["ranks"]) for row in rows} == {("bench", "2")} | {
+        (kind, ranks) for kind in ("train-weak", "command-strong", "command-weak") for ranks in "12"
+    }
     assert "\n# launcher: srun --mpi=pmix\n" in text_of("scaling.csv")
     for subject in "allreduce", "the command", "training":
-        assert f'<img alt="Strong scaling of {subject}' in text_of("scaling.html")
+        assert re.search(f'<img alt="[^"]*{subject}', text_of("scaling.html"), re.IGNORECASE)
 
 
 def test_scaling_stops_before_the_time_limit(sbatch):

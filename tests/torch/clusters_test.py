@@ -3,8 +3,6 @@
 import contextlib
 import os
 import re
-import shutil
-import subprocess
 import sys
 
 import pytest
@@ -13,6 +11,7 @@ from launch_test import JOB, result_in
 from launchers import UCX
 from network import Hosts
 from programs import ANY_FAILURE, BUILD, ROOT, TUTTI, Background, assert_lines, from_conda_forge, mpirun, run
+from slurm import slurm_on
 
 pytestmark = [
     pytest.mark.long("torch-clusters"),
@@ -22,27 +21,6 @@ pytestmark = [
 ]
 TRAIN = [TUTTI, "train", "--steps", 40, "--output-dir", ""]
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
-
-
-@contextlib.contextmanager
-def slurm_on(hosts):
-    """Yields the variables for the clients of a real Slurm."""
-    if not shutil.which("slurmctld"):
-        pytest.skip("needs Slurm: scripts/setup --slurm")
-    hosts.folder.chmod(0o755)  # for the user munge
-    script = """source "$1"; on_host() { on_simulated_host "$@"; }; address_of() { echo "10.94.0.${1#h}"; }
-                trap stop_slurm EXIT
-                start_slurm "$TUTTI_TEST_HOSTS/slurm" h1 h2 >&2 </dev/null && echo started && read -r"""
-    with subprocess.Popen(
-        ["bash", "-c", script, "bash", ROOT / "tests/support/slurm.sh"],
-        cwd="/",
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-        env=os.environ | {"TUTTI_TEST_HOSTS": str(hosts.folder)},
-    ) as services:
-        assert services.stdout.readline() == "started\n"
-        yield {"SLURM_CONF": hosts.folder / "slurm/slurm.conf"}
 
 
 @contextlib.contextmanager

@@ -1,0 +1,157 @@
+"""The hosts of a scaling run, and the commands that start ranks on some of them."""
+
+import itertools
+import os
+import re
+import shlex
+from dataclasses import dataclass, field
+
+from measuring.command_line import Failure, words
+from measuring.jobs import mpirun
+
+PROBES_AT_ONCE = 64  # each is a launcher on this machine
+
+
+@dataclass
+class Host:
+    name: str  # as the launcher knows it
+    slots: int = 0
+    lines: list[str] = field(default_factory=list)  # of a host file
+
+
+def read_hostfile(path):
+    """Reads lines such as "node1 slots=4" of Open MPI and "node1:4" of MPICH.
+
+    A line without a number has one slot. The lines of a host add up, as in the node files of PBS.
+    """
+    try:
+        lines = [line.partition("#")[0].strip() for line in path.read_text(errors="replace").splitlines()]
+    except OSError as error:
+        raise Failure(f"cannot read --hostfile '{path}': {error.strerror}") from None
+    hosts = {}
+    for number, line in enumerate(lines, 1):
+        if not line:
+            continue
+        name, slots = line.split()[0], "1"
+        if name.count(":") == 1:  # an IPv6 address has more
+            name, slots = name.split(":")
+        elif match := re.search(r"\s(?:slots|cpu|count)\s*=\s*(\S*)", line):
+            slots = match[1]
+        if not re.fullmatch("[1-9][0-9]*", slots):
+            raise Failure(f"{path}:{number}: '{slots}' slots; expected a line such as 'node1 slots=4'")
+        host = hosts.setdefault(name, Host(name))
+        host.slots += int(slots)
+        host.lines.append(line)
+    if not hosts:
+        raise Failure(f"--hostfile '{path}' has no host; expected lines such as 'node1 slots=4'")
+    return list(hosts.values())
+
+
+def read_allocation(runner):
+    """Returns the hosts of the Slurm job. Slurm writes their tasks like "4(x3),2"."""
+    nodes, tasks = os.environ["SLURM_JOB_NODELIST"], os.environ.get("SLURM_TASKS_PER_NODE", "")
+    names = runner.run(["scontrol", "show", "hostnames", nodes]).require_success().output.split()
+    slots = [
+        int(count)
+        for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks)
+        for _ in range(int(times or 1))
+    ]
+    if len(slots) != len(names):
+        raise Failure(
+            f"the Slurm job has the nodes {nodes}, but SLURM_TASKS_PER_NODE is '{tasks}'; "
+            "run this script under sbatch or salloc, not under srun"
+        )
+    return [Host(name, count, [name] * count) for name, count in zip(names, slots)]
+
+
+def doubling_to(limit):
+    """Returns 1, 2, 4 and so on, and `limit`."""
+    return [*(2**power for power in range(limit.bit_length()) if 2**power < limit), limit]
+
+
+def slots_of(hosts):
+    return sum(host.slots for host in hosts)
+
+
+class Cluster:
+    """`hosts` has those that still work. Without a host file or a Slurm job it is empty, and the launcher
+    places the ranks, normally on this machine."""
+
+    def __init__(self, options, runner, folder):
+        self.options = options
+        self.runner = runner
+        self.folder = folder
+        self.hosts = []
+        if options.hostfile:
+            self.hosts = read_hostfile(options.hostfile)
+        elif os.environ.get("SLURM_JOB_NODELIST"):
+            self.hosts = read_allocation(runner)
+        if self.hosts and options.ranks and max(options.ranks) > slots_of(self.hosts):
+            raise Failure(
+                f"--ranks has {max(options.ranks)}, but the hosts have {slots_of(self.hosts)} slots"
+            )
+
+    def rank_counts(self):
+        """Returns those of --ranks; or else fills the first host, and then takes 2, 4, … and all hosts."""
+        if self.options.ranks:
+            return sorted(self.options.ranks)
+        return doubling_to(self.hosts[0].slots) + [
+            slots_of(self.hosts[:count]) for count in doubling_to(len(self.hosts))[1:]
+        ]
+
+    def hosts_for(self, ranks):
+        """Returns the first hosts that have this many slots."""
+        first_ranks = itertools.accumulate((host.slots for host in self.hosts), initial=0)
+        return [host for host, first in zip(self.hosts, first_ranks) if first < ranks]
+
+    def launch_command(self, ranks, hosts):
+        """Returns the words before a command that shall run as this many ranks on these hosts."""
+        launcher, more = words(self.options.launcher), words(self.options.launcher_args)
+        if launcher == ["none"]:
+            return []
+        start = mpirun(ranks) if launcher == ["mpirun"] else [*launcher, "-n", ranks]
+        if not hosts:
+            return [*start, *more]
+        if ranks > slots_of(hosts):
+            raise Failure(f"the remaining hosts have only {slots_of(hosts)} slots")
+        if os.path.basename(launcher[0]) == "srun":
+            return [
+                *start,
+                f"--nodes={len(hosts)}",
+                f"--nodelist={','.join(host.name for host in hosts)}",
+                f"--ntasks-per-node={min(ranks, max(host.slots for host in hosts))}",
+                "--kill-on-bad-exit=1",
+                *more,
+            ]
+        file = self.folder / f"{len(hosts)}-hosts-from-{self.hosts.index(hosts[0])}"
+        file.write_text("".join(f"{line}\n" for host in hosts for line in host.lines))
+        # Open MPI would give a line without a number a slot for each core. Intel MPI ignores the numbers of
+        # a -hostfile, but all launchers follow those of a -machinefile.
+        one_slot = ["OMPI_MCA_orte_set_default_slots=1", "PRTE_MCA_prte_set_default_slots=1"]
+        return ["env", *one_slot, *start, "-machinefile", file, *more]
+
+    def drop_lost_hosts(self, ranks, seconds):
+        """After a job of this many ranks has failed, removes and returns the hosts that cannot start tutti
+        within `seconds`. If no host can, the launcher is at fault, and all hosts stay."""
+        probed = self.hosts[: len(self.hosts_for(ranks)) + 2]  # the others show that the launcher works
+        if len(probed) < 2:
+            return []
+        lost = []
+        for first in range(0, len(probed), PROBES_AT_ONCE):
+            # A host gets a second chance, since many launchers at once can get in each other's way.
+            silent = self.silent_among(probed[first : first + PROBES_AT_ONCE], seconds)
+            lost += self.silent_among(silent, seconds) if silent else []
+        if lost == probed:
+            return []
+        self.hosts = [host for host in self.hosts if host not in lost]
+        return lost
+
+    def silent_among(self, hosts, seconds):
+        """Probes all hosts at the same time, so that dead ones cost one timeout together."""
+        commands = [[*self.launch_command(1, [host]), self.options.tutti, "--version"] for host in hosts]
+        script = "".join(
+            f"({shlex.join(map(str, command))} 2>&1 | grep '^tutti [0-9]' | sed 's/.*/{number}/') & "
+            for number, command in enumerate(commands)
+        )
+        answers = self.runner.run(["sh", "-c", f"{script}wait"], timeout=seconds).output.split()
+        return [host for number, host in enumerate(hosts) if str(number) not in answers]

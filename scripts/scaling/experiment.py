@@ -1,0 +1,269 @@
+"""Starts the jobs of a scaling run, and turns their output into rows."""
+
+import itertools
+import math
+import os
+import re
+import shlex
+import signal
+import socket
+import time
+from typing import NamedTuple
+
+import user_command
+from measuring.command_line import Stopped, options_in, words
+from measuring.results import bench_rows, csv_lines, group_by, json_in
+from plan import ALGORITHMS, TRAINING_VARIANTS, counted, is_allreduce
+
+MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
+MIN_STEPS = 5  # that a job should have time for, including its warm-up
+
+
+class Model(NamedTuple):
+    """The synthetic model."""
+
+    parameters: int
+    compute_ms: float  # of a step on a rank
+
+    def __str__(self):
+        return f"{self.parameters:,} parameters and {self.compute_ms:g} ms of computing in a step"
+
+
+DEFAULT_MODEL = Model(25_600_000, 200)  # the size of ResNet-50
+
+
+def requested_model(options):
+    compute_ms = 1000 * options.compute if options.compute else DEFAULT_MODEL.compute_ms
+    return Model(options.parameters or DEFAULT_MODEL.parameters, compute_ms)
+
+
+def ranks_by_host(info):
+    places = group_by(info["layout"], lambda place: place["host"])
+    return {host: [place["rank"] for place in group] for host, group in places.items()}
+
+
+def layout_text(info):
+    """Returns which ranks run where, like "h1=0-2+5;h2=3-4"."""
+
+    def ranges(ranks):
+        for _, pairs in itertools.groupby(enumerate(ranks), lambda pair: pair[1] - pair[0]):
+            first, *others = (rank for _, rank in pairs)
+            yield f"{first}-{others[-1]}" if others else str(first)
+
+    return ";".join(f"{host}={'+'.join(ranges(ranks))}" for host, ranks in ranks_by_host(info).items())
+
+
+class Experiment:
+    """The methods `measure_…` return the rows of a job, without the columns that identify the job."""
+
+    def __init__(self, options, runner, cluster, results):
+        self.options = options
+        self.runner = runner
+        self.cluster = cluster
+        self.results = results
+        self.infos = {}  # by rank count, until a host is lost
+        self.start_seconds = 0.0  # the longest time of `tutti info`
+        self.deadline = math.inf  # on the monotonic clock
+        self.model = None
+
+    def launch(self, ranks, command, timeout=math.inf):
+        start = self.cluster.launch_command(ranks, self.cluster.hosts_for(ranks))
+        result = self.runner.run([*start, *command], timeout=min(timeout, self.deadline - time.monotonic()))
+        # Slurm may signal only the ranks. run-mpi and `tutti train` then exit with 75.
+        if result.status in (os.EX_TEMPFAIL, 128 + signal.SIGUSR1) and not result.timed_out:
+            raise Stopped()
+        if result.status != 0 and os.environ.get("SLURM_JOB_ID"):
+            self.runner.raise_if_signaled(seconds=2)  # scancel ends the ranks before it signals this script
+        return result.require_success()
+
+    def info(self, ranks):
+        """Returns what `tutti info` says in a job of this size."""
+        if ranks not in self.infos:
+            timeout = 30 + 3 * self.start_seconds if self.start_seconds else 120 + ranks / 10
+            result = self.launch(ranks, [self.options.tutti, "info", "--json"], timeout)
+            info, hosts = json_in(result), self.cluster.hosts_for(ranks)
+            if self.options.launcher != "none":
+                if info["ranks"] != ranks:
+                    raise result.failure(
+                        f"should have started {ranks} ranks, but tutti has found {info['ranks']}. Its MPI "
+                        "may not work with this launcher; for srun, try --launcher-args --mpi=pmix"
+                    )
+                if hosts and len(ranks_by_host(info)) != len(hosts):
+                    raise result._replace(output=layout_text(info)).failure(
+                        f"should have used {counted(len(hosts), 'host')}. Check that each host is listed "
+                        "under one name, and has a host name of its own"
+                    )
+            self.infos[ranks] = info
+            self.start_seconds = max(self.start_seconds, result.seconds)
+        return self.infos[ranks]
+
+    def node_ranks(self):
+        """Returns how many ranks fill the first host."""
+        if self.cluster.hosts:
+            return self.cluster.hosts[0].slots
+        return len(next(iter(ranks_by_host(self.infos[max(self.infos)]).values())))
+
+    def settings(self, hosts):
+        """Returns what a file must share with this run to be continued. `hosts` includes lost ones."""
+        options, info = self.options, self.infos[max(self.infos)]
+        checksum = self.runner.run(["cksum", options.tutti]).require_success().output.split()[0]
+        variables = dict(info["variables set"] or {})
+        variables.pop("TUTTI_BUILD", None)  # selects the program, and is not a setting of it
+        variables |= {
+            name: value
+            for name, value in os.environ.items()
+            if re.match("(OMPI_MCA|PRTE_MCA|UCX|NCCL)_", name)
+        }
+        settings = {
+            "program": f"tutti {info['version']}, {info['build']}, checksum {checksum}",
+            "MPI": info["MPI"],
+            "launcher": f"{options.launcher} {options.launcher_args}",
+            "hosts": " ".join(host.name for host in hosts) or socket.gethostname(),
+            "slots": " ".join(str(host.slots) for host in hosts),
+            "device": options.device,
+            "bench": options.bench,
+            "train": str(requested_model(options)) if options.parameters or options.compute else "",
+            "variables": " ".join(f"{name}={value}" for name, value in sorted(variables.items())) or "none",
+        }
+        if options.command:
+            settings["command"] = shlex.join(options.command) + (
+                " (with --torchrun-variables)" if options.torchrun_variables else ""
+            )
+            settings["time from"] = options.time_from or "launch to end"
+        return settings
+
+    def measure(self, job, timetable):
+        """Runs a job, saves its results, and returns a line about them."""
+        info = self.info(job.ranks)
+        if job.program == "links":
+            return self.measure_links(job, timetable)
+        if job.program == "bench":
+            rows = self.measure_collective(job, timetable)
+            last = rows[-1]
+            text = f"{float(last['busbw_GBps']):.3g} GB/s at {int(last['size']) / 2**20:.4g} MiB"
+            if last["library_us"]:
+                ratio = float(last["library_us"]) / float(last["time_us"])
+                text += f", {ratio:.2f} times as fast as {last['library']}"
+        else:
+            rows = (
+                self.measure_training(job, timetable)
+                if job.program == "train"
+                else user_command.measure(self, job)
+            )
+            what = "a step" if job.program == "train" else f"work {rows[0]['work']}"
+            text = f"{what} in {float(rows[0]['time_us']) / 1000:.6g} ms"
+        hosts = socket.gethostname() if self.options.launcher == "none" else layout_text(info)
+        self.results.add(job, [{"hosts": hosts, **row} for row in rows])
+        return text
+
+    def bench(self, job, timetable, arguments, prefix=(), may_be_long=False):
+        """With `may_be_long`, the user has chosen a size, of which even one sample may take any time."""
+        command = [
+            *(self.options.tutti, "bench", "--format", "csv", "--device", self.options.device),
+            *("--seconds", f"{timetable.measuring(job):.3g}", *arguments),
+        ]
+        return self.launch(
+            job.ranks, [*prefix, *command], math.inf if may_be_long else timetable.timeout(job)
+        )
+
+    def measure_links(self, job, timetable):
+        result = self.bench(job, timetable, ["--links"])
+        lines = csv_lines(result.output, "sender")
+        if len(lines) < 2:
+            raise result.failure("printed no links")
+        self.results.write(
+            self.results.links_path, "".join(f"{line}\n" for line in [f"# ranks: {job.ranks}", *lines])
+        )
+        rates = [8 * rate for rate in self.results.link_column("GBps")]
+        return f"{min(rates):.3g} to {max(rates):.3g} Gbit/s"
+
+    def comparisons(self, job):
+        """Returns the options that add the site's library and the limit of the memory, where they apply."""
+        info, given = self.info(job.ranks), options_in(self.options.bench)
+        if self.options.device == "cuda":
+            return ["--compare", "nccl"] if info["NCCL"][:1].isdigit() else []
+        if "--emulate-link" in given or "TUTTI_EMULATE_LINK" in os.environ:
+            return []
+        mpi_lacks_type = re.search("16|half", given.get("-d", "") + given.get("--datatype", ""))
+        has_mpi = info["MPI"] != "none" and not mpi_lacks_type
+        in_memory = len(ranks_by_host(info)) == 1 and info["paths"].startswith("shared memory")
+        return (["--compare", "mpi"] if has_mpi else []) + (
+            ["--limit"] if in_memory and is_allreduce(self.options.bench) else []
+        )
+
+    def measure_collective(self, job, timetable):
+        prefix = []
+        if job.variant == "selected":
+            variant = self.comparisons(job)
+        elif self.options.device == "cuda":
+            prefix, variant = ["env", f"NCCL_ALGO={ALGORITHMS[job.variant][1]}"], ["--algorithm", "nccl"]
+        else:
+            variant = ["--algorithm", ALGORITHMS[job.variant][0]]
+        # Of an option that is given twice, tutti takes the last value, so the user can replace these sizes.
+        arguments = ["-b", "1K", "-e", "auto", "-f", 4, *variant, *words(self.options.bench)]
+        has_sizes = options_in(self.options.bench).keys() & {"-b", "--minbytes", "-n", "--iters"}
+        result = self.bench(job, timetable, arguments, prefix, may_be_long=has_sizes)
+        names = {"size": "bytes", "time_us": "median_us", "library": "mpi_library", "library_us": "mpi_us"}
+        names |= {name: name for name in ("p1_us", "p99_us", "busbw_GBps", "min_link_bytes", "limit_us")}
+        rows = bench_rows(result.output)
+        if not rows or set(names.values()) - rows[0].keys():
+            raise result.failure("printed no times")
+        # Sizes below an element for each rank are rounded up, and may then be equal.
+        by_size = {row["bytes"]: row for row in rows}
+        return [{column: row[name] for column, name in names.items()} for row in by_size.values()]
+
+    def choose_model(self, job, timetable):
+        """Returns the requested model, that of earlier rows, or else the default one, halved until it fits.
+
+        Its compute time shrinks with its size, which keeps the ratio of communication to computing.
+        """
+        model = requested_model(self.options)
+        if self.options.parameters or self.options.compute:
+            return model
+        earlier = [*self.results.rows, *self.options.baseline_rows]
+        parameters = next((int(row["size"]) for row in earlier if row["kind"].startswith("train")), None)
+        if not parameters:
+            info = self.infos[max(self.infos)]
+            ranks = max(map(len, ranks_by_host(info).values()))
+            by_memory = info["memory limit"]["available"] / 2 / ranks / MODEL_BYTES_PER_PARAMETER
+            seconds = model.compute_ms / 1000 / model.parameters + 4 * self.allreduce_seconds_per_byte(info)
+            by_time = timetable.measuring(job) / MIN_STEPS / seconds
+            parameters = model.parameters
+            while parameters > max(min(by_memory, by_time), 100_000):
+                parameters //= 2
+        return Model(parameters, model.compute_ms * parameters / model.parameters)
+
+    def allreduce_seconds_per_byte(self, info):
+        """Returns the worst figure that is known so far."""
+        link_rates = [1e9 * rate for rate in self.results.link_column("GBps")] or [
+            1e6 / 8 * info["links"][ends]["Mbps"] for ends in ("nodes", "sites") if ends in info["links"]
+        ]
+        selected = [row for row in self.results.rows if row["variant"] == "selected"]
+        largest = [rows[-1] for rows in group_by(selected, lambda row: row["ranks"]).values()]
+        measured = (
+            [] if self.options.bench else [1e-6 * float(row["time_us"]) / int(row["size"]) for row in largest]
+        )
+        return max([0, *measured, *(2 / rate for rate in link_rates if rate)])
+
+    def measure_training(self, job, timetable):
+        if not self.model:
+            self.model = self.choose_model(job, timetable)
+            if self.model != requested_model(self.options):
+                self.runner.progress.print(f"To fit the time and the memory, the model has {self.model}.")
+        # In strong scaling, all jobs divide the work of one full node.
+        work = job.ranks if job.is_weak else self.node_ranks()
+        compute = f"{self.model.compute_ms * work / job.ranks:.6f}ms"
+        variant = TRAINING_VARIANTS[job.variant]
+        result = self.bench(
+            job,
+            timetable,
+            ["--parameters", self.model.parameters, "--compute", compute, *variant],
+            may_be_long=bool(self.options.parameters or self.options.compute) or work > job.ranks,
+        )
+        rows = bench_rows(result.output, "parameters")
+        if len(rows) != 1:
+            raise result.failure("did not print the time of a step")
+        [row] = rows
+        note = f"--sync {row['method']}" if "--sync" in variant else " ".join(variant)
+        times = {"time_us": row["step_us"], "compute_us": row["compute_us"]}
+        return [{"size": row["parameters"], **times, "work": work, "note": note}]

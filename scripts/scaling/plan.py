@@ -1,0 +1,124 @@
+"""Which jobs a scaling run has, in which order, and how long they may take."""
+
+import re
+from typing import NamedTuple
+
+from measuring.command_line import Failure, options_in
+from measuring.progress import duration
+
+# The algorithms that are measured beside tutti's own selection, with their names in tutti and in NCCL.
+ALGORITHMS = {"ring": ("ring", "Ring"), "tree": ("double_tree", "Tree")}
+TRAINING_VARIANTS = {"dense": [], "int8": ["--codec", "int8"], "local": ["--sync", "local"]}
+
+# How long a job of `tutti bench` measures: by default, and the range that a time budget can give it.
+DEFAULT_SECONDS, MIN_SECONDS, MAX_SECONDS = 8.0, 1.0, 60.0
+LINKS_SHARE = 6  # the links get as much time as this many other jobs
+MARGIN = 1.25  # for allocating buffers, for a last sample, and for starts that are slower than the first
+REPORT_SECONDS = 20  # half of them for predictions
+
+
+class Job(NamedTuple):
+    """One launch. Its rows are written together, so it is also the unit in which a run resumes."""
+
+    kind: str
+    variant: str
+    ranks: int
+    repeat: int = 1
+    work: int = 0  # only for the user's command
+
+    @property
+    def program(self):
+        """links, bench, train or command."""
+        return self.kind.partition("-")[0]
+
+    @property
+    def is_weak(self):
+        return self.kind.endswith("-weak")
+
+    @property
+    def name(self):
+        return f"{self.kind} {self.variant or self.work or ''}".strip()
+
+    def __str__(self):
+        return f"{self.name}, {counted(self.ranks, 'rank')}" + (
+            f", repeat {self.repeat}" if self.repeat > 1 else ""
+        )
+
+
+def counted(count, noun):
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def is_allreduce(bench_options):
+    """Whether `tutti bench` measures an allreduce with these options."""
+    given = options_in(bench_options)
+    names = [name for name in given if "_perf" in name] + [given.get("--collective", "allreduce")]
+    return all(re.search("all_?reduce", name) for name in names)
+
+
+def jobs_of(options, rank_counts, node_ranks):
+    """Returns the jobs, the most telling ones first, since time may run out.
+
+    `node_ranks` fill the first host. Repeats are the outermost loop, so a change of the machine's speed
+    affects all jobs equally.
+    """
+    most = max(rank_counts)
+    counts = sorted(rank_counts, key=lambda ranks: (ranks != most, ranks != node_ranks, -ranks))
+    full = [ranks for ranks in counts if ranks >= min(node_ranks, most)]
+    jobs = []
+    for kind in options.kinds:
+        if kind == "bench":
+            jobs += [Job(kind, "selected", ranks) for ranks in counts if ranks > 1]
+        elif kind.startswith("train"):
+            jobs += [Job(kind, variant, ranks) for ranks in full for variant in TRAINING_VARIANTS]
+            jobs += [Job(kind, "dense", ranks) for ranks in counts if ranks not in full]
+        elif kind.startswith("command"):
+            jobs += [Job(kind, "", ranks, work=work) for work in options.work for ranks in rank_counts]
+    compares_algorithms = is_allreduce(options.bench) and "--algorithm" not in options_in(options.bench)
+    if "bench" in options.kinds and compares_algorithms:
+        jobs += [Job("bench", name, ranks) for ranks in full if ranks > 1 for name in ALGORITHMS]
+    # The limit of a collective follows from the links.
+    has_links = most > node_ranks and {"links", "bench"} & set(options.kinds)
+    return ([Job("links", "", most)] if has_links else []) + [
+        job._replace(repeat=repeat) for repeat in range(1, options.repeats + 1) for job in jobs
+    ]
+
+
+def share_of(job):
+    return {"links": LINKS_SHARE, "command": 0}.get(job.program, 1)
+
+
+class Timetable:
+    """Divides the time among `jobs`.
+
+    `start_seconds` is what a job on all hosts needs to start and end. `budget` is the remaining time in
+    seconds, or None.
+    """
+
+    def __init__(self, jobs, start_seconds, budget):
+        self.start_seconds = start_seconds
+        # One more launch for each rank count finds out where the ranks are.
+        starts = (len(jobs) + len({job.ranks for job in jobs})) * start_seconds
+        shares = sum(map(share_of, jobs))
+        self.unit = DEFAULT_SECONDS
+        if budget is not None and shares:
+            fitting = ((budget - REPORT_SECONDS) / MARGIN - starts) / shares
+            has_commands = not all(map(share_of, jobs))  # which get the rest of the time
+            self.unit = min(max(fitting, MIN_SECONDS), DEFAULT_SECONDS if has_commands else MAX_SECONDS)
+        self.total_seconds = MARGIN * (starts + shares * self.unit) + REPORT_SECONDS
+        if budget is not None and jobs and budget < (least := min(map(self.expected, jobs)) + REPORT_SECONDS):
+            raise Failure(
+                f"--time-budget leaves {duration(max(0, budget))}, but one job and the report need "
+                f"{duration(least)}, and all jobs {duration(self.total_seconds)}"
+            )
+
+    def measuring(self, job):
+        """Returns the seconds for which `tutti bench` shall measure."""
+        return share_of(job) * self.unit
+
+    def expected(self, job):
+        return MARGIN * (self.start_seconds + self.measuring(job))
+
+    def timeout(self, job):
+        """Returns the seconds after which `tutti bench` counts as hung, as after losing a host."""
+        return 30 + 2 * self.expected(job)
