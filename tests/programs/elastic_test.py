@@ -14,7 +14,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from jobs import Job, hash_in, saved_step, train, wait_for
+from jobs import Job, hash_in, read_checkpoint, saved_step, train, wait_for
 from launchers import free_port
 from programs import TUTTI
 
@@ -384,6 +384,31 @@ def test_no_member_saves_a_final_model_that_has_diverged(tmp_path, interval):
         run.add("--steps", 106, "--lr", 20, "--checkpoint-interval", interval)
         assert run.wait() == [0, 3] and "tutti: error: " in run.log, run.log
         assert (tmp_path / "run/checkpoint.tutti").read_bytes() == good
+
+
+@long
+@pytest.mark.parametrize(("is_killed", "interval"), [(False, 0), (False, 3), (True, 0)])
+def test_members_with_folders_of_their_own_save_no_model_that_has_diverged(tmp_path, is_killed, interval):
+    """A run that was killed has had no final test, whose loss the members could compare with."""
+    folders = [tmp_path / "a", tmp_path / "b"]
+
+    def start(run, *options):
+        for folder in folders:
+            run.add("--min-ranks", 2, "--output-dir", folder, *options)
+
+    with Run(tmp_path, steps=ENDLESS if is_killed else 200) as run:
+        start(run, "--store", "first", "--checkpoint-interval", 200)
+        run.wait_until(
+            lambda: all((folder / "checkpoint.tutti").exists() for folder in folders), "checkpoints"
+        )
+        assert is_killed or run.wait() == [0, 0], run.log
+    good_step = max(map(saved_step, folders))
+    with Run(tmp_path, steps=good_step + 6) as run:
+        start(run, "--store", "second", "--lr", 300, "--checkpoint-interval", interval)
+        assert sorted(run.wait()) == [1, 3], run.log
+        assert max(read_checkpoint(folder / "checkpoint.tutti")[0] for folder in folders) <= good_step, (
+            run.log
+        )
 
 
 @long

@@ -64,11 +64,13 @@ Summary TrainingLoop::finish() {
 void TrainingLoop::write_checkpoint(bool last) {
   if (setup_.takes_part_in_tests()) return checkpoints_.write(*stepper_, metrics_, step_, last);
   if (last) return secure_final_model();
-  if (!is_locked(setup_.options().output_dir, true)) save_alone();
+  if (is_locked(setup_.options().output_dir, true)) return;
+  test_and_save_alone();
+  timer_->restart(step_);
 }
 
-/// The test keeps a model that has diverged in the last steps from replacing a good checkpoint. After a
-/// signal, there may be no time for it.
+/// The test keeps a model that has diverged from replacing a good checkpoint, and gives later tests a loss to
+/// compare with. After a signal, there may be no time for it.
 void TrainingLoop::test_and_save_alone() {
   const auto& has_signal = setup_.environment().stop_requested;
   if (!has_signal || !has_signal()) setup_.output().note_test_loss(metrics_.test(*stepper_).loss);
@@ -160,8 +162,8 @@ void TrainingLoop::run_periodic_actions() {
   if (at_multiple_of(options.verify_interval) && stepper_->replicas_equal()) metrics_.replica_hash();
   if (timer_->is_due(step_) || at_multiple_of(options.checkpoint_interval)) {
     write_checkpoint(false);
-    // In an elastic run only rank 0 writes. The others cannot know that it has, and so do it when they follow
-    // it.
+    // Members that share the folder of rank 0 cannot know whether it has written a checkpoint, so its
+    // successor writes one at once.
     if (members_ == nullptr || members_->rank() == 0) timer_->restart(step_);
   }
   if (at_multiple_of(setup_.test_period())) metrics_.end_epoch(*stepper_, step_, false);
