@@ -7,10 +7,12 @@ import re
 import signal
 import socket
 import struct
+import time
 from pathlib import Path
 
 import pytest
-from jobs import hash_in
+from jobs import Job, hash_in
+from network import Hosts
 from programs import TUTTI, Background, run, wait_for_no_process
 from waiting import wait_until
 
@@ -138,6 +140,66 @@ def test_ranks_wait_beyond_their_timeout_for_data_that_keep_arriving_but_not_for
         os.killpg(job.pid, signal.SIGKILL)  # the launcher would wait for the rank that hangs
         job.wait()
         wait_for_no_process()
+
+
+def write_slowly(fifo, text, seconds):
+    part = len(text) // (10 * seconds)
+    with open(fifo, "w") as file:
+        for at in range(0, len(text), part):
+            print(text[at : at + part], end="", file=file, flush=True)
+            time.sleep(0.1)
+
+
+@pytest.mark.long("data")
+def test_data_that_keep_arriving_for_over_a_minute_cause_no_warning():
+    write_table("table.csv", 2000)
+    os.mkfifo("slow.csv")
+    with Background(*SHORT_RUN, "--ranks", 2, "--data", "slow.csv", env={"TUTTI_TIMEOUT": None}) as job:
+        write_slowly("slow.csv", Path("table.csv").read_text(), seconds=65)
+    log = Path("log").read_text()
+    assert job.returncode == 0 and "no progress" not in log, log
+
+
+@pytest.mark.long("data")
+@pytest.mark.timeout(300)
+def test_ranks_wait_beyond_their_timeout_for_a_rank_that_must_load_its_own_copy(folder):
+    """Ranks 0 and 1 find the same file, but cannot share it. Rank 1 then reads its copy slowly."""
+    table = "".join(f"{i % 7}," * 100 + f"{i % 2}\n" for i in range(20_000))  # 8 MB in memory
+    Path("fast").write_text(table)
+    os.mkfifo("common")
+    os.mkfifo("slow")
+    folders = [folder / str(rank) for rank in range(3)]
+
+    def link_to(*names):
+        for own, name in zip(folders, names, strict=False):
+            own.mkdir(exist_ok=True)
+            (own / "table.csv").unlink(missing_ok=True)
+            (own / "table.csv").symlink_to(folder / name)
+
+    link_to("common", "common", "fast")
+    command = ("env", "TUTTI_SHM_LIMIT=6M", "TUTTI_TIMEOUT=5", *SHORT_RUN, "--data", "table.csv")
+    with Job(folder / "log") as job:
+        job.start_ranks(list(map(str, command)), folders)
+        with open("common", "w") as file:
+            file.write(table)
+            link_to("fast", "slow")
+        write_slowly("slow", table, seconds=12)
+        assert job.wait() == [0, 0, 0] and "cannot share the data" in job.log, job.log
+
+
+@pytest.mark.root
+@pytest.mark.long("networks")
+def test_hosts_with_equal_names_share_the_data_separately():
+    # As on real hosts, each has a boot ID of its own, and cannot see the processes of the other.
+    script = (
+        "hostname >/dev/shm/id && mount --bind /dev/shm/id /proc/sys/kernel/random/boot_id "
+        '&& hostname localhost && exec "$@"'
+    )
+    prefix = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", script, "sh")
+    with Hosts("2+2") as hosts:
+        write_table(hosts.folder / "table.csv", 600)
+        for rank in hosts.start_ranks(*prefix, *SHORT_RUN, "--data", "table.csv"):
+            assert rank.status() == 0 and "cannot share" not in rank.output, rank.output
 
 
 def test_a_rank_maps_only_the_gradients_that_it_uses_and_has_no_descriptor_for_each_neighbor():

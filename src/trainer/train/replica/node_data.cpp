@@ -11,6 +11,7 @@
 #include <cerrno>
 #include <cstring>
 #include <ctime>
+#include <functional>
 #include <future>
 #include <limits>
 #include <thread>
@@ -59,20 +60,39 @@ std::uint64_t sharing_key(const TrainOptions& options, const MemoryCheck& memory
   return base::hash_string(key) | 1U;
 }
 
-/// Runs `read`, and keeps the ranks that wait from timing out for as long as `read` uses the processor. A
-/// file system that hangs still causes a timeout.
-data::Split read_with_heartbeats(Communicator& world, std::packaged_task<data::Split()> read) {
-  std::future<data::Split> result = read.get_future();
-  std::jthread reader(std::move(read));
+/// Waits until `thread` has used the processor for a moment, and returns whether its `result` is still
+/// missing.
+bool is_still_working(std::jthread& thread, const std::future<void>& result) {
   clockid_t clock = CLOCK_MONOTONIC;
-  pthread_getcpuclockid(reader.native_handle(), &clock);
-  timespec used{};
-  while (result.wait_for(Seconds(0.02)) == std::future_status::timeout) {
-    const timespec before = used;
+  pthread_getcpuclockid(thread.native_handle(), &clock);
+  timespec before{};
+  clock_gettime(clock, &before);
+  while (result.wait_for(Seconds(0.1)) == std::future_status::timeout) {
+    timespec used{};
     clock_gettime(clock, &used);
-    if (used.tv_nsec != before.tv_nsec) collectives::note_work(world);
+    if (used.tv_nsec != before.tv_nsec) return true;
   }
-  return result.get();
+  return false;
+}
+
+/// Runs `load` on the ranks that pass `takes_part`, and throws its error on all ranks. Collective.
+///
+/// The ranks repeat an allreduce for as long as the loads use the processor. So a long load causes neither a
+/// warning nor a timeout, whereas a file system that hangs causes both.
+void load_on_some_ranks(Communicator& world, bool takes_part, const std::function<void()>& load) {
+  std::packaged_task<void()> task(load);
+  std::future<void> result = task.get_future();
+  std::jthread thread;
+  agreed(world, [&] {
+    if (takes_part) thread = std::jthread(std::move(task));
+  });
+  for (int is_loading = 1; is_loading != 0;) {
+    is_loading = takes_part && is_still_working(thread, result) ? 1 : 0;
+    world.allreduce(is_loading, Op::max, {.name = "loading data"});
+  }
+  agreed(world, [&] {
+    if (takes_part) result.get();
+  });
 }
 
 /// Frees the pages that lie completely inside `bytes`, whose content is lost.
@@ -96,7 +116,7 @@ transport::Descriptor create_data_memory(std::size_t bytes, const std::string& n
 
 /// Moves a data set to new shared memory, chunk by chunk, so that the node never holds two copies. Throws
 /// SystemError.
-transport::Descriptor move_to_shared_memory(Communicator& world, data::Split split, const std::string& name) {
+transport::Descriptor move_to_shared_memory(data::Split split, const std::string& name) {
   constexpr std::size_t chunk_bytes = 4 << 20;
   DataHeader header{};
   std::vector<std::span<std::byte>> arrays;
@@ -137,7 +157,6 @@ transport::Descriptor move_to_shared_memory(Communicator& world, data::Split spl
       transport::reserve_memory(descriptor, at, chunk.size());
       std::memcpy(memory->data() + at, chunk.data(), chunk.size());
       discard_pages(chunk);
-      collectives::note_work(world);
       at += chunk.size();
       rest = rest.subspan(chunk.size());
     }
@@ -237,17 +256,15 @@ std::optional<NodeData> load_once_per_node(Communicator& world, const TrainOptio
   std::optional<NodeData> result;
   std::optional<transport::DescriptorServer> server;
   transport::Descriptor shared;
-  agreed(world, [&] {
-    if (key == 0 || loader != world.rank()) return;
-    // A rank that is alone on its node reads now too, so that all nodes read at the same time.
-    data::Split split = read_with_heartbeats(
-        world, std::packaged_task<data::Split()>([&] { return read_data(options, memory, ranks); }));
+  // A rank that is alone on its node reads now too, so that all nodes read at the same time.
+  load_on_some_ranks(world, key != 0 && loader == world.rank(), [&] {
+    data::Split split = read_data(options, memory, ranks);
     if (ranks == 1) {
       result = {.split = std::move(split)};
       return;
     }
     try {
-      shared = move_to_shared_memory(world, std::move(split), server.emplace().name());
+      shared = move_to_shared_memory(std::move(split), server.emplace().name());
     } catch (const SystemError& error) {
       warn_of_private_copy(world, error.what());
     }
@@ -260,11 +277,8 @@ std::optional<NodeData> load_once_per_node(Communicator& world, const TrainOptio
     } catch (const SystemError& error) {
       warn_of_private_copy(world, error.what());
     }
-    if (result) return;
-    // The ranks of other nodes may have their data, and wait for this rank.
-    std::packaged_task<data::Split()> read([&] { return read_data(options, memory); });
-    result = {.split = read_with_heartbeats(world, std::move(read))};
   });
+  load_on_some_ranks(world, !result, [&] { result = {.split = read_data(options, memory)}; });
   return result;
 }
 
