@@ -31,10 +31,16 @@ struct Speeds {
   double mean;  ///< the time of a step of all ranks if none waits for another
 };
 
+/// The time to encode and decode the whole model, if it is exchanged in `parts` equal parts.
+double codec_seconds(const Job& job, const CodecCost& codec, double parts = 1) {
+  const double filled_rails = std::floor(codec.bytes * job.parameters / parts / job.bytes_per_rail);
+  return codec.seconds * job.parameters / std::clamp(filled_rails, 1.0, job.rails);
+}
+
 std::optional<std::string> plan_bsp(const Job& job, const PlanningPolicy& policy, const Speeds& speeds) {
   if (!job.may_use_bsp) return {};
   const auto overhead = [&](const CodecCost& codec) {
-    return (job.allreduce_seconds(codec.bytes) + codec.seconds * job.parameters) / speeds.slowest;
+    return (job.allreduce_seconds(codec.bytes) + codec_seconds(job, codec)) / speeds.slowest;
   };
   const double waiting = policy.may_skip_steps ? speeds.slowest / speeds.mean - 1 : 0;
   const std::array names{"bsp", "bsp+int8", "bsp+int4"};
@@ -127,10 +133,10 @@ class LocalPlans {
 
   /// Takes the least delay that hides an exchange, and keeps the setting if it fits and is the best so far.
   void consider(std::uint64_t period, std::uint64_t fragments, const Encoding& encoding) {
-    const double work = encoding.cost.seconds * job_.parameters;
+    const auto parts = static_cast<double>(fragments);
+    const double work = codec_seconds(job_, encoding.cost, parts);
     if (work > policy_.overhead * seconds_of(period)) return;
     const std::uint64_t interval = period / fragments;
-    const auto parts = static_cast<double>(fragments);
     const double exchange = job_.allreduce_seconds(encoding.cost.bytes, parts) + work / parts;
     const bool is_negligible = exchange <= policy_.overhead / 4 * seconds_of(interval);
     // A slow rank must fit a whole step between a merge and the time at which the next one is due.

@@ -17,7 +17,7 @@ inline constexpr std::string_view planned_sparse_codec = "blocktopk:values=2bit:
 /// The cost of one exchange with a codec, for each parameter.
 struct CodecCost {
   double bytes = 4;
-  double seconds = 0;  ///< of a rank's processor, for encoding and decoding
+  double seconds = 0;  ///< for encoding and decoding, if one rank of each sender does all of that
 };
 
 struct Job {
@@ -29,6 +29,9 @@ struct Job {
   CodecCost int8 = {};
   CodecCost int4 = {};
   CodecCost sparse = {};  ///< see planned_sparse_codec
+  double rails = 1;       ///< the ranks of a sender that can share the work of a codec
+  double bytes_per_rail =
+      1;  ///< an exchange takes one rail for each so many encoded bytes; see reducer::Chunker
   /// False once ranks have taken a local step: their optimizers then differ, and tutti may not know all of
   /// their state. Also false if bsp has proved to be too slow.
   bool may_use_bsp = true;

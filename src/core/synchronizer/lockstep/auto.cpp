@@ -483,13 +483,12 @@ class PlanningStepper final : public Stepper {
 
 void add_codec_costs(methods::Job& job, const collectives::Topology& topology, bool in_levels) {
   job.senders = in_levels ? topology.top_groups() : topology.ranks();
+  job.rails = in_levels ? static_cast<double>(topology.shares()) : 1;
+  job.bytes_per_rail = static_cast<double>(collectives::efficient_message_bytes) * job.senders;
   const auto cost_of = [&](std::string_view spec) {
     reducer::CodecCandidate codec{.spec = std::string(spec), .codec = codecs::make_codec(spec)};
     reducer::measure_codec(codec);
-    const reducer::Chunker chunker(*codec.codec, topology, in_levels);
-    const auto shares = static_cast<double>(chunker.rails_for(static_cast<std::size_t>(job.parameters)));
-    return methods::CodecCost{.bytes = codec.bytes,
-                              .seconds = reducer::work_with_owners(codec, job.senders) / shares};
+    return methods::CodecCost{.bytes = codec.bytes, .seconds = reducer::work_with_owners(codec, job.senders)};
   };
   job.int8 = cost_of("int8");
   job.int4 = cost_of("int4");

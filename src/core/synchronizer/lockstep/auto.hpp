@@ -6,8 +6,8 @@
 namespace tutti::synchronizer {
 
 /// Measures the codecs of the plans on this processor, which takes some hundredths of a second, and sets
-/// their costs and the senders in `job`. `in_levels` is whether the ranks of a top-level group encode
-/// together. How many of them do depends on Job::parameters, which must be set.
+/// their costs, the senders and the rails in `job`. `in_levels` is whether the ranks of a top-level group
+/// encode together.
 void add_codec_costs(methods::Job& job, const collectives::Topology& topology, bool in_levels);
 
 }  // namespace tutti::synchronizer
