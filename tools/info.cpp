@@ -128,7 +128,7 @@ void add_congestion_control(Communicator& world, Row& links) {
   const std::string text = fmt::format("{}", fmt::join(names, " and "));
   links.value["congestion_control"] = text;
   links.text += "; congestion control " + text;
-  if (!std::ranges::all_of(names, [](const std::string& name) { return name.starts_with("bbr"); }))
+  if (names.contains("cubic") || names.contains("reno"))  // tutti replaces no other algorithm
     links.text += " (BBR was refused; try `modprobe tcp_bbr` on every host)";
 }
 

@@ -744,18 +744,39 @@ def test_short_messages_of_a_codec_use_many_connections_on_a_long_link(model):
 
 
 @pytest.mark.root
+@pytest.mark.long("networks")
+def test_short_messages_to_many_peers_open_few_connections_to_each():
+    """With 16 connections to each of its five peers, a rank would run out of descriptors."""
+    with Hosts(6) as hosts:
+        hosts.add_long_link(round_trip=0.006)
+        command = (*SHORT_RUN, "--model", "256,128", "--codec", "int4", "--steps", 60)
+        require_completed(hosts.start_ranks("prlimit", "--nofile=60", *command, MASTER_ADDR="10.94.9.1"))
+
+
+@pytest.mark.root
 @pytest.mark.parametrize(
     ("route", "shown"),
-    [("cubic", "bbr$"), ("lock cubic", "cubic .*modprobe tcp_bbr")],
-    ids=["free", "locked"],
+    [
+        ("cubic", "bbr$"),
+        ("lock cubic", "cubic .*modprobe tcp_bbr"),
+        pytest.param("reno", "bbr$", marks=pytest.mark.long("networks")),
+        pytest.param("dctcp", "dctcp$", marks=pytest.mark.long("networks")),
+    ],
+    ids=["cubic", "locked", "reno", "dctcp"],
 )
-def test_both_ends_of_a_long_link_ask_for_bbr(route, shown):
+def test_both_ends_of_a_long_link_replace_only_cubic_and_reno_by_bbr(route, shown):
     available = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text()
-    if route == "cubic" and "bbr" not in available:
+    if "lock" not in route and "bbr" not in available:
         pytest.skip("run modprobe tcp_bbr")
     with Hosts(2) as hosts:
+        prefix = []
+        if route == "dctcp":
+            library = hosts.folder / "pretend_dctcp.so"
+            run("cc", "-shared", "-fPIC", Path(__file__).with_name("pretend_dctcp.c"), "-o", library)
+            prefix = ["env", f"LD_PRELOAD={library}"]
+            route = "cubic"
         hosts.add_long_link(round_trip=0.012, congestion_control=route)
-        ranks = hosts.start_ranks(TUTTI, "info", MASTER_ADDR="10.94.9.1")
+        ranks = hosts.start_ranks(*prefix, TUTTI, "info", MASTER_ADDR="10.94.9.1")
         assert [rank.status() for rank in ranks] == [0, 0], ranks[0].output
         assert_line(f"^links .*; congestion control {shown}", ranks[0].output)
 
