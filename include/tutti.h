@@ -368,7 +368,7 @@ typedef struct {
   size_t struct_size;
   const char* codec;          ///< such as "int8" or "topk:density=0.01"; by default, none
   uint64_t seed;              ///< for stochastic rounding
-  size_t bucket_bytes;        ///< by default 4 MiB, or 25 MiB on GPUs
+  size_t bucket_bytes;        ///< by default at least 4 MiB (GPUs: 25); more for a codec on many nodes
   size_t first_bucket_bytes;  ///< by default 1 MiB
   size_t shards;              ///< shards per batch, for results independent of the number of ranks
   const char* algorithm;      ///< as in tutti_call_t
