@@ -1,6 +1,7 @@
 // Backend's operations that only move data: gather, scatter, alltoall, point-to-point, and barriers.
 #include <ATen/ATen.h>
 
+#include <limits>
 #include <thread>
 
 #include "backend.hpp"
@@ -49,6 +50,18 @@ Tensors list_of_root(const char* call, const std::vector<Tensors>& lists, const 
   if (is_root) return list_of_blocks(call, lists, block, ranks);
   TORCH_CHECK_VALUE(lists.empty(), call, ": only the root may pass a list of tensors");
   return {};
+}
+
+/// Lets the program's own MPI requests advance, as in a wait of libtutti, by testing a receive that no send
+/// matches: the tags of PyTorch have only 31 bits.
+void advance_mpi_requests(Group& group) {
+  const auto post = [](Communicator& communicator) {
+    return communicator.receive_async(View(), communicator.rank(), std::numeric_limits<std::uint32_t>::max());
+  };
+  try {
+    group.start_message("monitored_barrier", post, [](const std::exception_ptr&) {})->test();
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): the barrier itself needs only the store
+  }
 }
 
 }  // namespace
@@ -163,6 +176,7 @@ bool Backend::is_announced(Group& group, const std::string& key, Clock::time_poi
     TORCH_CHECK_WITH(DistBackendError, !group.is_aborted(),
                      "monitored_barrier: the communicator was aborted");
     if (Clock::now() > deadline) return false;
+    advance_mpi_requests(group);
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
   return true;

@@ -328,6 +328,34 @@ def test_a_program_may_own_mpi_and_finalize_it_with_open_groups(level, transport
     )
 
 
+@pytest.mark.parametrize(
+    "level", [3, pytest.param(1, marks=pytest.mark.long("torch-mpi"))], ids=["multiple", "funneled"]
+)
+def test_the_mpi_requests_of_a_program_advance_in_a_monitored_barrier(level, tmp_path):
+    def body(rank):
+        mpi = ctypes.CDLL(str(BUILD / "libtutti-mpi-openmpi.so"), ctypes.RTLD_LOCAL)
+        world = ctypes.byref(ctypes.c_char.in_dll(mpi, "ompi_mpi_comm_world"))
+        byte = ctypes.byref(ctypes.c_char.in_dll(mpi, "ompi_mpi_byte"))
+        request = ctypes.byref(ctypes.c_void_p())
+        assert mpi.MPI_Init_thread(None, None, level, ctypes.byref(ctypes.c_int())) == 0
+        by_default()
+        for receiver in range(2):
+            has_left_mpi = tmp_path / f"receiver {receiver}"
+            if rank == receiver:
+                mpi.MPI_Irecv(None, 0, byte, 1 - rank, 0, world, request)
+                has_left_mpi.touch()
+            else:
+                wait_until(has_left_mpi.exists)
+                mpi.MPI_Ssend(None, 0, byte, receiver, 0, world)
+            distributed.group.WORLD.monitored_barrier(seconds(PATIENCE))
+            if rank == receiver:
+                mpi.MPI_Wait(request, None)
+        assert sum_of(1) == 2
+        assert mpi.MPI_Finalize() == 0
+
+    run_ranks(2, body, OPEN_MPI, join=not_at_all)
+
+
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
 @pytest.mark.parametrize(
     "processors, threads, warning",
