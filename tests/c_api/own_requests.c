@@ -1,7 +1,9 @@
 // Checks that a program's own MPI requests advance in each wait of tutti. Rank 0 makes a call only after its
 // requests are complete, which needs progress on the other ranks. These are already waiting in the call.
 //
-// Usage, under mpirun with 2 to 4 ranks in an empty folder: own_requests single|funneled|serialized|multiple
+// Usage, under mpirun with 2 to 4 ranks in an empty folder:
+//   own_requests single|funneled|serialized|multiple [ROUND_TRIPS]
+// While groups form, the requests take ROUND_TRIPS round trips, as a long message does.
 #define _DEFAULT_SOURCE
 #include <stdio.h>
 #include <stdlib.h>
@@ -9,12 +11,12 @@
 #include <tutti_mpi.h>
 #include <unistd.h>
 
-enum { max_ranks = 4, count = 1 << 14, unread_tag = 1 };
+enum { max_ranks = 4, max_round_trips = 1000, count = 1 << 14, unread_tag = 1 };
 
 static int rank, ranks, level;
 static float in[max_ranks * count], out[max_ranks * count];
-static MPI_Request requests[2];
-static int waits, received, sum;
+static MPI_Request receives[max_round_trips], reduction;
+static int waits, round_trips = 1, received[max_round_trips], sum;
 
 static void require(int condition, const char* what) {
   if (condition) return;
@@ -33,8 +35,9 @@ static const char* marker_of(int peer) {
 static void open_requests(const char* call) {
   ++waits;
   if (rank != 0) {
-    MPI_Irecv(&received, 1, MPI_INT, 0, 0, MPI_COMM_WORLD, &requests[0]);
-    MPI_Iallreduce(&waits, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD, &requests[1]);
+    for (int i = 0; i < round_trips; ++i)
+      MPI_Irecv(&received[i], 1, MPI_INT, 0, 0, MPI_COMM_WORLD, &receives[i]);
+    MPI_Iallreduce(&waits, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD, &reduction);
     require(symlink("open", marker_of(rank)) == 0, "symlink");
     return;
   }
@@ -48,15 +51,21 @@ static void open_requests(const char* call) {
     }
   }
   usleep(3000);  // lets the others get past any calls of MPI with which their wait begins
-  for (int peer = 1; peer < ranks; ++peer) MPI_Ssend(&waits, 1, MPI_INT, peer, 0, MPI_COMM_WORLD);
-  MPI_Iallreduce(&waits, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD, &requests[1]);
-  MPI_Wait(&requests[1], MPI_STATUS_IGNORE);
+  const double deadline = MPI_Wtime() + 60;
+  for (int i = 0; i < round_trips; ++i) {
+    for (int peer = 1; peer < ranks; ++peer) MPI_Ssend(&waits, 1, MPI_INT, peer, 0, MPI_COMM_WORLD);
+    usleep(500);  // the latency of a network, which calls of MPI in quick succession do not outlast
+    require(MPI_Wtime() < deadline, "the requests have timed out");
+  }
+  MPI_Iallreduce(&waits, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD, &reduction);
+  MPI_Wait(&reduction, MPI_STATUS_IGNORE);
 }
 
 static void close_requests(void) {
   if (rank == 0) return;
-  for (int i = 0; i < 2; ++i) MPI_Wait(&requests[i], MPI_STATUS_IGNORE);
-  require(received == waits && sum == ranks * waits, "the results of the requests");
+  for (int i = 0; i < round_trips; ++i) MPI_Wait(&receives[i], MPI_STATUS_IGNORE);
+  MPI_Wait(&reduction, MPI_STATUS_IGNORE);
+  require(received[round_trips - 1] == waits && sum == ranks * waits, "the results of the requests");
 }
 
 #define OK(call) require((call) == TUTTI_SUCCESS, #call)
@@ -151,6 +160,7 @@ static void train(tutti_comm_t comm, tutti_membership_t membership, const char* 
   else
     WAIT(tutti_sync_create_elastic(membership, &tensor, 1, &config, &sync));
   WAIT(take_steps(sync, 2));
+  round_trips = 1;
   WAIT(take_steps(sync, 5));
   WAIT(tutti_sync_finish(sync));
   WAIT(tutti_sync_free(&sync));
@@ -180,14 +190,16 @@ static tutti_result_t get(void* user, const char* key, const void** value, size_
   return TUTTI_SUCCESS;
 }
 
-static void groups_without_mpi(void) {
+static void groups_without_mpi(int round_trips_at_start) {
   tutti_rendezvous_t rendezvous = TUTTI_RENDEZVOUS_INIT;
   tutti_comm_t group = NULL;
   rendezvous.rank = rank;
   rendezvous.ranks = ranks;
   rendezvous.put = put;
   rendezvous.get = get;
+  round_trips = round_trips_at_start;
   WAIT(tutti_join(&rendezvous, &group));
+  round_trips = 1;
   allreduces(group, NULL);
   messages_in_a_part(group);
   if (level == MPI_THREAD_MULTIPLE) train(group, NULL, "backup:backup=0");
@@ -198,6 +210,7 @@ static void groups_without_mpi(void) {
   config.store = "store";
   config.min_ranks = config.expected_ranks = ranks;
   OK(tutti_membership_create(&config, &membership));
+  round_trips = round_trips_at_start;
   train(NULL, membership, "local:period=2");
   WAIT(tutti_membership_free(&membership));
 }
@@ -232,7 +245,7 @@ int main(int argc, char* argv[]) {
 
   // A session of one process is enough for the groups beside it.
   OK(tutti_init_mpi(MPI_COMM_SELF, NULL, &world));
-  if (level != MPI_THREAD_SERIALIZED) groups_without_mpi();
+  groups_without_mpi(argc > 2 ? atoi(argv[2]) : 1);
   OK(tutti_finalize());
 
   MPI_Recv(NULL, 0, MPI_INT, MPI_ANY_SOURCE, unread_tag, MPI_COMM_WORLD, MPI_STATUS_IGNORE);

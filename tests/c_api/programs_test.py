@@ -7,10 +7,12 @@ import gzip
 import re
 import shutil
 import statistics
+import time
 from pathlib import Path
 
 import pytest
-from programs import BUILD, ROOT, SCRIPTS, run
+from programs import BUILD, ROOT, SCRIPTS, Background, run
+from waiting import wait_until
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")
 
@@ -57,6 +59,27 @@ def test_the_requests_of_a_program_advance_in_every_wait(library, level, ranks, 
     compile_with(library, "own_requests")
     output = run(f"mpiexec.{library}", "-n", ranks, "./own_requests", level, env={"TUTTI_SHM": shared_memory})
     assert "complete after" in output
+
+
+@pytest.mark.long("mpi")
+@pytest.mark.parametrize("library", ["openmpi", "mpich"])
+def test_requests_with_many_round_trips_complete_while_a_group_forms(library):
+    compile_with(library, "own_requests")
+    assert "complete after" in run(f"mpiexec.{library}", "-n", 2, "./own_requests", "funneled", 1000)
+
+
+@pytest.mark.long("mpi")
+@pytest.mark.parametrize("late_for", ["init", "session"])
+def test_one_rank_warns_for_all_that_wait_at_the_start(late_for):
+    compile_with("openmpi", "late_rank")
+    log = Path("log")
+    with Background("mpiexec.openmpi", "-n", 3, "./late_rank", late_for, env={"TUTTI_TIMEOUT": None}) as job:
+        try:
+            wait_until(lambda: "has waited" in log.read_text(), log.read_text, 200)
+            time.sleep(3)  # the other rank has waited as long by now
+        finally:
+            Path("go").touch()
+    assert job.returncode == 0 and log.read_text().count("has waited") == 1, log.read_text()
 
 
 @pytest.mark.root

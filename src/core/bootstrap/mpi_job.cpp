@@ -1,5 +1,6 @@
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <chrono>
 #include <climits>
 #include <csignal>
@@ -7,6 +8,7 @@
 #include <cstring>
 #include <future>
 #include <numeric>
+#include <optional>
 #include <utility>
 
 #include "base/error.hpp"
@@ -31,6 +33,14 @@ constexpr const char* claimed_name = "tutti session";
 
 /// How long MpiJob::meet() waits for the other ranks before it reports an error or a warning.
 constexpr Seconds default_start_limit{60};
+
+/// Returns when a rank warns that it is still waiting for the others to start, if it ever does. The ranks
+/// cannot talk yet, and rank 0 may be the late one. So ranks 0, 1, 2, 4, … take turns.
+std::optional<Seconds> start_warning_time(Rank rank) {
+  const auto number = static_cast<unsigned>(rank);
+  if (std::popcount(number) > 1) return std::nullopt;
+  return default_start_limit * (1 + std::bit_width(number));
+}
 
 ThreadLevel level_from(int provided) {
   if (provided == MPI_THREAD_MULTIPLE) return ThreadLevel::multiple;
@@ -79,7 +89,7 @@ int initialize(const StartOptions& options) {
   const Launcher launcher = find_launcher();
   accept_any_pmix_launcher(launcher.kind);
   const base::Log log(base::Level::warning, fmt::format("rank {}, {}", launcher.rank, base::host_name()));
-  const auto watch = [&log, rank = launcher.rank,
+  const auto watch = [&log, warning_time = start_warning_time(launcher.rank),
                       timeout = options.arrival_timeout](const std::future<void>& has_returned) {
     const auto is_late = [&](Seconds time) {
       return has_returned.wait_for(time) == std::future_status::timeout;
@@ -87,12 +97,10 @@ int initialize(const StartOptions& options) {
     constexpr std::string_view awaited =
         "in MPI_Init, which waits for every process of the job; check that none has failed or is busy before "
         "it starts tutti";
-    // The ranks cannot talk yet. Rank 0 may be the late one, so ranks 1, 2, 4, … speak too.
-    const bool speaks = (rank & (rank - 1)) == 0;
-    const bool warns = speaks && (timeout == Seconds(0) || timeout > default_start_limit);
-    if (warns && is_late(default_start_limit))
-      log(base::Level::warning, "has waited {:g} s {}", default_start_limit.count(), awaited);
-    if (timeout == Seconds(0) || !is_late(warns ? timeout - default_start_limit : timeout)) return;
+    const bool warns = warning_time && (timeout == Seconds(0) || timeout > *warning_time);
+    if (warns && is_late(*warning_time))
+      log(base::Level::warning, "has waited {:g} s {}", warning_time->count(), awaited);
+    if (timeout == Seconds(0) || !is_late(warns ? timeout - *warning_time : timeout)) return;
     log(base::Level::error, "timed out after {:g} s {}", timeout.count(), awaited);
     base::flush_and_exit(1);
   };
@@ -468,22 +476,23 @@ class MpiJob final : public Job {
   void meet(Seconds limit) {
     const base::SteadyClock clock;
     const Seconds timeout = limit == Seconds(0) ? default_start_limit : limit;
-    const Seconds deadline = clock.now() + timeout;
-    bool warned = false;
+    const bool gives_up = initialized_here_ || limit != Seconds(0);
+    std::optional<Seconds> report_time = gives_up ? timeout : start_warning_time(rank_);
+    const Seconds start = clock.now();
     barrier_unless([&] {
-      if (warned || clock.now() < deadline) return false;
+      if (!report_time || clock.now() < start + *report_time) return false;
       const std::string text = fmt::format(
           "{} has waited for {} s for the other processes of this job: {}the hosts may not reach each "
           "other by MPI. Name a network that connects them, such as `mpirun --mca btl_tcp_if_include "
           "10.0.0.0/24`, or exclude the others, such as `--mca btl_tcp_if_exclude lo,docker0`. The "
           "networks of this host are: {}",
-          base::host_name(), timeout.count(),
+          base::host_name(), report_time->count(),
           initialized_here_ ? "" : "some may not have created their tutti::Session yet, or ",
           net::describe_networks());
-      if (initialized_here_ || limit != Seconds(0)) throw TimeoutError(text);
+      if (gives_up) throw TimeoutError(text);
       const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rank_, size_));
       log(base::Level::warning, "{}", text);
-      warned = true;
+      report_time.reset();
       return false;
     });
   }

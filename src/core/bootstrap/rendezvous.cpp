@@ -81,6 +81,8 @@ class RendezvousDeadline {
       }
       poller.wake_at(start_ + next_check_);
     }
+    if (participant_.advance_mpi && participant_.advance_mpi())
+      poller.wake_at(poller.now() + mpi_poll_interval);
     poller.wake_at(start_ + std::min(next_warning_, participant_.timeout));
     poller.wait();
   }

@@ -47,7 +47,13 @@ struct Participant {
   bool is_single_host = false;
   /// Called several times a second while the rendezvous waits. It may throw to end the wait.
   std::function<void()> check = {};
+  /// Lets the program's MPI requests advance while the rendezvous waits, and returns whether it can have any.
+  std::function<bool()> advance_mpi = {};
 };
+
+/// How often a wait for other processes calls MPI. A long message takes many round trips, and each needs a
+/// call.
+inline constexpr Seconds mpi_poll_interval{1e-3};
 
 /// Meets the others through a store, of which only `put` and `get` are used. `common_host` is described in
 /// JoinOptions. Collective.

@@ -193,10 +193,11 @@ std::vector<std::uint16_t> meeting_ports(const Launcher& launcher, const base::N
 
 }  // namespace
 
-std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options,
-                              const base::Log& log) {
+std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log,
+                              std::function<bool()> advance_mpi) {
   Participant participant = make_participant(rendezvous.rank, rendezvous.size, Seconds(options.timeout), log);
   participant.check = options.on_wait;
+  participant.advance_mpi = std::move(advance_mpi);
   base::raise_descriptor_limit();
   return join_job(
       rendezvous_through_store(participant, rendezvous, base::without_brackets(options.common_host)),

@@ -14,7 +14,8 @@ namespace tutti::bootstrap {
 
 /// Connects the processes that the store of `rendezvous` brings together. Collective. Throws what
 /// rendezvous_through_store() throws, and PeerLostError if a process cannot be reached.
-std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log);
+std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log,
+                              std::function<bool()> advance_mpi = {});
 /// Connects processes that know each other's addresses already, and so need no rendezvous. It does not wait.
 std::unique_ptr<Job> join_job(net::AddressBook book, const Participant& participant);
 

@@ -108,6 +108,15 @@ Seconds probe_interval(const Decision& decision) {
   return Seconds(0.02) + Seconds(0.01) * static_cast<double>(decision.ranks.size());
 }
 
+void await_finding_and_advance_mpi(Presence& presence, Presence::Seen& seen, Seconds limit) {
+  const auto known = seen.findings;
+  while (limit > Seconds(0) && seen.findings == known) {
+    const Seconds part = advance_mpi_of_session() ? std::min(limit, bootstrap::mpi_poll_interval) : limit;
+    presence.await_finding(seen, part);
+    limit -= part;
+  }
+}
+
 }  // namespace
 
 Seconds collective_timeout(const MembershipOptions& options) {
@@ -175,7 +184,7 @@ std::string Member::propose(const std::string& key, const std::string& value) {
 }
 
 void Member::call_on_wait(bool has_too_few) const {
-  advance_mpi_of_session_repeatedly();
+  advance_mpi_of_session();
   if (options_.on_wait) options_.on_wait(has_too_few);
 }
 
@@ -365,7 +374,7 @@ Member::Opening Member::await_admission() {
     if (download_ && !download_->has_failed())
       download_->advance(poll_backoff.longest_sleep);
     else
-      backoff.wait_once([&](Seconds sleep) { presence_.await_finding(seen_, sleep); });
+      backoff.wait_once([&](Seconds sleep) { await_finding_and_advance_mpi(presence_, seen_, sleep); });
   }
 }
 
@@ -397,7 +406,7 @@ void Member::complete_download() {
 // ---- The roll call
 
 Liveness Member::await_probe(const Entry& process) {
-  for (;; presence_.await_finding(seen_, poll_backoff.longest_sleep)) {
+  for (;; await_finding_and_advance_mpi(presence_, seen_, poll_backoff.longest_sleep)) {
     presence_.probe({&process, 1}, network_.host_timeout);
     if (const Liveness found = presence_.finding(process.name).liveness; found != Liveness::unknown)
       return found;
@@ -561,7 +570,7 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
     if (!is_over && call.waited > network_.host_timeout && !std::exchange(has_warned, true))
       warn_about_missing(call);
     call_on_wait(is_over);
-    backoff.wait_once([&](Seconds sleep) { presence_.await_finding(seen_, sleep); });
+    backoff.wait_once([&](Seconds sleep) { await_finding_and_advance_mpi(presence_, seen_, sleep); });
   }
 }
 

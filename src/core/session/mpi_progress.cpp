@@ -37,17 +37,19 @@ SharedMpiProgress::~SharedMpiProgress() {
   mpi.job = nullptr;
 }
 
-void advance_mpi_of_session() {
+bool advance_mpi_of_session() {
   MpiOfSession& mpi = mpi_of_session();
   const std::unique_lock lock(mpi.mutex, std::try_to_lock);
-  if (!lock || mpi.job == nullptr || mpi.process.is_inherited()) return;
+  if (!lock) return true;  // another thread is polling
+  if (mpi.job == nullptr || mpi.process.is_inherited()) return false;
   const bootstrap::ThreadLevel level = mpi.job->thread_level();
-  // At this level, any other thread may be inside MPI.
-  if (level == bootstrap::ThreadLevel::serialized) return;
-  if (level != bootstrap::ThreadLevel::multiple && std::this_thread::get_id() != mpi.main_thread) return;
+  if (level != bootstrap::ThreadLevel::multiple && std::this_thread::get_id() != mpi.main_thread)
+    return false;
   // MPI may hang after a rank has died, and a group without that rank must keep working.
-  if (mpi.job->watch() && mpi.job->watch()->has_losses()) return;
-  if (const auto poll = mpi.job->poll()) poll();
+  if (mpi.job->watch() && mpi.job->watch()->has_losses()) return false;
+  const auto poll = mpi.job->poll();
+  if (poll) poll();
+  return poll != nullptr;
 }
 
 }  // namespace tutti

@@ -14,13 +14,9 @@ class SharedMpiProgress : private base::NonCopyable {
   ~SharedMpiProgress();
 };
 
-/// Lets MPI advance the program's requests. Does nothing without a session under MPI, or if the thread level
-/// may forbid a call from this thread now. Thread-safe; does not block.
-void advance_mpi_of_session();
-
-/// The same for waits that sleep long between two calls. Each poll moves only a part of a long message.
-inline void advance_mpi_of_session_repeatedly() {
-  for (int i = 0; i < 100; ++i) advance_mpi_of_session();
-}
+/// Lets MPI advance the program's requests. Returns false and does nothing without a session under MPI, or if
+/// the thread level may forbid a call from this thread. Thread-safe; does not block. After true, repeat the
+/// call within bootstrap::mpi_poll_interval.
+bool advance_mpi_of_session();
 
 }  // namespace tutti

@@ -51,6 +51,15 @@ WorldOptions world_options(const bootstrap::Job& job, const SessionOptions& opti
   return {.session = options, .warns_of_idle_fabric = job.uses_mpi() || !find_launcher().offers_mpi};
 }
 
+/// At MPI_THREAD_SERIALIZED, a program keeps its calls of tutti and of MPI apart. Two callers of MPI do not:
+/// the progress thread of a session that has initialized MPI, and the code with which a session shares MPI,
+/// such as mpi4py beside PyTorch.
+bool groups_may_poll_mpi(const bootstrap::Job& job, const SessionOptions& options) {
+  if (!job.uses_mpi()) return false;
+  return job.thread_level() != bootstrap::ThreadLevel::serialized ||
+         (!job.initialized_here() && !options.shares_mpi);
+}
+
 void require_valid(const Rendezvous& rendezvous, const JoinOptions& options) {
   base::require(rendezvous.size > 0 && rendezvous.rank >= 0 && rendezvous.rank < rendezvous.size,
                 "join: rank {} of {} processes; expected ranks from 0 to size - 1", rendezvous.rank,
@@ -136,7 +145,7 @@ class Session::Impl {
     const collectives::CommunicatorState& state = collectives::state_of(*world_);
     runtimes_.add(state.shared_runtime());
     guard_calls(true);
-    if (job_->uses_mpi()) shared_progress_.emplace(*job_);
+    if (groups_may_poll_mpi(*job_, options)) shared_progress_.emplace(*job_);
     job_->on_finalize([this] {
       shared_progress_.reset();
       end_communicators();
@@ -260,12 +269,8 @@ void Session::abort(int status) {
 Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {
   require_valid(rendezvous, options);
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rendezvous.rank, rendezvous.size));
-  JoinOptions with_progress = options;
-  with_progress.on_wait = [&options] {
-    advance_mpi_of_session_repeatedly();
-    if (options.on_wait) options.on_wait();
-  };
-  const std::unique_ptr<bootstrap::Job> job = bootstrap::join_job(rendezvous, with_progress, log);
+  const std::unique_ptr<bootstrap::Job> job =
+      bootstrap::join_job(rendezvous, options, log, advance_mpi_of_session);
   const WorldOptions world{
       .timeout = Seconds(options.timeout), .is_session = false, .warns_of_idle_fabric = true};
   Communicator group =
