@@ -746,11 +746,11 @@ def test_short_messages_of_a_codec_use_many_connections_on_a_long_link(model):
 @pytest.mark.root
 @pytest.mark.long("networks")
 def test_short_messages_to_many_peers_open_few_connections_to_each():
-    """With 16 connections to each of its five peers, a rank would run out of descriptors."""
+    """A rank needs 22 descriptors. It would need 52 if the number of peers did not count."""
     with Hosts(6) as hosts:
         hosts.add_long_link(round_trip=0.006)
         command = (*SHORT_RUN, "--model", "256,128", "--codec", "int4", "--steps", 60)
-        require_completed(hosts.start_ranks("prlimit", "--nofile=60", *command, MASTER_ADDR="10.94.9.1"))
+        require_completed(hosts.start_ranks("prlimit", "--nofile=40", *command, MASTER_ADDR="10.94.9.1"))
 
 
 @pytest.mark.root
