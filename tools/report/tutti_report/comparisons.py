@@ -78,13 +78,13 @@ class Comparison:
 
 def test_of(record: Record) -> Test:
     return Test(
-        step=number(record, "step"),
+        step=optional_number(record, "step") or 0,
         samples=optional_number(record, "samples") or 0,
         seconds=optional_number(record, "seconds") or 0,
         sent_bytes=optional_number(record, "sent_bytes") or 0,
         step_ms=optional_number(record, "step_ms") or 0,
         exposed_ms=optional_number(record, "exposed_ms") or 0,
-        accuracy=number(record, "accuracy"),
+        accuracy=optional_number(record, "accuracy") or 0,
     )
 
 
@@ -133,7 +133,7 @@ def findings_of(source: str, setting: str, methods: Sequence[Method]) -> Iterato
                 "Try a smaller `--lr` with this method.",
             )
     first = methods[0]
-    if not first.tests:
+    if not first.tests or not first.last.accuracy:
         return
     candidates = [
         method
@@ -166,7 +166,7 @@ def accuracy_chart(
     curves = [
         Curve(method.name, [(x_of(test), 100 * test.accuracy) for test in method.tests], color)
         for color, method in enumerate(methods)
-        if x_of(method.last)
+        if x_of(method.last) and method.last.accuracy
     ]
     return Lines(f"Accuracy against {name}", x_label, "test accuracy, %", curves)
 
@@ -183,9 +183,9 @@ def table_row(method: Method) -> list[str]:
     return [
         method.name,
         str(method.seeds),
-        rounded(method.last.step_ms),
-        rounded(method.last.sent_bytes / 1e6),
-        f"{100 * method.last.accuracy:.2f} %",
+        rounded(method.last.step_ms) if method.last.step_ms else "–",
+        rounded(method.last.sent_bytes / 1e6) if method.last.sent_bytes else "–",
+        f"{100 * method.last.accuracy:.2f} %" if method.last.accuracy else "–",
     ]
 
 
@@ -200,7 +200,8 @@ def section_of(source: str, setting: str, methods: Sequence[Method]) -> Section:
         accuracy_chart(methods, "bytes", "MB sent by rank 0", lambda test: test.sent_bytes / 1e6),
     ]
     section.charts += [chart for chart in charts if chart.curves]
-    section.charts.append(parts_chart(methods))
+    if any(method.last.step_ms for method in methods):
+        section.charts.append(parts_chart(methods))
     header = ["method", "seeds", "ms per step", "MB sent by rank 0", "test accuracy"]
     section.tables.append(Table("Results", header, [table_row(method) for method in methods]))
     return section
