@@ -88,6 +88,8 @@ class Matrix:
     names: list[str]  # of the senders, which are the rows, and of the receivers
     values: dict[tuple[str, str], float]  # (sender, receiver): value
     caption: str = ""
+    marked: Sequence[str] = ()  # names that keep a row and a label where others are merged
+    is_high_bad: bool = False  # bad values are dark
 
 
 Chart = Lines | Bars | Timeline | Matrix

@@ -39,6 +39,7 @@ LINE_STYLES = {"measured": "-", "baseline": ":", "model": "--", "limit": "-.", "
 WIDTH = 4.8  # inches
 HEIGHT = 3.0
 ROW_HEIGHT = 0.19  # of a line of the legend
+MAX_BLOCKS = 32  # along each side of a heat map
 SETTINGS = {
     "font.size": 9.5,
     "axes.spines.top": False,
@@ -184,26 +185,56 @@ def draw_timeline(figure: Figure, axes: Axes, chart: content.Timeline) -> None:
     label_rows(figure, axes, chart.rows, dict.fromkeys(part for _, part in groups))
 
 
+def cells_of(chart: content.Matrix) -> tuple[list[str], list[list[float]]]:
+    """Returns the first name of each row, and the cells; NaN where there is no value.
+
+    A sample of many hosts would be a few scattered pixels, so neighbors share a cell with their worst value.
+    """
+    block = math.ceil(len(chart.names) / MAX_BLOCKS)
+    marked = chart.marked[: MAX_BLOCKS // 4]
+    blocks = grouped(enumerate(chart.names), lambda item: item[1] if item[1] in marked else item[0] // block)
+    row_of = {name: row for row, items in enumerate(blocks.values()) for _, name in items}
+    cells = [[math.nan] * len(blocks) for _ in blocks]
+    worst = max if chart.is_high_bad else min
+    for (row, column), pairs in grouped(chart.values, lambda pair: (row_of[pair[0]], row_of[pair[1]])).items():
+        cells[row][column] = worst(chart.values[pair] for pair in pairs)
+    return [items[0][1] for items in blocks.values()], cells
+
+
 def draw_matrix(figure: Figure, axes: Axes, chart: content.Matrix) -> None:
-    names = chart.names
-    cells = [[chart.values.get((sender, receiver), math.nan) for receiver in names] for sender in names]
+    names, cells = cells_of(chart)
     highest = max(chart.values.values())
-    image = axes.imshow(cells, cmap="viridis", vmin=0, vmax=highest, aspect="auto", interpolation="none")
-    figure.colorbar(image, label=chart.unit)
-    places = range(0, len(names), math.ceil(len(names) / 12))
+    if chart.is_high_bad:  # equal values must not all look bad
+        highest = max(highest, 4 * min(chart.values.values()))
+    colors = "viridis_r" if chart.is_high_bad else "viridis"
+    image = axes.imshow(cells, cmap=colors, vmin=0, vmax=highest, aspect="auto", interpolation="none")
+    is_merged = len(names) < len(chart.names)
+    figure.colorbar(image, label=chart.unit + (", worst pair in each cell" if is_merged else ""))
+    if len(names) > 8:
+        figure.set_figheight(4.2)
+    gap = math.ceil(len(names) / 20)
+    places: list[int] = []
+    for place in sorted(range(len(names)), key=lambda place: names[place] not in chart.marked):
+        if all(abs(place - other) >= gap for other in places):
+            places.append(place)
     labels = [shortened(names[place], 14) for place in places]
     axes.set_xticks(places, labels, rotation=90 if sum(map(len, labels)) > 32 else 0)
     axes.set_yticks(places, labels)
+    for place, label in zip(2 * places, axes.get_xticklabels() + axes.get_yticklabels()):
+        if names[place] in chart.marked:
+            label.set(color=COLORS[1], fontweight="bold")
     axes.set(xlabel="to", ylabel="from")
-    if len(names) <= 6:
+    if len(names) <= 8:
         for (sender, receiver), value in chart.values.items():
+            brightness = highest - value if chart.is_high_bad else value
             axes.text(
                 names.index(receiver),
                 names.index(sender),
                 rounded(value),
                 ha="center",
                 va="center",
-                color="black" if value > 0.6 * highest else "white",
+                fontsize=8,
+                color="black" if brightness > 0.6 * highest else "white",
             )
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from . import benchmarks, comparisons, runs, scaling, trace_section, traces
+from . import benchmarks, comparisons, links, runs, scaling, trace_section, traces
 from .benchmarks import Benchmark
 from .comparisons import Comparison
 from .content import Report
@@ -30,6 +30,7 @@ class Inputs:
     comparisons: list[Comparison] = field(default_factory=list)
     benchmarks: list[Benchmark] = field(default_factory=list)
     scaling: list[list[Series]] = field(default_factory=list)  # a list for each file
+    networks: list[links.Network] = field(default_factory=list)
 
     def read(self, path: Path, name: str) -> None:
         match kind_of(path):
@@ -39,13 +40,15 @@ class Inputs:
                 self.runs.append(runs.read(path, name))
             case "comparison":
                 self.comparisons += comparisons.read(path, name)
+            case "links":
+                self.networks.append(links.read(path, name))
             case "benchmark":
                 self.benchmarks += benchmarks.read(path, name)
             case "scaling":
                 self.scaling.append(scaling.read(path, name))
 
 
-def kind_of(path: Path) -> Literal["trace", "run", "comparison", "benchmark", "scaling"]:
+def kind_of(path: Path) -> Literal["trace", "run", "comparison", "links", "benchmark", "scaling"]:
     if path.is_dir():
         if not (path / runs.METRICS).exists():
             raise InputError(f"the folder '{path}' has no {runs.METRICS}; {EXPECTED}")
@@ -67,6 +70,8 @@ def kind_of(path: Path) -> Literal["trace", "run", "comparison", "benchmark", "s
         return "run"
     if {"kind", "ranks", "size", "repeat"} <= columns:
         return "scaling"
+    if {"sender", "receiver"} <= columns:
+        return "links"
     if {"method", "seed", "accuracy"} <= columns:
         return "comparison"
     raise InputError(f"'{path}' begins with {start[:40]!r}; {EXPECTED}")
@@ -95,6 +100,7 @@ def analyze(paths: Sequence[Path]) -> Report:
     trace_section.describe(inputs.traces, report)
     runs.describe(inputs.runs, inputs.traces, report)
     comparisons.describe(inputs.comparisons, report)
+    links.describe(inputs.networks, report)
     benchmarks.describe(inputs.benchmarks, report)
     scaling.describe(inputs.scaling, report)
     report.findings.sort(key=lambda finding: -finding.cost)

@@ -1,0 +1,119 @@
+"""`tutti bench --links` and its report, on generated clusters. tests/hosts has real faults."""
+
+import math
+import re
+from pathlib import Path
+
+import pytest
+from simulated_links import Cluster, both
+from tutti_report import links
+from tutti_report.command import main
+from tutti_report.files import InputError
+
+HALVES = r"The uplink between the 2 racks \(h1, h2, h3 and h4\) and \(h5, h6, h7 and h8\) is "
+MIXED = r"The uplink between the 2 racks \(h1, h4, h6 and h7\) and \(h2, h3, h5 and h8\) is "
+EIGHT_RACKS = "".join(16 * letter for letter in "ABCDEFGH")
+UNEQUAL_RACKS = "".join(size * letter for letter, size in zip("ABCDEF", (9, 30, 17, 25, 31, 16)))
+CASES = {
+    "healthy": (Cluster(8),),
+    "two healthy": (Cluster(2),),
+    "noisy": (Cluster(8, noise=0.3),),
+    "four noisy": (Cluster(4, noise=0.2),),
+    "few processors": (Cluster(8, processors=1500),),
+    "few noisy processors": (Cluster(8, processors=1500, noise=0.3),),
+    "many with few processors": (Cluster(32, processors=4000),),
+    "wide uplink": (Cluster(8, racks="AAAABBBB", uplink=4000),),
+    "slow": (Cluster(8, slow=both("h3", 500)), "Host h3 is slow: [45].. Mbit/s instead of 9.. Mbit/s"),
+    "slow sender": (Cluster(8, slow={("h1", "*"): 100}), "Host h1 is slow when sending"),
+    "slow receiver": (Cluster(7, slow={("*", "h7"): 100}), "Host h7 is slow when receiving"),
+    "slow with few processors": (Cluster(8, slow=both("h3", 100), processors=1500), "Host h3 is slow:"),
+    "slow of three": (Cluster(3, slow=both("h1", 100)), "Host h1 is slow:"),
+    "slow of two": (Cluster(2, slow={("h2", "*"): 100}), "The link from h2 to h1 is slow"),
+    "slow pair": (Cluster(8, slow=both("h2", 300, "h5")), "The link between h2 and h5 is slow"),
+    "lossy": (Cluster(8, lossy=both("h4", 0.01)), "Host h4 is lossy:"),
+    "slow from loss": (Cluster(8, lossy={("*", "h4"): 0.05}, slow=both("h4", 300)), "Host h4 is lossy when rec"),
+    "lossy pair": (Cluster(8, lossy=both("h2", 0.01, "h5")), "The link between h2 and h5 is lossy"),
+    "all lossy": (Cluster(8, lossy={("*", "*"): 0.01}), "The links .* more are lossy"),
+    "late": (Cluster(8, late=both("h8", 900)), "Host h8 has a high latency"),
+    "thin": (Cluster(8, racks="AAAABBBB", uplink=200), HALVES + "thin"),
+    "thin, mixed": (Cluster(8, racks="ABBABAAB", uplink=500), MIXED + "thin"),
+    "shared": (Cluster(8, racks="AAAABBBB", uplink=1000), HALVES + "too thin to share"),
+    "shared, mixed": (Cluster(8, racks="ABBABAAB", uplink=1000), MIXED + "too thin to share"),
+    "three shared": (Cluster(12, racks="AAABBBBBCCCC", uplink=1000), r".* 3 racks \(h1, h2 and h3\).* share"),
+    "two slow": (Cluster(8, slow=both("h3", 500) | both("h6", 100)), "Host h6 is slow:", "Host h3 is slow:"),
+    "slow, lossy": (Cluster(8, slow=both("h3", 500), lossy=both("h6", 0.01)), ".*h3 is slow:", ".*h6 is lossy:"),
+    "thin, slow": (
+        Cluster(8, racks="AAAABBBB", uplink=300, slow={("h2", "*"): 50}),
+        "Host h2 is slow when sending",
+        HALVES + "thin",
+    ),
+    "shared, slow": (
+        Cluster(8, racks="AAAABBBB", uplink=1000, slow={("h2", "*"): 50}),
+        "Host h2 is slow when sending",
+        HALVES + "too thin",
+    ),
+    "many slow": (
+        Cluster(128, slow={(f"h{number}", "*"): 400 for number in range(4, 128, 5)}),
+        "Hosts h4, h9, h14, h19, h24 and 20 more are slow when sending",
+    ),
+    "many, thin": (Cluster(128, racks=UNEQUAL_RACKS, uplink=200), "The uplink between the 6 racks .* is thin"),
+    "many, shared": (Cluster(128, racks=EIGHT_RACKS, uplink=4000), "The uplink between the 8 racks .* share"),
+    "many, unequal": (Cluster(128, racks=UNEQUAL_RACKS, uplink=4000), "The uplink.* too thin to share"),
+}
+
+
+def network_of(cluster):
+    return links.read(cluster.write("a.links.csv"), "a")
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_each_cause_is_one_finding(name):
+    cluster, *expected = CASES[name]
+    titles = [cause.finding.title for cause in network_of(cluster).causes]
+    assert len(titles) == len(expected) and all(map(re.match, expected, titles)), titles
+
+
+def test_the_limit_follows_the_hosts_of_a_job():
+    network = network_of(Cluster(8, 800, racks="AAAABBBB", uplink=160, slow={("h2", "*"): 40}, noise=0))
+    assert network.sites == [["h1", "h2", "h3", "h4"], ["h5", "h6", "h7", "h8"]]
+    # In an allreduce of 1,000 bytes, each of four hosts sends 1,500, and each of two racks 1,000.
+    for hosts, microseconds, affected in (
+        ("h5 h6 h7 new", 1500 / 100, [False, False]),
+        ("h1 h2 h3 h4", 1500 / 5, [True, False]),
+        ("h3 h4 h5 h6", 1000 / 20, [False, True]),
+    ):
+        assert network.transfer_us(hosts.split(), 1500) == pytest.approx(microseconds)
+        assert [cause.affects(hosts.split()) for cause in network.causes] == affected
+    network = network_of(Cluster(4, late=both("h4", 900), noise=0))
+    assert [network.latency_us(["h1", other]) for other in ("h2", "h4")] == [25, 900]
+    assert not network.sites
+
+
+def test_a_damaged_file_is_an_error_with_its_line():
+    path = Cluster(8, noise=0).write("a.links.csv")
+    start = "".join(path.read_text().splitlines(True)[:3])
+    for text, error in (
+        (start, "3: the file ends after 2 of the 4 pairs"),
+        (start + "h1,h2,2", "4: 3 columns"),
+        (start.replace("0.125", "0"), "2: .*GBps is 0"),
+        (start.replace("lost", "other"), "2: .*'lost' is missing"),
+    ):
+        path.write_text(text)
+        with pytest.raises(InputError, match=f"a.links.csv:{error}"):
+            links.read(path, "a")
+
+
+def test_one_slow_sender_of_a_thousand_is_a_row_of_the_heat_map():
+    from tutti_report.drawing import cells_of
+
+    chart = links.section_of(network_of(Cluster(1000, 800, slow={("h617", "*"): 80}))).charts[0]
+    labels, cells = cells_of(chart)
+    assert len(labels) < 50
+    dark = [label for label, row in zip(labels, cells) if all(math.isnan(cell) or cell < 100 for cell in row)]
+    assert dark == ["h617"]
+
+
+def test_the_file_alone_makes_a_page(capsys):
+    assert main([str(Cluster(4, lossy=both("h4", 0.02)).write("a.links.csv"))]) == 0
+    assert "Host h4 is lossy" in capsys.readouterr().out
+    assert 'alt="Packet loss between hosts"' in Path("report.html").read_text()
