@@ -18,6 +18,8 @@ struct ReportArguments {
   std::string output = "report.html";
   std::string figures;
   std::string format = "svg";
+  std::string baseline;
+  double tolerance = 10;  ///< percent
 };
 
 /// Replaces this process by report/tutti-report. The build and the installation link it beside the program.
@@ -28,6 +30,8 @@ int run_report(const ReportArguments& options) {
   const std::string script = std::filesystem::read_symlink("/proc/self/exe").replace_filename("tutti-report");
   std::vector<std::string> words{script, "--output=" + options.output, "--format=" + options.format};
   if (!options.figures.empty()) words.push_back("--figures=" + options.figures);
+  if (!options.baseline.empty()) words.push_back("--baseline=" + options.baseline);
+  words.push_back("--tolerance=" + std::to_string(options.tolerance));
   words.emplace_back("--");
   words.insert(words.end(), options.inputs.begin(), options.inputs.end());
   std::vector<char*> arguments;
@@ -44,12 +48,17 @@ int run_report(const ReportArguments& options) {
 Subcommand describe_report() {
   const auto o = std::make_shared<ReportArguments>();
   return {
-      .options = {{"INPUT...", &o->inputs, "",
-                   "Read these folders of runs, traces, results of tutti bench --format json or csv, and CSV "
-                   "files of the scripts for scaling and comparison"},
-                  {"--output", &o->output, "FILE", "Write the page to this file"},
-                  {"--figures", &o->figures, "FOLDER", "Also write each plot to a file in this folder"},
-                  {"--format", &o->format, "svg|png", "Choose the format of these files"}},
+      .options =
+          {{"INPUT...", &o->inputs, "",
+            "Read these folders of runs, traces, results of tutti bench --format json or csv, and CSV "
+            "files of the scripts for scaling and comparison"},
+           {"--output", &o->output, "FILE", "Write the page to this file"},
+           {"--figures", &o->figures, "FOLDER", "Also write each plot to a file in this folder"},
+           {"--format", &o->format, "svg|png", "Choose the format of these files"},
+           {"--baseline", &o->baseline, "FILE",
+            "Compare a scaling run with this earlier one, and exit with status 3 if the new run is worse"},
+           {"--tolerance", &o->tolerance, "PERCENT",
+            "Accept times that are this much longer than the baseline's"}},
       .notes =
           "The page needs no network. This command needs Python 3 with matplotlib.\n"
           "Example: tutti report tutti-runs/latest trace.json",

@@ -13,8 +13,10 @@ from statistics import median
 
 import network
 import pytest
+import simulated_links
 from programs import ROOT, TUTTI
 from simulated import write_trace
+from simulated_cluster import Cluster
 
 pytestmark = pytest.mark.long("networks")
 TEXT = ROOT / "README.md"
@@ -92,12 +94,13 @@ def test_a_scaling_run_names_a_host_whose_link_is_ten_times_slower(tmp_path):
         job = hosts.start(
             1,
             ROOT / "scripts/scaling/run",
-            *("--ranks", "2 4", "--kinds", "bench-strong", "--sizes", "1M", "--repeats", 1),
-            *("--bench", "-n 3 -w 1", "--launcher", shlex.join(map(str, hosts.mpirun())), "--tutti", TUTTI),
+            *("--ranks", "2 4", "--kinds", "bench", "--repeats", 1),
+            *("--bench", "-b 256K -e 1M -n 3 -w 1", "--launcher", shlex.join(map(str, hosts.mpirun())), "--tutti", TUTTI),
             *("--output", tmp_path / "scaling.csv"),
         )
         assert job.status(240) == 0, job.output
-        assert "1. scaling.csv: The link of h3 is slow" in job.output, job.output
+        assert "1. scaling.csv: Host h3 is slow when sending" in job.output, job.output
+        assert "2. scaling.csv" not in job.output, job.output
 
 
 def test_a_trace_of_200_megabytes_needs_less_memory_than_twice_its_size(tmp_path):
@@ -135,6 +138,27 @@ MEASURING_PAGE = """<iframe src="report.html" style="width: %dpx; height: 800px;
     narrowest: Math.min(...images.map(image => image.width))})"></iframe>"""
 
 
+def seen_in_chromium(folder, width):
+    (folder / "measure.html").write_text(MEASURING_PAGE % width)
+    dom = subprocess.run(
+        [
+            "chromium",
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--allow-file-access-from-files",
+            f"--user-data-dir={folder}/profile",
+            "--dump-dom",
+            (folder / "measure.html").as_uri(),
+        ],
+        stdout=subprocess.PIPE,
+        text=True,
+        check=True,
+        timeout=120,
+    ).stdout
+    return json.loads(html.unescape(re.search("<body>(.*)</body>", dom, re.DOTALL)[1]))
+
+
 @pytest.mark.long("browser")
 @pytest.mark.skipif(not shutil.which("chromium"), reason="scripts/setup --browser installs Chromium")
 @pytest.mark.parametrize("width, columns", [(1300, 2), (360, 1)])
@@ -151,24 +175,20 @@ def test_chromium_shows_the_page(width, columns, tmp_path):
     for text in (page, *(base64.b64decode(picture).decode() for picture in pictures)):
         assert not re.search(r'(src|href)="(?!data:|#)|url\((?!#)|@import', text)
 
-    (tmp_path / "measure.html").write_text(MEASURING_PAGE % width)
-    dom = subprocess.run(
-        [
-            "chromium",
-            "--headless",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--allow-file-access-from-files",
-            f"--user-data-dir={tmp_path}/profile",
-            "--dump-dom",
-            (tmp_path / "measure.html").as_uri(),
-        ],
-        stdout=subprocess.PIPE,
-        text=True,
-        check=True,
-        timeout=120,
-    ).stdout
-    seen = json.loads(html.unescape(re.search("<body>(.*)</body>", dom, re.DOTALL)[1]))
+    seen = seen_in_chromium(tmp_path, width)
     assert f"Rank 3 on {host}3 is slow" in seen["heading"]
     assert seen["loaded"] == [True] * 8
     assert seen["overflow"] == 0 and seen["columns"] == columns and seen["narrowest"] >= 300
+
+
+@pytest.mark.long("browser")
+@pytest.mark.skipif(not shutil.which("chromium"), reason="scripts/setup --browser installs Chromium")
+def test_chromium_shows_a_scaling_run_of_128_hosts(tmp_path):
+    cluster = Cluster(hosts=128, slots=8, bottlenecks={65: 250})
+    cluster.write_model(tmp_path / "s.model.csv")
+    simulated_links.Cluster(128, 10e3, racks="A" * 64 + "B" * 64, uplink=1000).write(tmp_path / "s.links.csv")
+    report(tmp_path, cluster.write(tmp_path / "s.csv"))
+    for width in (1300, 360):
+        seen = seen_in_chromium(tmp_path, width)
+        assert "uplink between the 2 racks" in seen["heading"] and seen["loaded"] == [True] * 17
+        assert seen["overflow"] == 0 and seen["narrowest"] >= 300

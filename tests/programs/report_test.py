@@ -8,7 +8,6 @@ import json
 import random
 import re
 import subprocess
-import sys
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -19,10 +18,6 @@ from tutti_report.command import main
 from tutti_report.inputs import analyze
 from tutti_report.page import findings_html
 
-SCALING = (
-    "kind,ranks,size,repeat,hosts,bytes,time_us,p1_us,p99_us,mpi_us,ratio,busbw_GBps,batch,step_ms,"
-    "samples_per_s,communication_percent\n"
-)
 BENCH = (
     "bytes,count,type,op,median_us,p1_us,p99_us,algbw_GBps,busbw_GBps,wrong,in_place_us,mpi_us,mpi_ratio,"
     "limit_us\n"
@@ -966,62 +961,11 @@ def test_each_data_type_of_a_benchmark_has_its_curve():
     )
 
 
-def test_scaling_is_continued_by_its_model():
-    def rows(*cases):
-        return SCALING + "".join(
-            f"command-strong,{ranks},64,1,,,,,,,,,64,{ms},{64e3 / ms},\n" for ranks, ms in cases
-        )
-
-    measured = written("s.csv", "# a comment\n" + rows((1, 80), (2, 40), (2, 50), (2, 500), (8, 20)))
-    model = written("s.model.csv", rows((8, 16), (1000, 8)))
-    report = analyze([measured, model])
-    assert [finding.title for finding in report.findings] == [
-        "Strong scaling of the command falls to an efficiency of 50 % on 8 ranks"
-    ]
-    efficiency = curves(report, "Strong scaling of the command: efficiency")
-    assert efficiency["work 64"].points == [(1, 100), (2, 80), (8, 50)]
-    assert (
-        efficiency["work 64, model"].points == [(8, 62.5), (1000, 1)]
-        and efficiency["work 64, model"].style == "model"
-    )
-    assert titles(written("good.csv", rows((1, 80), (8, 11)))) == []
-
-
-@pytest.mark.parametrize(
-    "cause, title",
-    [
-        (dict(slow={3: 10}), "Rank 3 on node3 is slow"),
-        (dict(buckets=1, transfer=400), "Strong scaling"),
-        (
-            dict(slow_links={pair: 10 for other in (0, 1, 3) for pair in ((2, other), (other, 2))}),
-            "The link of node2 is slow",
-        ),
-    ],
-)
-def test_a_scaling_run_names_a_slow_host_first_and_warns_if_its_model_is_far_off(cause, title):
-    def rows(*cases):
-        return SCALING + "".join(
-            f"train-strong,{ranks},64,1,,,,,,,,,64,{ms},{64e3 / ms},\n" for ranks, ms in cases
-        )
-
-    write_trace("s.trace.json", **cause)
-    written("s.model.csv", rows((1, 10), (4, 20)))
-    report = analyze([written("s.csv", rows((1, 80), (4, 900)))])
-    assert report.findings[0].title.startswith(title) and report.findings[-1].title.startswith(
-        "Strong scaling"
-    )
-    assert "on 4 ranks, training takes 45 times the predicted time" in report.warnings[0]
-    assert analyze([written("s.csv", rows((1, 80), (4, 30)))]).warnings == []
-
-
-@pytest.mark.parametrize(
-    "options", ["-n 3 --collective allgather", "all_gather_perf -n 5", "-n 5 ./build/all_gather_perf_mpi"]
-)
-def test_scaling_names_the_collective_that_was_measured(options):
-    rows = SCALING + "bench-strong,2,64,1,,64,1,1,1,,,4,,,,\nbench-strong,4,64,1,,64,4,4,4,,,1,,,,\n"
-    assert titles(written("s.csv", f"# bench: {options}\n" + rows)) == [
-        "Strong scaling of allgather falls to an efficiency of 25 % on 4 ranks"
-    ]
+def test_the_published_comparisons_are_read_although_some_have_no_steps_and_no_accuracy():
+    report = analyze([ROOT / "docs/papers/results.csv"])
+    section = next(section for section in report.sections if "narx" in section.notes[0])
+    assert [chart.title for chart in section.charts] == ["Parts of a step on rank 0"]
+    assert {row[-1] for row in section.tables[0].rows} == {"–"}
 
 
 def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
@@ -1056,7 +1000,7 @@ def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
         ('{"collective": "allreduce", "rows": [', "input: unexpected value"),
         (BENCH, "has no rows"),
         (BENCH + "4,,,,nan,1,1,,1,0,,,,\n", "input:2: unexpected value: median_us is 'nan'"),
-        (SCALING + "train-weak,2\n", "input:2: 2 columns where 16 are expected"),
+        (BENCH + "4,1\n", "input:2: 2 columns where 14 are expected"),
     ],
 )
 def test_bad_input_is_named(text, message, capsys):
@@ -1073,16 +1017,6 @@ def test_names_are_escaped():
     assert "<script" not in page and "<img src=x" not in page and "&lt;script&gt;" in page
     pictures = [ElementTree.fromstring(base64.b64decode(data)) for data in re.findall('base64,([^"]+)', page)]
     assert len(pictures) == 5 and "$\\bad{$" in "".join(pictures[0].itertext())
-
-
-def test_the_error_without_matplotlib_says_what_to_install():
-    result = subprocess.run(
-        [sys.executable, "-BS", "-m", "tutti_report", "run"],
-        env={"PYTHONPATH": ROOT / "tools/report"},
-        capture_output=True,
-        text=True,
-    )
-    assert result.returncode == 1 and "pip install matplotlib" in result.stderr
 
 
 def test_the_program_reports_on_its_own_output():

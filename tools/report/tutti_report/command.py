@@ -2,15 +2,24 @@
 
 import argparse
 import importlib.util
+import math
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from . import page
 from .content import Report, printable
 from .files import InputError
 from .inputs import analyze
+
+WORSE = 3  # the exit status if a run is worse than its baseline
+
+
+def percentage(text: str) -> float:
+    if not 0 <= (value := float(text)) < math.inf:
+        raise argparse.ArgumentTypeError(f"expected a number of at least 0, not {text}")
+    return value
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
@@ -40,6 +49,19 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--format", choices=("svg", "png"), default="svg", help="choose the format of these files [svg]"
     )
+    parser.add_argument(
+        "--baseline",
+        metavar="FILE",
+        type=Path,
+        help=f"compare a scaling run with this earlier one, and exit with status {WORSE} if the new run is worse",
+    )
+    parser.add_argument(
+        "--tolerance",
+        metavar="PERCENT",
+        type=percentage,
+        default=10,
+        help="accept times that are this much longer than the baseline's [10]",
+    )
     return parser.parse_intermixed_args(arguments) if "--" not in arguments else parser.parse_args(arguments)
 
 
@@ -62,29 +84,46 @@ def fail(status: int, text: str) -> int:
     return status
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Returns the exit status: 2 for bad input, 1 for other errors. Findings do not change it."""
-    options = parse(sys.argv[1:] if arguments is None else arguments)
+def lines_of(report: Report) -> Iterator[str]:
+    for verdict in report.verdicts:
+        yield report.with_source(verdict.source, verdict.text)
+    for number, finding in enumerate(report.findings, 1):
+        yield f"{number}. {finding.source}: {finding.title}"
+    if not report.findings:
+        yield page.NOTHING_FOUND
+    if report.settings:
+        yield f"{page.SETTINGS}:"
+    for setting in report.settings:
+        yield f"- {report.with_source(setting.source, setting.reason)}"
+        yield from (f"    {line}" for line in setting.lines)
+    for warning in report.warnings:
+        yield f"warning: {warning}"
+
+
+def try_to_write(report: Report, options: argparse.Namespace) -> int:
     if importlib.util.find_spec("matplotlib") is None:
         return fail(
             1,
-            f"{sys.executable} has no matplotlib; install it with `pip install matplotlib`, or on Debian and "
-            "Ubuntu with `apt-get install python3-matplotlib`",
+            f"cannot draw the page: {sys.executable} has no matplotlib; install it with `pip install matplotlib`, "
+            "or on Debian and Ubuntu with `apt-get install python3-matplotlib`",
         )
-    if any(options.output.resolve() == path.resolve() for path in options.inputs):
-        return fail(2, f"'{options.output}' is an input; choose another --output")
     try:
-        report = analyze(options.inputs)
         write(report, options)
-    except InputError as error:
-        return fail(2, str(error))
     except OSError as error:
         return fail(1, f"cannot write '{error.filename or options.output}': {error.strerror}")
-    for number, finding in enumerate(report.findings, 1):
-        print(printable(f"{number}. {finding.source}: {finding.title}"))
-    if not report.findings:
-        print(page.NOTHING_FOUND)
-    for warning in report.warnings:
-        print(printable(f"warning: {warning}"))
     print(f"wrote {options.output}" + (f" and the figures in {options.figures}" if options.figures else ""))
     return 0
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Returns the exit status: 2 for bad input, WORSE, or 1 for other errors. Findings do not change it."""
+    options = parse(sys.argv[1:] if arguments is None else arguments)
+    if any(path and options.output.resolve() == path.resolve() for path in [*options.inputs, options.baseline]):
+        return fail(2, f"'{options.output}' is an input; choose another --output")
+    try:
+        report = analyze(options.inputs, options.baseline, options.tolerance / 100)
+    except InputError as error:
+        return fail(2, str(error))
+    print("\n".join(map(printable, lines_of(report))), flush=True)
+    status = try_to_write(report, options)
+    return WORSE if report.is_worse else status

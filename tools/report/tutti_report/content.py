@@ -32,6 +32,19 @@ class Finding:
 
 
 @dataclass
+class Verdict:
+    source: str
+    text: str  # one sentence
+
+
+@dataclass
+class Setting:
+    source: str
+    reason: str
+    lines: Sequence[str] = ()  # to be pasted
+
+
+@dataclass
 class Curve:
     label: str
     points: Sequence[Point]
@@ -108,15 +121,23 @@ class Section:
     notes: list[str] = field(default_factory=list)
     charts: list[Chart] = field(default_factory=list)
     tables: list[Table] = field(default_factory=list)
+    has_small_charts: bool = False
 
 
 @dataclass
 class Report:
     names: list[str]
+    verdicts: list[Verdict] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
+    settings: list[Setting] = field(default_factory=list)
     sections: list[Section] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)  # about the report itself
     traced_runs: set[str] = field(default_factory=set)  # names of runs whose time is judged by their trace
+    is_worse: bool = False  # than the baseline
+
+    def with_source(self, source: str, text: str) -> str:
+        """Says which run a verdict or a setting is about, if there are several."""
+        return f"{source}: {text}" if len(self.verdicts) > 1 else text
 
 
 # The parts of a step, which have the same color in all plots.

@@ -4,7 +4,7 @@ import csv
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TextIO, TypeVar
@@ -27,7 +27,7 @@ def reading(place: str | Path) -> Iterator[None]:
     """Turns the errors that a record of the wrong form causes into an InputError."""
     try:
         yield
-    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError, csv.Error) as error:
         raise malformed(place, error) from None
 
 
@@ -87,10 +87,11 @@ def columns_of(header: str) -> tuple[str, list[str]]:
     return delimiter, [name.strip('"') for name in header.strip().split(delimiter)]
 
 
-def csv_rows(path: Path, convert: Callable[[Record], Item]) -> list[Item]:
+def csv_rows(path: Path, convert: Callable[[Record], Item], columns: Sequence[str] = ()) -> list[Item]:
     """Returns convert(row) for each row, which is a dict.
 
-    Skips comments and repeated headers. Raises InputError if there is no row.
+    Skips comments and repeated headers. Raises InputError if the header lacks one of `columns`, if the
+    last line is truncated, or if there is no row.
     """
     with open_text(path) as file:
         lines = [
@@ -102,7 +103,16 @@ def csv_rows(path: Path, convert: Callable[[Record], Item]) -> list[Item]:
     for line_number, line in lines:
         if line == lines[0][1]:
             delimiter, names = columns_of(line)
+            if missing := [column for column in columns if column not in names]:
+                raise InputError(
+                    f"{path}:{line_number}: the header lacks {', '.join(missing)}; the file is truncated, or "
+                    "from another program or version"
+                )
             continue
+        if not line.endswith("\n"):
+            raise InputError(
+                f"{path}:{line_number}: the file ends within this line; copy the file again, or remove the line"
+            )
         with reading(f"{path}:{line_number}"):
             values = next(csv.reader([line], delimiter=delimiter))
             if len(values) != len(names):

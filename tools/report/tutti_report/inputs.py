@@ -6,13 +6,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from . import benchmarks, comparisons, links, runs, scaling, trace_section, traces
+from . import benchmarks, comparisons, links, runs, scaling, scaling_section, trace_section, traces
+from .baseline import Baseline
 from .benchmarks import Benchmark
 from .comparisons import Comparison
 from .content import Report
 from .files import InputError, columns_of, open_text
 from .runs import Run
-from .scaling import Series
+from .scaling import ScalingRun
 from .traces import Trace
 
 EXPECTED = (
@@ -29,7 +30,7 @@ class Inputs:
     runs: list[Run] = field(default_factory=list)
     comparisons: list[Comparison] = field(default_factory=list)
     benchmarks: list[Benchmark] = field(default_factory=list)
-    scaling: list[list[Series]] = field(default_factory=list)  # a list for each file
+    scaling: list[ScalingRun] = field(default_factory=list)
     networks: list[links.Network] = field(default_factory=list)
 
     def read(self, path: Path, name: str) -> None:
@@ -54,12 +55,15 @@ def kind_of(path: Path) -> Literal["trace", "run", "comparison", "links", "bench
             raise InputError(f"the folder '{path}' has no {runs.METRICS}; {EXPECTED}")
         return "run"
     with open_text(path) as file:
-        start = file.read(1 << 16).strip()
+        text = file.read(1 << 16)
+    start = text.strip()
     if not start and path.name == runs.METRICS:
         return "run"
     if not start:
         raise InputError(f"'{path}' is empty; {EXPECTED}")
-    first = next((line for line in start.splitlines() if line and not line.startswith("#")), "")
+    lines = list(enumerate(text.splitlines(), 1))
+    content = ((number, line.strip()) for number, line in lines if line.strip() and not line.startswith("#"))
+    line_number, first = next(content, lines[-1])
     columns = set(columns_of(first)[1])
     if start.startswith("["):
         return "trace"
@@ -74,7 +78,7 @@ def kind_of(path: Path) -> Literal["trace", "run", "comparison", "links", "bench
         return "links"
     if {"method", "seed", "accuracy"} <= columns:
         return "comparison"
-    raise InputError(f"'{path}' begins with {start[:40]!r}; {EXPECTED}")
+    raise InputError(f"{path}:{line_number}: found {first[:40]!r}; {EXPECTED}")
 
 
 def names_of(paths: Iterable[Path]) -> list[str]:
@@ -85,23 +89,38 @@ def names_of(paths: Iterable[Path]) -> list[str]:
     return [os.path.relpath(path, common) for path in absolute]
 
 
-def analyze(paths: Sequence[Path]) -> Report:
-    """Returns the Report on these files and folders. Raises InputError."""
-    # A model is read together with its measurements.
-    models = {scaling.model_of(path) for path in paths if path.name}
-    paths = [path for path in dict.fromkeys(paths) if path not in models]
-    report = Report(names_of(paths))
+def read_all(paths: Sequence[Path], names: Sequence[str]) -> Inputs:
     inputs = Inputs()
-    for path, name in zip(paths, report.names):
+    for path, name in zip(paths, names):
         try:
             inputs.read(path, name)
         except OSError as error:
             raise InputError(f"cannot read '{error.filename or path}': {error.strerror}") from None
+    return inputs
+
+
+def read_baseline(path: Path, tolerance: float, inputs: Inputs) -> Baseline:
+    earlier = read_all([path], [str(path)]).scaling
+    if not earlier or not inputs.scaling:
+        problem = "no input is one" if earlier else f"'{path}' is none"
+        raise InputError(f"--baseline compares scaling runs, but {problem}; name files of scripts/scaling/run")
+    return Baseline(earlier[0], tolerance)
+
+
+def analyze(paths: Sequence[Path], baseline_path: Path | None = None, tolerance: float = 0) -> Report:
+    """Returns the Report on these files and folders. The times of a scaling run may exceed those of the
+    baseline by the share `tolerance`. Raises InputError."""
+    companions = {companion for path in paths if path.name for companion in scaling.companions_of(path)}
+    paths = [path for path in dict.fromkeys(paths) if path not in companions]
+    report = Report(names_of(paths))
+    inputs = read_all(paths, report.names)
+    baseline = read_baseline(baseline_path, tolerance, inputs) if baseline_path else None
+    scaling_section.describe(inputs.scaling, inputs.benchmarks, baseline, report)
+    ordered = len(report.findings)  # a scaling run puts causes first, whatever they cost
     trace_section.describe(inputs.traces, report)
     runs.describe(inputs.runs, inputs.traces, report)
     comparisons.describe(inputs.comparisons, report)
     links.describe(inputs.networks, report)
     benchmarks.describe(inputs.benchmarks, report)
-    scaling.describe(inputs.scaling, report)
-    report.findings.sort(key=lambda finding: -finding.cost)
+    report.findings[ordered:] = sorted(report.findings[ordered:], key=lambda finding: -finding.cost)
     return report

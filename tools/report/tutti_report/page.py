@@ -21,6 +21,7 @@ from .content import (
 )
 
 NOTHING_FOUND = "Nothing stands out."
+SETTINGS = "Settings to use"
 LONG_TABLE = 12  # rows from which a table is folded
 SECURITY_POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 STYLE = """
@@ -33,12 +34,16 @@ p { margin: .4rem 0; max-width: 52rem; }
 code { font-size: .9em; background: #ececec; padding: 0 .25em; border-radius: 3px; }
 .word { display: inline-block; }
 ol { list-style: none; padding: 0; }
-.finding, .healthy { border-left: 5px solid #D55E00; background: #faf7f4; padding: .75rem 1rem;
-                     margin: .75rem 0; }
+.finding, .healthy, .verdict { border-left: 5px solid #D55E00; background: #faf7f4; padding: .75rem 1rem;
+                               margin: .75rem 0; }
 .healthy { border-color: #009E73; background: #f3faf7; }
+.verdict { border-color: #0072B2; background: #f2f7fb; font-size: 1.2rem; max-width: none; }
+pre { font-size: .875rem; background: #f4f4f4; padding: .6rem 1rem; margin: .4rem 0 1rem;
+      white-space: pre-wrap; }
 .detail, figcaption { color: #555; font-size: .875rem; }
 .figures { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 26rem), 1fr));
            gap: 1.5rem 2rem; margin-top: 1rem; }
+.small { grid-template-columns: repeat(auto-fill, minmax(min(100%, 22rem), 1fr)); gap: 1rem; }
 figure { margin: 0; max-width: 38rem; }
 img { width: 100%; }
 .table { overflow-x: auto; margin: .75rem 0; }
@@ -80,6 +85,7 @@ def findings_html(report: Report) -> str:
     items = [finding_html(number, finding) for number, finding in enumerate(report.findings, 1)]
     parts = ["<ol>", *items, "</ol>"] if items else []
     sources = {finding.source for finding in report.findings} | report.traced_runs
+    sources |= {verdict.source for verdict in report.verdicts}
     if healthy := [name for name in report.names if name not in sources]:
         title = f"Nothing stands out in {listed(healthy)}." if items else NOTHING_FOUND
         text = (
@@ -87,7 +93,23 @@ def findings_html(report: Report) -> str:
             f"overhead, such as communication, that costs {percent(NOTABLE_OVERHEAD)}."
         )
         parts.append(f'<div class="healthy"><h3>{escaped(title)}</h3><p>{prose(text)}</p></div>')
+    if not parts:
+        parts.append(f'<div class="healthy"><h3>{NOTHING_FOUND}</h3></div>')
     return "\n".join(parts + [f"<p><b>Warning.</b> {prose(warning)}</p>" for warning in report.warnings])
+
+
+def verdicts_html(report: Report) -> str:
+    texts = [report.with_source(verdict.source, verdict.text) for verdict in report.verdicts]
+    return "\n".join(f'<p class="verdict">{prose(text)}</p>' for text in texts)
+
+
+def settings_html(report: Report) -> str:
+    parts = [f"<h2>{SETTINGS}</h2>"] if report.settings else []
+    for setting in report.settings:
+        parts.append(f"<p>{prose(report.with_source(setting.source, setting.reason))}</p>")
+        if setting.lines:
+            parts.append("<pre>" + "\n".join(map(escaped, setting.lines)) + "</pre>")
+    return "\n".join(parts)
 
 
 def table_html(table: Table) -> str:
@@ -114,7 +136,7 @@ def section_html(section: Section, pictures: Mapping[Chart, bytes]) -> str:
         [
             f"<h2>{escaped(section.title)}</h2>",
             *(f"<p>{prose(note)}</p>" for note in section.notes),
-            '<div class="figures">',
+            '<div class="figures small">' if section.has_small_charts else '<div class="figures">',
             *(figure_html(chart, pictures[chart]) for chart in section.charts),
             "</div>",
             *map(table_html, section.tables),
@@ -138,8 +160,10 @@ def html_of(report: Report, pictures: Mapping[Chart, bytes]) -> str:
 <body>
 <h1>tutti report</h1>
 <p class="detail">{names}</p>
+{verdicts_html(report)}
 <h2>Findings</h2>
 {findings_html(report)}
+{settings_html(report)}
 {sections}
 </body>
 </html>

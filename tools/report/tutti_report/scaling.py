@@ -1,341 +1,335 @@
-"""Results of scripts/scaling/run, and the predictions for them."""
+"""Reads the files of a scaling run, and calculates limits and efficiencies. Times are in microseconds."""
 
+import math
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from . import trace_findings, traces
-from .benchmarks import AgainstMpi, slower_than_mpi
-from .content import (
-    NOTABLE_OVERHEAD,
-    Curve,
-    Finding,
-    Lines,
-    Point,
-    Report,
-    Section,
-    Table,
-    counted,
-    percent,
-    rounded,
-    size,
-)
-from .files import Record, csv_rows, grouped, number, optional_number
+from . import links
+from .content import counted, duration, scaled
+from .files import Record, csv_rows, grouped, number, open_text, optional_number
+from .links import Network
 
-KINDS = {"bench": "allreduce", "train": "training", "command": "the command"}
-VALUES = ("time_us", "mpi_us", "busbw_GBps", "step_ms", "samples_per_s", "communication_percent")
+COLUMNS = (
+    *("kind", "variant", "ranks", "repeat", "hosts", "size", "time_us", "p1_us", "p99_us", "busbw_GBps"),
+    *("library", "library_us", "min_link_bytes", "limit_us", "compute_us", "work", "note"),
+)
+BENCH = "bench"
+WORKLOADS = ("train-weak", "train-strong", "command-weak", "command-strong")
+GAPS = ("lost", "failed", "skipped")
+SELECTED = "selected"  # the variant in which tutti chooses the algorithm
+TRAINING_VARIANTS = ("dense", "int8", "local")  # from the simplest
 MODEL_SUFFIX = ".model.csv"
-PROBE_SUFFIX = ".trace.json"
-MODEL_TOLERANCE = 2  # factor between a measured time and the model's
+LINKS_SUFFIX = ".links.csv"
+LARGE_SIZES = 1 / 4  # of the largest size of a sweep; from there on, a size is large
+
+
+@dataclass(frozen=True, order=True)
+class Shape:
+    hosts: int
+    ranks: int
+
+    def __str__(self) -> str:
+        if self.hosts == 1:
+            return counted(self.ranks, "rank")
+        return f"{self.hosts:,} hosts" + (f" ({self.ranks:,} ranks)" if self.ranks != self.hosts else "")
 
 
 @dataclass(frozen=True)
 class Case:
-    subject: str  # a key of KINDS
-    mode: str  # "strong" or "weak"
-    size: str
+    kind: str
+    variant: str
+    shape: Shape
+    size: float  # bytes, parameters, or the work of a command
+
+    @property
+    def job(self) -> str:
+        return f"{self.kind} {self.variant}".strip()
 
 
 @dataclass
 class Row:
+    """Unknown values are 0 or empty."""
+
     case: Case
-    ranks: int
-    values: dict[str, float | None]  # for each column of VALUES
-
-
-RowsByRanks = dict[int, list[Row]]  # the repeats for each rank count, in rising order
+    hosts: tuple[str, ...]
+    time: float
+    library: str
+    library_time: float
+    min_link_bytes: float
+    memory_limit: float
+    compute_time: float
+    work: float
+    note: str
 
 
 @dataclass
-class Series:
-    """The measurements and predictions that a file has for one case."""
+class Gap:
+    """A lost host, or a job without a result."""
 
-    source: str
+    kind: str  # one of GAPS
+    job: str  # such as "bench ring"
+    ranks: int
+    hosts: tuple[str, ...]
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{self.job} on {counted(self.ranks, 'rank')}"
+
+
+@dataclass
+class Result:
+    """The repeats of one case."""
+
     case: Case
-    measured: RowsByRanks
-    model: RowsByRanks
-    name: str  # of what was measured, such as "allgather" or "training"
-    probe: traces.Trace | None  # trace of the short training that ends a scaling run on several hosts
+    rows: list[Row]
+    limit: float  # the least time that the links or the memory allow; 0 if unknown
 
     @property
-    def is_collective(self) -> bool:
-        return self.case.subject == "bench"
+    def hosts(self) -> list[str]:
+        """The hosts of all repeats, which differ if a host was lost."""
+        return list(dict.fromkeys(host for row in self.rows for host in row.hosts))
 
     @property
-    def time_column(self) -> str:
-        return "time_us" if self.is_collective else "step_ms"
+    def time(self) -> float:
+        return median(row.time for row in self.rows)
 
     @property
-    def work(self) -> str:
-        amount = self.case.size
-        if amount.isdigit() and self.is_collective:
-            amount = size(int(amount))
-        elif amount.isdigit():
-            amount = f"batch {amount}" if self.case.subject == "train" else f"work {amount}"
-        return amount + (" per rank" if self.case.mode == "weak" else "")
+    def fastest(self) -> float:
+        return min(row.time for row in self.rows)
 
-    def efficiency(self, rows: RowsByRanks) -> dict[int, float]:
-        """Maps rank counts to the throughput of a rank, relative to that at the fewest ranks.
+    @property
+    def slowest(self) -> float:
+        return max(row.time for row in self.rows)
 
-        For a collective, the throughput of a rank is the bus bandwidth. One rank has none, so the
-        base is the next count.
-        """
+    @property
+    def library_time(self) -> float:
+        return known_median(row.library_time for row in self.rows)
 
-        def throughputs(rows: RowsByRanks) -> dict[int, float]:
-            if self.is_collective:
-                return {ranks: value for ranks, value in medians(rows, "busbw_GBps").items() if ranks > 1}
-            return {ranks: value / ranks for ranks, value in medians(rows, "samples_per_s").items()}
+    @property
+    def work(self) -> float:
+        return self.rows[0].work
 
-        reference = throughputs(self.measured) or throughputs(self.model)
-        if not reference:
-            return {}
-        base = reference[min(reference)]
-        return {ranks: value / base for ranks, value in throughputs(rows).items()}
+    @property
+    def throughput(self) -> float:
+        return self.work / self.time
 
 
-def values_of(rows: RowsByRanks, column: str) -> dict[int, list[float]]:
-    """Maps rank counts to the positive values of their repeats."""
-    return {
-        ranks: values
-        for ranks, repeats in rows.items()
-        if (values := [value for row in repeats if (value := row.values[column])])
-    }
+Sweep = list[Result]  # a collective with one algorithm on one shape, by rising size
 
 
-def medians(rows: RowsByRanks, column: str) -> dict[int, float]:
-    return {ranks: median(values) for ranks, values in values_of(rows, column).items()}
+@dataclass
+class Workload:
+    """A training or a command of one size."""
+
+    kind: str
+    size: float
+    variants: dict[str, dict[Shape, Result]]  # from the simplest variant, and by rising shape
+
+    @property
+    def is_training(self) -> bool:
+        return self.kind.startswith("train")
+
+    @property
+    def title(self) -> str:
+        return f"{self.kind.partition('-')[2]} scaling of {'training' if self.is_training else 'the command'}"
+
+    @property
+    def description(self) -> str:
+        if not self.is_training:
+            return f"work {self.size:,.0f}"
+        parameters = scaled(self.size, 1000, ("", "thousand", "million", "billion")).strip()
+        return f"{parameters} parameters and {duration(self.base.rows[0].compute_time)} of compute per step"
+
+    @property
+    def shapes(self) -> list[Shape]:
+        return axis_of(shape for results in self.variants.values() for shape in results)
+
+    @property
+    def base(self) -> Result:
+        """The simplest variant on one full host, or on a single machine on the fewest ranks."""
+        return self.on(self.shapes[0])[0]
+
+    def on(self, shape: Shape) -> list[Result]:
+        return [results[shape] for results in self.variants.values() if shape in results]
+
+    def speedup(self, result: Result) -> float:
+        return result.throughput / self.base.throughput
+
+    def efficiency(self, result: Result) -> float:
+        return self.speedup(result) * self.base.case.shape.ranks / result.case.shape.ranks
 
 
-def row_of(record: Record) -> Row:
-    subject, _, mode = record["kind"].partition("-")
-    if subject not in KINDS or mode not in ("strong", "weak"):
-        raise ValueError(f"kind is {record['kind']!r}; expected one such as bench-strong or train-weak")
-    if (ranks := int(number(record, "ranks"))) < 1:
-        raise ValueError("ranks is 0; expected at least 1")
-    values = {column: optional_number(record, column) for column in VALUES}
-    return Row(Case(subject, mode, record["size"]), ranks, values)
+@dataclass
+class ScalingRun:
+    name: str
+    comments: dict[str, str] = field(default_factory=dict)  # such as "device": "cpu"
+    results: list[Result] = field(default_factory=list)  # by rising shape and size
+    gaps: list[Gap] = field(default_factory=list)
+    network: Network | None = None
+    model: "ScalingRun | None" = None  # its results are predictions
+
+    @property
+    def collective(self) -> str:
+        """The options of `tutti bench` name the collective with --collective, or by a program of
+        nccl-tests."""
+        options = self.comments.get("bench", "")
+        if option := re.search(r"--collective[ =](\w+)", options):
+            return option[1]
+        program = re.search(r"(\w+)_perf\w*(?!\S)", options)
+        return program[1].replace("all_", "all") if program else "allreduce"
+
+    @property
+    def device(self) -> str:
+        return self.comments.get("device", "cpu")
+
+    @property
+    def library(self) -> str:
+        """The name of the site's MPI or NCCL, without details of its build."""
+        names = (row.library for result in self.results for row in result.rows if row.library)
+        return re.split("[,;]", next(names, "MPI"))[0]
+
+    @property
+    def algorithms(self) -> list[str]:
+        variants = {result.case.variant for result in self.results if result.case.kind == BENCH}
+        return sorted(variants - {SELECTED})
+
+    def sweeps(self, variant: str = SELECTED) -> dict[Shape, Sweep]:
+        """Leaves out a single rank, which does not communicate."""
+        results = (result for result in self.results if result.case.job == f"{BENCH} {variant}")
+        sweeps = grouped(results, lambda result: result.case.shape)
+        return {shape: sweep for shape, sweep in sweeps.items() if shape.ranks > 1}
+
+    def workloads(self) -> list[Workload]:
+        workloads: dict[tuple[str, float], Workload] = {}
+        for variant in (*TRAINING_VARIANTS, ""):
+            for result in self.results:
+                case = result.case
+                if case.kind in WORKLOADS and case.variant == variant:
+                    workload = workloads.setdefault((case.kind, case.size), Workload(case.kind, case.size, {}))
+                    workload.variants.setdefault(variant, {})[case.shape] = result
+        return list(workloads.values())
+
+    def gaps_of(self, kind: str) -> list[Gap]:
+        return [gap for gap in self.gaps if gap.kind == kind]
+
+    def busbw(self, case: Case, time: float) -> float:
+        """Returns the bus bandwidth in GB/s, as nccl-tests defines it."""
+        others = 1 - 1 / case.shape.ranks
+        factor = {"allreduce": 2 * others, "broadcast": 1, "reduce": 1}.get(self.collective, others)
+        return factor * case.size / time / 1e3
 
 
-def model_of(path: Path) -> Path:
-    return path.with_suffix(MODEL_SUFFIX)
+def known_median(values: Iterable[float]) -> float:
+    """Returns the median of the values other than 0, or 0 if there is none."""
+    return median([value for value in values if value] or [0])
 
 
-def collective_of(path: Path) -> str:
-    """The options of `tutti bench` in the comment name it with --collective, or by a program of
-    nccl-tests."""
-    options = " ".join(re.findall(r"^# bench:(.*)", path.read_text(errors="replace"), re.MULTILINE))
-    if option := re.search(r"--collective[ =](\w+)", options):
-        return option[1]
-    program = re.search(r"(\w+)_perf\w*(?!\S)", options)
-    return program[1].replace("all_", "all") if program else KINDS["bench"]
+def axis_of(shapes: Iterable[Shape]) -> list[Shape]:
+    """Returns the fullest shape for each number of hosts, or all shapes if they differ only in ranks."""
+    rising = sorted(set(shapes))
+    fullest = {shape.hosts: shape for shape in rising}
+    return list(fullest.values()) if len(fullest) > 1 else rising
 
 
-def read_cases(path: Path) -> dict[Case, RowsByRanks]:
-    by_case = grouped(csv_rows(path, row_of), lambda row: row.case)
-    return {
-        case: dict(sorted(grouped(rows, lambda row: row.ranks).items())) for case, rows in by_case.items()
-    }
+def large(sweep: Sweep) -> Sweep:
+    """Returns the sizes by which a sweep is judged. Small sizes are noisy, and behind a token bucket they can
+    beat the limit."""
+    return [result for result in sweep if result.case.size >= LARGE_SIZES * sweep[-1].case.size]
 
 
-def read(path: Path, name: str) -> list[Series]:
-    is_model = path.name.endswith(MODEL_SUFFIX)
-    measured = {} if is_model else read_cases(path)
-    model_path = path if is_model else model_of(path)
-    model = read_cases(model_path) if model_path.exists() else {}
-    names = KINDS | {"bench": collective_of(path)}
-    probe_path = path.with_suffix(PROBE_SUFFIX)
-    probe = traces.read(probe_path, name) if probe_path.exists() else None
-    return [
-        Series(name, case, measured.get(case, {}), model.get(case, {}), names[case.subject], probe)
-        for case in measured | model
+def share_of_limit(sweep: Sweep) -> float:
+    """Returns 0 if the limit is unknown."""
+    return known_median(result.limit / result.time for result in large(sweep))
+
+
+def time_at(sweep: Sweep, size: float) -> float:
+    """Interpolates between the sizes of the sweep. Beyond the largest size, the bandwidth is constant."""
+    if size <= sweep[0].case.size:
+        return sweep[0].time
+    for low, high in pairwise(sweep):
+        if size <= high.case.size:
+            return low.time + (high.time - low.time) * (size - low.case.size) / (high.case.size - low.case.size)
+    return sweep[-1].time * size / sweep[-1].case.size
+
+
+def least_latency(network: Network, hosts: Sequence[str]) -> float:
+    """Each round can at most double the number of hosts that a value has reached."""
+    return network.latency_us(hosts) * math.ceil(math.log2(len(hosts)))
+
+
+def limit_of(row: Row, network: Network | None) -> float:
+    if len(row.hosts) < 2:
+        return row.memory_limit
+    if not network or not row.min_link_bytes:
+        return 0
+    return network.transfer_us(row.hosts, row.min_link_bytes) + least_latency(network, row.hosts)
+
+
+def positive(record: Record, key: str) -> float:
+    if value := number(record, key):
+        return value
+    raise ValueError(f"{key} is 0; expected more")
+
+
+def row_of(record: Record) -> Row | Gap:
+    kind = record["kind"]
+    variant = record["variant"]
+    hosts = tuple(place.partition("=")[0] for place in record["hosts"].split(";") if place)
+    if kind == "lost" and not hosts:
+        raise ValueError("hosts is empty; expected the name of the lost host")
+    if kind in GAPS:
+        return Gap(kind, variant.strip(), int(optional_number(record, "ranks") or 0), hosts, record["note"])
+    if kind not in (BENCH, *WORKLOADS):
+        raise ValueError(f"kind is {kind!r}; expected one of {', '.join((BENCH, *WORKLOADS, *GAPS))}")
+    variants = TRAINING_VARIANTS if kind.startswith("train") else ("",)
+    if kind != BENCH and variant not in variants:
+        raise ValueError(f"variant is {variant!r}; expected {' or '.join(map(repr, variants))}")
+    if not hosts and not re.fullmatch("[1-9][0-9]*", record["note"]):
+        raise ValueError("hosts is empty; expected names such as h1=0-3;h2=4-7, or their number as the note")
+    shape = Shape(len(hosts) or int(record["note"]), math.ceil(positive(record, "ranks")))
+    return Row(
+        Case(kind, variant, shape, positive(record, "size")),
+        hosts,
+        time=positive(record, "time_us"),
+        library=record["library"],
+        library_time=optional_number(record, "library_us") or 0,
+        min_link_bytes=optional_number(record, "min_link_bytes") or 0,
+        memory_limit=optional_number(record, "limit_us") or 0,
+        compute_time=optional_number(record, "compute_us") or 0,
+        work=1 if kind == BENCH else positive(record, "work"),
+        note=record["note"],
+    )
+
+
+def read_file(path: Path, name: str, network: Network | None = None) -> ScalingRun:
+    rows = csv_rows(path, row_of, COLUMNS)
+    with open_text(path) as file:
+        comments = {key: text.strip() for key, text in re.findall(r"^# (\w+):(.*)", file.read(), re.MULTILINE)}
+    by_case = grouped((row for row in rows if isinstance(row, Row)), lambda row: row.case)
+    results = [
+        Result(case, repeats, known_median(limit_of(row, network) for row in repeats))
+        for case, repeats in by_case.items()
     ]
+    results.sort(key=lambda result: (result.case.shape, result.case.size))
+    return ScalingRun(name, comments, results, [row for row in rows if isinstance(row, Gap)], network)
 
 
-def final_efficiency(series: Series) -> float:
-    """Returns the measured efficiency on the most ranks."""
-    efficiency = series.efficiency(series.measured)
-    return efficiency[max(efficiency)]
+def companions_of(path: Path) -> tuple[Path, Path]:
+    """Returns the files of the links and of the predictions that belong to NAME.csv."""
+    return path.with_suffix(LINKS_SUFFIX), path.with_suffix(MODEL_SUFFIX)
 
 
-def efficiency_finding(all_series: Sequence[Series]) -> Iterator[Finding]:
-    """Yields one finding for the series of a plot that scales worst."""
-    measured = [series for series in all_series if series.efficiency(series.measured)]
-    if not measured:
-        return
-    series = min(measured, key=final_efficiency)
-    worst = final_efficiency(series)
-    if worst > 1 - NOTABLE_OVERHEAD:
-        return
-    efficiency = series.efficiency(series.measured)
-    min_ranks = min(efficiency)
-    max_ranks = max(efficiency)
-    good = max(ranks for ranks, value in efficiency.items() if value > 1 - NOTABLE_OVERHEAD)
-    measure = "the bus bandwidth" if series.is_collective else "the throughput of a rank"
-    evidence = (
-        f"With {series.work}, {measure} on {max_ranks} ranks is "
-        f"{percent(worst)} of that on {counted(min_ranks, 'rank')}."
-    )
-    if good > min_ranks:
-        evidence += f" On {good} ranks it is {percent(efficiency[good])}."
-    if share := medians(series.measured, "communication_percent").get(max_ranks):
-        evidence += f" On {max_ranks} ranks, {share:.0f} % of a step is communication and waiting."
-    if series.is_collective:
-        advice = (
-            "Short messages are limited by latency, which grows with the ranks, so combine them. "
-            "For long ones, run `tutti tune`."
-        )
-    else:
-        advice = (
-            "Give each rank more work, or send less with a codec. A trace of the largest job shows where "
-            "its time goes."
-        )
-    yield Finding(
-        series.source,
-        f"{series.case.mode.capitalize()} scaling of {series.name} falls to an efficiency of "
-        f"{percent(worst)} on {max_ranks} ranks",
-        1 - worst,
-        evidence,
-        advice + " Check that each rank has a core of its own.",
-    )
-
-
-def slow_hosts(probe: traces.Trace, symptoms: Sequence[Finding]) -> Iterator[Finding]:
-    """Yields the slow rank and the slow link that the probe shows, ranked at least as high as the poor
-    scaling that they cause."""
-    for cause in filter(None, [trace_findings.slow_rank(probe), trace_findings.slow_link(probe)]):
-        cost = max([cause.cost, *(symptom.cost for symptom in symptoms)])
-        evidence = (
-            f"This is from a short training on {counted(probe.rank_count, 'rank')} after the measurements. "
-            f"{cause.evidence}"
-        )
-        if cost > cause.cost:
-            evidence += " The cost shown is that of the poor scaling, which may have further causes."
-        yield replace(cause, cost=cost, evidence=evidence)
-
-
-def model_warning(all_series: Sequence[Series]) -> Iterator[str]:
-    """Yields a warning for the measured point of a file that its model misses most."""
-    warnings: dict[float, str] = {}  # by the factor between the two times
-    for series in all_series:
-        predicted = medians(series.model, series.time_column)
-        for ranks, time in medians(series.measured, series.time_column).items():
-            if ranks in predicted and ranks > 1:
-                ratio = time / predicted[ranks]
-                warnings.setdefault(
-                    max(ratio, 1 / ratio),
-                    f"{series.source}: the model is far off, so do not rely on its predictions for more "
-                    f"ranks. With {series.work} on {ranks} ranks, {series.name} takes {rounded(ratio)} times "
-                    "the predicted time.",
-                )
-    if warnings and max(warnings) > MODEL_TOLERANCE:
-        yield warnings[max(warnings)]
-
-
-def time_curves(series: Series, label: str, color: int) -> Iterator[Curve]:
-    if measured := values_of(series.measured, series.time_column):
-        points = [(ranks, median(values)) for ranks, values in measured.items()]
-        band = [(ranks, min(values), max(values)) for ranks, values in measured.items()]
-        yield Curve(label, points, color, band=band)
-    if series.is_collective and (mpi := medians(series.measured, "mpi_us")):
-        yield Curve(f"{label}, MPI", list(mpi.items()), color, "baseline")
-    if model := medians(series.model, series.time_column):
-        yield Curve(f"{label}, model", list(model.items()), color, "model")
-
-
-def efficiency_curves(series: Series, label: str, color: int) -> Iterator[Curve]:
-    def points_of(rows: RowsByRanks) -> list[Point]:
-        return [(ranks, 100 * value) for ranks, value in series.efficiency(rows).items()]
-
-    if points := points_of(series.measured):
-        yield Curve(label, points, color)
-    if points := points_of(series.model):
-        yield Curve(f"{label}, model", points, color, "model")
-
-
-def charts_of(all_series: Sequence[Series], has_several_files: bool) -> Iterator[Lines]:
-    first = all_series[0]
-    times: list[Curve] = []
-    efficiencies: list[Curve] = []
-    for color, series in enumerate(all_series):
-        label = (f"{series.source}, " if has_several_files else "") + series.work
-        times += time_curves(series, label, color)
-        efficiencies += efficiency_curves(series, label, color)
-    title = f"{first.case.mode.capitalize()} scaling of {first.name}"
-    model = (
-        " Dashed lines are a model, not a measurement." if any(series.model for series in all_series) else ""
-    )
-    unit = "µs" if first.is_collective else "ms per step" if first.case.subject == "train" else "ms"
-    if times:
-        yield Lines(
-            f"{title}: time",
-            "ranks",
-            unit,
-            times,
-            x_scale="ranks",
-            y_scale="log",
-            caption="Medians, with the range of the repeats." + model,
-        )
-    if efficiencies:
-        counts = [ranks for curve in efficiencies for ranks, _ in curve.points]
-        ideal = Curve("ideal", [(min(counts), 100), (max(counts), 100)], -1, "limit")
-        measure = "Bus bandwidth" if first.is_collective else "Throughput of a rank"
-        yield Lines(
-            f"{title}: efficiency",
-            "ranks",
-            "%",
-            [*efficiencies, ideal],
-            x_scale="ranks",
-            y_scale="from zero",
-            caption=f"{measure}, relative to that at the fewest ranks." + model,
-        )
-
-
-def table_rows(series: Series) -> Iterator[list[str]]:
-    times = medians(series.measured, series.time_column)
-    predicted = medians(series.model, series.time_column)
-    efficiency = series.efficiency(series.measured)
-    unit = "µs" if series.is_collective else "ms"
-    for ranks, time in times.items():
-        yield [
-            series.source,
-            f"{series.case.subject}-{series.case.mode}",
-            series.work,
-            str(ranks),
-            f"{rounded(time)} {unit}",
-            percent(efficiency[ranks]) if ranks in efficiency else "–",
-            f"{rounded(predicted[ranks])} {unit}" if ranks in predicted else "–",
-        ]
-
-
-def against_mpi(series: Series) -> Iterator[AgainstMpi]:
-    mpi = medians(series.measured, "mpi_us")
-    for ranks, time in medians(series.measured, "time_us").items():
-        if ranks in mpi and ranks > 1:
-            yield AgainstMpi(f"{series.work} on {ranks} ranks", time, mpi[ranks])
-
-
-def describe(files: Sequence[list[Series]], report: Report) -> None:
-    if not files:
-        return
-    all_series = [series for file in files for series in file]
-    section = Section(
-        "Scaling", ["Strong scaling keeps the total work constant, and weak scaling the work of each rank."]
-    )
-    for group in grouped(all_series, lambda series: (series.name, series.case.mode)).values():
-        section.charts += charts_of(group, len(files) > 1)
-        for of_file in grouped(group, lambda series: series.source).values():
-            report.findings += efficiency_finding(of_file)
-    for file in files:
-        source = file[0].source
-        if probe := file[0].probe:
-            symptoms = [finding for finding in report.findings if finding.source == source]
-            report.findings[:0] = slow_hosts(probe, symptoms)
-        report.warnings += model_warning(file)
-        cases = [case for series in file if series.is_collective for case in against_mpi(series)]
-        report.findings += slower_than_mpi(source, cases)
-    if rows := [row for series in all_series for row in table_rows(series)]:
-        header = ["file", "kind", "size", "ranks", "time", "efficiency", "time by the model"]
-        section.tables.append(Table("Medians", header, rows))
-    report.sections.append(section)
+def read(path: Path, name: str) -> ScalingRun:
+    """Reads NAME.csv with its companions, or NAME.model.csv alone. Raises InputError."""
+    if path.name.endswith(MODEL_SUFFIX):
+        model = read_file(path, name)
+        return ScalingRun(name, model.comments, model=model)
+    links_path, model_path = companions_of(path)
+    run = read_file(path, name, links.read(links_path, name) if links_path.exists() else None)
+    if model_path.exists():
+        run.model = read_file(model_path, name)
+    return run

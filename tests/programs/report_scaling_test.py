@@ -1,0 +1,353 @@
+"""`tutti report` on scaling runs whose times are known: verdict, findings, settings, plots and baseline."""
+
+import ast
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import simulated_links
+from programs import ROOT, TUTTI, run
+from simulated_cluster import HEADER, Cluster, line_of
+from tutti_report.command import main
+from tutti_report.files import InputError
+from tutti_report.inputs import analyze
+
+MIB = 1 << 20
+HEALTHY = Cluster()
+LOST = line_of(kind="lost", hosts="h8", note="no route to host")
+SLOW_HOST = dict(slow=simulated_links.both("h3", 1000))
+TWO_RACKS = dict(racks="AAAABBBB", uplink=1000)
+
+
+def measured(cluster=HEALTHY, name="s", fault=(), **options):
+    """Writes the results and the links of a run."""
+    network = simulated_links.Cluster(cluster.hosts, 8 * cluster.rate, cluster.latency, noise=0, **dict(fault))
+    network.write(f"{name}.links.csv")
+    return cluster.write(f"{name}.csv", **options)
+
+
+def report_on(*arguments, **options):
+    return analyze([measured(*arguments, **options)])
+
+
+def titles(report):
+    return [finding.title for finding in report.findings]
+
+
+def charts(report):
+    return {chart.title: chart for section in report.sections for chart in section.charts}
+
+
+def curves(report, title):
+    return {curve.label: dict(curve.points) for curve in charts(report)[title].curves}
+
+
+def pasted(report):
+    return [line for setting in report.settings for line in setting.lines]
+
+
+def times(factor, **conditions):
+    """Multiplies the times of the rows whose columns have one of these values."""
+    return lambda row: factor if all(row[key] in values for key, values in conditions.items()) else 1
+
+
+def gap(kind, job="bench ring", hosts=8):
+    return line_of(kind=kind, variant=job, ranks=4 * hosts, hosts=HEALTHY.places(hosts, 4 * hosts), note="why")
+
+
+def command(name, *steps):
+    rows = [
+        line_of(kind="command-strong", ranks=ranks, hosts="here", size=64, work=64, time_us=time)
+        for ranks, time in steps
+    ]
+    Path(name).write_text(HEADER + "".join(rows))
+    return Path(name)
+
+
+@pytest.mark.parametrize(
+    "cluster",
+    [
+        Cluster(hosts=16, sizes=(4 * MIB,)),  # shared memory is 16 times as fast as the links
+        Cluster(hosts=5, slots=3, noise=0.4, repeats=3),
+        Cluster(slots=1),
+        Cluster(rate=12.5),  # dense training is bound by the links
+        Cluster(rate=50e3, latency=2),  # the stage inside a node takes most of the time
+        Cluster(sizes=(64, 256)),  # only latency counts
+    ],
+)
+def test_a_healthy_cluster_is_not_blamed(cluster):
+    report = report_on(cluster)
+    assert titles(report) == [] and not any("tune" in line or "SITE" in line for line in pasted(report))
+    assert report.verdicts[0].text.startswith(f"The links of {cluster.hosts} hosts are healthy")
+
+
+@pytest.mark.parametrize("size", HEALTHY.sizes)
+def test_one_noisy_size_causes_no_finding_and_no_tuning(size):
+    report = report_on(factor=times(5, variant=["selected"], size=[size]))
+    assert titles(report) == [] and not any("tune" in line for line in pasted(report))
+
+
+def test_the_limit_is_the_transfer_of_the_minimum_and_the_latency_of_the_fewest_rounds():
+    report = report_on(Cluster(hosts=5, slots=1, sizes=(1000, 10**7)), factor=times(0.01, size=[1000]))
+    # Each of 5 hosts sends 1.6 times the message. The fewest rounds are 3; the ring has 8.
+    assert curves(report, "Time on 5 hosts")["limit"] == pytest.approx({1000: 61.28, 10**7: 12860})
+    assert curves(report, "5 hosts")["selected"][10**7] == pytest.approx(16e3 / 12960)
+    shares = curves(report, "Share of the limit")
+    assert shares["selected"][5] == pytest.approx(100 * 12860 / 12960)
+    assert shares["Open MPI v4.1.4"][5] == pytest.approx(80 * 12860 / 12960)
+    assert "allreduce on 5 hosts reaches 99 % of its limit" in report.verdicts[0].text
+
+
+def test_the_verdict_gives_no_share_that_would_mislead():
+    assert "its limit is unknown" in report_on(factor=times(0.25)).verdicts[0].text
+    assert "too little to judge" in report_on(Cluster(sizes=(64, 256))).verdicts[0].text
+
+
+def test_shared_memory_has_a_plot_of_its_own():
+    report = report_on(Cluster(hosts=4))
+    assert list(curves(report, "Bus bandwidth against size")) == ["2 hosts (8 ranks)", "4 hosts (16 ranks)"]
+    assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(20, rel=0.001)
+    assert list(curves(report, "4 hosts (16 ranks)")) == ["selected", "ring", "tree", "Open MPI v4.1.4", "limit"]
+
+
+@pytest.mark.parametrize("factor, text", [(4, "of the limit of the links"), (1.9, "1.5 times as long as with Open")])
+def test_a_slow_allreduce_on_healthy_links_is_one_finding(factor, text):
+    [title] = titles(report_on(factor=times(factor, ranks=[8, 16, 32])))
+    assert title.startswith("Allreduce on ") and text in title
+
+
+def test_the_symptoms_of_a_slow_host_are_its_evidence():
+    slow = Cluster(bottlenecks={3: 20})  # even slower than the links explain
+    report = report_on(slow, fault=SLOW_HOST, extra=gap("failed"))
+    [finding] = report.findings
+    assert "h3" in finding.title and report.verdicts[0].text.startswith(finding.title)
+    for symptom in ("allreduce of 64 MiB takes 5.88 s", "dense training", "Failed: bench ring on 32 ranks"):
+        assert symptom in finding.evidence
+    # A job without that host has another cause.
+    first, second = titles(report_on(slow, fault=SLOW_HOST, factor=times(100, ranks=[8])))
+    assert first == finding.title and second.startswith("Allreduce on 2 hosts")
+
+
+@pytest.mark.parametrize(
+    "extra, clause, expected",
+    [
+        (gap("skipped") * 2, "the time budget left out 2 jobs", []),
+        (gap("failed") + gap("failed", "bench tree"), "2 jobs failed", ["2 jobs failed"]),
+        (gap("failed") + LOST, "but h8 dropped out", ["The host h8 dropped out during the run"]),
+    ],
+)
+@pytest.mark.parametrize("factor", [1, 0])
+def test_the_verdict_tells_of_jobs_without_a_result(extra, clause, expected, factor):
+    report = report_on(extra=extra, factor=times(factor))
+    assert clause in report.verdicts[0].text and titles(report) == expected
+
+
+@pytest.mark.parametrize("hosts, start", [(8, "The links were not measured"), (1, "Only one host was measured")])
+def test_nothing_is_called_healthy_without_the_links(hosts, start):
+    report = analyze([Cluster(hosts=hosts).write("s.csv")])
+    assert report.verdicts[0].text.startswith(start) and titles(report) == []
+
+
+def test_the_baseline_of_training_is_one_full_host():
+    report = report_on()
+    # 100 ms of compute, 7.5 ms inside a host, and 140.28 ms in the ring of 8 hosts
+    speedups = curves(report, "Throughput against hosts")
+    assert speedups["dense"][1] == 1 and speedups["ideal"] == {1: 1, 2: 2, 4: 4, 8: 8}
+    assert speedups["dense"][8] == pytest.approx(8 * 107.501 / 247.781)
+    assert "to 8 hosts has an efficiency of 43 % (dense) and 98 % (local)" in report.verdicts[0].text
+
+
+def test_a_single_machine_is_plotted_against_ranks():
+    report = analyze([command("s.csv", (1, 80), (2, 40), (2, 50), (2, 500), (8, 20))])
+    assert curves(report, "Efficiency against ranks")["measured"] == pytest.approx({1: 100, 2: 80, 8: 50})
+    assert "strong scaling of the command to 8 ranks has an efficiency of 50 %" in report.verdicts[0].text
+
+
+def test_dense_training_is_kept_if_it_is_nearly_the_best():
+    [setting] = report_on(Cluster(compute=2e6)).settings
+    assert "keep the default" in setting.reason and not setting.lines
+
+
+@pytest.mark.parametrize(
+    "compute, keyword, value", [(400e3, "codec", "int8"), (100e3, "method", "local:period=16")]
+)
+def test_the_simplest_variant_that_is_nearly_the_best_can_be_pasted(compute, keyword, value):
+    [setting] = report_on(Cluster(compute=compute)).settings
+    shell, python = setting.lines
+    assert "not convergence" in setting.reason and shell.endswith(value) and f'{keyword}="{value}")' in python
+    run(TUTTI, *shlex.split(shell)[1:], "--steps", 1)
+    module = ast.parse((ROOT / "bridges/torch/python/tutti_torch/synchronizer.py").read_text())
+    [function] = [node for node in module.body if f"tutti_torch.{getattr(node, 'name', '')}(" in python]
+    assert keyword in [argument.arg for argument in function.args.args]
+
+
+def test_the_lines_for_sites_give_each_host_its_rack():
+    report = report_on(Cluster(bottlenecks={5: 100}), fault=TWO_RACKS)
+    lines = "\n".join(report.settings[0].lines)
+    script = f"hostname() {{ echo h$n; }}; for n in $(seq 8); do {lines}; printenv TUTTI_SITE; done"
+    assert run("sh", "-c", script).split() == ["site1"] * 4 + ["site2"] * 4 and len(report.findings) == 1
+
+
+def test_tuning_is_advised_if_another_algorithm_clearly_wins():
+    report = report_on(Cluster(sizes=(4, 16, 64)), factor=times(2, variant=["selected"], ranks=[16]))
+    launcher, _, words = pasted(report)[-1].partition(" tutti ")
+    assert launcher == "mpirun --hostfile hosts -n 16" and "tree is 2.0 times" in report.settings[-1].reason
+    run(TUTTI, *words.split(), "--ranks", 2, "--seconds", 0.001, "--output", "profile")
+
+
+def test_predictions_are_plotted_only_if_the_model_fits():
+    def predicted(report):
+        return [title for title in charts(report) if title.startswith("Predicted")]
+
+    model = HEALTHY.write_model("s.model.csv")
+    report = analyze([measured(), model, Path("s.links.csv")])
+    assert report.names == ["s.csv"] and max(curves(report, "Throughput against hosts")["ideal"]) == 8
+    assert list(curves(report, "Predicted allreduce")["model"]) == [2, 4, 8, 32, 128, 512]
+    assert predicted(analyze([model])) == ["Predicted allreduce", "Predicted weak scaling of training"]
+    for factor in (0.5, 2):
+        report = report_on(factor=times(factor, variant=["int8"], ranks=[16]))
+        assert predicted(report) == ["Predicted allreduce"]
+        assert f"measured time is {factor} times the model's" in report.sections[-2].notes[0]
+    assert predicted(report_on(factor=times(2, ranks=[32]))) == []
+    assert predicted(report_on(factor=times(0, ranks=[8, 16, 32]))) == []
+
+
+@pytest.mark.parametrize(
+    "options", ["-n 3 --collective allgather", "all_gather_perf -n 5", "-n 5 ./build/all_gather_perf_mpi"]
+)
+def test_another_collective_has_its_name_and_its_bus_bandwidth(options):
+    report = report_on(extra=f"# bench: {options}\n")
+    assert "allgather on 8 hosts" in report.verdicts[0].text
+    assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(10, rel=0.001)
+
+
+@pytest.mark.parametrize(
+    "collective, ranks, expected",
+    [("allreduce", 8, ["2 hosts (8 ranks)"]), ("allreduce", 6, ["Bus bandwidth against size"]), ("reduce", 8, [])],
+)
+def test_a_benchmark_of_the_same_collective_is_drawn_with_the_run(collective, ranks, expected):
+    row = dict(bytes=4096, out_of_place=dict(median_us=1, p1_us=1, p99_us=1, busbw_GBps=7))
+    Path("b.json").write_text(json.dumps(dict(collective=collective, type="f32", ranks=ranks, rows=[row])))
+    report = analyze([measured(), Path("b.json")])
+    assert expected == [
+        chart.title
+        for section in report.sections
+        for chart in section.charts
+        if any((each.label, each.points) == ("b.json, tutti", [(4096, 7)]) for each in getattr(chart, "curves", []))
+    ]
+
+
+@pytest.mark.parametrize(
+    "change, worst",
+    [
+        ({}, None),
+        (dict(factor=times(1.09)), None),
+        (dict(factor=times(0.5)), None),
+        (dict(factor=times(9, size=[256, MIB])), None),
+        (dict(cluster=Cluster(repeats=2), factor=times(9, repeat=[1])), None),
+        (dict(cluster=Cluster(sizes=HEALTHY.sizes[:-1])), None),
+        (dict(factor=times(0, ranks=[32]), extra=gap("skipped", "bench selected")), None),
+        (dict(extra=gap("failed", "bench other")), None),
+        (dict(factor=times(1.11, size=[16 * MIB, 64 * MIB], ranks=[8])), "of 16 MiB to 64 MiB on 2 hosts"),
+        (dict(factor=times(2, size=HEALTHY.sizes[:4])), "allreduce of 256 B to 16 KiB"),
+        (dict(factor=times(2, size=HEALTHY.sizes[4:8])), "allreduce of 64 KiB to 4 MiB"),
+        (dict(factor=times(1.2, variant=["int8"], ranks=[32])), "train-weak int8 on 8 hosts"),
+        (dict(fault=dict(slow={("h1", "h5"): 1000})), "the links of h1 and h5"),
+        (dict(fault=dict(slow=simulated_links.both("*", 8000))), "the rate of"),
+        (dict(cluster=Cluster(latency=40), factor=times(0.1)), "latency of the links"),
+        (dict(factor=times(0, variant=["ring"], ranks=[32]), extra=gap("failed")), "bench ring on 32 ranks"),
+        (dict(factor=times(0, ranks=[32]), extra=LOST), "h8"),
+    ],
+)
+def test_a_run_is_compared_with_its_baseline(change, worst):
+    new = measured(**change)
+    report = analyze([new], measured(name="old"), 0.1)
+    assert report.is_worse == bool(worst)
+    assert not worst or worst in titles(report)[-1]
+    assert not analyze([new], new, 0).is_worse
+
+
+def test_a_slow_host_that_has_become_slower_is_worse():
+    new = measured(fault=dict(slow=simulated_links.both("h3", 500)))
+    assert "bottleneck" in titles(analyze([new], measured(name="old", fault=SLOW_HOST), 0.1))[-1]
+
+
+def test_the_verdict_tells_what_was_not_compared():
+    report = analyze([measured(factor=times(0, ranks=[32]))], measured(name="old"), 0.1)
+    assert "4 jobs of the baseline not compared" in report.verdicts[0].text
+
+
+@pytest.mark.parametrize(
+    "cluster, extra",
+    [
+        (Cluster(sizes=(100,), parameters=7), ""),
+        (Cluster(compute=1), "# bench: --collective reduce\n"),
+        (HEALTHY, "# device: cuda\n"),
+    ],
+)
+def test_a_baseline_without_anything_comparable_is_an_error(cluster, extra, capsys):
+    assert main([str(HEALTHY.write("s.csv")), "--baseline", str(cluster.write("old.csv", extra=extra))]) == 2
+    assert "the baseline 'old.csv'" in capsys.readouterr().err
+
+
+def test_the_program_exits_with_3_if_a_command_is_slower():
+    words = [command("new.csv", (2, 107)), "--baseline", command("old.csv", (2, 100)), "--tolerance", 6.5]
+    assert "more than 6.5 % worse than old.csv" in run(TUTTI, "report", *words, status=3)
+    assert "+7 %" in Path("report.html").read_text()
+
+
+@pytest.mark.parametrize("factor, status", [(1, 1), (1.2, 3)])
+def test_the_text_is_printed_without_matplotlib(factor, status):
+    words = [measured(factor=times(factor)), "--baseline", measured(name="old")]
+    result = subprocess.run(
+        [sys.executable, "-BS", "-m", "tutti_report", *words],
+        env={"PYTHONPATH": ROOT / "tools/report"},
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == status and "pip install matplotlib" in result.stderr
+    assert re.match(r"The links of 8 hosts .*\n(Nothing|1\. ).*\nSettings to use:\n", result.stdout)
+
+
+def test_a_file_that_is_cut_within_a_line_is_refused_with_that_line():
+    text = Cluster(hosts=1, slots=2, sizes=(64,)).write("s.csv").read_text()
+    for length in range(1, len(text)):
+        start = text[:length]
+        if not start.endswith(("\n", HEADER.strip())):
+            Path("s.csv").write_text(start)
+            with pytest.raises(InputError, match=f"^s.csv:{len(start.splitlines())}: "):
+                analyze([Path("s.csv")])
+
+
+@pytest.mark.parametrize("name", ["s.csv", "s.links.csv", "s.model.csv", "old.csv"])
+@pytest.mark.parametrize("text", ["name,age\nAda,36\n", "kind,ranks,size,repeat\nbench-weak,2,64,1\n"])
+def test_a_foreign_file_is_refused_with_its_line(name, text):
+    new = measured()
+    old = measured(name="old")
+    Path(name).write_text("# a comment\n" + text)
+    with pytest.raises(InputError, match=f"^{name}:[23]: "):
+        analyze([new], old)
+
+
+@pytest.mark.parametrize(
+    "column, value",
+    dict(kind="bench-weak", variant="fast", ranks=0, hosts="", size="4K", time_us=0, work="nan").items(),
+)
+def test_a_wrong_value_is_refused_with_its_line_and_column(column, value):
+    row = dict(kind="train-weak", variant="dense", ranks=1, hosts="h1=0", size=1, time_us=1, work=1)
+    Path("s.csv").write_text(HEADER + line_of(**row | {column: value}))
+    with pytest.raises(InputError, match=f"^s.csv:2: unexpected value: {column} is "):
+        analyze([Path("s.csv")])
+
+
+def test_the_page_begins_with_the_verdict_and_escapes_names():
+    path = Cluster(hosts=2, sizes=()).write("s.csv", extra=LOST.replace("h8", "<i>"))
+    path.write_text(path.read_text().replace("local:", "<i>:"))
+    assert main(["s.csv"]) == 0
+    page = Path("report.html").read_text()
+    places = [page.index(text) for text in ("The links were not", "Findings", "<pre>tutti train", "<img ")]
+    assert places == sorted(places) and "<i>" not in page

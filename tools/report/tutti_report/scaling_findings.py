@@ -1,0 +1,318 @@
+"""Judges a scaling run: its findings, its verdict, and the settings to use."""
+
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from statistics import median
+
+from .content import FAILURE, Finding, Setting, bit_rate, counted, duration, listed, percent, rounded, size
+from .links import Cause, Network, is_crowded
+from .scaling import (
+    Gap,
+    Result,
+    ScalingRun,
+    Sweep,
+    Workload,
+    large,
+    least_latency,
+    share_of_limit,
+    time_at,
+)
+
+FAR_BELOW = 2  # factor between a time and what the links and the stage inside a node explain
+CLEARLY_FASTER = 1.5  # factor by which another library or algorithm must win
+WINNING_SIZES = 3  # consecutive sizes at which another algorithm must win, unless these are the large sizes
+MAX_LATENCY_SHARE = 0.1  # of the limit, for a size that says something about bandwidth
+MAX_SHARE = 1.2  # of the limit; a faster collective has paths that the measurement of the links has missed
+NEARLY_BEST = 0.9  # of the highest throughput
+
+
+@dataclass
+class Shortfall:
+    """Why a sweep is too slow at its large sizes."""
+
+    sweep: Sweep
+    cost: float
+    title: str
+
+
+def is_latency_bound(run: ScalingRun, result: Result) -> bool:
+    if not run.network or result.case.shape.hosts == 1:
+        return False
+    return least_latency(run.network, result.rows[0].hosts) > MAX_LATENCY_SHARE * result.limit
+
+
+def node_time(run: ScalingRun, result: Result) -> float:
+    """Estimates the stage inside a node by the same collective on one full host. Returns 0 if there is no
+    such stage, or no such measurement."""
+    shape = result.case.shape
+    on_one_host = [sweep for each, sweep in run.sweeps().items() if each.hosts == 1]
+    return time_at(on_one_host[-1], result.case.size) if on_one_host and shape.ranks > shape.hosts else 0
+
+
+def shortfall_of(run: ScalingRun, sweep: Sweep) -> Shortfall | None:
+    """Even the fastest repeat of every large size must be slow, so that noise causes no finding."""
+    results = large(sweep)
+    last = sweep[-1]
+    if last.case.shape.hosts > 1 and last.limit and not is_latency_bound(run, last):
+        explained = [(result.limit + node_time(run, result)) / result.fastest for result in results]
+        if max(explained) < 1 / FAR_BELOW:
+            title = f"reaches only {percent(share_of_limit(sweep))} of the limit of the links"
+            return Shortfall(sweep, 1 - median(explained), title)
+    if len(results) > 1 and all(0 < CLEARLY_FASTER * each.library_time < each.fastest for each in results):
+        ratio = median(result.time / result.library_time for result in results)
+        return Shortfall(sweep, 1 - 1 / ratio, f"takes {ratio:.1f} times as long as with {run.library}")
+    return None
+
+
+def is_affected(run: ScalingRun, hosts: Sequence[str]) -> bool:
+    """Whether a fault of the links slows down a job on these hosts."""
+    return len(hosts) > 1 and bool(run.network and any(cause.affects(hosts) for cause in run.network.causes))
+
+
+def slow_collective(run: ScalingRun) -> Iterator[Finding]:
+    """Yields one finding for all shapes on which the collective is slow although their links are not."""
+    sweeps = [sweep for sweep in run.sweeps().values() if not is_affected(run, sweep[-1].hosts)]
+    shortfalls = [shortfall for sweep in sweeps if (shortfall := shortfall_of(run, sweep))]
+    if not shortfalls:
+        return
+    worst = max(shortfalls, key=lambda shortfall: shortfall.cost)
+    last = worst.sweep[-1]
+    evidence = [f"A message of {size(last.case.size)} takes {duration(last.time)}."]
+    if last.limit and last.case.shape.hosts > 1:
+        evidence.append(f"The measured links need {duration(last.limit)}.")
+        if inside := node_time(run, last):
+            evidence.append(f"The stage inside a node needs about {duration(inside)}.")
+        if run.network and is_crowded(run.network):
+            evidence.append("Pairs, too, are slower together than alone: the hosts may share processors or a switch.")
+    if last.library_time:
+        evidence.append(f"{run.library} takes {duration(last.library_time)}.")
+    if others := [shortfall.sweep[-1].case.shape for shortfall in shortfalls if shortfall is not worst]:
+        evidence.append(f"The collective is also slow on {listed(others)}.")
+    yield Finding(
+        run.name,
+        f"{run.collective.capitalize()} on {last.case.shape} {worst.title}",
+        worst.cost,
+        " ".join(evidence),
+        "Check that each rank has a core of its own, and that nothing else runs on the hosts. On the same "
+        f"ranks, `tutti info` shows the transport, and `tutti explain --bytes {last.case.size:.0f}` the "
+        "algorithm.",
+    )
+
+
+def failure_text(jobs: Sequence[Gap]) -> str:
+    names = listed(dict.fromkeys(map(str, jobs)), 4)
+    return f"Failed: {names}. The first error was: {jobs[0].reason.rstrip('.')}."
+
+
+def symptoms(run: ScalingRun, network: Network, cause: Cause) -> Iterator[str]:
+    """Yields sentences about the largest jobs that the cause affects."""
+
+    def suffers(result: Result) -> bool:
+        return result.case.shape.hosts > 1 and cause.affects(result.hosts)
+
+    if results := [sweep[-1] for sweep in run.sweeps().values() if suffers(sweep[-1]) and sweep[-1].limit]:
+        last = results[-1]
+        row = last.rows[0]
+        healthy = row.min_link_bytes / network.typical_rate + least_latency(network, row.hosts)
+        yield (
+            f"On {last.case.shape}, {run.collective} of {size(last.case.size)} takes {duration(last.time)}; "
+            f"with typical links throughout, its limit would be {duration(healthy)}."
+        )
+    for workload in run.workloads()[:1]:
+        result = workload.on(workload.shapes[-1])[0]
+        if suffers(result) and result is not workload.base:
+            subject = f"{result.case.variant} training" if workload.is_training else "the command"
+            yield f"The efficiency of {subject} on {result.case.shape} is {percent(workload.efficiency(result))}."
+
+
+def findings_of(run: ScalingRun) -> Iterator[Finding]:
+    """Yields one finding for each cause; those that name a host or a link come first."""
+    failed = run.gaps_of("failed")
+    if lost := run.gaps_of("lost"):
+        reasons = {host: gap.reason for gap in lost for host in gap.hosts}
+        evidence = f"No process could be started on {lost[0].hosts[0]}: {lost[0].reason.rstrip('.')}."
+        if jobs := [job for job in failed if reasons.keys() & job.hosts]:
+            evidence += " " + failure_text(jobs)
+        failed = [job for job in failed if job not in jobs]
+        yield Finding(
+            run.name,
+            f"The host{'s' if len(reasons) > 1 else ''} {listed(reasons)} dropped out during the run",
+            FAILURE,
+            evidence + " Later jobs ran on the remaining hosts.",
+            f"Check that the launcher can reach {listed(reasons)}, and look at the system log there.",
+        )
+    if network := run.network:
+        for cause in network.causes:
+            sentences = [cause.finding.evidence, *symptoms(run, network, cause)]
+            if jobs := [job for job in failed if len(job.hosts) > 1 and cause.affects(job.hosts)]:
+                sentences.append(failure_text(jobs))
+            failed = [job for job in failed if job not in jobs]
+            yield replace(cause.finding, evidence=" ".join(sentences))
+    if failed:
+        yield Finding(
+            run.name,
+            f"{counted(len(failed), 'job')} failed",
+            FAILURE,
+            failure_text(failed),
+            "The table of what was not measured has all errors. Remove their cause, and repeat the run.",
+        )
+    yield from slow_collective(run)
+
+
+def recommended(results: Sequence[Result]) -> Result:
+    """Returns the simplest variant whose fastest repeat is nearly the best."""
+    best = max(result.throughput for result in results)
+    return next(result for result in results if result.work / result.fastest >= NEARLY_BEST * best)
+
+
+def links_clause(run: ScalingRun) -> str:
+    network = run.network
+    if not network:
+        if run.results and all(each.case.shape.hosts == 1 for each in run.results):
+            return "Only one host was measured, so the network is not judged"
+        return "The links were not measured, so their health and their limit are unknown"
+    if network.causes:
+        others = len(network.causes) - 1
+        more = f", and the links have {counted(others, 'more fault')}" if others else ""
+        return network.causes[0].finding.title + more
+    figures = f"{bit_rate(network.typical_rate)}, {duration(network.latency_us(network.hosts))}"
+    if len(network.hosts) == 2:
+        return f"The link between the 2 hosts works ({figures}), but has no other to be compared with"
+    caveat = ", though slower when all are busy" if is_crowded(network) else ""
+    return f"The links of {len(network.hosts):,} hosts are healthy ({figures}){caveat}"
+
+
+def collective_clause(run: ScalingRun, sweep: Sweep) -> str:
+    last = sweep[-1]
+    subject = f"{run.collective} on {last.case.shape}"
+    if not (share := share_of_limit(sweep)):
+        return f"{subject} reaches a bus bandwidth of {rounded(run.busbw(last.case, last.time))} GB/s"
+    if is_latency_bound(run, last):
+        return f"{subject} was measured only up to {size(last.case.size)}, too little to judge its bandwidth"
+    if last.case.shape.hosts == 1:
+        return f"{subject} reaches {percent(share)} of the limit of the memory"
+    if share > MAX_SHARE:
+        return f"{subject} is {share:.1f} times as fast as the measured links explain, so its limit is unknown"
+    limit = "what these links allow" if is_affected(run, last.hosts) else "its limit"
+    return f"{subject} reaches {'only ' if shortfall_of(run, sweep) else ''}{percent(share)} of {limit}"
+
+
+def workload_clause(workload: Workload) -> str:
+    shape = workload.shapes[-1]
+    results = workload.on(shape)
+    shares = {
+        result.case.variant: percent(workload.efficiency(result))
+        for result in (results[0], recommended(results))
+    }
+    figures = listed(f"{share} ({variant})" if variant else share for variant, share in shares.items())
+    end = counted(shape.hosts, "host") if shape.hosts > workload.shapes[0].hosts else shape
+    return f"{workload.title} to {end} has an efficiency of {figures}"
+
+
+def verdict_of(run: ScalingRun) -> list[str]:
+    """Returns the clauses of one sentence."""
+    if not run.results and not run.gaps:
+        return ["Nothing was measured: these are the predictions of a model"]
+    clauses = [links_clause(run)]
+    if lost := dict.fromkeys(host for gap in run.gaps_of("lost") for host in gap.hosts):
+        clauses[0] += f", but {listed(lost)} dropped out during the run"
+    if sweeps := run.sweeps():
+        clauses.append(collective_clause(run, sweeps[max(sweeps)]))
+    by_kind = {workload.kind: workload for workload in run.workloads() if len(workload.shapes) > 1}
+    clauses += map(workload_clause, by_kind.values())
+    if not sweeps:
+        clauses.append("no collective was measured")
+    if failed := len(run.gaps_of("failed")):
+        clauses.append(f"{counted(failed, 'job')} failed")
+    if skipped := len(run.gaps_of("skipped")):
+        clauses.append(f"the time budget left out {counted(skipped, 'job')}")
+    return clauses
+
+
+def sites_setting(run: ScalingRun) -> Iterator[Setting]:
+    if run.network and run.network.sites:
+        cases = [
+            f"  {'|'.join(map(shlex.quote, hosts))}) export TUTTI_SITE=site{number} ;;"
+            for number, hosts in enumerate(run.network.sites, 1)
+        ]
+        yield Setting(
+            run.name,
+            f"Declare the {len(cases)} groups of hosts as sites, so that each value crosses their uplinks "
+            "only once. Put these lines into the script that starts each rank.",
+            ['case "$(hostname)" in', *cases, "esac"],
+        )
+
+
+def training_lines(options: str) -> list[str]:
+    keywords = {"sync": "method", "codec": "codec"}
+    arguments = "".join(
+        f', {keywords[name]}="{value}"' for name, value in re.findall(r"--(sync|codec)[ =](\S+)", options)
+    )
+    return [f"tutti train {options}", f"sync = tutti_torch.synchronize(model, optimizer{arguments})  # PyTorch"]
+
+
+def training_setting(run: ScalingRun, workload: Workload) -> Iterator[Setting]:
+    shapes = [shape for shape in workload.shapes if len(workload.on(shape)) > 1]
+    if not shapes:
+        return
+    results = workload.on(shapes[-1])
+    simplest = results[0]
+    choice = recommended(results)
+    where = f"For {workload.title} to {shapes[-1]}, with {workload.description},"
+    if choice.case.variant == "dense":
+        others = " or ".join(result.case.variant for result in results[1:])
+        yield Setting(run.name, f"{where} keep the default, dense gradients: {others} would gain little.")
+        return
+    reason = f"{where} use {choice.case.variant}"
+    if choice is not simplest:
+        gain = choice.throughput / simplest.throughput
+        reason += f", which has {gain:.1f} times the throughput of {simplest.case.variant}"
+    if is_affected(run, choice.hosts):
+        reason += " on the links as they are now"
+    reason += ". Throughput is not convergence: compare the loss of your model with a dense run."
+    yield Setting(run.name, reason, training_lines(choice.rows[0].note))
+
+
+def wins(selected: Sweep, other: Sweep) -> Iterator[tuple[Result, Result]]:
+    """Yields the results of both sweeps at the sizes where `other` is faster by more than noise explains."""
+    by_size = {result.case.size: result for result in other}
+    common = [result for result in selected if result.case.size in by_size]
+    for is_faster, group in groupby(
+        common, lambda result: CLEARLY_FASTER * by_size[result.case.size].slowest < result.fastest
+    ):
+        results = list(group)
+        if is_faster and (len(results) >= WINNING_SIZES or (len(results) > 1 and results == large(common))):
+            yield from ((result, by_size[result.case.size]) for result in results)
+
+
+def tuning_setting(run: ScalingRun) -> Iterator[Setting]:
+    selected = run.sweeps()
+    pairs = [
+        pair
+        for algorithm in run.algorithms
+        for shape, sweep in run.sweeps(algorithm).items()
+        for pair in wins(selected.get(shape, []), sweep)
+    ]
+    if not pairs or run.device != "cpu":  # `tutti tune` measures only buffers in host memory
+        return
+    slow, fast = max(pairs, key=lambda pair: (pair[0].case.shape, pair[0].time / pair[1].time))
+    shape = slow.case.shape
+    launcher = run.comments.get("launcher", "mpirun")
+    largest = selected[shape][-1].case.size
+    yield Setting(
+        run.name,
+        f"Tune the choice of algorithms: on {shape}, {fast.case.variant} is {slow.time / fast.time:.1f} times "
+        f"as fast at {size(slow.case.size)} as the selected algorithm. Later jobs with the same hosts and "
+        "ranks use the result.",
+        [f"{launcher} -n {shape.ranks} tutti tune --collective {run.collective} -e {largest:.0f}"],
+    )
+
+
+def settings_of(run: ScalingRun) -> Iterator[Setting]:
+    yield from sites_setting(run)
+    for workload in run.workloads():
+        yield from training_setting(run, workload)
+    yield from tuning_setting(run)
