@@ -26,7 +26,7 @@ set(TUTTI_LAYERS
   "data:base,simd"
   "feed:transport,data"
   "train:synchronizer,parallel,feed,model_cuda"
-  "bench:collectives"
+  "bench:synchronizer"
   "prediction:train,bench"
   "tools:prediction,session,registry")
 

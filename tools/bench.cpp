@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <cstdio>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -13,10 +14,12 @@
 #include "base/clock.hpp"
 #include "base/error.hpp"
 #include "base/file.hpp"
+#include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/options.hpp"
 #include "bench/measure.hpp"
 #include "bench/report.hpp"
+#include "bench/synthetic_model.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 #include "tools/command_line.hpp"
@@ -37,7 +40,8 @@ struct BenchArguments {
   std::string collective = "allreduce";
   std::string op = "sum";
   std::string type = "f32";
-  std::string format = "nccl";
+  std::string format = "table";
+  std::string end = "64M";
   std::string compare;
   std::string mode = "fresh";
   std::string buffer = "private";
@@ -53,6 +57,9 @@ struct BenchArguments {
   std::uint64_t registration = 0;
   Rank threads = 1;
   Rank gpus = 1;
+  double seconds = 0;
+  bench::ModelOptions model;
+  std::string compute;
   NcclOnlyOptions nccl_only;
   std::shared_ptr<std::vector<std::string>> given;
 
@@ -72,6 +79,8 @@ Rank ranks_per_process(const BenchArguments& arguments) {
 
 /// As in nccl-tests, a factor above 1 has precedence over an increment, and a factor of 1 selects one.
 void set_sizes(bench::Options& options, const BenchArguments& arguments, std::vector<std::string>& notes) {
+  options.ends_at_plateau = arguments.end == "auto";
+  if (!options.ends_at_plateau) options.end = base::parse_bytes(arguments.end, "--maxbytes");
   if (options.factor == 1 && options.increment == 0) options.increment = 1 << 20;
   if (options.factor > 1 && arguments.has("--stepfactor") && std::exchange(options.increment, 0) > 0)
     notes.emplace_back("-i (--stepbytes) has no effect: -f sets the sizes");
@@ -117,6 +126,10 @@ std::vector<std::string> read_arguments(bench::Options& options, const BenchArgu
       arguments.root == "all" || (base::read_number(arguments.root, options.root) && options.root >= 0),
       "--root: expected a rank or all, not '{}'", arguments.root);
   options.compare_mpi = arguments.compare == "mpi";
+  base::require(arguments.compare != "nccl" || arguments.device == "cuda",
+                "--compare nccl needs buffers on GPUs; add --device cuda");
+  for (const char* name : {"--compute", "--codec", "--sync"})
+    base::require(!arguments.has(name), "{} has no effect without --parameters; add that option", name);
   options.mode = arguments.mode == "batch" ? bench::Mode::batch : bench::Mode::fresh;
   options.over_ranks = static_cast<bench::OverRanks>(arguments.over_ranks);
   set_sizes(options, arguments, notes);
@@ -133,11 +146,22 @@ std::vector<std::string> read_arguments(bench::Options& options, const BenchArgu
   return notes;
 }
 
+/// A command line of nccl-tests, which names its program or has -g or -t, gets the output of nccl-tests.
+bench::Format choose_format(const bench::Options& options, const BenchArguments& arguments) {
+  const bool is_of_nccl_tests =
+      !arguments.program.empty() || arguments.has("--ngpus") || arguments.has("--nthreads");
+  const bool needs_more_columns = options.limit || !arguments.compare.empty();
+  if (is_of_nccl_tests && !needs_more_columns && !arguments.has("--format")) return bench::Format::nccl;
+  base::require(arguments.format != "nccl" || !needs_more_columns,
+                "--format nccl has no columns for --compare and --limit; choose table, csv or json");
+  return bench::format_from(arguments.format);
+}
+
 void check_format(bench::Format format, const bench::Options& options, const BenchArguments& arguments) {
   if (format == bench::Format::osu) {
-    base::require(!options.limit, "--format osu has no column for --limit; choose nccl, csv or json");
+    base::require(!options.limit, "--format osu has no column for --limit; choose table, csv or json");
     base::require(arguments.type != "all" && arguments.op != "all" && arguments.root != "all",
-                  "--format osu has no columns for all types, ops or roots; choose nccl, csv or json");
+                  "--format osu has no columns for all types, ops or roots; choose table, csv or json");
   }
   base::require(arguments.cycles > 0 || (format != bench::Format::json && arguments.json_file.empty()),
                 "-N 0 (--run_cycles) never ends, but JSON is written at the end; set a number of cycles");
@@ -166,17 +190,84 @@ std::vector<bench::Options> combinations(const bench::Options& options, const Be
   return all;
 }
 
+/// Collective. Returns the largest size of `-e auto`, with which the ranks use half of a node's free memory.
+std::uint64_t largest_size(Communicator& world, const bench::Options& options) {
+  constexpr double enough_for_any_link = 8.0 * (1 << 30);
+  // Input and output, and as much again for the scratch memory of a call.
+  const int buffers = 4 + (options.compare_mpi ? 4 : 0) + (options.limit ? 3 : 0);
+  double bytes = std::min(train::MemoryCheck::of(world).part() / 2 / buffers, enough_for_any_link);
+  world.allreduce(bytes, Op::min);
+  return std::max(options.begin, static_cast<std::uint64_t>(bytes));
+}
+
+/// Collective. Says where each rank runs, in the words of nccl-tests.
+std::vector<std::string> places_of_ranks(Communicator& world, const std::optional<ChosenDevice>& gpu) {
+  return world.allgather_strings(
+      fmt::format("Pid {:>6} on {:>10} device {:>2} [{}] {}", base::process_id(), base::host_name(),
+                  gpu ? gpu->device : world.local_rank(), gpu ? gpu->api->bus_id(gpu->device) : "0000:00:00",
+                  gpu ? gpu->description : "CPU"),
+      "places");
+}
+
+bench::ModelOptions read_model(const bench::Options& options, const BenchArguments& arguments) {
+  constexpr std::string_view applicable[] = {
+      "--parameters", "--compute",      "--codec",   "--sync",  "--seconds", "--iters", "--device",
+      "--format",     "--emulate-link", "--timeout", "--ranks", "--trace",   "--config"};
+  for (const std::string& name : *arguments.given)
+    base::require(std::ranges::count(applicable, name) > 0,
+                  "{} has no effect with --parameters; leave it out", name);
+  base::require(arguments.has("--compute"),
+                "--parameters needs the compute time of a step, such as --compute 200ms");
+  base::require(arguments.format == "table" || arguments.format == "csv",
+                "--format {} has no columns for --parameters; choose table or csv", arguments.format);
+  if (!arguments.link.empty()) base::parse_link(arguments.link, "--emulate-link");
+  bench::ModelOptions model = arguments.model;
+  model.compute = base::parse_time(arguments.compute, "--compute");
+  model.seconds = arguments.seconds;
+  if (options.iterations > 0) model.steps = options.iterations;
+  return model;
+}
+
+int run_model(bench::ModelOptions model, const BenchArguments& arguments) {
+  Session session({.emulate_link = arguments.link});
+  Communicator& world = session.world();
+  if (arguments.timeout > 0) world.set_timeout(static_cast<double>(arguments.timeout));
+  const double bytes = bench::memory_for(model, world.size());
+  const std::string what = fmt::format("--parameters {}", model.parameters);
+  const auto gpu = arguments.device == "cuda" ? bench_memory(choose_device(world)) : nullptr;
+  if (gpu) {
+    model.stream = gpu->stream();
+    base::require(
+        bench::has_room(world, *gpu, static_cast<std::size_t>(bytes)),
+        "{} would need {} of memory on each rank, but a GPU ({}) has less free; use fewer parameters", what,
+        base::text_of_bytes(bytes), gpu->describe());
+  } else {
+    const auto memory = train::MemoryCheck::of(world);
+    collectives::agreed(world, [&] { memory.require(bytes, what); });
+  }
+  const bench::StepTiming timing = bench::measure_steps(world, base::SteadyClock(), model);
+  if (world.rank() != 0) return 0;
+  for (const std::string& note : timing.notes) fmt::print(stderr, "tutti: note: {}\n", note);
+  fmt::print("{}", bench::report_of_steps(bench::format_from(arguments.format), model, timing, world.size()));
+  return 0;
+}
+
 int run_bench(bench::Options options, const BenchArguments& arguments) {
+  if (arguments.has("--parameters")) return run_model(read_model(options, arguments), arguments);
   std::vector<std::string> notes = read_arguments(options, arguments);
-  const bench::Format format = bench::format_from(arguments.format);
+  const bench::Format format = choose_format(options, arguments);
+  options.in_place = arguments.seconds == 0 || format == bench::Format::nccl;
   check_format(format, options, arguments);
   if (options.compare_mpi) load_mpi_of_launcher();
   Session session({.emulate_link = arguments.link});
   Communicator& world = session.world();
-  const std::string& mpi = session.info().mpi_library;
-  if (options.compare_mpi) require_mpi_of_launcher(mpi);
+  std::string library = session.info().mpi_library;
+  if (options.compare_mpi) require_mpi_of_launcher(library);
   if (arguments.timeout > 0) world.set_timeout(static_cast<double>(arguments.timeout));
-  if (arguments.device == "cuda") options.device_memory = bench_memory(choose_device(world));
+  const auto gpu = arguments.device == "cuda" ? std::optional(choose_device(world)) : std::nullopt;
+  if (gpu) options.device_memory = bench_memory(*gpu);
+  if (arguments.compare == "nccl") library = compare_with_nccl(world, options);
+  if (options.ends_at_plateau) options.end = largest_size(world, options);
   if (arguments.device == "cpu") train::MemoryCheck::require_buffers(world, options.end);
   const bool is_root = world.rank() == 0;
   const bool saves = is_root && !arguments.json_file.empty();
@@ -193,6 +284,9 @@ int run_bench(bench::Options options, const BenchArguments& arguments) {
   };
   if (compares_all_types && std::erase_if(sweeps, mpi_lacks_type) > 0)
     notes.emplace_back("-d all leaves out the types that MPI does not have");
+  for (bench::Options& sweep : sweeps)
+    sweep.seconds =
+        arguments.seconds / static_cast<double>(sweeps.size() * std::max<std::uint64_t>(arguments.cycles, 1));
   const auto print = [&](std::FILE* file, const std::string& part) {
     if (!is_root) return;
     fmt::print(file, "{}", part);
@@ -200,19 +294,19 @@ int run_bench(bench::Options options, const BenchArguments& arguments) {
   };
   for (const std::string& note : notes) print(stderr, fmt::format("tutti: note: {}\n", note));
   // The header is printed with the first row, so that an invalid option does not leave an empty table.
-  std::string header = bench::header(format, options, world.size(), mpi);
+  std::string header = bench::header(format, options, world.size(), library, places_of_ranks(world, gpu));
   std::vector<bench::Row> rows;
   const auto add_row = [&](const bench::Row& row) {
-    print(stdout, std::exchange(header, {}) + bench::line(format, row, mpi));
+    print(stdout, std::exchange(header, {}) + bench::line(format, options, row, library));
     if (arguments.cycles > 0) rows.push_back(row);  // an endless run has no summary
   };
   for (std::uint64_t cycle = 0; arguments.cycles == 0 || cycle < arguments.cycles; ++cycle) {
     for (const bench::Options& sweep : sweeps)
       bench::measure(world, mpi_collectives, base::SteadyClock(), sweep, add_row);
   }
-  print(stdout, bench::footer(format, options, rows, world.size(), mpi));
+  print(stdout, bench::footer(format, options, rows, world.size(), library));
   if (saves) {
-    const std::string json = bench::footer(bench::Format::json, options, rows, world.size(), mpi);
+    const std::string json = bench::footer(bench::Format::json, options, rows, world.size(), library);
     base::write_atomically(arguments.json_file, {std::as_bytes(std::span(json))});
   }
   return bench::count_wrong(rows) == 0 ? 0 : 1;
@@ -227,7 +321,8 @@ std::vector<Option> options_of_nccl_tests(bench::Options& o, BenchArguments& a) 
        .help = "Measure the same collective as this nccl-tests program, such as all_reduce_perf",
        .is_optional = true},
       {"-b,--minbytes", &o.begin, "BYTES", "Start with messages of this size, such as 4, 64K or 1M"},
-      {"-e,--maxbytes", &o.end, "BYTES", "End with messages of this size"},
+      {"-e,--maxbytes", &a.end, "BYTES",
+       "End with messages of this size; auto ends when the bandwidth has levelled off, within memory"},
       {"-f,--stepfactor", &o.factor, "FACTOR", "Multiply the size by this after each measurement"},
       {"-i,--stepbytes", &o.increment, "BYTES", "Add this to the size instead; with -f 1, the default is 1M"},
       {"-n,--iters", &o.iterations, "N",
@@ -235,7 +330,9 @@ std::vector<Option> options_of_nccl_tests(bench::Options& o, BenchArguments& a) 
       {"-w,--warmup_iters", &o.warmup, "N", "Discard this many samples first"},
       {"-N,--run_cycles", &a.cycles, "N",
        "Measure everything this many times; 0 means until it is interrupted"},
-      {"-o,--op", &a.op, "OP", "Set the reduction: sum, avg, min, max, prod or all"},
+      {"-o,--op", &a.op, "OP",
+       "Set the reduction: sum, avg, min, max, prod or all of these; for integers also bit_and, bit_or or "
+       "bit_xor"},
       {"-d,--datatype", &a.type, "TYPE",
        "Set the type: f32 f64 f16 bf16 i8 u8 i32 u32 i64 u64, a name such as float or half, or all"},
       {"-r,--root", &a.root, "RANK", "Set the root of broadcast and reduce: a rank, or all"},
@@ -268,7 +365,10 @@ Subcommand describe_bench() {
        {"--algorithm", &o->algorithm, "NAME",
         "Use this algorithm, such as ring or shm; for GPU buffers nccl, mpi or host"},
        {"--order", &o->order, "levels|canonical|any", "Set the reduction order"},
-       {"--compare", &a->compare, "mpi", "Also measure the launcher's MPI library, in alternating calls"},
+       {"--compare", &a->compare, "mpi|nccl",
+        "Also measure the launcher's MPI library, or NCCL, in alternating calls"},
+       {"--seconds", &a->seconds, "SECONDS",
+        "Measure for at most about this long, with fewer samples and without the sizes that do not fit"},
        {"--limit", &o->limit, "", "Also show the lower limit that memory or network sets on the time"},
        {"--link-rate", &a->link_rate, "RATE",
         "Calculate that limit for this rate of a node's link, such as 1gbit, instead of the measured "
@@ -280,7 +380,19 @@ Subcommand describe_bench() {
        {"--buffer", &a->buffer, "private|symmetric",
         "Use private memory, or symmetric memory, which the ranks of a node share"},
        {"--device", &a->device, "cpu|cuda", "Use buffers in host memory, or on one GPU for each rank"},
-       {"--format", &a->format, "nccl|osu|csv|json", "Print the results in this format"}});
+       {"--format", &a->format, "table|nccl|osu|csv|json",
+        "Print the results in this format. With PROGRAM, -g or -t, the default is nccl, the output of "
+        "nccl-tests"}});
+  const std::string training = "Training steps instead of a collective";
+  command.options.insert(
+      command.options.end(),
+      {{"--parameters", &a->model.parameters, "N",
+        "Train a synthetic model with this many fp32 parameters, for 50 steps or those of -n", training},
+       {"--compute", &a->compute, "TIME",
+        "Sleep this long in each step for forward and backward, such as 200ms", training},
+       {"--codec", &a->model.codec, "CODEC", "Compress with this codec, such as int8", training},
+       {"--sync", &a->model.method, "METHOD", "Use bsp, local or diloco, with options as in local:period=16",
+        training}});
   a->nccl_only.describe(command.options);
   command.notes =
       "Columns are those of nccl-tests: algbw is the message size divided by the time, busbw the bandwidth "
@@ -291,6 +403,7 @@ Subcommand describe_bench() {
       "memory is timed from the earliest start on any rank to the latest end.\n"
       "The exit status is 1 if an element is wrong. Examples:\n"
       "mpirun -n 4 tutti bench -b 4 -e 1M --compare mpi\n"
+      "mpirun -n 4 tutti bench --parameters 25000000 --compute 200ms --codec int8 --seconds 10\n"
       "tutti bench all_reduce_perf -b 8 -e 128M -f 2 -g 4";
   return with_ranks(with_trace(command), {}, [a] { return ranks_per_process(*a); });
 }

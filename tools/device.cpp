@@ -1,9 +1,12 @@
 #include "tools/device.hpp"
 
+#include <cstdint>
+#include <span>
 #include <utility>
 #include <vector>
 
 #include "base/error.hpp"
+#include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 #include "cuda/handles.hpp"
 #include "cuda/open_system.hpp"
@@ -74,7 +77,75 @@ class DeviceMemory final : public bench::BufferMemory {
   cuda::Memory pinned_;
 };
 
+/// Calls NCCL as a program without tutti would.
+class PlainNccl : private base::NonCopyable {
+ public:
+  /// Collective.
+  PlainNccl(Communicator& world, std::shared_ptr<cuda::NcclApi> nccl,
+            std::shared_ptr<bench::BufferMemory> memory)
+      : nccl_(std::move(nccl)), memory_(std::move(memory)), ranks_(world.size()) {
+    cuda::NcclId id{};
+    collectives::agreed(world, [&] {
+      if (world.rank() == 0) id = nccl_->make_id();
+    });
+    world.broadcast(std::span(reinterpret_cast<std::uint8_t*>(id.data()), id.size()), 0);
+    world.barrier();
+    comm_ = nccl_->join(id, world.rank(), ranks_);
+  }
+
+  ~PlainNccl() { nccl_->abort(comm_); }
+
+  void enqueue(const transport::MpiCall& call) {
+    nccl_->group_start();
+    add_to_group(call, memory_->stream());
+    nccl_->group_end();
+  }
+
+ private:
+  void add_to_group(const transport::MpiCall& call, cuda::Stream stream) {
+    using schedule::Collective;
+    const auto& [collective, in, out, count, type, op, root] = call;
+    if (collective == Collective::allreduce)
+      return nccl_->all_reduce(in, out, count, type, op, comm_, stream);
+    if (collective == Collective::reduce) return nccl_->reduce(in, out, count, type, op, root, comm_, stream);
+    if (collective == Collective::reduce_scatter)
+      return nccl_->reduce_scatter(in, out, count, type, op, comm_, stream);
+    if (collective == Collective::allgather) return nccl_->all_gather(in, out, count, type, comm_, stream);
+    if (collective == Collective::broadcast) return nccl_->broadcast(out, count, type, root, comm_, stream);
+    // An alltoall consists of sends and receives.
+    for (Rank peer = 0; peer < ranks_; ++peer) {
+      const std::size_t offset = static_cast<std::size_t>(peer) * count * size_of(type);
+      nccl_->send(static_cast<const std::byte*>(in) + offset, count, type, peer, comm_, stream);
+      nccl_->receive(static_cast<std::byte*>(out) + offset, count, type, peer, comm_, stream);
+    }
+  }
+
+  std::shared_ptr<cuda::NcclApi> nccl_;
+  std::shared_ptr<bench::BufferMemory> memory_;
+  Rank ranks_;
+  cuda::NcclComm comm_ = nullptr;
+};
+
 }  // namespace
+
+std::string compare_with_nccl(Communicator& world, bench::Options& options) {
+  const cuda::CudaSystem system = cuda::open_system();
+  collectives::agreed(world, [&] {
+    base::require(system.nccl != nullptr, "--compare nccl: {}; omit the option", system.no_nccl);
+  });
+  // Where NCCL cannot work, tutti's own use of it fails with the reason. A plain call might hang.
+  try {
+    bench::measure(
+        world, nullptr, base::SteadyClock(),
+        {.end = 4, .iterations = 1, .warmup = 0, .device_memory = options.device_memory, .algorithm = "nccl"},
+        [](const bench::Row&) {});
+  } catch (const InvalidArgument& error) {
+    base::fail<InvalidArgument>("--compare nccl: {}", error.what());
+  }
+  const auto nccl = std::make_shared<PlainNccl>(world, system.nccl, options.device_memory);
+  options.nccl = [nccl](const transport::MpiCall& call) { nccl->enqueue(call); };
+  return "NCCL " + system.nccl->version();
+}
 
 std::shared_ptr<bench::BufferMemory> bench_memory(const ChosenDevice& chosen) {
   return std::make_shared<DeviceMemory>(chosen);

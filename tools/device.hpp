@@ -29,4 +29,8 @@ ChosenDevice choose_device(Communicator& world);
 /// Returns buffers on that GPU for `tutti bench`.
 std::shared_ptr<bench::BufferMemory> bench_memory(const ChosenDevice& chosen);
 
+/// Collective. Sets `options.nccl` to the calls of a new NCCL communicator, and returns the library's name
+/// and version. `options.device_memory` must be set. If NCCL cannot be used, all ranks throw the reason.
+std::string compare_with_nccl(Communicator& world, bench::Options& options);
+
 }  // namespace tutti::tools

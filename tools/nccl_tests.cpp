@@ -7,10 +7,10 @@
 #include <cstdlib>
 #include <filesystem>
 #include <string_view>
-#include <utility>
 
 #include "base/error.hpp"
 #include "base/options.hpp"
+#include "bench/report.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -45,7 +45,7 @@ constexpr NcclOnlyOption nccl_only_options[] = {
      "each rank is a process, and all start in parallel"},
     {"-V,--device_cta_count", "N", 16, Treatment::ignored, "it applies only to -D"},
     {"-I,--per_iter_timing", "0..1", 0, Treatment::ignored,
-     "percentiles 1 and 99 of the samples are always shown"},
+     "--format table shows percentiles 1 and 99 of the samples"},
     {"-K,--per_iter_skip", "N", 0, Treatment::ignored, "-w sets how many samples are discarded"},
     {"-S,--report_timestamps", "0..1", 0, Treatment::ignored, "rows have no timestamps"},
     {"-M,--memory_report,--memory", "0..1", 0, Treatment::ignored, "memory usage is not reported"},
@@ -99,14 +99,11 @@ std::vector<std::string> NcclOnlyOptions::check(bool on_gpu) const {
 }
 
 schedule::Collective collective_of_program(const std::string& path) {
-  constexpr std::pair<std::string_view, std::string_view> programs[] = {
-      {"all_reduce_perf", "allreduce"}, {"reduce_scatter_perf", "reduce_scatter"},
-      {"all_gather_perf", "allgather"}, {"broadcast_perf", "broadcast"},
-      {"reduce_perf", "reduce"},        {"alltoall_perf", "alltoall"}};
   const std::string name = std::filesystem::path(path).filename().string();
-  std::vector<std::string_view> known;
-  for (const auto& [program, collective] : programs) {
-    if (name.starts_with(program)) return schedule::parse_collective(collective);  // packages append "_mpi"
+  std::vector<std::string> known;
+  for (const schedule::Collective collective : schedule::backend_collectives) {
+    const std::string program = bench::program_of(collective);
+    if (name.starts_with(program)) return collective;  // packages append "_mpi"
     known.push_back(program);
   }
   base::fail<InvalidArgument>(

@@ -11,6 +11,8 @@
 #include "base/error.hpp"
 #include "bench/limit.hpp"
 #include "bench/pattern.hpp"
+#include "bench/sweep.hpp"
+#include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 
 namespace tutti::bench {
@@ -25,6 +27,8 @@ constexpr std::size_t batch_calls = 64;
 /// timings.
 class BenchBuffer {
  public:
+  BenchBuffer() = default;
+
   /// `device_memory` allocates the mirror; null for none.
   BenchBuffer(Communicator& world, std::size_t bytes, HostMemory host_memory,
               BufferMemory* device_memory = nullptr)
@@ -52,7 +56,7 @@ class BenchBuffer {
   std::span<std::byte> first(std::size_t bytes) const { return {data(), std::min(bytes, bytes_)}; }
 
  private:
-  std::size_t bytes_;
+  std::size_t bytes_ = 0;
   Buffer<std::uint8_t> shared_;
   std::unique_ptr<std::byte[]> private_;
   std::shared_ptr<std::byte> device_mirror_;
@@ -81,6 +85,22 @@ std::size_t iterations_for(const Options& options, std::uint64_t bytes) {
   return bytes <= 16 << 20 ? 25 : 9;
 }
 
+/// One rank's samples of one kind of call.
+struct CallSamples {
+  std::vector<Interval> intervals;
+  std::size_t wrong = 0;
+};
+
+/// All samples of one size, including those of the warm-up.
+struct SizeSamples {
+  CallSamples out_of_place;
+  CallSamples in_place;
+  CallSamples library;
+  double limit_seconds = 0;
+
+  std::size_t count() const { return out_of_place.intervals.size(); }
+};
+
 class Bench {
  public:
   Bench(Communicator& world, transport::MpiCollectives* mpi, const base::Clock& clock, const Options& options)
@@ -89,67 +109,133 @@ class Bench {
         clock_(clock),
         options_(options),
         pattern_(options.type, options.op, collectives::state_of(world).topology()),
-        input_(world, max_bytes(), options.host_memory, options.device_memory.get()),
-        output_(world, max_bytes(), options.host_memory, options.device_memory.get()),
-        mpi_input_(world, mpi != nullptr ? max_bytes() : 0, HostMemory::private_memory),
-        mpi_output_(world, mpi != nullptr ? max_bytes() : 0, HostMemory::private_memory),
-        call_(options.call_options()) {}
+        call_(options.call_options()) {
+    const bool may_end_early = options.seconds > 0 || options.ends_at_plateau;
+    reserve(may_end_early ? options.begin : options.end);
+    if (options.seconds == 0) return;
+    shape_ = shape_of(options, 1, world.size());
+    sample(false, false, 0);
+    if (options.compares()) sample(true, false, 0);
+    begin_ = clock.now();
+  }
 
-  Row run(std::uint64_t bytes) {
-    shape_ = shape_of(options_, bytes, world_.size());
-    bytes = std::max(shape_.in, shape_.out) * size_of(options_.type);
+  /// Collective. `size` is rounded to whole elements.
+  Row run(std::uint64_t size) {
+    shape_ = shape_of(options_, size, world_.size());
+    const std::uint64_t bytes = message_bytes();
     Row row{.bytes = bytes,
             .count = shape_.count,
             .type = options_.type,
             .op = options_.op,
             .root = options_.root};
-    const std::size_t iterations = row.iterations = iterations_for(options_, bytes);
-    std::vector<Interval> tutti_samples;
-    std::vector<Interval> mpi_samples;
-    std::size_t wrong = 0;
-    std::size_t mpi_wrong = 0;
-    for (std::size_t i = 0; i < options_.warmup + iterations; ++i) {
-      // Our call is first in every other iteration, MPI's in the others.
-      for (const bool use_mpi : {i % 2 == 0, i % 2 != 0}) {
-        if (use_mpi && mpi_ == nullptr) continue;
-        const Interval interval = sample(use_mpi, false, i);
-        if (i < options_.warmup) continue;
-        (use_mpi ? mpi_samples : tutti_samples).push_back(interval);
-        if (is_checked(i, iterations)) (use_mpi ? mpi_wrong : wrong) += count_wrong(use_mpi, false, i);
-      }
+    const std::size_t iterations = iterations_for(options_, bytes);
+    const std::size_t wanted = options_.warmup + iterations;
+    SizeSamples samples;
+    cost_.allocation = seconds_for([&] { reserve(bytes); });
+    if (options_.seconds > 0) {
+      count_messages(row);  // also warms up
+      if (options_.compares()) sample(true, false, 0);
+      const std::size_t first = std::min(fewest_samples, wanted);
+      cost_.sample = seconds_for([&] { add_samples(samples, first); }) / static_cast<double>(first);
+      add_samples(samples,
+                  std::min(wanted - first, affordable_samples(options_, size, cost_, since(begin_))));
+    } else {
+      add_samples(samples, wanted);
+      count_messages(row);
     }
-    row.out_of_place = timing(tutti_samples, wrong, bytes, checks(false, false));
-    if (mpi_ != nullptr) {
-      row.mpi = timing(mpi_samples, mpi_wrong, bytes, checks(true, false));
+    // The warm-up shrinks in proportion to the samples.
+    row.iterations = std::max(samples.count() - options_.warmup * samples.count() / wanted,
+                              std::min(fewest_samples, iterations));
+    row.out_of_place = timing(samples.out_of_place, row, checks(false, false));
+    if (options_.compares()) {
+      row.mpi = timing(samples.library, row, checks(true, false));
       row.ratio = row.mpi->spread.median / row.out_of_place.spread.median;
     }
-    if (options_.measures_in_place()) row.in_place = in_place(iterations, bytes);
-    count_messages(row);
-    if (options_.limit) row.limit_seconds = limit(bytes, iterations);
+    if (options_.measures_in_place()) row.in_place = timing(samples.in_place, row, checks(false, true));
+    row.limit_seconds = samples.limit_seconds;
     return row;
   }
 
+  /// Collective. Returns the size to measure after `size`, which was that of the last row.
+  std::optional<std::uint64_t> next_size(std::uint64_t size, std::span<const Row> rows) {
+    const std::optional<std::uint64_t> next = size_after(options_, size);
+    if (options_.seconds > 0 && !next_size_fits(options_, size, cost_, since(begin_))) return std::nullopt;
+    if (!next || !options_.ends_at_plateau) return next;
+    if (collectives::on_any_rank(world_, has_levelled_off(rows))) return std::nullopt;
+    if (mpi_ != nullptr && !mpi_->supports(options_.type, *next / size_of(options_.type)))
+      return std::nullopt;
+    // Input and output, and as much again for the scratch memory of a call.
+    if (options_.device_memory && !has_room(world_, *options_.device_memory, 4 * *next)) return std::nullopt;
+    return next;
+  }
+
  private:
+  /// Collective. Returns the seconds since `begin` on the slowest rank.
+  double since(Seconds begin) {
+    double seconds = (clock_.now() - begin).count();
+    world_.allreduce(seconds, Op::max);
+    return seconds;
+  }
+
+  template <class Action>
+  double seconds_for(const Action& action) {
+    const Seconds begin = clock_.now();
+    action();
+    return since(begin);
+  }
+
+  std::uint64_t message_bytes() const { return std::max(shape_.in, shape_.out) * size_of(options_.type); }
+
+  /// Collective. Makes the buffers large enough for a message of this size.
+  void reserve(std::size_t bytes) {
+    if (bytes <= capacity_) return;
+    capacity_ = std::max(bytes, static_cast<std::size_t>(world_.size()) * size_of(options_.type));
+    limit_.reset();
+    for (BenchBuffer* buffer : {&input_, &output_, &mpi_input_, &mpi_output_}) *buffer = {};
+    for (BenchBuffer* buffer : {&input_, &output_})
+      *buffer = BenchBuffer(world_, capacity_, options_.host_memory, options_.device_memory.get());
+    for (BenchBuffer* buffer : {&mpi_input_, &mpi_output_})
+      *buffer = BenchBuffer(world_, mpi_ != nullptr ? capacity_ : 0, HostMemory::private_memory);
+    if (options_.limit && collectives::state_of(world_).shm_group() != nullptr)
+      limit_ = std::make_unique<MemoryLimit>(world_, clock_, capacity_);
+  }
+
+  /// Collective. Takes `count` more samples of each kind of call, and checks the last ones.
+  void add_samples(SizeSamples& samples, std::size_t count) {
+    const std::size_t first = samples.count();
+    const std::size_t end = first + count;
+    const auto add = [&](CallSamples& to, bool use_library, bool in_place, std::size_t i) {
+      to.intervals.push_back(sample(use_library, in_place, i));
+      if (i + options_.checked_samples >= end) to.wrong += count_wrong(use_library, in_place, i);
+    };
+    for (std::size_t i = first; i < end; ++i) {
+      // Our call is first in every other iteration, the library's in the others.
+      if (i % 2 == 0) add(samples.out_of_place, false, false, i);
+      if (options_.compares()) add(samples.library, true, false, i);
+      if (i % 2 != 0) add(samples.out_of_place, false, false, i);
+    }
+    if (options_.measures_in_place()) {
+      for (std::size_t i = first; i < end; ++i) add(samples.in_place, false, true, i);
+    }
+    // A limit from more samples replaces the earlier one.
+    if (options_.limit && count > first) samples.limit_seconds = limit(message_bytes(), count);
+  }
+
   /// Collective. Counts the messages of one more call.
   void count_messages(Row& row) {
     std::array<std::uint64_t, 2> sent{};
     const std::uint64_t on_link = count_link_bytes(world_, [&] {
       const Traffic before = world_.traffic();
       call_tutti(false, input(false, false).data(), output(false, false).data());
+      if (options_.device_memory) options_.device_memory->wait();
       const Traffic after = world_.traffic();
       sent = {after.messages - before.messages, after.bytes - before.bytes};
     });
-    if (!options_.device_memory) {
-      row.link_bytes = on_link;
-      row.min_link_bytes = static_cast<std::uint64_t>(std::llround(fewest_link_bytes(row.bytes)));
-    }
+    if (!options_.device_memory) row.link_bytes = on_link;
+    row.min_link_bytes = static_cast<std::uint64_t>(std::llround(fewest_link_bytes(row.bytes)));
     world_.allreduce(sent, Op::sum);
     row.sent_messages = sent[0];
     row.sent_bytes = sent[1];
-  }
-
-  bool is_checked(std::size_t sample, std::size_t iterations) const {
-    return options_.check && sample + options_.checked_samples >= options_.warmup + iterations;
   }
 
   /// Collective. Returns the duration of each sample in seconds.
@@ -164,25 +250,12 @@ class Bench {
     return seconds;
   }
 
-  std::size_t max_bytes() const {
-    return std::max<std::size_t>(options_.end,
-                                 static_cast<std::size_t>(world_.size()) * size_of(options_.type));
-  }
+  /// MPI has buffers of its own, in private host memory. NCCL uses tutti's.
+  bool is_mpi(bool use_library) const { return use_library && mpi_ != nullptr; }
 
-  Timing in_place(std::size_t iterations, std::uint64_t bytes) {
-    std::vector<Interval> samples;
-    std::size_t wrong = 0;
-    for (std::size_t i = 0; i < options_.warmup + iterations; ++i) {
-      const Interval interval = sample(false, true, i);
-      if (i >= options_.warmup) samples.push_back(interval);
-      if (is_checked(i, iterations)) wrong += count_wrong(false, true, i);
-    }
-    return timing(samples, wrong, bytes, checks(false, true));
-  }
-
-  std::span<std::byte> input(bool use_mpi, bool in_place) const {
+  std::span<std::byte> input(bool use_library, bool in_place) const {
     const std::size_t bytes = shape_.in * size_of(options_.type);
-    if (use_mpi) return mpi_input_.first(bytes);
+    if (is_mpi(use_library)) return mpi_input_.first(bytes);
     if (!in_place) return input_.first(bytes);
     // The input of an allgather in place is this rank's block of the output. For a reduce-scatter it is the
     // other way round.
@@ -191,9 +264,9 @@ class Bench {
     return {output_.data() + offset, bytes};
   }
 
-  std::span<std::byte> output(bool use_mpi, bool in_place) const {
+  std::span<std::byte> output(bool use_library, bool in_place) const {
     const std::size_t bytes = shape_.out * size_of(options_.type);
-    if (use_mpi) return mpi_output_.first(bytes);
+    if (is_mpi(use_library)) return mpi_output_.first(bytes);
     const std::size_t offset = in_place && options_.collective == Collective::reduce_scatter
                                    ? bytes * static_cast<std::size_t>(world_.rank())
                                    : 0;
@@ -203,27 +276,27 @@ class Bench {
   std::size_t calls_in_sample() const { return options_.mode == Mode::batch ? batch_calls : 1; }
 
   /// Runs the collective calls_in_sample() times, and returns this rank's start and end time.
-  Interval sample(bool use_mpi, bool in_place, std::uint64_t iteration) {
-    const auto in = input(use_mpi, in_place);
-    const auto out = output(use_mpi, in_place);
+  Interval sample(bool use_library, bool in_place, std::uint64_t iteration) {
+    const auto in = input(use_library, in_place);
+    const auto out = output(use_library, in_place);
     const bool broadcasts = options_.collective == Collective::broadcast;
     pattern_.fill(broadcasts ? out : in, world_.rank(), iteration);
     if (options_.check && !broadcasts) invalidate(out, in);
-    copy_to_device(use_mpi, in_place, in, out);
+    copy_to_device(use_library, in_place, in, out);
     world_.barrier();
     const Seconds begin = clock_.now();
     for (std::size_t i = 0; i < calls_in_sample(); ++i)
-      use_mpi ? call_mpi(in.data(), out.data()) : call_tutti(in_place, in.data(), out.data());
-    if (options_.device_memory && !use_mpi) options_.device_memory->wait();
+      use_library ? call_library(in.data(), out.data()) : call_tutti(in_place, in.data(), out.data());
+    if (options_.device_memory && !is_mpi(use_library)) options_.device_memory->wait();
     const Seconds end = clock_.now();
-    if (options_.device_memory && !use_mpi)
+    if (options_.device_memory && !is_mpi(use_library))
       options_.device_memory->read(out.data(), output_.call_address(out.data()), out.size());
     return {begin, end};
   }
 
   /// Copies input and output to their device mirrors, if any.
-  void copy_to_device(bool use_mpi, bool in_place, std::span<std::byte> in, std::span<std::byte> out) {
-    if (!options_.device_memory || use_mpi) return;
+  void copy_to_device(bool use_library, bool in_place, std::span<std::byte> in, std::span<std::byte> out) {
+    if (!options_.device_memory || is_mpi(use_library)) return;
     if (!in_place && !in.empty())
       options_.device_memory->write(input_.call_address(in.data()), in.data(), in.size());
     options_.device_memory->write(output_.call_address(out.data()), out.data(), out.size());
@@ -261,29 +334,31 @@ class Bench {
                             call_));
   }
 
-  void call_mpi(const void* in, void* out) {
+  void call_library(std::byte* in, std::byte* out) {
     const auto& o = options_;
-    const bool broadcasts = o.collective == Collective::broadcast;
-    mpi_->run({.collective = o.collective,
-               .in = broadcasts ? nullptr : in,
-               .out = out,
-               .count = shape_.count,
-               .type = o.type,
-               .op = o.op,
-               .root = o.root});
+    transport::MpiCall call{.collective = o.collective,
+                            .in = o.nccl ? input_.call_address(in) : in,
+                            .out = o.nccl ? output_.call_address(out) : out,
+                            .count = shape_.count,
+                            .type = o.type,
+                            .op = o.op,
+                            .root = o.root};
+    if (o.collective == Collective::broadcast) call.in = nullptr;
+    o.nccl ? o.nccl(call) : mpi_->run(call);
   }
 
-  /// Returns whether results can be verified. A batch in place reduces its own results again, and MPI has no
-  /// average.
-  bool checks(bool use_mpi, bool in_place) const {
+  /// Returns whether results can be verified. A batch in place reduces its own results again. MPI has no
+  /// average, and NCCL rounds each partial result of an average or a half type.
+  bool checks(bool use_library, bool in_place) const {
     const bool reuses_results = in_place && options_.mode == Mode::batch;
-    const bool is_mpi_average = use_mpi && options_.op == Op::average;
-    return options_.check && !reuses_results && !is_mpi_average;
+    const bool is_half = options_.type == DType::f16 || options_.type == DType::bf16;
+    const bool library_differs = use_library && (options_.op == Op::average || is_half);
+    return options_.check && !reuses_results && !library_differs;
   }
 
-  std::size_t count_wrong(bool use_mpi, bool in_place, std::uint64_t iteration) const {
-    if (!checks(use_mpi, in_place)) return 0;
-    const auto out = output(use_mpi, in_place);
+  std::size_t count_wrong(bool use_library, bool in_place, std::uint64_t iteration) const {
+    if (!checks(use_library, in_place)) return 0;
+    const auto out = output(use_library, in_place);
     const schedule::CollectiveProperties& properties = schedule::properties_of(options_.collective);
     const std::size_t first =
         properties.input_by_rank ? shape_.count * static_cast<std::size_t>(world_.rank()) : 0;
@@ -299,13 +374,13 @@ class Bench {
   }
 
   /// Collective. Summarizes the samples of all ranks.
-  Timing timing(std::span<const Interval> intervals, std::size_t wrong, std::uint64_t bytes, bool checked) {
-    std::vector<double> samples = durations(intervals);
+  Timing timing(const CallSamples& calls, const Row& row, bool checked) {
+    std::vector<double> samples = durations(std::span(calls.intervals).last(row.iterations));
     for (double& seconds : samples) seconds /= static_cast<double>(calls_in_sample());
-    std::uint64_t all_wrong = wrong;
+    std::uint64_t all_wrong = calls.wrong;
     world_.allreduce(all_wrong, Op::sum);
     Timing timing{.spread = spread_of(std::move(samples)), .wrong_elements = all_wrong, .checked = checked};
-    timing.algbw = static_cast<double>(bytes) / timing.spread.median;
+    timing.algbw = static_cast<double>(row.bytes) / timing.spread.median;
     timing.busbw = timing.algbw * bus_factor(options_.collective, world_.size());
     return timing;
   }
@@ -316,10 +391,8 @@ class Bench {
   }
 
   double limit(std::uint64_t bytes, std::size_t iterations) {
-    if (collectives::state_of(world_).shm_group() == nullptr)
-      return fewest_link_bytes(bytes) * link_rate(world_, options_.wire_bytes_per_second).seconds_per_byte;
-    if (limit_ == nullptr) limit_ = std::make_unique<MemoryLimit>(world_, clock_, options_.end);
-    return limit_->seconds(bytes, iterations);
+    if (limit_) return limit_->seconds(bytes, iterations);
+    return fewest_link_bytes(bytes) * link_rate(world_, options_.wire_bytes_per_second).seconds_per_byte;
   }
 
   Communicator& world_;
@@ -334,6 +407,9 @@ class Bench {
   std::unique_ptr<MemoryLimit> limit_;
   CallOptions call_;
   Shape shape_;
+  std::size_t capacity_ = 0;  ///< bytes of each buffer
+  Seconds begin_{0};          ///< Options::seconds counts from here
+  SizeCost cost_;             ///< of the last size
 };
 
 void check_limit(Communicator& world, const Options& options) {
@@ -363,11 +439,15 @@ void check_options(Communicator& world, const transport::MpiCollectives* mpi, co
   if (options.limit) check_limit(world, options);
   base::require(options.wire_bytes_per_second == 0 || world.node_count() > 1,
                 "--link-rate has no effect, since this job does not use a network; omit the option");
-  if (!options.compare_mpi) return;
-  base::require(
-      !collectives::state_of(world).runtime().options.link,
-      "--compare mpi cannot be used with --emulate-link or TUTTI_EMULATE_LINK: the calls of the MPI "
-      "library do not use that link");
+  if (!options.compares()) return;
+  base::require(!collectives::state_of(world).runtime().options.link,
+                "--compare cannot be used with --emulate-link or TUTTI_EMULATE_LINK: the calls of the other "
+                "library do not use that link");
+  if (options.nccl) {
+    base::require(options.op <= Op::product,
+                  "--compare: NCCL has no {}; choose another --op or omit --compare", name_of(options.op));
+    return;
+  }
   base::require(mpi != nullptr,
                 "--compare mpi: this job runs without MPI; start it with mpirun, as in: mpirun -n 2 tutti "
                 "bench --compare mpi");
@@ -378,11 +458,22 @@ void check_options(Communicator& world, const transport::MpiCollectives* mpi, co
 
 }  // namespace
 
+bool has_room(Communicator& world, BufferMemory& memory, std::size_t bytes) {
+  // The memory is held until all ranks have tried, since they may share a GPU.
+  std::shared_ptr<std::byte> trial;
+  bool has_failed = false;
+  try {
+    trial = memory.allocate(bytes);
+  } catch (const SystemError&) {
+    has_failed = true;
+  }
+  return !collectives::on_any_rank(world, has_failed);
+}
+
 bool Options::measures_in_place() const {
   // A broadcast has only one buffer, and an alltoall needs two, so neither has an in-place variant to
   // measure.
-  return in_place && !compare_mpi && collective != Collective::broadcast &&
-         collective != Collective::alltoall;
+  return in_place && !compares() && collective != Collective::broadcast && collective != Collective::alltoall;
 }
 
 CallOptions Options::call_options() const {
@@ -403,15 +494,11 @@ std::vector<Row> measure(Communicator& world, transport::MpiCollectives* mpi, co
   check_options(world, mpi, options);
   Bench bench(world, options.compare_mpi ? mpi : nullptr, clock, options);
   std::vector<Row> rows;
-  for (std::uint64_t bytes = options.begin;;) {
-    rows.push_back(bench.run(bytes));
+  for (std::optional size = options.begin; size; size = bench.next_size(*size, rows)) {
+    rows.push_back(bench.run(*size));
     on_row(rows.back());
-    const bool adds = options.increment > 0;
-    const bool is_last_size =
-        adds ? options.increment > options.end - bytes : options.factor > options.end / bytes;
-    if (is_last_size) return rows;
-    bytes = adds ? bytes + options.increment : bytes * options.factor;
   }
+  return rows;
 }
 
 double percentile(std::span<const double> sorted, double q) {

@@ -49,6 +49,9 @@ class BufferMemory : private base::NonCopyable {
   virtual void wait() = 0;
 };
 
+/// Collective. Returns whether every rank can allocate this many more bytes.
+bool has_room(Communicator& world, BufferMemory& memory, std::size_t bytes);
+
 /// The options of `tutti bench`: what to measure.
 struct Options {
   schedule::Collective collective = schedule::Collective::allreduce;
@@ -78,9 +81,18 @@ struct Options {
   std::uint64_t increment = 0;  ///< difference of consecutive sizes in bytes; if not 0, it replaces `factor`
   std::size_t checked_samples = 2;  ///< how many of the last samples of each size `check` verifies
   OverRanks over_ranks = OverRanks::max;
+  /// Time limit, for which samples and the largest sizes are left out; 0 for none. It does not cover the
+  /// first call, which makes connections. The first size is always measured.
+  double seconds = 0;
+  /// Whether to stop before `end`, once the bandwidth has levelled off or the GPU's memory is full.
+  bool ends_at_plateau = false;
+  /// If set, NCCL is measured in the place of MPI. Puts NCCL's own call on the stream of `device_memory`.
+  std::function<void(const transport::MpiCall&)> nccl = {};
+
+  bool compares() const { return compare_mpi || nccl; }
 
   /// Returns whether the in-place variant of the collective is timed too. It is skipped for broadcast and
-  /// alltoall, and when comparing with MPI.
+  /// alltoall, and when comparing with another library.
   bool measures_in_place() const;
   /// Returns the options of each call. They refer to this object.
   CallOptions call_options() const;
@@ -147,7 +159,7 @@ struct Row {
   std::size_t iterations = 0;
   Timing out_of_place;
   std::optional<Timing> in_place;
-  std::optional<Timing> mpi;
+  std::optional<Timing> mpi;        ///< the compared library: MPI or NCCL
   std::uint64_t sent_messages = 0;  ///< messages of one call, over all ranks; shared memory needs none
   std::uint64_t sent_bytes = 0;     ///< bytes in these messages
   double ratio = 0;                 ///< median time of MPI divided by ours
@@ -157,7 +169,7 @@ struct Row {
   Op op = Op::sum;
   Rank root = 0;
   /// Bytes of one call on the busiest of the slowest links, and the fewest possible; see bench/limit.hpp.
-  /// Both are 0 on one node, and for buffers on GPUs.
+  /// Both are 0 on one node. `link_bytes` is also 0 for buffers on GPUs, since NCCL's traffic is unknown.
   std::uint64_t link_bytes = 0;
   std::uint64_t min_link_bytes = 0;
 };

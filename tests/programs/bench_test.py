@@ -1,5 +1,5 @@
-"""Tests that `tutti bench` takes the command lines of nccl-tests, and which MPI library
-`--compare mpi` measures."""
+"""Tests `tutti bench`: the command lines and the output of nccl-tests, the synthetic model, and which MPI
+library `--compare mpi` measures."""
 
 import csv
 import json
@@ -86,6 +86,55 @@ def test_threads_and_gpus_multiply_the_ranks():
     )
 
 
+@pytest.mark.parametrize(
+    ("options", "start"),
+    [
+        ("all_reduce_perf -g 2 -c 0", "64 16 float sum -1"),
+        ("-g 2 -d bf16 -o average --seconds 9", "64 32 bfloat16 avg -1"),
+        ("reduce_perf -t 2 -r 1 -o prod -d i8", "64 64 int8 prod 1"),
+        ("broadcast_perf -g 2 -d double", "64 8 double none 0"),
+        ("alltoall_perf --ranks 2 -d half", "64 16 half none -1"),
+    ],
+)
+def test_a_command_line_of_nccl_tests_gets_its_output(options, start):
+    output = output_of(options)
+    [row] = [line.split() for line in output.splitlines() if line and not line.startswith("#")]
+    assert (len(row), row[:5]) == (13, start.split())
+    assert re.search(r"\n# +size +count +type +redop +root( +time +algbw +busbw +#wrong){2}\n", output)
+    assert re.findall(r"#  Rank +(\d) Group  0 Pid +\d+ on +\S+ device", output) == ["0", "1"]
+    ending = re.search(
+        r"\n# Out of bounds values : 0 OK\n# Avg bus bandwidth    : (\S+) \n#\n"
+        r"# Collective test concluded: \w+_perf\n#\n\n$",
+        output,
+    )
+    assert float(ending[1]) == pytest.approx((float(row[7]) + float(row[11])) / 2, abs=0.006)
+
+
+@pytest.mark.parametrize(
+    ("options", "method", "steps", "least_ms"),
+    [
+        ("--compute 3ms -n 2 --codec int8", "bsp", 2, 3),
+        # Each rank must send 4/3 of the 400 kB, of which a burst may hide a part.
+        ("--compute 1ms -n 2 --emulate-link 100mbit,burst=16K", "bsp", 2, 35),
+        ("--compute 1ms -n 9 --sync local", "local:period=8", 16, 1),
+        (
+            "--compute 1ms -n 4 --sync local:fragments=2:delay=1 --codec int8",
+            "local:fragments=2:delay=1:period=8",
+            8,
+            1,
+        ),
+        # Sleeping through this period would take longer than a test may.
+        ("--compute 100ms --seconds 0.01 --sync local:period=9000", "local:period=9000", 9000, 100),
+    ],
+)
+def test_steps_of_a_synthetic_model(options, method, steps, least_ms):
+    result = execute(TUTTI, *f"bench --ranks 3 --parameters 100001 --format csv {options}".split())
+    assert result.returncode == 0, result.stderr
+    [row] = csv.DictReader(result.stdout.splitlines())
+    assert (row["parameters"], row["method"], int(row["steps"])) == ("100001", method, steps)
+    assert float(row["step_us"]) >= 1000 * least_ms
+
+
 def test_a_launcher_must_start_all_ranks():
     assert "start 4 times as many processes" in error_of(
         "-g 4", OMPI_COMM_WORLD_SIZE="2", OMPI_COMM_WORLD_RANK="0"
@@ -110,6 +159,10 @@ def test_results_go_to_a_file_as_well(tmp_path):
         ("sendrecv_perf", "one of these programs"),
         ("reduce_perf --collective allgather", "contradicts"),
         ("-d all --format osu", "no columns"),
+        ("--format nccl --limit", "no columns"),
+        ("--compare nccl", "add --device cuda"),
+        ("--codec int8", "no effect without --parameters"),
+        ("--parameters 9 --compute 1ms", "no effect with --parameters"),
         ("-N 0 --format json", "never ends"),
         ("-g 100 -t 100", "at most 4096"),
     ],
@@ -133,11 +186,11 @@ def test_groups_of_ranks_are_refused():
 
 @pytest.mark.mpi("mpich")
 def test_every_format_names_the_library_and_has_its_time():
-    nccl, osu, table, report = (
+    text, osu, table, report = (
         output_of(f"--compare mpi --format {name}", ["mpirun.mpich", "-n", "1"])
-        for name in ("nccl", "osu", "csv", "json")
+        for name in ("table", "osu", "csv", "json")
     )
-    assert "# MPI: MPICH" in nccl
+    assert "# MPI: MPICH" in text
     assert re.search(r"# MPI: MPICH.*\n.*MPI Latency\(us\)\n64( +[\d.]+){5}\n", osu)
     assert next(csv.DictReader(table.splitlines()))["mpi_library"].startswith("MPICH")
     assert json.loads(report)["mpi_library"].startswith("MPICH")

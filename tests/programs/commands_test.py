@@ -82,6 +82,11 @@ CASES = [
         RIGHT_IN_JSON,
         some=['"limit_us"'],
     ),
+    case(3, "bench -b 1K -e auto -f 4 --seconds 0.2 --limit --buffer symmetric", RIGHT, never=["in-place"]),
+    case(3, "bench -b 64 -e 64 -n 1 -d u8 -o bit_xor", RIGHT),
+    case(2, "explain --bytes 64 --type u8 --op bit_or", "^selected "),
+    refused(2, "bench --parameters 1000000000000 --compute 1ms", "would need .* TiB of memory"),
+    refused(2, "bench --parameters 9 --compute 1ms --sync auto", "expected bsp, local or diloco"),
     refused(2, "bench --collective reduce --limit", "--limit in shared memory supports only allreduce"),
     refused(2, "bench --limit", "--limit needs shared memory or several nodes", env={"TUTTI_SHM": "off"}),
     refused(2, "bench -d f16 --compare mpi", "MPI has no data type for f16", mpi=True),
@@ -152,6 +157,30 @@ CASES = [
             RIGHT_IN_JSON,
         )
         for collective in ("reduce_scatter", "allgather", "broadcast", "reduce", "alltoall")
+    ),
+    *(
+        on_fake_devices(
+            3,
+            f"bench --collective {collective} -b 3K -e 3K -n 2 -w 0 -r 1 --device cuda --compare nccl",
+            RIGHT,
+            "^# NCCL's time / ours ",
+            never=["N/A"],
+            is_long=collective != "allreduce",
+        )
+        for collective in ("allreduce", "reduce_scatter", "allgather", "broadcast", "reduce", "alltoall")
+    ),
+    on_fake_devices(
+        2, "bench --device cuda --compare nccl", "--compare nccl: .*same device", env=SHARED_DEVICE, status=2
+    ),
+    on_fake_devices(2, "bench -e auto -f 16 --seconds 0.5 --device cuda --compare nccl", RIGHT, is_long=True),
+    *(
+        on_fake_devices(
+            2,
+            f"bench --parameters 9000 --compute 1ms -n 2 --device cuda {options}",
+            "^step ",
+            is_long=bool(options),
+        )
+        for options in ("", "--codec int8", "--sync local")
     ),
     on_fake_devices(4, "bench -b 4 -e 4M -f 1024 -n 2 --device cuda", RIGHT, env=SHARED_DEVICE),
     on_fake_devices(3, "bench -b 64K -e 64K -n 2 --device cuda --order any", RIGHT),

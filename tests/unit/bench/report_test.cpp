@@ -58,11 +58,17 @@ TEST_CASE("JSON output contains all measured values and their ratios") {
 
 TEST_CASE("the table has the columns of nccl-tests") {
   Row row{.bytes = 4096, .count = 1024, .out_of_place = timing(10), .in_place = timing(12)};
-  const std::string text = line(Format::nccl, row, "none");
+  const std::string text = line(Format::table, {}, row, "none");
   CHECK_THAT(text, ContainsSubstring("4096") && ContainsSubstring("10.00") && ContainsSubstring("12.00"));
   CHECK(words_in(text) == 5 + 4 + 4 + 1);
   row.in_place->checked = false;
-  CHECK_THAT(line(Format::nccl, row, "none"), ContainsSubstring("N/A"));
+  CHECK_THAT(line(Format::table, {}, row, "none"), ContainsSubstring("N/A"));
+}
+
+TEST_CASE("the bandwidth of a slow link keeps its digits") {
+  const Row row{.bytes = 4096, .out_of_place = timing(30000)};
+  CHECK_THAT(line(Format::table, {}, row, "none"), ContainsSubstring(" 0.000137 "));
+  CHECK_THAT(line(Format::csv, {}, row, "none"), ContainsSubstring(",0.000136533,"));
 }
 
 TEST_CASE("every column of the table has a heading, and every heading a value") {
@@ -77,9 +83,9 @@ TEST_CASE("every column of the table has a heading, and every heading a value") 
       std::string values;
       run_local(2, {.shared_memory = true, .nodes = {0, 1}}, [&](Communicator& world) {
         const auto rows = measure(world, nullptr, base::SteadyClock(), options, [](const Row&) {});
-        if (world.rank() == 0) values = line(Format::nccl, rows.front(), "none");
+        if (world.rank() == 0) values = line(Format::table, {}, rows.front(), "none");
       });
-      const std::string text = header(Format::nccl, options, 2, "none");
+      const std::string text = header(Format::table, options, 2, "none");
       const std::size_t first = text.find("size");
       const std::string headings = text.substr(first, text.find('\n', first) - first);
       INFO(text << values);
@@ -92,7 +98,7 @@ TEST_CASE("CSV lines have as many fields as their header") {
   Options options;
   const auto commas = [](const std::string& text) { return std::count(text.begin(), text.end(), ','); };
   for (const Row& row : compared())
-    CHECK(commas(line(Format::csv, row, "some MPI, with commas")) ==
+    CHECK(commas(line(Format::csv, options, row, "some MPI, with commas")) ==
           commas(header(Format::csv, options, 2, "some MPI")));
 }
 
@@ -106,7 +112,7 @@ TEST_CASE("wrong values and noisy measurements are reported") {
   rows[1].mpi->spread.p75 = 1;
   CHECK(count_wrong(rows) == 3);
   CHECK(count_noisy(rows) == 1);
-  const std::string text = footer(Format::nccl, options, rows, 2, "some MPI");
+  const std::string text = footer(Format::table, options, rows, 2, "some MPI");
   CHECK_THAT(text, ContainsSubstring("Out of bounds values : 3 FAILED") &&
                        ContainsSubstring("noisy: in 1 of 2 rows"));
 }
