@@ -1,8 +1,8 @@
-"""Results of `tutti bench --format json` and `--format csv`."""
+"""Results of `tutti bench --format json` and `--format csv`, and plots of these and of nccl-tests."""
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress, pairwise
 from pathlib import Path
 
@@ -38,6 +38,7 @@ class Row:
     wrong: float
     mpi_time: float | None
     limit: float | None
+    compared: str = "MPI"  # the library of `mpi_time`
 
     def busbw_at(self, time: float) -> float:
         return self.busbw * self.time / time if time else 0
@@ -51,6 +52,10 @@ class Benchmark:
     label: str  # the name, with the variant if the file has several
     description: str
     rows: list[Row]
+    collective: str = ""  # such as "allreduce"; empty if unknown
+    ranks: int = 0  # 0 if unknown
+    library: str = "tutti"
+    failed_checks: int = 0  # from the closing line of nccl-tests
 
 
 @dataclass
@@ -77,6 +82,7 @@ def row_of(record: Record) -> Row:
         wrong=optional_number(record, "wrong") or 0,
         mpi_time=optional_number(record, "mpi_us"),
         limit=optional_number(record, "limit_us"),
+        compared="NCCL" if record.get("mpi_library", "").startswith("NCCL") else "MPI",
     )
 
 
@@ -93,32 +99,36 @@ def read(path: Path, name: str) -> list[Benchmark]:
     if text.lstrip().startswith("{"):
         with reading(path):
             result = json.loads(text)
-            description = (
-                f"{result['collective']} of {result['type']} on {counted(number(result, 'ranks'), 'rank')}"
-            )
-            rows = [row_of_json(record) for record in result["rows"]]
+            collective = result["collective"]
+            ranks = int(number(result, "ranks"))
+            description = f"{collective} of {result['type']} on {counted(ranks, 'rank')}"
+            library = {"mpi_library": result.get("mpi_library", "")}
+            rows = [row_of_json(record | library) for record in result["rows"]]
         if not rows:
             raise InputError(f"'{path}' has no rows: nothing was measured")
-    else:
-        description = "–"
-        rows = csv_rows(path, row_of)
-    variants = grouped(sorted(rows, key=lambda row: row.bytes), lambda row: row.variant)
+        return by_variant(Benchmark(name, name, description, rows, collective, ranks))
+    return by_variant(Benchmark(name, name, "–", csv_rows(path, row_of)))
+
+
+def by_variant(mixed: Benchmark) -> list[Benchmark]:
+    """Separates rows of several variants, and sorts them."""
+    variants = grouped(sorted(mixed.rows, key=lambda row: row.bytes), lambda row: row.variant)
     differs = [len(set(values)) > 1 for values in zip(*variants)]
     return [
-        Benchmark(name, " ".join([name, *compress(variant, differs)]), description, rows)
+        replace(mixed, label=" ".join([mixed.label, *compress(variant, differs)]), rows=rows)
         for variant, rows in variants.items()
     ]
 
 
-def slower_than_mpi(source: str, cases: Iterable[AgainstMpi]) -> Iterator[Finding]:
-    """Yields a finding if MPI is notably faster in one of the cases."""
+def slower_than_mpi(source: str, cases: Iterable[AgainstMpi], library: str = "MPI") -> Iterator[Finding]:
+    """Yields a finding if the library is notably faster in one of the cases."""
     if slower := [case for case in cases if 0 < case.mpi_time < (1 - NOTABLE_CAUSE) * case.time]:
         worst = max(slower, key=lambda case: (case.loss, case.where))
         yield Finding(
             source,
-            f"MPI is faster than tutti at {listed(case.where for case in slower)}",
+            f"{library} is faster than tutti at {listed(case.where for case in slower)}",
             worst.loss,
-            f"At {worst.where}, tutti takes {duration(worst.time)} and MPI {duration(worst.mpi_time)}.",
+            f"At {worst.where}, tutti takes {duration(worst.time)} and {library} {duration(worst.mpi_time)}.",
             "Run `tutti tune` on the same ranks; later runs then use the fastest algorithm for each size.",
         )
 
@@ -126,16 +136,22 @@ def slower_than_mpi(source: str, cases: Iterable[AgainstMpi]) -> Iterator[Findin
 def findings_of(benchmark: Benchmark) -> Iterator[Finding]:
     name = benchmark.name
     rows = benchmark.rows
+    advice = "Repeat the measurement on other nodes, to tell faulty hardware from a fault of the library."
     if wrong := [row for row in rows if row.wrong]:
         yield Finding(
             name,
             f"Results are wrong at {listed(size(row.bytes) for row in wrong)}",
             FAILURE,
             f"{counted(sum(row.wrong for row in wrong), 'element')} differed from the expected value.",
-            "Repeat the measurement on other nodes, to tell faulty hardware from a fault of the library.",
+            advice,
         )
+    elif benchmark.failed_checks:
+        evidence = f"The log ends with {counted(benchmark.failed_checks, 'failed check')}."
+        yield Finding(name, "Results are wrong", FAILURE, evidence, advice)
+    if benchmark.library != "tutti":
+        return
     cases = [AgainstMpi(size(row.bytes), row.time, row.mpi_time) for row in rows if row.mpi_time]
-    yield from slower_than_mpi(name, cases)
+    yield from slower_than_mpi(name, cases, rows[0].compared)
     # Even the fastest calls of the larger size must be slow, so that other load on the machine does not cause
     # this finding.
     drops = [
@@ -163,13 +179,13 @@ def curves_of(benchmarks: Sequence[Benchmark], value: Callable[[Row, float], flo
         rows = benchmark.rows
         prefix = f"{benchmark.label}, " if len(benchmarks) > 1 else ""
         yield Curve(
-            prefix + "tutti",
+            prefix + benchmark.library,
             [(row.bytes, value(row, row.time)) for row in rows],
             color,
             band=[(row.bytes, value(row, row.p1), value(row, row.p99)) for row in rows],
         )
         if mpi := [(row.bytes, value(row, row.mpi_time)) for row in rows if row.mpi_time]:
-            yield Curve(prefix + "MPI", mpi, color, "baseline")
+            yield Curve(prefix + rows[0].compared, mpi, color, "baseline")
         if limit := [(row.bytes, value(row, row.limit)) for row in rows if row.limit]:
             yield Curve(prefix + "limit", limit, color, "limit")
 
@@ -178,6 +194,8 @@ def describe(benchmarks: Sequence[Benchmark], report: Report) -> None:
     if not benchmarks:
         return
     caption = "Medians. The band extends from the 1st to the 99th percentile."
+    if any(benchmark.library != "tutti" for benchmark in benchmarks):
+        caption += " Logs of nccl-tests have means instead; their out-of-place columns are shown."
     peaks = [max(row.busbw for row in benchmark.rows) for benchmark in benchmarks]
     charts: list[Chart] = [
         Lines(

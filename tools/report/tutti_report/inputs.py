@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from . import benchmarks, comparisons, runs, scaling, trace_section, traces
+from . import benchmarks, comparisons, nccl_tests, runs, scaling, trace_section, traces
 from .benchmarks import Benchmark
 from .comparisons import Comparison
 from .content import Report
@@ -16,8 +16,8 @@ from .scaling import Series
 from .traces import Trace
 
 EXPECTED = (
-    "expected the folder of a run, a trace, the output of tutti bench --format json or csv, or a CSV file of "
-    "scripts/scaling/run or benchmarks/compare"
+    "expected the folder of a run, a trace, the output of tutti bench --format json or csv, a log of "
+    "nccl-tests, or a CSV file of scripts/scaling/run or benchmarks/compare"
 )
 
 
@@ -32,6 +32,9 @@ class Inputs:
     scaling: list[list[Series]] = field(default_factory=list)  # a list for each file
 
     def read(self, path: Path, name: str) -> None:
+        if path.is_file() and nccl_tests.is_log(path):
+            self.benchmarks += nccl_tests.read(path, name)
+            return
         match kind_of(path):
             case "trace":
                 self.traces.append(traces.read(path, name))
