@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from . import benchmarks, comparisons, links, runs, scaling, scaling_section, trace_section, traces
+from . import benchmarks, comparisons, links, nccl_tests, runs, scaling, scaling_section, trace_section, traces
 from .baseline import Baseline
 from .benchmarks import Benchmark
 from .comparisons import Comparison
@@ -17,8 +17,8 @@ from .scaling import ScalingRun
 from .traces import Trace
 
 EXPECTED = (
-    "expected the folder of a run, a trace, the output of tutti bench --format json or csv, or a CSV file of "
-    "scripts/scaling/run or benchmarks/compare"
+    "expected the folder of a run, a trace, the output of tutti bench --format json or csv, a log of "
+    "nccl-tests, or a CSV file of scripts/scaling/run or benchmarks/compare"
 )
 
 
@@ -34,6 +34,9 @@ class Inputs:
     networks: list[links.Network] = field(default_factory=list)
 
     def read(self, path: Path, name: str) -> None:
+        if path.is_file() and nccl_tests.is_log(path):
+            self.benchmarks += nccl_tests.read(path, name)
+            return
         match kind_of(path):
             case "trace":
                 self.traces.append(traces.read(path, name))
