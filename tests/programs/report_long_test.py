@@ -95,7 +95,14 @@ def test_a_scaling_run_names_a_host_whose_link_is_ten_times_slower(tmp_path):
             1,
             ROOT / "scripts/scaling/run",
             *("--ranks", "2 4", "--kinds", "bench", "--repeats", 1),
-            *("--bench", "-b 256K -e 1M -n 3 -w 1", "--launcher", shlex.join(map(str, hosts.mpirun())), "--tutti", TUTTI),
+            *(
+                "--bench",
+                "-b 256K -e 1M -n 3 -w 1",
+                "--launcher",
+                shlex.join(map(str, hosts.mpirun())),
+                "--tutti",
+                TUTTI,
+            ),
             *("--output", tmp_path / "scaling.csv"),
         )
         assert job.status(240) == 0, job.output

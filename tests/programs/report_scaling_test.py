@@ -25,7 +25,9 @@ TWO_RACKS = dict(racks="AAAABBBB", uplink=1000)
 
 def measured(cluster=HEALTHY, name="s", fault=(), **options):
     """Writes the results and the links of a run."""
-    network = simulated_links.Cluster(cluster.hosts, 8 * cluster.rate, cluster.latency, noise=0, **dict(fault))
+    network = simulated_links.Cluster(
+        cluster.hosts, 8 * cluster.rate, cluster.latency, noise=0, **dict(fault)
+    )
     network.write(f"{name}.links.csv")
     return cluster.write(f"{name}.csv", **options)
 
@@ -56,7 +58,9 @@ def times(factor, **conditions):
 
 
 def gap(kind, job="bench ring", hosts=8):
-    return line_of(kind=kind, variant=job, ranks=4 * hosts, hosts=HEALTHY.places(hosts, 4 * hosts), note="why")
+    return line_of(
+        kind=kind, variant=job, ranks=4 * hosts, hosts=HEALTHY.places(hosts, 4 * hosts), note="why"
+    )
 
 
 def command(name, *steps):
@@ -111,12 +115,22 @@ def test_shared_memory_has_a_plot_of_its_own():
     report = report_on(Cluster(hosts=4))
     assert list(curves(report, "Bus bandwidth against size")) == ["2 hosts (8 ranks)", "4 hosts (16 ranks)"]
     assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(20, rel=0.001)
-    assert list(curves(report, "4 hosts (16 ranks)")) == ["selected", "ring", "tree", "Open MPI v4.1.4", "limit"]
+    assert list(curves(report, "4 hosts (16 ranks)")) == [
+        "selected",
+        "ring",
+        "tree",
+        "Open MPI v4.1.4",
+        "limit",
+    ]
 
 
-@pytest.mark.parametrize("factor, text", [(4, "of the limit of the links"), (1.9, "1.5 times as long as with Open")])
+@pytest.mark.parametrize(
+    "factor, text", [(4, "of the limit of the links"), (1.9, "1.5 times as long as with Open")]
+)
 def test_a_slow_allreduce_on_healthy_links_is_one_finding(factor, text):
-    [title] = titles(report_on(factor=times(factor, ranks=[8, 16, 32])))
+    report = report_on(factor=times(factor, ranks=[8, 16]))
+    [title] = titles(report)
+    assert "but is too slow on 4 hosts" in report.verdicts[0].text
     assert title.startswith("Allreduce on ") and text in title
 
 
@@ -146,7 +160,9 @@ def test_the_verdict_tells_of_jobs_without_a_result(extra, clause, expected, fac
     assert clause in report.verdicts[0].text and titles(report) == expected
 
 
-@pytest.mark.parametrize("hosts, start", [(8, "The links were not measured"), (1, "Only one host was measured")])
+@pytest.mark.parametrize(
+    "hosts, start", [(8, "The links were not measured"), (1, "Only one host was measured")]
+)
 def test_nothing_is_called_healthy_without_the_links(hosts, start):
     report = analyze([Cluster(hosts=hosts).write("s.csv")])
     assert report.verdicts[0].text.startswith(start) and titles(report) == []
@@ -227,7 +243,11 @@ def test_another_collective_has_its_name_and_its_bus_bandwidth(options):
 
 @pytest.mark.parametrize(
     "collective, ranks, expected",
-    [("allreduce", 8, ["2 hosts (8 ranks)"]), ("allreduce", 6, ["Bus bandwidth against size"]), ("reduce", 8, [])],
+    [
+        ("allreduce", 8, ["2 hosts (8 ranks)"]),
+        ("allreduce", 6, ["Bus bandwidth against size"]),
+        ("reduce", 8, []),
+    ],
 )
 def test_a_benchmark_of_the_same_collective_is_drawn_with_the_run(collective, ranks, expected):
     row = dict(bytes=4096, out_of_place=dict(median_us=1, p1_us=1, p99_us=1, busbw_GBps=7))
@@ -237,7 +257,10 @@ def test_a_benchmark_of_the_same_collective_is_drawn_with_the_run(collective, ra
         chart.title
         for section in report.sections
         for chart in section.charts
-        if any((each.label, each.points) == ("b.json, tutti", [(4096, 7)]) for each in getattr(chart, "curves", []))
+        if any(
+            (each.label, each.points) == ("b.json, tutti", [(4096, 7)])
+            for each in getattr(chart, "curves", [])
+        )
     ]
 
 

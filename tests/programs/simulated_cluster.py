@@ -51,7 +51,11 @@ class Cluster:
                 row = dict(kind="bench", variant=algorithm, size=size, time_us=time)
                 if algorithm == "selected":
                     row.update(library="Open MPI v4.1.4", library_us=1.25 * time)
-                yield row | (dict(min_link_bytes=2 * (1 - 1 / hosts) * size) if hosts > 1 else dict(limit_us=0.7 * time))
+                yield row | (
+                    dict(min_link_bytes=2 * (1 - 1 / hosts) * size)
+                    if hosts > 1
+                    else dict(limit_us=0.7 * time)
+                )
         for variant in TRAINING if ranks >= self.slots else ["dense"]:
             options, share = TRAINING[variant]
             time = self.compute + share * self.allreduce("selected", hosts, ranks, 4 * self.parameters)

@@ -60,15 +60,18 @@ def link_changes(new: Network, old: Network) -> Iterator[Change]:
     for cause in new.causes:
         if (cause.fault.symptom, cause.fault.place, cause.fault.hosts) not in known:
             ends = {host for link in cause.fault.links for host in link.ends}
-            yield Change(f"the links of {listed(sorted(cause.fault.hosts or ends, key=natural_order), 3)}", "healthy", "faulty", 1 / max(1 - cause.finding.cost, 1e-6))
+            yield Change(
+                f"the links of {listed(sorted(cause.fault.hosts or ends, key=natural_order), 3)}",
+                "healthy",
+                "faulty",
+                1 / max(1 - cause.finding.cost, 1e-6),
+            )
 
 
 def change_of(subject: str, pairs: Sequence[tuple[Result, Result]]) -> Change:
     """`pairs` has the new and the old result of each size. Both the median and the fastest repeat must be
     slower for a size to count as slower."""
-    ratios = [
-        min(new.time / old.time, new.fastest / old.fastest) * old.work / new.work for new, old in pairs
-    ]
+    ratios = [min(new.time / old.time, new.fastest / old.fastest) * old.work / new.work for new, old in pairs]
     ratio = median(ratios)
     new, old = pairs[min(range(len(pairs)), key=lambda index: abs(ratios[index] - ratio))]
     where = f" for {size(new.case.size)}" if len(pairs) > 1 else ""

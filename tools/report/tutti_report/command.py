@@ -53,7 +53,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--baseline",
         metavar="FILE",
         type=Path,
-        help=f"compare a scaling run with this earlier one, and exit with status {WORSE} if the new run is worse",
+        help=f"compare a scaling run with this earlier one, and exit with status {WORSE} if the new run is "
+        "worse",
     )
     parser.add_argument(
         "--tolerance",
@@ -96,16 +97,14 @@ def lines_of(report: Report) -> Iterator[str]:
     for setting in report.settings:
         yield f"- {report.with_source(setting.source, setting.reason)}"
         yield from (f"    {line}" for line in setting.lines)
-    for warning in report.warnings:
-        yield f"warning: {warning}"
 
 
 def try_to_write(report: Report, options: argparse.Namespace) -> int:
     if importlib.util.find_spec("matplotlib") is None:
         return fail(
             1,
-            f"cannot draw the page: {sys.executable} has no matplotlib; install it with `pip install matplotlib`, "
-            "or on Debian and Ubuntu with `apt-get install python3-matplotlib`",
+            f"cannot draw the page: {sys.executable} has no matplotlib; install it with "
+            "`pip install matplotlib`, or on Debian and Ubuntu with `apt-get install python3-matplotlib`",
         )
     try:
         write(report, options)
@@ -118,7 +117,9 @@ def try_to_write(report: Report, options: argparse.Namespace) -> int:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Returns the exit status: 2 for bad input, WORSE, or 1 for other errors. Findings do not change it."""
     options = parse(sys.argv[1:] if arguments is None else arguments)
-    if any(path and options.output.resolve() == path.resolve() for path in [*options.inputs, options.baseline]):
+    if any(
+        path and options.output.resolve() == path.resolve() for path in [*options.inputs, options.baseline]
+    ):
         return fail(2, f"'{options.output}' is an input; choose another --output")
     try:
         report = analyze(options.inputs, options.baseline, options.tolerance / 100)

@@ -21,7 +21,7 @@ from .content import (
     percent,
     rounded,
 )
-from .files import Record, csv_rows, grouped, number, optional_number
+from .files import Record, csv_rows, grouped, optional_number
 
 TOLERATED_LOSS = 0.01  # of test accuracy, for a method that is recommended
 

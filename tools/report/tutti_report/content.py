@@ -131,7 +131,6 @@ class Report:
     findings: list[Finding] = field(default_factory=list)
     settings: list[Setting] = field(default_factory=list)
     sections: list[Section] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)  # about the report itself
     traced_runs: set[str] = field(default_factory=set)  # names of runs whose time is judged by their trace
     is_worse: bool = False  # than the baseline
 

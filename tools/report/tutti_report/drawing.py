@@ -94,6 +94,9 @@ def set_scale(
     axis.set_minor_locator(ticker.NullLocator())
     if len(set(positive)) <= 6 and high <= 64 * low:
         axis.set_ticks(sorted(set(positive)))
+    elif scale == "ranks" and high <= 256 * low:
+        powers = (2**power for power in range(math.ceil(math.log2(low)), math.ceil(math.log2(high / 1.4))))
+        axis.set_ticks([*powers, high])
     else:
         first = math.ceil(math.log2(low))
         last = math.floor(math.log2(high))

@@ -111,7 +111,8 @@ def csv_rows(path: Path, convert: Callable[[Record], Item], columns: Sequence[st
             continue
         if not line.endswith("\n"):
             raise InputError(
-                f"{path}:{line_number}: the file ends within this line; copy the file again, or remove the line"
+                f"{path}:{line_number}: the file ends within this line; copy the file again, or remove "
+                "the line"
             )
         with reading(f"{path}:{line_number}"):
             values = next(csv.reader([line], delimiter=delimiter))

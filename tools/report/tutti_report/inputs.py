@@ -6,7 +6,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from . import benchmarks, comparisons, links, nccl_tests, runs, scaling, scaling_section, trace_section, traces
+from . import (
+    benchmarks,
+    comparisons,
+    links,
+    nccl_tests,
+    runs,
+    scaling,
+    scaling_section,
+    trace_section,
+    traces,
+)
 from .baseline import Baseline
 from .benchmarks import Benchmark
 from .comparisons import Comparison
@@ -106,7 +116,9 @@ def read_baseline(path: Path, tolerance: float, inputs: Inputs) -> Baseline:
     earlier = read_all([path], [str(path)]).scaling
     if not earlier or not inputs.scaling:
         problem = "no input is one" if earlier else f"'{path}' is none"
-        raise InputError(f"--baseline compares scaling runs, but {problem}; name files of scripts/scaling/run")
+        raise InputError(
+            f"--baseline compares scaling runs, but {problem}; name files of scripts/scaling/run"
+        )
     return Baseline(earlier[0], tolerance)
 
 

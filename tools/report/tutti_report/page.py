@@ -95,7 +95,7 @@ def findings_html(report: Report) -> str:
         parts.append(f'<div class="healthy"><h3>{escaped(title)}</h3><p>{prose(text)}</p></div>')
     if not parts:
         parts.append(f'<div class="healthy"><h3>{NOTHING_FOUND}</h3></div>')
-    return "\n".join(parts + [f"<p><b>Warning.</b> {prose(warning)}</p>" for warning in report.warnings])
+    return "\n".join(parts)
 
 
 def verdicts_html(report: Report) -> str:

@@ -209,7 +209,9 @@ class ScalingRun:
             for result in self.results:
                 case = result.case
                 if case.kind in WORKLOADS and case.variant == variant:
-                    workload = workloads.setdefault((case.kind, case.size), Workload(case.kind, case.size, {}))
+                    workload = workloads.setdefault(
+                        (case.kind, case.size), Workload(case.kind, case.size, {})
+                    )
                     workload.variants.setdefault(variant, {})[case.shape] = result
         return list(workloads.values())
 
@@ -252,7 +254,9 @@ def time_at(sweep: Sweep, size: float) -> float:
         return sweep[0].time
     for low, high in pairwise(sweep):
         if size <= high.case.size:
-            return low.time + (high.time - low.time) * (size - low.case.size) / (high.case.size - low.case.size)
+            return low.time + (high.time - low.time) * (size - low.case.size) / (
+                high.case.size - low.case.size
+            )
     return sweep[-1].time * size / sweep[-1].case.size
 
 
@@ -308,7 +312,9 @@ def row_of(record: Record) -> Row | Gap:
 def read_file(path: Path, name: str, network: Network | None = None) -> ScalingRun:
     rows = csv_rows(path, row_of, COLUMNS)
     with open_text(path) as file:
-        comments = {key: text.strip() for key, text in re.findall(r"^# (\w+):(.*)", file.read(), re.MULTILINE)}
+        comments = {
+            key: text.strip() for key, text in re.findall(r"^# (\w+):(.*)", file.read(), re.MULTILINE)
+        }
     by_case = grouped((row for row in rows if isinstance(row, Row)), lambda row: row.case)
     results = [
         Result(case, repeats, known_median(limit_of(row, network) for row in repeats))

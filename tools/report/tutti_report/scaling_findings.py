@@ -72,10 +72,14 @@ def is_affected(run: ScalingRun, hosts: Sequence[str]) -> bool:
     return len(hosts) > 1 and bool(run.network and any(cause.affects(hosts) for cause in run.network.causes))
 
 
+def shortfalls_of(run: ScalingRun) -> list[Shortfall]:
+    sweeps = [sweep for sweep in run.sweeps().values() if not is_affected(run, sweep[-1].hosts)]
+    return [shortfall for sweep in sweeps if (shortfall := shortfall_of(run, sweep))]
+
+
 def slow_collective(run: ScalingRun) -> Iterator[Finding]:
     """Yields one finding for all shapes on which the collective is slow although their links are not."""
-    sweeps = [sweep for sweep in run.sweeps().values() if not is_affected(run, sweep[-1].hosts)]
-    shortfalls = [shortfall for sweep in sweeps if (shortfall := shortfall_of(run, sweep))]
+    shortfalls = shortfalls_of(run)
     if not shortfalls:
         return
     worst = max(shortfalls, key=lambda shortfall: shortfall.cost)
@@ -86,7 +90,9 @@ def slow_collective(run: ScalingRun) -> Iterator[Finding]:
         if inside := node_time(run, last):
             evidence.append(f"The stage inside a node needs about {duration(inside)}.")
         if run.network and is_crowded(run.network):
-            evidence.append("Pairs, too, are slower together than alone: the hosts may share processors or a switch.")
+            evidence.append(
+                "Pairs, too, are slower together than alone: the hosts may share processors or a switch."
+            )
     if last.library_time:
         evidence.append(f"{run.library} takes {duration(last.library_time)}.")
     if others := [shortfall.sweep[-1].case.shape for shortfall in shortfalls if shortfall is not worst]:
@@ -125,7 +131,8 @@ def symptoms(run: ScalingRun, network: Network, cause: Cause) -> Iterator[str]:
         result = workload.on(workload.shapes[-1])[0]
         if suffers(result) and result is not workload.base:
             subject = f"{result.case.variant} training" if workload.is_training else "the command"
-            yield f"The efficiency of {subject} on {result.case.shape} is {percent(workload.efficiency(result))}."
+            efficiency = percent(workload.efficiency(result))
+            yield f"The efficiency of {subject} on {result.case.shape} is {efficiency}."
 
 
 def findings_of(run: ScalingRun) -> Iterator[Finding]:
@@ -195,9 +202,11 @@ def collective_clause(run: ScalingRun, sweep: Sweep) -> str:
     if last.case.shape.hosts == 1:
         return f"{subject} reaches {percent(share)} of the limit of the memory"
     if share > MAX_SHARE:
-        return f"{subject} is {share:.1f} times as fast as the measured links explain, so its limit is unknown"
+        return (
+            f"{subject} is {share:.1f} times as fast as the measured links explain, so its limit is unknown"
+        )
     limit = "what these links allow" if is_affected(run, last.hosts) else "its limit"
-    return f"{subject} reaches {'only ' if shortfall_of(run, sweep) else ''}{percent(share)} of {limit}"
+    return f"{subject} reaches {percent(share)} of {limit}"
 
 
 def workload_clause(workload: Workload) -> str:
@@ -221,6 +230,10 @@ def verdict_of(run: ScalingRun) -> list[str]:
         clauses[0] += f", but {listed(lost)} dropped out during the run"
     if sweeps := run.sweeps():
         clauses.append(collective_clause(run, sweeps[max(sweeps)]))
+        if slow := [shortfall.sweep[-1].case.shape for shortfall in shortfalls_of(run)]:
+            clauses[-1] += (
+                ", which is too slow" if max(sweeps) in slow else f", but is too slow on {slow[-1]}"
+            )
     by_kind = {workload.kind: workload for workload in run.workloads() if len(workload.shapes) > 1}
     clauses += map(workload_clause, by_kind.values())
     if not sweeps:
@@ -251,7 +264,10 @@ def training_lines(options: str) -> list[str]:
     arguments = "".join(
         f', {keywords[name]}="{value}"' for name, value in re.findall(r"--(sync|codec)[ =](\S+)", options)
     )
-    return [f"tutti train {options}", f"sync = tutti_torch.synchronize(model, optimizer{arguments})  # PyTorch"]
+    return [
+        f"tutti train {options}",
+        f"sync = tutti_torch.synchronize(model, optimizer{arguments})  # PyTorch",
+    ]
 
 
 def training_setting(run: ScalingRun, workload: Workload) -> Iterator[Setting]:
@@ -304,9 +320,9 @@ def tuning_setting(run: ScalingRun) -> Iterator[Setting]:
     largest = selected[shape][-1].case.size
     yield Setting(
         run.name,
-        f"Tune the choice of algorithms: on {shape}, {fast.case.variant} is {slow.time / fast.time:.1f} times "
-        f"as fast at {size(slow.case.size)} as the selected algorithm. Later jobs with the same hosts and "
-        "ranks use the result.",
+        f"Tune the choice of algorithms: on {shape}, {fast.case.variant} is {slow.time / fast.time:.1f} "
+        f"times as fast at {size(slow.case.size)} as the selected algorithm. Later jobs with the same hosts "
+        "and ranks use the result.",
         [f"{launcher} -n {shape.ranks} tutti tune --collective {run.collective} -e {largest:.0f}"],
     )
 

@@ -56,21 +56,33 @@ class Axis:
     def points(self, values: dict[Shape, float]) -> list[tuple[float, float]]:
         return [(self.x(shape), values[shape]) for shape in self.shapes if values.get(shape)]
 
-    def chart(self, title: str, unit: str, curves: list[Curve], caption: str, scale: Scale = "from zero") -> Lines:
-        return Lines(title, self.label, unit, [each for each in curves if each.points], "ranks", scale, caption)
+    def chart(
+        self, title: str, unit: str, curves: list[Curve], caption: str, scale: Scale = "from zero"
+    ) -> Lines:
+        return Lines(
+            title, self.label, unit, [each for each in curves if each.points], "ranks", scale, caption
+        )
 
 
 def bandwidth_curve(run: ScalingRun, sweep: Sweep, label: str, color: int) -> Curve:
     points = [(each.case.size, run.busbw(each.case, each.time)) for each in sweep]
     band = [
-        (each.case.size, run.busbw(each.case, each.slowest), run.busbw(each.case, each.fastest)) for each in sweep
+        (each.case.size, run.busbw(each.case, each.slowest), run.busbw(each.case, each.fastest))
+        for each in sweep
     ]
     return Curve(label, points, color, band=band)
 
 
 def bandwidth_chart(title: str, curves: list[Curve], others: Sequence[Benchmark], caption: str = "") -> Lines:
     for color, other in enumerate(others, 3):
-        curves.append(Curve(f"{other.label}, {other.library}", [(row.bytes, row.busbw) for row in other.rows], color, "baseline"))
+        curves.append(
+            Curve(
+                f"{other.label}, {other.library}",
+                [(row.bytes, row.busbw) for row in other.rows],
+                color,
+                "baseline",
+            )
+        )
     peaks = [max(y for _, y in curve.points) for curve in curves]
     scale: Scale = "log" if max(peaks) > 10 * peaks[0] else "from zero"
     return Lines(title, "message size", "bus bandwidth, GB/s", curves, "bytes", scale, caption)
@@ -86,7 +98,9 @@ def time_curves(run: ScalingRun, shape: Shape) -> list[Curve]:
     sweep = run.sweeps()[shape]
     library = [(each.case.size, each.library_time) for each in sweep if each.library_time]
     curves.append(Curve(run.library, library, LIBRARY_COLOR, "baseline"))
-    curves.append(Curve("limit", [(each.case.size, each.limit) for each in sweep if each.limit], GRAY, "limit"))
+    curves.append(
+        Curve("limit", [(each.case.size, each.limit) for each in sweep if each.limit], GRAY, "limit")
+    )
     return [curve for curve in curves if curve.points]
 
 
@@ -108,7 +122,8 @@ def share_chart(run: ScalingRun, shapes: Sequence[Shape]) -> Iterator[Lines]:
     if len(curves[0].points) < 2:
         return
     shares = {
-        shape: 100 * known_median(each.limit / each.library_time for each in large(sweep) if each.library_time)
+        shape: 100
+        * known_median(each.limit / each.library_time for each in large(sweep) if each.library_time)
         for shape, sweep in run.sweeps().items()
     }
     curves.append(Curve(run.library, axis.points(shares), LIBRARY_COLOR, "baseline"))
@@ -123,7 +138,9 @@ def shape_cells(shape: Shape) -> list[str]:
 def table_of(title: str, header: list[str], rows: list[list[str]]) -> Table:
     """Leaves out the columns without a value."""
     known = [column for column in range(len(header)) if any(row[column] != UNKNOWN for row in rows)]
-    return Table(title, [header[column] for column in known], [[row[column] for column in known] for row in rows])
+    return Table(
+        title, [header[column] for column in known], [[row[column] for column in known] for row in rows]
+    )
 
 
 def summary_table(run: ScalingRun) -> Table:
@@ -131,7 +148,9 @@ def summary_table(run: ScalingRun) -> Table:
     for shape, sweep in run.sweeps().items():
         results = large(sweep)
         share = share_of_limit(sweep)
-        library = known_median(run.busbw(each.case, each.library_time) for each in results if each.library_time)
+        library = known_median(
+            run.busbw(each.case, each.library_time) for each in results if each.library_time
+        )
         rows.append(
             [
                 *shape_cells(shape),
@@ -152,7 +171,9 @@ def sizes_table(run: ScalingRun) -> Table:
     for shape in run.sweeps():
         cells = {(curve.label, x): duration(y) for curve in time_curves(run, shape) for x, y in curve.points}
         for count in sorted({x for _, x in cells}):
-            rows.append([*shape_cells(shape), size(count), *(cells.get((each, count), UNKNOWN) for each in labels)])
+            rows.append(
+                [*shape_cells(shape), size(count), *(cells.get((each, count), UNKNOWN) for each in labels)]
+            )
     return table_of("Median times of all sizes", ["hosts", "ranks", "size", *labels], rows)
 
 
@@ -170,22 +191,28 @@ def collective_sections(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Ite
     overview = Section(run.collective.capitalize(), tables=[summary_table(run), sizes_table(run)])
     if any(sweep[-1].limit for shape, sweep in sweeps.items() if shape.hosts > 1):
         overview.notes.append(
-            "Between hosts, the limit is the time that the minimum of bytes needs on the measured links, plus "
-            "their latency for the fewest rounds. The limit leaves out the stage inside each host."
+            "Between hosts, the limit is the time that the minimum of bytes needs on the measured links, "
+            "plus their latency for the fewest rounds. The limit leaves out the stage inside each host."
         )
         if run.device != "cpu":
             overview.notes.append("The links were measured from host memory; GPUs may have faster paths.")
     if any(sweep[-1].limit for shape, sweep in sweeps.items() if shape.hosts == 1):
         overview.notes.append("On one host, the limit is the time in which the memory can move the data.")
     if len(compared) > 1 or unmatched:
-        curves = [bandwidth_curve(run, sweeps[shape], str(shape), color) for color, shape in enumerate(compared)]
+        curves = [
+            bandwidth_curve(run, sweeps[shape], str(shape), color) for color, shape in enumerate(compared)
+        ]
         caption = "The selected algorithm: medians, with the range of the repeats."
         if largest.ranks > largest.hosts > 1:
             caption += " Bus bandwidth counts ranks, so on few hosts it can exceed the rate of a link."
         overview.charts.append(bandwidth_chart("Bus bandwidth against size", curves, unmatched, caption))
     overview.charts += share_chart(run, compared)
-    details = [shape_chart(run, shape, [each for each in others if each.ranks == shape.ranks]) for shape in shapes]
-    details.append(Lines(f"Time on {largest}", "message size", "µs", time_curves(run, largest), "bytes", "log"))
+    details = [
+        shape_chart(run, shape, [each for each in others if each.ranks == shape.ranks]) for shape in shapes
+    ]
+    details.append(
+        Lines(f"Time on {largest}", "message size", "µs", time_curves(run, largest), "bytes", "log")
+    )
     if not overview.charts:
         yield replace(overview, charts=list(details))
         return
@@ -277,7 +304,9 @@ def collective_prediction(run: ScalingRun, predicted: dict[Shape, Sweep]) -> Lin
 
     def points_of(sweeps: dict[Shape, Sweep]) -> list[tuple[float, float]]:
         cases = {shape: replace(sweep[0].case, size=count) for shape, sweep in sweeps.items()}
-        return axis.points({shape: run.busbw(cases[shape], time_at(sweeps[shape], count)) for shape in sweeps})
+        return axis.points(
+            {shape: run.busbw(cases[shape], time_at(sweeps[shape], count)) for shape in sweeps}
+        )
 
     curves = [Curve("measured", points_of(measured)), Curve("model", points_of(predicted), style="model")]
     caption = f"Messages of {size(count)}. The dashed line is a model, not a measurement."
