@@ -59,13 +59,10 @@ def link_changes(new: Network, old: Network) -> Iterator[Change]:
     known = [(cause.fault.symptom, cause.fault.place, cause.fault.hosts) for cause in old.causes]
     for cause in new.causes:
         if (cause.fault.symptom, cause.fault.place, cause.fault.hosts) not in known:
-            ends = {host for link in cause.fault.links for host in link.ends}
-            yield Change(
-                f"the links of {listed(sorted(cause.fault.hosts or ends, key=natural_order), 3)}",
-                "healthy",
-                "faulty",
-                1 / max(1 - cause.finding.cost, 1e-6),
-            )
+            ends = cause.fault.hosts or {host for link in cause.fault.links for host in link.ends}
+            hosts = listed(sorted(ends, key=natural_order), 3)
+            subject = "the uplinks" if "uplink" in cause.fault.place else f"the links of {hosts}"
+            yield Change(subject, "healthy", "faulty", 1 / max(1 - cause.finding.cost, 1e-6))
 
 
 def change_of(subject: str, pairs: Sequence[tuple[Result, Result]]) -> Change:

@@ -89,7 +89,7 @@ def slow_collective(run: ScalingRun) -> Iterator[Finding]:
         evidence.append(f"The measured links need {duration(last.limit)}.")
         if inside := node_time(run, last):
             evidence.append(f"The stage inside a node needs about {duration(inside)}.")
-        if run.network and is_crowded(run.network):
+        if run.network and not run.network.causes and is_crowded(run.network):
             evidence.append(
                 "Pairs, too, are slower together than alone: the hosts may share processors or a switch."
             )

@@ -189,6 +189,7 @@ def collective_sections(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Ite
     unmatched = [other for other in others if all(other.ranks != shape.ranks for shape in shapes)]
 
     overview = Section(run.collective.capitalize(), tables=[summary_table(run), sizes_table(run)])
+    overview.notes.append("“Selected” is tutti with its own choice of an algorithm for each size.")
     if any(sweep[-1].limit for shape, sweep in sweeps.items() if shape.hosts > 1):
         overview.notes.append(
             "Between hosts, the limit is the time that the minimum of bytes needs on the measured links, "
@@ -217,7 +218,7 @@ def collective_sections(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Ite
         yield replace(overview, charts=list(details))
         return
     yield overview
-    note = "“Selected” is tutti's own choice of an algorithm for each size. Each plot has its own scale."
+    note = "Each plot has its own scale."
     yield Section("Algorithms side by side", [note], list(details), has_small_charts=len(details) > 4)
 
 
