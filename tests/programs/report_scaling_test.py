@@ -57,10 +57,8 @@ def times(factor, **conditions):
     return lambda row: factor if all(row[key] in values for key, values in conditions.items()) else 1
 
 
-def gap(kind, job="bench ring", hosts=8):
-    return line_of(
-        kind=kind, variant=job, ranks=4 * hosts, hosts=HEALTHY.places(hosts, 4 * hosts), note="why"
-    )
+def gap(kind, job="bench ring", ranks=32):
+    return line_of(kind=kind, variant=job, ranks=ranks, note="why")
 
 
 def command(name, *steps):
@@ -142,6 +140,7 @@ def test_the_symptoms_of_a_slow_host_are_its_evidence():
     for symptom in ("allreduce of 64 MiB takes 5.88 s", "dense training", "Failed: bench ring on 32 ranks"):
         assert symptom in finding.evidence
     # A job without that host has another cause.
+    assert titles(report_on(slow, fault=SLOW_HOST, extra=gap("failed", ranks=8)))[1:] == ["1 job failed"]
     first, second = titles(report_on(slow, fault=SLOW_HOST, factor=times(100, ranks=[8])))
     assert first == finding.title and second.startswith("Allreduce on 2 hosts")
 
@@ -151,7 +150,7 @@ def test_the_symptoms_of_a_slow_host_are_its_evidence():
     [
         (gap("skipped") * 2, "the time budget left out 2 jobs", []),
         (gap("failed") + gap("failed", "bench tree"), "2 jobs failed", ["2 jobs failed"]),
-        (gap("failed") + LOST, "but h8 dropped out", ["The host h8 dropped out during the run"]),
+        (LOST, "but h8 dropped out", ["The host h8 dropped out during the run"]),
     ],
 )
 @pytest.mark.parametrize("factor", [1, 0])
@@ -315,6 +314,11 @@ def test_the_verdict_tells_what_was_not_compared():
 def test_a_baseline_without_anything_comparable_is_an_error(cluster, extra, capsys):
     assert main([str(HEALTHY.write("s.csv")), "--baseline", str(cluster.write("old.csv", extra=extra))]) == 2
     assert "the baseline 'old.csv'" in capsys.readouterr().err
+
+
+def test_a_command_that_fails_now_is_worse():
+    Path("new.csv").write_text(HEADER + gap("failed", "command-strong 64", 2))
+    assert analyze([Path("new.csv")], command("old.csv", (2, 100))).is_worse
 
 
 def test_the_program_exits_with_3_if_a_command_is_slower():

@@ -50,7 +50,7 @@ class Cluster:
                 time = self.allreduce(algorithm, hosts, ranks, size)
                 row = dict(kind="bench", variant=algorithm, size=size, time_us=time)
                 if algorithm == "selected":
-                    row.update(library="Open MPI v4.1.4", library_us=1.25 * time)
+                    row.update(library="Open MPI v4.1.4 package: Debian", library_us=1.25 * time)
                 yield row | (
                     dict(min_link_bytes=2 * (1 - 1 / hosts) * size)
                     if hosts > 1

@@ -47,7 +47,8 @@ class Case:
 
     @property
     def job(self) -> str:
-        return f"{self.kind} {self.variant}".strip()
+        """Names the job as a Gap does. A command has its work instead of a variant."""
+        return f"{self.kind} {self.variant or int(self.size)}"
 
 
 @dataclass
@@ -73,7 +74,7 @@ class Gap:
     kind: str  # one of GAPS
     job: str  # such as "bench ring"
     ranks: int
-    hosts: tuple[str, ...]
+    hosts: tuple[str, ...]  # the lost one
     reason: str
 
     def __str__(self) -> str:
@@ -190,7 +191,7 @@ class ScalingRun:
     def library(self) -> str:
         """The name of the site's MPI or NCCL, without details of its build."""
         names = (row.library for result in self.results for row in result.rows if row.library)
-        return re.split("[,;]", next(names, "MPI"))[0]
+        return re.sub(r"(\d+(\.\d+)+).*", r"\1", next(names, "MPI"))
 
     @property
     def algorithms(self) -> list[str]:
@@ -217,6 +218,11 @@ class ScalingRun:
 
     def gaps_of(self, kind: str) -> list[Gap]:
         return [gap for gap in self.gaps if gap.kind == kind]
+
+    def hosts_of(self, job: Gap) -> list[str]:
+        """Returns the hosts of another job with at least as many ranks, or else all hosts."""
+        larger = (result.hosts for result in self.results if result.case.shape.ranks >= job.ranks)
+        return next(larger, self.network.hosts if self.network else [])
 
     def busbw(self, case: Case, time: float) -> float:
         """Returns the bus bandwidth in GB/s, as nccl-tests defines it."""

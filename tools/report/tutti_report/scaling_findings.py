@@ -139,22 +139,18 @@ def findings_of(run: ScalingRun) -> Iterator[Finding]:
     """Yields one finding for each cause; those that name a host or a link come first."""
     failed = run.gaps_of("failed")
     if lost := run.gaps_of("lost"):
-        reasons = {host: gap.reason for gap in lost for host in gap.hosts}
-        evidence = f"No process could be started on {lost[0].hosts[0]}: {lost[0].reason.rstrip('.')}."
-        if jobs := [job for job in failed if reasons.keys() & job.hosts]:
-            evidence += " " + failure_text(jobs)
-        failed = [job for job in failed if job not in jobs]
+        hosts = dict.fromkeys(host for gap in lost for host in gap.hosts)
         yield Finding(
             run.name,
-            f"The host{'s' if len(reasons) > 1 else ''} {listed(reasons)} dropped out during the run",
+            f"The host{'s' if len(hosts) > 1 else ''} {listed(hosts)} dropped out during the run",
             FAILURE,
-            evidence + " Later jobs ran on the remaining hosts.",
-            f"Check that the launcher can reach {listed(reasons)}, and look at the system log there.",
+            f"The run noted for {lost[0].hosts[0]}: {lost[0].reason}. Later jobs ran on the remaining hosts.",
+            f"Check that the launcher can reach {listed(hosts)}, and look at the system log there.",
         )
     if network := run.network:
         for cause in network.causes:
             sentences = [cause.finding.evidence, *symptoms(run, network, cause)]
-            if jobs := [job for job in failed if len(job.hosts) > 1 and cause.affects(job.hosts)]:
+            if jobs := [job for job in failed if cause.affects(run.hosts_of(job))]:
                 sentences.append(failure_text(jobs))
             failed = [job for job in failed if job not in jobs]
             yield replace(cause.finding, evidence=" ".join(sentences))

@@ -331,7 +331,7 @@ def workload_prediction(run: ScalingRun, predicted: Workload) -> Lines | str:
         curves.append(Curve(f"{variant}, model", axis.points(values), color_of(variant), "model"))
     if reason := misfit(run, axis, pairs):
         return f"{predicted.title.capitalize()} is not predicted: {reason}."
-    caption = f"With {predicted.description}. Dashed lines are a model, not a measurement."
+    caption = f"With {reference.description}. Dashed lines are a model, not a measurement."
     return axis.chart(f"Predicted {predicted.title}", "efficiency, %", curves, caption)
 
 
