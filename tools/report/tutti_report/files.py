@@ -109,11 +109,6 @@ def csv_rows(path: Path, convert: Callable[[Record], Item], columns: Sequence[st
                     "from another program or version"
                 )
             continue
-        if not line.endswith("\n"):
-            raise InputError(
-                f"{path}:{line_number}: the file ends within this line; copy the file again, or remove "
-                "the line"
-            )
         with reading(f"{path}:{line_number}"):
             values = next(csv.reader([line], delimiter=delimiter))
             if len(values) != len(names):
@@ -123,6 +118,11 @@ def csv_rows(path: Path, convert: Callable[[Record], Item], columns: Sequence[st
             rows.append(convert(dict(zip(names, values))))
     if not rows:
         raise InputError(f"'{path}' has no rows: nothing was measured")
+    line_number, line = lines[-1]
+    if not line.endswith("\n"):
+        raise InputError(
+            f"{path}:{line_number}: the file ends within this line; copy the file again, or remove the line"
+        )
     return rows
 
 
