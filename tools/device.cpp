@@ -81,16 +81,19 @@ class DeviceMemory final : public bench::BufferMemory {
 class PlainNccl : private base::NonCopyable {
  public:
   /// Collective.
-  PlainNccl(Communicator& world, std::shared_ptr<cuda::NcclApi> nccl,
-            std::shared_ptr<bench::BufferMemory> memory)
-      : nccl_(std::move(nccl)), memory_(std::move(memory)), ranks_(world.size()) {
+  PlainNccl(Communicator& world, const cuda::CudaSystem& system, std::shared_ptr<bench::BufferMemory> memory)
+      : api_(system.api),
+        nccl_(system.nccl),
+        memory_(std::move(memory)),
+        rank_(world.rank()),
+        ranks_(world.size()) {
     cuda::NcclId id{};
     collectives::agreed(world, [&] {
       if (world.rank() == 0) id = nccl_->make_id();
     });
     world.broadcast(std::span(reinterpret_cast<std::uint8_t*>(id.data()), id.size()), 0);
     world.barrier();
-    comm_ = nccl_->join(id, world.rank(), ranks_);
+    comm_ = nccl_->join(id, rank_, ranks_);
   }
 
   ~PlainNccl() { nccl_->abort(comm_); }
@@ -115,13 +118,21 @@ class PlainNccl : private base::NonCopyable {
     // An alltoall consists of sends and receives.
     for (Rank peer = 0; peer < ranks_; ++peer) {
       const std::size_t offset = static_cast<std::size_t>(peer) * count * size_of(type);
-      nccl_->send(static_cast<const std::byte*>(in) + offset, count, type, peer, comm_, stream);
-      nccl_->receive(static_cast<std::byte*>(out) + offset, count, type, peer, comm_, stream);
+      const std::byte* const from = static_cast<const std::byte*>(in) + offset;
+      std::byte* const to = static_cast<std::byte*>(out) + offset;
+      if (peer == rank_) {
+        api_->copy(to, from, count * size_of(type), stream);
+      } else {
+        nccl_->send(from, count, type, peer, comm_, stream);
+        nccl_->receive(to, count, type, peer, comm_, stream);
+      }
     }
   }
 
+  std::shared_ptr<cuda::DeviceApi> api_;
   std::shared_ptr<cuda::NcclApi> nccl_;
   std::shared_ptr<bench::BufferMemory> memory_;
+  Rank rank_;
   Rank ranks_;
   cuda::NcclComm comm_ = nullptr;
 };
@@ -142,7 +153,7 @@ std::string compare_with_nccl(Communicator& world, bench::Options& options) {
   } catch (const InvalidArgument& error) {
     base::fail<InvalidArgument>("--compare nccl: {}", error.what());
   }
-  const auto nccl = std::make_shared<PlainNccl>(world, system.nccl, options.device_memory);
+  const auto nccl = std::make_shared<PlainNccl>(world, system, options.device_memory);
   options.nccl = [nccl](const transport::MpiCall& call) { nccl->enqueue(call); };
   return "NCCL " + system.nccl->version();
 }

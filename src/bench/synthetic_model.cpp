@@ -252,9 +252,8 @@ StepTiming measure_steps(Communicator& world, const base::Clock& clock, const Mo
     timing.method += fmt::format(":period={}", period);
 
   world.barrier();
-  // A delayed exchange ends only in the next period.
   StepsTaken taken = model.train(1);
-  if (has_delay) taken = model.train(1);
+  if (has_delay) taken = model.train(1);  // a delayed exchange ends only in the next period
   std::uint64_t periods = (options.steps + period - 1) / period;
   if (options.seconds > 0) {
     const Seconds limit(options.seconds);
@@ -263,17 +262,12 @@ StepTiming measure_steps(Communicator& world, const base::Clock& clock, const Mo
     // With a delay, the lead-in below and finish() cost up to three more exchanges.
     const double reserve = has_delay ? 3 : 0;
     periods = static_cast<std::uint64_t>(std::clamp(affordable - reserve, 1.0, static_cast<double>(periods)));
-    // On GPUs, a long warm-up may be the start of NCCL, and says nothing about a step.
-    if (warm_up > limit * 2 / 3 && !options.stream) periods = 0;
   }
-  if (periods > 0) {
-    // The exchange in flight has advanced while the ranks agreed, so the next period would be too short.
-    if (has_delay) model.train(1);
-    taken = model.train(periods);
-  } else {
-    timing.notes.emplace_back("only the warm-up was measured; increase --seconds");
-  }
-  timing.steps = std::max<std::uint64_t>(periods, 1) * period;
+  // The exchange in flight has advanced while the ranks agreed, so the next period would be too short.
+  if (has_delay) model.train(1);
+  // Even a long warm-up cannot replace these periods: it may consist of page faults and of connecting.
+  taken = model.train(periods);
+  timing.steps = periods * period;
   const Seconds total = on_slowest_rank(world, taken.elapsed + taken.skipped);
   timing.step = total / static_cast<double>(timing.steps);
   if (on_slowest_rank(world, taken.overrun) > total / 10)
