@@ -84,7 +84,7 @@ CASES = [
     ),
     case(3, "bench -b 1K -e auto -f 4 --seconds 0.2 --limit --buffer symmetric", RIGHT, never=["in-place"]),
     case(3, "bench -b 64 -e 64 -n 1 -d u8 -o bit_xor", RIGHT),
-    case(2, "explain --bytes 64 --type u8 --op bit_or", "^selected "),
+    case(2, "explain --bytes 64 --type u8 --op bit_or", "^selected ", mpi=True),
     refused(2, "bench --parameters 1000000000000 --compute 1ms", "would need .* TiB of memory"),
     refused(2, "bench --parameters 9 --compute 1ms --sync auto", "expected bsp, local or diloco"),
     refused(2, "bench --collective reduce --limit", "--limit in shared memory supports only allreduce"),
