@@ -15,6 +15,7 @@
 #include "base/file.hpp"
 #include "base/named_options.hpp"
 #include "base/options.hpp"
+#include "bench/links.hpp"
 #include "bench/measure.hpp"
 #include "bench/report.hpp"
 #include "collectives/communicator/common_errors.hpp"
@@ -47,12 +48,14 @@ struct BenchArguments {
   std::string root = "0";
   std::string check = "2";
   std::string json_file;
+  bool links = false;
   std::uint64_t over_ranks = 3;
   std::uint64_t cycles = 1;
   std::uint64_t timeout = 0;
   std::uint64_t registration = 0;
   Rank threads = 1;
   Rank gpus = 1;
+  double seconds = 0;
   NcclOnlyOptions nccl_only;
   std::shared_ptr<std::vector<std::string>> given;
 
@@ -218,6 +221,27 @@ int run_bench(bench::Options options, const BenchArguments& arguments) {
   return bench::count_wrong(rows) == 0 ? 0 : 1;
 }
 
+int run_links(const BenchArguments& arguments) {
+  constexpr std::string_view applicable[] = {"--links",  "--seconds",      "--device",
+                                             "--format", "--emulate-link", "--timeout",
+                                             "--ranks",  "--trace",        "--config"};
+  for (const std::string& name : *arguments.given)
+    base::require(std::ranges::count(applicable, name) > 0, "{} has no effect with --links; leave it out",
+                  name);
+  const bool as_csv = arguments.format == "csv";
+  base::require(as_csv || !arguments.has("--format"),
+                "--links has no format {}, only csv; leave out --format for a table", arguments.format);
+  Session session({.emulate_link = arguments.link});
+  Communicator& world = session.world();
+  if (arguments.timeout > 0) world.set_timeout(static_cast<double>(arguments.timeout));
+  if (arguments.device == "cuda" && world.rank() == 0)
+    fmt::print(stderr, "tutti: note: --links sends from host memory; GPU buffers may take a faster path\n");
+  const Seconds budget(arguments.seconds > 0 ? arguments.seconds : 45);
+  const std::string text = bench::report_links(world, base::SteadyClock(), budget, as_csv);
+  if (world.rank() == 0) fmt::print("{}", text);
+  return 0;
+}
+
 /// The options shared with nccl-tests.
 std::vector<Option> options_of_nccl_tests(bench::Options& o, BenchArguments& a) {
   return {
@@ -259,8 +283,9 @@ std::vector<Option> options_of_nccl_tests(bench::Options& o, BenchArguments& a) 
 Subcommand describe_bench() {
   const auto o = std::make_shared<bench::Options>();
   const auto a = std::make_shared<BenchArguments>();
-  Subcommand command{
-      .options = options_of_nccl_tests(*o, *a), .notes = {}, .run = [o, a] { return run_bench(*o, *a); }};
+  Subcommand command{.options = options_of_nccl_tests(*o, *a), .notes = {}, .run = [o, a] {
+                       return a->links ? run_links(*a) : run_bench(*o, *a);
+                     }};
   a->given = command.given;
   command.options.insert(
       command.options.end(),
@@ -269,10 +294,14 @@ Subcommand describe_bench() {
         "Use this algorithm, such as ring or shm; for GPU buffers nccl, mpi or host"},
        {"--order", &o->order, "levels|canonical|any", "Set the reduction order"},
        {"--compare", &a->compare, "mpi", "Also measure the launcher's MPI library, in alternating calls"},
+       {"--seconds", &a->seconds, "SECONDS",
+        "Measure for at most about this long, with fewer samples and without the sizes that do not fit"},
        {"--limit", &o->limit, "", "Also show the lower limit that memory or network sets on the time"},
        {"--link-rate", &a->link_rate, "RATE",
         "Calculate that limit for this rate of a node's link, such as 1gbit, instead of the measured "
         "one"},
+       {"--links", &a->links, "",
+        "Measure latency, bandwidth and packet loss between pairs of hosts instead"},
        {"--emulate-link", &a->link, "LINK",
         "Emulate a slower network: every rank is a host behind a link of this "
         "RATE[,DELAY][,jitter=TIME][,burst=BYTES], for example 100mbit,1ms"},

@@ -1,1 +1,1 @@
-tutti_layer(bench SOURCES explain.cpp limit.cpp measure.cpp pattern.cpp report.cpp sites.cpp tune.cpp)
+tutti_layer(bench SOURCES explain.cpp limit.cpp links.cpp measure.cpp pattern.cpp report.cpp sites.cpp transfers.cpp tune.cpp)

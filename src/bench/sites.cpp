@@ -4,10 +4,10 @@
 
 #include <algorithm>
 #include <cstddef>
-#include <cstdint>
 #include <map>
 #include <utility>
 
+#include "bench/transfers.hpp"
 #include "collectives/communicator/state.hpp"
 
 namespace tutti::bench {
@@ -60,25 +60,16 @@ Rank first_rank_of(const collectives::Topology& topology, Rank node) {
   return static_cast<Rank>(std::ranges::find(topology.node_of, node) - topology.node_of.begin());
 }
 
-/// Collective. Returns the highest rate of several transfers, since connection setup and noise can only lower
-/// it.
+/// Collective. Returns the higher rate of two transfers, since noise can only lower it. They are short,
+/// because only a large ratio matters.
 double measure_rate(Communicator& world, const base::Clock& clock, Rank sender, Rank receiver) {
-  constexpr int transfers = 3;
-  std::vector<std::byte> data(world.rank() == sender || world.rank() == receiver ? 1 << 20 : 0);
+  Transfer transfer{sender, receiver};
+  measure_latencies(world, clock, {&transfer, 1}, Seconds(0));
   double rate = 0;
-  for (int i = 0; i < transfers && !data.empty(); ++i) {
-    const Seconds begin = clock.now();
-    std::uint8_t reply = 0;
-    if (world.rank() == sender) {
-      world.send(data, receiver);
-      world.receive(reply, receiver);
-    } else {
-      world.receive(data, sender);
-      world.send(reply, sender);
-    }
-    rate = std::max(rate, static_cast<double>(data.size()) / (clock.now() - begin).count());
+  for (int i = 0; i < 2; ++i) {
+    measure_rates(world, clock, {&transfer, 1}, std::max(Seconds(0.03), 40 * transfer.latency));
+    rate = std::max(rate, transfer.bytes_per_second);
   }
-  world.broadcast(rate, sender, {.name = "rate between nodes"});
   return rate;
 }
 
@@ -101,9 +92,7 @@ FoundSites find_sites(Rank nodes, const std::function<double(Rank, Rank)>& rate)
 
 FoundSites find_sites(Communicator& world, const base::Clock& clock) {
   const collectives::Topology& topology = collectives::state_of(world).topology();
-  return find_sites(topology.nodes(), [&](Rank a, Rank b) {
-    return measure_rate(world, clock, first_rank_of(topology, a), first_rank_of(topology, b));
-  });
+  return find_sites(topology.nodes(), [&](Rank a, Rank b) { return measure_rate(world, clock, a, b); });
 }
 
 std::vector<std::string> advise_on_sites(Communicator& world, const FoundSites& found) {

@@ -23,7 +23,7 @@ struct FoundSites {
 /// for a number of pairs that grows with the nodes times the sites.
 FoundSites find_sites(Rank nodes, const std::function<double(Rank, Rank)>& rate);
 
-/// Collective. Does the same by timing 1 MiB and a reply between the first ranks of two nodes at a time.
+/// Collective. Does the same with short transfers between the first ranks of two nodes at a time.
 FoundSites find_sites(Communicator& world, const base::Clock& clock);
 
 /// Returns lines that say how to declare these sites, or that the declared ones fit. Empty for a job that

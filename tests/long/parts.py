@@ -11,7 +11,7 @@ PARTS = {
     "programs": "more signals, terminals, failures and comparisons",
     "faults": "a fault at every system call",
     "elastic": "elastic runs, also on hosts with partitions (root)",
-    "networks": "long partitions, 512 ranks, traces and predictions on hosts (root)",
+    "networks": "long partitions, 512 ranks, faulty links, traces and predictions on hosts (root)",
     "vm": "NFS, and verbs on software RoCE, in QEMU (setup --vm; with AVX-512, the preset ci)",
     "arm": "a build for aarch64, under QEMU in jobs with x86 ranks (root, setup --arm-qemu)",
     "kills": "200 ranks killed at random (root)",

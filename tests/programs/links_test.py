@@ -31,7 +31,10 @@ CASES = {
     "slow of two": (Cluster(2, slow={("h2", "*"): 100}), "The link from h2 to h1 is slow"),
     "slow pair": (Cluster(8, slow=both("h2", 300, "h5")), "The link between h2 and h5 is slow"),
     "lossy": (Cluster(8, lossy=both("h4", 0.01)), "Host h4 is lossy:"),
-    "slow from loss": (Cluster(8, lossy={("*", "h4"): 0.05}, slow=both("h4", 300)), "Host h4 is lossy when rec"),
+    "slow from loss": (
+        Cluster(8, lossy={("*", "h4"): 0.05}, slow=both("h4", 300)),
+        "Host h4 is lossy when rec",
+    ),
     "lossy pair": (Cluster(8, lossy=both("h2", 0.01, "h5")), "The link between h2 and h5 is lossy"),
     "all lossy": (Cluster(8, lossy={("*", "*"): 0.01}), "The links .* more are lossy"),
     "late": (Cluster(8, late=both("h8", 900)), "Host h8 has a high latency"),
@@ -41,7 +44,11 @@ CASES = {
     "shared, mixed": (Cluster(8, racks="ABBABAAB", uplink=1000), MIXED + "too thin to share"),
     "three shared": (Cluster(12, racks="AAABBBBBCCCC", uplink=1000), r".* 3 racks \(h1, h2 and h3\).* share"),
     "two slow": (Cluster(8, slow=both("h3", 500) | both("h6", 100)), "Host h6 is slow:", "Host h3 is slow:"),
-    "slow, lossy": (Cluster(8, slow=both("h3", 500), lossy=both("h6", 0.01)), ".*h3 is slow:", ".*h6 is lossy:"),
+    "slow, lossy": (
+        Cluster(8, slow=both("h3", 500), lossy=both("h6", 0.01)),
+        ".*h3 is slow:",
+        ".*h6 is lossy:",
+    ),
     "thin, slow": (
         Cluster(8, racks="AAAABBBB", uplink=300, slow={("h2", "*"): 50}),
         "Host h2 is slow when sending",
@@ -56,7 +63,10 @@ CASES = {
         Cluster(128, slow={(f"h{number}", "*"): 400 for number in range(4, 128, 5)}),
         "Hosts h4, h9, h14, h19, h24 and 20 more are slow when sending",
     ),
-    "many, thin": (Cluster(128, racks=UNEQUAL_RACKS, uplink=200), "The uplink between the 6 racks .* is thin"),
+    "many, thin": (
+        Cluster(128, racks=UNEQUAL_RACKS, uplink=200),
+        "The uplink between the 6 racks .* is thin",
+    ),
     "many, shared": (Cluster(128, racks=EIGHT_RACKS, uplink=4000), "The uplink between the 8 racks .* share"),
     "many, unequal": (Cluster(128, racks=UNEQUAL_RACKS, uplink=4000), "The uplink.* too thin to share"),
 }
@@ -117,3 +127,21 @@ def test_the_file_alone_makes_a_page(capsys):
     assert main([str(Cluster(4, lossy=both("h4", 0.02)).write("a.links.csv"))]) == 0
     assert "Host h4 is lossy" in capsys.readouterr().out
     assert 'alt="Packet loss between hosts"' in Path("report.html").read_text()
+
+
+def test_the_report_reads_what_the_program_writes(tutti):
+    command = "bench --links --seconds 0.3 --emulate-link 100mbit,1ms"
+    path = Path("a.links.csv")
+    path.write_text(tutti(f"{command} --format csv", ranks=3))
+    network = links.read(path, "a")
+    assert len(network.links) == 6
+    assert network.latency_us(network.hosts) >= 1000  # load can only add to it
+    assert "3 hosts: 3 of 3 pairs" in tutti(command, ranks=3)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [("", "all ranks are on one host"), ("-e 1M", "--maxbytes has no effect"), ("--format osu", "only csv")],
+)
+def test_the_program_rejects_what_it_cannot_measure(tutti, options, error):
+    assert error in tutti(f"bench --links {options}", status=2)

@@ -76,9 +76,13 @@ class Cluster:
             for pair, rate in self._rates(pairs).items():
                 delay = math.exp(self.noise * generator.expovariate(1))
                 latency = max([self.latency_us, *matching(self.late, pair)]) * delay
-                lost = sum(generator.random() < loss for loss in matching(self.lossy, pair) for _ in range(900))
+                lost = sum(
+                    generator.random() < loss for loss in matching(self.lossy, pair) for _ in range(900)
+                )
                 rate /= delay
-                lines.append(f"{','.join(pair)},{latency:.2f},{rate / 8000:.6g},{number},{len(pairs)},1,900,{lost}")
+                lines.append(
+                    f"{','.join(pair)},{latency:.2f},{rate / 8000:.6g},{number},{len(pairs)},1,900,{lost}"
+                )
                 badness = 1 if lost or latency > 3 * self.latency_us else 1 - rate / self.rate
                 suspicion[pair] = min(badness, suspicion.get(pair, 1))
 

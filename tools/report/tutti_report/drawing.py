@@ -196,7 +196,9 @@ def cells_of(chart: content.Matrix) -> tuple[list[str], list[list[float]]]:
     row_of = {name: row for row, items in enumerate(blocks.values()) for _, name in items}
     cells = [[math.nan] * len(blocks) for _ in blocks]
     worst = max if chart.is_high_bad else min
-    for (row, column), pairs in grouped(chart.values, lambda pair: (row_of[pair[0]], row_of[pair[1]])).items():
+    for (row, column), pairs in grouped(
+        chart.values, lambda pair: (row_of[pair[0]], row_of[pair[1]])
+    ).items():
         cells[row][column] = worst(chart.values[pair] for pair in pairs)
     return [items[0][1] for items in blocks.values()], cells
 

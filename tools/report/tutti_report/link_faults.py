@@ -10,7 +10,7 @@ import random
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from statistics import median, median_high, median_low
+from statistics import mean, median, median_high, median_low
 from typing import Literal
 
 from .files import grouped
@@ -105,7 +105,10 @@ class Diagnosis:
         )
         # Where healthy links scatter, as with busy processors, a slow link must be far outside the scatter.
         scatter = [abs(math.log(each.rate / self.typical_rate)) for link in fast for each in link.alone]
-        self._slow_share = min(SLOW, math.exp(-6 * median(scatter or [0])))
+        self._slow_share = min(SLOW, math.exp(-6 * mean(min(each, 0.3) for each in scatter or [0.0])))
+        # If hardly any pair is fast in its round, the processors set the rates, which then vary even more.
+        if sum(link.transfers[0].rate >= SLOW * self.typical_rate for link in links) < 0.1 * len(links):
+            self._slow_share = min(self._slow_share, 0.4)
         self.slow_rate = self._slow_share * self.typical_rate
         # More switches, or a processor that wakes up, can multiply a latency of microseconds.
         self.high_latency_us = max(LATE * self.typical_latency_us, min(15 * self.typical_latency_us, 200))
@@ -229,7 +232,9 @@ class Diagnosis:
         crowded = [
             link
             for link in self._unexplained
-            if link.alone and link.transfers[0].pairs > 1 and link.transfers[0].rate < self.slow_rate <= link.rate
+            if link.alone
+            and link.transfers[0].pairs > 1
+            and link.transfers[0].rate < self.slow_rate <= link.rate
         ]
         if len(crowded) < 3:
             return

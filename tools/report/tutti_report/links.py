@@ -134,7 +134,9 @@ def subject_of(fault: Fault) -> tuple[str, bool]:
     if fault.place == "shared uplink":
         return "The uplinks of the network", True
     pairs = [
-        ("between {} and {}" if len(links) > 1 else "from {} to {}").format(links[0].sender, links[0].receiver)
+        ("between {} and {}" if len(links) > 1 else "from {} to {}").format(
+            links[0].sender, links[0].receiver
+        )
         for links in grouped(fault.links, lambda link: link.ends).values()
     ]
     is_plural = len(pairs) > 1
@@ -163,7 +165,9 @@ def advice_for(fault: Fault, network: Network) -> str:
     if fault.hosts:
         return f"Check {check}. Until that is repaired, leave out {listed(fault.hosts, 50)}."
     if len(network.hosts) == 2:
-        return f"Check {check} at both ends. A measurement with a third host would tell which end is at fault."
+        return (
+            f"Check {check} at both ends. A measurement with a third host would tell which end is at fault."
+        )
     return f"No single host explains this, so look at the switches between the hosts. Check {check}."
 
 
@@ -251,7 +255,9 @@ def heat_maps(network: Network) -> list[Matrix]:
     if any(cause.fault.symptom == "loss" for cause in network.causes):
         losses = {pair: round(100 * link.loss, 1) for pair, link in links.items()}
         caption = f"TCP's retransmissions at a low rate. From {100 * LOSSY:g} % on, a link counts as lossy."
-        charts.append(Matrix("Packet loss between hosts", "%", names, losses, caption, marked, is_high_bad=True))
+        charts.append(
+            Matrix("Packet loss between hosts", "%", names, losses, caption, marked, is_high_bad=True)
+        )
     return charts
 
 
@@ -276,7 +282,9 @@ def hosts_table(network: Network) -> Table:
             host,
             *map(bit_rate, rates(host)),
             duration(median(link.latency_us for link in links)),
-            f"{rounded(100 * loss_of(transfers))} %" if any(each.packets for each in transfers) else "unknown",
+            f"{rounded(100 * loss_of(transfers))} %"
+            if any(each.packets for each in transfers)
+            else "unknown",
         ]
 
     hosts = [host for host in network.hosts if host in sent and host in received]

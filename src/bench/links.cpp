@@ -1,0 +1,322 @@
+#include "bench/links.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/random.hpp"
+#include "collectives/communicator/state.hpp"
+
+namespace tutti::bench {
+namespace {
+
+// These limits are stricter than those of a finding, in tools/report/tutti_report/link_faults.py.
+constexpr double suspicious_share_of_rate = 0.85;
+constexpr double suspicious_loss = 0.0005;
+constexpr double suspicious_factor_of_latency = 3;
+
+/// A transfer may take this share of the budget, which then has room for a dozen rounds.
+constexpr double max_share_of_transfer = 1.0 / 24;
+
+/// Returns a round of a round-robin tournament, which has (nodes - 1) | 1 of them.
+LinkRound tournament_round(Rank nodes, Rank number) {
+  const Rank circle = (nodes - 1) | 1;
+  LinkRound round;
+  for (Rank node = 0; node < circle; ++node) {
+    const Rank partner = (number + circle - node) % circle;
+    if (node < partner) round.push_back({node, partner});
+    if (node == partner && circle < nodes) round.push_back({node, circle});
+  }
+  return round;
+}
+
+/// The first four rounds pair near neighbors, which mostly share a rack. The others are random.
+LinkRound sampled_round(Rank nodes, Rank number) {
+  LinkRound round;
+  if (number < 4) {
+    const Rank distance = 1 + number / 2;
+    for (Rank node = 0; node + distance < nodes; ++node) {
+      if (node / distance % 2 == number % 2) round.push_back({node, node + distance});
+    }
+    return round;
+  }
+  std::vector<Rank> order = collectives::all_ranks(nodes);
+  base::Random random(static_cast<std::uint64_t>(number));
+  for (std::size_t left = order.size(); left > 1; --left)
+    std::swap(order[left - 1], order[random.below(left)]);
+  // If the lower node sends, the pairs between two consecutive racks load the uplink in the same direction.
+  for (std::size_t i = 1; i < order.size(); i += 2)
+    round.push_back({std::min(order[i - 1], order[i]), std::max(order[i - 1], order[i])});
+  return round;
+}
+
+double total_rate_of(const LinkRound& round) {
+  double total = 0;
+  for (const Transfer& transfer : round) total += transfer.bytes_per_second;
+  return total;
+}
+
+double upper_median_of(std::vector<double> values) {
+  std::ranges::sort(values);
+  return values[values.size() / 2];
+}
+
+/// The best results of some transfers, and their losses.
+struct BestResults {
+  double rate = 0;
+  Seconds latency = Seconds::max();
+  double packets = 0;
+  double lost = 0;
+
+  void add(const Transfer& transfer) {
+    rate = std::max(rate, transfer.bytes_per_second);
+    latency = std::min(latency, transfer.latency);
+    packets += transfer.packets;
+    lost += transfer.lost;
+  }
+};
+
+using NodePair = std::pair<Rank, Rank>;
+
+std::map<NodePair, BestResults> results_by_pair(const std::vector<LinkRound>& rounds) {
+  std::map<NodePair, BestResults> results;
+  for (const LinkRound& round : rounds) {
+    for (const Transfer& transfer : round) results[{transfer.sender, transfer.receiver}].add(transfer);
+  }
+  return results;
+}
+
+/// The steps of measure_links().
+class LinkSurvey {
+ public:
+  LinkSurvey(const std::vector<Rank>& ranks_of_nodes, Seconds budget, const MeasureRound& measure)
+      : ranks_(ranks_of_nodes),
+        nodes_(static_cast<Rank>(ranks_.size())),
+        budget_(budget),
+        measure_(measure),
+        duration_(std::clamp(budget / 90, Seconds(0.3), Seconds(1))) {}
+
+  std::vector<LinkRound> run() {
+    choose_streams();
+    cover_pairs();
+    repeat_slow_rounds();
+    measure_suspects(measure_controls());
+    return rounds_;
+  }
+
+ private:
+  /// Whether so many more rounds would end within this share of the budget.
+  bool has_time(Rank rounds, double share) const {
+    return spent_ + rounds * spent_ / measured_rounds_ <= share * budget_;
+  }
+
+  LinkRound measured(LinkRound round) {
+    for (Transfer& transfer : round) {
+      transfer.streams = std::min({max_streams_, ranks_[static_cast<std::size_t>(transfer.sender)],
+                                   ranks_[static_cast<std::size_t>(transfer.receiver)]});
+    }
+    spent_ += measure_(round, std::min(duration_, max_share_of_transfer * budget_));
+    ++measured_rounds_;
+    return round;
+  }
+
+  void choose_streams() {
+    const LinkRound trial = measured(tournament_round(nodes_, 0));
+    max_streams_ = std::ranges::max(ranks_);
+    if (max_streams_ > 1 && total_rate_of(measured(trial)) < 1.1 * total_rate_of(trial)) max_streams_ = 1;
+  }
+
+  void cover_pairs() {
+    const Rank all = (nodes_ - 1) | 1;
+    const bool is_sample = all > 7 && !has_time(2 * all, 0.5);
+    // With three rounds, each node has two partners, which tells a bad node from a bad pair.
+    for (Rank number = 0; number < all && (number < 3 || has_time(2, 0.6)); ++number) {
+      LinkRound round = is_sample ? sampled_round(nodes_, number) : tournament_round(nodes_, number);
+      rounds_.push_back(measured(round));
+      for (Transfer& transfer : round) std::swap(transfer.sender, transfer.receiver);
+      rounds_.push_back(measured(round));
+    }
+  }
+
+  /// Most pairs may cross a thin uplink, but the best pair of most nodes is healthy.
+  BestResults typical() const {
+    std::map<Rank, BestResults> of_nodes;
+    for (const LinkRound& round : rounds_) {
+      for (const Transfer& transfer : round) {
+        for (const Rank node : {transfer.sender, transfer.receiver}) of_nodes[node].add(transfer);
+      }
+    }
+    std::vector<double> rates;
+    std::vector<double> latencies;
+    for (const auto& [node, best] : of_nodes) {
+      rates.push_back(best.rate);
+      latencies.push_back(best.latency.count());
+    }
+    return {upper_median_of(rates), Seconds(upper_median_of(latencies))};
+  }
+
+  void repeat_slow_rounds() {
+    const double limit = suspicious_share_of_rate * typical().rate;
+    const auto is_slow = [&](const Transfer& transfer) { return transfer.bytes_per_second < limit; };
+    for (LinkRound& round : rounds_) {
+      if (std::ranges::count_if(round, is_slow) < 2 || !has_time(1, 0.6)) continue;
+      const LinkRound again = measured(round);
+      if (total_rate_of(again) > total_rate_of(round)) round = again;
+    }
+  }
+
+  Transfer measure_alone(NodePair pair) {
+    return rounds_.emplace_back(measured({Transfer{pair.first, pair.second}})).front();
+  }
+
+  /// Returns the results of a healthy pair alone.
+  BestResults measure_controls() {
+    std::multimap<double, NodePair> fastest_first;
+    for (const auto& [pair, best] : results_by_pair(rounds_)) fastest_first.emplace(-best.rate, pair);
+    BestResults healthy = typical();
+    std::vector<double> rates{healthy.rate};
+    for (const auto& [rate, pair] : fastest_first) {
+      if (rates.size() > 4 || !has_time(1, 0.75)) break;
+      rates.push_back(measure_alone(pair).bytes_per_second);
+    }
+    healthy.rate = std::max(healthy.rate, upper_median_of(rates));
+    return healthy;
+  }
+
+  /// From 0 for a healthy pair to 1.
+  static double suspicion_of(const BestResults& pair, const BestResults& healthy) {
+    if (pair.lost >= std::max(2.0, suspicious_loss * pair.packets)) return 1;
+    const double slowness =
+        pair.rate < suspicious_share_of_rate * healthy.rate ? 1 - pair.rate / healthy.rate : 0;
+    return std::max(slowness, pair.latency > suspicious_factor_of_latency * healthy.latency
+                                  ? std::min(1.0, pair.latency / healthy.latency / 30)
+                                  : 0);
+  }
+
+  /// Takes the worst pair first, but prefers other nodes each time, so that one fault does not hide another.
+  void measure_suspects(const BestResults& healthy) {
+    constexpr int max_attempts = 3;
+    std::map<NodePair, BestResults> results = results_by_pair(rounds_);
+    std::map<NodePair, int> attempts;
+    std::map<Rank, int> sent;
+    std::map<Rank, int> received;
+    while (has_time(1, 0.97)) {
+      std::pair<double, NodePair> worst;
+      for (const auto& [pair, best] : results) {
+        if (attempts[pair] == max_attempts) continue;
+        const double priority = suspicion_of(best, healthy) / (1 + sent[pair.first] + received[pair.second]);
+        if (priority > worst.first) worst = {priority, pair};
+      }
+      const auto [priority, pair] = worst;
+      if (priority == 0) return;
+      results[pair].add(measure_alone(pair));
+      ++attempts[pair];
+      ++sent[pair.first];
+      ++received[pair.second];
+    }
+  }
+
+  const std::vector<Rank>& ranks_;
+  Rank nodes_;
+  Seconds budget_;
+  const MeasureRound& measure_;
+  Seconds duration_;  ///< of a transfer, if the budget allows
+  Rank max_streams_ = 1;
+  Seconds spent_{};
+  int measured_rounds_ = 0;  ///< including trials and repetitions
+  std::vector<LinkRound> rounds_;
+};
+
+/// Returns the host of each node. Nodes with the same host name, as with an emulated link, get their number.
+std::map<Rank, std::string> names_of_nodes(Communicator& world) {
+  const std::vector<Rank>& node_of = collectives::state_of(world).topology().node_of;
+  const std::vector<std::string> hosts = world.network().hosts;
+  std::map<Rank, std::string> names;
+  std::map<std::string, int> uses;
+  for (std::size_t rank = 0; rank < hosts.size(); ++rank) {
+    if (names.emplace(node_of[rank], hosts[rank]).second) ++uses[hosts[rank]];
+  }
+  for (auto& [node, name] : names) {
+    if (uses[name] > 1) name += fmt::format("/{}", node);
+  }
+  return names;
+}
+
+std::string csv_of_links(const std::vector<LinkRound>& rounds, const std::map<Rank, std::string>& names) {
+  std::string text = "sender,receiver,latency_us,GBps,round,pairs,streams,packets,lost\n";
+  for (std::size_t number = 0; number < rounds.size(); ++number) {
+    for (const Transfer& each : rounds[number]) {
+      text += fmt::format("{},{},{:.2f},{:.5g},{},{},{},{:.0f},{:.0f}\n", names.at(each.sender),
+                          names.at(each.receiver), 1e6 * each.latency.count(), 1e-9 * each.bytes_per_second,
+                          number + 1, rounds[number].size(), each.streams, each.packets, each.lost);
+    }
+  }
+  return text;
+}
+
+std::string table_of_links(const std::vector<LinkRound>& rounds, const std::map<Rank, std::string>& names) {
+  const std::map<NodePair, BestResults> results = results_by_pair(rounds);
+  std::size_t width = 6;
+  for (const auto& [node, name] : names) width = std::max(width, name.size());
+  std::string text = fmt::format(
+      "# Links between {} hosts: {} of {} pairs. Rates are in Mbit/s; the first three figures are medians.\n"
+      "{:<{}}      sends   receives  latency (us)  loss (%)    slowest\n",
+      names.size(), results.size() / 2, names.size() * (names.size() - 1) / 2, "# host", width);
+  for (const auto& [node, name] : names) {
+    std::vector<double> sends;
+    std::vector<double> receives;
+    std::vector<double> latencies;
+    std::map<double, Rank> by_rate;
+    TcpCounters counters;
+    for (const auto& [pair, best] : results) {
+      if (pair.first != node && pair.second != node) continue;
+      (pair.first == node ? sends : receives).push_back(8e-6 * best.rate);
+      if (pair.first == node) by_rate[sends.back()] = pair.second;
+      latencies.push_back(1e6 * best.latency.count());
+      counters.sent += best.packets;
+      counters.lost += best.lost;
+    }
+    text +=
+        fmt::format("{:<{}} {:10.1f} {:10.1f} {:13.1f} {:>9} {:10.1f} to {}\n", name, width,
+                    upper_median_of(sends), upper_median_of(receives), upper_median_of(latencies),
+                    counters.sent > 0 ? fmt::format("{:.2f}", 100 * counters.lost / counters.sent) : "N/A",
+                    by_rate.begin()->first, names.at(by_rate.begin()->second));
+  }
+  return text + "# For findings and heat maps, add --format csv, and pass the output to `tutti report`.\n";
+}
+
+}  // namespace
+
+std::vector<LinkRound> measure_links(const std::vector<Rank>& ranks_of_nodes, Seconds budget,
+                                     const MeasureRound& measure) {
+  return LinkSurvey(ranks_of_nodes, budget, measure).run();
+}
+
+std::string report_links(Communicator& world, const base::Clock& clock, Seconds budget, bool as_csv) {
+  const collectives::Topology& topology = collectives::state_of(world).topology();
+  base::require(topology.nodes() > 1,
+                "--links measures between hosts, but all ranks are on one host; start ranks on at least two");
+  Seconds previous = clock.now();
+  const auto measure = [&](LinkRound& round, Seconds duration) {
+    measure_latencies(world, clock, round, duration / 10);
+    // The warm-up needs some 30 round trips to fill a long link.
+    for (const Transfer& transfer : round)
+      duration = std::max(duration, std::min(180 * transfer.latency, max_share_of_transfer * budget));
+    measure_rates(world, clock, round, duration);
+    measure_losses(world, clock, round, duration / 2);
+    // All ranks must plan with the same time.
+    double seconds = (clock.now() - previous).count();
+    previous += Seconds(seconds);
+    world.broadcast(seconds, 0, {.name = "time of a round"});
+    return Seconds(seconds);
+  };
+  const std::vector<LinkRound> rounds = measure_links(topology.sizes, budget, measure);
+  return (as_csv ? csv_of_links : table_of_links)(rounds, names_of_nodes(world));
+}
+
+}  // namespace tutti::bench

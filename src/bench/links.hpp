@@ -1,0 +1,35 @@
+#pragma once
+
+#include <functional>
+#include <string>
+#include <vector>
+
+#include "base/clock.hpp"
+#include "bench/transfers.hpp"
+#include "tutti/communicator.hpp"
+
+/// `tutti bench --links`. It only collects the evidence; `tutti report` draws the conclusions.
+namespace tutti::bench {
+
+/// Transfers that run at the same time. No two of them share a node.
+using LinkRound = std::vector<Transfer>;
+
+/// Fills in the results of a round in which each pair sends for `duration`. Returns the time that has passed.
+using MeasureRound = std::function<Seconds(LinkRound& round, Seconds duration)>;
+
+/// Measures the links between two or more nodes with these numbers of ranks, in at most about `budget`:
+///
+/// 1. A trial decides whether one rank of a node sends, or all of them.
+/// 2. Rounds cover all pairs in both directions, or a sample if that would take more than half of the budget.
+/// 3. Rounds with several slow pairs are repeated, and the faster result is kept, since noise does not
+/// repeat.
+/// 4. The fastest pairs are measured alone, as a control. So are slow, late and lossy ones, while time
+/// remains.
+std::vector<LinkRound> measure_links(const std::vector<Rank>& ranks_of_nodes, Seconds budget,
+                                     const MeasureRound& measure);
+
+/// Collective. Measures the nodes of `world`, and returns a table with a row for each host, or CSV with a row
+/// for each transfer. Throws InvalidArgument if there is only one node.
+std::string report_links(Communicator& world, const base::Clock& clock, Seconds budget, bool as_csv);
+
+}  // namespace tutti::bench

@@ -1,0 +1,212 @@
+#include "bench/transfers.hpp"
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <fstream>
+#include <functional>
+#include <map>
+#include <optional>
+#include <sstream>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "collectives/communicator/state.hpp"
+
+namespace tutti::bench {
+namespace {
+
+constexpr std::size_t stream_window = 16;  ///< messages in flight
+constexpr std::size_t longest_stream_message = 1 << 20;
+
+/// One end of a stream of messages. The receiver acknowledges each message, so that the buffers of a slow
+/// link never hold seconds of data. A message of one byte ends the stream.
+struct StreamEnd {
+  Communicator& world;
+  std::size_t transfer;  ///< its index
+  Rank peer;
+  bool is_sender;
+  bool is_first;  ///< whether this is the first stream of its transfer
+  std::vector<std::byte> data = std::vector<std::byte>(longest_stream_message);
+
+  /// Sends messages of `next_size()` bytes until that is 0, with at most `window` of them in flight.
+  void send(std::size_t window, const std::function<std::size_t()>& next_size) {
+    std::uint8_t signal = 0;
+    std::size_t in_flight = 0;
+    while (const std::size_t size = next_size()) {
+      static_cast<void>(world.send_async(std::span(data).first(size), peer));
+      for (++in_flight; in_flight >= window; --in_flight) world.receive(signal, peer);
+    }
+    world.send(signal, peer);
+    for (; in_flight > 0; --in_flight) world.receive(signal, peer);
+  }
+
+  /// Calls `on_arrival` with the size of each message.
+  void receive(const std::function<void(std::size_t)>& on_arrival = {}) {
+    while (true) {
+      std::size_t size = 0;
+      world.receive(data, peer, 0, {.count = &size});
+      if (size == 1) return;
+      if (on_arrival) on_arrival(size);
+      world.send(std::uint8_t{0}, peer);
+    }
+  }
+};
+
+std::optional<StreamEnd> own_stream_end(Communicator& world, std::span<const Transfer> transfers) {
+  const collectives::Topology& topology = collectives::state_of(world).topology();
+  const Rank node = topology.node_of[static_cast<std::size_t>(world.rank())];
+  const Rank stream = topology.local_rank_of[static_cast<std::size_t>(world.rank())];
+  for (std::size_t index = 0; index < transfers.size(); ++index) {
+    const Transfer& transfer = transfers[index];
+    if ((node != transfer.sender && node != transfer.receiver) || stream >= transfer.streams) continue;
+    const Rank other = node == transfer.sender ? transfer.receiver : transfer.sender;
+    for (std::size_t peer = 0; peer < topology.node_of.size(); ++peer) {
+      if (topology.node_of[peer] == other && topology.local_rank_of[peer] == stream)
+        return StreamEnd{world, index, static_cast<Rank>(peer), node == transfer.sender, stream == 0};
+    }
+  }
+  return {};
+}
+
+/// Collective. Returns for each transfer the sum of `value` over the ends of its streams.
+std::vector<double> sum_over_streams(Communicator& world, std::size_t transfers,
+                                     const std::optional<StreamEnd>& end, double value) {
+  std::vector<double> sums(transfers);
+  if (end) sums[end->transfer] = value;
+  world.allreduce(sums, Op::sum, {.name = "measurements of links"});
+  return sums;
+}
+
+Seconds shortest_round_trip(StreamEnd& end, const base::Clock& clock, Seconds duration) {
+  const Seconds begin = clock.now();
+  Seconds sent_at = begin;
+  Seconds shortest = Seconds::max();
+  int trips = 0;
+  end.send(1, [&]() -> std::size_t {
+    const Seconds now = clock.now();
+    if (trips > 0) shortest = std::min(shortest, now - sent_at);
+    sent_at = now;
+    ++trips;
+    return trips <= 3 || (end.is_first && trips <= 50 && now - begin < duration) ? 8 : 0;
+  });
+  return shortest;
+}
+
+/// Messages grow so that the window holds a fifth of what was sent, whatever the rate of the link.
+void send_at_full_rate(StreamEnd& end, const base::Clock& clock, Seconds duration, Rank streams) {
+  const std::size_t longest = longest_stream_message / static_cast<std::size_t>(1 + streams / 16);
+  const Seconds begin = clock.now();
+  std::size_t sent = 0;
+  end.send(stream_window, [&]() -> std::size_t {
+    if (sent > 0 && clock.now() - begin >= duration) return 0;
+    const std::size_t size = std::max<std::size_t>(2048, std::min(sent / (5 * stream_window), longest));
+    sent += size;
+    return size;
+  });
+}
+
+/// Counts from the last arrival of the warm-up to the first arrival after `duration`. Later messages may have
+/// a shared link to themselves.
+double rate_of_arrivals(StreamEnd& end, const base::Clock& clock, Seconds duration) {
+  const Seconds begin = clock.now();
+  Seconds first{};
+  Seconds last{};
+  std::size_t bytes = 0;
+  end.receive([&](std::size_t size) {
+    if (last >= duration) return;
+    if (last < duration / 3) {
+      first = last;
+      bytes = 0;
+    }
+    last = clock.now() - begin;
+    bytes += size;
+  });
+  // A stream that has stalled during the warm-up must not count with the gap between two messages.
+  return static_cast<double>(bytes) / std::max(last - first, duration / 2).count();
+}
+
+TcpCounters read_tcp_counters() {
+  std::stringstream text;
+  for (const char* path : {"/proc/net/snmp", "/proc/net/netstat"}) text << std::ifstream(path).rdbuf();
+  return parse_tcp_counters(text);
+}
+
+TcpCounters send_paced(StreamEnd& end, const base::Clock& clock, Seconds duration, double bytes_per_second) {
+  constexpr std::size_t size = 1024;
+  const Seconds gap = std::min(duration, Seconds(size / bytes_per_second));
+  const TcpCounters before = read_tcp_counters();
+  const Seconds begin = clock.now();
+  Seconds due = begin;
+  double messages = 0;
+  end.send(stream_window, [&]() -> std::size_t {
+    const Seconds now = clock.now();
+    if (now - begin >= duration) return 0;
+    due = std::max(due + gap, now - 4 * gap);  // a late sender catches up without a long burst
+    std::this_thread::sleep_for(due - now);
+    ++messages;
+    return size;
+  });
+  const TcpCounters after = read_tcp_counters();
+  const double sent = after.sent - before.sent;
+  if (sent < messages / stream_window) return {};  // the messages have bypassed TCP
+  return {sent, std::clamp(after.lost - before.lost, 0.0, sent)};
+}
+
+}  // namespace
+
+void measure_latencies(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
+                       Seconds duration) {
+  std::optional<StreamEnd> end = own_stream_end(world, transfers);
+  Seconds round_trip{};
+  if (end && end->is_sender) round_trip = shortest_round_trip(*end, clock, duration);
+  if (end && !end->is_sender) end->receive();
+  const std::vector<double> round_trips =
+      sum_over_streams(world, transfers.size(), end, end && end->is_first ? round_trip.count() : 0);
+  for (std::size_t i = 0; i < transfers.size(); ++i) transfers[i].latency = Seconds(round_trips[i] / 2);
+}
+
+void measure_rates(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
+                   Seconds duration) {
+  std::optional<StreamEnd> end = own_stream_end(world, transfers);
+  world.barrier();
+  if (end && end->is_sender) send_at_full_rate(*end, clock, duration, transfers[end->transfer].streams);
+  const double rate = end && !end->is_sender ? rate_of_arrivals(*end, clock, duration) : 0;
+  const std::vector<double> rates = sum_over_streams(world, transfers.size(), end, rate);
+  for (std::size_t i = 0; i < transfers.size(); ++i) transfers[i].bytes_per_second = rates[i];
+}
+
+void measure_losses(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
+                    Seconds duration) {
+  std::optional<StreamEnd> end = own_stream_end(world, transfers);
+  if (end && !end->is_first) end.reset();
+  TcpCounters own;
+  if (end && end->is_sender)
+    own = send_paced(*end, clock, duration, transfers[end->transfer].bytes_per_second / 2);
+  if (end && !end->is_sender) end->receive();
+  const std::vector<double> packets = sum_over_streams(world, transfers.size(), end, own.sent);
+  const std::vector<double> lost = sum_over_streams(world, transfers.size(), end, own.lost);
+  for (std::size_t i = 0; i < transfers.size(); ++i) {
+    transfers[i].packets = packets[i];
+    transfers[i].lost = lost[i];
+  }
+}
+
+TcpCounters parse_tcp_counters(std::istream& text) {
+  // Each protocol has a line of names and a line of values.
+  std::map<std::string, double> counters;
+  for (std::string first, second; std::getline(text, first) && std::getline(text, second);) {
+    std::istringstream names(first);
+    std::istringstream values(second);
+    std::string protocol;
+    names >> protocol;
+    values >> protocol;
+    for (std::string name; names >> name;) values >> counters[protocol + name];
+  }
+  // Before Linux 5.9, there is only the number of reports.
+  const double duplicates = std::max(counters["TcpExt:TCPDSACKRecvSegs"], counters["TcpExt:TCPDSACKRecv"]);
+  return {counters["Tcp:OutSegs"], counters["Tcp:RetransSegs"] - duplicates};
+}
+
+}  // namespace tutti::bench

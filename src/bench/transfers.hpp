@@ -1,0 +1,49 @@
+#pragma once
+
+#include <istream>
+#include <span>
+
+#include "base/clock.hpp"
+#include "tutti/communicator.hpp"
+
+/// Measures links with point-to-point messages in host memory.
+///
+/// The functions that take `world` are collective. They measure all `transfers` at once, of which no two may
+/// share a node, and store the same results on every rank.
+namespace tutti::bench {
+
+/// A measurement from one node to another.
+struct Transfer {
+  Rank sender = 0;
+  Rank receiver = 0;
+  Rank streams = 1;      ///< pairs of ranks that send side by side; at most the ranks of either node
+  Seconds latency = {};  ///< half of the shortest round trip
+  double bytes_per_second = 0;
+  double packets = 0;  ///< TCP segments of measure_losses(); 0 if the messages do not use TCP
+  double lost = 0;     ///< how many of these segments were lost
+};
+
+/// Sets `latency`, from at most 50 round trips, or as many as fit into `duration`. Connects all streams.
+void measure_latencies(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
+                       Seconds duration);
+
+/// Sets `bytes_per_second`. The first third of `duration` does not count, since it has slow start and the
+/// burst of a token bucket. The last messages may take another quarter of `duration`.
+void measure_rates(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
+                   Seconds duration);
+
+/// Sets `packets` and `lost`. At its full rate, TCP overflows queues even on a healthy link, so this function
+/// sends single packets at half of `bytes_per_second`.
+void measure_losses(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
+                    Seconds duration);
+
+/// The TCP segments of a whole host.
+struct TcpCounters {
+  double sent = 0;
+  double lost = 0;  ///< retransmissions, without those that the receiver has reported as duplicates
+};
+
+/// Parses the text of /proc/net/snmp followed by /proc/net/netstat. Missing counters are 0.
+TcpCounters parse_tcp_counters(std::istream& text);
+
+}  // namespace tutti::bench

@@ -1,0 +1,111 @@
+"""`tutti bench --links` on hosts with planted faults, and beside iperf3."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from network import Hosts
+from programs import TUTTI
+from tutti_report import links
+
+pytestmark = [pytest.mark.root, pytest.mark.long("networks")]
+LINKS = (TUTTI, "bench", "--links", "--format", "csv", "--seconds", "45")
+RACKS = r"The uplink between the 2 racks \(h1, h2, h3 and h4\) and \(h5, h6, h7 and h8\) is "
+LOSS = "numgen random mod 100 < 1 drop"
+
+
+def shape(hosts, place, interface, megabits, queue="latency 50ms"):
+    hosts.run(place, f"tc qdisc replace dev {interface} root tbf rate {megabits}mbit burst 128kb {queue}")
+
+
+def shape_ports(hosts, *interfaces, megabits):
+    for interface in interfaces:
+        shape(hosts, "switch", interface, megabits)
+
+
+def slow_down_host(hosts):
+    shape(hosts, 3, "net0", 50)
+    shape_ports(hosts, "port0-3", megabits=50)
+
+
+def overflow_queues(hosts):
+    """CUBIC then loses packets all the time, on healthy links."""
+    for host in hosts.numbers:
+        hosts.run(host, "ip route replace 10.94.0.0/24 dev net0 congctl lock cubic")
+        shape(hosts, "switch", f"port0-{host}", 80, "limit 100kb")
+
+
+def remove_limits(hosts):
+    for host in hosts.numbers:
+        hosts.run(host, "tc qdisc del dev net0 root")
+
+
+FAULTS = {
+    "healthy": (lambda hosts: None,),
+    "short_queues": (overflow_queues,),
+    "processors": (remove_limits,),
+    "slow_host": (slow_down_host, "Host h3 is slow:"),
+    "slow_sender": (lambda hosts: shape(hosts, 1, "net0", 10), "Host h1 is slow when sending"),
+    "slow_receiver": (lambda hosts: shape_ports(hosts, "port0-6", megabits=40), "Host h6 is slow when rec"),
+    "lossy_host": (lambda hosts: hosts.filter_input(5, LOSS), "Host h5 is lossy when receiving"),
+    "lossy_pair": (lambda hosts: hosts.filter_input(7, f"ip saddr 10.94.0.2 {LOSS}"), ".* h2 to h7 is lossy"),
+    "thin_uplink": (lambda hosts: shape_ports(hosts, "uplink1", "uplink2", megabits=25), RACKS + "thin"),
+    "shared_uplink": (
+        lambda hosts: shape_ports(hosts, "uplink1", "uplink2", megabits=100),
+        RACKS + "too thin",
+    ),
+}
+
+
+def network_of(processes):
+    for process in processes:
+        assert process.status(120) == 0, process.output
+    path = Path("a.links.csv")
+    path.write_text("".join(re.findall(r"^(?:sender|h\d),.*\n", processes[0].output, re.M)))
+    return links.read(path, "a")
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_the_only_finding_names_the_planted_fault(name):
+    plant, *expected = FAULTS[name]
+    with Hosts("1+1+1+1/1+1+1+1") as hosts:
+        for host in hosts.numbers:
+            shape(hosts, host, "net0", 100)
+        plant(hosts)
+        # Neither a variable nor the order of the ranks tells the racks.
+        ranks = hosts.start_ranks("env", "-u", "TUTTI_SITE", *LINKS, places=[1, 5, 6, 2, 7, 3, 4, 8])
+        titles = [cause.finding.title for cause in network_of(ranks).causes]
+    print(titles)
+    assert len(titles) == len(expected) and all(map(re.match, expected, titles)), titles
+
+
+@pytest.mark.skipif(not shutil.which("iperf3"), reason="needs iperf3")
+@pytest.mark.parametrize("launcher", ["none", pytest.param("mpirun", marks=pytest.mark.mpi("openmpi"))])
+def test_the_rates_are_those_of_iperf3(launcher):
+    with Hosts("2+2+1") as hosts:
+        for host, megabits in zip(hosts.numbers, (10, 100, 1000)):
+            shape(hosts, host, "net0", megabits)
+        network = network_of(
+            [hosts.start_mpirun(*LINKS)] if launcher == "mpirun" else hosts.start_ranks(*LINKS)
+        )
+        rates = {(link.sender, link.receiver): 8e6 * link.rate for link in network.links}
+        for sender, receiver in ((1, 2), (2, 3), (3, 1)):
+            hosts.start(receiver, "iperf3", "--server", "--one-off", "--forceflush").wait_for("listening")
+            result = json.loads(
+                hosts.run(sender, f"iperf3 --client 10.94.0.{receiver} --time 3 --omit 1 --json")
+            )
+            expected = result["end"]["sum_received"]["bits_per_second"]
+            print(f"tutti: {rates[f'h{sender}', f'h{receiver}']:.4g} bit/s, iperf3: {expected:.4g} bit/s")
+            assert rates[f"h{sender}", f"h{receiver}"] == pytest.approx(expected, rel=0.15)
+
+
+def test_tune_finds_the_racks():
+    with Hosts("1+1/1+1") as hosts:
+        hosts.limit_links("50mbit")
+        first, *_ = hosts.start_ranks(
+            "env", "-u", "TUTTI_SITE", TUTTI, "tune", "-e", "64", "--output", "a.json"
+        )
+        assert first.status(120) == 0, first.output
+        assert "site1 on h1, h2\n" in first.output and "site2 on h3, h4\n" in first.output, first.output
