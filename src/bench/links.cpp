@@ -35,6 +35,16 @@ LinkRound tournament_round(Rank nodes, Rank number) {
   return round;
 }
 
+LinkRound random_round(Rank nodes, Rank seed) {
+  std::vector<Rank> order = collectives::all_ranks(nodes);
+  base::Random random(static_cast<std::uint64_t>(seed));
+  for (std::size_t left = order.size(); left > 1; --left)
+    std::swap(order[left - 1], order[random.below(left)]);
+  LinkRound round;
+  for (std::size_t i = 1; i < order.size(); i += 2) round.push_back({order[i - 1], order[i]});
+  return round;
+}
+
 /// The first four rounds pair near neighbors, which mostly share a rack. The others are random.
 LinkRound sampled_round(Rank nodes, Rank number) {
   LinkRound round;
@@ -45,13 +55,9 @@ LinkRound sampled_round(Rank nodes, Rank number) {
     }
     return round;
   }
-  std::vector<Rank> order = collectives::all_ranks(nodes);
-  base::Random random(static_cast<std::uint64_t>(number));
-  for (std::size_t left = order.size(); left > 1; --left)
-    std::swap(order[left - 1], order[random.below(left)]);
   // If the lower node sends, the pairs between two consecutive racks load the uplink in the same direction.
-  for (std::size_t i = 1; i < order.size(); i += 2)
-    round.push_back({std::min(order[i - 1], order[i]), std::max(order[i - 1], order[i])});
+  for (const Transfer& each : random_round(nodes, number))
+    round.push_back({std::min(each.sender, each.receiver), std::max(each.sender, each.receiver)});
   return round;
 }
 
@@ -163,11 +169,15 @@ class LinkSurvey {
   void repeat_slow_rounds() {
     const double limit = suspicious_share_of_rate * typical().rate;
     const auto is_slow = [&](const Transfer& transfer) { return transfer.bytes_per_second < limit; };
+    const auto is_crowded = [&](const LinkRound& round) { return std::ranges::count_if(round, is_slow) > 1; };
     for (LinkRound& round : rounds_) {
-      if (std::ranges::count_if(round, is_slow) < 2 || !has_time(1, 0.6)) continue;
+      if (!is_crowded(round) || !has_time(1, 0.6)) continue;
       const LinkRound again = measured(round);
       if (total_rate_of(again) > total_rate_of(round)) round = again;
     }
+    if (std::ranges::none_of(rounds_, is_crowded)) return;
+    for (Rank seed = nodes_; has_time(1, 0.6); ++seed)
+      rounds_.push_back(measured(random_round(nodes_, seed)));
   }
 
   Transfer measure_alone(NodePair pair) {

@@ -20,10 +20,10 @@ using MeasureRound = std::function<Seconds(LinkRound& round, Seconds duration)>;
 /// Measures the links between two or more nodes with these numbers of ranks, in at most about `budget`:
 ///
 /// 1. A trial decides whether one rank of a node sends, or all of them.
-/// 2. Rounds cover all pairs in both directions, or a sample if that would take more than half of the budget.
-/// 3. Rounds with several slow pairs are repeated, and the faster result is kept, since noise does not
-/// repeat.
-/// 4. The fastest pairs are measured alone, as a control. So are slow, late and lossy ones, while time
+/// 2. Rounds cover all pairs in both directions, or a sample if that would take over half of the budget.
+/// 3. Rounds with several slow pairs are repeated, and the faster result is kept. If such rounds remain, the
+///    cause is not noise, and random rounds show which pairs compete for an uplink.
+/// 4. The fastest pairs are measured alone, as a control. Slow, late and lossy ones follow while time
 /// remains.
 std::vector<LinkRound> measure_links(const std::vector<Rank>& ranks_of_nodes, Seconds budget,
                                      const MeasureRound& measure);

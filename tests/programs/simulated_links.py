@@ -90,6 +90,10 @@ class Cluster:
         for pairs in self._matchings(generator):
             measure([(hosts[a], hosts[b]) for a, b in pairs])
             measure([(hosts[b], hosts[a]) for a, b in pairs])
+        if self.count <= 8 and (self.racks or self.noise > 0.1):
+            for _ in range(10):
+                order = generator.sample(hosts, self.count)
+                measure(list(zip(order[::2], order[1::2])))
         for pair in sorted(suspicion, key=suspicion.get)[:4]:
             measure([pair])
         sent = defaultdict(int)

@@ -7,7 +7,7 @@ counts with its best transfer, and a symptom must show more than once.
 
 import math
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from statistics import mean, median, median_high, median_low
@@ -49,6 +49,7 @@ class Link:
         self.ends = frozenset((self.sender, self.receiver))
         self.alone = [transfer for transfer in transfers if transfer.pairs == 1]
         self.rate = max(transfer.rate for transfer in transfers)
+        self.crowded_rate = min((each.rate for each in transfers if each.pairs > 1), default=self.rate)
         self.latency_us = min(transfer.latency_us for transfer in transfers)
         self.loss = loss_of(transfers)
 
@@ -157,8 +158,10 @@ class Diagnosis:
         self._blame_hosts(symptom)
         for fault in self.faults:
             self._explain(crossing(self._unexplained, fault.racks))
+        proofs = Counter(link.ends for link in self._unexplained for _ in self._proofs(link, symptom))
         confirmed = self._confirmed(self._unexplained, symptom)
-        ends = {link.ends for link in confirmed if len(self._proofs(link, symptom)) >= 2}
+        needed = 2 if symptom == "loss" else 3  # busy processors cause no losses
+        ends = {link.ends for link in confirmed if proofs[link.ends] >= needed}
         if links := [link for link in self._unexplained if link.ends in ends and self._has(link, symptom)]:
             self.faults.append(Fault(symptom, "pairs", links))
             self._explain(links)
@@ -229,14 +232,8 @@ class Diagnosis:
         """Looks for racks that explain why pairs are slow in their rounds, but fast alone."""
         transfers = [each for link in self._unexplained for each in link.transfers if each.pairs > 1]
         slow = [each for each in transfers if each.rate < self.slow_rate]
-        crowded = [
-            link
-            for link in self._unexplained
-            if link.alone
-            and link.transfers[0].pairs > 1
-            and link.transfers[0].rate < self.slow_rate <= link.rate
-        ]
-        if len(crowded) < 3:
+        crowded = [link for link in self._unexplained if link.crowded_rate < self.slow_rate <= link.rate]
+        if len(crowded) < 3 or len({each.round for each in slow}) < 4:
             return
         fits = ((*self._fit(racks, transfers), racks) for racks in self._possible_racks(transfers))
         errors, rate, racks = min(fits, key=lambda fit: (fit[0], len(fit[2])))

@@ -154,8 +154,8 @@ def advice_for(fault: Fault, network: Network) -> str:
     streams = max(link.transfers[0].streams for link in fault.links)
     if fault.symptom == "rate" and streams < median(link.transfers[0].streams for link in network.links):
         return (
-            f"Only {counted(streams, 'rank')} sent over these links, fewer than elsewhere, and one rank cannot "
-            "fill a link of this network. Start as many ranks on every host."
+            f"Only {counted(streams, 'rank')} sent over these links, fewer than elsewhere, and one rank "
+            "cannot fill a link of this network. Start as many ranks on every host."
         )
     check = {
         "loss": "the cables, transceivers and switch ports, and the error counters of `ethtool -S`",
@@ -176,21 +176,23 @@ def finding_of(fault: Fault, network: Network) -> Finding:
     verb = "are" if is_plural else "is"
     way = {"sender": " when sending", "receiver": " when receiving"}.get(fault.place, "")
     alone = [link for link in fault.links if link.alone]
-    rate = median([rate_of_host(host, fault) for host in fault.hosts] or [link.rate for link in alone])
+    rate = median(
+        [rate_of_host(host, fault) for host in fault.hosts] or [link.rate for link in alone or fault.links]
+    )
     latency = median(link.latency_us for link in fault.links)
     typical_rate = bit_rate(network.typical_rate)
     typical_latency = network.diagnosis.typical_latency_us
     cost = 1 - rate / network.typical_rate
     evidence = (
-        f"This shows on {counted(len(fault.links), 'link')}, counting each direction, with {len(alone)} measured "
-        f"while all other hosts were idle. The rate is {bit_rate(rate)} and the latency {duration(latency)}; "
+        f"This shows on {counted(len(fault.links), 'link')}, counting each direction, of which {len(alone)} "
+        f"also ran alone. The rate is {bit_rate(rate)} and the latency {duration(latency)}; "
         f"a typical link has {typical_rate} and {duration(typical_latency)}."
     )
     if fault.place == "shared uplink":
-        crowded = median(link.transfers[0].rate for link in fault.links)
+        crowded = median(link.crowded_rate for link in fault.links)
         cost = 1 - crowded / rate
         title = f"{subject} {verb} too thin to share: pairs fall from {bit_rate(rate)} to {bit_rate(crowded)}"
-        evidence = f"{len(alone)} links were slow while other pairs were sending, but fast alone. " + (
+        evidence = f"{len(fault.links)} links were slow only while certain other pairs were sending. " + (
             f"All pairs that cross an uplink get {bit_rate(fault.uplink_rate)} together."
             if fault.racks
             else "The measured pairs do not tell which hosts share an uplink."
@@ -200,8 +202,8 @@ def finding_of(fault: Fault, network: Network) -> Finding:
         cost = max(cost, loss_of(transfers))
         title = f"{subject} {verb} lossy{way}: {100 * loss_of(transfers):.2g} % of the packets are lost"
         evidence += (
-            f" TCP retransmitted {counted(sum(each.lost for each in transfers), 'packet')} at half that rate or "
-            "less, where no queue overflows. One lost packet can stall a collective for 200 ms."
+            f" TCP retransmitted {counted(sum(each.lost for each in transfers), 'packet')} at half that rate "
+            "or less, where no queue overflows. One lost packet can stall a collective for 200 ms."
         )
     elif fault.symptom == "rate":
         state = "thin" if fault.racks else "slow"
@@ -230,14 +232,18 @@ def heat_maps(network: Network) -> list[Matrix]:
     unit, factor = ("Gbit/s", 0.008) if network.typical_rate >= 125 else ("Mbit/s", 8)
     # Only some pairs are measured alone, so their best rates would draw a pattern that the network lacks.
     shows_rounds = bool(racks) or is_crowded(network)
-    rates = {pair: link.transfers[0].rate if shows_rounds else link.rate for pair, link in links.items()}
+    rates = {pair: link.crowded_rate if shows_rounds else link.rate for pair, link in links.items()}
     charts = [
         Matrix(
             "Bandwidth between hosts",
             unit,
             names,
             {pair: factor * rate for pair, rate in rates.items()},
-            ("While all hosts send or receive. " if shows_rounds else "The best transfer of each pair. ")
+            (
+                "The slowest transfer of each pair while other pairs were sending. "
+                if shows_rounds
+                else "The best transfer of each pair. "
+            )
             + "A dark row is a slow sender, and a dark column a slow receiver. White cells were not measured."
             + (" The hosts are sorted by rack." if racks else ""),
             marked,
@@ -263,8 +269,8 @@ def heat_maps(network: Network) -> list[Matrix]:
 
 def is_crowded(network: Network) -> bool:
     """Whether most links that were measured again are much faster alone than in their rounds."""
-    shares = [link.transfers[0].rate / link.rate for link in network.links if link.alone]
-    slow = sum(link.transfers[0].rate < SLOW * network.typical_rate for link in network.links)
+    shares = [link.crowded_rate / link.rate for link in network.links if link.alone]
+    slow = sum(link.crowded_rate < SLOW * network.typical_rate for link in network.links)
     return len(network.hosts) > 3 and median(shares or [1]) < SLOW and 4 * slow >= len(network.links)
 
 
@@ -305,8 +311,8 @@ def section_of(network: Network) -> Section:
     ]
     if is_crowded(network) and not any("uplink" in cause.fault.place for cause in network.causes):
         notes.append(
-            "Pairs are faster alone than together, and no racks explain that. The hosts may share processors, "
-            "as virtual machines do, or an overloaded switch."
+            "Pairs are faster alone than together, and no racks explain that. The hosts may share "
+            "processors, as virtual machines do, or an overloaded switch."
         )
     if network.diagnosis.slow_rate < 0.9 * SLOW * network.typical_rate:
         notes.append(
