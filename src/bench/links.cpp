@@ -67,6 +67,13 @@ double total_rate_of(const LinkRound& round) {
   return total;
 }
 
+/// Returns the duration of a transfer whose warm-up has the 30 round trips that fill a long link.
+Seconds time_for_slow_start(const LinkRound& round) {
+  constexpr Seconds delay_of_busy_processor(0.01);
+  const auto [nearest, farthest] = std::ranges::minmax(round, {}, &Transfer::latency);
+  return 180 * (farthest.latency > delay_of_busy_processor ? farthest : nearest).latency;
+}
+
 double upper_median_of(std::vector<double> values) {
   std::ranges::sort(values);
   return values[values.size() / 2];
@@ -94,6 +101,11 @@ std::map<NodePair, BestResults> results_by_pair(const std::vector<LinkRound>& ro
   for (const LinkRound& round : rounds) {
     for (const Transfer& transfer : round) results[{transfer.sender, transfer.receiver}].add(transfer);
   }
+  // A round trip is the same from both ends.
+  for (auto& [pair, best] : results) {
+    const auto reverse = results.find({pair.second, pair.first});
+    if (reverse != results.end()) best.latency = std::min(best.latency, reverse->second.latency);
+  }
   return results;
 }
 
@@ -105,7 +117,7 @@ class LinkSurvey {
         nodes_(static_cast<Rank>(ranks_.size())),
         budget_(budget),
         measure_(measure),
-        duration_(std::clamp(budget / 90, Seconds(0.3), Seconds(1))) {}
+        duration_(std::clamp(budget / 110, Seconds(0.3), Seconds(1))) {}
 
   std::vector<LinkRound> run() {
     choose_streams();
@@ -171,12 +183,12 @@ class LinkSurvey {
     const auto is_slow = [&](const Transfer& transfer) { return transfer.bytes_per_second < limit; };
     const auto is_crowded = [&](const LinkRound& round) { return std::ranges::count_if(round, is_slow) > 1; };
     for (LinkRound& round : rounds_) {
-      if (!is_crowded(round) || !has_time(1, 0.6)) continue;
+      if (!is_crowded(round) || !has_time(1, 0.5)) continue;
       const LinkRound again = measured(round);
       if (total_rate_of(again) > total_rate_of(round)) round = again;
     }
     if (std::ranges::none_of(rounds_, is_crowded)) return;
-    for (Rank seed = nodes_; has_time(1, 0.6); ++seed)
+    for (Rank seed = nodes_; has_time(1, 0.7); ++seed)
       rounds_.push_back(measured(random_round(nodes_, seed)));
   }
 
@@ -191,7 +203,7 @@ class LinkSurvey {
     BestResults healthy = typical();
     std::vector<double> rates{healthy.rate};
     for (const auto& [rate, pair] : fastest_first) {
-      if (rates.size() > 4 || !has_time(1, 0.75)) break;
+      if (rates.size() > 4 || !has_time(1, 0.8)) break;
       rates.push_back(measure_alone(pair).bytes_per_second);
     }
     healthy.rate = std::max(healthy.rate, upper_median_of(rates));
@@ -313,10 +325,8 @@ std::string report_links(Communicator& world, const base::Clock& clock, Seconds 
                 "--links measures between hosts, but all ranks are on one host; start ranks on at least two");
   Seconds previous = clock.now();
   const auto measure = [&](LinkRound& round, Seconds duration) {
-    measure_latencies(world, clock, round, duration / 10);
-    // The warm-up needs some 30 round trips to fill a long link.
-    for (const Transfer& transfer : round)
-      duration = std::max(duration, std::min(180 * transfer.latency, max_share_of_transfer * budget));
+    measure_latencies(world, clock, round, duration / 4);
+    duration = std::max(duration, std::min(time_for_slow_start(round), max_share_of_transfer * budget));
     measure_rates(world, clock, round, duration);
     measure_losses(world, clock, round, duration / 2);
     // All ranks must plan with the same time.

@@ -49,7 +49,7 @@ struct StreamEnd {
       world.receive(data, peer, 0, {.count = &size});
       if (size == 1) return;
       if (on_arrival) on_arrival(size);
-      world.send(std::uint8_t{0}, peer);
+      static_cast<void>(world.send_async(std::uint8_t{0}, peer));
     }
   }
 };
@@ -94,14 +94,15 @@ Seconds shortest_round_trip(StreamEnd& end, const base::Clock& clock, Seconds du
   return shortest;
 }
 
-/// Messages grow so that the window holds a fifth of what was sent, whatever the rate of the link.
+/// Messages grow so that the window holds about a fifth of what was sent, whatever the rate of the link.
 void send_at_full_rate(StreamEnd& end, const base::Clock& clock, Seconds duration, Rank streams) {
+  const auto shortest = static_cast<std::size_t>(std::max(8192 / streams, 1024));
   const std::size_t longest = longest_stream_message / static_cast<std::size_t>(1 + streams / 16);
   const Seconds begin = clock.now();
   std::size_t sent = 0;
   end.send(stream_window, [&]() -> std::size_t {
     if (sent > 0 && clock.now() - begin >= duration) return 0;
-    const std::size_t size = std::max<std::size_t>(2048, std::min(sent / (5 * stream_window), longest));
+    const std::size_t size = std::min(shortest + sent / (5 * stream_window), longest);
     sent += size;
     return size;
   });
@@ -143,7 +144,7 @@ TcpCounters send_paced(StreamEnd& end, const base::Clock& clock, Seconds duratio
   end.send(stream_window, [&]() -> std::size_t {
     const Seconds now = clock.now();
     if (now - begin >= duration) return 0;
-    due = std::max(due + gap, now - 4 * gap);  // a late sender catches up without a long burst
+    due = std::max(due + gap, now - stream_window * gap);  // a late sender catches up by one window
     std::this_thread::sleep_for(due - now);
     ++messages;
     return size;

@@ -28,7 +28,7 @@ void measure_latencies(Communicator& world, const base::Clock& clock, std::span<
                        Seconds duration);
 
 /// Sets `bytes_per_second`. The first third of `duration` does not count, since it has slow start and the
-/// burst of a token bucket. The last messages may take another quarter of `duration`.
+/// burst of a token bucket. The last messages may take another third of `duration`.
 void measure_rates(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
                    Seconds duration);
 

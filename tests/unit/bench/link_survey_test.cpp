@@ -58,7 +58,7 @@ TEST_CASE("each suspicious link is measured alone, also beside a much slower nod
     if (each.sender == 0 || each.receiver == 0) each.bytes_per_second = 1e6;
     if (each.sender == 2 && each.receiver == 3) each.bytes_per_second = 6e7;
     if (each.sender == 4 && each.receiver == 5) each.lost = 10;
-    if (each.sender == 6 && each.receiver == 7) each.latency = Seconds(1e-3);
+    if (each.sender >= 6 && each.receiver >= 6) each.latency = Seconds(1e-3);
   });
   for (const Rank sender : {0, 2, 4, 6}) CHECK(survey.alone[{sender, sender + 1}] > 0);
 }

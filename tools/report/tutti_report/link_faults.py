@@ -40,9 +40,9 @@ class Transfer:
 
 
 class Link:
-    """All transfers from one host to another."""
+    """All transfers from one host to another. The transfers `back` also have its round trip."""
 
-    def __init__(self, transfers: list[Transfer]) -> None:
+    def __init__(self, transfers: list[Transfer], back: list[Transfer]) -> None:
         self.transfers = transfers
         self.sender = transfers[0].sender
         self.receiver = transfers[0].receiver
@@ -50,7 +50,7 @@ class Link:
         self.alone = [transfer for transfer in transfers if transfer.pairs == 1]
         self.rate = max(transfer.rate for transfer in transfers)
         self.crowded_rate = min((each.rate for each in transfers if each.pairs > 1), default=self.rate)
-        self.latency_us = min(transfer.latency_us for transfer in transfers)
+        self.latency_us = min(transfer.latency_us for transfer in transfers + back)
         self.loss = loss_of(transfers)
 
 
@@ -112,7 +112,10 @@ class Diagnosis:
             self._slow_share = min(self._slow_share, 0.4)
         self.slow_rate = self._slow_share * self.typical_rate
         # More switches, or a processor that wakes up, can multiply a latency of microseconds.
-        self.high_latency_us = max(LATE * self.typical_latency_us, min(15 * self.typical_latency_us, 200))
+        late = max(LATE * self.typical_latency_us, min(15 * self.typical_latency_us, 200))
+        # Busy processors add milliseconds, which then also show in some transfers of healthy links.
+        seen = sorted(each.latency_us for link in links if link.latency_us <= late for each in link.transfers)
+        self.high_latency_us = max(late, LATE * seen[len(seen) * 9 // 10])
         self._rounds = grouped((each for link in links for each in link.transfers), lambda each: each.round)
         self._round_rates = {
             number: median_high(each.rate for each in transfers) for number, transfers in self._rounds.items()

@@ -36,7 +36,7 @@ class Network:
     def __init__(self, name: str, transfers: list[Transfer]) -> None:
         self.name = name
         by_pair = grouped(transfers, lambda transfer: (transfer.sender, transfer.receiver))
-        self.links = [Link(of_pair) for of_pair in by_pair.values()]
+        self.links = [Link(forth, by_pair.get((b, a), [])) for (a, b), forth in by_pair.items()]
         self.hosts = sorted({host for pair in by_pair for host in pair}, key=natural_order)
         self.diagnosis = Diagnosis(self.hosts, self.links)
         self.typical_rate = self.diagnosis.typical_rate
