@@ -67,11 +67,11 @@ double total_rate_of(const LinkRound& round) {
   return total;
 }
 
-/// Returns the duration of a transfer whose warm-up has the 30 round trips that fill a long link.
+/// Returns the duration of a transfer whose warm-up has the 15 round trips that fill a long link.
 Seconds time_for_slow_start(const LinkRound& round) {
   constexpr Seconds delay_of_busy_processor(0.01);
   const auto [nearest, farthest] = std::ranges::minmax(round, {}, &Transfer::latency);
-  return 180 * (farthest.latency > delay_of_busy_processor ? farthest : nearest).latency;
+  return 90 * (farthest.latency > delay_of_busy_processor ? farthest : nearest).latency;
 }
 
 double upper_median_of(std::vector<double> values) {

@@ -94,15 +94,17 @@ Seconds shortest_round_trip(StreamEnd& end, const base::Clock& clock, Seconds du
   return shortest;
 }
 
-/// Messages grow so that the window holds about a fifth of what was sent, whatever the rate of the link.
+/// The window doubles with each round trip, until it holds what the link carries in a fifth of `duration`.
 void send_at_full_rate(StreamEnd& end, const base::Clock& clock, Seconds duration, Rank streams) {
   const auto shortest = static_cast<std::size_t>(std::max(8192 / streams, 1024));
   const std::size_t longest = longest_stream_message / static_cast<std::size_t>(1 + streams / 16);
   const Seconds begin = clock.now();
   std::size_t sent = 0;
   end.send(stream_window, [&]() -> std::size_t {
-    if (sent > 0 && clock.now() - begin >= duration) return 0;
-    const std::size_t size = std::min(shortest + sent / (5 * stream_window), longest);
+    const double progress = (clock.now() - begin) / duration;
+    if (sent > 0 && progress >= 1) return 0;
+    const auto window = static_cast<std::size_t>(static_cast<double>(sent) / std::max(2.0, 5 * progress));
+    const std::size_t size = std::min(shortest + window / stream_window, longest);
     sent += size;
     return size;
   });
