@@ -231,7 +231,9 @@ class LinkSurvey {
       std::pair<double, NodePair> worst;
       for (const auto& [pair, best] : results) {
         if (attempts[pair] == max_attempts) continue;
-        const double priority = suspicion_of(best, healthy) / (1 + sent[pair.first] + received[pair.second]);
+        const int from = sent[pair.first];
+        const int to = received[pair.second];
+        const double priority = suspicion_of(best, healthy) / (1 + from * from + to * to);
         if (priority > worst.first) worst = {priority, pair};
       }
       const auto [priority, pair] = worst;

@@ -100,7 +100,7 @@ class Cluster:
         received = defaultdict(int)
         for _ in range(20):
             if suspects := [pair for pair in suspicion if suspicion[pair] > 0.15]:
-                pair = max(suspects, key=lambda p: suspicion[p] / (1 + sent[p[0]] + received[p[1]]))
+                pair = max(suspects, key=lambda p: suspicion[p] / (1 + sent[p[0]] ** 2 + received[p[1]] ** 2))
                 measure([pair])
                 sent[pair[0]] += 1
                 received[pair[1]] += 1

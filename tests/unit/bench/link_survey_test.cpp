@@ -22,8 +22,6 @@ struct SurveyedLinks {
         each = {each.sender, each.receiver, each.streams, Seconds(2e-5), 1e8, 1000, 0};
         disturb(each);
         busy.insert({each.sender, each.receiver});
-        receivers[each.sender].insert(each.receiver);
-        senders[each.receiver].insert(each.sender);
         if (round.size() == 1) ++alone[{each.sender, each.receiver}];
       }
       CHECK(busy.size() == 2 * round.size());
@@ -31,6 +29,12 @@ struct SurveyedLinks {
       return 1.8 * duration;
     });
     CHECK(seconds <= 45);
+    for (const bench::LinkRound& round : rounds) {
+      for (const bench::Transfer& each : round) {
+        receivers[each.sender].insert(each.receiver);
+        senders[each.receiver].insert(each.sender);
+      }
+    }
   }
 
   std::vector<bench::LinkRound> rounds;
