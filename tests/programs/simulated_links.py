@@ -76,9 +76,13 @@ class Cluster:
             for pair, rate in self._rates(pairs).items():
                 delay = math.exp(self.noise * generator.expovariate(1))
                 latency = max([self.latency_us, *matching(self.late, pair)]) * delay
-                lost = sum(generator.random() < loss for loss in matching(self.lossy, pair) for _ in range(900))
+                lost = sum(
+                    generator.random() < loss for loss in matching(self.lossy, pair) for _ in range(900)
+                )
                 rate /= delay
-                lines.append(f"{','.join(pair)},{latency:.2f},{rate / 8000:.6g},{number},{len(pairs)},1,900,{lost}")
+                lines.append(
+                    f"{','.join(pair)},{latency:.2f},{rate / 8000:.6g},{number},{len(pairs)},1,900,{lost}"
+                )
                 badness = 1 if lost or latency > 3 * self.latency_us else 1 - rate / self.rate
                 suspicion[pair] = min(badness, suspicion.get(pair, 1))
 
@@ -86,13 +90,17 @@ class Cluster:
         for pairs in self._matchings(generator):
             measure([(hosts[a], hosts[b]) for a, b in pairs])
             measure([(hosts[b], hosts[a]) for a, b in pairs])
+        if self.count <= 8 and (self.racks or self.noise > 0.1):
+            for _ in range(10):
+                order = generator.sample(hosts, self.count)
+                measure(list(zip(order[::2], order[1::2])))
         for pair in sorted(suspicion, key=suspicion.get)[:4]:
             measure([pair])
         sent = defaultdict(int)
         received = defaultdict(int)
         for _ in range(20):
             if suspects := [pair for pair in suspicion if suspicion[pair] > 0.15]:
-                pair = max(suspects, key=lambda p: suspicion[p] / (1 + sent[p[0]] + received[p[1]]))
+                pair = max(suspects, key=lambda p: suspicion[p] / (1 + sent[p[0]] ** 2 + received[p[1]] ** 2))
                 measure([pair])
                 sent[pair[0]] += 1
                 received[pair[1]] += 1

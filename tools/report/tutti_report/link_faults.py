@@ -7,10 +7,10 @@ counts with its best transfer, and a symptom must show more than once.
 
 import math
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from statistics import median, median_high, median_low
+from statistics import mean, median, median_high, median_low
 from typing import Literal
 
 from .files import grouped
@@ -40,16 +40,17 @@ class Transfer:
 
 
 class Link:
-    """All transfers from one host to another."""
+    """All transfers from one host to another. The transfers `back` also have its round trip."""
 
-    def __init__(self, transfers: list[Transfer]) -> None:
+    def __init__(self, transfers: list[Transfer], back: list[Transfer]) -> None:
         self.transfers = transfers
         self.sender = transfers[0].sender
         self.receiver = transfers[0].receiver
         self.ends = frozenset((self.sender, self.receiver))
         self.alone = [transfer for transfer in transfers if transfer.pairs == 1]
         self.rate = max(transfer.rate for transfer in transfers)
-        self.latency_us = min(transfer.latency_us for transfer in transfers)
+        self.crowded_rate = min((each.rate for each in transfers if each.pairs > 1), default=self.rate)
+        self.latency_us = min(transfer.latency_us for transfer in transfers + back)
         self.loss = loss_of(transfers)
 
 
@@ -105,10 +106,16 @@ class Diagnosis:
         )
         # Where healthy links scatter, as with busy processors, a slow link must be far outside the scatter.
         scatter = [abs(math.log(each.rate / self.typical_rate)) for link in fast for each in link.alone]
-        self._slow_share = min(SLOW, math.exp(-6 * median(scatter or [0])))
+        self._slow_share = min(SLOW, math.exp(-6 * mean(min(each, 0.3) for each in scatter or [0.0])))
+        # If hardly any pair is fast in its round, the processors set the rates, which then vary even more.
+        if sum(link.transfers[0].rate >= SLOW * self.typical_rate for link in links) < 0.1 * len(links):
+            self._slow_share = min(self._slow_share, 0.4)
         self.slow_rate = self._slow_share * self.typical_rate
         # More switches, or a processor that wakes up, can multiply a latency of microseconds.
-        self.high_latency_us = max(LATE * self.typical_latency_us, min(15 * self.typical_latency_us, 200))
+        late = max(LATE * self.typical_latency_us, min(15 * self.typical_latency_us, 200))
+        # Busy processors add milliseconds, which then also show in some transfers of healthy links.
+        seen = sorted(each.latency_us for link in links if link.latency_us <= late for each in link.transfers)
+        self.high_latency_us = max(late, LATE * seen[len(seen) * 9 // 10])
         self._rounds = grouped((each for link in links for each in link.transfers), lambda each: each.round)
         self._round_rates = {
             number: median_high(each.rate for each in transfers) for number, transfers in self._rounds.items()
@@ -154,8 +161,10 @@ class Diagnosis:
         self._blame_hosts(symptom)
         for fault in self.faults:
             self._explain(crossing(self._unexplained, fault.racks))
+        proofs = Counter(link.ends for link in self._unexplained for _ in self._proofs(link, symptom))
         confirmed = self._confirmed(self._unexplained, symptom)
-        ends = {link.ends for link in confirmed if len(self._proofs(link, symptom)) >= 2}
+        needed = 2 if symptom == "loss" else 3  # busy processors cause no losses
+        ends = {link.ends for link in confirmed if proofs[link.ends] >= needed}
         if links := [link for link in self._unexplained if link.ends in ends and self._has(link, symptom)]:
             self.faults.append(Fault(symptom, "pairs", links))
             self._explain(links)
@@ -226,12 +235,8 @@ class Diagnosis:
         """Looks for racks that explain why pairs are slow in their rounds, but fast alone."""
         transfers = [each for link in self._unexplained for each in link.transfers if each.pairs > 1]
         slow = [each for each in transfers if each.rate < self.slow_rate]
-        crowded = [
-            link
-            for link in self._unexplained
-            if link.alone and link.transfers[0].pairs > 1 and link.transfers[0].rate < self.slow_rate <= link.rate
-        ]
-        if len(crowded) < 3:
+        crowded = [link for link in self._unexplained if link.crowded_rate < self.slow_rate <= link.rate]
+        if len(crowded) < 3 or len({each.round for each in slow}) < 4:
             return
         fits = ((*self._fit(racks, transfers), racks) for racks in self._possible_racks(transfers))
         errors, rate, racks = min(fits, key=lambda fit: (fit[0], len(fit[2])))
