@@ -211,18 +211,22 @@ std::vector<std::string> places_of_ranks(Communicator& world, const std::optiona
       "places");
 }
 
-bench::ModelOptions read_model(const bench::Options& options, const BenchArguments& arguments) {
-  constexpr std::string_view applicable[] = {
-      "--parameters", "--compute",      "--codec",   "--sync",  "--seconds", "--iters", "--device",
-      "--format",     "--emulate-link", "--timeout", "--ranks", "--trace",   "--config"};
+/// Checks the options of a measurement that is no collective. The first of its `own` options selects it.
+void require_only(const std::vector<std::string_view>& own, const BenchArguments& arguments) {
+  constexpr std::string_view common[] = {"--seconds", "--device", "--format", "--emulate-link",
+                                         "--timeout", "--ranks",  "--trace",  "--config"};
   for (const std::string& name : *arguments.given)
-    base::require(std::ranges::count(applicable, name) > 0,
-                  "{} has no effect with --parameters; leave it out", name);
+    base::require(std::ranges::count(own, name) + std::ranges::count(common, name) > 0,
+                  "{} has no effect with {}; leave it out", name, own.front());
+  base::require(arguments.format == "table" || arguments.format == "csv",
+                "--format {} has no columns for {}; choose table or csv", arguments.format, own.front());
+  if (!arguments.link.empty()) base::parse_link(arguments.link, "--emulate-link");
+}
+
+bench::ModelOptions read_model(const bench::Options& options, const BenchArguments& arguments) {
+  require_only({"--parameters", "--compute", "--codec", "--sync", "--iters"}, arguments);
   base::require(arguments.has("--compute"),
                 "--parameters needs the compute time of a step, such as --compute 200ms");
-  base::require(arguments.format == "table" || arguments.format == "csv",
-                "--format {} has no columns for --parameters; choose table or csv", arguments.format);
-  if (!arguments.link.empty()) base::parse_link(arguments.link, "--emulate-link");
   bench::ModelOptions model = arguments.model;
   model.compute = base::parse_time(arguments.compute, "--compute");
   model.seconds = arguments.seconds;
@@ -315,22 +319,14 @@ int run_bench(bench::Options options, const BenchArguments& arguments) {
 }
 
 int run_links(const BenchArguments& arguments) {
-  constexpr std::string_view applicable[] = {"--links",  "--seconds",      "--device",
-                                             "--format", "--emulate-link", "--timeout",
-                                             "--ranks",  "--trace",        "--config"};
-  for (const std::string& name : *arguments.given)
-    base::require(std::ranges::count(applicable, name) > 0, "{} has no effect with --links; leave it out",
-                  name);
-  const bool as_csv = arguments.format == "csv";
-  base::require(as_csv || !arguments.has("--format"),
-                "--links has no format {}, only csv; leave out --format for a table", arguments.format);
+  require_only({"--links"}, arguments);
   Session session({.emulate_link = arguments.link});
   Communicator& world = session.world();
   if (arguments.timeout > 0) world.set_timeout(static_cast<double>(arguments.timeout));
   if (arguments.device == "cuda" && world.rank() == 0)
     fmt::print(stderr, "tutti: note: --links sends from host memory; GPU buffers may take a faster path\n");
   const Seconds budget(arguments.seconds > 0 ? arguments.seconds : 45);
-  const std::string text = bench::report_links(world, base::SteadyClock(), budget, as_csv);
+  const std::string text = bench::report_links(world, base::SteadyClock(), budget, arguments.format == "csv");
   if (world.rank() == 0) fmt::print("{}", text);
   return 0;
 }

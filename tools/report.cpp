@@ -50,8 +50,8 @@ Subcommand describe_report() {
   return {
       .options =
           {{"INPUT...", &o->inputs, "",
-            "Read these folders of runs, traces, results of tutti bench --format json or csv, and CSV "
-            "files of the scripts for scaling and comparison"},
+            "Read these folders of runs, traces, results of tutti bench --format json or csv, logs of "
+            "nccl-tests, and CSV files of the scripts for scaling and comparison"},
            {"--output", &o->output, "FILE", "Write the page to this file"},
            {"--figures", &o->figures, "FOLDER", "Also write each plot to a file in this folder"},
            {"--format", &o->format, "svg|png", "Choose the format of these files"},

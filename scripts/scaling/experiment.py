@@ -11,7 +11,7 @@ import time
 from typing import NamedTuple
 
 import user_command
-from measuring.command_line import Stopped, options_in, words
+from measuring.command_line import Failure, Stopped, options_in, words
 from measuring.results import bench_rows, csv_lines, group_by, json_in
 from plan import ALGORITHMS, TRAINING_VARIANTS, counted, is_allreduce
 
@@ -65,6 +65,7 @@ class Experiment:
         self.start_seconds = 0.0  # the longest time of `tutti info`
         self.deadline = math.inf  # on the monotonic clock
         self.model = None
+        self.has_library = True  # until `tutti bench` has refused to compare with it
 
     def launch(self, ranks, command, timeout=math.inf):
         start = self.cluster.launch_command(ranks, self.cluster.hosts_for(ranks))
@@ -119,6 +120,7 @@ class Experiment:
             "MPI": info["MPI"],
             "launcher": f"{options.launcher} {options.launcher_args}",
             "hosts": " ".join(host.name for host in hosts) or socket.gethostname(),
+            "hostfile": options.hostfile or "",
             "slots": " ".join(str(host.slots) for host in hosts),
             "device": options.device,
             "bench": options.bench,
@@ -179,17 +181,12 @@ class Experiment:
 
     def comparisons(self, job):
         """Returns the options that add the site's library and the limit of the memory, where they apply."""
-        info, given = self.info(job.ranks), options_in(self.options.bench)
-        if self.options.device == "cuda":
-            return ["--compare", "nccl"] if info["NCCL"][:1].isdigit() else []
-        if "--emulate-link" in given or "TUTTI_EMULATE_LINK" in os.environ:
-            return []
-        mpi_lacks_type = re.search("16|half", given.get("-d", "") + given.get("--datatype", ""))
-        has_mpi = info["MPI"] != "none" and not mpi_lacks_type
+        info, on_cpu = self.info(job.ranks), self.options.device == "cpu"
+        is_emulated = "--emulate-link" in options_in(self.options.bench)
         in_memory = len(ranks_by_host(info)) == 1 and info["paths"].startswith("shared memory")
-        return (["--compare", "mpi"] if has_mpi else []) + (
-            ["--limit"] if in_memory and is_allreduce(self.options.bench) else []
-        )
+        has_limit = on_cpu and in_memory and not is_emulated and is_allreduce(self.options.bench)
+        library = ["--compare", "mpi" if on_cpu else "nccl"] if self.has_library else []
+        return library + (["--limit"] if has_limit else [])
 
     def measure_collective(self, job, timetable):
         prefix = []
@@ -202,7 +199,16 @@ class Experiment:
         # Of an option that is given twice, tutti takes the last value, so the user can replace these sizes.
         arguments = ["-b", "1K", "-e", "auto", "-f", 4, *variant, *words(self.options.bench)]
         has_sizes = options_in(self.options.bench).keys() & {"-b", "--minbytes", "-n", "--iters"}
-        result = self.bench(job, timetable, arguments, prefix, may_be_long=has_sizes)
+        try:
+            result = self.bench(job, timetable, arguments, prefix, may_be_long=has_sizes)
+        except Failure as failure:
+            # For example, the job has no MPI, or MPI lacks the type.
+            refusal = re.search(r"^tutti: error.*?: (--compare.*)", str(failure), re.MULTILINE)
+            if not refusal or not self.has_library:
+                raise
+            self.has_library = False
+            self.runner.progress.print(f"tutti is measured alone, since it cannot use {refusal[1]}")
+            return self.measure_collective(job, timetable)
         names = {"size": "bytes", "time_us": "median_us", "library": "mpi_library", "library_us": "mpi_us"}
         names |= {name: name for name in ("p1_us", "p99_us", "busbw_GBps", "min_link_bytes", "limit_us")}
         rows = bench_rows(result.output)

@@ -14,7 +14,7 @@ TRAINING_VARIANTS = {"dense": [], "int8": ["--codec", "int8"], "local": ["--sync
 DEFAULT_SECONDS, MIN_SECONDS, MAX_SECONDS = 8.0, 1.0, 60.0
 LINKS_SHARE = 6  # the links get as much time as this many other jobs
 MARGIN = 1.25  # for allocating buffers, for a last sample, and for starts that are slower than the first
-REPORT_SECONDS = 20  # half of them for predictions
+REPORT_SECONDS = 30  # a third of them for predictions
 
 
 class Job(NamedTuple):

@@ -10,7 +10,7 @@ from result_file import HEADER, line_of
 
 FURTHER = (4, 16, 64)  # multiples of the most ranks
 MAX_RANKS = 16384  # a larger prediction takes many seconds
-LAYERS = 50
+LAYERS = 64  # as in src/bench/synthetic_model.cpp
 # Options of tutti bench that change only how it measures. With any other, it measures another call.
 NEUTRAL_BENCH_OPTIONS = set(
     "-b --minbytes -e --maxbytes -f --stepfactor -n --iters -w --warmup_iters -c --check".split()

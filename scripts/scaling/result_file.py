@@ -112,7 +112,7 @@ class ResultFile:
             found, self.rows = read(self.path)
             difference = [f"  in the file: {line}" for line in found if line not in self.comments]
             difference += [f"  now:         {line}" for line in self.comments if line not in found]
-            only_hosts = all(" # hosts:" in line for line in difference)
+            only_hosts = all(re.search(" # host(s|file):", line) for line in difference)
             if difference and not (only_hosts and on_any_hosts):
                 advice = "add --any-hosts if all nodes are alike" if only_hosts else "use its settings"
                 raise Failure(

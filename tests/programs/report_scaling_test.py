@@ -378,3 +378,10 @@ def test_the_page_begins_with_the_verdict_and_escapes_names():
     page = Path("report.html").read_text()
     places = [page.index(text) for text in ("The links were not", "Findings", "<pre>tutti train", "<img ")]
     assert places == sorted(places) and "<i>" not in page
+
+
+def test_a_run_of_only_the_links_is_judged_and_compared(capsys):
+    measured(name="old")
+    Path(measured(fault=SLOW_HOST)).write_text(f"{HEADER}\n")
+    assert main(["s.csv", "--baseline", "old.csv"]) == 3
+    assert "Host h3 is slow" in capsys.readouterr().out.splitlines()[0]

@@ -71,12 +71,12 @@ def fakes(folder):
         read -ra places <<<"${LAYOUT:-${PLACES:-}}"
         echo 'a warning, of the launcher'
         case $* in
-          ${FAILING:-none}) echo 'tutti: error: out of memory, sorry'; exit 1 ;;
+          ${FAILING:-none}) echo "tutti: error: ${ERROR:-out of memory, sorry}"; exit 1 ;;
           --version) echo tutti 1 ;;
           info*) layout=
             for ((r = 0; r < RANKS; ++r)); do layout+=',{"rank":'$r',"host":"'${places[r]:-h}'"}'; done
-            printf '%s\n' '{' '"version":"1","build":"Release","NCCL":"2.28","paths":"shared memory",' \
-              '"MPI":"'${MPI:-Some}'","ranks":'${FOUND_RANKS:-$RANKS}',"layout":['${layout#,}'],"links":{},' \
+            printf '%s\n' '{' '"version":"1","build":"Release","paths":"shared memory",' \
+              '"MPI":"Some","ranks":'${FOUND_RANKS:-$RANKS}',"layout":['${layout#,}'],"links":{},' \
               '"memory limit":{"available":'${MEMORY:-1e12}'},' \
               '"variables set":{"TUTTI_BUILD":"'$TUTTI_BUILD'"'${SETTING:-}'}' '}' ;;
           *--links*) printf '%s\n' sender,receiver,latency_us,GBps "a,b,20,${RATE:-1.25}" ;;
@@ -182,7 +182,7 @@ def test_a_dry_run_of_a_large_cluster_starts_nothing():
 @pytest.mark.long("programs")
 def test_a_time_budget_ends_a_command_and_keeps_the_rest():
     command = ["--kinds", "command-weak", "--", "sh", "-c", "[ {ranks} = 1 ] || sleep 600"]
-    output = run(*FAKE, "--ranks", "1 2 3", "--time-budget", "30s", *command)
+    output = run(*FAKE, "--ranks", "1 2 3", "--time-budget", "40s", *command)
     assert "1 job measured, 0 were there, 2 beyond the time budget" in output
     assert column("ranks", "skipped") == ["2", "3"]
 
@@ -209,8 +209,8 @@ def test_only_the_default_model_shrinks_to_fit(env, options, parameters, compute
     "options, env, expected",
     [
         ([], {}, "-f 4 --compare mpi --limit\n"),
-        ([], {"MPI": "none"}, "-f 4 --limit\n"),
-        (["--bench", "-d bf16"], {}, "-f 4 --limit -d bf16\n"),
+        ([], {"FAILING": "*--compare*", "ERROR": "--compare mpi: no MPI"}, "-f 4 --limit\n"),
+        (["--device", "cuda"], {"FAILING": "*nccl*", "ERROR": "--compare nccl: no NCCL"}, "-f 4\n"),
         (["--bench", "all_gather_perf"], {}, "-f 4 --compare mpi all_gather_perf\n"),
         (["--device", "cuda"], {}, "-f 4 --compare nccl\n-n 2 env NCCL_ALGO=Ring "),
     ],
@@ -254,11 +254,11 @@ def test_other_experiments_and_damaged_files_are_refused():
     assert_refused("now:         # command: true", *FAKE, *SMALL, "--kinds", "command-weak", "--", "true")
     run(*FAKE, *SMALL, env={"TUTTI_BUILD": "/another/folder"})
     for content, text in [
-        (whole.replace("p1_us", "other_us"), "scaling.csv:10: expected the header"),
-        (whole + "bench,ring,1,3,vm\n", "scaling.csv:21: 5 columns where 17 are expected"),
-        (whole.replace(",1000,", ",,"), "scaling.csv:11: could not convert"),
-        (whole + whole.splitlines()[10] + "\n", "scaling.csv:21: a second row of bench selected"),
-        (whole[:-2], "scaling.csv:20: the last line is cut"),
+        (whole.replace("p1_us", "other_us"), "scaling.csv:11: expected the header"),
+        (whole + "bench,ring,1,3,vm\n", "scaling.csv:22: 5 columns where 17 are expected"),
+        (whole.replace(",1000,", ",,"), "scaling.csv:12: could not convert"),
+        (whole + whole.splitlines()[11] + "\n", "scaling.csv:22: a second row of bench selected"),
+        (whole[:-2], "scaling.csv:21: the last line is cut"),
     ]:
         Path("scaling.csv").write_text(content)
         assert_refused(text, *FAKE, *SMALL)
@@ -313,7 +313,7 @@ def test_ranks_in_other_places_than_planned_are_refused():
     [
         ("printed no times", ["--kinds", "bench"], {"NO_ROWS": "1"}),
         ("there is nothing to measure", ["--kinds", "links"], {}),
-        ("but one job and the report need", ["--time-budget", "19s"], {}),
+        ("but one job and the report need", ["--time-budget", "29s"], {}),
         (
             "printed nothing like 'took {s}'",
             ["--kinds", "command-weak", "--time-from", "took {s}", "--", "echo", "5"],

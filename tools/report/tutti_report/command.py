@@ -33,8 +33,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         metavar="INPUT",
         nargs="+",
         type=Path,
-        help="read these folders of runs, traces, results of tutti bench --format json or csv, and CSV files "
-        "of the scripts for scaling and comparison",
+        help="read these folders of runs, traces, results of tutti bench --format json or csv, logs of "
+        "nccl-tests, and CSV files of the scripts for scaling and comparison",
     )
     parser.add_argument(
         "--output",

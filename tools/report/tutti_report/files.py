@@ -87,11 +87,13 @@ def columns_of(header: str) -> tuple[str, list[str]]:
     return delimiter, [name.strip('"') for name in header.strip().split(delimiter)]
 
 
-def csv_rows(path: Path, convert: Callable[[Record], Item], columns: Sequence[str] = ()) -> list[Item]:
+def csv_rows(
+    path: Path, convert: Callable[[Record], Item], columns: Sequence[str] = (), may_be_empty: bool = False
+) -> list[Item]:
     """Returns convert(row) for each row, which is a dict.
 
     Skips comments and repeated headers. Raises InputError if the header lacks one of `columns`, if the
-    last line is truncated, or if there is no row.
+    last line is truncated, or if there is no row and not `may_be_empty`.
     """
     with open_text(path) as file:
         lines = [
@@ -116,7 +118,7 @@ def csv_rows(path: Path, convert: Callable[[Record], Item], columns: Sequence[st
                     f"{path}:{line_number}: {len(values)} columns where {len(names)} are expected"
                 )
             rows.append(convert(dict(zip(names, values))))
-    if not rows:
+    if not rows and not (lines and may_be_empty):
         raise InputError(f"'{path}' has no rows: nothing was measured")
     line_number, line = lines[-1]
     if not line.endswith("\n"):

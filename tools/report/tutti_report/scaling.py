@@ -316,7 +316,7 @@ def row_of(record: Record) -> Row | Gap:
 
 
 def read_file(path: Path, name: str, network: Network | None = None) -> ScalingRun:
-    rows = csv_rows(path, row_of, COLUMNS)
+    rows = csv_rows(path, row_of, COLUMNS, may_be_empty=network is not None)
     with open_text(path) as file:
         comments = {
             key: text.strip() for key, text in re.findall(r"^# (\w+):(.*)", file.read(), re.MULTILINE)

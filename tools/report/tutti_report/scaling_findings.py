@@ -219,7 +219,7 @@ def workload_clause(workload: Workload) -> str:
 
 def verdict_of(run: ScalingRun) -> list[str]:
     """Returns the clauses of one sentence."""
-    if not run.results and not run.gaps:
+    if not run.results and not run.gaps and not run.network:
         return ["Nothing was measured: these are the predictions of a model"]
     clauses = [links_clause(run)]
     if lost := dict.fromkeys(host for gap in run.gaps_of("lost") for host in gap.hosts):
@@ -313,6 +313,10 @@ def tuning_setting(run: ScalingRun) -> Iterator[Setting]:
     slow, fast = max(pairs, key=lambda pair: (pair[0].case.shape, pair[0].time / pair[1].time))
     shape = slow.case.shape
     launcher = run.comments.get("launcher", "mpirun")
+    if launcher.startswith("srun"):
+        launcher += f" --nodes {shape.hosts}"
+    elif hostfile := run.comments.get("hostfile"):
+        launcher += f" --hostfile {shlex.quote(hostfile)}"
     largest = selected[shape][-1].case.size
     yield Setting(
         run.name,

@@ -30,8 +30,8 @@ struct Job {
   CodecCost int4 = {};
   CodecCost sparse = {};  ///< see planned_sparse_codec
   double rails = 1;       ///< the ranks of a sender that can share the work of a codec
-  double bytes_per_rail =
-      1;  ///< an exchange takes one rail for each so many encoded bytes; see reducer::Chunker
+  /// The encoded bytes that an exchange needs for each rail that it takes; see reducer::Chunker.
+  double bytes_per_rail = 1;
   /// False once ranks have taken a local step: their optimizers then differ, and tutti may not know all of
   /// their state. Also false if bsp has proved to be too slow.
   bool may_use_bsp = true;
