@@ -4,7 +4,7 @@ import itertools
 import os
 import re
 import shlex
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from measuring.command_line import Failure, words
 from measuring.jobs import mpirun
@@ -16,7 +16,7 @@ PROBES_AT_ONCE = 64  # each is a launcher on this machine
 class Host:
     name: str  # as the launcher knows it
     slots: int = 0
-    lines: list[str] = field(default_factory=list)  # of a host file
+    settings: str = ""  # the rest of its line in a host file, such as port=22
 
 
 def read_hostfile(path):
@@ -32,16 +32,16 @@ def read_hostfile(path):
     for number, line in enumerate(lines, 1):
         if not line:
             continue
-        name, slots = line.split()[0], "1"
+        name, *settings = re.sub(r"\s*=\s*", "=", line).split()
+        counts = [word for word in settings if re.match("(max.)?(slots|cpu|count)(.max)?=", word)]
+        slots = min(counts, key=lambda word: "max" in word, default="=1").partition("=")[2]
         if name.count(":") == 1:  # an IPv6 address has more
             name, slots = name.split(":")
-        elif match := re.search(r"\s(?:slots|cpu|count)\s*=\s*(\S*)", line):
-            slots = match[1]
         if not re.fullmatch("[1-9][0-9]*", slots):
             raise Failure(f"{path}:{number}: '{slots}' slots; expected a line such as 'node1 slots=4'")
         host = hosts.setdefault(name, Host(name))
         host.slots += int(slots)
-        host.lines.append(line)
+        host.settings = "".join(f" {word}" for word in settings if word not in counts)
     if not hosts:
         raise Failure(f"--hostfile '{path}' has no host; expected lines such as 'node1 slots=4'")
     return list(hosts.values())
@@ -61,7 +61,7 @@ def read_allocation(runner):
             f"the Slurm job has the nodes {nodes}, but SLURM_TASKS_PER_NODE is '{tasks}'; "
             "run this script under sbatch or salloc, not under srun"
         )
-    return [Host(name, count, [name] * count) for name, count in zip(names, slots)]
+    return [Host(name, count) for name, count in zip(names, slots)]
 
 
 def doubling_to(limit):
@@ -124,8 +124,9 @@ class Cluster:
                 *more,
             ]
         file = self.folder / f"{len(hosts)}-hosts-from-{self.hosts.index(hosts[0])}"
-        file.write_text("".join(f"{line}\n" for host in hosts for line in host.lines))
-        # Open MPI would give a line without a number a slot for each core. Intel MPI ignores the numbers of
+        # A line for each slot is the one notation that all launchers read.
+        file.write_text("".join(f"{host.name}{host.settings}\n" * host.slots for host in hosts))
+        # Open MPI would give a host with one line a slot for each core. Intel MPI ignores the slots of
         # a -hostfile, but all launchers follow those of a -machinefile.
         one_slot = ["OMPI_MCA_orte_set_default_slots=1", "PRTE_MCA_prte_set_default_slots=1"]
         return ["env", *one_slot, *start, "-machinefile", file, *more]

@@ -104,7 +104,9 @@ class Timetable:
         if budget is not None and shares:
             fitting = ((budget - REPORT_SECONDS) / MARGIN - starts) / shares
             has_commands = not all(map(share_of, jobs))  # which get the rest of the time
-            self.unit = min(max(fitting, MIN_SECONDS), DEFAULT_SECONDS if has_commands else MAX_SECONDS)
+            # Where starts are slow, a few sound measurements are worth more than many short ones.
+            shortest = max(MIN_SECONDS, min(start_seconds, DEFAULT_SECONDS) / 2)
+            self.unit = min(max(fitting, shortest), DEFAULT_SECONDS if has_commands else MAX_SECONDS)
         self.total_seconds = MARGIN * (starts + shares * self.unit) + REPORT_SECONDS
         if budget is not None and jobs and budget < (least := min(map(self.expected, jobs)) + REPORT_SECONDS):
             raise Failure(

@@ -119,6 +119,8 @@ class ResultFile:
                     f"'{self.path}' belongs to another experiment; choose another --output, or {advice}:\n"
                     + "\n".join(difference)
                 )
+            if any(" # hosts:" in line for line in difference):
+                self.links_path.unlink(missing_ok=True)  # they say nothing about the new hosts
         else:
             self.links_path.unlink(missing_ok=True)
             self.model_path.unlink(missing_ok=True)

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <utility>
 
@@ -161,7 +162,7 @@ class LinkSurvey {
     }
   }
 
-  /// Most pairs may cross a thin uplink, but the best pair of most nodes is healthy.
+  /// Most pairs may cross a thin uplink, and most nodes may be slow. The best quarter is healthy.
   BestResults typical() const {
     std::map<Rank, BestResults> of_nodes;
     for (const LinkRound& round : rounds_) {
@@ -175,7 +176,9 @@ class LinkSurvey {
       rates.push_back(best.rate);
       latencies.push_back(best.latency.count());
     }
-    return {upper_median_of(rates), Seconds(upper_median_of(latencies))};
+    std::ranges::sort(rates, std::greater());
+    const std::size_t place = std::min((rates.size() - 1) / 2, std::max<std::size_t>(2, rates.size() / 4));
+    return {rates[place], Seconds(upper_median_of(latencies))};
   }
 
   void repeat_slow_rounds() {

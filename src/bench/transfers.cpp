@@ -1,6 +1,7 @@
 #include "bench/transfers.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <fstream>
@@ -110,24 +111,15 @@ void send_at_full_rate(StreamEnd& end, const base::Clock& clock, Seconds duratio
   });
 }
 
-/// Counts from the last arrival of the warm-up to the first arrival after `duration`. Later messages may have
-/// a shared link to themselves.
-double rate_of_arrivals(StreamEnd& end, const base::Clock& clock, Seconds duration) {
+double receive_at_full_rate(StreamEnd& end, const base::Clock& clock, Seconds duration) {
   const Seconds begin = clock.now();
-  Seconds first{};
-  Seconds last{};
-  std::size_t bytes = 0;
+  std::vector<Arrival> arrivals;
+  double bytes = 0;
   end.receive([&](std::size_t size) {
-    if (last >= duration) return;
-    if (last < duration / 3) {
-      first = last;
-      bytes = 0;
-    }
-    last = clock.now() - begin;
-    bytes += size;
+    bytes += static_cast<double>(size);
+    arrivals.push_back({clock.now() - begin, bytes});
   });
-  // A stream that has stalled during the warm-up must not count with the gap between two messages.
-  return static_cast<double>(bytes) / std::max(last - first, duration / 2).count();
+  return sustained_rate(arrivals, duration);
 }
 
 TcpCounters read_tcp_counters() {
@@ -159,6 +151,28 @@ TcpCounters send_paced(StreamEnd& end, const base::Clock& clock, Seconds duratio
 
 }  // namespace
 
+// Messages complete late and in bunches, as with the rendezvous of MPI, but never early. So the upper convex
+// hull of the arrivals follows what the link has carried.
+double sustained_rate(std::span<const Arrival> arrivals, Seconds duration) {
+  const auto between = [](const Arrival& a, const Arrival& b, Seconds time) {
+    return b.time > a.time ? std::lerp(a.bytes, b.bytes, (time - a.time) / (b.time - a.time)) : b.bytes;
+  };
+  std::vector<Arrival> hull(1);
+  for (const Arrival& next : arrivals) {
+    if (next.time < duration / 3 && &next != &arrivals.back()) hull.clear();  // the warm-up
+    while (hull.size() > 1 && hull.back().bytes <= between(hull[hull.size() - 2], next, hull.back().time))
+      hull.pop_back();
+    hull.push_back(next);
+  }
+  if (hull.size() < 2) return 0;
+  // The first point may itself be late.
+  const Seconds start = hull.front().time + (hull.back().time - hull.front().time) / 4;
+  const auto after = std::ranges::lower_bound(hull.begin() + 1, hull.end() - 1, start, {}, &Arrival::time);
+  const double bytes = hull.back().bytes - between(*(after - 1), *after, start);
+  // A stream that has stalled during the warm-up must not count with the gap between two messages.
+  return bytes / std::max(hull.back().time - start, duration / 3).count();
+}
+
 void measure_latencies(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
                        Seconds duration) {
   std::optional<StreamEnd> end = own_stream_end(world, transfers);
@@ -175,7 +189,7 @@ void measure_rates(Communicator& world, const base::Clock& clock, std::span<Tran
   std::optional<StreamEnd> end = own_stream_end(world, transfers);
   world.barrier();
   if (end && end->is_sender) send_at_full_rate(*end, clock, duration, transfers[end->transfer].streams);
-  const double rate = end && !end->is_sender ? rate_of_arrivals(*end, clock, duration) : 0;
+  const double rate = end && !end->is_sender ? receive_at_full_rate(*end, clock, duration) : 0;
   const std::vector<double> rates = sum_over_streams(world, transfers.size(), end, rate);
   for (std::size_t i = 0; i < transfers.size(); ++i) transfers[i].bytes_per_second = rates[i];
 }

@@ -46,4 +46,14 @@ struct TcpCounters {
 /// Parses the text of /proc/net/snmp followed by /proc/net/netstat. Missing counters are 0.
 TcpCounters parse_tcp_counters(std::istream& text);
 
+/// The bytes of a stream that have been received until a time, which counts from its start.
+struct Arrival {
+  Seconds time{};
+  double bytes = 0;
+};
+
+/// Returns the bytes per second of a stream that was sent for `duration`, after its warm-up. `arrivals` has
+/// an entry for each message, in their order.
+double sustained_rate(std::span<const Arrival> arrivals, Seconds duration);
+
 }  // namespace tutti::bench

@@ -85,7 +85,7 @@ def test_the_only_finding_names_the_planted_fault(name):
 @pytest.mark.parametrize("launcher", ["none", pytest.param("mpirun", marks=pytest.mark.mpi("openmpi"))])
 def test_the_rates_are_those_of_iperf3(launcher):
     with Hosts("2+2+1") as hosts:
-        for host, megabits in zip(hosts.numbers, (10, 100, 1000)):
+        for host, megabits in zip(hosts.numbers, (10, 50, 1000)):
             shape(hosts, host, "net0", megabits)
         network = network_of(
             [hosts.start_mpirun(*LINKS)] if launcher == "mpirun" else hosts.start_ranks(*LINKS)

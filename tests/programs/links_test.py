@@ -14,6 +14,12 @@ HALVES = r"The uplink between the 2 racks \(h1, h2, h3 and h4\) and \(h5, h6, h7
 MIXED = r"The uplink between the 2 racks \(h1, h4, h6 and h7\) and \(h2, h3, h5 and h8\) is "
 EIGHT_RACKS = "".join(16 * letter for letter in "ABCDEFGH")
 UNEQUAL_RACKS = "".join(size * letter for letter, size in zip("ABCDEF", (9, 30, 17, 25, 31, 16)))
+
+
+def first_hosts(count, rate):
+    return {pair: rate for number in range(1, count + 1) for pair in both(f"h{number}", rate)}
+
+
 CASES = {
     "healthy": (Cluster(8),),
     "two healthy": (Cluster(2),),
@@ -58,6 +64,19 @@ CASES = {
         Cluster(8, racks="AAAABBBB", uplink=1000, slow={("h2", "*"): 50}),
         "Host h2 is slow when sending",
         HALVES + "too thin",
+    ),
+    "one of four rails": (
+        Cluster(128, slow=both("h77", 770), noise=0.01),
+        "Host h77 is slow: 7.. .* of 9.. ",
+    ),
+    "half slow": (Cluster(8, slow=first_hosts(4, 100)), "Hosts h1, h2, h3 and h4 are slow:"),
+    "most slow": (Cluster(8, slow=first_hosts(5, 500)), "Hosts h1, h2, h3, h4 and h5 are slow:"),
+    "most of many slow": (Cluster(128, slow=first_hosts(70, 500)), "Hosts h1, .* and 65 more are slow:"),
+    "one much slower": (Cluster(16, slow=first_hosts(3, 700) | both("h12", 10)), ".* and h12 has only"),
+    "many, shared, slow": (
+        Cluster(128, racks=EIGHT_RACKS, uplink=4000, slow=both("h77", 300)),
+        "The uplink between the 8 racks",
+        "Host h77 is slow",
     ),
     "many slow": (
         Cluster(128, slow={(f"h{number}", "*"): 400 for number in range(4, 128, 5)}),
@@ -141,7 +160,7 @@ def test_the_report_reads_what_the_program_writes(tutti):
 
 @pytest.mark.parametrize(
     ("options", "error"),
-    [("", "all ranks are on one host"), ("-e 1M", "--maxbytes has no effect"), ("--format osu", "only csv")],
+    [("", "all ranks are on one host"), ("-e 1M", "--maxbytes has no effect"), ("--format osu", "choose table or csv")],
 )
 def test_the_program_rejects_what_it_cannot_measure(tutti, options, error):
     assert error in tutti(f"bench --links {options}", status=2)

@@ -12,7 +12,7 @@ import pytest
 import simulated_links
 from programs import ROOT, TUTTI, run
 from simulated_cluster import HEADER, Cluster, line_of
-from tutti_report.command import main
+from tutti_report.command import lines_of, main
 from tutti_report.files import InputError
 from tutti_report.inputs import analyze
 
@@ -385,3 +385,42 @@ def test_a_run_of_only_the_links_is_judged_and_compared(capsys):
     Path(measured(fault=SLOW_HOST)).write_text(f"{HEADER}\n")
     assert main(["s.csv", "--baseline", "old.csv"]) == 3
     assert "Host h3 is slow" in capsys.readouterr().out.splitlines()[0]
+
+
+SLOW_PAIR = simulated_links.both("h1", 5000, "h2")
+
+
+@pytest.mark.parametrize(
+    "change, is_worse",
+    [
+        (dict(lossy=simulated_links.both("h3", 0.03)), True),
+        (dict(slow=SLOW_PAIR | simulated_links.both("h5", 100, "h7")), True),
+        (dict(count=5), True),
+        (dict(latency_us=40), True),
+        (dict(latency_us=24), False),
+    ],
+)
+def test_new_faults_of_the_links_are_worse_than_the_baseline(change, is_worse):
+    old, new = measured(name="old", fault=dict(slow=SLOW_PAIR)), measured()
+    simulated_links.Cluster(**dict(count=8, rate=1e4, latency_us=20, slow=SLOW_PAIR) | change).write(
+        "s.links.csv"
+    )
+    assert analyze([new], old, 0.1).is_worse == is_worse
+
+
+def test_a_run_with_sites_has_the_limit_of_its_uplink_and_is_not_told_to_declare_them():
+    row = dict(kind="bench", variant="selected", ranks=8, hosts=HEALTHY.places(8, 8), size=64 * MIB)
+    path = measured(fault=TWO_RACKS)
+    path.write_text(HEADER + line_of(**row, time_us=64 * MIB / 125, min_link_bytes=64 * MIB))
+    report = analyze([path])
+    assert "reaches 100 %" in next(lines_of(report)) and not pasted(report)
+
+
+def test_a_small_fault_does_not_hide_a_slow_collective():
+    late = dict(late=simulated_links.both("h3", 300))
+    report = report_on(fault=late, factor=lambda row: 10 if row["ranks"] > 8 else 1)
+    assert re.match("Host h3 has a high latency.*;Allreduce on ", ";".join(titles(report)))
+
+
+def test_the_verdict_names_a_base_other_than_one_node():
+    assert "relative to dense on 2 hosts" in next(lines_of(report_on(factor=lambda row: row["ranks"] > 4)))

@@ -56,13 +56,14 @@ def fakes(folder):
         shift 2
         while [[ $1 == -* ]]; do
           case $1 in
-            -machinefile) shift; while IFS=' :' read -r h n _; do n=${n:-1}; add $h ${n#*=}; done <$1 ;;
+            -machinefile) shift; PLACES=" $(echo $(<$1))" ;;
             --nodelist=*) nodes=${1#*=} ;;
             --ntasks-per-node=*) for h in ${nodes//,/ }; do add $h ${1#*=}; done ;;
           esac
           shift
         done
         if [[ "$PLACES " =~ \ (${DEAD:-none})\  && ${#calls[@]} -ge ${DEATH:-0} ]]; then exit 255; fi
+        unset NCCL_IB_HCA  # as ssh does
         exec "$@" """,
     )
     write_program(
@@ -143,7 +144,9 @@ def test_killed_runs_continue_and_have_each_job_once(folder):
 
 
 def test_the_default_sweep_fills_a_host_and_then_takes_whole_hosts():
-    Path("hosts").write_text("# three notations\na slots=3 max_slots=9\n\nb:2\nc  # slots=7\nd\nc\ne:4\n")
+    Path("hosts").write_text(
+        "# three notations\na slots=3 max_slots=9\n\nb:2\nc  # slots=7\nd\nc\ne max_slots=4\n"
+    )
     output = run(*FAKE, "--hostfile", "hosts")
     assert output.startswith("28 jobs on 1, 2, 3, 5, 8, 12 ranks of 5 hosts.\n")
     assert column("hosts", "bench") == [
@@ -269,7 +272,12 @@ def test_a_run_continues_on_other_hosts_only_if_they_are_alike():
     assert_refused("add --any-hosts", *on_hosts("cd"), *SELECTED)
     assert_refused("# slots: 2 2", *on_hosts("cd", 2), *SELECTED, "--any-hosts")
     run(*on_hosts("cd"), *SELECTED, "--any-hosts", "--repeats", 2)
-    assert column("hosts", "bench") == ["a=0;b=1", "c=0;d=1"]
+    assert column("hosts", "bench") == ["a=0;b=1", "c=0;d=1"] and text_of("calls").count("--links") == 2
+
+
+def test_the_settings_of_the_network_reach_all_hosts():
+    command = ["--kinds", "command-weak", "--", "sh", "-c", '[ "$NCCL_IB_HCA" = "mlx5 0" ]']
+    run(*on_hosts("ab"), *ONCE, *command, env={"NCCL_IB_HCA": "mlx5 0"})
 
 
 def test_a_launcher_may_place_the_ranks_itself():
@@ -494,6 +502,8 @@ def test_the_report_comes_last_and_decides_on_the_baseline():
     assert re.search("install matplotlib\n.*all results are in 'a.b.csv'", run(*broken, *options))
     compared = [*ONCE, *SELECTED, "--baseline", "a.b.csv", "--tolerance", "5%"]
     run(*broken, *compared, status=1)
+    assert_refused("'scaling.csv' is complete", *broken, *compared)
+    Path("scaling.csv").unlink()
     assert "--baseline a.b.csv --tolerance 5" in run(*with_report("echo $*; exit 3"), *compared, status=3)
     assert_refused("is also the output", *broken, *compared, "--output", "a.b.csv")
     assert_refused("launcher:2: expected the header", *broken, "--baseline", "launcher")

@@ -46,6 +46,23 @@ struct SurveyedLinks {
 
 }  // namespace
 
+TEST_CASE("neither a burst, a slow start nor bunches of messages change the rate of a stream") {
+  // The link carries a message of 1,000 bytes in each millisecond, after a head start or a delay.
+  for (const int head_start : {0, 100, -100}) {
+    for (const int bunch : {1, 7, 90, 160}) {
+      if (head_start < 0 && bunch > 7) continue;  // nothing would arrive during the warm-up
+      std::vector<tutti::bench::Arrival> arrivals;
+      for (int message = 1; message <= 500 + head_start; ++message) {
+        const int completed_with = std::min(500 + head_start, (message + bunch - 1) / bunch * bunch);
+        arrivals.push_back({tutti::Seconds(1e-3 * std::max(0, completed_with - head_start)), 1e3 * message});
+      }
+      CAPTURE(head_start, bunch);
+      const double rate = tutti::bench::sustained_rate(arrivals, tutti::Seconds(0.4));
+      CHECK(std::abs(rate - 1e6) < 1e4);
+    }
+  }
+}
+
 TEST_CASE("links are measured between all pairs, or with several partners for each node") {
   for (const std::size_t nodes : {2U, 3U, 4U, 7U, 8U, 12U, 33U, 128U, 1001U}) {
     const SurveyedLinks survey(std::vector<Rank>(nodes, 1), [](bench::Transfer&) {});

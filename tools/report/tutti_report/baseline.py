@@ -7,11 +7,13 @@ from statistics import median
 
 from .content import FAILURE, Finding, Section, Table, bit_rate, counted, duration, listed, size
 from .files import InputError, grouped
+from .link_faults import Fault
 from .links import Network, natural_order
 from .scaling import BENCH, SELECTED, Case, Result, ScalingRun, large
 
 SMALL_BYTES = 64 << 10  # smaller messages are compared apart from the medium ones
 MIN_SIZES = 3  # of a range of small or medium sizes, so that its median ignores one noisy size
+NOISY_LATENCY = 1.5  # factor by which the latency of the links must rise to be compared
 SAME_COMPUTE = 0.05  # relative difference of the compute times of two trainings that can be compared
 
 
@@ -53,16 +55,26 @@ def link_changes(new: Network, old: Network) -> Iterator[Change]:
     )
     before = old.latency_us(old.hosts)
     now = new.latency_us(new.hosts)
-    if before:
+    # A latency of microseconds varies with the sleep states of the processors.
+    if before and not before < now < NOISY_LATENCY * before:
         yield Change("the latency of the links", duration(before), duration(now), now / before)
+    if len(new.hosts) < len(old.hosts):
+        yield Change("the number of hosts", str(len(old.hosts)), str(len(new.hosts)), math.inf)
     # Packet loss and single pairs do not show in the figures above.
-    known = [(cause.fault.symptom, cause.fault.place, cause.fault.hosts) for cause in old.causes]
+    known = {(cause.fault.symptom, part) for cause in old.causes for part in parts_of(cause.fault)}
     for cause in new.causes:
-        if (cause.fault.symptom, cause.fault.place, cause.fault.hosts) not in known:
-            ends = cause.fault.hosts or {host for link in cause.fault.links for host in link.ends}
-            hosts = listed(sorted(ends, key=natural_order), 3)
-            subject = "the uplinks" if "uplink" in cause.fault.place else f"the links of {hosts}"
-            yield Change(subject, "healthy", "faulty", 1 / max(1 - cause.finding.cost, 1e-6))
+        fault = cause.fault
+        if parts := [part for part in parts_of(fault) if (fault.symptom, part) not in known]:
+            # Losses stall collectives even where they leave the rate as it was.
+            ratio = math.inf if fault.symptom == "loss" else 1 / max(1 - cause.finding.cost, 1e-6)
+            yield Change(listed(parts, 3), "healthy", "faulty", ratio)
+
+
+def parts_of(fault: Fault) -> list[str]:
+    if "uplink" in fault.place:
+        return ["the uplinks"]
+    ends = fault.hosts or [listed(sorted(link.ends, key=natural_order)) for link in fault.links]
+    return [f"the links of {hosts}" for hosts in dict.fromkeys(ends)]
 
 
 def change_of(subject: str, pairs: Sequence[tuple[Result, Result]]) -> Change:
@@ -117,6 +129,11 @@ def not_compared(run: ScalingRun, old: ScalingRun, earlier: dict[Case, Result]) 
     cases = [each.case for each in old.results if each.case.kind != BENCH or each.case.variant == SELECTED]
     jobs = grouped(cases, lambda case: f"{case.job} on {case.shape}")
     names = [name for name, own in jobs.items() if not any(case in earlier for case in own)]
+    names += [
+        f"the large sizes on {shape}"
+        for shape, sweep in old.sweeps().items()
+        if sweep[0].case in earlier and not any(result.case in earlier for result in large(sweep))
+    ]
     return ["the links", *names] if old.network and not run.network else names
 
 

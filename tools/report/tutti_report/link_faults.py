@@ -17,6 +17,7 @@ from .files import grouped
 
 # src/bench/links.cpp measures a link again before it reaches one of these limits.
 SLOW = 0.75  # of the typical rate
+STEADILY_SLOW = 0.82  # the same where rates hardly scatter
 LOSSY = 0.001  # of the packets
 LATE = 3  # times the typical latency
 
@@ -97,16 +98,20 @@ class Diagnosis:
         for link in links:
             for host in link.ends:
                 self._links_of[host].append(link)
-        # Most links may cross a thin uplink, but the best link of most hosts is healthy.
-        best_rate = median_high(max(link.rate for link in own) for own in self._links_of.values())
+        # Most links may cross a thin uplink, and most hosts may be slow. The best quarter is healthy.
+        bests = sorted((max(link.rate for link in own) for own in self._links_of.values()), reverse=True)
+        best_rate = bests[min((len(hosts) - 1) // 2, max(2, len(hosts) // 4))]
         fast = [link for link in links if link.rate >= SLOW * best_rate]
-        self.typical_rate = median(link.rate for link in [link for link in fast if link.alone] or fast)
+        # Links are faster alone if the hosts share processors, but most of those that ran alone are suspects.
+        samples = fast, [link for link in fast if link.alone] or fast
+        self.typical_rate = max(median(link.rate for link in sample) for sample in samples)
         self.typical_latency_us = median_low(
             min(link.latency_us for link in own) for own in self._links_of.values()
         )
         # Where healthy links scatter, as with busy processors, a slow link must be far outside the scatter.
-        scatter = [abs(math.log(each.rate / self.typical_rate)) for link in fast for each in link.alone]
-        self._slow_share = min(SLOW, math.exp(-6 * mean(min(each, 0.3) for each in scatter or [0.0])))
+        scatter = [self._scatter_of(link, each) for link in fast for each in link.alone]
+        self._slow_share = math.exp(-6 * mean(scatter or [0.0]))
+        self._slow_share = STEADILY_SLOW if self._slow_share > STEADILY_SLOW else min(SLOW, self._slow_share)
         # If hardly any pair is fast in its round, the processors set the rates, which then vary even more.
         if sum(link.transfers[0].rate >= SLOW * self.typical_rate for link in links) < 0.1 * len(links):
             self._slow_share = min(self._slow_share, 0.4)
@@ -120,6 +125,9 @@ class Diagnosis:
         self._round_rates = {
             number: median_high(each.rate for each in transfers) for number, transfers in self._rounds.items()
         }
+        # If slow links stay slow alone, the pairs of a round do not disturb each other.
+        repeated = [link.rate for link in links if link.alone and link.crowded_rate < self.slow_rate]
+        self._trusts_rounds = len(repeated) >= 8 and mean(rate < self.slow_rate for rate in repeated) > 0.9
         self.faults: list[Fault] = []
         self._unexplained = links
         self._locate("loss")
@@ -127,6 +135,11 @@ class Diagnosis:
         if not any(fault.racks for fault in self.faults):
             self._blame_shared_uplinks()
         self._locate("latency")
+
+    def _scatter_of(self, link: Link, transfer: Transfer) -> float:
+        """A deviation from the typical rate is no noise if all transfers of the link have it."""
+        own_range = math.log(link.rate / min(each.rate for each in link.transfers))
+        return min(abs(math.log(transfer.rate / self.typical_rate)), own_range, 0.3)
 
     def _has(self, link: Link, symptom: Symptom) -> bool:
         if symptom == "loss":
@@ -195,6 +208,14 @@ class Diagnosis:
         share = 0.6 if symptom == "loss" else 1
         if sum(self._has(link, symptom) for link in links) < share * len(links):
             return False
+        if symptom == "rate" and len(links) >= 3:
+            # Behind uplinks, only the few rounds within the racks are fast.
+            in_fast_rounds = sum(
+                any(self._round_rates[each.round] >= self.slow_rate for each in self._proofs(link, symptom))
+                for link in links
+            )
+            if in_fast_rounds >= 4 or (self._trusts_rounds and not any(fault.racks for fault in self.faults)):
+                return True
         proved = sum(bool(self._proofs(link, symptom)) for link in links)
         return len(self._confirmed(links, symptom)) >= 2 or proved >= max(4, 0.8 * len(links))
 
@@ -207,6 +228,8 @@ class Diagnosis:
         faults = []
         for host in sorted(self._hosts, key=health):
             own = [link for link in self._links_of[host] if link in unexplained]
+            if own and faults and symptom == "rate" and health(host)[0] == -1:
+                own = self._links_of[host]  # a link between two slow hosts is evidence against both
             sent = [link for link in own if link.sender == host]
             received = [link for link in own if link.receiver == host]
             match self._is_common_to(sent, symptom), self._is_common_to(received, symptom):

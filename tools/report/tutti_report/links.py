@@ -208,6 +208,11 @@ def finding_of(fault: Fault, network: Network) -> Finding:
     elif fault.symptom == "rate":
         state = "thin" if fault.racks else "slow"
         title = f"{subject} {verb} {state}{way}: {bit_rate(rate)} instead of {typical_rate}"
+        if fault.hosts:
+            lowest, worst = min((rate_of_host(host, fault), host) for host in fault.hosts)
+            if lowest < SLOW * rate:
+                title += f", and {worst} has only {bit_rate(lowest)}"
+                cost = 1 - lowest / network.typical_rate
         if latency > network.diagnosis.high_latency_us:
             title += f", with a high latency of {duration(latency)}"
     else:

@@ -224,6 +224,16 @@ class ScalingRun:
         larger = (result.hosts for result in self.results if result.case.shape.ranks >= job.ranks)
         return next(larger, self.network.hosts if self.network else [])
 
+    def host_bytes(self, row: Row) -> float:
+        """Returns what a host must send. In a job with sites, `min_link_bytes` is that of a site instead."""
+        factor = {"allreduce": 2, "allgather": 1, "reduce_scatter": 1}.get(self.collective, 0)
+        return max(row.min_link_bytes, factor * (1 - 1 / row.case.shape.hosts) * row.case.size)
+
+    @property
+    def has_sites(self) -> bool:
+        rows = (row for result in self.results for row in result.rows)
+        return any(0 < row.min_link_bytes < self.host_bytes(row) - 1 for row in rows)
+
     def busbw(self, case: Case, time: float) -> float:
         """Returns the bus bandwidth in GB/s, as nccl-tests defines it."""
         others = 1 - 1 / case.shape.ranks
@@ -271,12 +281,13 @@ def least_latency(network: Network, hosts: Sequence[str]) -> float:
     return network.latency_us(hosts) * math.ceil(math.log2(len(hosts)))
 
 
-def limit_of(row: Row, network: Network | None) -> float:
+def limit_of(row: Row, run: ScalingRun) -> float:
+    network = run.network
     if len(row.hosts) < 2:
         return row.memory_limit
     if not network or not row.min_link_bytes:
         return 0
-    return network.transfer_us(row.hosts, row.min_link_bytes) + least_latency(network, row.hosts)
+    return network.transfer_us(row.hosts, run.host_bytes(row)) + least_latency(network, row.hosts)
 
 
 def positive(record: Record, key: str) -> float:
@@ -322,12 +333,13 @@ def read_file(path: Path, name: str, network: Network | None = None) -> ScalingR
             key: text.strip() for key, text in re.findall(r"^# (\w+):(.*)", file.read(), re.MULTILINE)
         }
     by_case = grouped((row for row in rows if isinstance(row, Row)), lambda row: row.case)
-    results = [
-        Result(case, repeats, known_median(limit_of(row, network) for row in repeats))
+    run = ScalingRun(name, comments, [], [row for row in rows if isinstance(row, Gap)], network)
+    run.results = [
+        Result(case, repeats, known_median(limit_of(row, run) for row in repeats))
         for case, repeats in by_case.items()
     ]
-    results.sort(key=lambda result: (result.case.shape, result.case.size))
-    return ScalingRun(name, comments, results, [row for row in rows if isinstance(row, Gap)], network)
+    run.results.sort(key=lambda result: (result.case.shape, result.case.size))
+    return run
 
 
 def companions_of(path: Path) -> tuple[Path, Path]:

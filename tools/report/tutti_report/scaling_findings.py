@@ -72,8 +72,24 @@ def is_affected(run: ScalingRun, hosts: Sequence[str]) -> bool:
     return len(hosts) > 1 and bool(run.network and any(cause.affects(hosts) for cause in run.network.causes))
 
 
+def is_explained(run: ScalingRun, result: Result) -> bool:
+    """Whether the faults of the links can account for this time, if the collective uses them in the worst
+    way: all hosts share the slowest link, and each round of a ring waits for the latest."""
+    hosts = result.hosts
+    faults = [cause.fault for cause in run.network.causes if cause.affects(hosts)] if run.network else []
+    for fault in faults:
+        rate = min(link.crowded_rate for link in fault.links)
+        if fault.symptom == "rate" and fault.place != "shared uplink":
+            rate /= len(hosts)
+        waiting = 2 * len(hosts) * max(link.latency_us for link in fault.links)
+        worst = run.host_bytes(result.rows[0]) / rate + waiting + node_time(run, result)
+        if fault.symptom == "loss" or result.fastest < FAR_BELOW * worst:
+            return True
+    return False
+
+
 def shortfalls_of(run: ScalingRun) -> list[Shortfall]:
-    sweeps = [sweep for sweep in run.sweeps().values() if not is_affected(run, sweep[-1].hosts)]
+    sweeps = [sweep for sweep in run.sweeps().values() if not is_explained(run, sweep[-1])]
     return [shortfall for sweep in sweeps if (shortfall := shortfall_of(run, sweep))]
 
 
@@ -122,7 +138,7 @@ def symptoms(run: ScalingRun, network: Network, cause: Cause) -> Iterator[str]:
     if results := [sweep[-1] for sweep in run.sweeps().values() if suffers(sweep[-1]) and sweep[-1].limit]:
         last = results[-1]
         row = last.rows[0]
-        healthy = row.min_link_bytes / network.typical_rate + least_latency(network, row.hosts)
+        healthy = run.host_bytes(row) / network.typical_rate + least_latency(network, row.hosts)
         yield (
             f"On {last.case.shape}, {run.collective} of {size(last.case.size)} takes {duration(last.time)}; "
             f"with typical links throughout, its limit would be {duration(healthy)}."
@@ -214,6 +230,9 @@ def workload_clause(workload: Workload) -> str:
     }
     figures = listed(f"{share} ({variant})" if variant else share for variant, share in shares.items())
     end = counted(shape.hosts, "host") if shape.hosts > workload.shapes[0].hosts else shape
+    base = workload.base.case
+    if base.shape.hosts > 1 or base.variant not in ("", "dense"):
+        figures += f", relative to {base.variant or 'the command'} on {base.shape}"
     return f"{workload.title} to {end} has an efficiency of {figures}"
 
 
@@ -242,7 +261,7 @@ def verdict_of(run: ScalingRun) -> list[str]:
 
 
 def sites_setting(run: ScalingRun) -> Iterator[Setting]:
-    if run.network and run.network.sites:
+    if run.network and run.network.sites and not run.has_sites:
         cases = [
             f"  {'|'.join(map(shlex.quote, hosts))}) export TUTTI_SITE=site{number} ;;"
             for number, hosts in enumerate(run.network.sites, 1)
