@@ -24,7 +24,7 @@ class Progress:
     """As a context manager, it removes the bar at the end.
 
     Each task has a key. Tasks with the same key, such as the repeats of a measurement, are expected to take
-    equally long; for a key that has not run yet, the mean of all others is used.
+    equally long; for a key that has not run yet, `default_seconds` or else the mean of all others is used.
     """
 
     def __init__(self, stream=None, clock=time.monotonic):
@@ -33,6 +33,7 @@ class Progress:
         self.is_terminal = self.stream.isatty() and os.environ.get("TERM") != "dumb"
         self.waiting = Counter()
         self.seconds = defaultdict(list)  # of the finished tasks, by key
+        self.default_seconds = None
         self.total = 0
         self.running = None  # key, label and start time
         self.last_line_time = clock()
@@ -64,7 +65,7 @@ class Progress:
         if not self.seconds:
             return None
         expected = {key: fmean(times) for key, times in self.seconds.items()}
-        default = fmean(expected.values())
+        default = self.default_seconds or fmean(expected.values())
         key, _, begin = self.running
         rest_of_running = max(0.0, expected.get(key, default) - (self.clock() - begin))
         return rest_of_running + sum(

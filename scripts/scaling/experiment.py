@@ -184,7 +184,7 @@ class Experiment:
         self.results.write(
             self.results.links_path, "".join(f"{line}\n" for line in [f"# ranks: {job.ranks}", *lines])
         )
-        rates = [8 * rate for rate in self.results.link_column("GBps")]
+        rates = [8 * rate for rate in self.results.best_of_links("GBps", max)]
         return f"{min(rates):.3g} to {max(rates):.3g} Gbit/s"
 
     def comparisons(self, job):
@@ -249,7 +249,7 @@ class Experiment:
 
     def allreduce_seconds_per_byte(self, info):
         """Returns the worst figure that is known so far."""
-        link_rates = [1e9 * rate for rate in self.results.link_column("GBps")] or [
+        link_rates = [1e9 * rate for rate in self.results.best_of_links("GBps", max)] or [
             1e6 / 8 * info["links"][ends]["Mbps"] for ends in ("nodes", "sites") if ends in info["links"]
         ]
         selected = [row for row in self.results.rows if row["variant"] == "selected"]
@@ -257,7 +257,7 @@ class Experiment:
         measured = (
             [] if self.options.bench else [1e-6 * float(row["time_us"]) / int(row["size"]) for row in largest]
         )
-        return max([0, *measured, *(2 / rate for rate in link_rates if rate)])
+        return max([0, *measured, *(2 / rate for rate in link_rates)])
 
     def measure_training(self, job, timetable):
         if not self.model:

@@ -28,8 +28,8 @@ class Predictor:
         self.experiment = experiment
         self.deadline = time.monotonic() + seconds
         self.node_ranks = experiment.node_ranks()
-        self.latency_us = median(experiment.results.link_column("latency_us"))
-        self.gigabits = 8 * median(experiment.results.link_column("GBps"))
+        self.latency_us = median(experiment.results.best_of_links("latency_us", min))
+        self.gigabits = 8 * median(experiment.results.best_of_links("GBps", max))
 
     def explain(self, ranks, *more):
         command = [

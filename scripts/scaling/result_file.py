@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 
 from measuring.command_line import Failure
-from measuring.results import bench_rows
+from measuring.results import bench_rows, group_by
 from plan import Job
 
 HEADER = (
@@ -138,10 +138,13 @@ class ResultFile:
     def links_text(self):
         return self.links_path.read_text(errors="replace") if self.links_path.exists() else ""
 
-    def link_column(self, name):
-        """Returns the numbers in a column of the links; none before they have been measured."""
+    def best_of_links(self, column, best):
+        """Returns a figure for each pair that has been measured. Noise only makes a transfer worse."""
         try:
-            return [float(row[name]) for row in bench_rows(self.links_text(), "sender") if row[name]]
+            pairs = group_by(
+                bench_rows(self.links_text(), "sender"), lambda row: (row["sender"], row["receiver"])
+            )
+            return [best(float(row[column]) for row in rows) for rows in pairs.values()]
         except (KeyError, ValueError) as error:
             raise Failure(f"'{self.links_path}' is damaged ({error}); delete it") from None
 

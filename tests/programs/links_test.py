@@ -160,7 +160,11 @@ def test_the_report_reads_what_the_program_writes(tutti):
 
 @pytest.mark.parametrize(
     ("options", "error"),
-    [("", "all ranks are on one host"), ("-e 1M", "--maxbytes has no effect"), ("--format osu", "choose table or csv")],
+    [
+        ("", "all ranks are on one host"),
+        ("-e 1M", "--maxbytes has no effect"),
+        ("--format osu", "choose table or csv"),
+    ],
 )
 def test_the_program_rejects_what_it_cannot_measure(tutti, options, error):
     assert error in tutti(f"bench --links {options}", status=2)

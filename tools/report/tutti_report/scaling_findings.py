@@ -303,6 +303,10 @@ def training_setting(run: ScalingRun, workload: Workload) -> Iterator[Setting]:
         reason += f", which has {gain:.1f} times the throughput of {simplest.case.variant}"
     if is_affected(run, choice.hosts):
         reason += " on the links as they are now"
+    if shapes[-1].hosts > 1 and workload.efficiency(choice) < 1 / FAR_BELOW:
+        reason += (
+            ". Even so, most of a step is communication, so also try the method `auto`, which sends less"
+        )
     reason += ". Throughput is not convergence: compare the loss of your model with a dense run."
     yield Setting(run.name, reason, training_lines(choice.rows[0].note))
 
