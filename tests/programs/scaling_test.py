@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from programs import (
     BUILD,
+    FAKE_TUTTI,
     ROOT,
     SCRIPTS,
     TUTTI,
@@ -570,3 +571,12 @@ def test_real_failures_show_the_command_and_its_output():
     output = run(*RUN, *ONCE, "--kinds", "bench", "--bench", "--algorithm rign", status=1)
     assert_line(rf"run-mpi 2 {TUTTI} bench ", output)
     assert keys() == [] and "rign" in column("note", "failed")[0]
+
+
+@pytest.mark.long("devices")
+@pytest.mark.skipif(not FAKE_TUTTI.exists(), reason="needs a build with simulated GPUs")
+def test_real_measurement_on_simulated_gpus():
+    options = "--device cuda --parameters 50K --compute 5ms --bench -e64K".split()
+    run(*RUN, *ONCE, "--tutti", FAKE_TUTTI, *options)
+    assert [variant for _, variant, _ in keys()] == ["selected", "dense", "int8", "local", "ring", "tree"]
+    assert column("library", "bench")[0].startswith("NCCL")
