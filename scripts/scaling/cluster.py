@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from measuring.command_line import Failure, words
 from measuring.jobs import mpirun
 
+NETWORK_VARIABLES = "(NCCL|UCX|FI)_"
 PROBES_AT_ONCE = 64  # each is a launcher on this machine
 
 
@@ -73,6 +74,10 @@ def slots_of(hosts):
     return sum(host.slots for host in hosts)
 
 
+def variables_matching(pattern):
+    return {name: value for name, value in os.environ.items() if re.match(pattern, name)}
+
+
 class Cluster:
     """`hosts` has those that still work. Without a host file or a Slurm job it is empty, and the launcher
     places the ranks, normally on this machine."""
@@ -129,7 +134,11 @@ class Cluster:
         # Open MPI would give a host with one line a slot for each core. Intel MPI ignores the slots of
         # a -hostfile, but all launchers follow those of a -machinefile.
         one_slot = ["OMPI_MCA_orte_set_default_slots=1", "PRTE_MCA_prte_set_default_slots=1"]
-        return ["env", *one_slot, *start, "-machinefile", file, *more]
+        # Open MPI passes only its own variables to other hosts. A value in --launcher-args comes first.
+        variables = variables_matching(f"{NETWORK_VARIABLES}|LD_LIBRARY_PATH$")
+        named = {word.partition("=")[0] for word in more}
+        passed = [f"{name}={value}" for name, value in variables.items() if name not in named]
+        return ["env", *one_slot, *start, "-machinefile", file, *more, *(["env", *passed] if passed else [])]
 
     def drop_lost_hosts(self, ranks, seconds):
         """After a job of this many ranks has failed, removes and returns the hosts that cannot start tutti

@@ -11,12 +11,12 @@ import time
 from typing import NamedTuple
 
 import user_command
+from cluster import NETWORK_VARIABLES, variables_matching
 from measuring.command_line import Failure, Stopped, options_in, words
 from measuring.results import bench_rows, csv_lines, group_by, json_in
 from plan import ALGORITHMS, TRAINING_VARIANTS, counted, is_allreduce
 
 MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
-NETWORK_VARIABLES = "(NCCL|UCX|FI)_"
 MIN_STEPS = 5  # that a job should have time for, including its warm-up
 
 
@@ -36,10 +36,6 @@ DEFAULT_MODEL = Model(25_600_000, 200)  # the size of ResNet-50
 def requested_model(options):
     compute_ms = 1000 * options.compute if options.compute else DEFAULT_MODEL.compute_ms
     return Model(options.parameters or DEFAULT_MODEL.parameters, compute_ms)
-
-
-def variables_matching(pattern):
-    return {name: value for name, value in os.environ.items() if re.match(pattern, name)}
 
 
 def ranks_by_host(info):
@@ -74,13 +70,6 @@ class Experiment:
 
     def launch(self, ranks, command, timeout=math.inf):
         start = self.cluster.launch_command(ranks, self.cluster.hosts_for(ranks))
-        # Open MPI passes only its own variables to other hosts.
-        if (
-            start
-            and self.cluster.hosts
-            and (variables := variables_matching(f"{NETWORK_VARIABLES}|LD_LIBRARY_PATH$"))
-        ):
-            start += ["env", *(f"{name}={value}" for name, value in variables.items())]
         result = self.runner.run([*start, *command], timeout=min(timeout, self.deadline - time.monotonic()))
         # Slurm may signal only the ranks. run-mpi and `tutti train` then exit with 75.
         if result.status in (os.EX_TEMPFAIL, 128 + signal.SIGUSR1) and not result.timed_out:

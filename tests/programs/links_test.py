@@ -102,6 +102,13 @@ def test_each_cause_is_one_finding(name):
     assert len(titles) == len(expected) and all(map(re.match, expected, titles)), titles
 
 
+@pytest.mark.parametrize("rate", range(770, 850, 20))
+def test_a_host_near_the_limit_is_not_taken_for_racks_or_pairs(rate):
+    for seed in range(6):
+        faults = network_of(Cluster(8, slow=both("h2", rate), seed=seed)).diagnosis.faults
+        assert all(fault.hosts == ["h2"] for fault in faults)
+
+
 def test_the_limit_follows_the_hosts_of_a_job():
     network = network_of(Cluster(8, 800, racks="AAAABBBB", uplink=160, slow={("h2", "*"): 40}, noise=0))
     assert network.sites == [["h1", "h2", "h3", "h4"], ["h5", "h6", "h7", "h8"]]

@@ -280,6 +280,16 @@ def test_the_settings_of_the_network_reach_all_hosts():
     run(*on_hosts("ab"), *ONCE, *command, env={"NCCL_IB_HCA": "mlx5 0"})
 
 
+def test_the_search_for_lost_hosts_has_the_variables_of_the_jobs():
+    run(*on_hosts("abc"), *SELECTED, env={"DEAD": "c", "LD_LIBRARY_PATH": "/opt/mpi"}, status=1)
+    assert re.search("LD_LIBRARY_PATH=/opt/mpi .*--version", text_of("calls"))
+
+
+def test_a_variable_in_the_arguments_of_the_launcher_is_not_replaced():
+    run(*on_hosts("ab"), *SELECTED, "--launcher-args", "env UCX_TLS=rc", env={"UCX_TLS": "tcp"})
+    assert "UCX_TLS=tcp" not in text_of("calls")
+
+
 def test_a_launcher_may_place_the_ranks_itself():
     run(*FAKE, *SELECTED, "--ranks", 7, env={"LAYOUT": "a a a b b a c"})
     assert column("hosts", "bench") == ["a=0-2+5;b=3-4;c=6"] and Path("scaling.links.csv").exists()

@@ -17,7 +17,8 @@ from .files import grouped
 
 # src/bench/links.cpp measures a link again before it reaches one of these limits.
 SLOW = 0.75  # of the typical rate
-STEADILY_SLOW = 0.82  # the same where rates hardly scatter
+STEADILY_SLOW = 0.82  # the same for all links from or to a host, where rates hardly scatter
+NEARLY_SLOW = 0.84  # the limit if there is such a host, with a margin for its other direction
 LOSSY = 0.001  # of the packets
 LATE = 3  # times the typical latency
 
@@ -110,8 +111,9 @@ class Diagnosis:
         )
         # Where healthy links scatter, as with busy processors, a slow link must be far outside the scatter.
         scatter = [self._scatter_of(link, each) for link in fast for each in link.alone]
-        self._slow_share = math.exp(-6 * mean(scatter or [0.0]))
-        self._slow_share = STEADILY_SLOW if self._slow_share > STEADILY_SLOW else min(SLOW, self._slow_share)
+        beyond_scatter = math.exp(-6 * mean(scatter or [0.0]))
+        is_strict = beyond_scatter > STEADILY_SLOW and any(map(self._is_slightly_slow, hosts))
+        self._slow_share = min(NEARLY_SLOW if is_strict else SLOW, beyond_scatter)
         # If hardly any pair is fast in its round, the processors set the rates, which then vary even more.
         if sum(link.transfers[0].rate >= SLOW * self.typical_rate for link in links) < 0.1 * len(links):
             self._slow_share = min(self._slow_share, 0.4)
@@ -135,6 +137,10 @@ class Diagnosis:
         if not any(fault.racks for fault in self.faults):
             self._blame_shared_uplinks()
         self._locate("latency")
+
+    def _is_slightly_slow(self, host: str) -> bool:
+        ways = grouped(self._links_of[host], lambda link: link.sender == host).values()
+        return any(SLOW <= max(link.rate for link in way) / self.typical_rate < STEADILY_SLOW for way in ways)
 
     def _scatter_of(self, link: Link, transfer: Transfer) -> float:
         """A deviation from the typical rate is no noise if all transfers of the link have it."""
