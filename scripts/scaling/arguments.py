@@ -184,7 +184,13 @@ def read_baseline(options):
         raise Failure("the report compares with --baseline; leave out --no-report")
     if options.baseline.resolve() == options.output.resolve():
         raise Failure(f"--baseline '{options.baseline}' is also the output; choose another --output")
-    return result_file.read(options.baseline)[1]
+    rows = result_file.read(options.baseline)[1]
+    if options.output.exists():  # a regular check must not pass on the results of another day
+        raise Failure(
+            f"'{options.output}' exists, but --baseline compares only new measurements; choose another "
+            "--output. Or complete the file without --baseline, and then compare it with `tutti report`"
+        )
+    return rows
 
 
 def read_options(description):

@@ -14,7 +14,7 @@ import user_command
 from cluster import NETWORK_VARIABLES, variables_matching
 from measuring.command_line import Failure, Stopped, options_in, words
 from measuring.results import bench_rows, csv_lines, group_by, json_in
-from plan import ALGORITHMS, TRAINING_VARIANTS, counted, is_allreduce
+from plan import ALGORITHMS, TRAINING_VARIANTS, counted, is_allreduce, size_text
 
 MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
 MIN_STEPS = 5  # that a job should have time for, including its warm-up
@@ -139,7 +139,7 @@ class Experiment:
         if job.program == "bench":
             rows = self.measure_collective(job, timetable)
             last = rows[-1]
-            text = f"{float(last['busbw_GBps']):.3g} GB/s at {int(last['size']) / 2**20:.4g} MiB"
+            text = f"{float(last['busbw_GBps']):.3g} GB/s at {size_text(int(last['size']))}"
             if last["library_us"]:
                 ratio = float(last["library_us"]) / float(last["time_us"])
                 text += f", {ratio:.2f} times as fast as {last['library']}"

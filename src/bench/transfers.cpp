@@ -165,12 +165,15 @@ double sustained_rate(std::span<const Arrival> arrivals, Seconds duration) {
     hull.push_back(next);
   }
   if (hull.size() < 2) return 0;
-  // The first point may itself be late.
-  const Seconds start = hull.front().time + (hull.back().time - hull.front().time) / 4;
-  const auto after = std::ranges::lower_bound(hull.begin() + 1, hull.end() - 1, start, {}, &Arrival::time);
-  const double bytes = hull.back().bytes - between(*(after - 1), *after, start);
+  const auto bytes_at = [&](Seconds time) {
+    const auto after = std::ranges::lower_bound(hull.begin() + 1, hull.end() - 1, time, {}, &Arrival::time);
+    return between(*(after - 1), *after, time);
+  };
+  // The first point may itself be late, and the last one may have waited for a retransmission.
+  const Seconds end = std::min(duration, hull.back().time);
+  const Seconds start = hull.front().time + (end - hull.front().time) / 4;
   // A stream that has stalled during the warm-up must not count with the gap between two messages.
-  return bytes / std::max(hull.back().time - start, duration / 3).count();
+  return (bytes_at(end) - bytes_at(start)) / std::max(end - start, duration / 3).count();
 }
 
 void measure_latencies(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,

@@ -69,6 +69,11 @@ CASES = {
         Cluster(128, slow=both("h77", 770), noise=0.01),
         "Host h77 is slow: 7.. .* of 9.. ",
     ),
+    "three fast pairs": (
+        Cluster(
+            16, 3000, slow={(f"h{a}", f"h{b}"): 1000 for a in range(17) for b in range(17) if a + b != 7}
+        ),
+    ),
     "half slow": (Cluster(8, slow=first_hosts(4, 100)), "Hosts h1, h2, h3 and h4 are slow:"),
     "most slow": (Cluster(8, slow=first_hosts(5, 500)), "Hosts h1, h2, h3, h4 and h5 are slow:"),
     "most of many slow": (Cluster(128, slow=first_hosts(70, 500)), "Hosts h1, .* and 65 more are slow:"),

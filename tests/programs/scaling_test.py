@@ -513,7 +513,7 @@ def test_the_report_comes_last_and_decides_on_the_baseline():
     assert re.search("install matplotlib\n.*all results are in 'a.b.csv'", run(*broken, *options))
     compared = [*ONCE, *SELECTED, "--baseline", "a.b.csv", "--tolerance", "5%"]
     run(*broken, *compared, status=1)
-    assert_refused("'scaling.csv' is complete", *broken, *compared)
+    assert_refused("'scaling.csv' exists", *broken, *compared)
     Path("scaling.csv").unlink()
     assert "--baseline a.b.csv --tolerance 5" in run(*with_report("echo $*; exit 3"), *compared, status=3)
     assert_refused("is also the output", *broken, *compared, "--output", "a.b.csv")

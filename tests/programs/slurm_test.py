@@ -69,8 +69,8 @@ def test_scaling_is_canceled_and_continues_to_its_report(sbatch, folder):
         (kind, ranks) for kind in ("train-weak", "command-strong", "command-weak") for ranks in "12"
     }
     assert "\n# launcher: srun --mpi=pmix\n" in text_of("scaling.csv")
-    for subject in "allreduce", "the command", "training":
-        assert re.search(f'<img alt="[^"]*{subject}', text_of("scaling.html"), re.IGNORECASE)
+    for subject in "Allreduce", "Weak scaling of training", "Strong scaling of the command":
+        assert re.search(f"<h2[^>]*>{subject}((?!<h2).)*<img", text_of("scaling.html"), re.DOTALL)
 
 
 def test_scaling_stops_before_the_time_limit(sbatch):

@@ -56,6 +56,7 @@ TEST_CASE("neither a burst, a slow start nor bunches of messages change the rate
         const int completed_with = std::min(500 + head_start, (message + bunch - 1) / bunch * bunch);
         arrivals.push_back({tutti::Seconds(1e-3 * std::max(0, completed_with - head_start)), 1e3 * message});
       }
+      arrivals.back().time += tutti::Seconds(0.2);  // a lost packet
       CAPTURE(head_start, bunch);
       const double rate = tutti::bench::sustained_rate(arrivals, tutti::Seconds(0.4));
       CHECK(std::abs(rate - 1e6) < 1e4);

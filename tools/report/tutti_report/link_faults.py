@@ -70,6 +70,12 @@ def loss_of(transfers: Collection[Transfer]) -> float:
     return sum(each.lost for each in transfers) / max(1, sum(each.packets for each in transfers))
 
 
+def rates_by_partner(links: Iterable[Link]) -> list[float]:
+    """Returns the better direction of each pair, the fastest pair first."""
+    pairs = grouped(links, lambda link: link.ends).values()
+    return sorted((max(link.rate for link in pair) for pair in pairs), reverse=True)
+
+
 def numbered(racks: Racks) -> dict[str, int]:
     return {host: number for number, rack in enumerate(racks) for host in rack}
 
@@ -99,9 +105,12 @@ class Diagnosis:
         for link in links:
             for host in link.ends:
                 self._links_of[host].append(link)
-        # Most links may cross a thin uplink, and most hosts may be slow. The best quarter is healthy.
-        bests = sorted((max(link.rate for link in own) for own in self._links_of.values()), reverse=True)
-        best_rate = bests[min((len(hosts) - 1) // 2, max(2, len(hosts) // 4))]
+        # Most links may cross a thin uplink, but the best link of most hosts is healthy. If most hosts are
+        # slow, the best quarter is healthy; each needs two fast partners, since two may share a machine.
+        tops = [rates_by_partner(own)[:2] for own in self._links_of.values()]
+        runners_up = sorted((rates[-1] for rates in tops), reverse=True)
+        place = min((len(hosts) - 1) // 2, max(2, len(hosts) // 4))
+        best_rate = max(median_high(rates[0] for rates in tops), runners_up[place])
         fast = [link for link in links if link.rate >= SLOW * best_rate]
         # Links are faster alone if the hosts share processors, but most of those that ran alone are suspects.
         samples = fast, [link for link in fast if link.alone] or fast

@@ -25,6 +25,7 @@ FAR_BELOW = 2  # factor between a time and what the links and the stage inside a
 CLEARLY_FASTER = 1.5  # factor by which another library or algorithm must win
 WINNING_SIZES = 3  # consecutive sizes at which another algorithm must win, unless these are the large sizes
 MAX_LATENCY_SHARE = 0.1  # of the limit, for a size that says something about bandwidth
+MIN_BYTES_IN_MEMORY = 256 << 10  # such a size on one host
 MAX_SHARE = 1.2  # of the limit; a faster collective has paths that the measurement of the links has missed
 NEARLY_BEST = 0.9  # of the highest throughput
 
@@ -39,7 +40,9 @@ class Shortfall:
 
 
 def is_latency_bound(run: ScalingRun, result: Result) -> bool:
-    if not run.network or result.case.shape.hosts == 1:
+    if result.case.shape.hosts == 1:
+        return result.case.size < MIN_BYTES_IN_MEMORY
+    if not run.network:
         return False
     return least_latency(run.network, result.rows[0].hosts) > MAX_LATENCY_SHARE * result.limit
 
