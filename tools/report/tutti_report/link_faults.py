@@ -240,7 +240,7 @@ class Diagnosis:
             return -sum(self._has(link, symptom) for link in own) / len(own), min(link.rate for link in own)
 
         unexplained = set(self._unexplained)
-        faults = []
+        faults: list[Fault] = []
         for host in sorted(self._hosts, key=health):
             own = [link for link in self._links_of[host] if link in unexplained]
             if own and faults and symptom == "rate" and health(host)[0] == -1:
