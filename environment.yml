@@ -20,6 +20,7 @@ dependencies:
   - openmpi
   - openssl
   - libcurl
+  - xxhash
   - zlib
   # For scripts/run-mpi and `tutti report`
   - procps-ng

@@ -59,6 +59,12 @@ tutti_download(nlohmann_json VERSION 3.11.3 TARGET nlohmann_json::nlohmann_json 
                URL https://github.com/nlohmann/json/archive/v3.11.3.tar.gz
                SHA256 0d8ef5af7f9794e3263480193c491549b2ba6cc74bb018906202ada498a79406)
 tutti_require(nlohmann_json_FOUND "nlohmann json 3.11 or later" nlohmann-json3-dev json-devel)
+# xxHash is compiled from its header, so programs need no further library when they run.
+find_path(TUTTI_XXHASH_INCLUDE_DIR xxhash.h)
+mark_as_advanced(TUTTI_XXHASH_INCLUDE_DIR)
+tutti_require(TUTTI_XXHASH_INCLUDE_DIR "xxHash 0.8 or later" libxxhash-dev xxhash-devel)
+add_library(tutti::xxhash INTERFACE IMPORTED)
+target_include_directories(tutti::xxhash INTERFACE ${TUTTI_XXHASH_INCLUDE_DIR})
 find_package(ZLIB QUIET)
 tutti_require(ZLIB_FOUND zlib zlib1g-dev zlib-devel)
 pkg_check_modules(hwy QUIET IMPORTED_TARGET libhwy>=1.0)

@@ -313,6 +313,7 @@ def test_build_with_the_newest_clang(tmp_path):
         "libhwy",
         "nlohmann_json",
         "openssl",
+        "xxhash",
         "zlib",
         options=(),
     )

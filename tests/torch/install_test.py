@@ -65,7 +65,7 @@ def test_the_metadata_fit_the_build():
     libraries = set(re.findall(r"find_package\((\w+)", (ROOT / "cmake/dependencies.cmake").read_text()))
     not_in_a_wheel = {"Threads", "PkgConfig", "MPI", "ZLIB", "Iconv", "CURL", "Catch2"}
     licences = (ROOT / "THIRD_PARTY_LICENSES.md").read_text()
-    assert not [name for name in {*libraries, "hwy"} - not_in_a_wheel if name not in licences]
+    assert not [name for name in {*libraries, "hwy", "xxHash"} - not_in_a_wheel if name not in licences]
 
 
 @pytest.mark.long("torch-install")

@@ -2,7 +2,8 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <zlib.h>
+#define XXH_INLINE_ALL
+#include <xxhash.h>
 
 #include <algorithm>
 #include <array>
@@ -14,7 +15,7 @@
 #include <set>
 
 #include "base/error.hpp"
-#include "base/random.hpp"
+#include "base/huge_pages.hpp"
 
 namespace tutti {
 namespace {
@@ -25,11 +26,11 @@ static_assert(std::endian::native == std::endian::little);
 using Header = nlohmann::json;
 
 constexpr std::string_view metadata_key = "__metadata__";
-constexpr std::string_view checksum_key = "tutti.crc32";
+constexpr std::string_view checksum_key = "tutti.xxh3";
 constexpr std::string_view format_key = "tutti.format";
 constexpr std::string_view file_format = "1";
-constexpr std::string_view header_start = R"({"__metadata__":{"tutti.crc32":")";
-constexpr std::string_view blank_checksum = "00000000";
+constexpr std::string_view header_start = R"({"__metadata__":{"tutti.xxh3":")";
+constexpr std::string_view blank_checksum = "0000000000000000";
 constexpr std::size_t length_bytes = sizeof(std::uint64_t);
 constexpr std::size_t checksum_at = length_bytes + header_start.size();
 constexpr std::size_t checksum_end = checksum_at + blank_checksum.size();
@@ -45,12 +46,20 @@ std::span<const std::byte> bytes_of_text(std::string_view text) {
   return std::as_bytes(std::span(text));
 }
 
-/// CRC-32, as in gzip files. `before` is that of the bytes before these.
-std::uint32_t crc_after(std::uint32_t before, std::span<const std::byte> bytes) {
-  if (bytes.empty()) return before;  // for a null pointer, zlib returns the initial value
-  return static_cast<std::uint32_t>(
-      crc32_z(before, reinterpret_cast<const unsigned char*>(bytes.data()), bytes.size()));
-}
+/// The 64-bit XXH3 of a stream of bytes.
+class Checksum {
+ public:
+  Checksum() { XXH3_64bits_reset(&state_); }
+
+  void add(std::span<const std::byte> bytes) {
+    if (!bytes.empty()) XXH3_64bits_update(&state_, bytes.data(), bytes.size());
+  }
+
+  std::string digits() const { return fmt::format("{:016x}", XXH3_64bits_digest(&state_)); }
+
+ private:
+  XXH3_state_t state_{};
+};
 
 std::string in_quotes(std::string_view text) {
   return Header(text).dump(-1, ' ', false, Header::error_handler_t::replace);
@@ -152,13 +161,7 @@ std::vector<StoredArray> read_header(std::string_view text, std::uint64_t data_b
 }
 
 std::uint64_t hash_after(std::uint64_t hash, std::span<const std::byte> bytes) {
-  hash = base::mix(hash + bytes.size());
-  for (std::size_t at = 0; at < bytes.size(); at += sizeof hash) {
-    std::uint64_t word = 0;
-    std::memcpy(&word, bytes.data() + at, std::min(sizeof word, bytes.size() - at));
-    hash = base::mix(hash ^ word);
-  }
-  return hash;
+  return XXH3_64bits_withSeed(bytes.data(), bytes.size(), hash);
 }
 
 template <class T>
@@ -300,12 +303,12 @@ State State::load(const std::string& path) {
 State State::parse(const std::shared_ptr<const std::string_view>& contents, std::string origin) {
   const std::string_view bytes = *contents;
   const std::uint64_t length = header_length(bytes, bytes.size(), origin);
-  std::uint32_t crc = 0;
+  Checksum checksum;
   for (const auto part : {bytes.substr(0, checksum_at), blank_checksum, bytes.substr(checksum_end)})
-    crc = crc_after(crc, bytes_of_text(part));
+    checksum.add(bytes_of_text(part));
   const std::string_view stored = bytes.substr(checksum_at, blank_checksum.size());
-  base::require(stored == fmt::format("{:08x}", crc),
-                "{} is cut short or damaged: its checksum is \"{:08x}\", expected {}", origin, crc,
+  base::require(stored == checksum.digits(),
+                "{} is cut short or damaged: its checksum is \"{}\", expected {}", origin, checksum.digits(),
                 in_quotes(stored));
   State state;
   state.origin_ = std::move(origin);
@@ -354,24 +357,30 @@ StateEncoder::StateEncoder(State state, StreamedArrays streamed) : streamed_(std
   size_ += header_.size();
 }
 
-std::string StateEncoder::stream(const ByteWriter& write) const {
-  std::uint32_t crc = 0;
+std::string StateEncoder::stream(const ByteWriter& write, const ArrayReader& read) const {
+  Checksum checksum;
   const auto pass = [&](std::span<const std::byte> bytes) {
-    crc = crc_after(crc, bytes);
-    if (!bytes.empty()) write(bytes);
+    constexpr std::size_t chunk = 256 << 10;  // `write` finds it in the cache
+    for (std::size_t at = 0; at < bytes.size(); at += chunk) {
+      const std::span<const std::byte> part = bytes.subspan(at, std::min(chunk, bytes.size() - at));
+      checksum.add(part);
+      write(part);
+    }
   };
+  const auto pass_array = [&](const State::Array& array) { read ? read(array, pass) : pass(array.bytes()); };
   pass(bytes_of_text(header_));
-  for (const State::Array& array : std::span(arrays_).first(arrays_before_streamed_)) pass(array.bytes());
+  std::ranges::for_each(std::span(arrays_).first(arrays_before_streamed_), pass_array);
   if (streamed_.read) streamed_.read(pass);
-  for (const State::Array& array : std::span(arrays_).subspan(arrays_before_streamed_)) pass(array.bytes());
-  return header_.substr(0, checksum_at) + fmt::format("{:08x}", crc);
+  std::ranges::for_each(std::span(arrays_).subspan(arrays_before_streamed_), pass_array);
+  return header_.substr(0, checksum_at) + checksum.digits();
 }
 
-std::string StateEncoder::text() const {
+std::string StateEncoder::text(const ArrayReader& read) const {
   std::string text;
   text.reserve(size_);
-  const std::string start =
-      stream([&](auto bytes) { text.append(reinterpret_cast<const char*>(bytes.data()), bytes.size()); });
+  prefer_huge_pages(text.data(), size_);
+  const std::string start = stream(
+      [&](auto bytes) { text.append(reinterpret_cast<const char*>(bytes.data()), bytes.size()); }, read);
   std::ranges::copy(start, text.begin());
   return text;
 }

@@ -25,11 +25,14 @@ struct StreamedArrays {
 /// - the header: JSON, padded with spaces to a multiple of 8 bytes
 /// - the arrays, without gaps. Those with larger elements come first, so each is aligned.
 ///
-/// The header begins with {"__metadata__":{"tutti.crc32":" and eight hexadecimal digits: the CRC-32 of the
+/// The header begins with {"__metadata__":{"tutti.xxh3":" and 16 hexadecimal digits: the 64-bit XXH3 of the
 /// file with zeros in their place. So a reader verifies all bytes before it interprets any.
 class StateEncoder {
  public:
-  static constexpr std::size_t start_bytes = 48;  ///< up to the end of the checksum
+  static constexpr std::size_t start_bytes = 55;  ///< up to the end of the checksum
+
+  /// Streams the bytes of an array that may not be in host memory.
+  using ArrayReader = std::function<void(const State::Array&, const ByteWriter&)>;
 
   /// `streamed` arrays replace the entries of the same name.
   explicit StateEncoder(State state, StreamedArrays streamed = {});
@@ -38,8 +41,8 @@ class StateEncoder {
 
   /// Streams all bytes, with zeros for the checksum, which is known only at the end. Returns the first
   /// `start_bytes` again, with the checksum; they must overwrite those.
-  std::string stream(const ByteWriter& write) const;
-  std::string text() const;
+  std::string stream(const ByteWriter& write, const ArrayReader& read = {}) const;
+  std::string text(const ArrayReader& read = {}) const;
   /// See stream_atomically().
   void save(const std::string& path) const;
 

@@ -107,7 +107,7 @@ TEST_CASE("a wrong entry is named with its file") {
   CHECK_THROWS_WITH(state.array<float>("note"), ContainsSubstring("is a string"));
   CHECK_THROWS_WITH(state.part("rank/1/").text("values"),
                     ContainsSubstring("'values' of 'rank/1/' in 'x' is an array of type f32 and shape [3]"));
-  for (const char* name : {"__metadata__", "tutti.crc32", "tutti.format", "gr\xF6\xDF"})
+  for (const char* name : {"__metadata__", "tutti.xxh3", "tutti.format", "gr\xF6\xDF"})
     CHECK_THROWS_WITH(state.set_integer(name, 1), ContainsSubstring("cannot have an entry"));
   CHECK_NOTHROW(state.set_integer("größer", 1));
   CHECK_THROWS_WITH(state.set("a", State::Array{DType::f32, {1}, nullptr}), ContainsSubstring("no data"));

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/huge_pages.hpp"
 #include "base/state.hpp"
 #include "collectives/communicator/internal.hpp"
 
@@ -59,6 +60,7 @@ State broadcast_state(Communicator& world, const State& state, Rank root, bool i
   const bool receives = is_wanted && !is_root;
   std::string bytes;
   if (receives) bytes.reserve(size);
+  base::prefer_huge_pages(bytes.data(), bytes.capacity());
   std::string start(base::StateEncoder::start_bytes, ' ');
   broadcast_bytes(
       world, root, size, [&](const base::ByteWriter& write) { start = encoder.stream(write); },
