@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/huge_pages.hpp"
 
 namespace tutti::membership {
 namespace {
@@ -108,6 +109,7 @@ void Uploads::serve(net::Poller& poller) {
   std::erase_if(unassigned_,
                 [&](auto& each) { return assign(each.first, now) || now > each.second + lifetime_; });
   for (const auto& [stream, arrival] : unassigned_) stream->watch(poller);
+  share();
   for (Session& session : sessions_) {
     if (session.stream) session.read_acknowledgements(now);
     for (; session.marks < session.marks_wanted && session.seconds_per_byte <= max_seconds_per_byte_;
@@ -128,6 +130,7 @@ void Uploads::serve(net::Poller& poller) {
     if (session.sent < session.end) poller.watch(session.stream->socket().descriptor(), POLLOUT);
   }
   std::erase_if(sessions_, [](const Session& session) { return session.is_over; });
+  if (!shared_.empty() && shared_.front().use_count() == 1) shared_.clear();  // all readers have the snapshot
   if (!sessions_.empty() || !unassigned_.empty()) poller.wake_at(now + Seconds(1));
   has_new_reader_ =
       std::ranges::any_of(sessions_, [](const Session& session) { return session.max_backlog == 0; });
@@ -144,18 +147,30 @@ void Uploads::hold_back_slower_than(double seconds_per_byte) {
   interrupt_.raise();
 }
 
-void Uploads::begin(std::string snapshot, std::uint64_t max_backlog) {
-  const Piece message = std::make_shared<const std::string>(std::move(snapshot));
-  const std::scoped_lock lock(mutex_);
+void Uploads::share() {
   for (Session& session : sessions_) {
-    if (session.max_backlog > 0) continue;
-    session.add(message);
+    if (shared_.empty() || session.max_backlog > 0) continue;
+    session.add(shared_.front());
     session.snapshot_bytes = session.end;
     session.began = base::SteadyClock().now();
-    session.max_backlog = session.end + max_backlog;
+    for (const Piece& record : std::span(shared_).subspan(1)) session.add(record);
+    session.max_backlog = session.end + max_backlog_;
   }
+}
+
+void Uploads::begin(std::string snapshot, std::uint64_t max_backlog) {
+  const std::scoped_lock lock(mutex_);
+  shared_ = {std::make_shared<const std::string>(std::move(snapshot))};
+  shared_record_bytes_ = 0;
+  max_backlog_ = max_backlog;
+  share();
   has_new_reader_ = false;
   interrupt_.raise();
+}
+
+void Uploads::stop_sharing() {
+  const std::scoped_lock lock(mutex_);
+  shared_.clear();
 }
 
 void Uploads::append(std::string record) {
@@ -164,6 +179,11 @@ void Uploads::append(std::string record) {
   for (Session& session : sessions_) {
     if (session.max_backlog > 0) session.add(message);
   }
+  shared_record_bytes_ += message->size();
+  if (!shared_.empty() && shared_record_bytes_ < shared_.front()->size())
+    shared_.push_back(message);
+  else
+    shared_.clear();
   interrupt_.raise();
 }
 
@@ -285,6 +305,13 @@ void Download::deliver() {
   std::string bytes = std::exchange(partial_, {});
   if (!length_) {
     std::memcpy(&length_.emplace(), bytes.data(), sizeof *length_);
+    // A string that grows would need up to twice the memory of a snapshot.
+    try {
+      partial_.reserve(*length_);
+    } catch (const std::exception&) {
+      has_failed_ = true;
+    }
+    base::prefer_huge_pages(partial_.data(), partial_.capacity());
     message_report_.emplace(
         base::SteadyClock().now(), 0,
         std::min(patiences_before_report * patience_, base::TransferReport::default_delay));

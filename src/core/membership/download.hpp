@@ -23,6 +23,9 @@
 /// it has, and the source keeps the rest. So a broken connection is resumed where it has stopped. The reader
 /// can also ask for a *mark*, an empty message at the current end of the stream. When that arrives, it has
 /// everything that the source had at the time of the request.
+///
+/// While a reader is receiving a snapshot, later readers share it and the records since, so they cost the
+/// source no memory and no pause. That ends when those records are as large as the snapshot.
 namespace tutti::membership {
 
 /// The source's side. The thread of Presence calls accept() and serve(), and the training thread the rest.
@@ -51,6 +54,8 @@ class Uploads : private base::NonCopyable {
   void begin(std::string snapshot, std::uint64_t max_backlog);
   /// Sends a record to the readers that have a snapshot.
   void append(std::string record);
+  /// Later readers wait for begin(). Call it after a change that has no record.
+  void stop_sharing();
 
  private:
   using Piece = std::shared_ptr<const std::string>;
@@ -79,6 +84,9 @@ class Uploads : private base::NonCopyable {
   /// Returns false while the first request of a connection has not arrived.
   bool assign(std::unique_ptr<net::Stream>& stream, Seconds now);
 
+  /// Gives `shared_` to the readers that have no snapshot.
+  void share();
+
   const net::Interrupt& interrupt_;
   const Seconds lifetime_;
   std::atomic<bool> has_new_reader_ = false;
@@ -88,6 +96,9 @@ class Uploads : private base::NonCopyable {
   std::list<std::pair<std::unique_ptr<net::Stream>, Seconds>>
       unassigned_;  ///< with the time of their arrival
   std::list<Session> sessions_;
+  std::vector<Piece> shared_;  ///< the last snapshot and the records since, or nothing
+  std::uint64_t shared_record_bytes_ = 0;
+  std::uint64_t max_backlog_ = 0;  ///< of the last begin()
   double max_seconds_per_byte_ = std::numeric_limits<double>::infinity();
 };
 

@@ -562,6 +562,41 @@ TEST_CASE("a download goes on where a broken connection has left it") {
   CHECK((received == sent));
 }
 
+TEST_CASE("later readers share a snapshot while it is being sent and its records are few") {
+  const std::string event = GENERATE("none", "long record", "change without a record", "end of the download");
+  CAPTURE(event);
+  const base::Log log(base::Level::error, "");
+  membership::Presence source("", {}, log);
+  membership::Uploads& uploads = source.uploads();
+  std::array<std::vector<std::string>, 2> received;
+  const auto download_into = [&](std::vector<std::string>& messages) {
+    return membership::Download(
+        source.addresses_of(source.entry()), source.credentials(),
+        [&messages](std::string message) { messages.push_back(std::move(message)); }, Seconds(60),
+        [](const std::string&) {});
+  };
+  const auto complete = [](membership::Download& download) {
+    while (!download.has_caught_up() && !download.has_failed()) download.advance(Seconds(0.01));
+    download.complete([] {});
+  };
+  membership::Download first = download_into(received[0]);
+  while (!uploads.has_new_reader()) first.advance(Seconds(0.01));
+  const std::vector<std::string> all{"first snapshot", event == "long record" ? std::string(99, 'a') : "a",
+                                     "b"};
+  uploads.begin(all[0], 1 << 20);
+  uploads.append(all[1]);
+  if (event == "change without a record") uploads.stop_sharing();
+  if (event == "end of the download") complete(first);
+  membership::Download second = download_into(received[1]);
+  while (received[1].empty() && !uploads.has_new_reader()) second.advance(Seconds(0.01));
+  if (uploads.has_new_reader()) uploads.begin("second snapshot", 1 << 20);
+  uploads.append(all[2]);
+  complete(first);
+  complete(second);
+  CHECK(received[0] == all);
+  CHECK(received[1] == (event == "none" ? all : std::vector<std::string>{"second snapshot", "b"}));
+}
+
 TEST_CASE("a download waits for a busy source, and reports its progress", "[slow]") {
   const bool is_source_busy = GENERATE(true, false);
   const Seconds patience(is_source_busy ? 0.25 : 0.75);
