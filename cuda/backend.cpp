@@ -152,18 +152,8 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
                                                        compressed_allreduce::GpuAllocator allocate) override {
     Gpu& gpu = process_.current_gpu();
     api_->kernels().load();
-    if (allocate) {
-      allocate = gpu.allocators.add(stream, std::move(allocate));
-    } else {
-      allocate = [&gpu, progress = communicator_.runtime().progress](std::size_t bytes) {
-        auto memory = std::make_shared<Memory>(gpu.api, Memory::Kind::device, bytes);
-        return std::shared_ptr<void>(memory->data(), [&gpu, progress, memory](void* /*data*/) mutable {
-          gpu.wait_until_idle(*progress);
-          memory.reset();
-        });
-      };
-    }
-    return cuda::make_workspace(gpu, stream, std::move(allocate));
+    if (allocate) allocate = gpu.allocators.add(stream, std::move(allocate));
+    return cuda::make_workspace(gpu, stream, std::move(allocate), communicator_.runtime().progress);
   }
 
   std::string connection() const override {

@@ -104,6 +104,10 @@ class RuntimeKernels final : public KernelApi {
     check_launch(cuda::sum_squares(values, totals, stream), "sum_squares");
   }
 
+  void hash_values(const HashCall& call, Stream stream) override {
+    check_launch(cuda::hash_values(call, stream), "hash_values");
+  }
+
   void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label,
                        Stream stream) override {
     check_launch(cuda::mark_non_finite(values, mark, label, stream), "mark_non_finite");

@@ -10,6 +10,7 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "cuda/launch_block_codecs.hpp"
+#include "cuda/launch_hash.hpp"
 #include "cuda/launch_lowrank.hpp"
 #include "cuda/launch_reduce.hpp"
 #include "cuda/launch_topk.hpp"
@@ -51,6 +52,7 @@ class KernelApi : private base::NonCopyable {
   virtual void copy_many(std::span<const simd::Copy> copies, float factor, Stream stream) = 0;
   virtual void apply_formula(const workspace::Elementwise& operation, Stream stream) = 0;
   virtual void sum_squares(std::span<const float> values, double* totals, Stream stream) = 0;
+  virtual void hash_values(const HashCall& call, Stream stream) = 0;
   virtual void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label,
                                Stream stream) = 0;
   virtual void take_entries(std::span<const TopK> calls, Stream stream) = 0;

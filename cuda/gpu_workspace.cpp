@@ -1,8 +1,11 @@
 #include "cuda/gpu_workspace.hpp"
 
+#include <algorithm>
 #include <array>
 #include <cmath>
 #include <cstring>
+#include <functional>
+#include <numeric>
 #include <utility>
 
 #include "codecs/arithmetic/numbers.hpp"
@@ -11,16 +14,40 @@
 namespace tutti::cuda {
 namespace {
 
+/// The deleter of memory from cudaMalloc. An elastic run keeps such memory from generation to generation, so
+/// the collectives to wait for are those of the workspace that has it now, if any.
+struct FreeWhenIdle {
+  std::shared_ptr<Memory> memory;
+  std::weak_ptr<std::function<void()>> wait_until_idle;
+
+  void operator()(void* /*data*/) {
+    if (const auto wait = wait_until_idle.lock()) (*wait)();
+    memory.reset();
+  }
+};
+
 class GpuWorkspace final : public workspace::Workspace {
  public:
-  GpuWorkspace(Gpu& gpu, Stream stream, Allocator allocate)
-      : gpu_(gpu), stream_(stream), allocate_(std::move(allocate)) {}
+  GpuWorkspace(Gpu& gpu, Stream stream, Allocator allocate,
+               std::shared_ptr<collectives::ProgressEngine> progress)
+      : gpu_(gpu),
+        stream_(stream),
+        allocate_(std::move(allocate)),
+        wait_until_idle_(std::make_shared<std::function<void()>>(
+            [&gpu, engine = std::move(progress)] { gpu.wait_until_idle(*engine); })) {}
 
   std::optional<void*> stream() const override { return stream_; }
 
   std::shared_ptr<void> allocate(std::size_t bytes) override {
     const DeviceGuard use = use_device();
-    return allocate_(bytes);
+    if (allocate_) return allocate_(bytes);
+    const auto memory = std::make_shared<Memory>(gpu_.api, Memory::Kind::device, bytes);
+    return {memory->data(), FreeWhenIdle{memory, wait_until_idle_}};
+  }
+
+  void adopt(const std::shared_ptr<void>& memory) override {
+    if (auto* const deleter = std::get_deleter<FreeWhenIdle>(memory))
+      deleter->wait_until_idle = wait_until_idle_;
   }
 
   std::shared_ptr<void> allocate_for_host(std::size_t bytes) override {
@@ -71,6 +98,18 @@ class GpuWorkspace final : public workspace::Workspace {
     return std::sqrt(codecs::pairwise_sum(totals));
   }
 
+  std::uint64_t hash(simd::Source values, std::size_t count, std::uint64_t first) override {
+    constexpr std::size_t min_values_per_warp = 2048;  // since each warp sends its sum over PCIe
+    constexpr std::size_t max_warps = 4096;
+    const std::size_t warps = std::clamp<std::size_t>(count / min_values_per_warp, 1, max_warps);
+    const auto sums =
+        std::static_pointer_cast<std::uint64_t>(allocate_for_host(max_warps * sizeof(std::uint64_t)));
+    const DeviceGuard use = use_device();
+    kernels().hash_values({values, count, first, sums.get(), static_cast<std::uint32_t>(warps)}, stream_);
+    wait();
+    return std::accumulate(sums.get(), sums.get() + warps, std::uint64_t{0});
+  }
+
   void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label) override {
     const DeviceGuard use = use_device();
     if (!values.empty()) kernels().mark_non_finite(values, mark, label, stream_);
@@ -84,12 +123,14 @@ class GpuWorkspace final : public workspace::Workspace {
   Gpu& gpu_;
   Stream stream_;
   Allocator allocate_;
+  std::shared_ptr<std::function<void()>> wait_until_idle_;
 };
 
 }  // namespace
 
-std::unique_ptr<workspace::Workspace> make_workspace(Gpu& gpu, Stream stream, Allocator allocate) {
-  return std::make_unique<GpuWorkspace>(gpu, stream, std::move(allocate));
+std::unique_ptr<workspace::Workspace> make_workspace(Gpu& gpu, Stream stream, Allocator allocate,
+                                                     std::shared_ptr<collectives::ProgressEngine> progress) {
+  return std::make_unique<GpuWorkspace>(gpu, stream, std::move(allocate), std::move(progress));
 }
 
 }  // namespace tutti::cuda

@@ -60,13 +60,21 @@ Group formulas(Workspace& gpu) {
 }
 
 Group norms_and_checks(Workspace& gpu, std::size_t most) {
-  Group group{"norms and finite values"};
+  Group group{"norms, hashes and finite values"};
   for (const std::size_t count : {std::size_t{1}, codecs::squares_chunk + 5, most + most / 8}) {
     const std::vector<float> values = random_values(count, 1);
     Array<float> on_gpu(gpu);
     gpu.copy_and_wait<float>(on_gpu.resize(count).data(), values);
     group.add(gpu.norm(on_gpu.span()) == workspace::host().norm(values),
               fmt::format("norm of {} values", count));
+    for (const DType type : {DType::f32, DType::bf16}) {
+      // The first element is not always aligned, and the positions pass 2^32.
+      const auto hash_in = [&](Workspace& where, const float* all) {
+        return where.hash({all + count % 2, type}, count - 1 - count / 3, 0xFFFF'FFFD);
+      };
+      group.add(hash_in(gpu, on_gpu.span().data()) == hash_in(workspace::host(), values.data()),
+                fmt::format("hash of {} values of {}", count, name_of(type)));
+    }
     bool is_right = gpu.all_finite(on_gpu.span());
     for (const float bad : {INFINITY, NAN}) {
       gpu.copy_and_wait<float>(&on_gpu.span().back(), {&bad, 1});

@@ -99,6 +99,13 @@ void DeviceStates::copy_to_device(std::span<compressed_allreduce::ParameterCodec
   drop_copies(states);
 }
 
+std::shared_ptr<std::byte> DeviceStates::residual(std::size_t parameter, bool of_owner) const {
+  const DeviceState& state = states_[parameter];
+  if (of_owner) return state.owner;
+  const auto found = state.local.find(residual_name);
+  return found != state.local.end() ? found->second : nullptr;
+}
+
 void DeviceStates::drop_copies(std::span<compressed_allreduce::ParameterCodecState* const> states) {
   for (compressed_allreduce::ParameterCodecState* const state : states) {
     if (state == nullptr) continue;

@@ -42,6 +42,9 @@ class DeviceStates {
   void copy_to_device(std::span<compressed_allreduce::ParameterCodecState* const> states,
                       std::span<const Content> contents);
 
+  /// Returns the memory of a parameter's residual, as a sender or as an owner. Null if it has none here.
+  std::shared_ptr<std::byte> residual(std::size_t parameter, bool of_owner) const;
+
   /// Frees the arrays that copy_to_host() has made, if they have not changed.
   static void drop_copies(std::span<compressed_allreduce::ParameterCodecState* const> states);
 

@@ -1,5 +1,5 @@
 tutti_layer(synchronizer SOURCES
-  advice.cpp buffer_exchange.cpp catalog.cpp checks.cpp driver.cpp payload.cpp replay.cpp run.cpp saved_state.cpp
+  advice.cpp buffer_exchange.cpp catalog.cpp checks.cpp driver.cpp lent_arrays.cpp payload.cpp replay.cpp run.cpp saved_state.cpp
   stepper.cpp synchronizer.cpp tensors.cpp
   asynchronous/background.cpp asynchronous/quorum.cpp asynchronous/registry.cpp
   elastic/elastic.cpp elastic/site.cpp elastic/state_transfer.cpp

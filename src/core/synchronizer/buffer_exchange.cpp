@@ -5,7 +5,6 @@
 #include <cmath>
 #include <utility>
 
-#include "base/random.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "synchronizer/checks.hpp"
 
@@ -20,9 +19,8 @@ constexpr std::size_t first_hash_field = 2;
 /// The lowest bits of a packed Candidate count the ranks down from this number.
 constexpr std::uint64_t candidate_rank_mask = (1U << 20U) - 1;
 
-std::vector<std::uint64_t> comparison_of(BufferHashes& hashes, const Candidate& own, Rank rank,
+std::vector<std::uint64_t> comparison_of(const BufferHashes& hashes, const Candidate& own, Rank rank,
                                          bool is_active_source) {
-  hashes.update();
   const std::uint64_t health = own.is_healthy && !hashes.has_nan() ? 1 : 0;
   const auto pace = static_cast<std::uint64_t>(own.pace * 255);
   std::vector<std::uint64_t> fields(first_hash_field);
@@ -57,14 +55,14 @@ bool BufferHashes::update() {
   for (std::size_t i = 0; i < hashes_.size(); ++i) {
     const Tensors::Entry& entry = buffers_.entries()[i];
     if (!before.empty() && options_.is_constant && options_.is_constant(entry.index)) continue;
-    std::uint64_t hash = 0;
-    buffers_.inspect(entry.range(), [&](std::size_t, std::span<float> values) {
-      for (const float value : values) {
-        hash = base::mix(hash ^ std::bit_cast<std::uint32_t>(value));
-        if (std::isnan(value)) has_nan_ = true;
-      }
-    });
-    hashes_[i] = hash;
+    // For a small buffer, one copy to the host is faster than two kernels.
+    Workspace& where = entry.tensor.count > small_tensor_elements ? *entry.home : workspace::host();
+    hashes_[i] = 0;
+    const auto add = [&](std::size_t first, std::span<float> values) {
+      hashes_[i] += where.hash({values.data()}, values.size(), first);
+      has_nan_ = has_nan_ || std::isnan(where.norm(values));
+    };
+    buffers_.inspect(entry.range(), add, where);
   }
   return hashes_ != before;
 }
@@ -89,14 +87,14 @@ std::vector<base::Range> BufferPlan::ranges_in(const Tensors& tensors) const {
   return ranges;
 }
 
-BufferPlan compare_buffers(Communicator& world, BufferHashes& hashes, const Candidate& own) {
+BufferPlan compare_buffers(Communicator& world, const BufferHashes& hashes, const Candidate& own) {
   if (hashes.buffers().size() == 0) return {};
   std::vector<std::uint64_t> comparison = comparison_of(hashes, own, world.rank(), false);
   world.allreduce(comparison, Op::max, {.name = "hashes of buffers"});
   return plan_from(comparison);
 }
 
-BufferPlan equalize_buffers(Communicator& world, BufferHashes& hashes, const Candidate& own) {
+BufferPlan equalize_buffers(Communicator& world, const BufferHashes& hashes, const Candidate& own) {
   BufferPlan plan = compare_buffers(world, hashes, own);
   // Nothing is written until all has arrived, so a failure leaves no mixture of two ranks' buffers.
   std::vector<TensorValues> received;
@@ -125,6 +123,7 @@ void BufferExchange::start(std::uint64_t delay, bool is_healthy) {
   if (is_idle_) return;
   Communicator& world = run_.world;
   const bool is_source = world.rank() == plan_.source;
+  hashes_.update();
   round.comparison =
       comparison_of(hashes_, candidate_of(run_, is_healthy), world.rank(), is_source && has_trained);
   round.works.push_back(world.allreduce_async(round.comparison, Op::max, {.name = "hashes of buffers"}));
@@ -189,7 +188,12 @@ void BufferExchange::warn_if_large(std::size_t values) const {
 
 void BufferExchange::equalize(bool is_healthy) {
   if (!is_enabled()) return;
-  reports_change();  // the comparison updates the hashes, which would hide a change
+  if (hashes_.update() && is_idle_) has_changed_ = true;
+  equalize_unchanged(is_healthy);
+}
+
+void BufferExchange::equalize_unchanged(bool is_healthy) {
+  if (!is_enabled()) return;
   plan_ = equalize_buffers(run_.world, hashes_, candidate_of(run_, is_healthy));
   if (!plan_.buffers.empty()) is_idle_ = false;
 }

@@ -59,10 +59,11 @@ struct BufferPlan {
   std::vector<base::Range> ranges_in(const Tensors& tensors) const;
 };
 
-/// Finds the buffers that differ between ranks, and their source. Collective and blocking.
-BufferPlan compare_buffers(Communicator& world, BufferHashes& hashes, const Candidate& own);
+/// Finds the buffers that differ between ranks, and their source. `hashes` must be up to date. Collective and
+/// blocking.
+BufferPlan compare_buffers(Communicator& world, const BufferHashes& hashes, const Candidate& own);
 /// Also broadcasts those buffers.
-BufferPlan equalize_buffers(Communicator& world, BufferHashes& hashes, const Candidate& own);
+BufferPlan equalize_buffers(Communicator& world, const BufferHashes& hashes, const Candidate& own);
 
 /// Gives all ranks of a lockstep method the buffers of one rank, as PyTorch's DDP does before each forward
 /// pass. A mean would not do: entry 7 of a codebook is another code on each rank.
@@ -106,6 +107,8 @@ class BufferExchange : private base::NonCopyable {
 
   /// Gives all ranks the current buffers of the source. Collective and blocking.
   void equalize(bool is_healthy);
+  /// The same without reading the buffers again, directly after the constructor has.
+  void equalize_unchanged(bool is_healthy);
 
   /// Call receive() first if a delayed round is in transit.
   void save(State& own);

@@ -274,6 +274,7 @@ State Driver::save(bool gathers_codec) {
       own.add(codec_prefix, reducer->save_local().for_rank(run_.world.rank()));
   }
   state.add(State::prefix_of(run_.state_owner()), own);
+  state = copied_to_host(state, run_.gpu.get());
   // A member may be a site whose ranks must all take part in SyncOptions::read, but any of them may save
   // alone.
   const bool may_be_site =
@@ -445,6 +446,7 @@ void Driver::cross_boundary(bool has_data) {
   make_replicas_equal(run_, has_data);
   run_.updates = std::max(run_.updates, run_.step);
   create_stepper(true);
+  stepper_->begin();
   reducer = stepper_->gradient_reducer();
   if (reducer != nullptr && !residuals.empty()) reducer->restore_local(residuals);
 }
@@ -485,10 +487,7 @@ void Driver::begin_journal() {
 
 void Driver::average_model(OwnModel* own) {
   const auto keep = [own](const Tensors& tensors, std::span<const base::Range> ranges) {
-    for (std::size_t i = 0; own != nullptr && i < ranges.size(); ++i) {
-      own->push_back({&tensors, ranges[i].first, std::vector<float>(ranges[i].size())});
-      tensors.read(ranges[i].first, own->back().values);
-    }
+    if (own != nullptr) append_copies(tensors, ranges, *own);
   };
   const auto keep_parameters = [&] { keep(run_.parameters, std::array{run_.parameters.all()}); };
   const bool replicas_differ = stepper_ && run_.replicas == Replicas::parameters_differ;
@@ -507,6 +506,7 @@ void Driver::average_model(OwnModel* own) {
     average_differing(run_.averaged_buffers,
                       recent_trainers(run_.world, candidate_of(run_, common.includes_this_rank)));
   BufferHashes hashes(run_.copied_buffers, run_.options);
+  hashes.update();
   const BufferPlan plan = compare_buffers(run_.world, hashes, candidate_of(run_, common.includes_this_rank));
   const std::vector<base::Range> ranges = plan.ranges_in(run_.copied_buffers);
   keep(run_.copied_buffers, ranges);

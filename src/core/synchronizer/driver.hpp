@@ -99,6 +99,7 @@ class Driver {
   void drain();
   /// Returns what this rank takes from one generation of an elastic run to the next. The entries have no
   /// owner and no checksum, so they can be restored on any rank of any group. It also works after an error.
+  /// The large arrays of local SGD are lent; see lent_arrays.hpp.
   State save_portable();
 
  private:

@@ -37,8 +37,7 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
       has_codec_state(!codec.empty()),
       batch_size{.global = static_cast<std::uint64_t>(world.size())} {
   if (!is_elastic) return;
-  elastic = ElasticRun{.attendance = std::vector<Attendance>(static_cast<std::size_t>(world.size())),
-                       .last_sum = Array<float>(gpu ? *gpu : workspace::host())};
+  elastic = ElasticRun{.attendance = std::vector<Attendance>(static_cast<std::size_t>(world.size()))};
 }
 
 void Run::journal(std::string_view line) const {

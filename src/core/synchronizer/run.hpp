@@ -37,8 +37,8 @@ struct ExchangeStart {
 /// The last exchange that a rank of an elastic run has merged, for ranks on which it has failed; see
 /// catch_up.hpp.
 struct LastMerge {
-  std::uint64_t from_version = 0;            ///< Run::version before it
-  std::function<std::string()> record = {};  ///< null if none was kept
+  std::uint64_t from_version = 0;  ///< Run::version before it
+  State sum = {};                  ///< what its record is made from; empty if it was not kept
 };
 
 /// See SyncStatistics. `due` is counted from the schedule and `made` at the merges, so they check each other.
@@ -75,7 +75,7 @@ struct ElasticRun {
   /// The streams to newcomers that download the global model from this rank; null between generations.
   membership::Uploads* uploads = nullptr;
   LastMerge last_merge = {};
-  Array<float> last_sum;  ///< on a GPU, the last sum, kept until `last_merge` needs it for a newcomer
+  Array<float> last_sum = Array<float>();  ///< the memory that `last_merge` has been lent
 };
 
 /// The samples in a step; see Synchronizer::set_batch_size().

@@ -5,19 +5,15 @@
 #include <utility>
 
 namespace tutti::synchronizer {
-namespace {
-
-constexpr const char* automatic_velocity_name = "automatic velocity of the center";
-
-}  // namespace
 
 void erase_codecs(State& state) {
   state.erase(codec_prefix);
   state.erase(fmt::format("{}{}", method_prefix, method_codecs_prefix));
 }
 
-void save_arrays(State& state, std::span<const methods::StateArray> arrays, Workspace& where) {
-  for (const methods::StateArray& array : arrays) state.set_array(array.name, where.download(array.values));
+void save_arrays(State& state, std::span<const methods::StateArray> arrays) {
+  for (const methods::StateArray& array : arrays)
+    state.set_array(array.name, workspace::host().download(array.values));
 }
 
 void load_arrays(const Run& run, const State& state, std::span<const methods::StateArray> arrays) {
@@ -45,18 +41,29 @@ std::vector<base::Range> absences_in(const State& method) {
   return absences;
 }
 
-void save_global_model(State& state, methods::GlobalModel& global_model) {
-  save_arrays(state, global_model.state(), global_model.workspace());
-  if (const std::span<const bfloat16> velocity = global_model.automatic_velocity(); !velocity.empty())
-    state.set_array(automatic_velocity_name, global_model.workspace().download(velocity));
+State lend_global_model(const methods::GlobalModel& global_model) {
+  State state;
+  const auto lend = [&](std::string_view name, const auto& array) {
+    if (!array.empty()) state.set(std::string(name), lent(array));
+  };
+  lend(methods::global_model_name, global_model.memory().values);
+  lend(methods::velocity_name, global_model.memory().velocity);
+  lend(methods::automatic_velocity_name, global_model.memory().automatic_velocity);
+  return state;
 }
 
-void load_global_model(const State& state, methods::GlobalModel& global_model) {
-  for (const methods::StateArray& array : global_model.state()) {
-    if (state.contains(array.name)) load_array(state, array.name, array.values, global_model.workspace());
-  }
-  if (global_model.is_automatic() && state.contains(automatic_velocity_name))
-    load_array(state, automatic_velocity_name, global_model.automatic_velocity(), global_model.workspace());
+methods::GlobalModel::Memory take_global_model(const State& state, std::size_t count, Workspace& where,
+                                               Workspace* gpu) {
+  methods::GlobalModel::Memory memory{.values = Array<float>(where)};
+  const auto load = [&]<class T>(std::string_view name, Array<T>& array) {
+    if (!state.contains(name)) return;
+    array_of_size<T>(state, name, count);
+    array = take<T>(state, name, where, gpu);
+  };
+  load(methods::global_model_name, memory.values);
+  load(methods::velocity_name, memory.velocity);
+  load(methods::automatic_velocity_name, memory.automatic_velocity);
+  return memory;
 }
 
 State global_model_in(const State& method) {

@@ -7,6 +7,7 @@
 
 #include "base/error.hpp"
 #include "methods/policies/policy.hpp"
+#include "synchronizer/lent_arrays.hpp"
 #include "synchronizer/run.hpp"
 
 namespace tutti::synchronizer {
@@ -35,18 +36,22 @@ inline constexpr std::string_view fragments_prefix = "fragment/";
 /// Removes the codec states from a result of Driver::save_portable(), or from a rank's own entries.
 void erase_codecs(State& state);
 /// Adds copies of arrays to a state.
-void save_arrays(State& state, std::span<const methods::StateArray> arrays,
-                 Workspace& where = workspace::host());
+void save_arrays(State& state, std::span<const methods::StateArray> arrays);
 
-/// Throws InvalidArgument if the array is missing or has another size.
+/// Returns an array of a state. Throws InvalidArgument if it is missing or has another size.
+template <class T>
+std::span<const T> array_of_size(const State& state, std::string_view name, std::size_t count) {
+  const std::span<const T> values = state.array<T>(name);
+  base::require(values.size() == count, "the saved state of the method has {} values for '{}'; expected {}",
+                values.size(), name, count);
+  return values;
+}
+
+/// Throws like array_of_size().
 template <class T>
 void load_array(const State& state, std::string_view name, std::span<T> to,
                 Workspace& where = workspace::host()) {
-  const std::span<const T> values = state.array<T>(name);
-  base::require(values.size() == to.size(),
-                "the saved state of the method has {} values for '{}'; expected {}", values.size(), name,
-                to.size());
-  where.copy_and_wait(to.data(), values);
+  where.copy_and_wait(to.data(), array_of_size<T>(state, name, to.size()));
 }
 
 /// Loads those of `arrays` that the state has; that of another method may lack them. Collective: all ranks
@@ -57,11 +62,12 @@ void load_arrays(const Run& run, const State& state, std::span<const methods::St
 void save_absences(State& method, std::span<const base::Range> absences, std::uint64_t after_step = 0);
 std::vector<base::Range> absences_in(const State& method);
 
-/// Adds copies of the arrays of a global model and its outer momentum to a state.
-void save_global_model(State& state, methods::GlobalModel& global_model);
-/// Loads those that the state has. Throws InvalidArgument if one has another size.
-void load_global_model(const State& state, methods::GlobalModel& global_model);
-/// Returns the entries of a method's state that save_global_model() has written.
+/// Returns entries that share the arrays of a global model and its outer momentum; see lent_arrays.hpp.
+State lend_global_model(const methods::GlobalModel& global_model);
+/// Takes those of the arrays that the state has. Throws InvalidArgument unless they have `count` elements.
+methods::GlobalModel::Memory take_global_model(const State& state, std::size_t count, Workspace& where,
+                                               Workspace* gpu);
+/// Returns the entries of a method's state that are from lend_global_model().
 State global_model_in(const State& method);
 
 }  // namespace tutti::synchronizer

@@ -32,6 +32,9 @@ class Stepper : private base::NonCopyable {
  public:
   virtual ~Stepper() = default;
 
+  /// Begins at the current parameters. Either this or restore() is the first call.
+  virtual void begin() {}
+
   /// A rank without data is never asked for a gradient.
   virtual std::optional<Request> begin_step(std::uint64_t until, bool has_data) = 0;
   /// `is_computed` is false if the program has given the gradient up, after is_late().
@@ -40,6 +43,11 @@ class Stepper : private base::NonCopyable {
 
   /// The memory behind Synchronizer::gradients() and totals(), for the open request.
   virtual std::span<float> payload() = 0;
+
+  /// Answers the open request with a payload that was computed before this stepper existed.
+  virtual void set_payload(const Array<float>& computed) {
+    computed.workspace().copy_and_wait<float>(payload().data(), computed.span());
+  }
 
   /// `parameter` counts only parameters, not other tensors.
   virtual void ready(std::size_t /*parameter*/) {}
@@ -72,6 +80,7 @@ class Stepper : private base::NonCopyable {
   virtual Reducer* gradient_reducer() { return nullptr; }
 
   /// Adds the state of the method: what all ranks have in `common`, and what this one has on its `own`.
+  /// Entries may be lent; see lent_arrays.hpp.
   virtual void save(State& /*common*/, State& /*own*/) {}
 
   /// Loads what save() has added to both states. Any entry may be missing. Collective.
@@ -88,12 +97,11 @@ class Stepper : private base::NonCopyable {
   virtual void make_overdue_exchanges() {}
 
   /// Like save(), but it waits for nobody, so it also works after a failure. An exchange in flight counts as
-  /// not sent. Only for lockstep methods.
+  /// not sent. All large entries are lent. Only for lockstep methods.
   virtual void save_portable(State& /*common*/, State& /*own*/) {}
 };
 
-/// These functions create the stepper of a policy, which must outlive it. It begins at the current
-/// parameters. Collective.
+/// These functions create the stepper of a policy, which must outlive it. Collective.
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::LockstepPolicy& policy);
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::QuorumPolicy& policy);
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::BackgroundPolicy& policy);

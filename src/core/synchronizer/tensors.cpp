@@ -2,11 +2,9 @@
 
 #include <algorithm>
 #include <array>
-#include <bit>
 #include <cmath>
 #include <utility>
 
-#include "base/random.hpp"
 #include "codecs/loops/select.hpp"
 #include "collectives/communicator/state.hpp"
 #include "compressed_allreduce/device.hpp"
@@ -23,16 +21,59 @@ constexpr std::size_t staged_elements_of_gpu = std::size_t{1} << 22U;
 /// Elements in one collective of the functions below, which bounds their memory.
 constexpr std::size_t sent_elements = std::size_t{1} << 24U;
 
-/// Calls visit(chunk) for the part of the ranges that each collective sends.
-template <class Visit>
-void for_each_chunk(Communicator& world, std::span<const base::Range> ranges, const Visit& visit) {
+/// Consecutive elements that are sent or copied at once.
+struct TypedRange {
+  base::Range range;
+  DType type = DType::f32;
+
+  std::size_t bytes() const { return range.size() * size_of(type); }
+};
+
+std::vector<DType> types_of(const Tensors& tensors) {
+  std::vector<DType> types;
+  for (const Tensors::Entry& entry : tensors.entries()) types.push_back(entry.type());
+  return types;
+}
+
+/// Cuts ranges into chunks of one type. `types` has one element for each tensor, or none for fp32.
+std::vector<TypedRange> chunks_of(const Tensors& tensors, std::span<const base::Range> ranges,
+                                  std::span<const DType> types = {}) {
+  std::vector<TypedRange> runs;  // of tensors with equal types
+  for (std::size_t i = 0; const Tensors::Entry& entry : tensors.entries()) {
+    const DType type = types.empty() ? DType::f32 : types[i++];
+    if (runs.empty() || runs.back().type != type) runs.push_back({entry.range(), type});
+    runs.back().range.last = entry.range().last;
+  }
+  std::vector<TypedRange> chunks;
+  for (const base::Range& range : ranges) {
+    for (std::size_t at = range.first; at < range.last; at = chunks.back().range.last) {
+      const auto run =
+          std::ranges::upper_bound(runs, at, {}, [](const TypedRange& each) { return each.range.last; });
+      chunks.push_back({{at, std::min({at + sent_elements, range.last, run->range.last})}, run->type});
+    }
+  }
+  return chunks;
+}
+
+/// Returns the chunks of a broadcast. Ranks may hold a tensor in different types, so the root tells its own.
+/// Collective.
+std::vector<TypedRange> chunks_from(Rank root, Communicator& world, const Tensors& tensors,
+                                    std::span<const base::Range> ranges) {
   std::size_t elements = 0;
   for (const base::Range& range : ranges) elements += range.size();
-  collectives::monitor_of(world)->expect(elements * sizeof(float));
-  for (const base::Range& range : ranges) {
-    for (std::size_t at = range.first; at < range.last; at += sent_elements)
-      visit(base::Range{at, std::min(at + sent_elements, range.last)});
-  }
+  if (elements <= small_tensor_elements) return chunks_of(tensors, ranges);
+  std::vector<DType> types = types_of(tensors);
+  world.broadcast(types, root, {.name = "types of tensors"});
+  return chunks_of(tensors, ranges, types);
+}
+
+/// Calls send(chunk) for each chunk, and reports the progress of the whole.
+template <class Send>
+void for_each_chunk(Communicator& world, std::span<const TypedRange> chunks, const Send& send) {
+  std::size_t bytes = 0;
+  for (const TypedRange& chunk : chunks) bytes += chunk.bytes();
+  collectives::monitor_of(world)->expect(bytes);
+  std::ranges::for_each(chunks, send);
   collectives::monitor_of(world)->expect(0);
 }
 
@@ -40,12 +81,12 @@ void for_each_chunk(Communicator& world, std::span<const base::Range> ranges, co
 template <class Collective>
 void exchange_ranges(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                      Workspace& where, const Collective& collective) {
-  Array<float> chunk(where);
-  for_each_chunk(world, ranges, [&](base::Range range) {
-    tensors.read(range.first, chunk.resize(range.size()), where);
-    collective(chunk.span());
+  Array<float> values(where);
+  for_each_chunk(world, chunks_of(tensors, ranges), [&](const TypedRange& chunk) {
+    tensors.read(chunk.range.first, values.resize(chunk.range.size()), where);
+    collective(values.span());
     await_gpu_collectives(world, where);
-    tensors.write(range.first, chunk.span(), where);
+    tensors.write(chunk.range.first, values.span(), where);
   });
 }
 
@@ -176,6 +217,42 @@ void Tensors::write(std::size_t first, std::span<const float> from, Workspace& w
   });
 }
 
+void Tensors::copy_between(const Entry& entry, Workspace& where, std::byte* to,
+                           std::span<const std::byte> from) const {
+  if (entry.home == &where) return where.copy_bytes(to, from.data(), from.size());
+  gpu_->copy_and_wait(to, from);
+}
+
+void Tensors::read_as(base::Range range, simd::Target to, Workspace& where) const {
+  if (to.type == DType::f32) return read(range.first, {static_cast<float*>(to.data), range.size()}, where);
+  const std::size_t width = size_of(to.type);
+  for_each_part(range, [&](const Entry& entry, std::size_t offset, std::size_t count) {
+    std::byte* const part = static_cast<std::byte*>(to.data) + (entry.first + offset - range.first) * width;
+    if (!entry.has_callbacks() && entry.type() == to.type)
+      return copy_between(entry, where, part, {address_of(entry, offset), count * width});
+    for_each_staged(entry, count, where, [&](std::size_t at, std::span<float> staged) {
+      read(entry.first + offset + at, staged, where);
+      where.convert({part + at * width, to.type}, {staged.data()}, staged.size());
+    });
+  });
+}
+
+void Tensors::write_as(base::Range range, simd::Source from, Workspace& where) const {
+  if (from.type == DType::f32)
+    return write(range.first, {static_cast<const float*>(from.data), range.size()}, where);
+  const std::size_t width = size_of(from.type);
+  for_each_part(range, [&](const Entry& entry, std::size_t offset, std::size_t count) {
+    const std::byte* const part =
+        static_cast<const std::byte*>(from.data) + (entry.first + offset - range.first) * width;
+    if (!entry.has_callbacks() && entry.type() == from.type)
+      return copy_between(entry, where, address_of(entry, offset), {part, count * width});
+    for_each_staged(entry, count, where, [&](std::size_t at, std::span<float> staged) {
+      where.convert({staged.data()}, {part + at * width, from.type}, staged.size());
+      write(entry.first + offset + at, staged, where);
+    });
+  });
+}
+
 void Tensors::visit_chunks(base::Range range, const Visitor& visit, Workspace& where, bool stores) const {
   for_each_part(range, [&](const Entry& entry, std::size_t offset, std::size_t count) {
     const std::size_t first = entry.first + offset;
@@ -201,13 +278,22 @@ void Tensors::update(base::Range range, const Visitor& visit, Workspace& where) 
 std::vector<std::uint64_t> Tensors::hashes() const {
   std::vector<std::uint64_t> hashes;
   for (const Entry& entry : entries_) {
-    std::uint64_t hash = 0;
-    inspect(entry.range(), [&](std::size_t, std::span<float> values) {
-      for (const float value : values) hash = base::mix(hash ^ std::bit_cast<std::uint32_t>(value));
-    });
-    hashes.push_back(hash);
+    std::uint64_t& hash = hashes.emplace_back(0);
+    const auto add = [&](std::size_t first, std::span<float> values) {
+      hash += entry.home->hash({values.data()}, values.size(), first);
+    };
+    if (!entry.has_callbacks() && entry.type() == DType::bf16)
+      hash = entry.home->hash({entry.tensor.values.data, DType::bf16}, entry.tensor.count, entry.first);
+    else
+      inspect(entry.range(), add, *entry.home);
   }
   return hashes;
+}
+
+void append_copies(const Tensors& tensors, std::span<const base::Range> ranges,
+                   std::vector<TensorValues>& copies) {
+  for (const TypedRange& chunk : chunks_of(tensors, ranges, types_of(tensors)))
+    copies.emplace_back(TensorValues{&tensors, chunk.range, chunk.type}).read();
 }
 
 void append_range(std::vector<base::Range>& ranges, base::Range range) {
@@ -247,18 +333,23 @@ void average_of_some(Communicator& world, const Tensors& tensors, std::span<cons
 
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                std::string_view name, Rank root, Workspace& where) {
-  exchange_ranges(world, tensors, ranges, where, [&](std::span<float> chunk) {
-    world.broadcast(chunk, root, {.name = name, .stream = where.stream()});
+  Array<std::byte> memory(where);
+  for_each_chunk(world, chunks_from(root, world, tensors, ranges), [&](const TypedRange& chunk) {
+    void* const values = memory.resize(chunk.bytes()).data();
+    if (world.rank() == root) tensors.read_as(chunk.range, {values, chunk.type}, where);
+    world.broadcast({values, chunk.range.size(), chunk.type}, root, {.name = name, .stream = where.stream()});
+    await_gpu_collectives(world, where);
+    tensors.write_as(chunk.range, {values, chunk.type}, where);
   });
 }
 
 void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                          std::vector<TensorValues>& received, Rank root) {
-  for_each_chunk(world, ranges, [&](base::Range range) {
-    TensorValues chunk{&tensors, range.first, std::vector<float>(range.size())};
-    if (world.rank() == root) tensors.read(range.first, chunk.values);
-    world.broadcast(chunk.values, root, {.name = "state: tensors"});
-    if (world.rank() != root) received.push_back(std::move(chunk));
+  for_each_chunk(world, chunks_from(root, world, tensors, ranges), [&](const TypedRange& chunk) {
+    TensorValues copy{&tensors, chunk.range, chunk.type};
+    if (world.rank() == root) copy.read();
+    world.broadcast({copy.values.get(), chunk.range.size(), chunk.type}, root, {.name = "state: tensors"});
+    if (world.rank() != root) received.push_back(std::move(copy));
   });
 }
 
@@ -284,8 +375,8 @@ double distance(const Tensors& tensors, std::size_t first, std::span<const float
   tensors.inspect({first, first + reference.size()}, [&](std::size_t at, std::span<float> values) {
     for (std::size_t begin = 0; begin < values.size(); begin += block) {
       const std::size_t count = std::min(block, values.size() - begin);
-      for (std::size_t i = 0; i < count; ++i)
-        differences[i] = values[begin + i] - reference[at - first + begin + i];
+      workspace::host().copy(differences, values.subspan(begin, count));
+      workspace::host().add(differences, reference.subspan(at - first + begin, count), -1);
       sum += codecs::loops::sum_of_squares(differences.data(), count);
     }
   });

@@ -16,6 +16,9 @@ namespace tutti::synchronizer {
 using workspace::Array;
 using workspace::Workspace;
 
+/// Up to this size, a further round trip or kernel launch costs more than the bytes that it could save.
+inline constexpr std::size_t small_tensor_elements = std::size_t{1} << 14U;
+
 /// Returns the workspace in which a program has its gradients or some of its tensors, or null if all is in
 /// host memory. Without ReducerOptions::stream, it has the default stream. `world` must outlive it. It is
 /// also null if there is a stream but no GPU, which checked_phases() reports.
@@ -44,6 +47,9 @@ class Tensors {
     base::Range range() const { return {first, first + tensor.count}; }
 
     bool has_callbacks() const { return tensor.values.count < tensor.count; }
+
+    /// A type that holds its values exactly. Behind callbacks, that is fp32 unless the program declares less.
+    DType type() const { return is_half(tensor.values.type) ? tensor.values.type : DType::f32; }
   };
 
   /// Selects the tensors with these roles. `gpu` is the result of gpu_of_program(). It and `options` must
@@ -64,6 +70,9 @@ class Tensors {
   void read(std::size_t first, std::span<float> to, Workspace& where = workspace::host()) const;
   std::vector<float> read_all() const;
   void write(std::size_t first, std::span<const float> from, Workspace& where = workspace::host()) const;
+  /// The same for an array of fp32, bf16 or fp16.
+  void read_as(base::Range range, simd::Target to, Workspace& where) const;
+  void write_as(base::Range range, simd::Source from, Workspace& where) const;
 
   /// Receives consecutive elements, and the offset of the first one in the flat array.
   using Visitor = std::function<void(std::size_t first, std::span<float> values)>;
@@ -72,7 +81,7 @@ class Tensors {
   /// Like inspect(), but writes back what `visit` has changed.
   void update(base::Range range, const Visitor& visit, Workspace& where = workspace::host()) const;
 
-  /// Returns a hash of the values of each tensor.
+  /// Returns the Workspace::hash() of each tensor, which is computed where the tensor is.
   std::vector<std::uint64_t> hashes() const;
 
  private:
@@ -82,6 +91,9 @@ class Tensors {
   /// These two access a part of a tensor through an array in its own workspace.
   void load(const Entry& entry, std::size_t offset, std::span<float> to) const;
   void store(const Entry& entry, std::size_t offset, std::span<const float> from) const;
+  /// Copies bytes of a tensor to an array in `where`, or back.
+  void copy_between(const Entry& entry, Workspace& where, std::byte* to,
+                    std::span<const std::byte> from) const;
   /// Calls visit(offset in the part, array) with arrays in the workspace `where` that cover `count` elements.
   template <class Visit>
   void for_each_staged(const Entry& entry, std::size_t count, Workspace& where, const Visit& visit) const;
@@ -95,14 +107,21 @@ class Tensors {
   std::size_t size_ = 0;
 };
 
-/// Values for some consecutive elements of tensors, which are to be written later.
+/// Values in host memory for some consecutive elements of tensors, which are to be written later.
 struct TensorValues {
   const Tensors* tensors;
-  std::size_t first;
-  std::vector<float> values;
+  base::Range range;
+  DType type;
+  std::shared_ptr<void> values = workspace::host().allocate(range.size() * size_of(type));
 
-  void write() const { tensors->write(first, values); }
+  void read() const { tensors->read_as(range, {values.get(), type}, workspace::host()); }
+
+  void write() const { tensors->write_as(range, {values.get(), type}, workspace::host()); }
 };
+
+/// Appends copies of ranges, in the types of their tensors.
+void append_copies(const Tensors& tensors, std::span<const base::Range> ranges,
+                   std::vector<TensorValues>& copies);
 
 /// Appends a range, or extends the last one if they are adjacent.
 void append_range(std::vector<base::Range>& ranges, base::Range range);
@@ -117,7 +136,7 @@ void average(Communicator& world, const Tensors& tensors, std::span<const base::
 /// Does the same over the `count` ranks that are included. Collective.
 void average_of_some(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                      const CallOptions& options, bool is_included, Rank count);
-/// Replaces ranges by the values of `root`. Collective.
+/// Replaces ranges by the values of `root`, which travel in the types that its tensors have. Collective.
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                std::string_view name, Rank root = 0, Workspace& where = workspace::host());
 

@@ -1,1 +1,2 @@
-tutti_layer(workspace SOURCES workspace.cpp)
+tutti_layer(workspace SOURCES workspace.cpp loops/hash.cpp LIBRARIES PkgConfig::hwy)
+tutti_simd(tutti_workspace)

@@ -7,7 +7,9 @@
 #include <utility>
 
 #include "base/finite.hpp"
+#include "base/huge_pages.hpp"
 #include "codecs/loops/select.hpp"
+#include "workspace/hash.hpp"
 
 namespace tutti::workspace {
 namespace {
@@ -56,7 +58,9 @@ class HostWorkspace final : public Workspace {
   std::optional<void*> stream() const override { return {}; }
 
   std::shared_ptr<void> allocate(std::size_t bytes) override {
-    return {::operator new(bytes), [](void* memory) { ::operator delete(memory); }};
+    void* const data = ::operator new(bytes);
+    base::prefer_huge_pages(data, bytes);
+    return {data, [](void* memory) { ::operator delete(memory); }};
   }
 
   std::shared_ptr<void> allocate_for_host(std::size_t bytes) override { return allocate(bytes); }
@@ -91,6 +95,10 @@ class HostWorkspace final : public Workspace {
 
   double norm(std::span<const float> values) override {
     return std::sqrt(codecs::loops::sum_of_squares(values.data(), values.size()));
+  }
+
+  std::uint64_t hash(simd::Source values, std::size_t count, std::uint64_t first) override {
+    return hash_on_host(values, count, first);
   }
 
   void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label) override {

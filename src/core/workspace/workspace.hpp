@@ -27,8 +27,12 @@ class Workspace : private base::NonCopyable {
 
   /// Empty on the host.
   virtual std::optional<void*> stream() const = 0;
-  /// Returns memory with undefined content, which must be freed before this object.
+  /// Returns memory with undefined content, which may outlive this object.
   virtual std::shared_ptr<void> allocate(std::size_t bytes) = 0;
+
+  /// Call it before this workspace uses memory that an earlier one has allocated on the same GPU and stream.
+  virtual void adopt(const std::shared_ptr<void>& /*memory*/) {}
+
   /// Allocates a small pinned buffer, which the host may access while no kernel is using it.
   virtual std::shared_ptr<void> allocate_for_host(std::size_t bytes) = 0;
   /// Waits until all work so far is done.
@@ -45,6 +49,10 @@ class Workspace : private base::NonCopyable {
 
   /// Returns the L2 norm, bitwise identical on all CPUs and GPUs. Synchronizes the stream.
   virtual double norm(std::span<const float> values) = 0;
+  /// Returns a hash of fp32 or bf16 values and of their positions, which begin at `first`. The hashes of the
+  /// parts of an array add up to that of the whole, and depend neither on the type nor on the workspace. It
+  /// detects accidents, not forgery. Synchronizes the stream.
+  virtual std::uint64_t hash(simd::Source values, std::size_t count, std::uint64_t first) = 0;
   /// Sets `*mark`, which is from allocate_for_host(), to `label` if it is 0 and a value is infinite or NaN.
   virtual void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label) = 0;
 
@@ -110,6 +118,15 @@ class Array {
   explicit Array(Workspace& workspace = host(), std::size_t capacity = 0)
       : workspace_(&workspace), capacity_(capacity) {}
 
+  /// Shares `count` elements of memory in this workspace.
+  Array(Workspace& workspace, std::shared_ptr<void> memory, std::size_t count)
+      : workspace_(&workspace), memory_(std::move(memory)), capacity_(count), size_(count) {}
+
+  /// Returns an array that shares some of the elements.
+  Array part(std::size_t first, std::size_t count) const {
+    return {*workspace_, {memory_, span().data() + first}, count};
+  }
+
   /// Returns span(). The content is undefined if the array grows beyond its capacity, and otherwise stays.
   std::span<T> resize(std::size_t count) {
     if (count > (memory_ ? capacity_ : 0)) {
@@ -133,6 +150,8 @@ class Array {
   }
 
   std::span<T> span() const { return {static_cast<T*>(memory_.get()), size_}; }
+
+  const std::shared_ptr<void>& memory() const { return memory_; }
 
   bool empty() const { return size_ == 0; }
 

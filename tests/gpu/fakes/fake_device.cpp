@@ -9,6 +9,7 @@
 
 #include "base/error.hpp"
 #include "cuda/kernels/dispatch.hpp"
+#include "cuda/kernels/hash.hpp"
 #include "cuda/kernels/lowrank.hpp"
 #include "cuda/kernels/topk.hpp"
 #include "cuda/kernels/workspace.hpp"
@@ -92,6 +93,10 @@ class FakeDevice::Kernels final : public cuda::KernelApi, public model_cuda::Mod
 
   void sum_squares(std::span<const float> values, double* totals, cuda::Stream stream) override {
     check(Launch{fake_, stream}.operator()<cuda::SumSquares>({values.data(), values.size(), totals}));
+  }
+
+  void hash_values(const cuda::HashCall& call, cuda::Stream stream) override {
+    check(Launch{fake_, stream}.operator()<cuda::HashValues>(call));
   }
 
   void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label,

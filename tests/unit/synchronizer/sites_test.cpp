@@ -10,6 +10,7 @@
 #include "support/variable.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/elastic/state_transfer.hpp"
+#include "synchronizer/lent_arrays.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
@@ -314,7 +315,7 @@ TEST_CASE("a rank on which the last exchange has failed gets its record, and not
         for (std::size_t i = 0; !request->wants_gradient && i < w.size(); ++i)
           w[i] += SiteRank::target(i + request->step);
       }
-      if (until == 2 || world.rank() != 0) own = before.save_portable();
+      if (until == 2 || world.rank() != 0) own = lend_all(copied_to_host(before.save_portable(), nullptr));
     }
     const Driver after(world, tensors, options, true);
     const std::uint64_t sent = world.traffic().bytes;

@@ -161,6 +161,7 @@ class Tensor:
         role: Role,
         compress: bool,
         fragment: int,
+        dtype: torch.dtype,
         values: torch.Tensor | None,
     ) -> None: ...
 

@@ -64,16 +64,27 @@ Footprint space_of(const DistillationPolicy& policy, Rank /*ranks*/, bool /*has_
 }  // namespace
 
 std::span<float> GlobalModel::start(std::size_t count, bool is_kept, Workspace& where) {
-  global_model_ = velocity_ = Array<float>(where);
-  automatic_velocity_ = Array<bfloat16>(where);
-  if (arrays() > 1) velocity_.assign_zeros(count);
-  if (is_automatic()) automatic_velocity_.assign_zeros(count);
-  return global_model_.resize(arrays() > 0 || is_kept ? count : 0);
+  release();
+  Array<float> array(where);
+  array.resize(is_stored(is_kept) ? count : 0);
+  resume({.values = array});
+  return values();
+}
+
+void GlobalModel::resume(Memory memory) {
+  memory_ = std::move(memory);
+  const auto complete = [this]<class T>(Array<T>& velocity, bool is_needed) {
+    if (is_needed && !velocity.empty()) return;
+    velocity = Array<T>(workspace());
+    if (is_needed) velocity.assign_zeros(values().size());
+  };
+  complete(memory_.velocity, arrays() > 1);
+  complete(memory_.automatic_velocity, is_automatic());
 }
 
 void GlobalModel::merge(std::span<float> replica, std::span<const float> mean, std::size_t first) {
-  if (global_model_.empty()) return workspace().move_towards(replica, mean, options_.pull);
-  if (velocity_.empty())
+  if (memory_.values.empty()) return workspace().move_towards(replica, mean, options_.pull);
+  if (memory_.velocity.empty())
     workspace().move_towards(values().subspan(first, mean.size()), mean, options_.rate);
   else
     accelerate(first, mean, true);
@@ -93,10 +104,10 @@ void GlobalModel::move_by(std::size_t first, std::span<const float> delta, const
                        .count = delta.size(),
                        .y = values().data() + first,
                        .x = delta.data(),
-                       .z = automatic_velocity().data() + first,
+                       .z = memory_.automatic_velocity.span().data() + first,
                        .a = added,
                        .b = kept});
-  } else if (velocity_.empty()) {
+  } else if (memory_.velocity.empty()) {
     workspace().add(values().subspan(first), delta, options_.rate);
   } else {
     accelerate(first, delta, false);
@@ -108,7 +119,7 @@ void GlobalModel::accelerate(std::size_t first, std::span<const float> x, bool i
                      .count = x.size(),
                      .y = values().data() + first,
                      .x = x.data(),
-                     .z = velocity_.span().data() + first,
+                     .z = memory_.velocity.span().data() + first,
                      .a = options_.rate,
                      .b = options_.momentum,
                      .is_relative = is_mean});
@@ -116,8 +127,8 @@ void GlobalModel::accelerate(std::size_t first, std::span<const float> x, bool i
 
 std::vector<StateArray> GlobalModel::state() {
   std::vector<StateArray> arrays;
-  if (!global_model_.empty()) arrays.push_back({std::string(global_model_name), global_model_.span()});
-  if (!velocity_.empty()) arrays.push_back({"velocity of the center", velocity_.span()});
+  if (!memory_.values.empty()) arrays.push_back({std::string(global_model_name), memory_.values.span()});
+  if (!memory_.velocity.empty()) arrays.push_back({std::string(velocity_name), memory_.velocity.span()});
   return arrays;
 }
 

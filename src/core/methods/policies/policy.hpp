@@ -65,8 +65,10 @@ struct StateArray {
   std::span<float> values;
 };
 
-/// The key of the global model in saved states. "Center" is the word of the EASGD paper.
+/// The keys of the arrays of a GlobalModel in saved states. "Center" is the word of the EASGD paper.
 inline constexpr std::string_view global_model_name = "center";
+inline constexpr std::string_view velocity_name = "velocity of the center";
+inline constexpr std::string_view automatic_velocity_name = "automatic velocity of the center";
 
 /// Merges a replica with the mean of all replicas. The replica moves towards the global model g, which
 /// follows the mean:
@@ -102,15 +104,27 @@ class GlobalModel {
     std::uint64_t step = 0;
   };
 
+  /// All arrays. Those that the options do not need are empty.
+  struct Memory {
+    Array<float> values = Array<float>();
+    Array<float> velocity = Array<float>();
+    /// A small part of each step, so its precision hardly matters.
+    Array<bfloat16> automatic_velocity = Array<bfloat16>();
+  };
+
   GlobalModel() = default;
 
   explicit GlobalModel(const Options& options) : options_(options) {}
 
-  /// Allocates the global model, and returns it. The caller sets it to the parameters with which all ranks
-  /// begin. If it is always the mean, it is stored only with `is_kept`, and otherwise empty. All arrays of
-  /// the other functions are in the same workspace.
+  /// Whether the global model has an array. If it is always the mean, it has one only with `is_kept`.
+  bool is_stored(bool is_kept) const { return is_kept || arrays() > 0; }
+
+  /// Allocates the global model, and returns it; see is_stored(). The caller sets it to the parameters with
+  /// which all ranks begin. All arrays of the other functions are in the same workspace.
   std::span<float> start(std::size_t count, bool is_kept = false,
                          Workspace& where = tutti::workspace::host());
+  /// Continues in the memory of these arrays. A velocity that the options need and that is empty begins at 0.
+  void resume(Memory memory);
 
   /// Frees all arrays.
   void release() { *this = GlobalModel(options_); }
@@ -123,9 +137,9 @@ class GlobalModel {
   void move_by(std::size_t first, std::span<const float> delta, const Exchange& exchange);
 
   /// Empty unless the global model is stored.
-  std::span<float> values() const { return global_model_.span(); }
+  std::span<float> values() const { return memory_.values.span(); }
 
-  Workspace& workspace() const { return global_model_.workspace(); }
+  Workspace& workspace() const { return memory_.values.workspace(); }
 
   const Options& options() const { return options_; }
 
@@ -142,18 +156,14 @@ class GlobalModel {
   /// The arrays in fp32.
   std::vector<StateArray> state();
 
-  /// Empty unless the momentum is automatic.
-  std::span<bfloat16> automatic_velocity() { return automatic_velocity_.span(); }
+  const Memory& memory() const { return memory_; }
 
  private:
   /// Moves a part of a global model that has a velocity. `x` is the delta, or with `is_mean` the mean.
   void accelerate(std::size_t first, std::span<const float> x, bool is_mean);
 
   Options options_;
-  Array<float> global_model_;
-  Array<float> velocity_;
-  /// A small part of each step, so its precision hardly matters.
-  Array<bfloat16> automatic_velocity_;
+  Memory memory_;
 };
 
 /// All ranks pass through the same steps, and wait for each other when they combine results.

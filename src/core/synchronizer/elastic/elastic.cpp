@@ -240,9 +240,7 @@ void Elastic::regroup() {
     if (has_dropped_exchange_) ++exchanges_.interrupted;
   }
   State own = driver_->save_portable();
-  LastMerge last_merge = driver_->run().elastic->last_merge;
-  // The record must outlive the Driver.
-  if (last_merge.record) last_merge.record = [bytes = last_merge.record()] { return bytes; };
+  const LastMerge last_merge = driver_->run().elastic->last_merge;
   sync_point_.reset();
   try {
     for (bool has_entered = false; !has_entered;) {
@@ -273,7 +271,7 @@ void Elastic::regroup() {
 
 void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge) {
   member_.complete_download();
-  const State downloaded = catch_up_ ? catch_up_->take_global_model() : State();
+  const State downloaded = catch_up_ ? catch_up_->release() : State();
   create_driver(group);
   driver_->set_uploads(member_.uploads());
   // If the program states the global batch, its own part is that of the last generation, or not known yet.

@@ -34,9 +34,10 @@ namespace tutti::synchronizer {
 /// the next exchange need not fail first.
 ///
 /// **Regrouping** is the same in both cases: save that state, drop the Driver, wait for the next
-/// generation, agree on a state with transfer_state(), and restore it into a new Driver. Invariant: the saved
-/// state stays valid until that has succeeded, so another failure only restarts the wait. The new generation
-/// begins with the exchanges that are overdue.
+/// generation, agree on a state with transfer_state(), and restore it into a new Driver. The global model,
+/// the outer momentum and the residuals of local SGD are lent to that state, so they stay where they are.
+/// Invariant: the saved state stays valid until that has succeeded, so another failure only restarts the
+/// wait. The new generation begins with the exchanges that are overdue.
 class Elastic : private base::NonCopyable {
  public:
   /// `ranks` is the size of the site that this member stands for.

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <optional>
 #include <string>
 #include <tuple>
 #include <utility>
@@ -40,8 +41,16 @@ struct Summary {
   std::uint32_t may_use_gpu = 0;
 };
 
-std::uint64_t hash_of_global_model(const State& method) {
-  return method.contains(methods::global_model_name) ? base::hash_of(global_model_in(method)) | 1U : 0;
+/// Returns the distance of the replica from the global model in the state of a method.
+double distance_from_global_model(const Run& run, const State& method) {
+  constexpr std::size_t chunk = std::size_t{1} << 22U;  // bounds the scratch space on a GPU
+  const std::span<const float> values = method.array<float>(methods::global_model_name);
+  Array<float> scratch(home_of(method, methods::global_model_name, run.gpu.get()));
+  double total = 0;
+  for (std::size_t at = 0; at < values.size(); at += chunk)
+    total = std::hypot(total, distance(run.parameters, at,
+                                       values.subspan(at, std::min(chunk, values.size() - at)), scratch));
+  return total;
 }
 
 /// Returns the integers in the state of a method that all ranks must agree on.
@@ -60,14 +69,9 @@ Summary summary_of(const Run& run, const State& state) {
                   .updates = state.integer("updates"),
                   .ranks_differ = state.integer("ranks_differ")};
   summary.pace = method.find_real(pace_name).value_or(0);
-  summary.global_model = hash_of_global_model(method);
+  summary.global_model = hash_of_global_model(global_model_in(method), run.gpu.get());
   std::uint64_t hash = base::mix(summary.version) ^ summary.global_model;
-  if (summary.global_model != 0) {
-    const std::span<const float> global_model = method.array<float>(methods::global_model_name);
-    Array<float> unused;
-    if (global_model.size() == run.parameters.size())
-      summary.distance = distance(run.parameters, 0, global_model, unused);
-  }
+  if (summary.global_model != 0) summary.distance = distance_from_global_model(run, method);
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
   // Around a global model, replicas may differ whatever a checkpoint says, since each member saves its own.
   if (summary.ranks_differ == 0 && summary.global_model == 0) {
@@ -160,11 +164,12 @@ Received send_state(Communicator& group, const Run& run, const State& method, bo
       broadcast_to_copies(group, *part, differing_ranges(group, *part), received.tensors);
   }
   State state;
-  state.add(method_prefix, method);
+  // An array in host memory is streamed from where it is.
+  if (group.rank() == 0) state.add(method_prefix, run.gpu ? copied_to_host(method, run.gpu.get()) : method);
   const std::string packed = pack_state && group.rank() == 0 ? pack_state(with_replica) : "";
   state.borrow_array(packed_name,
                      std::span(reinterpret_cast<const std::uint8_t*>(packed.data()), packed.size()));
-  received.state = collectives::broadcast_state(group, state, 0, group.rank() != 0);
+  received.state = lend_all(collectives::broadcast_state(group, state, 0, group.rank() != 0));
   return received;
 }
 
@@ -176,14 +181,14 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   const State own_counters = counters_of(method);
   Summary own_summary = arrival.counts ? summary_of(run, own) : Summary{};
   own_summary.counters = base::hash_of(own_counters);
-  own_summary.downloaded = hash_of_global_model(arrival.downloaded);
+  own_summary.downloaded = hash_of_global_model(arrival.downloaded, nullptr);
   own_summary.samples = arrival.samples;
   own_summary.absences = absences_in(method).size();
   own_summary.exchanges = arrival.exchanges;
   own_summary.has_data = arrival.has_data ? 1 : 0;
   own_summary.is_ending = arrival.is_ending ? 1 : 0;
   own_summary.may_use_gpu = run.may_use_gpu ? 1 : 0;
-  if (arrival.last_merge.record) own_summary.version_of_record = arrival.last_merge.from_version;
+  if (!arrival.last_merge.sum.empty()) own_summary.version_of_record = arrival.last_merge.from_version;
   std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
   const auto source = static_cast<Rank>(&choose_source(all) - all.data());
   const Summary newest = all[static_cast<std::size_t>(source)];
@@ -191,16 +196,16 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
 
   // An exchange may have completed on the source and failed elsewhere. Its record is much smaller than the
   // global model.
-  State downloaded = arrival.downloaded;
+  std::optional<MissedMerge> missed;
   const auto lacks_last_merge = [&](const Summary& each) {
     return each.global_model != 0 && each.version == newest.version_of_record;
   };
   if (std::ranges::any_of(all, lacks_last_merge)) {
     std::string record = collectives::broadcast_string(
-        world, world.rank() == source ? arrival.last_merge.record() : "", source);
+        world, world.rank() == source ? record_of_sum(arrival.last_merge.sum, run.gpu.get()) : "", source);
     if (lacks_last_merge(own_summary)) {
-      downloaded = global_model_after(std::move(record), own_global_model, run.parameters.size());
-      own_summary.downloaded = hash_of_global_model(downloaded);
+      missed.emplace(run, std::move(record), own_global_model);
+      own_summary.downloaded = own_summary.global_model + missed->change_of_hash();
     }
     all = world.allgather_value(own_summary, {.name = "state: summary"});
   }
@@ -263,10 +268,15 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     State next;
     next.set_integer("updates", with_replica ? newest.updates : own.integer("updates"));
     next.add(method_prefix, received.state.part(method_prefix));
-    if (!with_global_model)
-      next.add(method_prefix, own_summary.downloaded == newest.global_model ? downloaded : own_global_model);
-    if (!with_replica)
-      run.parameters.write(0, next.part(method_prefix).array<float>(methods::global_model_name));
+    if (!with_global_model) {
+      const bool has_caught_up = own_summary.downloaded == newest.global_model;
+      if (has_caught_up && missed) missed->commit();
+      next.add(method_prefix, has_caught_up && !missed ? arrival.downloaded : own_global_model);
+    }
+    if (const State arrays = next.part(method_prefix); !with_replica)
+      run.parameters.write(0, arrays.array<float>(methods::global_model_name),
+                           home_of(arrays, methods::global_model_name, run.gpu.get()));
+    if (run.uploads() != nullptr) run.uploads()->stop_sharing();  // no record leads to this global model
     for (const TensorValues& chunk : received.tensors) chunk.write();
     const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
     if (run.options.unpack_state)

@@ -11,7 +11,7 @@ namespace tutti::synchronizer {
 struct Arrival {
   bool counts = true;      ///< false if its state is from elsewhere, so that it is a newcomer
   bool is_ending = false;  ///< whether it is in Synchronizer::finish(), or knows of a rank that is
-  State downloaded = {};   ///< see CatchUp::take_global_model()
+  State downloaded = {};   ///< see CatchUp::release()
   LastMerge last_merge = {};
   std::uint64_t samples = 1;  ///< see Attendance
   ExchangeCounts exchanges = {};

@@ -159,7 +159,10 @@ class PlanningStepper final : public Stepper {
                      .batch = run_.step,
                      .step = run_.step};
     }
-    if (!stepper_) choose_first_plan(false);
+    if (!stepper_) {
+      first_payload_.release();  // of a request that the program has withdrawn
+      choose_first_plan(false);
+    }
     if (!stepper_) {
       run_.out_of_data = true;
       return {};
@@ -180,8 +183,7 @@ class PlanningStepper final : public Stepper {
     if (!stepper_) {
       choose_first_plan(true);
       stepper_->begin_step(until, true);
-      const Array<float> first = std::exchange(first_payload_, Array<float>());
-      first.workspace().copy_and_wait<float>(stepper_->payload().data(), first.span());
+      stepper_->set_payload(std::exchange(first_payload_, Array<float>()));
     }
     return stepper_->after_gradient(until, is_computed);
   }

@@ -8,6 +8,8 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/random.hpp"
+#include "base/state.hpp"
 #include "codecs/codec.hpp"
 #include "membership/download.hpp"
 #include "synchronizer/lockstep/fragment_sum.hpp"
@@ -68,6 +70,11 @@ bool is_followed(const Run& run, const methods::GlobalModel& global_model) {
   return run.uploads() != nullptr && run.uploads()->has_readers() && !global_model.values().empty();
 }
 
+/// Returns an entry that is only read, and only while `values` exist.
+State::Array lent_view(std::span<const float> values, const Workspace& where) {
+  return lent({std::shared_ptr<void>(), const_cast<float*>(values.data())}, DType::f32, values.size(), where);
+}
+
 State record_for(const methods::GlobalModel& global_model, std::size_t first, std::size_t count) {
   const methods::GlobalModel::Options& options = global_model.options();
   State record;
@@ -79,56 +86,60 @@ State record_for(const methods::GlobalModel& global_model, std::size_t first, st
   return record;
 }
 
-/// Completes and encodes the record of a sum. `pieces` are the parts that owners have encoded with `spec`.
-std::string record_of_sum(State record, std::span<const float> sum, std::span<const base::Range> pieces,
-                          const std::string& spec) {
-  std::vector<float> decoded(sum.size());
-  if (!pieces.empty()) {
-    const std::unique_ptr<Codec> codec = codecs::make_codec(spec);
-    std::vector<std::uint64_t> bounds;
-    std::vector<std::uint8_t> encoded;
-    for (const base::Range& piece : pieces) {
-      bounds.insert(bounds.end(), {piece.first, piece.last});
-      const std::size_t bytes = codec->max_bytes(piece.size());
-      encoded.resize(encoded.size() + bytes);
-      CodecState state(piece.size());
-      codec->encode({.size = piece.size()}, sum.subspan(piece.first, piece.size()), state,
-                    std::as_writable_bytes(std::span(encoded).last(bytes)));
-    }
-    decode_pieces(*codec, bounds, std::as_bytes(std::span(encoded)), decoded);
-    record.set("codec", spec);
-    record.set_array("pieces", std::move(bounds));
-    record.set_array("encoded", std::move(encoded));
-  }
-  record.set_array("correction", correction_of(decoded, sum));
-  return record.encode();
-}
-
 methods::GlobalModel::Options options_in(const State& record) {
   const std::span<const float> numbers = record.array<float>("options");
   base::require(numbers.size() == 4, "a record has invalid options");
   return {numbers[0], numbers[1], numbers[2] != 0, numbers[3], record.integer("automatic_period")};
 }
 
+/// Returns the elements of the model that a record changes.
+base::Range range_in(const State& record, std::size_t parameters) {
+  const std::uint64_t first = record.integer("first");
+  const std::uint64_t count = record.integer("count");
+  base::require(count <= parameters && first <= parameters - count, "a record exceeds the model");
+  return {first, first + count};
+}
+
+/// Applies the record of a sum to a global model, from its element `first` on.
+void apply_record(const State& record, methods::GlobalModel& global_model, std::size_t first) {
+  Array<float> sum;
+  const std::span<float> values = sum.assign_zeros(record.integer("count"));
+  if (record.contains("codec"))
+    decode_pieces(*codecs::make_codec(record.text("codec")), record.array<std::uint64_t>("pieces"),
+                  std::as_bytes(record.array<std::uint8_t>("encoded")), values);
+  apply_correction(record.array<std::uint32_t>("correction"), values);
+  workspace::host().divide(values, record.real("divisor"));
+  Workspace& where = global_model.workspace();
+  const Array<float> mean(where, take_memory(lent(sum), where, nullptr), values.size());
+  global_model.move_by(first, mean.span(),
+                       {.replicas = record.real("replicas"), .step = record.integer("step")});
+}
+
 }  // namespace
 
 void upload_snapshot(const Run& run, const State& method) {
-  State snapshot = global_model_in(method);
-  if (snapshot.empty())
-    snapshot.set_array(std::string(methods::global_model_name), run.parameters.read_all());
-  run.uploads()->begin(snapshot.encode(), max_backlog_in_models * run.parameters.size() * sizeof(float));
+  const State snapshot = global_model_in(method);
+  const auto read_parameters = [&](const base::ByteWriter& write) {
+    run.parameters.inspect(run.parameters.all(),
+                           [&](std::size_t, std::span<float> values) { write(std::as_bytes(values)); });
+  };
+  const base::StreamedArrays parameters{{{std::string(methods::global_model_name), run.parameters.size()}},
+                                        read_parameters};
+  run.uploads()->begin(
+      snapshot.empty() ? base::StateEncoder({}, parameters).text() : encode_lent(snapshot, run.gpu.get()),
+      max_backlog_in_models * run.parameters.size() * sizeof(float));
 }
 
 void upload_first_global_model(const Run& run, const State& method) {
   if (run.uploads() != nullptr && run.uploads()->has_readers())
-    run.uploads()->append(global_model_in(method).encode());
+    run.uploads()->append(encode_lent(global_model_in(method), run.gpu.get()));
 }
 
 void upload_mean(const Run& run, const methods::GlobalModel& global_model, std::span<const float> mean) {
   if (!is_followed(run, global_model)) return;
   State record = record_for(global_model, 0, mean.size());
-  record.set_array("mean", global_model.workspace().download(mean));
-  run.uploads()->append(record.encode());
+  record.set("mean", lent_view(mean, global_model.workspace()));
+  run.uploads()->append(encode_lent(record, run.gpu.get()));
 }
 
 void upload_deltas(Run& run, const methods::GlobalModel& global_model, const FragmentSum& fragment,
@@ -137,74 +148,116 @@ void upload_deltas(Run& run, const methods::GlobalModel& global_model, const Fra
   // Of two ranks, no pair survives a failure. Without a codec, a record is no smaller than the fragment.
   const bool is_kept = run.elastic && run.world.size() > 2 && !run.codec.empty() && is_worth_downloading(run);
   if (!is_kept && !is_followed(run, global_model)) return;
-  State header = record_for(global_model, fragment.range().first, sum.size());
-  header.set_real("divisor", divisor);
-  header.set_real("replicas", exchange.replicas);
-  header.set_integer("step", exchange.step);
-  const auto record_of = [header, pieces = fragment.owned_pieces(),
-                          codec = run.codec](std::span<const float> values) {
-    return record_of_sum(header, values, pieces, codec);
-  };
-  Workspace& where = global_model.workspace();
-  if (where.stream() && !is_followed(run, global_model)) {
-    // Most records are never needed, so the sum stays on the GPU until one is.
-    where.copy(run.elastic->last_sum.resize(sum.size()), sum);
-    run.elastic->last_merge = {run.version, [record_of, kept = run.elastic->last_sum.span(), &where] {
-                                 return record_of(where.download(kept));
-                               }};
-    return;
+  State merged = record_for(global_model, fragment.range().first, sum.size());
+  merged.set_real("divisor", divisor);
+  merged.set_real("replicas", exchange.replicas);
+  merged.set_integer("step", exchange.step);
+  std::vector<std::uint64_t> bounds;
+  for (const base::Range& piece : fragment.owned_pieces())
+    bounds.insert(bounds.end(), {piece.first, piece.last});
+  if (!bounds.empty()) {
+    merged.set("codec", run.codec);
+    merged.set_array("pieces", std::move(bounds));
   }
-  std::string message = where.stream() ? record_of(where.download(sum)) : record_of(sum);
-  if (is_followed(run, global_model)) run.uploads()->append(message);
-  if (is_kept) run.elastic->last_merge = {run.version, [bytes = std::move(message)] { return bytes; }};
+  Workspace& where = global_model.workspace();
+  merged.set("sum", lent_view(sum, where));
+  if (is_followed(run, global_model)) run.uploads()->append(record_of_sum(merged, run.gpu.get()));
+  if (!is_kept) return;
+  // A record costs as much as the exchange, and is rarely needed. So only the sum is kept, where it is.
+  Array<float>& kept = run.elastic->last_sum;
+  run.elastic->last_merge = {};
+  if (&kept.workspace() != &where) kept = Array<float>(where);
+  where.copy(kept.resize(sum.size()), sum);
+  merged.set("sum", lent(kept));
+  run.elastic->last_merge = {run.version, std::move(merged)};
 }
 
-State global_model_after(std::string record, const State& global_model, std::size_t parameters) {
-  CatchUp catch_up(parameters, global_model);
-  catch_up.receive(std::move(record));
-  return catch_up.take_global_model();
+std::string record_of_sum(const State& sum, Workspace* gpu) {
+  const Array<float> values = take<float>(sum, "sum", workspace::host(), gpu);
+  State record = sum;
+  record.erase("sum");
+  Array<float> decoded;
+  decoded.assign_zeros(values.span().size());
+  if (record.contains("codec")) {
+    const std::unique_ptr<Codec> codec = codecs::make_codec(record.text("codec"));
+    const std::span<const std::uint64_t> bounds = record.array<std::uint64_t>("pieces");
+    std::vector<std::uint8_t> encoded;
+    for (std::size_t i = 0; i < bounds.size(); i += 2) {
+      const std::span<const float> piece = values.span().subspan(bounds[i], bounds[i + 1] - bounds[i]);
+      const std::size_t bytes = codec->max_bytes(piece.size());
+      encoded.resize(encoded.size() + bytes);
+      CodecState state(piece.size());
+      codec->encode({.size = piece.size()}, piece, state,
+                    std::as_writable_bytes(std::span(encoded).last(bytes)));
+    }
+    decode_pieces(*codec, bounds, std::as_bytes(std::span(encoded)), decoded.span());
+    record.set_array("encoded", std::move(encoded));
+  }
+  record.set_array("correction", correction_of(decoded.span(), values.span()));
+  return record.encode();
+}
+
+std::uint64_t hash_of_global_model(const State& arrays, Workspace* gpu, std::size_t first) {
+  std::uint64_t hash = 0;
+  for (const auto& [name, value] : arrays.entries()) {
+    const auto& array = std::get<State::Array>(value);
+    // Each array has positions of its own.
+    hash += home_of(value, gpu)
+                .hash({array.data.get(), array.type}, array.count(), base::hash_string(name, 0) + first);
+  }
+  return hash;
+}
+
+MissedMerge::MissedMerge(const Run& run, std::string record, const State& global_model) {
+  const State merged = State::decode(std::move(record), "the record of the last exchange");
+  const base::Range range = range_in(merged, run.parameters.size());
+  Workspace* const gpu = run.gpu.get();
+  Workspace& where = home_of(global_model, methods::global_model_name, gpu);
+  whole_ = take_global_model(global_model, run.parameters.size(), where, gpu);
+  first_ = range.first;
+  const auto copy_of = [&]<class T>(const Array<T>& whole) {
+    Array<T> copy(where);
+    if (!whole.empty())
+      where.copy_bytes(copy.resize(range.size()).data(), whole.span().data() + first_,
+                       range.size() * sizeof(T));
+    return copy;
+  };
+  fragment_ = methods::GlobalModel(options_in(merged));
+  fragment_.resume({copy_of(whole_.values), copy_of(whole_.velocity), copy_of(whole_.automatic_velocity)});
+  const std::uint64_t before = hash_of_global_model(lend_global_model(fragment_), gpu, first_);
+  apply_record(merged, fragment_, 0);
+  change_of_hash_ = hash_of_global_model(lend_global_model(fragment_), gpu, first_) - before;
+}
+
+void MissedMerge::commit() const {
+  const auto write = [this](const auto& whole, const auto& part) {
+    if (!whole.empty())
+      whole.workspace().copy_bytes(whole.span().data() + first_, part.span().data(),
+                                   part.span().size_bytes());
+  };
+  write(whole_.values, fragment_.memory().values);
+  write(whole_.velocity, fragment_.memory().velocity);
+  write(whole_.automatic_velocity, fragment_.memory().automatic_velocity);
 }
 
 void CatchUp::receive(std::string message) {
   const State record = State::decode(std::move(message), "the download of the global model");
   if (record.contains(methods::global_model_name)) {
-    global_model_.reset();
-    snapshot_ = record;
+    const State snapshot = lend_all(global_model_in(record));
+    take_global_model(snapshot, parameters_, workspace::host(), nullptr);  // checks types and sizes
+    global_model_ = snapshot;
     return;
   }
-  const std::uint64_t first = record.integer("first");
-  const std::uint64_t count = record.integer("count");
-  base::require(count <= parameters_ && first <= parameters_ - count, "a record exceeds the model");
-  methods::GlobalModel& global_model = global_model_with(options_in(record));
-  std::vector<float> values(count);
-  if (record.contains("mean")) {
-    load_array<float>(record, "mean", values);
-    return global_model.merge({}, values, first);
-  }
-  if (record.contains("codec"))
-    decode_pieces(*codecs::make_codec(record.text("codec")), record.array<std::uint64_t>("pieces"),
-                  std::as_bytes(record.array<std::uint8_t>("encoded")), values);
-  apply_correction(record.array<std::uint32_t>("correction"), values);
-  workspace::host().divide(values, record.real("divisor"));
-  global_model.move_by(first, values, {.replicas = record.real("replicas"), .step = record.integer("step")});
-}
-
-methods::GlobalModel& CatchUp::global_model_with(const methods::GlobalModel::Options& options) {
-  if (global_model_ && global_model_->options() == options) return *global_model_;
-  const State arrays = take_global_model();
-  const std::span<const float> values = arrays.array<float>(methods::global_model_name);
-  base::require(values.size() == parameters_, "the downloaded global model has {} values; expected {}",
-                values.size(), parameters_);
-  global_model_.emplace(options).start(values.size(), true);
-  load_global_model(arrays, *global_model_);
-  return *global_model_;
-}
-
-State CatchUp::take_global_model() {
-  State arrays = std::exchange(snapshot_, {});
-  if (global_model_) save_global_model(arrays, *global_model_);
-  global_model_.reset();
-  return arrays;
+  const base::Range range = range_in(record, parameters_);
+  base::require(!global_model_.empty(), "a record has arrived before the snapshot");
+  // The method `auto` changes the options with its plan.
+  methods::GlobalModel global_model(options_in(record));
+  global_model.resume(take_global_model(global_model_, parameters_, workspace::host(), nullptr));
+  global_model_ = lend_global_model(global_model);
+  if (record.contains("mean"))
+    global_model.merge({}, array_of_size<float>(record, "mean", range.size()), range.first);
+  else
+    apply_record(record, global_model, range.first);
 }
 
 }  // namespace tutti::synchronizer

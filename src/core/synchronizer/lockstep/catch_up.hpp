@@ -1,7 +1,7 @@
 #pragma once
 
 #include <cstddef>
-#include <optional>
+#include <cstdint>
 #include <span>
 #include <string>
 #include <utility>
@@ -35,33 +35,54 @@ void upload_snapshot(const Run& run, const State& method);
 /// Gives the newcomers that follow this rank a new snapshot, since the run has just got a global model.
 void upload_first_global_model(const Run& run, const State& method);
 /// Call these before GlobalModel::merge() and GlobalModel::move_by(). `sum` is the result of `fragment`, and
-/// not yet divided. They make a record only if a newcomer follows this rank, or for ElasticRun::last_merge.
+/// not yet divided. They make a record only if a newcomer follows this rank, and set ElasticRun::last_merge.
 void upload_mean(const Run& run, const methods::GlobalModel& global_model, std::span<const float> mean);
 void upload_deltas(Run& run, const methods::GlobalModel& global_model, const FragmentSum& fragment,
                    std::span<const float> sum, double divisor,
                    const methods::GlobalModel::Exchange& exchange);
 
-/// Returns the entries of a global model, as save_global_model() writes them, after the exchange of a record.
-State global_model_after(std::string record, const State& global_model, std::size_t parameters);
+/// Returns the record of LastMerge::sum.
+std::string record_of_sum(const State& sum, Workspace* gpu);
+
+/// Returns a hash of the entries of lend_global_model(), computed where they are; 0 if there are none. The
+/// arrays may be a fragment from the element `first` on. The hashes of all fragments add up to that of the
+/// whole.
+std::uint64_t hash_of_global_model(const State& arrays, Workspace* gpu, std::size_t first = 0);
+
+/// Applies a record to a copy of the one fragment that it changes, on a rank on which that exchange has
+/// failed.
+class MissedMerge {
+ public:
+  /// `global_model` has the entries of lend_global_model(). Throws InvalidArgument if the record is damaged.
+  MissedMerge(const Run& run, std::string record, const State& global_model);
+
+  /// What commit() will add to hash_of_global_model().
+  std::uint64_t change_of_hash() const { return change_of_hash_; }
+
+  /// Writes the fragment to the global model.
+  void commit() const;
+
+ private:
+  methods::GlobalModel::Memory whole_;
+  methods::GlobalModel fragment_;
+  std::size_t first_ = 0;
+  std::uint64_t change_of_hash_ = 0;
+};
 
 /// The newcomer's side.
 class CatchUp {
  public:
-  explicit CatchUp(std::size_t parameters, State snapshot = {})
-      : parameters_(parameters), snapshot_(std::move(snapshot)) {}
+  explicit CatchUp(std::size_t parameters) : parameters_(parameters) {}
 
   /// Throws InvalidArgument if the message is damaged.
   void receive(std::string message);
-  /// Returns the entries that save_global_model() would write on the source, or none, and forgets them.
-  State take_global_model();
+
+  /// Returns the entries that lend_global_model() would return on the source, or none, and forgets them.
+  State release() { return std::exchange(global_model_, {}); }
 
  private:
-  /// Returns the global model, with these options. The method `auto` changes them with its plan.
-  methods::GlobalModel& global_model_with(const methods::GlobalModel::Options& options);
-
   std::size_t parameters_;
-  State snapshot_;  ///< until the first record tells the options
-  std::optional<methods::GlobalModel> global_model_;
+  State global_model_;  ///< in the memory in which the snapshot has arrived
 };
 
 }  // namespace tutti::synchronizer

@@ -41,10 +41,10 @@ std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, s
   return parameters.size();
 }
 
-/// Returns the dtype of a tensor. For a tensor behind callbacks, it is detected by writing a probe value to
-/// the first element, reading it back, and restoring the original.
+/// Returns the dtype of a tensor. If a tensor behind callbacks declares none, it is detected by writing a
+/// probe value to the first element, reading it back, and restoring the original.
 DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
-  if (!entry.has_callbacks()) return entry.tensor.values.type;
+  if (!entry.has_callbacks() || is_half(entry.type())) return entry.type();
   constexpr float as_fp16 = 1 + 0x1p-10F;
   constexpr float probe = as_fp16 + 0x1p-20F;
   float own = 0;
@@ -494,13 +494,11 @@ bool DeltaExchange::Survey::are_equally_changed() const {
 
 // ---- Saved state
 
-void DeltaExchange::save_progress(State& own, std::optional<std::size_t> in_flight) const {
-  State codecs;
+void DeltaExchange::save_progress(State& own, const State& codecs) const {
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     own.set_integer(name_in(i, "sent_at"), fragments_[i].sent_at);
     own.set_integer(name_in(i, "exchanges"), fragments_[i].exchanges);
     own.set_real(name_in(i, "divisor"), fragments_[i].divisor);
-    if (i != in_flight) fragments_[i].sum->save(codecs);
   }
   own.add(method_codecs_prefix, codecs);
   own.set_real("ranks", run_.world.size());
@@ -510,13 +508,19 @@ void DeltaExchange::save_progress(State& own, std::optional<std::size_t> in_flig
 }
 
 void DeltaExchange::save_portable(State& own) const {
-  save_progress(own, flight_ ? std::optional(flight_->fragment) : std::nullopt);
+  State codecs;
+  for (std::size_t i = 0; i < fragments_.size(); ++i) {
+    if (!flight_ || i != flight_->fragment) fragments_[i].sum->save_portable(codecs);
+  }
+  save_progress(own, codecs);
   own.set_integer(completed_name(), completed_until_);
 }
 
 void DeltaExchange::save(State& own) {
   receive();
-  save_progress(own, {});
+  State codecs;
+  for (const Fragment& part : fragments_) part.sum->save(codecs);
+  save_progress(own, codecs);
   if (!flight_) return;
   const std::size_t i = flight_->fragment;
   std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
@@ -525,8 +529,8 @@ void DeltaExchange::save(State& own) {
   own.set_integer(name_in(i, "due"), flight_->due);
   own.set_integer(name_in(i, "is_checked"), flight_->stage == Flight::Stage::checked ? 1 : 0);
   own.set_array(name_in(i, "reports"), std::move(reports));
-  own.set_array(name_in(i, "sum_of_deltas"), workspace_.download(sum_.span()));
-  own.set_array(name_in(i, "sent"), workspace_.download(sent_.span()));
+  own.set(name_in(i, "sum_of_deltas"), lent(sum_));
+  own.set(name_in(i, "sent"), lent(sent_));
   if (moments_) moments_->save(own, name_in(i, "second_moments"));
 }
 

@@ -59,7 +59,7 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
 /// with the replica instead of keeping the steps.
 class DeltaExchange : private base::NonCopyable {
  public:
-  /// The global model of `policy` must have been started with its own copy of the parameters. The caller
+  /// The global model of `policy` must be stored, and be started before the first exchange. The caller
   /// keeps `own_steps` up to date. Collective.
   DeltaExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check, const OwnSteps& own_steps);
 
@@ -167,7 +167,7 @@ class DeltaExchange : private base::NonCopyable {
   /// coarse one.
   void average(std::size_t fragment, const Survey& survey, std::span<float> delta, std::string_view codec);
 
-  void save_progress(State& own, std::optional<std::size_t> in_flight) const;
+  void save_progress(State& own, const State& codecs) const;
 
   Run& run_;
   Workspace& workspace_;

@@ -11,6 +11,7 @@
 #include "base/state.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "reducer/buckets.hpp"
+#include "synchronizer/lent_arrays.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -299,7 +300,7 @@ std::vector<base::Range> FragmentSum::owned_pieces() const {
 
 void FragmentSum::add_leftovers(std::span<float> values) {
   for (const Leftover& leftover : std::exchange(leftovers_, {}))
-    workspace_.add_from_host(values.subspan(leftover.first), leftover.values);
+    workspace_.add(values.subspan(leftover.first), leftover.values.span(), leftover.weight);
 }
 
 void FragmentSum::flush_residuals(std::span<float> values) {
@@ -323,33 +324,62 @@ void FragmentSum::reset() {
   upload_states();
 }
 
+std::string FragmentSum::entry_name(std::string_view place, std::size_t first, std::string_view key) const {
+  return fmt::format("{}/{}/{}", place, range_.first + first, key);
+}
+
 void FragmentSum::save(State& codecs) {
   if (on_gpu_) on_gpu_->copy_to_host(states_);
   for (Piece& piece : pieces_) {
     if (on_gpu_ && !sent_.empty() && piece.is_encoded)
       workspace_.copy_and_wait(piece.state.local.array(residual_name).data(), unsent_of(piece));
   }
-  const auto name = [&](std::string_view place, std::size_t first, std::string_view key) {
-    return fmt::format("{}/{}/{}", place, range_.first + first, key);
-  };
   for (const Piece& piece : pieces_) {
     for (const auto& [place, state] :
          {std::pair("local", &piece.state.local), {"owner", &piece.state.owner}}) {
       for (const auto& [key, values] : state->arrays()) {
-        if (!codec_->is_cache(key)) codecs.set_array(name(place, piece.range.first, key), values);
+        if (!codec_->is_cache(key)) codecs.set_array(entry_name(place, piece.range.first, key), values);
       }
       for (const auto& [key, value] : state->numbers())
-        codecs.set_real(name(place, piece.range.first, key), value);
+        codecs.set_real(entry_name(place, piece.range.first, key), value);
     }
   }
   if (on_gpu_) reducer::DeviceStates::drop_copies(states_);
+  save_leftovers(codecs);
+}
+
+void FragmentSum::save_portable(State& codecs) {
+  for (std::size_t i = 0; i < pieces_.size(); ++i) {
+    Piece& piece = pieces_[i];
+    for (const bool of_owner : {false, true}) {
+      CodecState& state = of_owner ? piece.state.owner : piece.state.local;
+      std::shared_ptr<void> memory;
+      if (on_gpu_)
+        memory = on_gpu_->residual(i, of_owner);
+      else if (!residual_of(state).empty())
+        memory = {shared_pieces_, state.array(residual_name).data()};
+      if (memory)
+        codecs.set(entry_name(of_owner ? "owner" : "local", piece.range.first, residual_name),
+                   lent(std::move(memory), DType::f32, piece.range.size(), workspace_));
+    }
+  }
+  save_leftovers(codecs);
+}
+
+void FragmentSum::save_leftovers(State& codecs) {
   // Two leftovers may begin at the same element.
-  for (std::size_t i = 0; i < leftovers_.size(); ++i)
-    codecs.set_array(name(fmt::format("leftover {}", i), leftovers_[i].first, residual_name),
-                     leftovers_[i].values);
+  for (std::size_t i = 0; Leftover & leftover : leftovers_) {
+    if (leftover.weight != 1) workspace_.scale(leftover.values.span(), std::exchange(leftover.weight, 1));
+    codecs.set(entry_name(fmt::format("leftover {}", i++), leftover.first, residual_name),
+               lent(leftover.values));
+  }
 }
 
 void FragmentSum::restore(const State& codecs, float weight, bool is_same_run) {
+  const auto taken = [&](std::string_view name) {
+    return take<float>(codecs, name, workspace_, run_.gpu.get());
+  };
+  std::vector<std::pair<Piece*, std::string_view>> owned;
   for (const auto& [name, value] : codecs.entries()) {
     const Label label(name);
     const auto piece = std::ranges::lower_bound(
@@ -368,18 +398,23 @@ void FragmentSum::restore(const State& codecs, float weight, bool is_same_run) {
     const std::span<const float> values = codecs.array<float>(name);
     const bool fits = has_piece && values.size() == piece->range.size();
     if (fits && label.place == "owner" && piece->is_owned && codec_->has_feedback()) {
-      add_scaled(piece->state.owner.array(residual_name), values, weight);
+      owned.emplace_back(&*piece, name);
     } else if (fits && label.place == "local" && is_same_run) {
       add_scaled(piece->state.local.array(residual_name), values, weight);
     } else {
       const std::size_t first = std::max(label.first, range_.first);
       const std::size_t last = std::min(label.first + values.size(), range_.last);
       if (first >= last) continue;
-      leftovers_.push_back({first - range_.first, std::vector<float>(last - first)});
-      add_scaled(leftovers_.back().values, values.subspan(first - label.first, last - first), weight);
+      leftovers_.push_back(
+          {first - range_.first, taken(name).part(first - label.first, last - first), weight});
     }
   }
-  if (!codecs.empty()) upload_states();
+  if (is_same_run && !codecs.empty()) upload_states();
+  for (const auto& [piece, name] : owned) {
+    float* const residual =
+        on_gpu_ ? piece->state.device_owner : piece->state.owner.array(residual_name).data();
+    workspace_.add({residual, piece->range.size()}, taken(name).span(), weight);
+  }
 }
 
 }  // namespace tutti::synchronizer

@@ -58,6 +58,8 @@ class FragmentSum : private base::NonCopyable {
 
   /// Adds this rank's codec state. Entries are named by their elements among all parameters.
   void save(State& codecs);
+  /// Adds only the residuals, and lends them. The entries are valid until the next call that is not a save.
+  void save_portable(State& codecs);
   /// Takes the entries that lie in this fragment. Residuals are multiplied by `weight`. Those that this rank
   /// no longer owns, since fragments, top-level groups or the codec have changed, are added to its next
   /// values. Other state is restored only for the same pieces, and only with `is_same_run`.
@@ -75,7 +77,8 @@ class FragmentSum : private base::NonCopyable {
   /// A residual that belongs to no piece of this rank.
   struct Leftover {
     std::size_t first;  ///< within the fragment
-    std::vector<float> values;
+    Array<float> values;
+    float weight;  ///< not yet applied, since restore() must leave lent entries as they are
   };
 
   bool is_compressed(std::uint64_t number) const {
@@ -84,6 +87,9 @@ class FragmentSum : private base::NonCopyable {
 
   void cut_into_pieces();
   void add_leftovers(std::span<float> values);
+  void save_leftovers(State& codecs);
+  /// Returns the name of a saved entry that begins at an element of this fragment.
+  std::string entry_name(std::string_view place, std::size_t first, std::string_view key) const;
   /// Subtracts the sender's residual of a piece from `sent_`, and frees it.
   void return_unsent(Piece& piece);
 
@@ -111,7 +117,9 @@ class FragmentSum : private base::NonCopyable {
   compressed_allreduce::UseOfNccl nccl_;  ///< delayed exchanges avoid NCCL by default; see Run::sum_of()
   std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
-  std::vector<Piece> pieces_;
+  /// Shared with the entries that lend their residuals in host memory.
+  const std::shared_ptr<std::vector<Piece>> shared_pieces_ = std::make_shared<std::vector<Piece>>();
+  std::vector<Piece>& pieces_ = *shared_pieces_;
   std::vector<compressed_allreduce::ParameterCodecState*> states_;  ///< those of the pieces
   std::optional<reducer::DeviceStates> on_gpu_;
   std::size_t lent_ = 0;  ///< elements of `residuals_` that the pieces use

@@ -69,7 +69,7 @@ class GradientStepper final : public LockstepStepper {
   void restore(const State& state) override {
     LockstepStepper::restore(state);
     // The ranks may have changed their buffers in a step that a failure has cancelled.
-    if (run_.elastic) buffers_.equalize(true);
+    if (run_.elastic) buffers_.equalize_unchanged(true);
   }
 
   Reducer* gradient_reducer() override { return reducer_.get(); }

@@ -31,13 +31,10 @@ class ParameterStepper final : public LockstepStepper {
         last_exchange_(run.step),
         check_(run, policy.schedule.fragments, policy.drops_diverged_replicas) {
     run.statistics.pace = policy.pace.own;
-    const bool sends_deltas = policy.sends_deltas(!run.codec.empty());
-    const bool keeps_global_model = sends_deltas || check_.drops();
-    run.parameters.read(0, policy.global_model.start(run.parameters.size(), keeps_global_model, workspace_),
-                        workspace_);
-    if (run.step > 0) check_.assume_earlier_deltas(policy.global_model.values());
-    if (sends_deltas) deltas_.emplace(run, policy, check_, own_steps_);
+    if (policy.sends_deltas(!run.codec.empty())) deltas_.emplace(run, policy, check_, own_steps_);
   }
+
+  void begin() override { start_global_model({}); }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!open_step(until, has_data)) return {};
@@ -64,6 +61,7 @@ class ParameterStepper final : public LockstepStepper {
   void after_update(std::uint64_t until) override {
     const bool is_last = run_.step + 1 == until;
     mark_replicas_different();
+    if (std::exchange(is_payload_temporary_, false)) payload_.release();
     // A slow rank keeps the batch of a step that it skips, or it might skip the same ones in every epoch.
     if (has_stepped_ || !has_data_) ++run_.batch;
     if (std::exchange(has_stepped_, false) && deltas_) deltas_->adapt_first_steps();
@@ -116,6 +114,11 @@ class ParameterStepper final : public LockstepStepper {
     return payload_.empty() ? payload_.assign_zeros(Payload::size_for(run_)) : payload_.span();
   }
 
+  void set_payload(const Array<float>& computed) override {
+    payload_ = computed;
+    is_payload_temporary_ = true;
+  }
+
   AveragedModel write_averaged_parameters(const std::function<void()>& before_writing) override {
     if (deltas_) return deltas_->write_mean(before_writing);
     if (!check_.drops()) return {};
@@ -160,6 +163,14 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   void restore(const State& state) override {
+    if (stores_global_model())
+      run_.check([&] { start_global_model(state); });
+    else
+      begin();
+    // If the earlier run had no global model, this one has started it from each rank's own replica.
+    if (stores_global_model() && !state.contains(methods::global_model_name) &&
+        run_.replicas == Replicas::parameters_differ)
+      run_.add_up(policy_.global_model.values(), "global model", Op::average);
     LockstepStepper::restore(state);
     own_steps_.last_with_data = state.find_integer(last_own_step_name).value_or(run_.step);
     // The mean batch of other members means nothing in a new generation.
@@ -176,10 +187,22 @@ class ParameterStepper final : public LockstepStepper {
       if (deltas_) deltas_->restore(state);
     });
     // The change of members may have cancelled a round of buffers.
-    if (run_.elastic) buffers_.equalize(!check_.has_bad_buffers());
+    if (run_.elastic) buffers_.equalize_unchanged(!check_.has_bad_buffers());
   }
 
  private:
+  bool stores_global_model() const { return policy_.global_model.is_stored(deltas_ || check_.drops()); }
+
+  /// Continues with the global model of a state, or else with a copy of the replica.
+  void start_global_model(const State& state) {
+    const std::size_t count = stores_global_model() ? run_.parameters.size() : 0;
+    policy_.global_model.release();
+    methods::GlobalModel::Memory memory = take_global_model(state, count, workspace_, run_.gpu.get());
+    if (memory.values.empty()) run_.parameters.read(0, memory.values.resize(count), workspace_);
+    policy_.global_model.resume(std::move(memory));
+    if (run_.step > 0) check_.assume_earlier_deltas(state, policy_.global_model.values());
+  }
+
   /// Saves all but the state of `deltas_`.
   void save_progress(State& common, State& own) {
     save_policy(common, own);
@@ -374,6 +397,8 @@ class ParameterStepper final : public LockstepStepper {
 
   Workspace& workspace_;  ///< the host if there is a graph
   Array<float> payload_;  ///< allocated only if the program asks for it
+  bool is_payload_temporary_ =
+      false;  ///< whether it is from set_payload(), so the program may not need it again
   Array<float> mean_;
   OwnSteps own_steps_;
   std::uint64_t last_exchange_;  ///< the last step after which an exchange was started

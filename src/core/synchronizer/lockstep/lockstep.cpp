@@ -154,19 +154,11 @@ void LockstepStepper::merge_buffers(std::uint64_t step, bool is_healthy, bool ar
 // ---- Saved state
 
 void LockstepStepper::save_policy(State& common, State& own) {
-  save_global_model(common, policy_.global_model);
+  common.add("", lend_global_model(policy_.global_model));
   save_arrays(own, policy_.vote_state);
 }
 
 void LockstepStepper::restore(const State& state) {
-  if (!policy_.global_model.values().empty())
-    run_.check([&] { load_global_model(state, policy_.global_model); });
-  const bool lacks_global_model =
-      !policy_.global_model.values().empty() && !state.contains(methods::global_model_name);
-  if (lacks_global_model && run_.replicas == Replicas::parameters_differ) {
-    // The earlier run had no global model, and this one has started it from each rank's own replica.
-    run_.add_up(policy_.global_model.values(), "global model", Op::average);
-  }
   load_arrays(run_, state, policy_.vote_state);
   buffers_.restore(state);
 }

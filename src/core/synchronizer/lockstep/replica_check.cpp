@@ -99,9 +99,10 @@ ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
       sample_(run.optimizer.home().stream() ? run.workspace() : workspace::host(), max_sample),
       sample_check_(sample_.workspace()) {}
 
-void ReplicaCheck::assume_earlier_deltas(std::span<const float> global_model) {
+void ReplicaCheck::assume_earlier_deltas(const State& restored, std::span<const float> global_model) {
   constexpr double fraction_of_model = 1.0 / 8;  // early in training, a period may change this much
-  if (drops_) peak_norm_ = to_float(fraction_of_model * run_.workspace().norm(global_model));
+  if (drops_ && !restored.contains("peak_norm"))
+    peak_norm_ = to_float(fraction_of_model * run_.workspace().norm(global_model));
 }
 
 void ReplicaCheck::count_step() {

@@ -66,9 +66,9 @@ class ReplicaCheck {
 
   bool drops() const { return drops_; }
 
-  /// The run has taken steps of another method, whose deltas were not measured. `global_model` has all
-  /// parameters.
-  void assume_earlier_deltas(std::span<const float> global_model);
+  /// The run has taken steps. Unless `restored` has the size of their deltas, this estimates it from
+  /// `global_model`, which has all parameters.
+  void assume_earlier_deltas(const State& restored, std::span<const float> global_model);
 
   /// This rank has taken an optimizer step.
   void count_step();

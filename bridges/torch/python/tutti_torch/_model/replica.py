@@ -84,10 +84,12 @@ def describe(
     compress: bool = True,
     fragment: int = 0,
     is_direct: bool = False,
+    dtype: torch.dtype = torch.float32,
 ) -> engine.Tensor:
     """Describes a tensor to the engine.
 
-    With `is_direct`, its memory stays the same, so the engine may keep a pointer.
+    With `is_direct`, its memory stays the same, so the engine may keep a pointer. The engine copies and
+    broadcasts the tensor as `dtype`, which must hold its values exactly.
     """
     is_direct = is_direct and values.is_cpu and values.dtype == torch.float32 and values.is_contiguous()
     return engine.Tensor(
@@ -97,6 +99,7 @@ def describe(
         role=role,
         compress=compress,
         fragment=fragment,
+        dtype=dtype,
         values=values if is_direct else None,
     )
 
@@ -107,6 +110,8 @@ class _Source:
 
     get: Callable[[], torch.Tensor | None]  # returns None for an optimizer state that does not exist yet
     sharers: Sharers | None = None
+    name: str = ""
+    dtype: torch.dtype = torch.float32  # see describe()
 
 
 class Replica:
@@ -251,8 +256,9 @@ class Replica:
                 f"synchronize: the rows of {name} are not contiguous; make the parameter contiguous"
             )
         values = parameter if self.parallelism.is_site else rows
-        self.tensors.append(describe(name, values, role, compress, fragment, is_direct))
-        self._sources.append(_Source(get or (lambda: parameter), sharers))
+        dtype = torch.float32 if get else parameter.dtype  # an optimizer chooses the type of its state later
+        self.tensors.append(describe(name, values, role, compress, fragment, is_direct, dtype))
+        self._sources.append(_Source(get or (lambda: parameter), sharers, name, dtype))
 
     def _add_buffers(self) -> None:
         kinds = self.buffer_kinds
@@ -276,7 +282,14 @@ class Replica:
 
     def tensor(self, number: int) -> torch.Tensor | None:
         """Returns a tensor by its number in the engine, or None for optimizer state not yet created."""
-        return self._sources[number].get()
+        source = self._sources[number]
+        values = source.get()
+        if values is not None and source.dtype not in (torch.float32, values.dtype):
+            raise ValueError(
+                f"synchronize: the parameter {source.name} has changed from {source.dtype} to "
+                f"{values.dtype}; call model.to() and the like before synchronize()"
+            )
+        return values
 
     @contextlib.contextmanager
     def keeping_buffers(self) -> Iterator[None]:
@@ -305,7 +318,7 @@ class Replica:
                 buffer.write(offset, view)
             return
         source = self._sources[tensor]
-        values = source.get()
+        values = self.tensor(tensor)
         if values is None:
             if not writes:
                 view.zero_()
