@@ -1,0 +1,76 @@
+#include "methods/policies/memory.hpp"
+
+#include <algorithm>
+
+#include "codecs/codec.hpp"
+
+namespace tutti::methods {
+namespace {
+
+constexpr double fp32_bytes = sizeof(float);
+
+/// The buffers of messages for each value in flight. On a slow link, all chunks are in flight at once.
+double message_memory(const Codec* codec, Rank replicas) {
+  if (codec == nullptr || codec->aggregation() == Aggregation::allreduce) return 0;
+  constexpr std::size_t count = 1 << 18;
+  const double encoding = static_cast<double>(codec->max_bytes(count)) / count;
+  // With owners, a rank has its own encoding, the contributions to its slice, and the result.
+  return encoding * (codec->aggregation() == Aggregation::by_owner ? 3 : replicas + 1);
+}
+
+bool has_owner_residuals(const Codec* codec) {
+  return codec != nullptr && codec->has_feedback() && codec->aggregation() == Aggregation::by_owner;
+}
+
+/// A Reducer has the gradients. The residuals of sender and owner each have the size of whole tensors.
+EngineMemory memory_for_gradients(const Codec* codec, Rank replicas) {
+  double residuals = has_owner_residuals(codec) ? fp32_bytes : 0;
+  if (codec != nullptr && codec->has_feedback()) residuals += fp32_bytes;
+  const double held = fp32_bytes + residuals;
+  const double messages = message_memory(codec, replicas);
+  return {.training = held + messages, .peak = held + std::max(messages, residuals)};
+}
+
+EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replicas, double weight_bytes) {
+  if (has<PlanningPolicy>(phase)) {
+    const std::vector<Phase> largest = make_phases("local:delay=1:outer-momentum=auto", 0, replicas, 0, 0);
+    return memory_of_phase(largest.front(), codecs::make_codec("int4").get(), replicas, weight_bytes);
+  }
+  const Footprint footprint = phase.footprint(1, codec != nullptr);
+  const double arrays = fp32_bytes * footprint.models;
+  const double snapshot = fp32_bytes * footprint.global_models;
+  const auto* const policy = std::get_if<LockstepPolicy>(&phase.policy);
+  if (policy == nullptr || policy->payload == Payload::gradient) {
+    const EngineMemory gradients = memory_for_gradients(codec, replicas);
+    return {gradients.training + arrays, gradients.peak + arrays + snapshot, snapshot};
+  }
+  if (!policy->sends_deltas(codec != nullptr)) {
+    const double with_mean = snapshot + fp32_bytes;
+    return {with_mean, with_mean + std::max(weight_bytes, snapshot), snapshot};
+  }
+  const auto fragments = static_cast<double>(policy->schedule.fragments);
+  const double residual = has_owner_residuals(codec) ? fp32_bytes / replicas : 0;
+  const double messages = message_memory(codec, replicas) / fragments;
+  // An evaluation keeps the own replica, and averages one fragment at a time.
+  const double evaluation = weight_bytes + fp32_bytes / fragments + messages;
+  // With a delay, a saved state also has the buffers of the fragment in flight.
+  const double checkpoint = residual + (policy->schedule.delay > 0 ? arrays : snapshot);
+  const double held = arrays + residual;
+  return {held + messages, held + std::max({evaluation, checkpoint, snapshot + messages}), snapshot};
+}
+
+}  // namespace
+
+EngineMemory memory_per_parameter(std::span<const Phase> phases, const Codec* codec, Rank replicas,
+                                  double weight_bytes) {
+  EngineMemory most;
+  for (const Phase& phase : phases) {
+    const EngineMemory one = memory_of_phase(phase, codec, replicas, weight_bytes);
+    most = {.training = std::max(most.training, one.training),
+            .peak = std::max(most.peak, one.peak),
+            .snapshot = std::max(most.snapshot, one.snapshot)};
+  }
+  return most;
+}
+
+}  // namespace tutti::methods
