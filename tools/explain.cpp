@@ -71,6 +71,14 @@ void refuse_unused_by_prediction(const Option& option, const ExplainArguments& o
   base::require(option.group != schedule_group && !is_of_other_calls,
                 "{} has no effect with --predict, which predicts an allreduce of f32 sums; omit one of them",
                 option.names);
+  if (!options.sync.empty() && !options.sync.starts_with("auto")) {
+    base::require(
+        option.names == "--sync" || (option.group != step_group && option.names != "--compare"),
+        "{} has no effect with --sync {}, which shows only memory and transfers; omit one of them. A "
+        "codec follows the method, as in --sync local+int4",
+        option.names, options.sync);
+    return;
+  }
   base::require(option.group != step_group || !options.compute.empty(),
                 "{} has no effect without --compute; add that option, such as --compute 50ms", option.names);
   base::require(option.group != step_group || options.sync.empty() || option.names == "--sync" ||
@@ -256,13 +264,10 @@ prediction::Training training_of(const ExplainArguments& options) {
   return training;
 }
 
-/// Empty without --sync.
-std::optional<methods::PlanningPolicy> planning_policy_of(const std::string& sync) {
-  if (sync.empty()) return {};
-  base::require(methods::find_method(sync, "--sync").name == "auto",
-                "--sync {}: only auto has a choice to explain; predict others with --codec and --local-steps",
-                sync);
-  return std::get<methods::PlanningPolicy>(methods::make_phases(sync, 0, 1, 0, 0, "--sync").front().policy);
+/// What a prediction is of, for its heading.
+const char* subject_of(const ExplainArguments& options) {
+  if (!options.sync.empty()) return "a job";
+  return options.compute.empty() ? "an allreduce" : "a training step";
 }
 
 /// Predicts calls or training steps. The ranks that were started only serve to measure the network.
@@ -271,7 +276,6 @@ int run_prediction(const ExplainArguments& options) {
   for (const std::string& item : items_of(options.predict))
     ranks.push_back(parse_count(item, max_predicted_ranks, "--predict"));
   const prediction::Training training = training_of(options);
-  const std::optional<methods::PlanningPolicy> policy = planning_policy_of(options.sync);
   prediction::Cluster cluster;
   {
     Session session;
@@ -279,10 +283,10 @@ int run_prediction(const ExplainArguments& options) {
     if (session.world().rank() != 0) return 0;
   }
   base::Json result = describe_cluster(cluster, options);
-  if (options.compute.empty())
+  if (!options.sync.empty())
+    result["rows"] = prediction::plan_table(cluster, ranks, training, options.sync);
+  else if (options.compute.empty())
     result["rows"] = prediction::allreduce_table(cluster, ranks, training.tensors, options.compare);
-  else if (policy)
-    result["rows"] = prediction::plan_table(cluster, ranks, training, *policy);
   else
     result["rows"] = prediction::step_table(cluster, ranks, training);
   if (options.format == "json") {
@@ -291,8 +295,7 @@ int run_prediction(const ExplainArguments& options) {
   }
   const auto text = [&](const char* key) { return result.at(key).get<std::string>(); };
   const auto number = [&](const char* key) { return result.at(key).get<double>(); };
-  fmt::print("prediction of {} in {}, with {} rank{} in each node\n",
-             options.compute.empty() ? "an allreduce" : "a training step",
+  fmt::print("prediction of {} in {}, with {} rank{} in each node\n", subject_of(options),
              bench::describe_order(order_from(text("order")), false), cluster.ranks_per_node,
              cluster.ranks_per_node == 1 ? "" : "s");
   fmt::print("latency {:.4g} us ({}), link {:.4g} Gbit/s ({}), adding {:.4g} GB/s ({})\n",
@@ -392,8 +395,9 @@ Subcommand describe_explain() {
            {"--local-steps", &o->local_steps, "0..1000",
             "Average the model after this many steps, as --sync local does; 0 averages each gradient",
             step_group},
-           {"--sync", &o->sync, "METHOD",
-            "With auto, show the method and the codec that it would choose, instead of the times",
+           {"--sync", &o->sync, "METHOD[+CODEC]",
+            "Show the memory and the transfer times of this method instead. Only auto needs --compute, and "
+            "shows the method and the codec that it would choose",
             step_group}},
       .notes =
           "Examples: tutti explain --algorithm ring --ranks 5; mpirun -n 4 tutti explain --bytes 1M;\n"

@@ -46,6 +46,10 @@ def test_between_sites_their_link_determines_the_time():
     assert json.loads(explain(job).stdout)["rows"][0]["time_us"] == pytest.approx(minimum_us, rel=0.02)
     step = json.loads(explain(f"{job} --compute 1ms --codec int8").stdout)["rows"][0]
     assert step["step_ms"] * 1e3 == pytest.approx(minimum_us / 4, rel=0.1)
+    [row] = json.loads(explain(f"{job} --sync local:outer-momentum=auto+int4").stdout)["rows"]
+    assert [row[key] * 1e6 for key in ("exchange_s", "finish_s", "download_s")] == pytest.approx(
+        [minimum_us * 4.5 / 32, minimum_us / 4, 1.5 * 16 * 2**20], rel=0.03
+    )
 
 
 @pytest.mark.parametrize(
@@ -58,6 +62,10 @@ def test_between_sites_their_link_determines_the_time():
         ("--predict 8 --bytes 6", "--bytes 6: expected a multiple of 4"),
         ("--predict 8 --bytes 4 --type bf16", "--type has no effect with --predict"),
         ("--predict 8 --bytes 4 --codec int8", "--codec has no effect without --compute"),
+        ("--predict 8 --bytes 4 --sync gossip", "expected bsp, local, diloco or auto"),
+        ("--predict 8 --bytes 4 --sync auto", "without --compute"),
+        ("--predict 8 --bytes 4 --compute 1s --sync auto+int4", "chooses the codec itself"),
+        ("--predict 8 --bytes 4 --sync local --codec int4", "A codec follows the method"),
         ("--predict 8 --bytes 4 --compute soon", "--compute 'soon'"),
         ("--predict 8 --bytes 4 --algorithm mpi", "'mpi' is a backend"),
         ("--bytes 4 --latency 1ms", "--latency has no effect without --predict"),

@@ -2,12 +2,15 @@
 
 #include <algorithm>
 #include <cmath>
+#include <numeric>
 #include <optional>
 
 #include "base/bits.hpp"
 #include "base/error.hpp"
+#include "methods/policies/memory.hpp"
 #include "reducer/layout.hpp"
 #include "synchronizer/lockstep/auto.hpp"
+#include "tutti/catalog.hpp"
 
 namespace tutti::prediction {
 namespace {
@@ -48,15 +51,44 @@ reducer::CollectiveCost network_cost(AllreducePredictor& allreduce) {
   return cost;
 }
 
+/// A codec that needs a matrix gets a square one, as far as the count has such a factor.
+std::size_t assumed_rows(std::size_t count) {
+  auto rows = static_cast<std::size_t>(std::sqrt(count));
+  while (count % rows != 0) --rows;
+  return rows;
+}
+
+/// Returns a codec with the size of its encoding, as if it took no time. `spec` is empty for no codec.
+reducer::CodecCandidate instant_codec(const std::string& spec) {
+  if (spec.empty()) return {.spec = "dense"};
+  reducer::CodecCandidate candidate{.spec = spec, .codec = codecs::make_codec(spec)};
+  reducer::measure_codec(candidate);
+  candidate.encode = candidate.decode = 0;
+  return candidate;
+}
+
+/// The time of an allreduce of all tensors.
+double transfer_seconds(AllreducePredictor& allreduce, std::span<const std::uint64_t> tensors,
+                        const reducer::CodecCandidate& codec) {
+  const std::uint64_t all_bytes = std::reduce(tensors.begin(), tensors.end());
+  if (!codec.codec) return allreduce.selected(all_bytes).seconds;
+  std::vector<compressed_allreduce::ParameterSlice> runs;
+  for (const std::uint64_t bytes : tensors) {
+    const std::size_t count = bytes / sizeof(float);
+    runs.push_back({.count = count, .size = count, .rows = assumed_rows(count)});
+  }
+  const reducer::CollectiveCost network = network_cost(allreduce);
+  if (!allreduce.compresses_in_levels()) return reducer::predict(network, codec, allreduce.ranks(), runs);
+  return std::max(reducer::predict(network, codec, allreduce.topology().top_groups(), runs),
+                  allreduce.inner_seconds(all_bytes));
+}
+
 std::vector<BucketCost> buckets_of(AllreducePredictor& allreduce, const Training& training) {
   std::vector<std::size_t> counts;
   std::vector<Reducer::Parameter> parameters;
   for (const std::uint64_t bytes : training.tensors) {
     counts.push_back(bytes / sizeof(float));
-    // A codec that needs a matrix gets a square one, as far as the count has such a factor.
-    auto rows = static_cast<std::size_t>(std::sqrt(counts.back()));
-    while (counts.back() % rows != 0) --rows;
-    parameters.push_back({.name = {}, .count = counts.back(), .rows = rows});
+    parameters.push_back({.name = {}, .count = counts.back(), .rows = assumed_rows(counts.back())});
   }
   const Codec* const codec = training.codec.codec.get();
   const std::vector kinds(counts.size(), codec ? reducer::BucketKind::encoded : reducer::BucketKind::exact);
@@ -135,6 +167,25 @@ StepEstimate predict_step(AllreducePredictor& allreduce, const Training& trainin
     step.communication += weight * (end - slowest);
   }
   return step;
+}
+
+SizeEstimate predict_size(AllreducePredictor& allreduce, const Training& training, std::string_view setting) {
+  const auto [method, codec_spec] = split_setting(setting);
+  const std::vector phases = methods::make_phases(method, 0, allreduce.ranks(), 0, 0, "--sync");
+  const reducer::CodecCandidate codec = instant_codec(codec_spec);
+  const methods::EngineMemory memory =
+      methods::memory_per_parameter(phases, codec.codec.get(), allreduce.ranks());
+  const std::span tensors = training.tensors;
+  const double parameters = static_cast<double>(std::reduce(tensors.begin(), tensors.end())) / sizeof(float);
+  const bool has_global_model = memory.snapshot > 0;
+  const double download_bytes = parameters * (has_global_model ? memory.snapshot : sizeof(float));
+  // As in DeltaExchange::finish(), int8 takes the place of a codec with fewer than 16 bits for each value.
+  const reducer::CodecCandidate last_codec = instant_codec(codec.bytes < 2 ? "int8" : "");
+  return {.memory_bytes = parameters * memory.training,
+          .peak_bytes = parameters * memory.peak,
+          .exchange = transfer_seconds(allreduce, tensors, codec),
+          .finish = has_global_model ? transfer_seconds(allreduce, tensors, last_codec) : 0,
+          .download = allreduce.link().latency_s + download_bytes * allreduce.link().seconds_per_byte};
 }
 
 std::string predict_plan(AllreducePredictor& allreduce, const Training& training,

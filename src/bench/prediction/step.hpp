@@ -3,6 +3,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "bench/prediction/allreduce.hpp"
@@ -43,5 +44,18 @@ StepEstimate predict_step(AllreducePredictor& allreduce, const Training& trainin
 /// codecs is measured here. Throws as predict_step() does.
 std::string predict_plan(AllreducePredictor& allreduce, const Training& training,
                          const methods::PlanningPolicy& policy);
+
+/// What the size of a model costs. Times are those of the links in seconds, without encoding and decoding.
+struct SizeEstimate {
+  double memory_bytes = 0;  ///< on each rank; see methods::EngineMemory
+  double peak_bytes = 0;
+  double exchange = 0;  ///< of the whole model: in each step of bsp, or in each period
+  double finish = 0;
+  double download = 0;  ///< of a newcomer; with bsp, without the optimizer's state
+};
+
+/// `setting` is METHOD or METHOD+CODEC, with the method bsp, local or diloco. Only the tensors of `training`
+/// count. Throws InvalidArgument for invalid options of the method or the codec.
+SizeEstimate predict_size(AllreducePredictor& allreduce, const Training& training, std::string_view setting);
 
 }  // namespace tutti::prediction

@@ -6,7 +6,9 @@
 #include <utility>
 #include <vector>
 
+#include "base/error.hpp"
 #include "bench/measure.hpp"
+#include "tutti/catalog.hpp"
 
 namespace tutti::prediction {
 namespace {
@@ -26,6 +28,10 @@ std::string time_text(double microseconds) {
                             : fmt::format("{:.2f} s", microseconds / 1e6);
 }
 
+std::string memory_text(double bytes) {
+  return bytes < 1e9 ? fmt::format("{:.1f} MB", bytes / 1e6) : fmt::format("{:.1f} GB", bytes / 1e9);
+}
+
 std::string size_text(std::uint64_t bytes) {
   for (const auto& [bits, unit] : {std::pair(30U, 'G'), std::pair(20U, 'M'), std::pair(10U, 'K')}) {
     if (bytes % (std::uint64_t{1} << bits) == 0) return fmt::format("{}{}", bytes >> bits, unit);
@@ -42,6 +48,10 @@ std::vector<std::pair<std::string, std::string>> cells_of(const Json& row) {
   std::vector<std::pair<std::string, std::string>> cells;
   for (const char* key : {"ranks", "nodes"}) cells.emplace_back(key, row.at(key).dump());
   if (row.contains("plan")) {
+    for (const std::string key : {"memory", "peak"})
+      cells.emplace_back(key, memory_text(row.at(key + "_bytes")));
+    for (const std::string key : {"exchange", "finish", "download"})
+      cells.emplace_back(key, time_text(1e6 * row.at(key + "_s").get<double>()));
     cells.emplace_back("plan", row.at("plan").get<std::string>());
     return cells;
   }
@@ -109,13 +119,29 @@ Json step_table(const Cluster& cluster, std::span<const Rank> ranks, const Train
 }
 
 Json plan_table(const Cluster& cluster, std::span<const Rank> ranks, const Training& training,
-                const methods::PlanningPolicy& policy) {
+                std::string_view setting) {
+  const auto [method, codec] = split_setting(setting);
+  base::require(methods::find_method(method, "--sync").is_main(),
+                "--sync {}: expected bsp, local, diloco or auto; other methods are not predicted", setting);
   Json table = Json::array();
   for (const Rank count : ranks) {
     AllreducePredictor allreduce(cluster, count);
+    const std::vector phases = methods::make_phases(method, 0, count, 0, 0, "--sync");
+    const std::string_view reason = methods::why_no_codec(phases);
+    base::require(codec.empty() || reason.empty(), "--sync {}: the method takes no codec, since {}", setting,
+                  reason);
+    const auto* const policy = std::get_if<methods::PlanningPolicy>(&phases.front().policy);
+    const std::string plan =
+        policy != nullptr ? predict_plan(allreduce, training, *policy) : std::string(setting);
+    const SizeEstimate size = predict_size(allreduce, training, plan);
     table.push_back({{"ranks", count},
                      {"nodes", allreduce.topology().nodes()},
-                     {"plan", predict_plan(allreduce, training, policy)}});
+                     {"memory_bytes", size.memory_bytes},
+                     {"peak_bytes", size.peak_bytes},
+                     {"exchange_s", size.exchange},
+                     {"finish_s", size.finish},
+                     {"download_s", size.download},
+                     {"plan", plan}});
   }
   return table;
 }

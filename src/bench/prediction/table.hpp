@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <span>
 #include <string>
+#include <string_view>
 
 #include "base/json.hpp"
 #include "bench/prediction/allreduce.hpp"
@@ -20,9 +21,10 @@ base::Json allreduce_table(const Cluster& cluster, std::span<const Rank> ranks,
 /// A row for each rank count.
 base::Json step_table(const Cluster& cluster, std::span<const Rank> ranks, const Training& training);
 
-/// A row for each rank count, with the plan of the method `auto`.
+/// A row for each rank count, with a plan and its SizeEstimate. The plan is `setting`, or the choice of
+/// `auto` if `setting` names that method. Throws InvalidArgument unless the method is a main one.
 base::Json plan_table(const Cluster& cluster, std::span<const Rank> ranks, const Training& training,
-                      const methods::PlanningPolicy& policy);
+                      std::string_view setting);
 
 /// Formats a non-empty table of any kind in aligned columns.
 std::string text_of(const base::Json& table);

@@ -1,1 +1,1 @@
-tutti_test(test_prediction SOURCES prediction_test.cpp LAYERS prediction LIBRARIES tutti_test_support LONG)
+tutti_test(test_prediction SOURCES prediction_test.cpp size_test.cpp LAYERS prediction LIBRARIES tutti_test_support LONG)

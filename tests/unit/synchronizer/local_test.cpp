@@ -2,13 +2,13 @@
 // replicas.
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <malloc.h>
 
 #include <atomic>
 #include <numeric>
 
 #include "simd/arithmetic/half.hpp"
 #include "support/codecs.hpp"
+#include "support/heap.hpp"
 #include "support/shapes.hpp"
 #include "synchronizer/lockstep/weights.hpp"
 #include "unit/synchronizer/toy.hpp"
@@ -121,16 +121,6 @@ const std::vector<std::string> kinds_of_exchange{
     "local:period=4:fragments=2:delay=1:pace=1,0.5+blocktopk:values=2bit:density=0.5:block=64",
     "local:period=4:fragments=4:delay=1:pace=0.125+int4",
     "local:period=4:delay=1+powersgd:rank=2"};
-
-std::size_t heap_bytes() {
-#if __GLIBC_PREREQ(2, 33)
-  const struct mallinfo2 info = mallinfo2();
-  return info.uordblks + info.hblkhd;
-#else
-  const struct mallinfo info = mallinfo();  // counts in int, which is enough for these tests
-  return static_cast<std::size_t>(info.uordblks) + static_cast<std::size_t>(info.hblkhd);
-#endif
-}
 
 }  // namespace
 

@@ -55,8 +55,11 @@ EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replic
   const double evaluation = weight_bytes + fp32_bytes / fragments + messages;
   // With a delay, a saved state also has the buffers of the fragment in flight.
   const double checkpoint = residual + (policy->schedule.delay > 0 ? arrays : snapshot);
+  // Three or more members of an elastic run keep the last sum, for a member that misses it.
+  const double last_sum = codec != nullptr && replicas > 2 ? fp32_bytes / fragments : 0;
+  const double download = snapshot + messages + last_sum;
   const double held = arrays + residual;
-  return {held + messages, held + std::max({evaluation, checkpoint, snapshot + messages}), snapshot};
+  return {held + messages, held + std::max({evaluation, checkpoint, download}), snapshot};
 }
 
 }  // namespace
