@@ -683,6 +683,10 @@ def test_saving_takes_at_most_one_copy_of_what_is_saved(tmp_path):
             save()
             return resident_bytes("VmHWM") - before
 
+        # Before the start, a state has only zeros, which a checkpoint may be loaded into.
+        other = nn.Linear(2048, 2048)
+        not_started = synchronize(other, adam(other), STREAMING)
+        assert extra_memory(not_started.state_dict) < 0.1 * other.weight.nbytes
         with_torch = extra_memory(lambda: torch.save(sync.state_dict(), tmp_path / "file"))
         with_dcp = extra_memory(
             lambda: dcp.save({"sync": sync}, no_dist=True, checkpoint_id=tmp_path / "dcp")

@@ -26,6 +26,7 @@ import contextlib
 import dataclasses
 import json
 import logging
+import mmap
 import sys
 import warnings
 from collections.abc import Collection
@@ -38,7 +39,7 @@ from .. import engine
 from .._backend.groups import assign, is_dtensor, local
 from .._backend.values import short_hash
 from .._model import optimizers
-from .._model.replica import copy_to_host, flat
+from .._model.replica import copy_to_host
 from .._torch_private import map_tensors
 from . import distributed_checkpoint
 from .epochs import Positions
@@ -148,6 +149,12 @@ def _copy_placed_like(template: torch.Tensor, saved: object) -> object:
     return placed
 
 
+def _lazy_zeros(count: int) -> torch.Tensor:
+    """Unlike those of torch.zeros(), these fp32 zeros take no memory until they are overwritten."""
+    pages = mmap.mmap(-1, max(count, 1) * torch.float32.itemsize, flags=mmap.MAP_PRIVATE)
+    return torch.frombuffer(pages, dtype=torch.float32)[:count]
+
+
 def _layout_of(run: Run) -> str:
     """Returns a text that is equal for jobs that can resume each other's states exactly."""
     inside = run.parallelism.inside
@@ -219,15 +226,15 @@ class State:
 
     def _by_parameter(self, array: torch.Tensor | None) -> dict[str, torch.Tensor]:
         """Cuts a flat array into views with the shapes of the parameters. None gives zeros."""
+        own_rows = self._own_rows()
+        if array is None:
+            array = _lazy_zeros(sum(rows.numel() for rows in own_rows.values()))
         found = {}
         at = 0
-        for name, rows in self._own_rows().items():
-            if array is None:
-                values = torch.zeros(rows.numel(), device="cpu")
-            else:
-                # DCP would clone a view of a larger storage. DLPack gives each part a storage of its own, on
-                # the same memory.
-                values = torch.from_dlpack(array[at : at + rows.numel()])
+        for name, rows in own_rows.items():
+            # DCP would clone a view of a larger storage. DLPack gives each part a storage of its own, on the
+            # same memory.
+            values = torch.from_dlpack(array[at : at + rows.numel()])
             if rows.is_contiguous():
                 found[name] = values.view(rows.shape)
             else:
@@ -240,14 +247,8 @@ class State:
         own_rows = self._own_rows()
         array = torch.empty(sum(rows.numel() for rows in own_rows.values()), dtype=dtype, device="cpu")
         shards = SavedShards(saved)
-        at = 0
-        for name, rows in own_rows.items():
-            in_memory_order = torch.empty_like(rows, dtype=dtype, device="cpu")
-            if not shards.read(name, in_memory_order):
-                return None
-            array[at : at + rows.numel()].copy_(flat(in_memory_order))
-            at += rows.numel()
-        return array
+        is_complete = all(shards.read(name, part) for name, part in self._by_parameter(array).items())
+        return array if is_complete else None
 
     # ---- Saving
 
