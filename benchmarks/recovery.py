@@ -1,5 +1,6 @@
 """Compares elastic training of tutti with torchft on three simulated hosts.
 
+The model has 85,002 parameters; large_recovery.py uses GPT-2.
 It needs root, and `scripts/setup --frameworks`.
 
     python recovery.py [--turns 5] [--methods bsp local] [--contenders torchft-tuned tutti-etcd] [--ranks 2]

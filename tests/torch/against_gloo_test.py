@@ -247,3 +247,15 @@ def test_benchmark_against_torchft():
     for _, contender, kill, _, newcomer, _, step, _ in rows:
         assert step and bool(kill) == bool(newcomer) == (contender != "tutti-fixed")
         assert contender.startswith("torchft") or ">" not in kill  # tutti has recovered
+
+
+@pytest.mark.root
+def test_benchmark_of_a_large_model_against_torchft():
+    """The program itself checks that the newcomer gets the model, and that exchanges go on after the kill."""
+    require("torchft")
+    options = ["--model=tiny", "--turns=1", "--compute=0.02", "--heartbeat-timeout=2"]
+    command = [sys.executable, ROOT / "benchmarks/large_recovery.py", *options]
+    table = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=LIMIT).stdout
+    heading, _, *rows = table.splitlines()
+    assert heading.endswith("| torchft | tutti | tutti-int4 |")
+    assert [row.count("..") for row in rows] == [3] * 7

@@ -1,0 +1,32 @@
+"""Tests benchmarks/life.py with a tiny model. Its times are not judged."""
+
+import re
+import sys
+
+import pytest
+from programs import BENCHMARKS, BUILD, run
+
+PHASES = ["start", "period", "evaluation", "checkpoint", "kill", "join", "newcomer", "finish"]
+
+
+@pytest.mark.parametrize("options", [[], ["--type", "bf16", "--lora", "--library", BUILD / "libtutti.so"]])
+def test_the_model_moves_the_right_distance_through_all_phases(options):
+    output = run(BENCHMARKS / "life.py", "--models", "tiny", *options)
+    assert re.findall(r"^\| (\w+)(?: \| [-\d.]+){3} \|$", output, re.MULTILINE) == PHASES
+    assert re.findall(r"has moved by (\d+)", output) == ["34", "38"]
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "moment"),
+    [
+        ("outer-momentum=auto", "outer-lr=0.98", "in the evaluation"),
+        # The replicas never exchange, but the evaluation and finish() still average them.
+        ("period=8", "period=800", "after finish()"),
+    ],
+)
+def test_a_wrong_distance_fails(right, wrong, moment):
+    script = (
+        f"import life; life.METHOD = life.METHOD.replace({right!r}, {wrong!r}); life.run_script(life.main)"
+    )
+    output = run(sys.executable, "-Bc", script, "--models", "tiny", env={"PYTHONPATH": BENCHMARKS}, status=1)
+    assert f"{moment}, the parameters of fragment" in output
