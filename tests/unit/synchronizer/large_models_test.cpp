@@ -223,6 +223,7 @@ TEST_CASE("a rank on a GPU that has missed a merge moves only that fragment") {
     walker.walk(*driver, 2);
     if (world.rank() != 0) driver->drain();
     State own = driver->save_portable();
+    own.set_integer(generation_name, 1);
     const LastMerge last_merge = driver->run().elastic->last_merge;
     driver.emplace(world, walker.tensors(), options, true);
     const std::uint64_t before = setup.device(world.rank()).pcie_bytes();
@@ -234,6 +235,36 @@ TEST_CASE("a rank on a GPU that has missed a merge moves only that fragment") {
     expect(arrays == global_model_in(driver->save(false)).encode(),
            "the snapshot differs from the checkpoint");
     expect(arrays == collectives::broadcast_string(world, arrays, 2), "the global models differ");
+  });
+}
+
+TEST_CASE("survivors of one generation read no array, while others are compared") {
+  constexpr std::size_t size = 132'000;
+  const bool is_same_generation = GENERATE(true, false);
+  run_local(2, {}, [&](Communicator& world) {
+    const auto history = static_cast<std::uint64_t>(is_same_generation ? 0 : world.rank());
+    Floats model = noise(size, history);
+    std::size_t values_read = 0;
+    const SyncOptions options{
+        .method = "local:period=2:outer-momentum=auto",
+        .read =
+            [&](std::size_t, std::size_t at, std::span<float> to) {
+              values_read += to.size();
+              std::copy_n(&model[at], to.size(), to.begin());
+            },
+        .write = [&](std::size_t, std::size_t at,
+                     std::span<const float> from) { std::ranges::copy(from, &model[at]); }};
+    Communicator alone = world.split(world.rank());
+    Driver before(alone, {{.name = "w", .count = size}}, options, true);
+    while (before.next(2, true)) continue;
+    State own = before.save_portable();
+    own.set_integer(generation_name, 1 + history);
+    values_read = 0;
+    Driver after(world, {{.name = "w", .count = size}}, options, true);
+    transfer_state(after.run(), own, {});
+    after.restore(own);
+    expect((values_read < 10) == is_same_generation, "{} values were read", values_read);
+    expect(std::ranges::equal(own.array<float>("method/center"), noise(size, 0)), "another global model");
   });
 }
 

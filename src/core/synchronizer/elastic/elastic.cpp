@@ -189,7 +189,7 @@ SyncStatistics Elastic::statistics() {
 
 void Elastic::restore(const State& state) {
   base::require(
-      !has_joined_,
+      !generation_,
       "restore() after this process has joined the run; with a membership, restore a state before the "
       "first step");
   driver_->restore(state);
@@ -240,6 +240,7 @@ void Elastic::regroup() {
     if (has_dropped_exchange_) ++exchanges_.interrupted;
   }
   State own = driver_->save_portable();
+  if (!solo_comm_) own.set_integer(generation_name, *generation_);
   const LastMerge last_merge = driver_->run().elastic->last_merge;
   sync_point_.reset();
   try {
@@ -296,7 +297,7 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
   own.set_integer(run_id_name, member_.run_id());
   member_.resume_run(member_.run_id());
   past_statistics_.sent_bytes += transfer.sent_bytes;
-  has_joined_ = true;
+  generation_ = members_.generation();
   is_ending_ = transfer.is_ending;
   last_requested_ = own.integer("step");
   continue_from(own);

@@ -115,11 +115,11 @@ class Elastic : private base::NonCopyable {
   const State* waiting_state_ = nullptr;
   /// The last step whose gradient was requested, or the generation's first step.
   std::uint64_t last_requested_ = 0;
-  bool has_data_ = true;               ///< in the last next()
-  bool has_failed_ = false;            ///< whether a rank of the generation has failed
-  bool has_timed_out_ = false;         ///< whether the last failure was a timeout of this rank
-  bool has_dropped_exchange_ = false;  ///< whether the last generation has ended with one pending
-  bool has_joined_ = false;            ///< whether this process has ever been in a generation
+  bool has_data_ = true;                     ///< in the last next()
+  bool has_failed_ = false;                  ///< whether a rank of the generation has failed
+  bool has_timed_out_ = false;               ///< whether the last failure was a timeout of this rank
+  bool has_dropped_exchange_ = false;        ///< whether the last generation has ended with one pending
+  std::optional<std::uint64_t> generation_;  ///< the last one that this process has entered
 
   bool wants_stop_ = false;  ///< whether the program has asked for a stop that has not come yet
   bool is_stopped_ = false;

@@ -37,6 +37,7 @@ struct Summary {
   std::uint64_t absences = 0;  ///< how many it has from earlier generations
   ExchangeCounts exchanges = {};
   std::uint64_t has_data = 0;
+  std::uint64_t is_assumed = 0;  ///< whether `global_model` only names the generation, and `distance` is 0
   std::uint32_t is_ending = 0;
   std::uint32_t may_use_gpu = 0;
 };
@@ -62,16 +63,24 @@ State counters_of(const State& method) {
   return counters;
 }
 
-Summary summary_of(const Run& run, const State& state) {
+/// With `may_assume`, a large global model from an earlier generation is not read.
+Summary summary_of(const Run& run, const State& state, bool may_assume) {
   const State method = state.part(method_prefix);
   Summary summary{.version = method.find_integer(version_name).value_or(0),
                   .step = state.integer("step"),
                   .updates = state.integer("updates"),
                   .ranks_differ = state.integer("ranks_differ")};
   summary.pace = method.find_real(pace_name).value_or(0);
-  summary.global_model = hash_of_global_model(global_model_in(method), run.gpu.get());
+  if (const State arrays = global_model_in(method); !arrays.empty()) {
+    if (may_assume && state.contains(generation_name) && is_worth_downloading(run)) {
+      summary.is_assumed = 1;
+      summary.global_model = base::mix(base::mix(state.integer(generation_name)));
+    } else {
+      summary.global_model = hash_of_global_model(arrays, run.gpu.get());
+      summary.distance = distance_from_global_model(run, method);
+    }
+  }
   std::uint64_t hash = base::mix(summary.version) ^ summary.global_model;
-  if (summary.global_model != 0) summary.distance = distance_from_global_model(run, method);
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
   // Around a global model, replicas may differ whatever a checkpoint says, since each member saves its own.
   if (summary.ranks_differ == 0 && summary.global_model == 0) {
@@ -179,17 +188,30 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   Communicator& world = run.world;
   State method = transferable_method(own);
   const State own_counters = counters_of(method);
-  Summary own_summary = arrival.counts ? summary_of(run, own) : Summary{};
-  own_summary.counters = base::hash_of(own_counters);
-  own_summary.downloaded = hash_of_global_model(arrival.downloaded, nullptr);
-  own_summary.samples = arrival.samples;
-  own_summary.absences = absences_in(method).size();
-  own_summary.exchanges = arrival.exchanges;
-  own_summary.has_data = arrival.has_data ? 1 : 0;
-  own_summary.is_ending = arrival.is_ending ? 1 : 0;
-  own_summary.may_use_gpu = run.may_use_gpu ? 1 : 0;
-  if (!arrival.last_merge.sum.empty()) own_summary.version_of_record = arrival.last_merge.from_version;
+  const auto summarize = [&](bool may_assume) {
+    Summary summary = arrival.counts ? summary_of(run, own, may_assume) : Summary{};
+    summary.counters = base::hash_of(own_counters);
+    summary.downloaded = hash_of_global_model(arrival.downloaded, nullptr);
+    summary.samples = arrival.samples;
+    summary.absences = absences_in(method).size();
+    summary.exchanges = arrival.exchanges;
+    summary.has_data = arrival.has_data ? 1 : 0;
+    summary.is_ending = arrival.is_ending ? 1 : 0;
+    summary.may_use_gpu = run.may_use_gpu ? 1 : 0;
+    if (!arrival.last_merge.sum.empty()) summary.version_of_record = arrival.last_merge.from_version;
+    return summary;
+  };
+  Summary own_summary = summarize(true);
   std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
+  // Ranks that have merged the same exchanges in the same generation have the same global model. That is the
+  // usual case after a failure, and only otherwise are the arrays worth reading.
+  const auto is_like_own = [&](const Summary& each) {
+    return each.step > 0 && each.fingerprint == own_summary.fingerprint;
+  };
+  if (std::ranges::any_of(all, &Summary::is_assumed) && !std::ranges::all_of(all, is_like_own)) {
+    if (own_summary.is_assumed != 0) own_summary = summarize(false);
+    all = world.allgather_value(own_summary, {.name = "state: summary"});
+  }
   const auto source = static_cast<Rank>(&choose_source(all) - all.data());
   const Summary newest = all[static_cast<std::size_t>(source)];
   const State own_global_model = global_model_in(method);

@@ -7,6 +7,9 @@
 
 namespace tutti::synchronizer {
 
+/// The entry of a portable state that has the generation in which this rank has trained with it, if any.
+inline constexpr const char* generation_name = "generation";
+
 /// What a rank brings to a new generation, besides its state.
 struct Arrival {
   bool counts = true;      ///< false if its state is from elsewhere, so that it is a newcomer
