@@ -525,7 +525,7 @@ typedef struct {
   int32_t role;      ///< TUTTI_PARAMETER by default
   int32_t uncompressed;  ///< exempts it from the codec
   size_t fragment;       ///< for local:fragments=F; if all are 0, the fragments have equal sizes
-  tutti_dtype_t type;    ///< of `values`: TUTTI_F32 by default, TUTTI_BF16 or TUTTI_F16
+  tutti_dtype_t type;    ///< also behind callbacks: TUTTI_F32 by default, TUTTI_BF16 or TUTTI_F16
   int32_t reserved;
 } tutti_tensor_t;
 

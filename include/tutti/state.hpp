@@ -38,7 +38,7 @@ namespace tutti {
 /// State at once. No function communicates.
 ///
 /// The encoding is [safetensors](https://github.com/huggingface/safetensors): arrays are its tensors, and
-/// strings its metadata. The metadata also have a CRC-32 of the whole file.
+/// strings its metadata. The metadata also have a checksum (XXH3) of the whole file.
 class TUTTI_API State {
  public:
   /// Contiguous elements in host memory, in row-major order.
@@ -69,7 +69,7 @@ class TUTTI_API State {
   static std::string prefix_of(Rank rank);
 
   /// Adds or replaces an entry. Throws InvalidArgument if the name is not UTF-8, or is one that the encoding
-  /// needs: "__metadata__", "tutti.crc32" or "tutti.format".
+  /// needs: "__metadata__", "tutti.xxh3" or "tutti.format".
   void set(std::string name, Value value);
   /// Sets a number of type u64.
   void set_integer(std::string name, std::uint64_t value);

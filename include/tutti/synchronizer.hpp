@@ -220,7 +220,9 @@ class TUTTI_API Synchronizer {
   /// List the parameters in forward-pass order.
   struct Tensor {
     std::string name;  ///< unique among the parameters
-    /// In host or GPU memory. If empty, SyncOptions::read and write access `count` elements.
+    /// In host or GPU memory. If empty, SyncOptions::read and write access `count` elements; pass
+    /// {nullptr, 0, DType::bf16} to declare that these are bf16, or fp16, so that broadcasts send half as
+    /// much.
     Values values = {};
     std::size_t count = 0;  ///< needed only without `values`
     std::size_t rows = 0;   ///< as in Reducer::Parameter
