@@ -46,6 +46,7 @@ struct ExplainArguments {
   bool compare = false;
   std::string format = "text";
   std::string compute;
+  std::string device = "cpu";
   std::string codec;
   std::uint64_t bucket_size = 0;
   std::uint64_t first_bucket_size = ReducerOptions().first_bucket_bytes;
@@ -74,7 +75,7 @@ void refuse_unused_by_prediction(const Option& option, const ExplainArguments& o
   base::require(option.group != step_group || !options.compute.empty(),
                 "{} has no effect without --compute; add that option, such as --compute 50ms", option.names);
   base::require(option.group != step_group || options.sync.empty() || option.names == "--sync" ||
-                    option.names == "--compute",
+                    option.names == "--compute" || option.names == "--device",
                 "{} has no effect with --sync, which chooses it; omit one of them", option.names);
   base::require(option.names != "--compare" || (options.compute.empty() && options.algorithm.empty()),
                 "--compare compares the selected algorithm of an allreduce; omit --compute and --algorithm");
@@ -249,10 +250,11 @@ prediction::Training training_of(const ExplainArguments& options) {
                                 .compute = train::StragglerModel::parse(options.compute, "--compute"),
                                 .bucket_bytes = options.bucket_size,
                                 .first_bucket_bytes = options.first_bucket_size,
-                                .local_steps = options.local_steps};
+                                .local_steps = options.local_steps,
+                                .on_gpu = options.device == "cuda"};
   if (options.codec.empty()) return training;
   training.codec = {.spec = options.codec, .codec = codecs::make_codec(options.codec)};
-  reducer::measure_codec(training.codec);
+  reducer::measure_codec(training.codec, training.on_gpu);
   return training;
 }
 
@@ -383,6 +385,8 @@ Subcommand describe_explain() {
             "--bytes "
             "then lists the tensors of the model, such as 128K,4Mx24",
             step_group},
+           {"--device", &o->device, "cpu|cuda",
+            "Encode on this device; with cuda, codecs that have kernels count as taking no time", step_group},
            {"--codec", &o->codec, "CODEC", "Compress the gradients; the speed of the codec is measured here",
             step_group},
            {"--bucket-size", &o->bucket_size, "BYTES",

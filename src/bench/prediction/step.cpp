@@ -155,7 +155,7 @@ std::string predict_plan(AllreducePredictor& allreduce, const Training& training
                   "a plan needs steps that take some time, such as --compute 50ms");
     job.step_seconds.push_back(seconds[sampled_steps / 2]);
   }
-  synchronizer::add_codec_costs(job, allreduce.topology(), allreduce.compresses_in_levels());
+  synchronizer::add_codec_costs(job, allreduce.topology(), allreduce.compresses_in_levels(), training.on_gpu);
   return methods::plan_for(job, policy);
 }
 

@@ -22,6 +22,7 @@ struct Training {
   reducer::CodecCandidate codec = {.spec = "dense"};
   /// If not 0, ranks average the whole model after this many local steps, as with `--sync local`.
   std::uint32_t local_steps = 0;
+  bool on_gpu = false;  ///< whether GPUs hold the model, and run the codecs
 };
 
 /// The mean time of a step, in seconds, and its parts.

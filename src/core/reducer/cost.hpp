@@ -50,7 +50,8 @@ double work_with_owners(const CodecCandidate& candidate, Rank ranks);
 double predict(const CollectiveCost& network, const CodecCandidate& candidate, Rank ranks,
                std::span<const compressed_allreduce::ParameterSlice> bucket);
 
-/// Measures the speed and the bytes of a candidate that has a codec, on this rank.
-void measure_codec(CodecCandidate& candidate);
+/// Measures the speed and the bytes of a candidate that has a codec, on this rank. If the values are
+/// `on_gpu`, a codec with kernels counts as taking no time: kernels are far faster than links that need them.
+void measure_codec(CodecCandidate& candidate, bool on_gpu = false);
 
 }  // namespace tutti::reducer

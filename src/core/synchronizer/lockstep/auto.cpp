@@ -305,13 +305,12 @@ class PlanningStepper final : public Stepper {
     if (!codec_costs_) {
       codec_costs_.emplace().parameters = static_cast<double>(run_.parameters.size());
       add_codec_costs(*codec_costs_, collectives::state_of(run_.world).topology(),
-                      reducer::compresses_in_levels(run_.world, run_.options.reducer.order));
+                      reducer::compresses_in_levels(run_.world, run_.options.reducer.order),
+                      run_.may_use_gpu);
       const std::array costs{&codec_costs_->int8, &codec_costs_->int4, &codec_costs_->sparse};
       std::array slowest{costs[0]->seconds, costs[1]->seconds, costs[2]->seconds};
       run_.world.allreduce(slowest, Op::max, {.name = "rates of codecs"});
       for (std::size_t i = 0; i < costs.size(); ++i) costs[i]->seconds = slowest[i];
-      // Kernels encode far faster than any link sends.
-      if (run_.may_use_gpu) codec_costs_->int8.seconds = codec_costs_->int4.seconds = 0;
     }
     methods::Job job = *codec_costs_;
     job.may_use_bsp = run_.replicas == Replicas::identical;
@@ -481,13 +480,13 @@ class PlanningStepper final : public Stepper {
 
 }  // namespace
 
-void add_codec_costs(methods::Job& job, const collectives::Topology& topology, bool in_levels) {
+void add_codec_costs(methods::Job& job, const collectives::Topology& topology, bool in_levels, bool on_gpu) {
   job.senders = in_levels ? topology.top_groups() : topology.ranks();
   job.rails = in_levels ? static_cast<double>(topology.shares()) : 1;
   job.bytes_per_rail = static_cast<double>(collectives::efficient_message_bytes) * job.senders;
   const auto cost_of = [&](std::string_view spec) {
     reducer::CodecCandidate codec{.spec = std::string(spec), .codec = codecs::make_codec(spec)};
-    reducer::measure_codec(codec);
+    reducer::measure_codec(codec, on_gpu);
     return methods::CodecCost{.bytes = codec.bytes, .seconds = reducer::work_with_owners(codec, job.senders)};
   };
   job.int8 = cost_of("int8");
