@@ -35,13 +35,29 @@ Key lower_edge(std::span<const float> values, SignFilter side, std::size_t k) {
   return std::clamp(edge, min_key, infinity_key);
 }
 
-/// Finds the k-th largest by partial sorting. With fewer values than bins that is faster than counting.
+/// Finds the k-th largest by quickselect, which is faster than a histogram with more bins than values.
+/// Unlike those of std::nth_element, its loops have no branches that random values would mispredict.
 KthLargest kth_of_few(std::span<const float> values, std::size_t k) {
   std::vector<Key> keys(values.size());
   std::ranges::transform(values, keys.begin(), key_of);
-  const auto wanted = keys.begin() + static_cast<std::ptrdiff_t>(k - 1);
-  std::ranges::nth_element(keys, wanted, std::ranges::greater());
-  return {.key = *wanted, .equal = static_cast<std::size_t>(std::count(keys.begin(), wanted + 1, *wanted))};
+  for (;;) {
+    const Key pivot = keys[keys.size() / 2];
+    std::uint32_t larger = 0;
+    std::uint32_t equal = 0;
+    for (const Key key : keys) {
+      larger += key > pivot ? 1U : 0U;
+      equal += key == pivot ? 1U : 0U;
+    }
+    const bool is_larger = k <= larger;
+    if (!is_larger && k <= larger + equal) return {.key = pivot, .equal = k - larger};
+    if (!is_larger) k -= larger + equal;
+    std::size_t size = 0;
+    for (const Key key : keys) {
+      keys[size] = key;
+      size += (is_larger ? key > pivot : key < pivot) ? 1U : 0U;
+    }
+    keys.resize(size);
+  }
 }
 
 /// Returns the keys that have the same digit, in the bits from `shift` on, as the k-th largest key. `k` is
