@@ -2,7 +2,7 @@ tutti_layer(cuda SOURCES availability.cpp backend.cpp command_list.cpp device_ap
 # Tests replace the function in this file, which works only if it has an object file of its own.
 set_source_files_properties(open_system.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 if(TUTTI_HAVE_CUDA)
-  tutti_cuda_sources(tutti_cuda launch_block_codecs.cu launch_lowrank.cu launch_reduce.cu launch_topk.cu)
+  tutti_cuda_sources(tutti_cuda launch_block_codecs.cu launch_block_topk.cu launch_lowrank.cu launch_reduce.cu launch_topk.cu)
   target_link_libraries(tutti_cuda PRIVATE CUDA::cudart_static)
 endif()
 if(TUTTI_HAVE_NCCL)

@@ -117,6 +117,16 @@ class RuntimeKernels final : public KernelApi {
     check_launch(cuda::scatter(calls, sends_bf16, add, stream), "scatter");
   }
 
+  void encode_block_topk(const codecs::BlockSelection& selection, std::span<const Segment> segments,
+                         std::byte* out, Stream stream) override {
+    check_launch(cuda::encode_block_topk(selection, segments, out, stream), "encode_block_topk");
+  }
+
+  void sum_block_topk(const BlockTopKSum& sum, const Messages& messages, std::span<const Segment> segments,
+                      Stream stream) override {
+    check_launch(cuda::sum_block_topk(sum, messages, segments, stream), "sum_block_topk");
+  }
+
   void run_low_rank(const LowRankCall& call, Stream stream) override {
     check_launch(cuda::run_low_rank(call, stream), "run_low_rank");
   }

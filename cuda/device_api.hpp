@@ -10,6 +10,7 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "cuda/launch_block_codecs.hpp"
+#include "cuda/launch_block_topk.hpp"
 #include "cuda/launch_lowrank.hpp"
 #include "cuda/launch_reduce.hpp"
 #include "cuda/launch_topk.hpp"
@@ -55,6 +56,10 @@ class KernelApi : private base::NonCopyable {
                                Stream stream) = 0;
   virtual void take_entries(std::span<const TopK> calls, Stream stream) = 0;
   virtual void scatter(std::span<const Scatter> calls, bool sends_bf16, bool add, Stream stream) = 0;
+  virtual void encode_block_topk(const codecs::BlockSelection& selection, std::span<const Segment> segments,
+                                 std::byte* out, Stream stream) = 0;
+  virtual void sum_block_topk(const BlockTopKSum& sum, const Messages& messages,
+                              std::span<const Segment> segments, Stream stream) = 0;
   virtual void run_low_rank(const LowRankCall& call, Stream stream) = 0;
 };
 

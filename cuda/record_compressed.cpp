@@ -16,6 +16,57 @@ using compressed_allreduce::ParameterSlice;
 
 namespace {
 
+/// Encodes the segments with blocktopk. `out` has the size of their padded encodings.
+void record_sparse_encoding(CommandList& commands, const codecs::BlockSelection& selection,
+                            const std::vector<Segment>& segments, std::span<std::byte> out) {
+  commands.zero(out.data(), out.size());
+  commands.add([=](DeviceApi& api, Stream stream) {
+    api.kernels().encode_block_topk(selection, segments, out.data(), stream);
+  });
+}
+
+/// Replaces the segments by the sum of any number of blocktopk's messages, divided by `divisor` unless that
+/// is 0.
+void record_sparse_sum(CommandList& commands, const codecs::BlockSelection& selection,
+                       std::span<const std::byte* const> all, const std::vector<Segment>& segments,
+                       std::uint32_t divisor) {
+  for (bool add = false; !all.empty(); add = true) {
+    const Messages messages = messages_of(all.first(std::min<std::size_t>(all.size(), max_peers)));
+    all = all.subspan(messages.count);
+    const BlockTopKSum sum{.selection = selection, .divisor = all.empty() ? divisor : 0, .add = add};
+    commands.add([=](DeviceApi& api, Stream stream) {
+      api.kernels().sum_block_topk(sum, messages, segments, stream);
+    });
+  }
+}
+
+/// For blocktopk with sum=everywhere. Every rank receives the encodings of all ranks and adds them in rank
+/// order, as compressed_allreduce/by_allgather.cpp does on the host.
+void record_sum_everywhere(CommandList& commands, const CompressedExchange& exchange,
+                           const codecs::BlockSelection& selection) {
+  const CompressedAllreduce& request = exchange.request;
+  std::vector<Segment> segments;
+  std::size_t bytes = 0;
+  for (const ParameterSlice& run : exchange.runs) {
+    segments.push_back({.values = request.bucket.data() + run.at,
+                        .residual = request.states[run.parameter]->on_device(residual_name) + run.offset,
+                        .at = bytes,
+                        .count = run.count});
+    bytes += padded(request.codec->max_bytes(run.count));
+  }
+  std::byte* const all = commands.allocate(exchange.group.ranks.size() * bytes);
+  std::vector<ByteRange> ranges;
+  std::vector<const std::byte*> messages;
+  for (std::size_t from = 0; from < exchange.group.ranks.size(); ++from) {
+    ranges.push_back({from * bytes, bytes});
+    messages.push_back(all + from * bytes);
+  }
+  record_sparse_encoding(commands, selection, segments, {all + exchange.group.own * bytes, bytes});
+  record_taking_residuals(commands, exchange);
+  gather_from_owners(commands, exchange.group, all, ranges);
+  record_sparse_sum(commands, selection, messages, segments, exchange.divisor);
+}
+
 /// Reduces slices at their owners, as compressed_allreduce/by_owner.cpp does on the host. Each step is one
 /// kernel launch for up to max_segments slices. Unlike on the host, the encoding of each slice begins at a
 /// multiple of 16 bytes.
@@ -25,7 +76,8 @@ class ByOwnerRecorder {
       : commands_(commands),
         exchange_(exchange),
         request_(exchange.request),
-        shape_(codecs::device_settings<codecs::BlockShape>(*request_.codec)) {
+        shape_(codecs::device_settings<codecs::BlockShape>(*request_.codec)),
+        sparse_(codecs::device_settings<codecs::BlockSelection>(*request_.codec)) {
     std::size_t at = 0;
     for (std::size_t owner = 0; owner < exchange.slices.size(); ++owner) {
       const std::size_t begin = at;
@@ -42,11 +94,12 @@ class ByOwnerRecorder {
     const std::size_t bytes = encodings_.back().offset + encodings_.back().bytes;
     std::byte* const gradients = commands_.allocate(bytes);
     std::byte* const results = commands_.allocate(bytes);
-    encode(gradients);
+    encode(gradients, bytes);
     record_taking_residuals(commands_, exchange_);
     const auto contributions = send_to_owners(commands_, exchange_.group, gradients, encodings_);
     encode_sum(contributions, results + encodings_[exchange_.group.own].offset);
     gather_from_owners(commands_, exchange_.group, results, encodings_);
+    if (sparse_ != nullptr) return record_sparse_sum(commands_, *sparse_, {&results, 1}, all_, 0);
     decode({{results}, 1}, all_, false);
   }
 
@@ -83,7 +136,8 @@ class ByOwnerRecorder {
         [=](DeviceApi& api, Stream stream) { api.kernels().sum_halves(sum, messages, segments, stream); });
   }
 
-  void encode(std::byte* out) {
+  void encode(std::byte* out, std::size_t bytes) {
+    if (sparse_ != nullptr) return record_sparse_encoding(commands_, *sparse_, all_, {out, bytes});
     if (shape_ == nullptr) return sum_halves({.add = true, .out = out}, {}, all_);
     commands_.add([encoding = encoding_as(static_cast<Rank>(exchange_.group.own), out), all = all_](
                       DeviceApi& api, Stream stream) { api.kernels().encode_blocks(encoding, all, stream); });
@@ -92,6 +146,11 @@ class ByOwnerRecorder {
   /// One launch takes up to max_peers contributions. Earlier ones are first summed in the bucket.
   void encode_sum(std::span<const std::byte* const> contributions, std::byte* out) {
     if (contributions.empty()) return;
+    if (sparse_ != nullptr) {
+      record_sparse_sum(commands_, *sparse_, contributions, owned_, exchange_.divisor);
+      return record_sparse_encoding(commands_, *sparse_, owned_,
+                                    {out, encodings_[exchange_.group.own].bytes});
+    }
     bool add = false;
     for (; contributions.size() > max_peers; contributions = contributions.subspan(max_peers))
       decode(messages_of(contributions.first(max_peers)), owned_, std::exchange(add, true));
@@ -117,10 +176,11 @@ class ByOwnerRecorder {
   CommandList& commands_;
   const CompressedExchange& exchange_;
   const CompressedAllreduce& request_;
-  const codecs::BlockShape* shape_;   ///< null for fp16 and bf16
-  std::vector<Segment> all_;          ///< all slices, and their places among the encodings
-  std::vector<Segment> owned_;        ///< slices that this rank owns, and their places in its encoding
-  std::vector<ByteRange> encodings_;  ///< one for each owner
+  const codecs::BlockShape* shape_;       ///< null for fp16, bf16 and blocktopk
+  const codecs::BlockSelection* sparse_;  ///< null except for blocktopk
+  std::vector<Segment> all_;              ///< all slices, and their places among the encodings
+  std::vector<Segment> owned_;            ///< slices that this rank owns, and their places in its encoding
+  std::vector<ByteRange> encodings_;      ///< one for each owner
 };
 
 void record_exchange(CommandList& commands, const CompressedExchange& exchange) {
@@ -129,6 +189,9 @@ void record_exchange(CommandList& commands, const CompressedExchange& exchange) 
   if (codecs::device_settings<codecs::Selection>(codec) != nullptr) return record_topk(commands, exchange);
   if (codecs::device_settings<codecs::Factorization>(codec) != nullptr)
     return record_powersgd(commands, exchange);
+  const auto* const sparse = codecs::device_settings<codecs::BlockSelection>(codec);
+  if (sparse != nullptr && codec.aggregation() == Aggregation::allgather)
+    return record_sum_everywhere(commands, exchange, *sparse);
   ByOwnerRecorder(commands, exchange).record();
 }
 

@@ -76,7 +76,8 @@ class Checks {
     check("canonical order has the bits of the host", [&] { return long_sum(Way::canonical); });
     check("the default order is within rounding of the host", [&] { return long_sum(Way::standard); });
     if (plain_) check("so is ncclAllReduce", [&] { return long_sum(Way::plain); });
-    for (const char* const codec : {"bf16", "int8", "topk:density=0.1", "powersgd:rank=1"})
+    for (const char* const codec :
+         {"bf16", "int8", "topk:density=0.1", "blocktopk:values=2bit:density=0.15", "powersgd:rank=1"})
       check(fmt::format("codec {}", codec), [&] { return compress(codec); });
     check("local with int4 has the bits of the host", [&] { return local_sgd(); });
     if (world_.size() > 1) {
@@ -209,6 +210,8 @@ class Checks {
     say("| setting | time |\n|---|---|\n");
     for (const auto& [name, method] :
          {std::pair("a period of local with int4", "local:period=1:outer-momentum=auto+int4"),
+          {"a period of local with blocktopk",
+           "local:period=1:outer-momentum=auto+blocktopk:values=2bit:density=0.15"},
           {"a step of bsp with int4, as in compress()", "bsp+int4"}}) {
       Synchronizer sync(world_, {{.name = "w", .values = values(capacity())}},
                         {.method = method, .reducer = {.stream = stream_.get()}});

@@ -222,6 +222,8 @@ class DeviceSubject final : public Implementation {
   /// Returns the message that the codec would send for the values that the device selected.
   Bytes entries(const Codec& codec, const std::byte* all, std::size_t rank, std::size_t count,
                 std::size_t step) const {
+    if (codecs::device_settings<codecs::BlockSelection>(codec) != nullptr)
+      return download(all + rank * cuda::padded(codec.max_bytes(count)), codec.max_bytes(count));
     const codecs::Selection selection = *codecs::device_settings<codecs::Selection>(codec);
     const cuda::EntriesLayout message(selection, count, step);
     const Bytes bytes = download(all + rank * message.bytes, message.bytes);

@@ -70,6 +70,7 @@ class Table {
     reductions();
     steps();
     top_k();
+    block_top_k();
     low_rank();
     one_rank_by_nccl();
   }
@@ -235,6 +236,28 @@ class Table {
         corrected.correction = {.momentum = floats(momentum), .beta = 0.9F, .clip = clip};
         take(corrected);
       });
+    }
+  }
+
+  /// Uses the values of top_k(), and the setting that the method `auto` usually chooses.
+  void block_top_k() {
+    const codecs::BlockSelection selection{
+        .density = 0.15, .block = 8192, .values = codecs::BlockSelection::Values::two_bits};
+    const std::size_t block_bytes = codecs::SparseBlock(selection, selection.block).bytes();
+    const double payload = static_cast<double>(block_bytes) / selection.block;
+    const auto encode = [&](std::size_t n, const Memory& message) {
+      api_->fill(message.data(), 0,
+                 std::min(message.bytes(), base::ceil_div(n, selection.block) * block_bytes), stream());
+      api_->kernels().encode_block_topk(selection, one(values_, n, floats(residual_)), message.data(),
+                                        stream());
+    };
+    row("blocktopk encode", 12 + payload, [&](std::size_t n) { encode(n, out_); });
+    encode(most_, other_);
+    for (const unsigned count : {1U, peers}) {
+      cuda::Messages all{{}, count};
+      std::fill_n(all.of, count, other_.data());
+      row(fmt::format("blocktopk decode and add {}", count), 4 + count * payload,
+          [&](std::size_t n) { api_->kernels().sum_block_topk({selection}, all, one(out_, n), stream()); });
     }
   }
 

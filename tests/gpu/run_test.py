@@ -39,6 +39,7 @@ RESULT_LINES = [
     "^    planted$",
     r"^\| pytorch \| \| not done",
     r"^\| int8 encode \| 5.02 \|",
+    r"^\| blocktopk encode \| 12.13 \|",
     r"^\| topk of 1 % \| 16.00 \|",
     "^NCCL .* one rank, allreduce: .* us$",
     r"^ +\d+ cases in .*: all good$",

@@ -100,6 +100,10 @@ class Check {
       }
       if (text == name || text == specs.back()) exchange(group, {.codec = text, .count = long_count});
     }
+    // No variant has a decay, or blocks that need longer strips.
+    if (name == "blocktopk")
+      exchange(group,
+               {.codec = name + ":values=2bit:density=0.15:block=65535:decay=0.95", .count = long_count});
     exchange(group, {.codec = name, .ranks = 2, .count = most});
     return group;
   }

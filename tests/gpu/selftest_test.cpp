@@ -109,7 +109,8 @@ TEST_CASE("sums over more ranks than fit into one launch have the bits of the ho
     base::Random random(i, 1);
     for (std::size_t j = 0; j < 150; ++j) gradients[i].push_back(static_cast<float>(random.normal()));
   }
-  for (const char* codec : {"int8:block=64:feedback=on", "bf16"}) {
+  for (const char* codec : {"int8:block=64:feedback=on", "bf16", "blocktopk:density=0.2",
+                            "blocktopk:density=0.2:values=2bit:sum=everywhere"}) {
     for (const Op op : {Op::sum, Op::average}) {
       INFO(codec << ", " << name_of(op));
       const CodecCase c{.codec = codec, .op = op, .ranks = ranks, .count = 150};

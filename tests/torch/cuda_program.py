@@ -85,12 +85,14 @@ def check_counts():
             [0, 0, 2, 0],
         ),
         (Setup("module", method="local:period=4:fragments=2:delay=1", codec="int4"), [1, 1, 1, 1]),
+        (Setup("module", method="local:period=4", codec=on_gpu.SPARSE + ":sum=everywhere"), [0, 0, 2, 0]),
         (Setup("DDP", method="bsp", codec="int4"), [1]),
         (Setup("DDP", codec="int4"), [0]),
     ]:
         pcie, waits, pageable = count(setup, len(most_waits))
         report(f"{setup.method or 'compress()'}: {pcie:.3f} bytes over PCIe, waits {waits}")
-        assert 1 < pcie < 1.2 and all(map(int.__le__, waits, most_waits)) and pageable < 1000, (
+        low, high = (1, 1.2) if setup.codec == "int4" else (0.25, 0.3)
+        assert low < pcie < high and all(map(int.__le__, waits, most_waits)) and pageable < 1000, (
             setup,
             pcie,
             waits,
@@ -120,7 +122,7 @@ def check_resume(offload):
 
 def check_without_kernels():
     """A codec without kernels and a build without them both fall back to the host."""
-    on_gpu.require_result_of_cpu(GPU, Setup("DDP", codec="blocktopk"))
+    on_gpu.require_result_of_cpu(GPU, Setup("DDP", codec="redsync"))
     tutti_torch._model.replica._why_no_kernels.cache_clear()
     tutti_torch.engine.why_no_gpu_kernels = lambda: "built without CUDA"
     with warnings.catch_warnings(record=True) as caught:

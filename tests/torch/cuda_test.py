@@ -75,7 +75,7 @@ def test_only_encoded_bytes_cross_pcie_and_a_state_resumes_anywhere():
     result = launch(2, "cuda_program.py", "pair")
     print(output_of(result))
     assert (
-        result.stderr.count("through host memory, which is slow: the codec 'blocktopk' has no kernels") == 1
+        result.stderr.count("through host memory, which is slow: the codec 'redsync' has no kernels") == 1
     )
 
 

@@ -299,7 +299,8 @@ def require_result_of_cpu(device, setup):
         assert torch.equal(found, first), f"{setup}: the parameters differ from those of rank 0"
 
 
-CODECS = (None, "int8", "topk:density=0.05")
+SPARSE = "blocktopk:values=2bit:density=0.15"
+CODECS = (None, "int8", "topk:density=0.05", SPARSE)
 LOCAL = "local:period=2:fragments=2"
 STREAMING = "local:period=2:fragments=2:delay=1:outer-momentum=0.5"
 TRAININGS = {

@@ -2,24 +2,22 @@
 #include <array>
 #include <cstdint>
 #include <cstring>
-#include <limits>
 #include <memory>
 #include <span>
 #include <string>
 #include <string_view>
+#include <utility>
 
 #include "base/bits.hpp"
 #include "base/error.hpp"
 #include "codecs/arithmetic/select.hpp"
 #include "codecs/codec.hpp"
+#include "codecs/device_format.hpp"
 #include "codecs/sparse/select.hpp"
 #include "codecs/sparse/two_bits.hpp"
 
 namespace tutti::codecs {
 namespace {
-
-/// Marks an unused entry, in place of an index.
-constexpr std::uint16_t unused_index = std::numeric_limits<std::uint16_t>::max();
 
 constexpr std::string_view thresholds_name = "thresholds";
 
@@ -32,11 +30,10 @@ constexpr std::string_view thresholds_name = "thresholds";
 /// number of entries. Thresholds are exact and sizes are known in advance, but blocks with many large values
 /// get no more entries than others.
 ///
-/// Encoding of each block: the values as fp32, or bf16 with values=bf16, then their indices within the block
-/// as u16, ascending. The rounding error of bf16 stays in the residual. If fewer than k values are nonzero,
-/// the remaining indices are 65535.
+/// SparseBlock describes the encoding. Values are sent as fp32, or as bf16 with values=bf16. Rounding errors
+/// stay in the residual. If fewer than k values are nonzero, the remaining entries are unused.
 ///
-/// With values=2bit, an entry has about 4 + log2(1 / density) bits; see TwoBitBlock. With `decay` below 1,
+/// With values=2bit, an entry has about 4 + log2(1 / density) bits. With `decay` below 1,
 /// the residual is multiplied by it after each use, so that old changes fade. With sum=everywhere, there are
 /// no owners: each rank receives the entries of all others, and nothing is selected twice. These three make
 /// up our reconstruction of SparseLoCo (Sarfi et al., 2025), which has block=4096, density=0.03125 and
@@ -47,22 +44,10 @@ constexpr std::string_view thresholds_name = "thresholds";
 /// gradients are faster, since selecting takes longer than copying.
 class BlockTopK final : public Codec {
  public:
-  enum class Values : std::uint8_t { fp32, bf16, two_bits };
+  using Values = BlockSelection::Values;
 
-  struct Options {
-    double density;
-    std::size_t block;
-    Values values;
-    float decay;
-    bool has_owners;
-  };
-
-  explicit BlockTopK(const Options& options)
-      : density_(options.density),
-        block_(options.block),
-        values_(options.values),
-        decay_(options.decay),
-        has_owners_(options.has_owners) {}
+  BlockTopK(const BlockSelection& selection, bool has_owners)
+      : selection_(selection), has_owners_(has_owners), device_format_{selection} {}
 
   Aggregation aggregation() const override {
     return has_owners_ ? Aggregation::by_owner : Aggregation::allgather;
@@ -72,23 +57,27 @@ class BlockTopK final : public Codec {
 
   bool is_cache(std::string_view array) const override { return array == thresholds_name; }
 
-  std::size_t block() const override { return block_; }
+  const DeviceFormat* device_format() const override { return &device_format_; }
+
+  std::size_t block() const override { return selection_.block; }
 
   std::size_t max_bytes(std::size_t count) const override {
-    return count / block_ * block_bytes(block_) + block_bytes(count % block_);
+    return count / block() * block_bytes(block()) + block_bytes(count % block());
   }
 
   std::size_t encode(const TensorSlice& slice, std::span<const float> in, CodecState& state,
                      std::span<std::byte> out) override {
     const auto residual = state.residual(slice, in.size());
-    const auto thresholds = state.array(thresholds_name, (slice.size + block_ - 1) / block_);
+    const auto thresholds = state.array(thresholds_name, (slice.size + block() - 1) / block());
     std::size_t used = 0;
-    for (std::size_t at = 0; at < in.size(); at += block_) {
-      const std::size_t count = std::min(block_, in.size() - at);
-      select(in.subspan(at, count), residual.subspan(at, count), thresholds[(slice.offset + at) / block_]);
+    for (std::size_t at = 0; at < in.size(); at += block()) {
+      const std::size_t count = std::min(block(), in.size() - at);
+      select(in.subspan(at, count), residual.subspan(at, count), thresholds[(slice.offset + at) / block()]);
       entries_.drop_overflow_from(residual.subspan(at, count));
       used += write(residual.subspan(at, count), out.subspan(used));
-      for (std::size_t i = at; decay_ != 1 && i < at + count; ++i) residual[i] *= decay_;
+      if (const float decay = selection_.decay; decay != 1) {
+        for (float& value : residual.subspan(at, count)) value *= decay;
+      }
     }
     return used;
   }
@@ -100,25 +89,24 @@ class BlockTopK final : public Codec {
       base::fail<MismatchError>(
           "blocktopk: received {} bytes for {} elements, expected {}; do all ranks use the same codec?",
           in.size(), values.size(), max_bytes(values.size()));
-    if (!add) std::ranges::fill(values, 0.0F);
-    for (std::size_t at = 0; at < values.size(); at += block_) {
-      const auto part = values.subspan(at, std::min(block_, values.size() - at));
-      const std::size_t bytes = max_bytes(part.size());
+    for (std::size_t at = 0; at < values.size(); at += block()) {
+      const auto part = values.subspan(at, std::min(block(), values.size() - at));
+      const std::size_t bytes = block_bytes(part.size());
+      if (!add) std::ranges::fill(part, 0.0F);
       add_block(in.first(bytes), part);
       in = in.subspan(bytes);
     }
   }
 
  private:
-  std::size_t in_block(std::size_t count) const { return selected_count(density_, count); }
+  std::size_t in_block(std::size_t count) const { return selected_count(selection_.density, count); }
 
-  bool rounds() const { return values_ == Values::bf16; }
+  bool rounds() const { return selection_.values == Values::bf16; }
 
   std::size_t value_bytes() const { return rounds() ? sizeof(std::uint16_t) : sizeof(float); }
 
   std::size_t block_bytes(std::size_t count) const {
-    if (values_ == Values::two_bits && count > 0) return TwoBitBlock(count, in_block(count)).bytes();
-    return in_block(count) * (value_bytes() + sizeof(std::uint16_t));
+    return count == 0 ? 0 : SparseBlock(selection_, count).bytes();
   }
 
   /// Selects the largest values exactly, usually in one pass: slightly below the previous threshold are
@@ -133,22 +121,20 @@ class BlockTopK final : public Codec {
       guess =
           guess_threshold(in.size(), wanted, sampling, [&](std::size_t i) { return in[i] + residual[i]; });
     }
-    select_exactly(add_pass(in, residual), residual, {.threshold = guess}, wanted, entries_);
-    float smallest = std::numeric_limits<float>::infinity();
-    for (const float value : entries_.value) smallest = std::min(smallest, std::abs(value));
-    threshold = entries_.size() == 0 ? 0.0F : smallest;
-    wanted_ = wanted;
+    const Key smallest =
+        select_exactly(add_pass(in, residual), residual, {.threshold = guess}, wanted, entries_);
+    threshold = entries_.size() == 0 ? 0.0F : base::float_of(smallest);
   }
 
   std::size_t write(std::span<float> residual, std::span<std::byte> out) {
-    if (values_ == Values::two_bits) {
-      const TwoBitBlock format(residual.size(), wanted_);
-      format.write(entries_, residual, out);
-      return format.bytes();
+    const SparseBlock layout(selection_, residual.size());
+    if (selection_.values == Values::two_bits) {
+      write_two_bits(layout, entries_, residual, out);
+      return layout.bytes();
     }
     std::byte* values = out.data();
-    std::byte* indices = values + wanted_ * value_bytes();
-    for (std::size_t i = 0; i < wanted_; ++i) {
+    std::byte* indices = values + layout.capacity * value_bytes();
+    for (std::size_t i = 0; i < layout.capacity; ++i) {
       const bool there = i < entries_.size();
       const float value = there ? entries_.value[i] : 0.0F;
       indices = base::store(indices, there ? static_cast<std::uint16_t>(entries_.index[i]) : unused_index);
@@ -165,36 +151,38 @@ class BlockTopK final : public Codec {
 
   void add_block(std::span<const std::byte> in, std::span<float> sum) const {
     const std::size_t count = in_block(sum.size());
-    if (values_ == Values::two_bits) return TwoBitBlock(sum.size(), count).add(in, sum);
+    if (selection_.values == Values::two_bits) return add_two_bits({selection_, sum.size()}, in, sum);
     const std::byte* const indices = in.data() + count * value_bytes();
+    std::size_t min_index = 0;
     for (std::size_t i = 0; i < count; ++i) {
       const auto index = base::load<std::uint16_t>(indices + i * sizeof(std::uint16_t));
-      if (index == unused_index) break;
-      if (index >= sum.size())
+      const bool ascends = index >= std::exchange(min_index, index + 1U);
+      if (index == unused_index) continue;
+      if (index >= sum.size() || !ascends)
         base::fail<MismatchError>(
-            "blocktopk: received index {} for a block of {} elements; do all ranks use the same codec?",
+            "blocktopk: received index {} for a block of {} elements, which is out of range or out of order; "
+            "do all ranks use the same codec?",
             index, sum.size());
       const std::byte* const value = in.data() + i * value_bytes();
-      sum[index] += rounds() ? from_bfloat16(base::load<std::uint16_t>(value)) : base::load<float>(value);
+      const float decoded =
+          rounds() ? from_bfloat16(base::load<std::uint16_t>(value)) : base::load<float>(value);
+      sum[index] = canonical(sum[index] + decoded);
     }
   }
 
-  double density_;
-  std::size_t block_;
-  Values values_;
-  float decay_;
+  BlockSelection selection_;
   bool has_owners_;
+  DeviceFormat device_format_;
   SparseValues entries_;
-  std::size_t wanted_ = 0;  ///< entries of the current block
 };
 
 std::unique_ptr<Codec> make_blocktopk(OptionParser& options) {
-  return std::make_unique<BlockTopK>(BlockTopK::Options{
+  const BlockSelection selection{
       .density = options.real("density", 0.01, 1e-7, 1),
-      .block = options.number("block", 8192, 32, unused_index),
+      .block = static_cast<std::uint32_t>(options.number("block", 8192, 32, unused_index)),
       .values = static_cast<BlockTopK::Values>(options.index("values", {"fp32", "bf16", "2bit"})),
-      .decay = static_cast<float>(options.real("decay", 1, 0, 1)),
-      .has_owners = options.choice("sum", {"owners", "everywhere"}) == "owners"});
+      .decay = static_cast<float>(options.real("decay", 1, 0, 1))};
+  return std::make_unique<BlockTopK>(selection, options.choice("sum", {"owners", "everywhere"}) == "owners");
 }
 
 }  // namespace

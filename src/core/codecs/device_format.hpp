@@ -7,6 +7,7 @@
 #include <variant>
 #include <vector>
 
+#include "codecs/arithmetic/sparse_block.hpp"
 #include "codecs/loops/block.hpp"
 #include "codecs/selection.hpp"
 #include "tutti/codec.hpp"
@@ -21,7 +22,7 @@ struct Factorization {
 
 /// Selects a family of GPU kernels, and has their settings. With a DType, each value is rounded to that type.
 struct DeviceFormat {
-  std::variant<BlockShape, DType, Selection, Factorization> settings;
+  std::variant<BlockShape, DType, Selection, BlockSelection, Factorization> settings;
 };
 
 /// Returns the settings of a codec whose kernels are of this family, and otherwise null.

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "cuda/kernels/block_topk.hpp"
 #include "cuda/kernels/dispatch.hpp"
 #include "cuda/kernels/lowrank.hpp"
 #include "cuda/kernels/topk.hpp"
@@ -106,6 +107,16 @@ class FakeDevice::Kernels final : public cuda::KernelApi, public model_cuda::Mod
   void scatter(std::span<const cuda::Scatter> calls, bool sends_bf16, bool add,
                cuda::Stream stream) override {
     check(dispatch_scatter(Launch{fake_, stream}, calls, sends_bf16, add));
+  }
+
+  void encode_block_topk(const codecs::BlockSelection& selection, std::span<const cuda::Segment> segments,
+                         std::byte* out, cuda::Stream stream) override {
+    check(dispatch_encode_block_topk(Launch{fake_, stream}, selection, segments, out));
+  }
+
+  void sum_block_topk(const cuda::BlockTopKSum& sum, const cuda::Messages& messages,
+                      std::span<const cuda::Segment> segments, cuda::Stream stream) override {
+    check(dispatch_sum_block_topk(Launch{fake_, stream}, sum, messages, segments));
   }
 
   void run_low_rank(const cuda::LowRankCall& call, cuda::Stream stream) override {

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "codecs/arithmetic/block.hpp"
+#include "cuda/kernels/block_topk.hpp"
 #include "cuda/kernels/dispatch.hpp"
 #include "cuda/kernels/lowrank.hpp"
 #include "cuda/kernels/topk.hpp"
@@ -87,6 +88,22 @@ void top_k(std::uint64_t seed) {
   search(1);
 }
 
+/// Adds two different messages. There are five blocks, so that one block of threads takes two.
+void block_top_k(const codecs::BlockSelection& selection) {
+  std::vector<float> values(5 * selection.block - 3);
+  for (std::size_t i = 0; i < values.size(); ++i) values[i] = static_cast<float>(i * 7919 % 1013);
+  std::vector<float> residual(values.size());
+  const cuda::Segment segments[] = {
+      {.values = values.data(), .residual = residual.data(), .count = values.size()}};
+  const simt::DeviceMemory one(4 * values.size());
+  const simt::DeviceMemory two(4 * values.size());
+  dispatch_encode_block_topk(simt::Launch{1}, selection, segments, one.data());
+  std::ranges::reverse(values);
+  dispatch_encode_block_topk(simt::Launch{2}, selection, segments, two.data());
+  dispatch_sum_block_topk(simt::Launch{3}, {.selection = selection, .divisor = 2},
+                          {{one.data(), two.data()}, 2}, segments);
+}
+
 /// Runs all steps for matrices with one group of rows and with two.
 void low_rank(std::uint64_t seed) {
   constexpr std::uint32_t rank = 5;
@@ -123,6 +140,8 @@ void kernels() {
     top_k(seed);
     low_rank(seed);
   }
+  block_top_k({.density = 0.15, .block = 1100, .values = codecs::BlockSelection::Values::two_bits});
+  block_top_k({.density = 0.15, .block = 70});
 }
 
 }  // namespace

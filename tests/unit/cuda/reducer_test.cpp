@@ -69,6 +69,7 @@ TEST_CASE("on devices, codecs give the bits of the host and keep the same residu
 TEST_CASE("a bucket of many parameters needs few kernel launches") {
   // Block codecs need one launch each to encode, add and decode. topk searches 32 parameters in one launch,
   // and needs one launch for each rank to add its values.
+  // blocktopk needs one for each encoding and each sum.
   // powersgd needs eight launches for its steps, and others for uncompressed parameters and the sums
   // of both rounds.
   using Expected = std::pair<std::string, std::uint64_t>;
@@ -76,6 +77,8 @@ TEST_CASE("a bucket of many parameters needs few kernel launches") {
                                         {"ternary:rounding=stochastic", 3},
                                         {"bf16", 3},
                                         {"topk", 5},
+                                        {"blocktopk", 4},
+                                        {"blocktopk:sum=everywhere", 2},
                                         {"powersgd:rank=1", 12}}) {
     for (const bool nccl : {false, true}) {
       INFO(codec << (nccl ? ", NCCL" : ", no NCCL"));
@@ -222,8 +225,6 @@ TEST_CASE("a Reducer for gradients on devices refuses unsupported options") {
     CHECK_THROWS_WITH(make({.stream = nullptr}), ContainsSubstring("this process has no device"));
     CHECK_THROWS_WITH(make({.uneven_inputs = true, .stream = nullptr}),
                       ContainsSubstring("neither ReducerOptions::uneven_inputs"));
-    CHECK_THROWS_WITH(make({.stream = nullptr, .codec = "blocktopk"}),
-                      ContainsSubstring("codec 'blocktopk' cannot run on a GPU"));
     for (const std::string& codec :
          all_codec_specs([](const Codec& each) { return each.device_format() == nullptr; })) {
       CHECK_THROWS_WITH(make({.stream = nullptr, .codec = codec}),

@@ -189,6 +189,7 @@ SyncOptions setting(const char* method, Op op = Op::average) {
 }
 
 constexpr const char* streaming = "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4";
+constexpr const char* sparse = "local:period=2:delay=1+blocktopk:values=2bit:density=0.15:block=256";
 
 }  // namespace
 
@@ -210,20 +211,23 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
        {"local:period=2+bf16", DType::f32},
        {"easgd:period=2", DType::f32},
        {"easgd:period=2+int8", DType::bf16},
+       {"bsp+blocktopk:values=bf16:sum=everywhere", DType::f32},
+       {"local:period=2:fragments=2:delay=1+blocktopk:values=2bit:density=0.15:block=256", DType::bf16},
+       {"local:period=2+blocktopk:values=2bit:density=0.15:decay=0.9:sum=everywhere", DType::f32},
        // These have no kernels.
-       {"local:period=2+blocktopk", DType::bf16},
-       {"bsp+blocktopk", DType::f32},
+       {"local:period=2+redsync", DType::bf16},
+       {"bsp+redsync", DType::f32},
        {"selsync", DType::f16},
        {"gossip:wait=on", DType::f32}}));
   const auto [shape, nccl, op] =
       GENERATE(table<const char*, bool, Op>({{"a1:2", false, Op::sum}, {"a1:2 a2:3", true, Op::average}}));
   CAPTURE(method, type, shape);
   const SyncOptions options = setting(method, op);
-  const bool exchanges_on_host = std::regex_search(options.method, std::regex("blocktopk|selsync|gossip"));
+  const bool exchanges_on_host = std::regex_search(options.method, std::regex("redsync|selsync|gossip"));
   Job(shape, nccl).run([&, type = type](Communicator& world, const auto& gpu) {
     // Delayed exchanges use NCCL only on request, and the host must ignore that.
     SyncOptions on_gpu = options;
-    if (world.size() > 2 && (type != DType::f32 || options.method == "bsp+blocktopk"))
+    if (world.size() > 2 && (type != DType::f32 || options.method == "bsp+redsync"))
       on_gpu.reducer.algorithm = "nccl";
     expect(trace_of_run(world, gpu, on_gpu, type) == trace_of_run(world, nullptr, options, type),
            "other bits");
@@ -246,7 +250,7 @@ TEST_CASE("deltas that fill only some of the rails have the bits of the host") {
 }
 
 TEST_CASE("GPUs treat ranks without data and diverged replicas as the host does") {
-  const char* const method = GENERATE(as<const char*>(), "bsp+int8", "local:period=2", streaming);
+  const char* const method = GENERATE(as<const char*>(), "bsp+int8", "local:period=2", streaming, sparse);
   const bool has_nan = GENERATE(false, true);
   if (has_nan && std::string_view(method).starts_with("bsp")) return;
   CAPTURE(method, has_nan);
@@ -263,7 +267,7 @@ TEST_CASE("GPUs treat ranks without data and diverged replicas as the host does"
 
 TEST_CASE("a state that was saved on GPUs resumes on the host to the bit, and the other way round") {
   const char* const method =
-      GENERATE(as<const char*>(), streaming, "local:period=2:delay=1:outer-momentum=0.9+powersgd");
+      GENERATE(as<const char*>(), streaming, sparse, "local:period=2:delay=1:outer-momentum=0.9+powersgd");
   const char* const shape = GENERATE(as<const char*>(), "a1:2", "a1:2 a2:2");
   CAPTURE(method, shape);
   Job(shape).run([&](Communicator& world, const auto& gpu) {
@@ -299,9 +303,12 @@ TEST_CASE("ranks with and without a GPU train together") {
 
 TEST_CASE("only encoded bytes leave a GPU, and the host waits twice in an exchange") {
   constexpr std::size_t size = 60'000;
-  const char* const method =
-      GENERATE(as<const char*>(), "bsp+int4", "local:period=4:outer-momentum=auto+int4",
-               "local:period=4:fragments=2:delay=1:outer-momentum=auto+int4");
+  const char* const method = GENERATE(
+      as<const char*>(), "bsp+int4", "local:period=4:outer-momentum=auto+int4",
+      "local:period=4:fragments=2:delay=1:outer-momentum=auto+int4", "bsp+blocktopk:values=2bit:density=0.15",
+      "local:period=4:fragments=2:delay=1+blocktopk:values=2bit:density=0.15:sum=everywhere");
+  const auto bounds =
+      std::string_view(method).ends_with("int4") ? std::pair(1.0, 1.2) : std::pair(0.25, 0.27);
   CAPTURE(method);
   Job("a1 a2", false).run([&](Communicator& world, const auto& gpu) {
     Program program(gpu, DType::bf16, size);
@@ -328,7 +335,8 @@ TEST_CASE("only encoded bytes leave a GPU, and the host waits twice in an exchan
     expect(bytes == 0, "{} bytes were copied to pageable memory", bytes);
     const double pinned =
         static_cast<double>(gpu->pcie_bytes() - gpu->pageable_bytes() - pinned_before) / size;
-    expect(pinned > 1 && pinned < 1.2, "{} bytes for each parameter have crossed PCIe", pinned);
+    expect(pinned > bounds.first && pinned < bounds.second, "{} bytes for each parameter have crossed PCIe",
+           pinned);
     expect(waits == (is_bsp ? 0 : 2 * (program.sync->statistics().exchanges - exchanges)), "{} waits", waits);
     expect(gpu->releases() == releases, "memory was freed");
     // GlobalModel, sum, what was sent and the gradient take 4 bytes each, the momentum and the owners'
@@ -366,7 +374,7 @@ TEST_CASE("a delay hides a late rank, and the algorithm mpi never waits for one"
 }
 
 TEST_CASE("gradients on a GPU are sent during backward, also by a codec without kernels") {
-  const char* const method = GENERATE(as<const char*>(), "bsp+int8", "bsp+blocktopk");
+  const char* const method = GENERATE(as<const char*>(), "bsp+int8", "bsp+redsync");
   CAPTURE(method);
   SyncOptions options = setting(method);
   options.reducer.bucket_bytes = options.reducer.first_bucket_bytes = 1024;
@@ -453,7 +461,7 @@ TEST_CASE("methods that depend on time train parameters on GPUs") {
   for (Rank rank = 0; rank < 3; ++rank) CHECK(job.device(rank).contexts() == std::set{rank});
 }
 
-TEST_CASE("the method auto moves between GPU and host with the codec of its plan") {
+TEST_CASE("the method auto has the bits of the host through all its plans") {
   const auto plans = GENERATE(values<std::vector<const char*>>(
       {{"bsp+blocktopk", "bsp+int8", "local:period=2+blocktopk", "local:period=1+int4"},
        {"local:period=2+blocktopk"}}));
@@ -475,7 +483,7 @@ TEST_CASE("the method auto moves between GPU and host with the codec of its plan
 }
 
 TEST_CASE("sites on GPUs end with one model, while one dies and one without a GPU joins") {
-  const char* const method = GENERATE(as<const char*>(), "bsp+int8", streaming);
+  const char* const method = GENERATE(as<const char*>(), "bsp+int8", streaming, sparse);
   CAPTURE(method);
   const Folder folder;
   const std::shared_ptr<fakes::FakeDevice> gpu = fakes::process_devices().device;

@@ -8,91 +8,138 @@
 
 #include "base/bits.hpp"
 #include "base/error.hpp"
-#include "simd/arithmetic/half.hpp"
 
 namespace tutti::codecs {
 namespace {
 
-constexpr std::size_t two_bit_header_bytes = 3 * sizeof(std::uint16_t);
+/// Writes consecutive fields to memory that is zero from their start on.
+class FieldWriter {
+ public:
+  explicit FieldWriter(std::byte* out) : out_(out) {}
 
-/// Sets bits in zeroed memory, the lowest first.
-void put_bits(std::span<std::byte> out, std::size_t at, std::uint32_t value) {
-  std::size_t byte = at / 8;
-  for (value <<= at % 8; value != 0; value >>= 8U) out[byte++] |= static_cast<std::byte>(value);
+  /// `value` has at most 32 bits.
+  void append(std::uint64_t value, unsigned bits) {
+    pending_ |= value << used_;
+    used_ += bits;
+    if (used_ < 32) return;
+    out_ = base::store(out_, static_cast<std::uint32_t>(pending_));
+    pending_ >>= 32U;
+    used_ -= 32;
+  }
+
+  /// Writes the last bits, and keeps those that others have set behind them.
+  void finish() {
+    for (; pending_ != 0; pending_ >>= 8U) *out_++ |= static_cast<std::byte>(pending_);
+  }
+
+ private:
+  std::byte* out_;
+  std::uint64_t pending_ = 0;
+  unsigned used_ = 0;  ///< bits of `pending_`
+};
+
+/// A word of 64 bits contains this many from any position in its first byte on.
+constexpr unsigned max_field_bits = 56;
+
+inline std::uint64_t read_field(std::span<const std::byte> in, unsigned at, unsigned bits) {
+  std::uint64_t word = 0;
+  if (at / 8 + sizeof word <= in.size()) [[likely]] {
+    word = base::load<std::uint64_t>(in.data() + at / 8);
+  } else {
+    for (std::size_t byte = in.size(); byte-- > at / 8;)
+      word = word << 8U | std::to_integer<unsigned>(in[byte]);
+  }
+  return word >> at % 8 & ((std::uint64_t{1} << bits) - 1);
 }
 
-/// Reads at most 24 bits.
-std::uint32_t get_bits(std::span<const std::byte> in, std::size_t at, std::size_t count) {
-  std::uint32_t value = 0;
-  for (std::size_t byte = (at + count - 1) / 8 + 1; byte-- > at / 8;)
-    value = value << 8U | std::to_integer<std::uint32_t>(in[byte]);
-  return value >> at % 8 & ((1U << count) - 1);
-}
+/// Adds the magnitudes of a block in the order of the GPU kernel; see max_strips.
+class StripSums {
+ public:
+  explicit StripSums(unsigned size)
+      : shift_(strip_shift(size)), strips_(std::bit_ceil(((size - 1) >> shift_) + 1)) {
+    std::fill_n(sums_.begin(), strips_, 0.0);
+  }
+
+  void add(unsigned index, float value) { sums_[index >> shift_] += magnitude_of(value); }
+
+  /// No value may be added afterwards.
+  double total() {
+    for (; strips_ > 1; strips_ /= 2) {
+      for (std::size_t i = 0; i < strips_ / 2; ++i) sums_[i] = sums_[2 * i] + sums_[2 * i + 1];
+    }
+    return sums_[0];
+  }
+
+ private:
+  unsigned shift_;
+  unsigned strips_;
+  std::array<double, max_strips> sums_;
+};
 
 }  // namespace
 
-TwoBitBlock::TwoBitBlock(std::size_t size, std::size_t capacity)
-    : size_(size), capacity_(capacity), low_bits_(std::bit_width(size / capacity) - 1) {}
-
-std::size_t TwoBitBlock::bytes() const {
-  return two_bit_header_bytes + (capacity_ * entry_bits() + high_bits() + 7) / 8;
-}
-
-void TwoBitBlock::write(const SparseValues& entries, std::span<float> residual,
-                        std::span<std::byte> out) const {
-  const auto magnitude = [](float value) { return static_cast<double>(std::abs(value)); };
-  double mean = 0;
-  for (const float value : entries.value) mean += magnitude(value);
-  mean /= static_cast<double>(std::max<std::size_t>(entries.size(), 1));
+void write_two_bits(SparseBlock layout, const SparseValues& entries, std::span<float> residual,
+                    std::span<std::byte> out) {
+  const std::span<const float> values = entries.value;
+  const std::span<const std::uint32_t> indices = entries.index;
+  const auto count = static_cast<unsigned>(entries.size());
+  StripSums all(layout.size);
+  for (unsigned i = 0; i < count; ++i) all.add(indices[i], values[i]);
+  const double mean = mean_magnitude(all.total(), count);
   // If a value is not finite, none is above the mean. So the small magnitude is not finite, and shows it.
-  const auto class_of = [&](float value) { return magnitude(value) > mean ? 1U : 0U; };
-  std::array<double, 2> sums{};
-  std::array<double, 2> counts{};
-  for (const float value : entries.value) {
-    sums[class_of(value)] += magnitude(value);
-    ++counts[class_of(value)];
+  const auto class_of = [mean](float value) { return static_cast<unsigned>(magnitude_of(value) > mean); };
+  std::array sums{StripSums(layout.size), StripSums(layout.size)};
+  unsigned large = 0;
+  for (unsigned i = 0; i < count; ++i) {
+    sums[class_of(values[i])].add(indices[i], values[i]);
+    large += class_of(values[i]);
   }
+  const std::array levels{to_bfloat16(static_cast<float>(mean_magnitude(sums[0].total(), count - large))),
+                          to_bfloat16(static_cast<float>(mean_magnitude(sums[1].total(), large)))};
 
-  std::ranges::fill(out.first(bytes()), std::byte{0});
-  std::byte* header = base::store(out.data(), static_cast<std::uint16_t>(entries.size()));
-  std::array<float, 2> levels{};
-  for (std::size_t i = 0; i < levels.size(); ++i) {
-    const std::uint16_t rounded = simd::to_bfloat16(static_cast<float>(sums[i] / std::max(counts[i], 1.0)));
-    header = base::store(header, rounded);
-    levels[i] = simd::from_bfloat16(rounded);
+  std::ranges::fill(out.first(layout.bytes()), std::byte{0});
+  FieldWriter fields(out.data());
+  fields.append(count, 16);
+  for (const std::uint16_t level : levels) fields.append(level, 16);
+  for (unsigned i = 0; i < count; ++i) {
+    const float value = values[i];
+    const unsigned index = indices[i];
+    const std::uint32_t entry = layout.two_bit_entry(value, class_of(value) != 0, index);
+    fields.append(entry, layout.entry_bits);
+    const unsigned bit = layout.indices_at() + (index >> layout.low_bits) + i;
+    out[bit / 8] |= std::byte{1} << bit % 8;
+    residual[index] = residual_after(value, std::copysign(from_bfloat16(levels[entry >> 1U & 1U]), value));
   }
-  const std::span<std::byte> bits = out.subspan(two_bit_header_bytes);
-  for (std::size_t i = 0; i < entries.size(); ++i) {
-    const float value = entries.value[i];
-    const std::uint32_t index = entries.index[i];
-    const std::uint32_t low = index & ((1U << low_bits_) - 1);
-    put_bits(bits, i * entry_bits(), (value < 0 ? 1U : 0U) | class_of(value) << 1U | low << 2U);
-    put_bits(bits, capacity_ * entry_bits() + (index >> low_bits_) + i, 1);
-    residual[index] = residual_after(value, std::copysign(levels[class_of(value)], value));
-  }
+  fields.finish();
 }
 
-void TwoBitBlock::add(std::span<const std::byte> in, std::span<float> sum) const {
-  const std::size_t count = base::load<std::uint16_t>(in.data());
-  const std::array levels{simd::from_bfloat16(base::load<std::uint16_t>(in.data() + 2)),
-                          simd::from_bfloat16(base::load<std::uint16_t>(in.data() + 4))};
-  const std::span<const std::byte> bits = in.subspan(two_bit_header_bytes);
-  std::size_t found = 0;
-  for (std::size_t at = 0; at < high_bits() && found < std::min(count, capacity_); ++at) {
-    if (get_bits(bits, capacity_ * entry_bits() + at, 1) == 0) continue;
-    const std::uint32_t entry = get_bits(bits, found * entry_bits(), entry_bits());
-    const std::size_t index = (at - found) << low_bits_ | entry >> 2U;
-    if (index >= size_) break;
-    const float level = levels[entry >> 1U & 1U];
-    sum[index] += (entry & 1U) != 0 ? -level : level;
-    ++found;
-  }
-  if (found != count)
+void add_two_bits(SparseBlock layout, std::span<const std::byte> in, std::span<float> sum) {
+  const unsigned count = base::load<std::uint16_t>(in.data());
+  const float small = from_bfloat16(base::load<std::uint16_t>(in.data() + 2));
+  const float large = from_bfloat16(base::load<std::uint16_t>(in.data() + 4));
+  const std::array values{small, -small, large, -large};
+  const auto refuse = [count, size = layout.size](unsigned valid) {
     base::fail<MismatchError>(
-        "blocktopk: received {} entries for a block of {} elements, of which {} are valid; do all ranks use "
-        "the same "
-        "codec?",
-        count, size_, found);
+        "blocktopk: received a block of {} elements that announces {} entries, but is invalid after {}; do "
+        "all ranks use the same codec?",
+        size, count, valid);
+  };
+  unsigned found = 0;
+  std::uint64_t min_index = 0;
+  for (unsigned first = 0; first < layout.index_bits; first += max_field_bits) {
+    std::uint64_t ones =
+        read_field(in, layout.indices_at() + first, std::min(max_field_bits, layout.index_bits - first));
+    for (; ones != 0; ones &= ones - 1, ++found) {
+      if (found == layout.capacity) refuse(found);
+      const std::uint64_t entry = read_field(in, layout.entry_at(found), layout.entry_bits);
+      const unsigned high = first + static_cast<unsigned>(std::countr_zero(ones)) - found;
+      const std::uint64_t index = high << layout.low_bits | entry >> 2U;
+      if (index < min_index || index >= layout.size) refuse(found);
+      sum[index] = canonical(sum[index] + values[entry & 3U]);
+      min_index = index + 1;
+    }
+  }
+  if (found != count) refuse(found);
 }
 
 }  // namespace tutti::codecs
