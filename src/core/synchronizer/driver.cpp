@@ -29,9 +29,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       times_calls_(run_.trace != nullptr || (is_lockstep() && depends_on_time())) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
-  run_.may_use_gpu = why_not_on_gpu().empty();
-  if (!is_elastic) place_steppers(!collectives::on_any_rank(communicator, !run_.may_use_gpu));
-  if (!run_.may_use_gpu) run_.options.reducer.stream.reset();
+  place_steppers(std::nullopt);
   sent_before_ = communicator.traffic().bytes;
   if (!is_elastic && !options.defers_broadcast) broadcast_model();
 }
@@ -80,10 +78,8 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
     const bool has_new_gradient = request_ && request_->wants_gradient && has_data && !is_given_up_;
     if (has_new_gradient && is_staged(*request_)) download_rest();
     downloaded_.clear();
-    const bool was_on_gpu = !stages_gradients();  // the first plan of `auto` may move the gradient
     request_ = advance(has_data);
-    const bool requests_update = request_ && !request_->wants_gradient;
-    if (requests_update && (is_staged(*request_) || (was_on_gpu && stages_gradients())))
+    if (request_ && !request_->wants_gradient && is_staged(*request_))
       run_.gpu->copy_and_wait<float>(staged_payload().data(), stepper_->payload());
   });
   if (run_.stopped) run_.stop_requested = false;
@@ -338,26 +334,26 @@ void Driver::restore_codec(const State& gathered, const State& local) {
   }
 }
 
-std::string Driver::why_not_on_gpu() const {
-  if (!has_gpu_gradients_) return "ReducerOptions::stream is not set";
-  if (!compressed_allreduce::has_kernels(run_.codec))
-    return fmt::format("the codec '{}' has no kernels", run_.codec);
+void Driver::place_steppers(std::optional<bool> all_may_use_gpu) {
   const auto has_kernels = [](const methods::Phase& phase) {
     const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);
     return lockstep != nullptr ? !lockstep->vote && !lockstep->graph : phase.is_lockstep();
   };
-  if (!std::ranges::all_of(phases_, has_kernels)) return "this method has no kernels";
-  if (!methods::is_bsp(phases_) && !run_.parameters.home().stream()) return "parameters are in host memory";
-  return {};
-}
-
-void Driver::place_steppers(bool all_may_use_gpu) {
-  if (all_may_use_gpu) return;
-  const std::string reason = run_.may_use_gpu ? "another rank cannot compute on a GPU" : why_not_on_gpu();
-  run_.may_use_gpu = false;
+  std::string reason;
+  if (!has_gpu_gradients_)
+    reason = "ReducerOptions::stream is not set";
+  else if (!compressed_allreduce::has_kernels(run_.codec))
+    reason = fmt::format("the codec '{}' has no kernels", run_.codec);
+  else if (!std::ranges::all_of(phases_, has_kernels))
+    reason = "this method has no kernels";
+  else if (!methods::is_bsp(phases_) && !run_.parameters.home().stream())
+    reason = "parameters are in host memory";
+  if (!run_.elastic) all_may_use_gpu = !collectives::on_any_rank(run_.world, !reason.empty());
+  if (reason.empty() && !all_may_use_gpu.value_or(true)) reason = "another rank cannot compute on a GPU";
+  if (reason.empty()) return;
   run_.options.reducer.stream.reset();
   const bool is_affected = has_gpu_gradients_ || (run_.gpu && !methods::is_bsp(phases_));
-  if (is_affected && (run_.world.rank() == 0 || run_.elastic))
+  if (is_affected && all_may_use_gpu.has_value() && (run_.world.rank() == 0 || run_.elastic))
     collectives::log_of(run_.world)
         .once(base::Level::warning,
               "the method '{}' exchanges tensors of GPUs through host memory, which is slow: {}",

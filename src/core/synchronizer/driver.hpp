@@ -63,9 +63,11 @@ class Driver {
 
   const Run& run() const { return run_; }
 
-  /// Chooses between GPU and host for the exchanges. The two send different messages, so the GPU is used only
-  /// if every rank has set Run::may_use_gpu. In an elastic run, call it before restore().
-  void place_steppers(bool all_may_use_gpu);
+  /// Moves the exchanges from the GPU to the host unless every rank can compute on a GPU, since the two send
+  /// different messages. It warns of that once the ranks have agreed. Those of a fixed job agree in the
+  /// constructor's call. To save a round trip, those of an elastic run agree in transfer_state(), and must
+  /// pass the result here before restore().
+  void place_steppers(std::optional<bool> all_may_use_gpu);
 
   void set_uploads(membership::Uploads& uploads) { run_.elastic->uploads = &uploads; }
 
@@ -121,9 +123,6 @@ class Driver {
   /// Records the program's work on the previous request, and the call of next() that followed.
   void time_call(const std::optional<Request>& previous_request);
   void trace_call(const std::optional<Request>& previous_request, Seconds now);
-
-  /// Returns why this rank's steppers must compute on the host, or an empty string.
-  std::string why_not_on_gpu() const;
 
   /// Whether the program has its gradients on the GPU, but the stepper in host memory.
   bool stages_gradients() const { return has_gpu_gradients_ && !run_.options.reducer.stream; }

@@ -95,7 +95,7 @@ struct Run : private base::NonCopyable {
   Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tensors, const SyncOptions& given,
       bool is_elastic);
 
-  /// Where the current stepper has its arrays and computes. It is the same on all ranks.
+  /// Where the steppers have their arrays and compute. It is the same on all ranks.
   Workspace& workspace() const { return options.reducer.stream ? *gpu : workspace::host(); }
 
   /// See ElasticRun::uploads. Null in a fixed job.
@@ -148,9 +148,7 @@ struct Run : private base::NonCopyable {
 
   Communicator& world;
   const std::unique_ptr<Workspace> gpu;  ///< see gpu_of_program()
-  SyncOptions options;  ///< `options.reducer.stream` is cleared while exchanges run on the host
-  /// Whether all ranks can compute on their GPUs, if the codec has kernels.
-  bool may_use_gpu = false;
+  SyncOptions options;                   ///< `options.reducer.stream` is cleared if exchanges run on the host
   const Tensors parameters;
   const Tensors buffers;           ///< both of the following
   const Tensors copied_buffers;    ///< Role::buffer

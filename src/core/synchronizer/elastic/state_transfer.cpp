@@ -182,7 +182,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   own_summary.exchanges = arrival.exchanges;
   own_summary.has_data = arrival.has_data ? 1 : 0;
   own_summary.is_ending = arrival.is_ending ? 1 : 0;
-  own_summary.may_use_gpu = run.may_use_gpu ? 1 : 0;
+  own_summary.may_use_gpu = run.workspace().stream() ? 1 : 0;
   if (arrival.last_merge.record) own_summary.version_of_record = arrival.last_merge.from_version;
   std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
   const auto source = static_cast<Rank>(&choose_source(all) - all.data());

@@ -144,7 +144,6 @@ class Watch {
 class PlanningStepper final : public Stepper {
  public:
   PlanningStepper(Run& run, const methods::PlanningPolicy& policy) : run_(run), policy_(policy) {
-    place("");
     first_payload_ = Array<float>(run.workspace());
     run.statistics.plan.clear();
     run.review = {};
@@ -306,7 +305,7 @@ class PlanningStepper final : public Stepper {
       codec_costs_.emplace().parameters = static_cast<double>(run_.parameters.size());
       add_codec_costs(*codec_costs_, collectives::state_of(run_.world).topology(),
                       reducer::compresses_in_levels(run_.world, run_.options.reducer.order),
-                      run_.may_use_gpu);
+                      run_.workspace().stream().has_value());
       const std::array costs{&codec_costs_->int8, &codec_costs_->int4, &codec_costs_->sparse};
       std::array slowest{costs[0]->seconds, costs[1]->seconds, costs[2]->seconds};
       run_.world.allreduce(slowest, Op::max, {.name = "rates of codecs"});
@@ -436,25 +435,12 @@ class PlanningStepper final : public Stepper {
                                    run_.options.reducer.seed, "the plan");
     base::require(phases_.size() == 1 && methods::has<methods::LockstepPolicy>(phases_.front()),
                   "'{}' is not a plan of the method auto; the saved state or the journal is damaged", plan);
-    place(codec);
+    if (run_.workspace().stream()) compressed_allreduce::require_kernels(codec);  // a journal may name any
     run_.codec = codec;
     run_.has_codec_state = run_.has_codec_state || !codec.empty();
     stepper_ = make_stepper(run_, std::get<methods::LockstepPolicy>(phases_.front().policy));
     run_.statistics.plan = plan;
     watch_.emplace(run_, period(), 0);
-  }
-
-  /// A plan whose codec has no kernels computes on the host.
-  void place(std::string_view codec) {
-    const bool uses_gpu = run_.may_use_gpu && compressed_allreduce::has_kernels(codec);
-    run_.options.reducer.stream = uses_gpu ? run_.gpu->stream() : std::nullopt;
-    if (run_.may_use_gpu && !uses_gpu && run_.world.rank() == 0)
-      collectives::log_of(run_.world)
-          .once(base::Level::warning,
-                "the method 'auto' exchanges tensors of GPUs through host memory: the link is so slow that "
-                "it has "
-                "chosen the codec '{}', which has no kernels",
-                codec);
   }
 
   std::uint64_t period() const {
