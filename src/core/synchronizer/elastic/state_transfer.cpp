@@ -197,7 +197,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     summary.exchanges = arrival.exchanges;
     summary.has_data = arrival.has_data ? 1 : 0;
     summary.is_ending = arrival.is_ending ? 1 : 0;
-    summary.may_use_gpu = run.may_use_gpu ? 1 : 0;
+    summary.may_use_gpu = run.workspace().stream() ? 1 : 0;
     if (!arrival.last_merge.sum.empty()) summary.version_of_record = arrival.last_merge.from_version;
     return summary;
   };
