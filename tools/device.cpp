@@ -6,26 +6,39 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/host.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
 #include "cuda/handles.hpp"
 #include "cuda/open_system.hpp"
 
 namespace tutti::tools {
+namespace {
+
+[[noreturn]] void throw_no_device(const std::string& process, const std::string& reason) {
+  base::fail<NoDevice>("--device cuda: {} has no device: {}; tutti info shows the devices of each machine",
+                       process, reason);
+}
+
+}  // namespace
+
+ChosenDevice choose_device(Rank local_rank) {
+  const cuda::CudaSystem system = cuda::open_system();
+  if (!system.api) throw_no_device(base::host_name(), system.reason);
+  const int first = system.api->device();
+  const int device = first + local_rank % system.api->devices();
+  system.api->use(device);
+  return {.api = system.api, .device = device, .description = system.api->describe(device)};
+}
 
 ChosenDevice choose_device(Communicator& world) {
   const cuda::CudaSystem system = cuda::open_system();
   const auto reasons = world.allgather_strings(system.api ? std::string() : system.reason, "device");
   for (std::size_t r = 0; r < reasons.size(); ++r) {
     if (!reasons[r].empty())
-      base::fail<NoDevice>(
-          "--device cuda: {} has no device: {}; tutti info shows the devices of each machine",
-          collectives::state_of(world).transport().describe(static_cast<Rank>(r)), reasons[r]);
+      throw_no_device(collectives::state_of(world).transport().describe(static_cast<Rank>(r)), reasons[r]);
   }
-  const int first = system.api->device();
-  const int device = first + world.local_rank() % system.api->devices();
-  system.api->use(device);
-  return {.api = system.api, .device = device, .description = system.api->describe(device)};
+  return choose_device(world.local_rank());
 }
 
 namespace {

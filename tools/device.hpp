@@ -22,8 +22,10 @@ struct ChosenDevice {
   std::string description;  ///< "NVIDIA H200, …"
 };
 
-/// Collective. Assigns a node's GPUs to its ranks round-robin, and makes this rank's GPU current on this
-/// thread. If any rank has none, all throw NoDevice with the reason.
+/// Assigns a node's GPUs to its processes round-robin, and makes the GPU of this process current on this
+/// thread. Throws NoDevice with the reason if there is none.
+ChosenDevice choose_device(Rank local_rank);
+/// The same for all ranks of a job. Collective. If any rank has no GPU, all throw.
 ChosenDevice choose_device(Communicator& world);
 
 /// Returns buffers on that GPU for `tutti bench`.

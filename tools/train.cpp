@@ -192,9 +192,11 @@ int run_elastic(const train::TrainOptions& options) {
   const StopSignal stop;
   Printer printer(stop, base::host_name());
   const base::SteadyClock clock;
+  ChosenDevice device;
+  if (options.device == "cuda") device = choose_device(launcher.local_rank.value_or(0));
   try {
     const train::ElasticResult result =
-        train::train_elastic(options, {clock, printer, [&] { return stop.requested(); }},
+        train::train_elastic(options, {clock, printer, [&] { return stop.requested(); }, device.api},
                              launcher.size.value_or(1), [&] { return stop.received() == SIGUSR1; });
     if (!result.message.empty()) printer.last_line("tutti: " + result.message);
     return result.is_complete ? 0 : stopped_early;

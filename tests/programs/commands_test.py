@@ -12,6 +12,7 @@ NO_DEVICE = "^tutti: error: --device cuda: rank 0 .* has no device: "
 ON_DEVICE = "train --output-dir run --device cuda"
 SHARED_DEVICE = {"TUTTI_TEST_DEVICES": "shared"}
 HIDDEN_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
+WARNINGS = {"TUTTI_LOG_LEVEL": "warning"}
 SLOW_LINK = {"TUTTI_EMULATE_LINK": "1gbit"}
 
 
@@ -212,7 +213,17 @@ CASES = [
         for codec in ("int4", "topk")
     ),
     on_fake_devices(
-        2, f"{ON_DEVICE} --steps 40 --codec redsync", "those that have kernels: ", status=ANY_FAILURE
+        2,
+        f"{ON_DEVICE} --steps 10 --codec redsync",
+        "through host memory.*'redsync' has no kernels",
+        env=WARNINGS,
+    ),
+    on_fake_devices(
+        2,
+        f"{ON_DEVICE} --epochs 4 --model 16 --sync auto",
+        r"^test accuracy +[6-9]\d",
+        never=["host memory"],
+        env=WARNINGS,
     ),
 ]
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from jobs import Job, hash_in, read_checkpoint, saved_step, train, wait_for
 from launchers import free_port
-from programs import TUTTI
+from programs import FAKE_TUTTI, TUTTI
 
 SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
@@ -248,6 +248,21 @@ def test_ranks_die_leave_and_join(tmp_path, store, optimizer):
         run.check_against_undisturbed(*options)
 
 
+def test_gpus_hand_on_model_and_optimizer_by_a_join_a_kill_and_a_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr("jobs.TUTTI", FAKE_TUTTI)
+    options = ("--device", "cuda", "--shards", 2, "--optimizer", "adam")
+    with Run(tmp_path, *options) as run:
+        run.grow_to(1)
+        run.train_an_epoch()
+        run.grow_to(2)
+        run.train_an_epoch()
+        run.end(0)
+        run.send(signal.SIGTERM, 1)
+        assert run.processes[1].wait(30) == 75 and saved_step(tmp_path / "run") > 0, run.log
+        run.grow_to(1)
+        run.check_against_undisturbed(*options, compares_losses=False)
+
+
 @long
 def test_a_frozen_rank_0_is_left_behind_and_joins_again(tmp_path):
     with Run(tmp_path, *SHARDS, "--checkpoint-interval", 1, variables=SHORT_LIMITS) as run:
@@ -465,7 +480,7 @@ def test_divergence_ends_all_ranks(tmp_path):
     [
         (("--sync", "gossip"), {}, "cannot be used with --sync gossip"),
         (("--layout", "tensor"), {}, "cannot be used with --layout tensor"),
-        (("--device", "cuda"), {}, "cannot be used with --device cuda"),
+        (("--device", "cuda"), {"CUDA_VISIBLE_DEVICES": ""}, "has no device: "),
         (("--output-dir", ""), {}, "needs an --output-dir"),
         (("--overwrite",), {}, "remove the folder run first"),
         (("--resume", "other"), {}, "always continues the run in its --output-dir"),

@@ -73,8 +73,6 @@ constexpr std::array conflicts{
     Conflict{any_label, from_feed, feed_decides},
     Conflict{any_ignore, from_feed, feed_decides},
     Conflict{is_elastic, any_layout, state_of_one_rank},
-    Conflict{is_elastic, on_gpu,
-             "tutti train chooses GPUs by the ranks of a fixed job; PyTorch, C++ and C programs can do both"},
     Conflict{is_elastic, any_partition, fixed_ranks},
     Conflict{is_elastic, from_feed, fixed_ranks},
     Conflict{is_elastic, any_replay, fixed_ranks},

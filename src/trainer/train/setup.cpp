@@ -13,6 +13,15 @@
 #include "train/steppers/partition.hpp"
 
 namespace tutti::train {
+namespace {
+
+/// `subnet` has no Synchronizer, and divides the model in host memory. With all other methods the model stays
+/// on its GPU, and the Synchronizer decides where to exchange.
+bool steps_on_host(const std::vector<methods::Phase>& phases) {
+  return methods::has<methods::SubnetworkPolicy>(phases.front());
+}
+
+}  // namespace
 
 Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
              std::size_t first_step)
@@ -30,7 +39,7 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
   require_same_data(world_, options_.data, replica_->data());
   place_model(memory, first_step);
   agreed(world_, [&] { create_model(memory); });
-  agreed(world_, [&] { replica_->select_device(environment_.device, !methods::is_bsp(phases_)); });
+  agreed(world_, [&] { replica_->select_device(environment_.device, steps_on_host(phases_)); });
   context_.emplace(
       StepContext{world_, options_, environment_.clock, *replica_, output_.logs(), placement_.get(),
                   std::make_shared<ComputeLock>(world_, options_.interleave, environment_.clock)});
@@ -42,7 +51,7 @@ void Setup::create_replica(const MemoryCheck& memory, std::optional<NodeData> lo
                                  options_.seed);
   if (!options_.algorithm.empty())
     collectives::parse_choice(schedule::Collective::allreduce, options_.algorithm,
-                              options_.device != "cpu" && methods::is_bsp(phases_));
+                              options_.device != "cpu" && !steps_on_host(phases_));
 }
 
 /// Selects the part of the model that this rank has. Collective.

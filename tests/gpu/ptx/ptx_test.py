@@ -65,6 +65,7 @@ TRAININGS = ["--steps 20"]
 if is_long():
     TRAININGS += [
         "--epochs 2",
+        "--steps 10 --sync diloco:period=4",
         "--steps 10 --optimizer adam",
         "--steps 10 --model residual:16x2 --activation tanh",
     ]

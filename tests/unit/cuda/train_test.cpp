@@ -18,8 +18,10 @@
 #include "support/catch.hpp"
 #include "support/idx.hpp"
 #include "support/normals.hpp"
+#include "support/shapes.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 #include "train/trainer.hpp"
+#include "train/training_loop.hpp"
 
 using namespace tutti;
 using fakes::FakeDevice;
@@ -342,7 +344,7 @@ TEST_CASE("a run on devices that was stopped and resumed gives the bits of an un
 }
 
 TEST_CASE("training with codecs on devices agrees with the host, and a restart keeps the residual") {
-  for (const char* codec : {"int8", "int4", "bf16", "topk", "dgc:density=0.01:clip=1:warmup=4"}) {
+  for (const char* codec : {"int8", "int4", "bf16", "topk", "dgc:density=0.01:clip=1:warmup=4", "redsync"}) {
     INFO(codec);
     const Folder folder;
     train::TrainOptions options = short_run();
@@ -363,10 +365,6 @@ TEST_CASE("training with codecs on devices agrees with the host, and a restart k
     Setup last(3, true, 5);
     CHECK(run(3, &last, part).summary.replica_hash == whole.summary.replica_hash);
   }
-  Setup setup(2, true, 1);
-  train::TrainOptions options = short_run();
-  options.codec = "redsync";
-  CHECK_THAT(failure(2, setup, options), ContainsSubstring("those that have kernels: "));
 }
 
 TEST_CASE(
@@ -423,17 +421,114 @@ TEST_CASE("an error on a device ends training on every rank") {
   }
 }
 
-TEST_CASE("methods that exchange parameters work with gradients on devices") {
-  for (const std::string method :
-       {"local:period=5", "backup:backup=0", "easgd", "subnet", "bsp:payload=parameters",
-        "codistill:groups=3:period=10", "codistill:groups=2:period=10:loss=mse"}) {
-    INFO(method);
+TEST_CASE("a GPU has room for the batch of a rank with more shards than the others") {
+  train::TrainOptions options = short_run();
+  options.steps = 2;
+  options.shards = 4;
+  options.global_batch_size = 601;
+  Setup setup(3, true, 1);
+  check_alike(run(3, &setup, options), run(3, nullptr, options));
+}
+
+TEST_CASE("methods train on devices as on the host, and resume bit for bit") {
+  const auto [method, optimizer] = GENERATE(
+      table<const char*, const char*>({{"local:period=5", "sgd"},
+                                       {"local:period=5:optimizer-state=average", "adam"},
+                                       {"diloco:period=6:fragments=2:delay=2", "adam"},
+                                       {"backup:backup=0", "sgd"},
+                                       {"easgd", "sgd"},
+                                       {"gossip:wait=on", "sgd"},
+                                       {"subnet", "sgd"},
+                                       {"bsp:payload=parameters", "sgd"},
+                                       {"codistill:groups=3:period=10", "sgd"},
+                                       {"codistill:groups=2:period=10:loss=mse:decay=falls", "sgd"}}));
+  CAPTURE(method, optimizer);
+  train::TrainOptions options = short_run();
+  options.sync = method;
+  options.optimizer = optimizer;
+  if (options.optimizer == "adam") options.lr = 0.003F;
+  options.steps = 40;  // with a test after step 23, between two exchanges
+  Setup setup(3, false, 1);
+  const Ending whole = run(3, &setup, options);
+  check_alike(whole, run(3, nullptr, options));
+  const Folder folder;
+  options.output_dir = folder.path();
+  Setup again(3, false, 2);
+  CHECK(run(3, &again, options, 11).summary.stopped);
+  options.resume = folder.path();
+  Setup last(3, false, 3);
+  CHECK(run(3, &last, options).summary.replica_hash == whole.summary.replica_hash);
+}
+
+TEST_CASE("every method learns on devices") {
+  for (const methods::Method& method : methods::all_methods()) {
+    if (method.name == "registry") continue;  // needs a server
+    CAPTURE(method.name);
     train::TrainOptions options = short_run();
-    options.sync = method;
-    options.steps = 40;
-    Setup setup(3, false, 1);
-    const Ending on_device = run(3, &setup, options);
-    const Ending on_host = run(3, nullptr, options);
-    CHECK(difference(on_device.parameters, on_host.parameters) < 1e-4);
+    options.sync = method.name;
+    options.steps = 60;
+    Setup setup(2, true, 1);
+    CHECK(run(2, &setup, options).summary.last_epoch.test_accuracy > 0.6);
   }
+}
+
+TEST_CASE("local SGD on devices in two sites agrees with the host") {
+  train::TrainOptions options = short_run();
+  options.sync = "diloco:period=5";
+  options.steps = 30;
+  const Shape shape("a1:2 b1:2");
+  Setup setup(shape.ranks(), true, 1);
+  setup.options.nodes = shape.nodes;
+  setup.options.sites = shape.sites;
+  check_alike(run(shape.ranks(), &setup, options), run(shape.ranks(), nullptr, options));
+}
+
+TEST_CASE("a replica that diverges on a device is reset with its optimizer, as on the host") {
+  train::TrainOptions options = short_run();
+  options.sync = "diloco:period=5";
+  options.steps = 69;
+  const auto last_epoch = [&](bool has_devices) {
+    Setup devices(3, true, 1);
+    devices.options.background_thread = true;
+    train::EpochMetrics metrics;
+    run_local(3, devices.options, [&](Communicator& world) {
+      const base::SteadyClock clock;
+      train::Reporter silent;
+      train::TrainerEnvironment environment{clock, silent, {}};
+      if (has_devices) environment.device = devices.devices[static_cast<std::size_t>(world.rank())];
+      train::Setup setup(world, options, environment, 0);
+      train::TrainingLoop loop(setup, {});
+      loop.take_steps([&] {
+        if (world.rank() != 1 || loop.step() != 12) return false;
+        std::ranges::fill(setup.model().parameters, NAN);
+        setup.replica().executor().load(train::ModelExecutor::Arrays::parameters);
+        return false;
+      });
+      const train::Summary summary = loop.finish();
+      if (world.rank() == 0) metrics = summary.last_epoch;
+    });
+    return metrics;
+  };
+  const train::EpochMetrics found = last_epoch(true);
+  CHECK(found.test_accuracy > 0.6);
+  CHECK(found.test_loss == Approx(last_epoch(false).test_loss).epsilon(1e-4));
+}
+
+TEST_CASE("a batch reaches the device intact if no optimizer step follows its gradient") {
+  const auto api = std::make_shared<FakeDevice>();
+  train::Model line{
+      .sequential = std::make_unique<model::Sequential<float>>(model::ModelShape{model::DenseShape{1, 1}}),
+      .loss = model::Loss::squared,
+      .optimizer = model::make_optimizer({}, 2),
+      .parameters = {1, 0}};
+  const auto executor = train::make_device_executor(line, api, 1, false);
+  Uploads upload(api, *executor->stream());
+  float* const gradients = upload(std::vector<float>(4));
+  const std::span totals(upload(std::vector<float>(train::StepTotals::size)), train::StepTotals::size);
+  const std::vector<float> x{2, 3};
+  const std::vector<float> target{0};
+  for (const std::size_t i : {0, 1})
+    executor->forward_backward({.x = {&x[i], 1}, .targets = target, .samples = 1}, 1, {gradients + 2 * i, 2},
+                               totals, [](std::size_t, std::size_t) {});
+  CHECK(upload.back(gradients, 4) == std::vector<float>{4, 2, 9, 3});
 }

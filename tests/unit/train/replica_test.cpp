@@ -89,10 +89,10 @@ TEST_CASE("ranks test disjoint parts of the test set, with any model") {
   for (const Rank rank : {0, 1, 2}) {
     const auto replica = replica_of(rank, 3, plain_options());
     const std::vector<float> own = replica->model().parameters;
-    std::vector<float> zeros(own.size());
-    totals += replica->test(zeros);
+    replica->use_model(std::vector<float>(own.size()));
+    totals += replica->test();
+    replica->use_own_model();
     CHECK(replica->model().parameters == own);
-    CHECK(zeros == std::vector<float>(own.size()));
   }
   CHECK(totals.samples == 360);
   CHECK(totals.loss == Approx(360 * std::log(10.0)));  // all classes are equally likely

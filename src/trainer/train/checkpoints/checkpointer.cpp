@@ -15,7 +15,8 @@
 
 namespace tutti::train {
 
-/// A checkpoint of the current state in host memory. It borrows the model's arrays.
+/// A checkpoint of the current state in host memory. It borrows the model's arrays, so a later
+/// ModelExecutor::save() brings it up to date.
 State Checkpointer::snapshot(std::size_t step) {
   State checkpoint = state_of_model(setup_.model());
   checkpoint.set_integer("step", step);
@@ -57,7 +58,7 @@ Summary Checkpointer::report_complete(const Resumed& resumed) {
 
 StepperStart Checkpointer::load(const Resumed& resumed) {
   receive_arrays(setup_.world(), resumed, setup_.model(), setup_.placement());
-  agreed(setup_.world(), [&] { setup_.replica().executor().load(); });
+  agreed(setup_.world(), [&] { setup_.replica().executor().load(ModelExecutor::Arrays::all); });
   const State& found = resumed.checkpoint;
   State method = found.part("method/");
   if (option_in(found, "--sync") != setup_.options().sync) {
@@ -101,7 +102,9 @@ void Checkpointer::start(TrainingStepper& stepper, const std::optional<Resumed>&
   const State own = receive_state(setup_.world(), resumed->checkpoint, resumed->source);
   // A state without a model is completed by the stepper.
   agreed(setup_.world(), [&] {
-    if (own.contains("parameters")) take_arrays(own, resumed->path, setup_.model());
+    if (!own.contains("parameters")) return;
+    take_arrays(own, resumed->path, setup_.model());
+    setup_.replica().executor().load(ModelExecutor::Arrays::all);
   });
   stepper.start(&own);
 }
@@ -134,14 +137,14 @@ std::uint64_t Checkpointer::extra_checkpoint_bytes() {
 
 void Checkpointer::write(TrainingStepper& stepper, Metrics& metrics, std::size_t step, bool last) {
   if (setup_.options().output_dir.empty()) return;
-  const double test_loss = metrics.test(stepper).loss;
+  const double test_loss = metrics.test(stepper, true).loss;
   setup_.output().note_test_loss(test_loss);
-  setup_.replica().executor().save();
   State common = snapshot(step);
   State own = state_of_model(setup_.model());
   std::optional<RankStates> states;
-  if (stepper.save(common, own))
-    states.emplace(setup_.world(), own, common_optimizer(setup_.context(), stepper));
+  const bool ranks_differ = stepper.save(common, own);
+  setup_.replica().executor().save(ModelExecutor::Arrays::all);
+  if (ranks_differ) states.emplace(setup_.world(), own, common_optimizer(setup_.context(), stepper));
   if (setup_.placement() != nullptr)
     states.emplace(setup_.world(), whole_arrays(*setup_.placement(), setup_.model()));
   if (setup_.world().rank() == 0) {
@@ -156,8 +159,9 @@ void Checkpointer::write(TrainingStepper& stepper, Metrics& metrics, std::size_t
 
 void Checkpointer::write_alone(TrainingStepper& stepper) {
   State checkpoint = snapshot(0);
-  if (stepper.save_alone(checkpoint) && checkpoint.integer("step") > 0)
-    setup_.output().save_unless_newer(std::move(checkpoint));
+  if (!stepper.save_alone(checkpoint) || checkpoint.integer("step") == 0) return;
+  setup_.replica().executor().save(ModelExecutor::Arrays::all);
+  setup_.output().save_unless_newer(std::move(checkpoint));
 }
 
 void Checkpointer::save_after_failure(const std::exception& error, TrainingStepper* stepper, std::size_t step,
@@ -171,7 +175,7 @@ void Checkpointer::save_after_failure(const std::exception& error, TrainingStepp
     State checkpoint = snapshot(step);
     if (stepper == nullptr || !stepper->save_alone(checkpoint)) checkpoint.set_integer("partial", 1);
     if (checkpoint.integer("step") == 0) return true;
-    setup_.replica().executor().save();
+    setup_.replica().executor().save(ModelExecutor::Arrays::all);
     return setup_.output().rescue(std::move(checkpoint));
   };
   // All ranks notice a failed collective, at the end of their step.

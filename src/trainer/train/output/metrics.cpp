@@ -37,23 +37,32 @@ void Metrics::add_step(StepResult result, std::size_t steps, double seconds, con
 }
 
 /// Each rank uses its part of the test set. Sums of float64 in canonical order are the same on all ranks.
-const Metrics::Test& Metrics::test(TrainingStepper& stepper) {
-  if (test_) return *test_;
+const Metrics::Test& Metrics::test(TrainingStepper& stepper, bool keeps_model) {
+  const bool averages = !stepper.replicas_equal();
+  const bool lacks_model = averages && keeps_model && averaged_model_.empty();
+  if (test_ && !lacks_model) return *test_;
   const StepContext& context = setup_.context();
-  if (!stepper.replicas_equal()) averaged_model_ = stepper.averaged_model(context);
-  context.compute_lock->acquire();
-  const SampleTotals part = context.replica.test(averaged_model_);
-  context.compute_lock->release();
+  if (averages) stepper.use_averaged_model();
+  SampleTotals part;
+  try {
+    if (lacks_model) averaged_model_ = context.replica.read_parameters();
+    context.compute_lock->acquire();
+    part = context.replica.test();
+    context.compute_lock->release();
+  } catch (...) {
+    if (averages) stepper.use_own_model();  // for the checkpoint after the failure
+    throw;
+  }
+  if (averages) stepper.use_own_model();
   const SampleTotals all = sum_over(context.world, part);
   const auto samples = static_cast<double>(context.replica.data().test.samples());
   return test_.emplace(Test{.loss = all.loss / samples, .accuracy = all.correct / samples});
 }
 
 std::uint64_t Metrics::replica_hash() {
-  setup_.replica().executor().save();
   if (setup_.placement() != nullptr) return verify_parts(setup_.world(), *setup_.placement(), setup_.model());
   return verify_replicas(setup_.world(),
-                         averaged_model_.empty() ? setup_.model().parameters : averaged_model_);
+                         averaged_model_.empty() ? setup_.replica().read_parameters() : averaged_model_);
 }
 
 void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
@@ -65,7 +74,7 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   // A newcomer may join just after the others have ended an epoch.
   if (!setup_.takes_part_in_tests() || (setup_.options().elastic && sums.samples == 0 && !last))
     return step_seconds_.clear();
-  const Test& tested = test(stepper);
+  const Test& tested = test(stepper, last);
   EpochMetrics metrics{.epoch = (step + steps - 1) / steps, .step = step};
   metrics.train_loss = sums.loss / sums.samples;
   metrics.train_accuracy = sums.correct / sums.samples;

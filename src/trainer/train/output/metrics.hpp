@@ -47,10 +47,11 @@ class Metrics {
   /// Keeps the totals of a stepper that is replaced in the middle of an epoch. Collective.
   void take_totals(TrainingStepper& stepper) { epoch_.totals += stepper.sums(); }
 
-  /// Evaluates the model on the test set, or returns the cached result of this step. Collective.
-  const Test& test(TrainingStepper& stepper);
+  /// Evaluates the model on the test set, or returns the cached result of this step. With `keeps_model`, also
+  /// copies the tested model to averaged_model(). Collective.
+  const Test& test(TrainingStepper& stepper, bool keeps_model = false);
 
-  /// The model that test() has used, if replicas differ. Otherwise empty.
+  /// The model that test() has kept, if replicas differ. Otherwise empty.
   std::span<const float> averaged_model() const { return averaged_model_; }
 
   /// Compares the model that all ranks have in common, and returns its hash. Collective.

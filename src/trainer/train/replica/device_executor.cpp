@@ -27,18 +27,25 @@ class DeviceExecutor : public ModelExecutor {
         parameters_(on_device(model.parameters.size() * sizeof(float))),
         batch_(on_device(batch_bytes())),
         totals_(on_device(sizeof(DeviceTotals))),
-        pinned_(api_, Memory::Kind::pinned,
-                std::max({batch_bytes(), sizeof(DeviceTotals), model.parameters.size() * sizeof(float)})) {
+        pinned_(api_, Memory::Kind::pinned, std::max(batch_bytes(), sizeof(DeviceTotals))) {
     if (!takes_steps) return;
     for (const model::StateArray& array : model_.optimizer->state())
       state_.push_back(on_device(array.values.size_bytes()));
-    load();
+    DeviceExecutor::load(Arrays::all);
   }
 
   /// Kernels may still use the memory.
   ~DeviceExecutor() override { cuda::drain(*api_, stream_.get()); }
 
   std::optional<void*> stream() const override { return stream_.get(); }
+
+  std::span<float> parameters() override { return {values(), model_.parameters.size()}; }
+
+  std::vector<model::StateArray> optimizer_state() override {
+    std::vector<model::StateArray> arrays = model_.optimizer->state();
+    for (std::size_t i = 0; i < arrays.size(); ++i) arrays[i].values = {state(i), arrays[i].values.size()};
+    return arrays;
+  }
 
   std::size_t max_samples() const override { return max_samples_; }
 
@@ -56,22 +63,42 @@ class DeviceExecutor : public ModelExecutor {
   Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
                  std::size_t step) override {
     api_->fill(&device_totals()->not_finite, 0, sizeof(std::uint32_t), stream_.get());
-    take_step(gradient.data(), rate, step);
+    apply(gradient, rate, step);
     api_->copy(&device_totals()->all, totals.data(), sizeof(StepTotals), stream_.get());
-    const DeviceTotals found = read_totals();
+    const DeviceTotals found = read(device_totals());
     return {
         .totals = found.all, .finite = found.not_finite == 0, .own_loss = static_cast<float>(found.sums[0])};
   }
 
-  void apply(std::span<const float> /*gradient*/, float /*rate*/, std::size_t /*step*/) override {
-    throw InvalidArgument("apply() is not available: the optimizer is on a GPU");
+  void apply(std::span<const float> gradient, float rate, std::size_t step) override {
+    const model::OptimizerOptions& o = model_.optimizer_options;
+    const std::uint64_t count = model_.parameters.size();
+    std::uint32_t* const not_finite = &device_totals()->not_finite;
+    if (o.name == "sgd") {
+      sequential_.kernels().run(model_cuda::SgdStep{values(), state(0), gradient.data(), count, rate,
+                                                    o.momentum, o.weight_decay, not_finite},
+                                stream_.get());
+      return;
+    }
+    const auto t = static_cast<double>(step);
+    const auto correct = [&](float beta) {
+      return static_cast<float>(1 - std::pow(static_cast<double>(beta), t));
+    };
+    sequential_.kernels().run(
+        model_cuda::AdamStep{values(), state(0), state(1), gradient.data(), count, rate, o.beta1, o.beta2,
+                             correct(o.beta1), correct(o.beta2), o.epsilon, o.weight_decay, not_finite},
+        stream_.get());
+  }
+
+  StepTotals read_totals(std::span<const float> totals) override {
+    return read(reinterpret_cast<const StepTotals*>(totals.data()));
   }
 
   model::BatchResult evaluate(const Batch& batch) override {
     const Inputs inputs = upload(batch);
     const float* const outputs = sequential_.forward(values(), inputs.x, batch.samples, stream_.get());
     losses(inputs, outputs, batch.samples, nullptr, nullptr, 1.0F);
-    const DeviceTotals found = read_totals();
+    const DeviceTotals found = read(device_totals());
     return {.loss = found.sums[0], .correct = found.sums[1]};
   }
 
@@ -88,16 +115,12 @@ class DeviceExecutor : public ModelExecutor {
     distillation_ = std::move(teachers);
   }
 
-  void save() override {
-    download(model_.parameters, parameters_);
-    const auto arrays = model_.optimizer->state();
-    for (std::size_t i = 0; i < arrays.size(); ++i) download(arrays[i].values, state_[i]);
+  void save(Arrays arrays) override {
+    for (const auto& [on_host, on_gpu] : copies_of(arrays)) download(on_host, *on_gpu);
   }
 
-  void load() override {
-    send(parameters_, model_.parameters);
-    const auto arrays = model_.optimizer->state();
-    for (std::size_t i = 0; i < arrays.size(); ++i) send(state_[i], arrays[i].values);
+  void load(Arrays arrays) override {
+    for (const auto& [on_host, on_gpu] : copies_of(arrays)) send(*on_gpu, on_host);
   }
 
  protected:
@@ -123,26 +146,45 @@ class DeviceExecutor : public ModelExecutor {
 
   std::size_t batch_bytes() const { return max_samples_ * sample_bytes(); }
 
-  DeviceTotals read_totals() {
-    api_->copy(pinned_.data(), totals_.data(), sizeof(DeviceTotals), stream_.get());
+  /// Pairs arrays of the Model with their copies on the GPU.
+  std::vector<std::pair<std::span<float>, const Memory*>> copies_of(Arrays arrays) const {
+    std::vector<std::pair<std::span<float>, const Memory*>> copies;
+    if (arrays != Arrays::optimizer) copies.emplace_back(model_.parameters, &parameters_);
+    if (arrays == Arrays::parameters) return copies;
+    for (std::size_t i = 0; const model::StateArray& array : model_.optimizer->state())
+      copies.emplace_back(array.values, &state_[i++]);
+    return copies;
+  }
+
+  void wait() {
     api_->synchronize(stream_.get());
-    DeviceTotals found{};
+    is_uploading_ = false;
+  }
+
+  /// Copies totals from the GPU, and waits.
+  template <class Totals>
+  Totals read(const Totals* on_gpu) {
+    api_->copy(pinned_.data(), on_gpu, sizeof(Totals), stream_.get());
+    wait();
+    Totals found{};
     std::memcpy(static_cast<void*>(&found), pinned_.data(), sizeof found);
     return found;
   }
 
-  const float* values() const { return reinterpret_cast<const float*>(parameters_.data()); }
+  float* values() const { return reinterpret_cast<float*>(parameters_.data()); }
 
   float* state(std::size_t i) const { return reinterpret_cast<float*>(state_[i].data()); }
 
   DeviceTotals* device_totals() const { return reinterpret_cast<DeviceTotals*>(totals_.data()); }
 
-  /// Copies a batch to the GPU. The pinned memory can be overwritten, since the host has waited for every
-  /// earlier use of it, except for the `samples_before` of the same step.
+  /// Copies a batch to the GPU. In pinned memory, the batch follows the `samples_before` of the same step.
   Inputs upload(const Batch& batch, std::size_t samples_before = 0) {
     base::require(samples_before + batch.samples <= max_samples_,
                   "the batch has {} samples, but GPU memory was allocated for {}",
                   samples_before + batch.samples, max_samples_);
+    // If the last gradient was dropped, no optimizer step has waited for its batch.
+    if (is_uploading_ && samples_before == 0) wait();
+    is_uploading_ = true;
     std::byte* const begin = pinned_.data() + samples_before * sample_bytes();
     std::byte* at = begin;
     const auto place = [&](const void* from, std::size_t bytes) -> std::byte* {
@@ -202,38 +244,14 @@ class DeviceExecutor : public ModelExecutor {
 
   /// Copies from the GPU, and waits.
   void download(std::span<float> to, const Memory& from) {
-    api_->copy(pinned_.data(), from.data(), to.size_bytes(), stream_.get());
-    api_->synchronize(stream_.get());
-    std::memcpy(to.data(), pinned_.data(), to.size_bytes());
-  }
-
-  /// Puts the optimizer step on the stream.
-  void take_step(const float* gradient, float rate, std::size_t step) {
-    const model::OptimizerOptions& o = model_.optimizer_options;
-    auto* const parameters = reinterpret_cast<float*>(parameters_.data());
-    const std::uint64_t count = model_.parameters.size();
-    std::uint32_t* const not_finite = &device_totals()->not_finite;
-    if (o.name == "sgd") {
-      sequential_.kernels().run(model_cuda::SgdStep{parameters, state(0), gradient, count, rate, o.momentum,
-                                                    o.weight_decay, not_finite},
-                                stream_.get());
-      return;
-    }
-    const auto t = static_cast<double>(step);
-    const auto correct = [&](float beta) {
-      return static_cast<float>(1 - std::pow(static_cast<double>(beta), t));
-    };
-    sequential_.kernels().run(
-        model_cuda::AdamStep{parameters, state(0), state(1), gradient, count, rate, o.beta1, o.beta2,
-                             correct(o.beta1), correct(o.beta2), o.epsilon, o.weight_decay, not_finite},
-        stream_.get());
+    api_->copy(to.data(), from.data(), to.size_bytes(), stream_.get());
+    wait();
   }
 
   /// Copies to the GPU, and waits.
   void send(const Memory& to, std::span<const float> from) {
-    std::memcpy(pinned_.data(), from.data(), from.size_bytes());
-    api_->copy(to.data(), pinned_.data(), from.size_bytes(), stream_.get());
-    api_->synchronize(stream_.get());
+    api_->copy(to.data(), from.data(), from.size_bytes(), stream_.get());
+    wait();
   }
 
   std::shared_ptr<cuda::DeviceApi> api_;
@@ -250,14 +268,15 @@ class DeviceExecutor : public ModelExecutor {
   };
 
   std::vector<Teacher> teachers_;
-  Teachers distillation_;  ///< weight and distance, without the parameters
-  Memory batch_;           ///< samples of the current step
-  Memory totals_;          ///< a DeviceTotals
-  Memory pinned_;          ///< host memory for all copies
+  Teachers distillation_;      ///< weight and distance, without the parameters
+  Memory batch_;               ///< samples of the current step
+  Memory totals_;              ///< a DeviceTotals
+  Memory pinned_;              ///< host memory for batches and totals
+  bool is_uploading_ = false;  ///< whether the stream may still read a batch from pinned_
 };
 
-/// Computes only gradients on the GPU. Parameters and optimizer are in host memory, where synchronization
-/// methods change them. So parameters and gradients are copied in every step.
+/// Computes only gradient() and evaluate() on the GPU, for `subnet`, which divides parameters and optimizer
+/// in host memory and takes its steps there. So parameters and gradients are copied in every step.
 class DeviceGradientExecutor final : public DeviceExecutor {
  public:
   DeviceGradientExecutor(Model& model, const std::shared_ptr<cuda::DeviceApi>& api, std::size_t batch)
@@ -266,34 +285,17 @@ class DeviceGradientExecutor final : public DeviceExecutor {
 
   std::optional<void*> stream() const override { return {}; }
 
-  void forward_backward(const Batch& batch, float scale, std::span<float> out, std::span<float> totals,
-                        const Completed& completed) override {
-    StepTotals own = StepTotals::of(gradient(batch, scale, out, completed), batch.samples);
-    own_loss_ = own.loss;
-    std::ranges::copy(own.values(), totals.begin());
-    completed(0, model_.sequential->spans().size());
-  }
-
   model::BatchResult gradient(const Batch& batch, float scale, std::span<float> out,
                               const Completed& completed) override {
     send(parameters_, model_.parameters);
     const Inputs inputs = upload(batch);
     forward(inputs, batch.samples, nullptr, scale);
-    const DeviceTotals found = read_totals();
-    completed(0, 0);
+    const DeviceTotals found = read(device_totals());
     sequential_.backward(values(), inputs.x, reinterpret_cast<float*>(gradient_.data()), stream_.get(),
                          [](std::size_t, std::size_t) {});
     download(out, gradient_);
+    completed(0, model_.sequential->spans().size());
     return {.loss = found.sums[0], .correct = found.sums[1]};
-  }
-
-  void apply(std::span<const float> gradient, float rate, std::size_t step) override {
-    ModelExecutor::apply(gradient, rate, step);
-  }
-
-  Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
-                 std::size_t step) override {
-    return ModelExecutor::update(gradient, totals, rate, step);
   }
 
   model::BatchResult evaluate(const Batch& batch) override {
@@ -301,9 +303,9 @@ class DeviceGradientExecutor final : public DeviceExecutor {
     return DeviceExecutor::evaluate(batch);
   }
 
-  void save() override {}
+  void save(Arrays /*arrays*/) override {}
 
-  void load() override {}
+  void load(Arrays /*arrays*/) override {}
 
  private:
   Memory gradient_;

@@ -53,6 +53,11 @@ struct Model {
   model::OptimizerOptions optimizer_options;
   std::unique_ptr<model::Optimizer> optimizer;
   std::vector<float> parameters;
+
+  void set_weight_decay(float weight_decay) {
+    optimizer_options.weight_decay = weight_decay;
+    optimizer->set_weight_decay(weight_decay);
+  }
 };
 
 /// Computes forward passes, gradients and optimizer steps of one rank, on the CPU or on a GPU. Only one
@@ -86,31 +91,37 @@ class ModelExecutor : private base::NonCopyable {
 
   virtual ~ModelExecutor() = default;
 
-  /// The CUDA stream that gradients are written on, for ReducerOptions::stream. Empty if they are in host
-  /// memory.
+  /// The CUDA stream of all work, for ReducerOptions::stream. With a stream, parameters(), optimizer_state(),
+  /// and all gradients and totals are on the GPU; otherwise they are in host memory.
   virtual std::optional<void*> stream() const { return {}; }
+
+  /// The arrays that optimizer steps change.
+  virtual std::span<float> parameters() { return model_.parameters; }
+
+  virtual std::vector<model::StateArray> optimizer_state() { return model_.optimizer->state(); }
 
   /// Maximum number of samples in a call of evaluate().
   virtual std::size_t max_samples() const = 0;
   /// Writes the StepTotals of a batch to `totals`, and then its gradient, multiplied by `scale`, layer by
-  /// layer. Both are on the GPU if there is a stream(). With shards, it does so for each of them.
+  /// layer. With shards, it does so for each of them.
   virtual void forward_backward(const Batch& batch, float scale, std::span<float> gradient,
                                 std::span<float> totals, const Completed& completed) = 0;
   /// Takes an optimizer step after those two have been summed over the ranks. `step` counts from 1.
   virtual Outcome update(std::span<const float> gradient, std::span<const float> totals, float rate,
                          std::size_t step);
+  /// Takes an optimizer step, even if the gradient is not finite. `step` counts from 1.
+  virtual void apply(std::span<const float> gradient, float rate, std::size_t step);
+
+  /// Returns totals from forward_backward() to the host.
+  virtual StepTotals read_totals(std::span<const float> totals) { return StepTotals::read(totals); }
+
   /// Computes the loss of a batch, without a gradient.
   virtual model::BatchResult evaluate(const Batch& batch) = 0;
 
-  // The next two functions work on gradients in host memory. They throw InvalidArgument if there is a
-  // stream().
-
-  /// Writes the gradient, multiplied by `scale`, to `out`. Calls `completed` after each layer, or on a GPU
-  /// once before the pass, with no tensors.
+  /// Writes the gradient, multiplied by `scale`, to `out` in host memory. Throws InvalidArgument if there is
+  /// a stream().
   virtual model::BatchResult gradient(const Batch& batch, float scale, std::span<float> out,
                                       const Completed& completed);
-  /// Takes an optimizer step. `step` counts from 1.
-  virtual void apply(std::span<const float> gradient, float rate, std::size_t step);
 
   /// Other models from which this one learns (distillation). Their outputs are the targets of a second loss
   /// term.
@@ -124,11 +135,13 @@ class ModelExecutor : private base::NonCopyable {
   /// not include it.
   virtual void set_teachers(Teachers teachers) = 0;
 
-  /// Copies parameters and optimizer state from the GPU to the Model. Does nothing on the CPU.
-  virtual void save() {}
+  enum class Arrays : std::uint8_t { parameters, optimizer, all };
 
-  /// Copies them from the Model to the GPU. Does nothing on the CPU.
-  virtual void load() {}
+  /// Copies arrays from the GPU to the Model. Does nothing without a stream().
+  virtual void save(Arrays /*arrays*/) {}
+
+  /// Copies arrays from the Model to the GPU. Does nothing without a stream().
+  virtual void load(Arrays /*arrays*/) {}
 
  protected:
   /// Returns the shards of a batch, or the whole batch if it has none.
@@ -140,8 +153,8 @@ class ModelExecutor : private base::NonCopyable {
 
 std::unique_ptr<ModelExecutor> make_host_executor(Model& model);
 /// Computes on the current GPU. `batch` is the maximum number of samples of a step on this rank. If
-/// `gradients_only` is true, parameters and optimizer stay in host memory, where synchronization methods
-/// other than bsp change them.
+/// `gradients_only` is true, parameters and optimizer stay in host memory, where `subnet` divides them;
+/// the executor then offers only gradient() and evaluate().
 std::unique_ptr<ModelExecutor> make_device_executor(Model& model, const std::shared_ptr<cuda::DeviceApi>& api,
                                                     std::size_t batch, bool gradients_only);
 

@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "compressed_allreduce/device.hpp"
 #include "model/shape.hpp"
 #include "train/agreement.hpp"
 #include "train/options.hpp"
@@ -170,28 +169,41 @@ void Replica::select_device(std::shared_ptr<cuda::DeviceApi> device, bool gradie
     executor_ = make_host_executor(model_);
     return;
   }
-  if (!gradients_only) compressed_allreduce::require_kernels(options_.codec);
   executor_ = make_device_executor(model_, device, batch_capacity(), gradients_only);
   if (gradients_only) device_ = std::move(device);
 }
 
 /// Returns the largest number of samples of a step on this rank.
 std::size_t Replica::batch_capacity() const {
+  if (options_.shards > 0)
+    return shards_.count() * ((options_.global_batch_size + options_.shards - 1) / options_.shards);
   const auto ranks = static_cast<std::size_t>(ranks_);
   return (options_.global_batch_size + ranks - 1) / ranks;
 }
 
 void Replica::train_part(const model::ModelShape& layers, std::vector<float> parameters) {
   other_sequential_ = std::make_unique<model::Sequential<float>>(layers);
-  exchange_model(parameters);
+  exchange_model(std::move(parameters));
 }
 
-/// Exchanges the parameters. If this rank trains a part of the model, also exchanges whole model and part.
-void Replica::exchange_model(std::vector<float>& parameters) {
+void Replica::use_model(std::vector<float> parameters) {
+  executor_->save(ModelExecutor::Arrays::parameters);
+  own_parameters_ = exchange_model(std::move(parameters));
+}
+
+void Replica::use_own_model() {
+  exchange_model(std::move(own_parameters_));
+}
+
+/// Returns the old parameters. If this rank trains a part of the model, also exchanges whole model and part.
+std::vector<float> Replica::exchange_model(std::vector<float> parameters) {
   std::swap(parameters, model_.parameters);
-  if (!other_sequential_) return;
-  std::swap(other_sequential_, model_.sequential);
-  if (device_) executor_ = make_device_executor(model_, device_, batch_capacity(), true);
+  if (other_sequential_) {
+    std::swap(other_sequential_, model_.sequential);
+    if (device_) executor_ = make_device_executor(model_, device_, batch_capacity(), true);
+  }
+  executor_->load(ModelExecutor::Arrays::parameters);
+  return parameters;
 }
 
 void Replica::gather(const data::Dataset& set, std::span<const std::uint32_t> samples) {
@@ -290,16 +302,12 @@ SampleTotals Replica::gradient(std::size_t batch_number, std::span<float> out) {
   return {result.loss, result.correct, static_cast<double>(local.samples)};
 }
 
-SampleTotals Replica::test(std::vector<float>& parameters) {
-  if (parameters.empty()) return test_part();
-  // The model computes with its own buffer, so the parameters are exchanged for the duration of the test.
-  exchange_model(parameters);
-  const SampleTotals sums = test_part();
-  exchange_model(parameters);
-  return sums;
+const std::vector<float>& Replica::read_parameters() {
+  executor_->save(ModelExecutor::Arrays::parameters);
+  return model_.parameters;
 }
 
-SampleTotals Replica::test_part() {
+SampleTotals Replica::test() {
   SampleTotals sums;
   for (const auto& [first, last] :
        test_batches(data_.split.test.samples(), reader_, readers_,

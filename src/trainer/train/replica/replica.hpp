@@ -104,8 +104,14 @@ class Replica {
 
   std::size_t parameter_count() const { return model::parameter_count(shape_); }
 
-  /// Replaces the model and the parameters by a part of the model. test() still tests whole models.
+  /// Replaces the model and the parameters by a part of the model.
   void train_part(const model::ModelShape& layers, std::vector<float> parameters);
+
+  /// Computes with the given parameters of the whole model until use_own_model(), also after train_part().
+  void use_model(std::vector<float> parameters);
+  void use_own_model();
+  /// Returns the current parameters in host memory, which takes a copy if they are on a GPU.
+  const std::vector<float>& read_parameters();
 
   ModelExecutor& executor() { return *executor_; }
 
@@ -136,9 +142,8 @@ class Replica {
   /// samples_in_batch(batch_number).
   SampleTotals gradient(std::size_t batch_number, std::span<float> out);
 
-  /// Tests the model on this rank's part of the test set. If `parameters` is empty, uses those of this
-  /// replica. Otherwise it must contain those of the whole model, and is unchanged afterwards.
-  SampleTotals test(std::vector<float>& parameters);
+  /// Tests the model on this rank's part of the test set.
+  SampleTotals test();
 
  private:
   friend void join_feed(Communicator& world, Replica& replica, std::size_t step);
@@ -154,8 +159,7 @@ class Replica {
   /// `batch_number`.
   void gather_augmented(std::size_t batch_number, std::span<const std::uint32_t> samples);
   ModelExecutor::Batch gathered_batch() const;
-  SampleTotals test_part();
-  void exchange_model(std::vector<float>& parameters);
+  std::vector<float> exchange_model(std::vector<float> parameters);
 
   Rank rank_ = 0;
   Rank ranks_ = 1;
@@ -175,6 +179,7 @@ class Replica {
   StragglerModel stragglers_;
   model::ModelShape shape_;  ///< layers of the whole model
   Model model_;
+  std::vector<float> own_parameters_;  ///< between use_model() and use_own_model()
   /// If this rank trains a part of the model: the whole model, or the part while the whole one is tested.
   std::unique_ptr<model::Sequential<float>> other_sequential_;
   std::shared_ptr<cuda::DeviceApi> device_;  ///< GPU that computes gradients only; null if there is none

@@ -29,15 +29,16 @@ class DistillationStepper final : public TrainingStepper {
         leader_comm_(collectives::split_internally(context.world, is_leader() ? 0 : 1)) {
     context.replica.set_reducing_ranks(ranks_in(group_));
     Model& model = context.replica.model();
-    if (step == 0 && group_ > 0)
-      model.sequential->initialize(model.parameters, base::mix(context.options.seed) + group_);
+    if (step > 0 || group_ == 0) return;
+    model.sequential->initialize(model.parameters, base::mix(context.options.seed) + group_);
+    context.replica.executor().load(ModelExecutor::Arrays::parameters);
   }
 
   StepResult advance(bool stop, std::size_t until) override {
     if (exchange_due_ == step_) finish_exchange();
     if (step_ > 0 && step_ % policy_.period == 0) start_exchange();
     if (exchange_due_ == step_) finish_exchange();
-    if (policy_.decay_falls) context_.replica.model().optimizer->set_weight_decay(weight_decay());
+    if (policy_.decay_falls) context_.replica.model().set_weight_decay(weight_decay());
     StepResult result = advance_group(stop, until);
     step_ = result.step;
     wants_stop_ = wants_stop_ || result.stop;
@@ -54,11 +55,13 @@ class DistillationStepper final : public TrainingStepper {
 
   bool replicas_equal() const override { return false; }
 
-  std::vector<float> averaged_model(const StepContext& context) override {
-    std::vector<float> first = context.replica.model().parameters;
-    context.world.broadcast(first, 0, {.name = "model of the first group"});
-    return first;
+  void use_averaged_model() override {
+    std::vector<float> first = context_.replica.read_parameters();
+    context_.world.broadcast(first, 0, {.name = "model of the first group"});
+    context_.replica.use_model(std::move(first));
   }
+
+  void use_own_model() override { context_.replica.use_own_model(); }
 
   void average_array(const StepContext& /*context*/, std::span<const float> own,
                      const base::ByteWriter& write) override {
@@ -86,6 +89,7 @@ class DistillationStepper final : public TrainingStepper {
     group_comm_.broadcast(model.parameters, 0, {.name = "model of the group"});
     for (const model::StateArray& array : model.optimizer->state())
       group_comm_.broadcast(array.values, 0, {.name = "optimizer of the group"});
+    context_.replica.executor().load(ModelExecutor::Arrays::all);
     start_group(own.part("codec/"));
     teacher_models_ = broadcast_models(own, "known_models");
     incoming_models_ = broadcast_models(own, "next_models");
@@ -139,7 +143,7 @@ class DistillationStepper final : public TrainingStepper {
   }
 
   void start_exchange() {
-    sent_model_ = context_.replica.model().parameters;
+    sent_model_ = context_.replica.read_parameters();
     incoming_models_.resize(count_ * static_cast<std::size_t>(policy_.groups));
     exchange_due_ = step_ + policy_.lag;
     if (!is_leader()) return;

@@ -64,10 +64,11 @@ class TrainingStepper : private base::NonCopyable {
   /// Whether all ranks have the same parameters after step `until`.
   virtual bool replicas_equal() const = 0;
 
-  /// Returns one model for all replicas. Collective. It is called only if replicas may differ.
-  virtual std::vector<float> averaged_model(const StepContext& context) {
-    return context.replica.model().parameters;
-  }
+  /// Gives all replicas the same whole model, until use_own_model(). Collective. Both are called only if
+  /// replicas may differ.
+  virtual void use_averaged_model() {}
+
+  virtual void use_own_model() {}
 
   /// Passes one array for all replicas to `write`, by default the mean. `own` is an array of this rank's
   /// optimizer. Only the result on rank 0 counts. Collective.

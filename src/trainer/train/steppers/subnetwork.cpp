@@ -82,11 +82,13 @@ class SubnetworkStepper final : public TrainingStepper {
 
   bool replicas_equal() const override { return has_whole_model_ || !divided(); }
 
-  std::vector<float> averaged_model(const StepContext& context) override {
-    std::vector<float> model = assemble(context.replica.model().parameters);
+  void use_averaged_model() override {
+    std::vector<float> model = assemble(context_.replica.model().parameters);
     scale_outgoing(model, fraction());
-    return model;
+    context_.replica.use_model(std::move(model));
   }
+
+  void use_own_model() override { context_.replica.use_own_model(); }
 
   void average_array(const StepContext& /*context*/, std::span<const float> own,
                      const base::ByteWriter& write) override {

@@ -18,14 +18,14 @@ using synchronizer::method_prefix;
 /// Thrown to end a backward pass whose result is not needed any more.
 struct BackwardCancelled {};
 
-std::vector<Synchronizer::Tensor> tensors_of(Model& model) {
+std::vector<Synchronizer::Tensor> tensors_of(Replica& replica) {
   std::vector<Synchronizer::Tensor> tensors;
-  std::span<float> rest = model.parameters;
-  for (const model::ParameterSpan& span : model.sequential->spans()) {
+  std::span<float> rest = replica.executor().parameters();
+  for (const model::ParameterSpan& span : replica.model().sequential->spans()) {
     tensors.push_back({.name = span.name, .values = rest.first(span.count), .rows = span.rows()});
     rest = rest.subspan(span.count);
   }
-  for (const model::StateArray& array : model.optimizer->state()) {
+  for (const model::StateArray& array : replica.executor().optimizer_state()) {
     const auto role = array.may_be_reset ? Synchronizer::Role::momentum : Synchronizer::Role::second_moment;
     tensors.push_back({.name = array.name, .values = array.values, .role = role});
   }
@@ -127,12 +127,9 @@ class SynchronizedStepper final : public TrainingStepper {
     return elastic_ || sync_.replicas() != Synchronizer::Replicas::parameters_differ;  // it tests alone
   }
 
-  std::vector<float> averaged_model(const StepContext& context) override {
-    sync_.use_averaged_model();
-    std::vector<float> common = context.replica.model().parameters;
-    sync_.use_own_model();
-    return common;
-  }
+  void use_averaged_model() override { sync_.use_averaged_model(); }
+
+  void use_own_model() override { sync_.use_own_model(); }
 
   void finish() override {
     // The final model takes the place of the global model.
@@ -178,26 +175,32 @@ class SynchronizedStepper final : public TrainingStepper {
 
  private:
   Synchronizer make_synchronizer(SyncOptions options) {
-    Model& model = context_.replica.model();
-    if (!elastic_) return {context_.world, tensors_of(model), options};
+    if (!elastic_) return {context_.world, tensors_of(context_.replica), options};
     options.uneven_data = true;  // a newcomer may find that no step is left
-    options.pack_state = [this, &model](bool with_optimizer) {
-      State state = elastic_->save_progress();
-      for (const model::StateArray& array : model.optimizer->state()) {
-        if (with_optimizer) state.borrow_array("optimizer/" + array.name, array.values);
-      }
-      return state.encode();
-    };
-    options.unpack_state = [this, &model](std::string_view bytes) {
-      const State state = State::decode(std::string(bytes), "the state of another process");
-      for (const model::StateArray& array : model.optimizer->state()) {
-        const std::string name = "optimizer/" + array.name;
-        if (state.contains(name)) synchronizer::load_array(state, name, array.values);
-      }
-      global_totals_ = local_totals_ = {};
-      elastic_->load_progress(state);
-    };
-    return {elastic_->members, tensors_of(model), options};
+    options.pack_state = [this](bool with_optimizer) { return pack_state(with_optimizer); };
+    options.unpack_state = [this](std::string_view bytes) { unpack_state(bytes); };
+    return {elastic_->members, tensors_of(context_.replica), options};
+  }
+
+  std::string pack_state(bool with_optimizer) {
+    State state = elastic_->save_progress();
+    if (with_optimizer) {
+      context_.replica.executor().save(ModelExecutor::Arrays::optimizer);
+      for (const model::StateArray& array : context_.replica.model().optimizer->state())
+        state.borrow_array("optimizer/" + array.name, array.values);
+    }
+    return state.encode();
+  }
+
+  void unpack_state(std::string_view bytes) {
+    const State state = State::decode(std::string(bytes), "the state of another process");
+    if (const State optimizer = state.part("optimizer/"); !optimizer.empty()) {
+      for (const model::StateArray& array : context_.replica.model().optimizer->state())
+        synchronizer::load_array(optimizer, array.name, array.values);
+      context_.replica.executor().load(ModelExecutor::Arrays::optimizer);
+    }
+    global_totals_ = local_totals_ = {};
+    elastic_->load_progress(state);
   }
 
   void follow_generation() {
@@ -259,8 +262,8 @@ class SynchronizedStepper final : public TrainingStepper {
                      outcome.own_loss);
       result.gradient_bytes = sync_.gradients().size_bytes();
     } else {
-      totals = StepTotals::read(sync_.totals());
       executor.apply(sync_.gradients(), rate, request.update);
+      totals = executor.read_totals(sync_.totals());
       // The next exchange drops this replica or ends the run. Its loss would only spoil that of the epoch.
       if (!std::isfinite(totals.loss)) totals = {};
     }
