@@ -31,6 +31,9 @@ PASSING_STEPS = [
     "train-accuracy",
     "train-canonical-accuracy",
     "train-int8-accuracy",
+    "train-local-accuracy",
+    "train-auto-accuracy",
+    "elastic",
 ]
 RESULT_LINES = [
     "^## 20.*: 2 x Fake, 1.2, 9.0$",
@@ -57,7 +60,7 @@ def run_script(*options, status):
         Path.cwd() / "results",
         *options,
         status=status,
-        timeout=280,
+        timeout=400,
         env={"PATH": f"{Path.cwd()}/bin:{os.environ['PATH']}"},
     )
 
