@@ -22,13 +22,17 @@ namespace {
 struct GroupFiles {
   const char* limit;
   const char* used;
-  const char* cache;  ///< key in memory.stat: cached files that the kernel frees when necessary
+  std::array<const char*, 2>
+      caches;  ///< keys in memory.stat: cached files that the kernel frees when necessary
   const char* events;
 };
 
-constexpr GroupFiles version_1{"memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file",
+constexpr GroupFiles version_1{"memory.limit_in_bytes",
+                               "memory.usage_in_bytes",
+                               {"total_inactive_file", "total_active_file"},
                                "memory.oom_control"};
-constexpr GroupFiles version_2{"memory.max", "memory.current", "inactive_file", "memory.events"};
+constexpr GroupFiles version_2{
+    "memory.max", "memory.current", {"inactive_file", "active_file"}, "memory.events"};
 
 /// Limits from this number on mean that there is none. Version 1 of control groups writes about 2^63 then.
 constexpr std::uint64_t no_limit = 1ULL << 62U;
@@ -113,7 +117,8 @@ void apply_limits(const OwnGroup& own, Memory& memory) {
     // The memory of the machine limits a group with a higher limit.
     if (limit < no_limit) {
       const std::uint64_t used = first_number(folder / own.files->used).value_or(0);
-      const std::uint64_t cache = number_of(own.files->cache, folder / "memory.stat");
+      std::uint64_t cache = 0;
+      for (const char* const key : own.files->caches) cache += number_of(key, folder / "memory.stat");
       const std::uint64_t available = limit - std::min(limit, used - std::min(used, cache));
       if (available < memory.available) {
         memory.limit = limit;

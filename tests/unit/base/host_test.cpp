@@ -25,7 +25,7 @@ class Machine {
   void group(const std::string& folder, const std::string& limit, const std::string& used) const {
     write(folder + "/memory.max", limit + "\n");
     write(folder + "/memory.current", used + "\n");
-    write(folder + "/memory.stat", "anon 5\ninactive_file 100\n");
+    write(folder + "/memory.stat", "anon 5\ninactive_file 60\nactive_file 40\n");
     write(folder + "/memory.events", "low 0\noom 4\noom_kill 3\n");
   }
 
@@ -89,7 +89,8 @@ TEST_CASE(
   machine.write(files + "/memory.limit_in_bytes", "9223372036854771712\n");
   machine.write(files + group + "/memory.limit_in_bytes", "150000000\n");
   machine.write(files + group + "/memory.usage_in_bytes", "50000000\n");
-  machine.write(files + group + "/memory.stat", "inactive_file 7\ntotal_inactive_file 10000000\n");
+  machine.write(files + group + "/memory.stat",
+                "inactive_file 7\ntotal_inactive_file 6000000\ntotal_active_file 4000000\n");
   machine.write(files + group + "/memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill 2\n");
   const Memory memory = machine.memory();
   CHECK(memory.limit == 150000000);
