@@ -3,12 +3,11 @@
 import copy
 import dataclasses
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch.amp import GradScaler
-from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from .._backend.groups import assign, is_dtensor, local
@@ -41,16 +40,6 @@ def _require_sendable(owner: object, state: object) -> None:
             f"synchronize: the state_dict() of {type(owner).__name__} cannot be sent to a newcomer; make it "
             "return only tensors, numbers, strings, lists and dictionaries, without functions"
         ) from error
-
-
-def _load_whole_state(optimizer: Optimizer, saved: dict[str, Any]) -> None:
-    """Loads a state whose tensors are whole, although the parameters may be sharded."""
-    for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
-        state = saved["state"].get(number, {})
-        for key, values in state.items():
-            if torch.is_tensor(values) and values.dim() > 0:
-                state[key] = placed_like(parameter, values)
-    optimizers.load_exactly(optimizer, saved)
 
 
 class Newcomers:
@@ -116,29 +105,53 @@ class Newcomers:
 
     # ---- The transfer
 
-    def state(self, with_optimizer: bool) -> dict[str, Any]:
-        """Returns what pack() sends. Collective in a site, since it gathers the optimizer's shards."""
-        sent_optimizers = self._replica.optimizers if with_optimizer else []
-        return {
+    def gather_optimizers(self, device: str) -> list[dict[str, Any]]:
+        """Returns their states with whole tensors. Collective in a site.
+
+        Each tensor moves to `device` before the next one is gathered. With "meta", a rank keeps nothing.
+        """
+        return [
+            map_tensors(lambda tensor: whole(tensor).to(device), each.state_dict())
+            for each in self._replica.optimizers
+        ]
+
+    def pack(self, with_optimizer: bool) -> bytes:
+        state = {
             "buffers": self._replica.buffers_outside_engine(),
             "settings": self._settings(),
-            "optimizers": [map_tensors(whole, each.state_dict()) for each in sent_optimizers],
+            "optimizers": self.gather_optimizers("cpu") if with_optimizer else [],
             "parts": [part.state_dict() for part in self._other_parts()],
             "scheduled_steps": self._schedule.steps,
             "followed": vars(self._followed) if self._followed else None,
         }
+        return pack(state)
 
-    def pack(self, with_optimizer: bool) -> bytes:
-        return pack(self.state(with_optimizer))
+    def moments_in(self, state: dict[str, Any]) -> Iterator[tuple[torch.Tensor, dict[str, Any], str]]:
+        """Yields the parameter, dictionary and key of each optimizer tensor in an unpacked state."""
+        for optimizer, saved in zip(self._replica.optimizers, state["optimizers"]):
+            for number, parameter in enumerate(optimizers.parameters_of(optimizer)):
+                entries = saved["state"].get(number, {})
+                for key, values in entries.items():
+                    if torch.is_tensor(values) and values.dim() > 0:
+                        yield parameter, entries, key
+
+    @torch.inference_mode(False)
+    def unpack(self, packed: bytes) -> None:
+        self.load(unpack(packed), lambda values: values)
 
     @torch.inference_mode(False)
     @torch.no_grad()
-    def unpack(self, packed: bytes | bytearray) -> None:
-        state = unpack(packed)
+    def load(self, state: dict[str, Any], fetch: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        """Loads an unpacked state. fetch() supplies the values of optimizer tensors on the meta device."""
+        for parameter, entries, key in self.moments_in(state):
+            values = entries[key]
+            entries[key] = placed_like(parameter, fetch(values) if values.is_meta else values)
+            if is_dtensor(parameter):  # the shard may be a view, which would keep the whole tensor alive
+                entries[key] = entries[key].clone()
         for buffer, values in zip(self._replica.buffers_outside_engine(), state["buffers"]):
             assign(buffer, local(values))
         for optimizer, saved in zip(self._replica.optimizers, state["optimizers"]):
-            _load_whole_state(optimizer, saved)
+            optimizers.load_exactly(optimizer, saved)
         self._load_settings(state["settings"])
         for part, values in zip(self._other_parts(), state["parts"]):
             part.load_state_dict(values)

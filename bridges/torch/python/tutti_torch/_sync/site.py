@@ -12,6 +12,7 @@ Nothing is repaired inside a site. If a rank fails, the leader leaves the run, a
 job as a newcomer.
 """
 
+import collections
 import contextlib
 import dataclasses
 import datetime
@@ -34,7 +35,7 @@ from .._backend.groups import (
     ranks_of,
     tutti_backend,
 )
-from .._backend.values import broadcast_value, short_hash
+from .._backend.values import broadcast_value, short_hash, unpack
 from .._model.replica import Replica, flat
 from .._torch_private import call_after_backward, current_backward_pass
 from ..membership import Generation, Membership
@@ -91,7 +92,7 @@ class _Call(enum.IntEnum):
 class _Action(enum.IntEnum):
     GATHER = enum.auto()
     SCATTER = enum.auto()
-    PACK = enum.auto()
+    GATHER_OPTIMIZERS = enum.auto()
     UNPACK = enum.auto()
     RETURN = enum.auto()
     RAISE = enum.auto()
@@ -129,8 +130,6 @@ class _Command:
 
     action: _Action
     tensor: int = 0  # for GATHER and SCATTER: the tensor's number in the engine
-    with_optimizer: bool = False  # for PACK
-    byte_count: int = 0  # for UNPACK
     result: _Result = _Result()  # for RETURN
 
 
@@ -391,14 +390,24 @@ class Site:
 
     def pack(self, with_optimizer: bool) -> bytes:
         self._flush()
-        self._send(_Command(_Action.PACK, with_optimizer=with_optimizer))
+        if with_optimizer:
+            self._send(_Command(_Action.GATHER_OPTIMIZERS))
         return self._newcomers.pack(with_optimizer)
 
+    @torch.inference_mode(False)
     def unpack(self, packed: bytes) -> None:
+        """The optimizer's tensors follow the rest one by one, so the other ranks keep only their shards."""
         self._flush()
-        self._send(_Command(_Action.UNPACK, byte_count=len(packed)))
-        self._broadcast(torch.frombuffer(bytearray(packed), dtype=torch.uint8))
-        self._newcomers.unpack(packed)
+        state = unpack(packed)
+        moments: collections.deque[torch.Tensor] = collections.deque()
+        for _, entries, key in self._newcomers.moments_in(state):
+            values = entries[key]
+            if type(values) is torch.Tensor and values.layout == torch.strided:  # not quantized or sparse
+                moments.append(values)
+                entries[key] = values.to("meta")
+        self._send(_Command(_Action.UNPACK))
+        broadcast_value(state, 0, self._group)
+        self._newcomers.load(state, lambda template: self._broadcast_like(template, moments.popleft()))
 
     # ---- The other ranks
 
@@ -416,12 +425,11 @@ class Site:
                     whole(self._tensor(command.tensor))
                 case _Action.SCATTER:
                     self._scatter_written(command.tensor, None)
-                case _Action.PACK:
-                    self._newcomers.state(command.with_optimizer)
+                case _Action.GATHER_OPTIMIZERS:
+                    self._newcomers.gather_optimizers("meta")
                 case _Action.UNPACK:
-                    packed = bytearray(command.byte_count)
-                    self._broadcast(torch.frombuffer(packed, dtype=torch.uint8))
-                    self._newcomers.unpack(packed)
+                    with torch.inference_mode(False):
+                        self._newcomers.load(broadcast_value({}, 0, self._group), self._broadcast_like)
                 case _Action.RAISE:
                     report: dict[str, object] = broadcast_value({}, 0, self._group)
                     kind = ValueError if report["is_value_error"] else distributed.DistBackendError
@@ -445,6 +453,14 @@ class Site:
         else:
             distributed.broadcast(values.view(-1).view(torch.uint8), 0)  # NCCL lacks some types
         return values
+
+    def _broadcast_like(self, template: torch.Tensor, values: torch.Tensor | None = None) -> torch.Tensor:
+        """Returns the leader's `values` in host memory, with the type and strides of `template`."""
+        received = torch.empty_like(template, device="cpu")
+        if values is not None:
+            received.copy_(values)
+        self._broadcast(flat(received))
+        return received
 
     def _scatter(self, tensor: torch.Tensor, values: torch.Tensor | None) -> None:
         """Gives each rank its part of the leader's whole `values`. The other ranks pass None."""
