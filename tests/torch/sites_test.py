@@ -2,13 +2,17 @@
 
 import contextlib
 import copy
+import ctypes
 import itertools
 import os
 import random
+import re
+import resource
 import signal
 import tempfile
 import time
 import warnings
+from pathlib import Path
 
 import pytest
 import torch
@@ -415,6 +419,66 @@ def test_errors_reach_all_ranks_of_a_site(tmp_path):
             job.optimizer.step() if rank else job.sync.finish()
 
     run_ranks(2, body)
+
+
+def bytes_in(file, key):
+    return 1024 * int(re.search(rf"{key}:\s*(\d+)", Path(file).read_text())[1])
+
+
+def test_a_model_that_would_not_fit_the_leader_is_refused_on_all_ranks(tmp_path):
+    """The method needs twice the machine's memory. The weights are never written, so they take none."""
+    rows = bytes_in("/proc/meminfo", "MemTotal") // 8192 * 2  # FSDP2 would copy a shard to pad it
+
+    def body(_):
+        model = nn.Embedding(rows, 1024, device="meta", dtype=torch.bfloat16)
+        fully_shard(model, mesh=init_device_mesh("cpu", (2,))).to_empty(device="cpu")
+        sync = synchronize(model, torch.optim.SGD(model.parameters()), "local", across=Membership(tmp_path))
+        # Protects the machine if the check is broken.
+        resource.setrlimit(resource.RLIMIT_AS, (bytes_in("/proc/self/status", "VmSize") + 2**30,) * 2)
+        with pytest.raises(ValueError, match=f"of host memory for {rows * 1024} parameters, .* available"):
+            _ = sync.step
+
+    run_ranks(2, body)
+    assert not list(tmp_path.iterdir())  # other members would not have noticed it
+
+
+def test_only_leaders_hold_the_whole_optimizer_for_a_newcomer(processes, tmp_path):  # noqa: F811
+    layers, width, has_begun = 16, 384, PROCESSES.Event()
+    whole_state = 8 * layers * width**2  # bytes of Adam's moments
+
+    def train(is_newcomer):
+        mmap_threshold = -3  # so that a freed tensor leaves the process
+        ctypes.CDLL(None).mallopt(mmap_threshold, 2**16)
+        model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(layers)))
+        fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+        optimizer = torch.optim.Adam(model.parameters())
+        members = Membership(tmp_path / "store")
+
+        def train_until(step):
+            while sync.step < step:
+                for each in model.parameters():
+                    each.grad = torch.ones_like(each)
+                optimizer.step()
+
+        with synchronize(model, optimizer, "bsp", across=members) as sync:
+            if not is_newcomer:
+                train_until(1)
+                has_begun.set()
+                wait_until(lambda: distributed.get_rank() > 0 or members._engine.someone_waits())
+            Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+            train_until(4)
+            transient = bytes_in("/proc/self/status", "VmHWM") - bytes_in("/proc/self/status", "VmRSS")
+            assert members.size == 2 and (distributed.get_rank() == 0 or transient < whole_state / 2)
+        for state in optimizer.state.values():
+            shard = state["exp_avg"].to_local()
+            assert shard.untyped_storage().nbytes() == shard.nbytes
+            assert torch.allclose(shard, torch.tensor(1 - 0.9**4))
+        return len(optimizer.state)
+
+    start_site(processes, tmp_path, 2, lambda: train(False))
+    assert has_begun.wait(3 * PATIENCE)
+    start_site(processes, tmp_path, 2, lambda: train(True))
+    assert processes.results() == [layers] * 4
 
 
 @pytest.mark.parametrize(("kind", "method"), [("plain", "local"), ("ddp", "bsp"), ("fsdp", "local")])

@@ -2,7 +2,7 @@ tutti_layer(synchronizer SOURCES
   advice.cpp buffer_exchange.cpp catalog.cpp checks.cpp driver.cpp payload.cpp replay.cpp run.cpp saved_state.cpp
   stepper.cpp synchronizer.cpp tensors.cpp
   asynchronous/background.cpp asynchronous/quorum.cpp asynchronous/registry.cpp
-  elastic/elastic.cpp elastic/site.cpp elastic/state_transfer.cpp
+  elastic/capacity.cpp elastic/elastic.cpp elastic/site.cpp elastic/state_transfer.cpp
   lockstep/auto.cpp lockstep/catch_up.cpp lockstep/delta_exchange.cpp lockstep/fragment_sum.cpp lockstep/gradients.cpp
   lockstep/local_sgd.cpp lockstep/lockstep.cpp lockstep/moment_exchange.cpp lockstep/replica_check.cpp
   lockstep/weights.cpp

@@ -28,7 +28,10 @@ EngineMemory memory_for_gradients(const Codec* codec, Rank replicas) {
   if (codec != nullptr && codec->has_feedback()) residuals += fp32_bytes;
   const double held = fp32_bytes + residuals;
   const double messages = message_memory(codec, replicas);
-  return {.training = held + messages, .peak = held + std::max(messages, residuals)};
+  // On a GPU, an owner has the residual only of its own slices.
+  const double not_owned = has_owner_residuals(codec) ? fp32_bytes - fp32_bytes / replicas : 0;
+  return {
+      .training = held + messages, .peak = held + std::max(messages, residuals), .least = held - not_owned};
 }
 
 EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replicas, double weight_bytes) {
@@ -42,11 +45,12 @@ EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replic
   const auto* const policy = std::get_if<LockstepPolicy>(&phase.policy);
   if (policy == nullptr || policy->payload == Payload::gradient) {
     const EngineMemory gradients = memory_for_gradients(codec, replicas);
-    return {gradients.training + arrays, gradients.peak + arrays + snapshot, snapshot};
+    return {gradients.training + arrays, gradients.peak + arrays + snapshot, snapshot,
+            gradients.least + arrays};
   }
   if (!policy->sends_deltas(codec != nullptr)) {
     const double with_mean = snapshot + fp32_bytes;
-    return {with_mean, with_mean + std::max(weight_bytes, snapshot), snapshot};
+    return {with_mean, with_mean + std::max(weight_bytes, snapshot), snapshot, with_mean};
   }
   const auto fragments = static_cast<double>(policy->schedule.fragments);
   const double residual = has_owner_residuals(codec) ? fp32_bytes / replicas : 0;
@@ -56,7 +60,7 @@ EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replic
   // With a delay, a saved state also has the buffers of the fragment in flight.
   const double checkpoint = residual + (policy->schedule.delay > 0 ? arrays : snapshot);
   const double held = arrays + residual;
-  return {held + messages, held + std::max({evaluation, checkpoint, snapshot + messages}), snapshot};
+  return {held + messages, held + std::max({evaluation, checkpoint, snapshot + messages}), snapshot, held};
 }
 
 }  // namespace
@@ -68,7 +72,8 @@ EngineMemory memory_per_parameter(std::span<const Phase> phases, const Codec* co
     const EngineMemory one = memory_of_phase(phase, codec, replicas, weight_bytes);
     most = {.training = std::max(most.training, one.training),
             .peak = std::max(most.peak, one.peak),
-            .snapshot = std::max(most.snapshot, one.snapshot)};
+            .snapshot = std::max(most.snapshot, one.snapshot),
+            .least = std::max(most.least, one.least)};
   }
   return most;
 }

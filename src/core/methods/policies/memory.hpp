@@ -14,6 +14,7 @@ struct EngineMemory {
   double training = 0;  ///< with an exchange in flight
   double peak = 0;      ///< during an evaluation, a checkpoint or a newcomer's download
   double snapshot = 0;  ///< the global model and the outer momentum, which a newcomer downloads
+  double least = 0;     ///< a lower bound: the arrays that stay between exchanges
 };
 
 /// Estimates the memory of the phase that needs most; for `auto`, of its largest plan. `codec` may be null.

@@ -13,6 +13,7 @@
 #include "session/world.hpp"
 #include "synchronizer/checks.hpp"
 #include "synchronizer/diverged_alone.hpp"
+#include "synchronizer/elastic/capacity.hpp"
 #include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
@@ -105,7 +106,13 @@ Elastic& Elastic::usable(std::string_view call) {
   return *this;
 }
 
+void Elastic::check_capacity(const State& restored) {
+  if (!has_capacity_) require_capacity(*driver_, member_.log(), restored);
+  has_capacity_ = true;
+}
+
 std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
+  check_capacity();
   has_data_ = has_data;
   for (bool regroups = solo_comm_ || has_failed_;; regroups = true) {
     if (regroups) regroup();
@@ -192,6 +199,7 @@ void Elastic::restore(const State& state) {
       !has_joined_,
       "restore() after this process has joined the run; with a membership, restore a state before the "
       "first step");
+  check_capacity(state);
   driver_->restore(state);
   member_.resume_run(driver_->run().elastic->id);
 }

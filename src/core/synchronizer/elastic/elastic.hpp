@@ -58,6 +58,10 @@ class Elastic : private base::NonCopyable {
   void finish();
   void restore(const State& state);
 
+  /// Calls require_capacity() unless that has succeeded before, as next() and restore() do. The constructor
+  /// cannot make the check, since it also runs on the ranks of a site that never join.
+  void check_capacity(const State& restored = {});
+
   /// Throws unless a call may communicate. After a failure of the generation it may, since next() replaces
   /// it.
   Elastic& usable(std::string_view call);
@@ -119,6 +123,7 @@ class Elastic : private base::NonCopyable {
   bool has_timed_out_ = false;         ///< whether the last failure was a timeout of this rank
   bool has_dropped_exchange_ = false;  ///< whether the last generation has ended with one pending
   bool has_joined_ = false;            ///< whether this process has ever been in a generation
+  bool has_capacity_ = false;          ///< whether check_capacity() has succeeded
 
   bool wants_stop_ = false;  ///< whether the program has asked for a stop that has not come yet
   bool is_stopped_ = false;

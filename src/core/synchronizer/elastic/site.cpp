@@ -48,6 +48,9 @@ Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Te
     base::fail<MismatchError>(
         "the Synchronizers of a site differ: {}; pass the same tensors and options on every rank",
         difference);
+  collectives::agreed(steps_, [this] {
+    if (is_leader()) elastic_.check_capacity();
+  });
   if (!is_leader()) member_.leave_for_good("");
   // The first call gives all ranks the tensors of the leader.
   written_.clear();
@@ -156,7 +159,11 @@ void Site::reduce_gradient(bool has_data, WithData all) {
   steps_.allreduce(payload_.span(), Op::sum, driver().run().sum_of("gradients of a site", workspace_));
   await_gpu_collectives(steps_, workspace_);
   if (averages) workspace_.divide(payload().gradients(), static_cast<double>(all.ranks));
-  if (is_leader()) copy(driver().payload(), payload());
+  if (is_leader() && driver_needs_gradient()) copy(driver().payload(), payload());
+}
+
+bool Site::driver_needs_gradient() const {
+  return outcome_.request.shares_gradient || options_.reducer.op == Op::sum;
 }
 
 void Site::copy(const Payload& to, const Payload& from) {
@@ -222,10 +229,7 @@ void Site::share(const std::optional<Request>& request) {
   if (!is_leader())
     member_.set_status(
         {outcome_.rank, outcome_.size, outcome_.generation, member_.status().change, outcome_.is_complete});
-  const Request& open = outcome_.request;
-  if (!outcome_.has_request || open.wants_gradient ||
-      (!open.shares_gradient && options_.reducer.op == Op::average))
-    return;
+  if (!outcome_.has_request || outcome_.request.wants_gradient || !driver_needs_gradient()) return;
   if (is_leader()) copy(payload(), driver().payload());
   steps_.broadcast(payload_.span(), 0, {.name = "gradients of all sites", .stream = workspace_.stream()});
   await_gpu_collectives(steps_, workspace_);

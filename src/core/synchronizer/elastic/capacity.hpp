@@ -1,0 +1,22 @@
+#pragma once
+
+#include "base/host.hpp"
+#include "base/log.hpp"
+#include "synchronizer/driver.hpp"
+
+namespace tutti::synchronizer {
+
+/// Throws InvalidArgument if this process lacks the memory to train as a member of an elastic run, on the
+/// host or on its GPU. One process holds the method's state for the whole model, even if its site shards the
+/// model. Without this check, the kernel would kill the process after each restart, and each attempt would
+/// interrupt the other members.
+///
+/// Only the memory that every run of the method needs is required. If the host may be too small for a
+/// checkpoint, a newcomer or a later plan of `auto`, there is a warning.
+///
+/// Call it before `driver` has a stepper. The memory of `restored`, the state that the program is about to
+/// restore, counts as available.
+void require_capacity(const Driver& driver, const base::Log& log, const State& restored,
+                      const base::Memory& host = base::find_memory());
+
+}  // namespace tutti::synchronizer
