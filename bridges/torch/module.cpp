@@ -233,18 +233,19 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("drops", &tutti::SyncStatistics::drops)
       .def_readonly("plan", &tutti::SyncStatistics::plan);
   const auto describe = [](const std::string& name, std::size_t count, std::size_t rows,
-                           Synchronizer::Role role, bool compress, std::size_t fragment, at::ScalarType dtype,
-                           std::optional<at::Tensor> values) {
+                           Synchronizer::Role role, bool compress, std::size_t fragment,
+                           std::optional<at::ScalarType> dtype, std::optional<at::Tensor> values) {
     using tutti::DType;
     const DType type = dtype == at::kBFloat16 ? DType::bf16 : dtype == at::kHalf ? DType::f16 : DType::f32;
-    return ModelSynchronizer::Tensor{{.name = name,
-                                      .values = {nullptr, 0, type},
-                                      .count = count,
-                                      .rows = rows,
-                                      .role = role,
-                                      .compress = compress,
-                                      .fragment = fragment},
-                                     std::move(values)};
+    return ModelSynchronizer::Tensor{
+        {.name = name,
+         .values = dtype ? Synchronizer::Values(nullptr, 0, type) : Synchronizer::Values(),
+         .count = count,
+         .rows = rows,
+         .role = role,
+         .compress = compress,
+         .fragment = fragment},
+        std::move(values)};
   };
   pybind11::class_<ModelSynchronizer::Tensor>(module, "Tensor")
       .def(pybind11::init(describe), arg("name"), arg("count"), arg("rows"), arg("role"), arg("compress"),

@@ -91,6 +91,8 @@ std::vector<Synchronizer::Tensor> tensors_from(const tutti_tensor_t* tensors, st
                    .role = enumerator(given.role, Synchronizer::Role::statistic, "role"),
                    .compress = given.uncompressed == 0,
                    .fragment = given.fragment});
+    // The default type does not declare that callbacks keep all bits.
+    if (given.values == nullptr && given.type == TUTTI_F32) all.back().values = {};
   }
   return all;
 }

@@ -22,8 +22,8 @@ namespace {
 struct GroupFiles {
   const char* limit;
   const char* used;
-  std::array<const char*, 2>
-      caches;  ///< keys in memory.stat: cached files that the kernel frees when necessary
+  /// Keys in memory.stat: cached files that the kernel frees when necessary.
+  std::array<const char*, 2> caches;
   const char* events;
 };
 

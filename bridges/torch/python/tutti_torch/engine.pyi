@@ -161,7 +161,7 @@ class Tensor:
         role: Role,
         compress: bool,
         fragment: int,
-        dtype: torch.dtype,
+        dtype: torch.dtype | None,
         values: torch.Tensor | None,
     ) -> None: ...
 

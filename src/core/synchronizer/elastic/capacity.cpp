@@ -55,8 +55,8 @@ void require_capacity(const Driver& driver, const base::Log& log, const State& r
   const auto refuse = [&](std::string_view place, std::string_view available, std::string_view remedy) {
     base::fail<InvalidArgument>(
         "the method '{}' needs at least {} of {} memory for {} parameters, but has {}. In an elastic run, "
-        "the "
-        "first rank of a site holds this state for the whole model; {}, use 'local' with more fragments, or "
+        "the first rank of a site holds this state for the whole model; {}, use 'local' with more fragments, "
+        "or "
         "train without a membership, so that the state is sharded like the model",
         run.options.method, base::text_of_bytes(static_cast<double>(needed)), place, run.parameters.size(),
         available, remedy);
@@ -76,8 +76,7 @@ void require_capacity(const Driver& driver, const base::Log& log, const State& r
   if (peak > static_cast<double>(on_host))
     log(base::Level::warning,
         "the method '{}' may need {} of host memory later, as for a checkpoint or a newcomer, but has {}; "
-        "give "
-        "this process more memory, or use 'local' with more fragments",
+        "give this process more memory, or use 'local' with more fragments",
         run.options.method, base::text_of_bytes(peak), host.text());
 }
 

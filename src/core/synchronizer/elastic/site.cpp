@@ -61,7 +61,7 @@ std::vector<Synchronizer::Tensor> Site::tensors_for_leader() const {
   std::vector<Synchronizer::Tensor> tensors;
   for (const Tensors::Entry& entry : tensors_.entries()) {
     require_accessible(entry, options_);
-    tensors.emplace_back(entry.tensor).values = {nullptr, 0, entry.type()};
+    tensors.emplace_back(entry.tensor).values = {nullptr, 0, entry.tensor.values.type};
   }
   return tensors;
 }

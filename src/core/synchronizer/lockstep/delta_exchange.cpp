@@ -44,7 +44,7 @@ std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, s
 /// Returns the dtype of a tensor. If a tensor behind callbacks declares none, it is detected by writing a
 /// probe value to the first element, reading it back, and restoring the original.
 DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
-  if (!entry.has_callbacks() || is_half(entry.type())) return entry.type();
+  if (entry.type() == entry.tensor.values.type) return entry.type();
   constexpr float as_fp16 = 1 + 0x1p-10F;
   constexpr float probe = as_fp16 + 0x1p-20F;
   float own = 0;

@@ -84,12 +84,12 @@ def describe(
     compress: bool = True,
     fragment: int = 0,
     is_direct: bool = False,
-    dtype: torch.dtype = torch.float32,
+    dtype: torch.dtype | None = None,
 ) -> engine.Tensor:
     """Describes a tensor to the engine.
 
     With `is_direct`, its memory stays the same, so the engine may keep a pointer. The engine copies and
-    broadcasts the tensor as `dtype`, which must hold its values exactly.
+    broadcasts the tensor as `dtype`, which it must keep, or else as float32.
     """
     is_direct = is_direct and values.is_cpu and values.dtype == torch.float32 and values.is_contiguous()
     return engine.Tensor(
@@ -111,7 +111,7 @@ class _Source:
     get: Callable[[], torch.Tensor | None]  # returns None for an optimizer state that does not exist yet
     sharers: Sharers | None = None
     name: str = ""
-    dtype: torch.dtype = torch.float32  # see describe()
+    dtype: torch.dtype | None = None  # see describe()
 
 
 class Replica:
@@ -256,7 +256,7 @@ class Replica:
                 f"synchronize: the rows of {name} are not contiguous; make the parameter contiguous"
             )
         values = parameter if self.parallelism.is_site else rows
-        dtype = torch.float32 if get else parameter.dtype  # an optimizer chooses the type of its state later
+        dtype = None if get else parameter.dtype  # an optimizer chooses the type of its state later
         self.tensors.append(describe(name, values, role, compress, fragment, is_direct, dtype))
         self._sources.append(_Source(get or (lambda: parameter), sharers, name, dtype))
 
@@ -284,7 +284,7 @@ class Replica:
         """Returns a tensor by its number in the engine, or None for optimizer state not yet created."""
         source = self._sources[number]
         values = source.get()
-        if values is not None and source.dtype not in (torch.float32, values.dtype):
+        if values is not None and source.dtype not in (None, values.dtype):
             raise ValueError(
                 f"synchronize: the parameter {source.name} has changed from {source.dtype} to "
                 f"{values.dtype}; call model.to() and the like before synchronize()"
