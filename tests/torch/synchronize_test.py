@@ -564,6 +564,26 @@ def test_local_steps_send_nothing_also_with_ddp_and_gloo():
     run_ranks(2, body, environment={"TUTTI_SHM": "off"})
 
 
+def test_weights_travel_in_their_own_type_and_must_keep_it():
+    def create_wide(seed, dtype):
+        torch.manual_seed(seed)
+        return nn.Sequential(nn.Linear(8, 4096), nn.Linear(4096, 8).requires_grad_(False)).to(dtype)
+
+    def body(rank):
+        for dtype in (torch.float32, torch.float16, torch.bfloat16):
+            model = create_wide(rank, dtype)
+            optimizer = torch.optim.SGD(model[0].parameters(), 0)
+            sync = synchronize(model, optimizer, "local:period=2")
+            train(model, optimizer, [0], dtype=dtype)
+            assert all(map(torch.equal, model.parameters(), create_wide(0, dtype).parameters()))
+            size = sum(each.nbytes for each in model.parameters())
+            assert rank > 0 or size <= sync.statistics()["sent_bytes"] < 1.05 * size
+        with pytest.raises(ValueError, match=r"0\.weight has changed from torch.bfloat16 to torch.float32"):
+            train(model.float(), optimizer, [1])
+
+    run_ranks(2, body, environment={"TUTTI_SHM": "off"})
+
+
 def test_mistakes_are_explained():
     def body(rank):
         def start(method="local", model=None, **options):
