@@ -42,7 +42,8 @@ METHOD = f"local:period={PERIOD}:fragments={FRAGMENTS}:delay=1:outer-momentum=au
 # The distances by which a step moves each parameter, on the measured member and on its partners.
 OWN_SPEED = 3
 PARTNER_SPEED = 1
-TOLERANCE = 0.4  # for the rounding of int4 and bf16; one missing step of a partner makes an error of 0.5
+# One missing step of a partner makes an error of 0.5, and a lost outer momentum one of 0.005 or more.
+TOLERANCES = {"f32": 0.002, "bf16": 0.4}
 MEASURES = {"cpu": ("CPU (ns)", 1e9), "pause": ("pause (ns)", 1e9), "peak": ("peak (bytes)", 1)}
 
 
@@ -88,6 +89,7 @@ class Job(contextlib.ExitStack):
         super().__init__()
         self._store = self.enter_context(tempfile.TemporaryDirectory())
         self._options = options
+        self.tolerance = TOLERANCES[options.type]
         trained = model.adapter_shapes() if options.lora else model.shapes()
         frozen = model.shapes() if options.lora else []
         self._tensors = [len(trained), *map(math.prod, trained + frozen)]
@@ -129,7 +131,7 @@ def expected_distance(fragment, steps, killed_at=math.inf, joined_at=math.inf):
     return distance
 
 
-def check_distances(moment, reports, **history):
+def check_distances(moment, reports, tolerance, **history):
     """Returns a sentence with the result. `history` has the arguments of expected_distance()."""
     expected = [expected_distance(fragment, **history) for fragment in range(FRAGMENTS)]
     error = 0
@@ -137,10 +139,10 @@ def check_distances(moment, reports, **history):
         for fragment, distance in enumerate(expected):
             least, greatest = report["distances"][fragment]
             error = max(error, distance - least, greatest - distance)
-            if error > TOLERANCE:
+            if error > tolerance:
                 raise Failure(
-                    f"{moment}, the parameters of fragment {fragment} have moved by {least:.2f} to "
-                    f"{greatest:.2f}; expected {distance:.2f}"
+                    f"{moment}, the parameters of fragment {fragment} have moved by {least:.3f} to "
+                    f"{greatest:.3f}; expected {distance:.3f}"
                 )
     return f"{moment}, the model has moved by {fmean(expected):.2f}; the largest error is {error:.3f}"
 
@@ -154,7 +156,7 @@ def fixed_job(job):
     evaluations = on_all(members, f"use-averaged-model distances {FRAGMENTS} use-own-model")
     [checkpoint] = execute({members[0]: "save"})
     reports = {"start": start, "period": period, "evaluation": evaluations[0], "checkpoint": checkpoint}
-    return reports, check_distances("in the evaluation", evaluations, steps=17)
+    return reports, check_distances("in the evaluation", evaluations, job.tolerance, steps=17)
 
 
 def elastic_run(job):
@@ -171,7 +173,7 @@ def elastic_run(job):
     )
     ends = on_all([survivor, partner], f"finish distances {FRAGMENTS}")
     reports = {"kill": kill, "join": join, "newcomer": newcomer, "finish": ends[0]}
-    return reports, check_distances("after finish()", ends, steps=15, killed_at=9, joined_at=13)
+    return reports, check_distances("after finish()", ends, job.tolerance, steps=15, killed_at=9, joined_at=13)
 
 
 def table_of(reports):

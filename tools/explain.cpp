@@ -214,8 +214,13 @@ prediction::Cluster cluster_like(Communicator& communicator, const ExplainArgume
     cluster.options.message_bytes = transport::tcp_message_bytes;
   if (!options.order.empty()) cluster.options.order = order_from(options.order);
   if (!options.algorithm.empty()) cluster.options.algorithm = options.algorithm;
-  if (!options.latency.empty())
+  if (!options.latency.empty()) {
+    constexpr double max_message_seconds =
+        30e-6;  // of processor time; the rest of a long latency is distance
     cluster.link.latency_s = base::parse_time(options.latency, "--latency").count();
+    if (cluster.link.further_message * cluster.link.latency_s > max_message_seconds)
+      cluster.link.further_message = max_message_seconds / cluster.link.latency_s;
+  }
   if (!options.link_rate.empty())
     cluster.link.seconds_per_byte = 1 / base::parse_rate(options.link_rate, "--link-rate");
   if (!options.add_rate.empty()) {

@@ -17,16 +17,16 @@ def test_the_model_moves_the_right_distance_through_all_phases(options):
 
 
 @pytest.mark.parametrize(
-    ("right", "wrong", "moment"),
+    ("right", "wrong"),
     [
-        ("outer-momentum=auto", "outer-lr=0.98", "in the evaluation"),
-        # The replicas never exchange, but the evaluation and finish() still average them.
-        ("period=8", "period=800", "after finish()"),
+        ("outer-momentum=auto", "outer-lr=0.98"),
+        (":outer-momentum=auto", ""),
+        ("period=8", "period=800"),  # the replicas never exchange
     ],
 )
-def test_a_wrong_distance_fails(right, wrong, moment):
+def test_a_wrong_distance_fails(right, wrong):
     script = (
         f"import life; life.METHOD = life.METHOD.replace({right!r}, {wrong!r}); life.run_script(life.main)"
     )
     output = run(sys.executable, "-Bc", script, "--models", "tiny", env={"PYTHONPATH": BENCHMARKS}, status=1)
-    assert f"{moment}, the parameters of fragment" in output
+    assert "in the evaluation, the parameters of fragment" in output

@@ -37,6 +37,13 @@ def test_the_given_link_determines_the_time():
     )
 
 
+@pytest.mark.parametrize(("method", "value_bytes"), [("bsp", 4), ("local", 4), ("local+bf16", 2)])
+def test_a_long_latency_does_not_limit_the_bandwidth(method, value_bytes):
+    job = f"--predict 3 --bytes 4000000000 --link-rate 10gbit --latency 25ms --add-rate 200G --sync {method}"
+    [row] = json.loads(explain(f"{job} --format json").stdout)["rows"]
+    assert row["exchange_s"] == pytest.approx(4 / 3 * value_bytes * 8 / 10, rel=0.2)
+
+
 def test_between_sites_their_link_determines_the_time():
     job = (
         "--predict 72 --ranks-per-node 6 --bytes 16M --link-rate 100gbit --sites 3 --site-link 8mbit "

@@ -462,7 +462,6 @@ TEST_CASE("methods train on devices as on the host, and resume bit for bit") {
 
 TEST_CASE("every method learns on devices") {
   for (const methods::Method& method : methods::all_methods()) {
-    if (method.name == "registry") continue;  // needs a server
     CAPTURE(method.name);
     train::TrainOptions options = short_run();
     options.sync = method.name;

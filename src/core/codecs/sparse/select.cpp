@@ -5,6 +5,7 @@
 #include <bit>
 #include <cmath>
 
+#include "base/random.hpp"
 #include "codecs/loops/select.hpp"
 
 namespace tutti::codecs {
@@ -41,7 +42,8 @@ KthLargest kth_of_few(std::span<const float> values, std::size_t k) {
   std::vector<Key> keys(values.size());
   std::ranges::transform(values, keys.begin(), key_of);
   for (;;) {
-    const Key pivot = keys[keys.size() / 2];
+    // Any fixed position would take quadratic time for some smooth inputs.
+    const Key pivot = keys[(base::mix(keys.size()) >> 32U) * keys.size() >> 32U];
     std::uint32_t larger = 0;
     std::uint32_t equal = 0;
     for (const Key key : keys) {

@@ -39,6 +39,11 @@ class DeviceExecutor : public ModelExecutor {
 
   std::optional<void*> stream() const override { return stream_.get(); }
 
+  void wait() final {
+    api_->synchronize(stream_.get());
+    is_uploading_ = false;
+  }
+
   std::span<float> parameters() override { return {values(), model_.parameters.size()}; }
 
   std::vector<model::StateArray> optimizer_state() override {
@@ -154,11 +159,6 @@ class DeviceExecutor : public ModelExecutor {
     for (std::size_t i = 0; const model::StateArray& array : model_.optimizer->state())
       copies.emplace_back(array.values, &state_[i++]);
     return copies;
-  }
-
-  void wait() {
-    api_->synchronize(stream_.get());
-    is_uploading_ = false;
   }
 
   /// Copies totals from the GPU, and waits.

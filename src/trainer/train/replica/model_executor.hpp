@@ -95,6 +95,9 @@ class ModelExecutor : private base::NonCopyable {
   /// and all gradients and totals are on the GPU; otherwise they are in host memory.
   virtual std::optional<void*> stream() const { return {}; }
 
+  /// Waits for all work on the stream().
+  virtual void wait() {}
+
   /// The arrays that optimizer steps change.
   virtual std::span<float> parameters() { return model_.parameters; }
 

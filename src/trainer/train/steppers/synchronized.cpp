@@ -92,6 +92,9 @@ class SynchronizedStepper final : public TrainingStepper {
       const double begin = context_.now();
       if (request_->wants_gradient) {
         compute_gradient(*request_);
+        // The GPU's backward pass would otherwise count as communication. bsp must start its buckets
+        // meanwhile.
+        if (!sync_.traits().is_bulk_synchronous) context_.replica.executor().wait();
       } else {
         update(*request_, result);
         has_updated = true;
