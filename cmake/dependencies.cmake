@@ -62,11 +62,15 @@ tutti_require(nlohmann_json_FOUND "nlohmann json 3.11 or later" nlohmann-json3-d
 # xxHash is compiled from its header, so programs need no further library when they run.
 find_path(TUTTI_XXHASH_INCLUDE_DIR xxhash.h)
 mark_as_advanced(TUTTI_XXHASH_INCLUDE_DIR)
-tutti_require(TUTTI_XXHASH_INCLUDE_DIR "xxHash 0.8 or later" libxxhash-dev xxhash-devel)
-add_library(tutti::xxhash INTERFACE IMPORTED)
-target_include_directories(tutti::xxhash INTERFACE ${TUTTI_XXHASH_INCLUDE_DIR})
-find_package(ZLIB QUIET)
-tutti_require(ZLIB_FOUND zlib zlib1g-dev zlib-devel)
+if(TUTTI_XXHASH_INCLUDE_DIR)
+  set(xxhash_FOUND TRUE)
+  add_library(tutti::xxhash INTERFACE IMPORTED)
+  target_include_directories(tutti::xxhash INTERFACE ${TUTTI_XXHASH_INCLUDE_DIR})
+endif()
+tutti_download(xxhash VERSION 0.8.3 TARGET tutti::xxhash INCLUDE .
+               URL https://github.com/Cyan4973/xxHash/archive/refs/tags/v0.8.3.tar.gz
+               SHA256 aae608dfe8213dfd05d909a57718ef82f30722c392344583d3f39050c7f29a80)
+tutti_require(xxhash_FOUND "xxHash 0.8 or later" libxxhash-dev xxhash-devel)
 pkg_check_modules(hwy QUIET IMPORTED_TARGET libhwy>=1.0)
 tutti_download(hwy VERSION 1.4.0 TARGET PkgConfig::hwy INCLUDE . SOURCES hwy/abort.cc hwy/per_target.cc hwy/targets.cc
                URL https://github.com/google/highway/archive/refs/tags/1.4.0.tar.gz
@@ -98,6 +102,8 @@ if(TUTTI_PARTS STREQUAL "all")
                  URL https://github.com/CLIUtils/CLI11/archive/v2.7.2.tar.gz
                  SHA256 46eef3101da70852ec7af026e09d485ccee81813331c8c6052d39344443b83da)
   tutti_require(CLI11_FOUND "CLI11 2.1 or later" libcli11-dev cli11-devel)
+  find_package(ZLIB QUIET)
+  tutti_require(ZLIB_FOUND zlib zlib1g-dev zlib-devel)
   find_package(Iconv REQUIRED)
 endif()
 if(TUTTI_DEVELOPER)

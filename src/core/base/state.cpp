@@ -21,6 +21,7 @@ namespace tutti {
 namespace {
 
 static_assert(std::endian::native == std::endian::little);
+static_assert(XXH_VERSION_NUMBER >= 800, "before xxHash 0.8, XXH3 had other results");
 
 // base::Json keeps the order of keys, and so needs quadratic time. A header may have several for each rank.
 using Header = nlohmann::json;
@@ -77,7 +78,8 @@ std::string describe_value(const State::Value& value) {
 std::uint64_t header_length(std::string_view start, std::uint64_t file_bytes, const std::string& origin) {
   const std::string_view found = start.substr(std::min(start.size(), length_bytes), header_start.size());
   base::require(header_start.starts_with(found),
-                "{} is damaged, or was not written by tutti: its header has no '{}'", origin, checksum_key);
+                "{} is damaged, or was not written by this version of tutti: its header has no '{}'", origin,
+                checksum_key);
   base::require(start.size() >= checksum_end, "{} is cut short: it has only {} bytes", origin, file_bytes);
   std::uint64_t length = 0;
   std::memcpy(&length, start.data(), length_bytes);

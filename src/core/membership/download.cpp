@@ -132,8 +132,9 @@ void Uploads::serve(net::Poller& poller) {
   std::erase_if(sessions_, [](const Session& session) { return session.is_over; });
   if (!shared_.empty() && shared_.front().use_count() == 1) shared_.clear();  // all readers have the snapshot
   if (!sessions_.empty() || !unassigned_.empty()) poller.wake_at(now + Seconds(1));
-  has_new_reader_ =
-      std::ranges::any_of(sessions_, [](const Session& session) { return session.max_backlog == 0; });
+  has_new_reader_ = snapshot_.expired() && std::ranges::any_of(sessions_, [](const Session& session) {
+                      return session.max_backlog == 0;
+                    });
   has_readers_ = !sessions_.empty();
   seconds_per_byte_ =
       sessions_.empty()
@@ -161,6 +162,7 @@ void Uploads::share() {
 void Uploads::begin(std::string snapshot, std::uint64_t max_backlog) {
   const std::scoped_lock lock(mutex_);
   shared_ = {std::make_shared<const std::string>(std::move(snapshot))};
+  snapshot_ = shared_.front();
   shared_record_bytes_ = 0;
   max_backlog_ = max_backlog;
   share();
@@ -218,7 +220,7 @@ void Download::advance(Seconds limit) {
       if (is_source_busy && ++idle_connections_ == patiences_before_report)
         report_(
             "waiting to join the run: the rank that provides the model is busy, perhaps with a long step, an "
-            "evaluation or a checkpoint");
+            "evaluation, a checkpoint or another newcomer");
       has_failed_ = has_failed_ || ++stalls_ - idle_connections_ >= max_stalls;
       last_progress_ = poller.now();
       dial_.reset();

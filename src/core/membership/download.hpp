@@ -25,7 +25,8 @@
 /// everything that the source had at the time of the request.
 ///
 /// While a reader is receiving a snapshot, later readers share it and the records since, so they cost the
-/// source no memory and no pause. That ends when those records are as large as the snapshot.
+/// source no memory and no pause. Once those records are as large as the snapshot, later readers wait until
+/// nobody needs it any more. So there is never a second snapshot.
 namespace tutti::membership {
 
 /// The source's side. The thread of Presence calls accept() and serve(), and the training thread the rest.
@@ -96,7 +97,8 @@ class Uploads : private base::NonCopyable {
   std::list<std::pair<std::unique_ptr<net::Stream>, Seconds>>
       unassigned_;  ///< with the time of their arrival
   std::list<Session> sessions_;
-  std::vector<Piece> shared_;  ///< the last snapshot and the records since, or nothing
+  std::weak_ptr<const std::string> snapshot_;  ///< of the last begin()
+  std::vector<Piece> shared_;                  ///< the last snapshot and the records since, or nothing
   std::uint64_t shared_record_bytes_ = 0;
   std::uint64_t max_backlog_ = 0;  ///< of the last begin()
   double max_seconds_per_byte_ = std::numeric_limits<double>::infinity();

@@ -123,7 +123,8 @@ TEST_CASE("every truncation and every flipped bit of a state is detected") {
     CHECK_THROWS_AS(State::decode(flipped), InvalidArgument);
   }
   CHECK_THROWS_AS(State::decode(bytes + '\0'), InvalidArgument);
-  CHECK_THROWS_WITH(State::decode("hello, world, hello"), ContainsSubstring("was not written by tutti"));
+  CHECK_THROWS_WITH(State::decode("hello, world, hello"),
+                    ContainsSubstring("was not written by this version of tutti"));
   const Folder folder;
   for (const std::string& path :
        {folder.path("missing"), folder.path(), folder.write("short", bytes.substr(0, 60)),

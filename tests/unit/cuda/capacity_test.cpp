@@ -79,7 +79,7 @@ TEST_CASE("a site is refused without the GPU memory for its arrays, and never wi
                                        {"bsp+int4", 8},
                                        {"local:period=2", 8},
                                        {"diloco:period=2", 12},
-                                       {"local:period=4:fragments=4:delay=1:outer-momentum=auto+int4", 8}}));
+                                       {"local:period=4:fragments=4:delay=1:outer-momentum=auto+int4", 9}}));
   INFO("method " << method);
   // Each rank of a site has a gradient besides the method's state.
   std::array lacking{LimitedRank{gradient_bytes + bytes_per_parameter * parameters - 1}, LimitedRank{}};
@@ -114,26 +114,23 @@ TEST_CASE("the refusal says how much GPU memory is needed and available") {
                                                       ContainsSubstring("offload=True"));
 }
 
-TEST_CASE("a member needs host memory for its smallest plan, and a restored state counts as available") {
+TEST_CASE("a member needs host memory for its smallest plan with local steps") {
   std::vector<float> weights(parameters);
-  const auto error_with = [&](const std::string& method, std::size_t bytes_per_parameter,
-                              const State& state) {
+  const auto error_with = [&](const std::string& method, std::size_t bytes_per_parameter) {
     const auto check = [&](Communicator& own) {
       const synchronizer::Driver driver(own, {{.name = "w", .values = weights}}, {.method = method}, true);
-      require_capacity(driver, base::Log(base::Level::error, ""), state,
+      require_capacity(driver, base::Log(base::Level::error, ""),
                        {.limit = 1 << 30, .available = bytes_per_parameter * parameters, .group = "/job"});
     };
     return local_errors(1, {}, check).front();
   };
-  CHECK(error_with("auto", 4, {}).empty());
-  CHECK_FALSE(error_with("auto", 3, {}).empty());
+  // The global model, the outer momentum, and two buffers of a sixteenth.
+  CHECK(error_with("auto", 7).empty());
+  CHECK_FALSE(error_with("auto", 6).empty());
   // The global model and the sum of the replicas.
-  CHECK(error_with("local", 8, {}).empty());
-  CHECK_THAT(error_with("local", 4, {}), ContainsSubstring("128.0 KiB of host memory") &&
-                                             ContainsSubstring("control group /job, 64.0 KiB available"));
-  State saved;
-  saved.set_array("global model", std::vector<float>(parameters));
-  CHECK(error_with("local", 4, saved).empty());
+  CHECK(error_with("local", 8).empty());
+  CHECK_THAT(error_with("local", 4), ContainsSubstring("128.0 KiB of host memory") &&
+                                         ContainsSubstring("64.0 KiB available in the control group /job"));
 }
 
 }  // namespace tutti::capacity_test

@@ -588,6 +588,11 @@ TEST_CASE("later readers share a snapshot while it is being sent and its records
   if (event == "change without a record") uploads.stop_sharing();
   if (event == "end of the download") complete(first);
   membership::Download second = download_into(received[1]);
+  if (event == "long record" || event == "change without a record") {
+    for (int turn = 0; turn < 5; ++turn) second.advance(Seconds(0.01));
+    CHECK_FALSE(uploads.has_new_reader());  // it would get a second snapshot
+    complete(first);
+  }
   while (received[1].empty() && !uploads.has_new_reader()) second.advance(Seconds(0.01));
   if (uploads.has_new_reader()) uploads.begin("second snapshot", 1 << 20);
   uploads.append(all[2]);

@@ -63,7 +63,7 @@ EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replic
   const double last_sum = codec != nullptr && replicas > 2 ? fp32_bytes / fragments : 0;
   const double download = snapshot + messages + last_sum;
   const double held = arrays + residual;
-  return {held + messages, held + std::max({evaluation, checkpoint, download}), snapshot, held};
+  return {held + messages, held + std::max({evaluation, checkpoint, download}), snapshot, held + last_sum};
 }
 
 }  // namespace

@@ -11,12 +11,16 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Returns the bytes for each parameter that training needs with any number of members and any plan.
+/// Returns the bytes for each parameter that training needs with any number of members. `auto` may leave bsp
+/// at any step, so it needs those of its smallest plan with local steps.
 double least_memory(std::span<const methods::Phase> phases, const Codec* codec) {
   if (std::ranges::any_of(phases, methods::has<methods::PlanningPolicy>))
-    return least_memory(methods::make_phases("bsp", 0, 1, 0, 0), nullptr);
-  constexpr Rank many = 1024;  // members, whose shares of the owners' residuals are negligible
-  return methods::memory_per_parameter(phases, codec, many).least;
+    return least_memory(methods::make_phases("local:period=16:fragments=16:outer-momentum=auto", 0, 1, 0, 0),
+                        nullptr);
+  // Two members keep no last sum, and many have negligible shares of the owners' residuals.
+  constexpr Rank many = 1024;
+  return std::min(methods::memory_per_parameter(phases, codec, 2).least,
+                  methods::memory_per_parameter(phases, codec, many).least);
 }
 
 /// Returns how many of the `wanted` bytes can be allocated, to within 1 %. The free memory that CUDA reports
@@ -36,48 +40,43 @@ std::size_t allocatable_bytes(Workspace& gpu, std::size_t wanted) {
   return found;
 }
 
-std::size_t bytes_of_arrays(const State& state) {
-  std::size_t bytes = 0;
-  for (const auto& [name, value] : state.entries()) {
-    if (const auto* const array = std::get_if<State::Array>(&value)) bytes += array->bytes().size();
-  }
-  return bytes;
-}
-
 }  // namespace
 
-void require_capacity(const Driver& driver, const base::Log& log, const State& restored,
-                      const base::Memory& host) {
+void require_capacity(const Driver& driver, const base::Log& log, const base::Memory& host) {
   const Run& run = driver.run();
   const std::unique_ptr<Codec> codec = run.codec.empty() ? nullptr : codecs::make_codec(run.codec);
-  const auto parameters = static_cast<double>(run.parameters.size());
-  const auto needed = static_cast<std::size_t>(parameters * least_memory(driver.phases(), codec.get()));
-  const auto refuse = [&](std::string_view place, std::string_view available, std::string_view remedy) {
-    base::fail<InvalidArgument>(
-        "the method '{}' needs at least {} of {} memory for {} parameters, but has {}. In an elastic run, "
-        "the first rank of a site holds this state for the whole model; {}, use 'local' with more fragments, "
-        "or "
-        "train without a membership, so that the state is sharded like the model",
-        run.options.method, base::text_of_bytes(static_cast<double>(needed)), place, run.parameters.size(),
-        available, remedy);
+  // Describes a lack of memory, or returns an empty string.
+  const auto lack_of = [&](double bytes_per_parameter, bool on_gpu) -> std::string {
+    const auto wanted =
+        static_cast<std::size_t>(bytes_per_parameter * static_cast<double>(run.parameters.size()));
+    const std::uint64_t found = on_gpu ? allocatable_bytes(run.workspace(), wanted) : host.available;
+    if (found >= wanted) return {};
+    return fmt::format(
+        "{} of {} memory for {} parameters, but has {} available{}; {}",
+        base::text_of_bytes(static_cast<double>(wanted)), on_gpu ? "GPU" : "host", run.parameters.size(),
+        base::text_of_bytes(static_cast<double>(found)),
+        on_gpu || host.group.empty() ? "" : " in the control group " + host.group,
+        on_gpu ? "keep the state in host memory (offload=True in PyTorch, or no ReducerOptions::stream)"
+               : "give this process more memory");
   };
+  const std::string method = run.options.method + (codec ? "+" + run.codec : "");
   const bool is_on_gpu = run.workspace().stream().has_value();
-  const std::uint64_t on_host = host.available + bytes_of_arrays(restored);
-  if (is_on_gpu) {
-    if (const std::size_t found = allocatable_bytes(run.workspace(), needed); found < needed)
-      refuse("GPU", base::text_of_bytes(static_cast<double>(found)) + " available",
-             "keep the state in host memory (offload=True in PyTorch, or no ReducerOptions::stream)");
-  } else if (on_host < needed) {
-    refuse("host", host.text(), "give that rank more memory");
-  }
+  const std::string lack = lack_of(least_memory(driver.phases(), codec.get()), is_on_gpu);
+  base::require(lack.empty(),
+                "the method '{}' needs at least {}, or shard the model and train without a membership. In an "
+                "elastic run, one rank of each member holds the state of the whole model; `tutti explain "
+                "--sync` compares methods",
+                method, lack);
 
-  const methods::EngineMemory most = methods::memory_per_parameter(driver.phases(), codec.get(), 2);
-  const double peak = parameters * (most.snapshot + (is_on_gpu ? 0 : most.training));
-  if (peak > static_cast<double>(on_host))
-    log(base::Level::warning,
-        "the method '{}' may need {} of host memory later, as for a checkpoint or a newcomer, but has {}; "
-        "give this process more memory, or use 'local' with more fragments",
-        run.options.method, base::text_of_bytes(peak), host.text());
+  const methods::EngineMemory of_two = methods::memory_per_parameter(driver.phases(), codec.get(), 2);
+  const double training =
+      std::max(of_two.training, methods::memory_per_parameter(driver.phases(), codec.get(), 3).least);
+  for (const std::string& risk : {is_on_gpu ? lack_of(training, true) : "",
+                                  lack_of(of_two.snapshot + (is_on_gpu ? 0 : training), false)}) {
+    if (!risk.empty())
+      log(base::Level::warning,
+          "in an exchange, for a checkpoint or for a newcomer, the method '{}' may need {}", method, risk);
+  }
 }
 
 }  // namespace tutti::synchronizer

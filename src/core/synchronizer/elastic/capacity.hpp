@@ -11,12 +11,11 @@ namespace tutti::synchronizer {
 /// model. Without this check, the kernel would kill the process after each restart, and each attempt would
 /// interrupt the other members.
 ///
-/// Only the memory that every run of the method needs is required. If the host may be too small for a
-/// checkpoint, a newcomer or a later plan of `auto`, there is a warning.
+/// Only the memory that every run of the method needs is required. If host or GPU may be too small for an
+/// exchange, a checkpoint, a newcomer or a later plan of `auto`, there is a warning.
 ///
-/// Call it before `driver` has a stepper. The memory of `restored`, the state that the program is about to
-/// restore, counts as available.
-void require_capacity(const Driver& driver, const base::Log& log, const State& restored,
+/// Call it before `driver` has a stepper.
+void require_capacity(const Driver& driver, const base::Log& log,
                       const base::Memory& host = base::find_memory());
 
 }  // namespace tutti::synchronizer

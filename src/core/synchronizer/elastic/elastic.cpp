@@ -106,8 +106,8 @@ Elastic& Elastic::usable(std::string_view call) {
   return *this;
 }
 
-void Elastic::check_capacity(const State& restored) {
-  if (!has_capacity_) require_capacity(*driver_, member_.log(), restored);
+void Elastic::check_capacity() {
+  if (!has_capacity_) require_capacity(*driver_, member_.log());
   has_capacity_ = true;
 }
 
@@ -199,7 +199,7 @@ void Elastic::restore(const State& state) {
       !generation_,
       "restore() after this process has joined the run; with a membership, restore a state before the "
       "first step");
-  check_capacity(state);
+  check_capacity();
   driver_->restore(state);
   member_.resume_run(driver_->run().elastic->id);
 }

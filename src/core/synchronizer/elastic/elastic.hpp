@@ -61,7 +61,7 @@ class Elastic : private base::NonCopyable {
 
   /// Calls require_capacity() unless that has succeeded before, as next() and restore() do. The constructor
   /// cannot make the check, since it also runs on the ranks of a site that never join.
-  void check_capacity(const State& restored = {});
+  void check_capacity();
 
   /// Throws unless a call may communicate. After a failure of the generation it may, since next() replaces
   /// it.

@@ -295,14 +295,6 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
       if (has_caught_up && missed) missed->commit();
       next.add(method_prefix, has_caught_up && !missed ? arrival.downloaded : own_global_model);
     }
-    if (const State arrays = next.part(method_prefix); !with_replica)
-      run.parameters.write(0, arrays.array<float>(methods::global_model_name),
-                           home_of(arrays, methods::global_model_name, run.gpu.get()));
-    if (run.uploads() != nullptr) run.uploads()->stop_sharing();  // no record leads to this global model
-    for (const TensorValues& chunk : received.tensors) chunk.write();
-    const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
-    if (run.options.unpack_state)
-      run.options.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
     own = std::move(next);
   } else {
     for (const auto& [name, value] : own_counters.entries()) own.erase(std::string(method_prefix) + name);
@@ -314,6 +306,17 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   State absences;
   save_absences(absences, transfer.attendance[static_cast<std::size_t>(world.rank())].absences);
   own.add(method_prefix, absences);
+  // The callbacks of the program come last, so that `own` is complete if one throws.
+  if (receives) {
+    if (const State arrays = own.part(method_prefix); !with_replica)
+      run.parameters.write(0, arrays.array<float>(methods::global_model_name),
+                           home_of(arrays, methods::global_model_name, run.gpu.get()));
+    if (run.uploads() != nullptr) run.uploads()->stop_sharing();  // no record leads to this global model
+    for (const TensorValues& chunk : received.tensors) chunk.write();
+    const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
+    if (run.options.unpack_state)
+      run.options.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
+  }
   return transfer;
 }
 

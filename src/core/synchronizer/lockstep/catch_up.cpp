@@ -100,14 +100,26 @@ base::Range range_in(const State& record, std::size_t parameters) {
   return {first, first + count};
 }
 
-/// Applies the record of a sum to a global model, from its element `first` on.
-void apply_record(const State& record, methods::GlobalModel& global_model, std::size_t first) {
+/// Returns the sum in a decoded record. Without a codec, that is the record's own memory.
+Array<float> sum_in(const State& record) {
+  const std::size_t count = record.integer("count");
+  if (record.contains("sum")) {
+    array_of_size<float>(record, "sum", count);
+    return take<float>(lend_all(record), "sum", workspace::host(), nullptr);
+  }
   Array<float> sum;
-  const std::span<float> values = sum.assign_zeros(record.integer("count"));
+  sum.assign_zeros(count);
   if (record.contains("codec"))
     decode_pieces(*codecs::make_codec(record.text("codec")), record.array<std::uint64_t>("pieces"),
-                  std::as_bytes(record.array<std::uint8_t>("encoded")), values);
-  apply_correction(record.array<std::uint32_t>("correction"), values);
+                  std::as_bytes(record.array<std::uint8_t>("encoded")), sum.span());
+  apply_correction(record.array<std::uint32_t>("correction"), sum.span());
+  return sum;
+}
+
+/// Applies the record of a sum to a global model, from its element `first` on. It consumes the record.
+void apply_record(const State& record, methods::GlobalModel& global_model, std::size_t first) {
+  const Array<float> sum = sum_in(record);
+  const std::span<float> values = sum.span();
   workspace::host().divide(values, record.real("divisor"));
   Workspace& where = global_model.workspace();
   const Array<float> mean(where, take_memory(lent(sum), where, nullptr), values.size());
@@ -161,7 +173,9 @@ void upload_deltas(Run& run, const methods::GlobalModel& global_model, const Fra
   }
   Workspace& where = global_model.workspace();
   merged.set("sum", lent_view(sum, where));
-  if (is_followed(run, global_model)) run.uploads()->append(record_of_sum(merged, run.gpu.get()));
+  if (is_followed(run, global_model))
+    run.uploads()->append(run.codec.empty() ? encode_lent(merged, run.gpu.get())
+                                            : record_of_sum(merged, run.gpu.get()));
   if (!is_kept) return;
   // A record costs as much as the exchange, and is rarely needed. So only the sum is kept, where it is.
   Array<float>& kept = run.elastic->last_sum;
