@@ -48,6 +48,16 @@ def test_between_sites_their_link_determines_the_time():
     assert step["step_ms"] * 1e3 == pytest.approx(minimum_us / 4, rel=0.1)
 
 
+def test_only_the_host_is_charged_for_a_codec_with_kernels():
+    def row(words):
+        job = "--predict 3 --bytes 4G --link-rate 100mbit --latency 25ms --compute 1s --format json"
+        return json.loads(explain(f"{job} {words}").stdout)["rows"][0]
+
+    on_gpu, on_host = (row(f"--codec blocktopk --device {device}") for device in ("cuda", "cpu"))
+    assert on_gpu["step_ms"] < on_host["step_ms"]
+    assert re.match(r"local:period=32:.*\+blocktopk", row("--sync auto --device cuda")["plan"])
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [
