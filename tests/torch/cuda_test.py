@@ -74,9 +74,7 @@ def test_training_has_the_bits_of_the_cpu(ranks, checks):
 def test_only_encoded_bytes_cross_pcie_and_a_state_resumes_anywhere():
     result = launch(2, "cuda_program.py", "pair")
     print(output_of(result))
-    assert (
-        result.stderr.count("through host memory, which is slow: the codec 'redsync' has no kernels") == 1
-    )
+    assert result.stderr.count("through host memory, which is slow: the codec 'redsync' has no kernels") == 1
 
 
 def test_the_state_is_offloaded_on_request_and_where_it_would_undo_sharding():
