@@ -185,8 +185,7 @@ TEST_CASE("members on GPUs continue after a kill as those on the CPU do") {
   for (const Observer& member : members) {
     if (member.has_died) continue;
     CHECK(member.bytes_in(2) <= 1.2);
-    // The period of the kill also has a failed exchange, which got no further than the slices for the owners.
-    const double failed_exchange = 1.13 * (count - 1) / count;
-    CHECK(member.bytes_in(1) - member.bytes_in(2) - failed_exchange <= 0.1);
+    // The failed exchange moves nothing, since a GPU starts only when all ranks have made the call.
+    CHECK(member.bytes_in(1) - member.bytes_in(2) <= 0.1);
   }
 }
