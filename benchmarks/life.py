@@ -28,9 +28,9 @@ import select
 import subprocess
 import tempfile
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 
-from measuring.command_line import BUILD, Failure, Parser, Stopped, list_of, run_script
+from measuring.command_line import BUILD, Failure, Parser, Stopped, list_of, positive, run_script
 from measuring.gpt2 import MODELS
 from measuring.progress import Progress
 from measuring.results import markdown_table
@@ -177,12 +177,15 @@ def elastic_run(job):
 
 
 def table_of(reports):
-    """`reports` are by model and phase."""
+    """`reports` are by model, phase and turn."""
     first = next(iter(reports))
 
+    def per_parameter(name, phase, measure):
+        return median(turn[measure] for turn in reports[name][phase]) / MODELS[name].parameters()
+
     def cell(name, phase, measure):
-        value = reports[name][phase][measure] / MODELS[name].parameters()
-        reference = reports[first][phase][measure] / MODELS[first].parameters()
+        value = per_parameter(name, phase, measure)
+        reference = per_parameter(first, phase, measure)
         _, scale = MEASURES[measure]
         return f"{value * scale:.1f}" + ("" if name == first else f" ({value / reference:.2f}×)")
 
@@ -196,6 +199,7 @@ def table_of(reports):
 def parse_options():
     parser = Parser(__doc__)
     parser.add_argument("--models", type=list_of(str), default="gpt2", help=f"some of: {' '.join(MODELS)}")
+    parser.add_argument("--turns", type=positive, default=1, help="the table has the medians")
     parser.add_argument("--type", choices=["f32", "bf16"], default="f32", help="of the weights")
     parser.add_argument(
         "--lora", action="store_true", help="train only adapters; the costs are for each frozen parameter"
@@ -212,7 +216,7 @@ def main():
     if not PROGRAM.exists():
         raise Failure(f"{PROGRAM} does not exist; run scripts/build, or set TUTTI_BUILD")
     reports = {name: {} for name in options.models}
-    tasks = [(name, life) for name in options.models for life in (fixed_job, elastic_run)]
+    tasks = [(name, life) for name in options.models for life in (fixed_job, elastic_run)] * options.turns
     with Progress() as progress:
         progress.add([name for name, _ in tasks])
         for name, life in tasks:
@@ -221,7 +225,8 @@ def main():
                     phases, verdict = life(job)
             except KeyboardInterrupt:
                 raise Stopped() from None
-            reports[name] |= phases
+            for phase, report in phases.items():
+                reports[name].setdefault(phase, []).append(report)
             progress.print(f"{name} ({MODELS[name].parameters():,} parameters): {verdict}")
     print(f"\n{table_of(reports)}")
 
