@@ -336,11 +336,12 @@ def test_build_with_the_pinned_releases(tmp_path, monkeypatch):
         f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON"
         for name in ("Catch2", "CLI11", "Eigen3", "fmt", "nlohmann_json")
     ]
+    hidden.append("-DTUTTI_XXHASH_INCLUDE_DIR=OFF")
     options = [*hidden, f"-DFETCHCONTENT_BASE_DIR={CACHE}/downloads", "-DTUTTI_MPI=OFF"]
     build_alone(tmp_path, *options)
     assert not re.search(r"libfmt|libhwy", run("ldd", tmp_path / "tutti", tmp_path / "libtutti.so"))
     assert train(tmp_path, "32") == train(BUILD, "32")
-    assert configure(ROOT, tmp_path, "-DTUTTI_DEVELOPER=ON").count("tutti   uses") == 6
+    assert configure(ROOT, tmp_path, "-DTUTTI_DEVELOPER=ON").count("tutti   uses") == 7
     run("cmake", "--build", tmp_path, "--target", "test_base", timeout=3000)
     run("ctest", "--test-dir", tmp_path, "--no-tests=error", "-R", "^test_base$")
 

@@ -132,9 +132,12 @@ void Uploads::serve(net::Poller& poller) {
   std::erase_if(sessions_, [](const Session& session) { return session.is_over; });
   if (!shared_.empty() && shared_.front().use_count() == 1) shared_.clear();  // all readers have the snapshot
   if (!sessions_.empty() || !unassigned_.empty()) poller.wake_at(now + Seconds(1));
-  has_new_reader_ = snapshot_.expired() && std::ranges::any_of(sessions_, [](const Session& session) {
-                      return session.max_backlog == 0;
-                    });
+  const bool is_sending_snapshot = std::ranges::any_of(sessions_, [&](const Session& session) {
+    return session.first < session.snapshot_bytes && now < session.last_heard + lifetime_;
+  });
+  has_new_reader_ = !is_sending_snapshot && std::ranges::any_of(sessions_, [](const Session& session) {
+    return session.max_backlog == 0;
+  });
   has_readers_ = !sessions_.empty();
   seconds_per_byte_ =
       sessions_.empty()
@@ -153,7 +156,7 @@ void Uploads::share() {
     if (shared_.empty() || session.max_backlog > 0) continue;
     session.add(shared_.front());
     session.snapshot_bytes = session.end;
-    session.began = base::SteadyClock().now();
+    session.began = session.last_heard = base::SteadyClock().now();
     for (const Piece& record : std::span(shared_).subspan(1)) session.add(record);
     session.max_backlog = session.end + max_backlog_;
   }
@@ -162,7 +165,6 @@ void Uploads::share() {
 void Uploads::begin(std::string snapshot, std::uint64_t max_backlog) {
   const std::scoped_lock lock(mutex_);
   shared_ = {std::make_shared<const std::string>(std::move(snapshot))};
-  snapshot_ = shared_.front();
   shared_record_bytes_ = 0;
   max_backlog_ = max_backlog;
   share();

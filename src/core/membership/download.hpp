@@ -26,7 +26,7 @@
 ///
 /// While a reader is receiving a snapshot, later readers share it and the records since, so they cost the
 /// source no memory and no pause. Once those records are as large as the snapshot, later readers wait until
-/// nobody needs it any more. So there is never a second snapshot.
+/// nobody needs it any more. So there is a second snapshot only beside a reader that has frozen.
 namespace tutti::membership {
 
 /// The source's side. The thread of Presence calls accept() and serve(), and the training thread the rest.
@@ -97,8 +97,7 @@ class Uploads : private base::NonCopyable {
   std::list<std::pair<std::unique_ptr<net::Stream>, Seconds>>
       unassigned_;  ///< with the time of their arrival
   std::list<Session> sessions_;
-  std::weak_ptr<const std::string> snapshot_;  ///< of the last begin()
-  std::vector<Piece> shared_;                  ///< the last snapshot and the records since, or nothing
+  std::vector<Piece> shared_;  ///< the last snapshot and the records since, or nothing
   std::uint64_t shared_record_bytes_ = 0;
   std::uint64_t max_backlog_ = 0;  ///< of the last begin()
   double max_seconds_per_byte_ = std::numeric_limits<double>::infinity();

@@ -563,10 +563,11 @@ TEST_CASE("a download goes on where a broken connection has left it") {
 }
 
 TEST_CASE("later readers share a snapshot while it is being sent and its records are few") {
-  const std::string event = GENERATE("none", "long record", "change without a record", "end of the download");
+  const std::string event =
+      GENERATE("none", "long record", "change without a record", "end of the download", "frozen reader");
   CAPTURE(event);
   const base::Log log(base::Level::error, "");
-  membership::Presence source("", {}, log);
+  membership::Presence source("", {.host_timeout = Seconds(event == "frozen reader" ? 2 : 60)}, log);
   membership::Uploads& uploads = source.uploads();
   std::array<std::vector<std::string>, 2> received;
   const auto download_into = [&](std::vector<std::string>& messages) {
@@ -585,7 +586,7 @@ TEST_CASE("later readers share a snapshot while it is being sent and its records
                                      "b"};
   uploads.begin(all[0], 1 << 20);
   uploads.append(all[1]);
-  if (event == "change without a record") uploads.stop_sharing();
+  if (event == "change without a record" || event == "frozen reader") uploads.stop_sharing();
   if (event == "end of the download") complete(first);
   membership::Download second = download_into(received[1]);
   if (event == "long record" || event == "change without a record") {

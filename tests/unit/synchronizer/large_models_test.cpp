@@ -268,6 +268,31 @@ TEST_CASE("survivors of one generation read no array, while others are compared"
   });
 }
 
+TEST_CASE("a rank whose program cannot take the state receives it again") {
+  run_local(2, {}, [&](Communicator& world) {
+    Floats model(100);
+    int attempts = 0;
+    const SyncOptions options{.method = "local:period=2",
+                              .pack_state = [](bool) { return ""; },
+                              .unpack_state =
+                                  [&](std::string_view) {
+                                    if (++attempts == 1) throw std::bad_alloc();
+                                  }};
+    Communicator alone = world.split(world.rank());
+    Driver before(alone, {{.name = "w", .values = model}}, options, true);
+    while (before.next(world.rank() == 0 ? 4 : 2, true)) continue;
+    State own = before.save_portable();
+    const Driver after(world, {{.name = "w", .values = model}}, options, true);
+    try {
+      transfer_state(after.run(), own, {});
+    } catch (const std::bad_alloc&) {
+      expect(own.integer("step") == 0, "a checkpoint would claim a state that the program lacks");
+    }
+    transfer_state(after.run(), own, {});
+    expect(attempts == 2 * world.rank() && own.integer("step") == 4, "{} attempts", attempts);
+  });
+}
+
 TEST_CASE("auto holds no more than its plan, and changes that in place") {
   constexpr std::size_t size = 20'000;
   constexpr const char* plan = "local:period=2:outer-momentum=auto+int4";

@@ -64,8 +64,8 @@ void require_capacity(const Driver& driver, const base::Log& log, const base::Me
   const std::string lack = lack_of(least_memory(driver.phases(), codec.get()), is_on_gpu);
   base::require(lack.empty(),
                 "the method '{}' needs at least {}, or shard the model and train without a membership. In an "
-                "elastic run, one rank of each member holds the state of the whole model; `tutti explain "
-                "--sync` compares methods",
+                "elastic run, one rank of each member holds the state of the whole model. bsp needs least; "
+                "`tutti explain --sync` compares methods",
                 method, lack);
 
   const methods::EngineMemory of_two = methods::memory_per_parameter(driver.phases(), codec.get(), 2);

@@ -11,8 +11,9 @@ namespace tutti::synchronizer {
 /// model. Without this check, the kernel would kill the process after each restart, and each attempt would
 /// interrupt the other members.
 ///
-/// Only the memory that every run of the method needs is required. If host or GPU may be too small for an
-/// exchange, a checkpoint, a newcomer or a later plan of `auto`, there is a warning.
+/// Only the memory that every run of the method needs is required; for `auto`, with local steps. If host or
+/// GPU may be too small for an exchange, a checkpoint, a newcomer or a later plan of `auto`, there is a
+/// warning.
 ///
 /// Call it before `driver` has a stepper.
 void require_capacity(const Driver& driver, const base::Log& log,

@@ -306,17 +306,20 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   State absences;
   save_absences(absences, transfer.attendance[static_cast<std::size_t>(world.rank())].absences);
   own.add(method_prefix, absences);
-  // The callbacks of the program come last, so that `own` is complete if one throws.
-  if (receives) {
-    if (const State arrays = own.part(method_prefix); !with_replica)
-      run.parameters.write(0, arrays.array<float>(methods::global_model_name),
-                           home_of(arrays, methods::global_model_name, run.gpu.get()));
-    if (run.uploads() != nullptr) run.uploads()->stop_sharing();  // no record leads to this global model
-    for (const TensorValues& chunk : received.tensors) chunk.write();
-    const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
-    if (run.options.unpack_state)
-      run.options.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
-  }
+  if (!receives) return transfer;
+
+  if (run.uploads() != nullptr) run.uploads()->stop_sharing();  // no record leads to this global model
+  // If a callback of the program throws, the tensors fit no state, and this rank is a newcomer again.
+  State complete = std::exchange(own, {});
+  for (const char* const name : {"step", "updates", "ranks_differ"}) own.set_integer(name, 0);
+  if (const State arrays = complete.part(method_prefix); !with_replica)
+    run.parameters.write(0, arrays.array<float>(methods::global_model_name),
+                         home_of(arrays, methods::global_model_name, run.gpu.get()));
+  for (const TensorValues& chunk : received.tensors) chunk.write();
+  const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
+  if (run.options.unpack_state)
+    run.options.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
+  own = std::move(complete);
   return transfer;
 }
 
