@@ -27,6 +27,7 @@ import os
 import select
 import subprocess
 import tempfile
+import time
 from pathlib import Path
 from statistics import fmean, median
 
@@ -173,7 +174,9 @@ def elastic_run(job):
     )
     ends = on_all([survivor, partner], f"finish distances {FRAGMENTS}")
     reports = {"kill": kill, "join": join, "newcomer": newcomer, "finish": ends[0]}
-    return reports, check_distances("after finish()", ends, job.tolerance, steps=15, killed_at=9, joined_at=13)
+    return reports, check_distances(
+        "after finish()", ends, job.tolerance, steps=15, killed_at=9, joined_at=13
+    )
 
 
 def table_of(reports):
@@ -200,6 +203,13 @@ def parse_options():
     parser = Parser(__doc__)
     parser.add_argument("--models", type=list_of(str), default="gpt2", help=f"some of: {' '.join(MODELS)}")
     parser.add_argument("--turns", type=positive, default=1, help="the table has the medians")
+    parser.add_argument(
+        "--rest",
+        type=float,
+        default=0,
+        help="seconds to wait before each job. A hypervisor may take free memory back, which makes its next "
+        "use slow; without a rest, only a small model finds enough that the last job has left",
+    )
     parser.add_argument("--type", choices=["f32", "bf16"], default="f32", help="of the weights")
     parser.add_argument(
         "--lora", action="store_true", help="train only adapters; the costs are for each frozen parameter"
@@ -222,6 +232,7 @@ def main():
         for name, life in tasks:
             try:
                 with progress.task(name, name), Job(MODELS[name], options) as job:
+                    time.sleep(options.rest)
                     phases, verdict = life(job)
             except KeyboardInterrupt:
                 raise Stopped() from None
