@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from jobs import ranks_in
-from programs import NO_GRACE_PERIOD, TUTTI, Background, mpirun, wait_for_no_process
+from programs import NO_GRACE_PERIOD, TUTTI, Background, mpirun, processes_in, wait_for_no_process
 from waiting import wait_until
 
 pytestmark = pytest.mark.mpi
@@ -46,6 +46,13 @@ def test_a_job_leaves_nothing_behind(folder, seed):
         if ranks := list(ranks_in(folder).values()):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(chance.choice(ranks), signal.SIGKILL)
-        job.wait(20)
+        try:
+            job.wait(20)
+        except subprocess.TimeoutExpired:
+            # After a kill during MPI_Init, mpirun of Open MPI 4.1 can deadlock in PMIx_server_finalize(),
+            # when all ranks have exited. It does so with any MPI program.
+            assert list(processes_in(".")) == [job.pid]
+            job.kill()
+            job.wait()
     wait_for_no_process()
     assert not files() - before
