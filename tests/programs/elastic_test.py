@@ -2,6 +2,7 @@
 undisturbed one."""
 
 import contextlib
+import fcntl
 import filecmp
 import json
 import os
@@ -373,6 +374,18 @@ def test_the_launcher_waits_for_the_final_model(tmp_path):
         assert run.add().wait() == [0], run.log
         assert "bit-identical on 2 ranks" in run.log, run.log
     assert_final_model_is_that_of_a_fixed_job(tmp_path)
+
+
+@pytest.mark.parametrize("has_writer", [True, False])
+def test_a_new_rank_0_removes_an_unfinished_final_model_only_if_its_writer_is_gone(tmp_path, has_writer):
+    unfinished = tmp_path / "run/checkpoint-4.tutti.other.1.new"
+    unfinished.parent.mkdir()
+    unfinished.touch()
+    with open(tmp_path / "run/.final-model.lock", "w") as lock:
+        if has_writer:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        plain(tmp_path, 4, "--elastic", "--output-dir", "run")
+    assert unfinished.exists() == has_writer and saved_step(tmp_path / "run") == 4
 
 
 @pytest.mark.parametrize("sent", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=long)])

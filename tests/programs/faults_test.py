@@ -351,7 +351,9 @@ class Sweep:
                 trial.run()
                 outcome = trial.check(fault)
             except (AssertionError, subprocess.SubprocessError) as error:
-                return f"FAILED {self.name}: {fault}: {str(error).splitlines()[0]}; see {trial.path}"
+                problem = f"FAILED {self.name}: {fault}: {str(error).splitlines()[0]}; see {trial.path}"
+                # The folder is gone when somebody reads the output of CI.
+                return "\n  ".join([problem, *re.findall(r"^tutti: .*", trial.log, re.MULTILINE)[-8:]])
         shutil.rmtree(trial.folder)
         return outcome
 

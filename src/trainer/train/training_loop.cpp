@@ -99,7 +99,7 @@ void TrainingLoop::secure_final_model() {
   };
   wait_until([&] { return !is_locked(folder, true); });
   // Of the members that share a folder, one writes at a time, unless that one hangs too.
-  if (!wait_until([&] { return try_exclusively(folder + "/.final-model.lock", save); })) save();
+  if (!wait_until([&] { return try_with_final_model_lock(folder, save); })) save();
   if (!is_saved())
     base::fail<SystemError>(
         "the run has ended after step {}, but its final model could not be saved in '{}'; see the warning "

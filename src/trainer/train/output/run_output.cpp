@@ -92,7 +92,8 @@ bool is_locked(const std::string& folder, bool also_shared) {
          errno == EWOULDBLOCK;
 }
 
-bool try_exclusively(const std::string& path, const std::function<void()>& action) {
+bool try_with_final_model_lock(const std::string& folder, const std::function<void()>& action) {
+  const std::string path = folder + "/.final-model.lock";
   const transport::Descriptor file(open(path.c_str(), O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0666));
   if (file && flock(file.number(), LOCK_EX | LOCK_NB) != 0 && errno == EWOULDBLOCK) return false;
   action();
@@ -172,7 +173,9 @@ void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& 
                               resumed ? resumed->checkpoint.find_real("best_test_loss") : std::nullopt);
   if (options.elastic) checkpoints.allow_other_writers();
   if (options.elastic && resumed) best_test_loss_ = resumed->checkpoint.find_real("best_test_loss");
-  checkpoints.remove_unfinished();
+  // A member that became rank 0 in the last generation gets here only after the run has ended. Another member
+  // may have found the folder unlocked meanwhile, and be writing the final model.
+  try_with_final_model_lock(folder_->path(), [&] { checkpoints.remove_unfinished(); });
   checkpoints.require_room(example, extra_bytes, writes);
   // If the checkpoint comes from another host, this one may still have the run that was replaced.
   const bool holds_this_run =

@@ -32,9 +32,10 @@ std::string time_stamp();
 /// Whether a process has a RunFolder for this folder. Those of elastic runs count only with `also_shared`.
 bool is_locked(const std::string& folder, bool also_shared = false);
 
-/// Calls `action` while this process has an exclusive lock on the file `path`, which exists only meanwhile.
-/// Returns false at once if another process has the lock. On a file system without locks, all processes act.
-bool try_exclusively(const std::string& path, const std::function<void()>& action);
+/// Calls `action` with the lock under which a member of an elastic run saves the final model in place of
+/// rank 0. Returns false at once if another process has the lock. On a file system without locks, all
+/// processes act.
+bool try_with_final_model_lock(const std::string& folder, const std::function<void()>& action);
 
 /// The output folder of a run, which no other run can use at the same time. The lock ends with the process.
 /// The processes of an elastic run share it, since a former rank 0 that is frozen cannot release it.
