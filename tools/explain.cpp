@@ -215,8 +215,8 @@ prediction::Cluster cluster_like(Communicator& communicator, const ExplainArgume
   if (!options.order.empty()) cluster.options.order = order_from(options.order);
   if (!options.algorithm.empty()) cluster.options.algorithm = options.algorithm;
   if (!options.latency.empty()) {
-    constexpr double max_message_seconds =
-        30e-6;  // of processor time; the rest of a long latency is distance
+    // A message costs at most this much processor time; the rest of a long latency is distance.
+    constexpr double max_message_seconds = 30e-6;
     cluster.link.latency_s = base::parse_time(options.latency, "--latency").count();
     if (cluster.link.further_message * cluster.link.latency_s > max_message_seconds)
       cluster.link.further_message = max_message_seconds / cluster.link.latency_s;

@@ -4,8 +4,6 @@
 #include <utility>
 #include <variant>
 
-#include "base/state.hpp"
-
 namespace tutti::synchronizer {
 namespace {
 
@@ -72,8 +70,8 @@ State copied_to_host(const State& state, Workspace* gpu) {
   return copy;
 }
 
-std::string encode_lent(const State& state, Workspace* gpu) {
-  const auto read = [gpu](const State::Array& array, const base::ByteWriter& write) {
+base::StateEncoder::ArrayReader reader_of_lent(Workspace* gpu) {
+  return [gpu](const State::Array& array, const base::ByteWriter& write) {
     if (!home_of(array, gpu).stream()) return write(array.bytes());
     constexpr std::size_t chunk_bytes = 16 << 20;
     workspace::Array<std::byte> chunk;
@@ -83,7 +81,10 @@ std::string encode_lent(const State& state, Workspace* gpu) {
       write(chunk.span());
     }
   };
-  return base::StateEncoder(state).text(read);
+}
+
+std::string encode_lent(const State& state, Workspace* gpu) {
+  return base::StateEncoder(state).text(reader_of_lent(gpu));
 }
 
 }  // namespace tutti::synchronizer

@@ -5,6 +5,7 @@
 #include <string>
 #include <string_view>
 
+#include "base/state.hpp"
 #include "tutti/state.hpp"
 #include "workspace/workspace.hpp"
 
@@ -16,7 +17,7 @@
 /// - A lent entry changes when its lender or taker trains. Restoring alone changes nothing, so a state can be
 ///   restored again after a failure.
 /// - The host must not read a lent entry directly. A State leaves this layer only through copied_to_host() or
-///   encode_lent().
+///   reader_of_lent().
 ///
 /// In all functions, `gpu` is Run::gpu. It may be null if no entry is on a GPU.
 namespace tutti::synchronizer {
@@ -55,7 +56,9 @@ workspace::Array<T> take(const State& state, std::string_view name, workspace::W
 
 /// Returns the state with copies in host memory instead of its lent entries.
 State copied_to_host(const State& state, workspace::Workspace* gpu);
-/// Returns State::encode(), without another copy of the entries on the GPU.
+/// Returns a reader that brings entries on the GPU to the host chunk by chunk.
+base::StateEncoder::ArrayReader reader_of_lent(workspace::Workspace* gpu);
+/// Returns State::encode(), with that reader.
 std::string encode_lent(const State& state, workspace::Workspace* gpu);
 
 }  // namespace tutti::synchronizer

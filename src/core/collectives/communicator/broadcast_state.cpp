@@ -10,7 +10,6 @@
 
 #include "base/error.hpp"
 #include "base/huge_pages.hpp"
-#include "base/state.hpp"
 #include "collectives/communicator/internal.hpp"
 
 namespace tutti::collectives {
@@ -49,7 +48,8 @@ void broadcast_bytes(Communicator& world, Rank root, std::uint64_t bytes,
   monitor_of(world)->expect(0);
 }
 
-State broadcast_state(Communicator& world, const State& state, Rank root, bool is_wanted) {
+State broadcast_state(Communicator& world, const State& state, Rank root, bool is_wanted,
+                      const base::StateEncoder::ArrayReader& read) {
   if (world.size() == 1) return is_wanted ? state : State();
   const bool is_root = world.rank() == root;
   const base::StateEncoder encoder(is_root ? state : State());
@@ -63,7 +63,7 @@ State broadcast_state(Communicator& world, const State& state, Rank root, bool i
   base::prefer_huge_pages(bytes.data(), bytes.capacity());
   std::string start(base::StateEncoder::start_bytes, ' ');
   broadcast_bytes(
-      world, root, size, [&](const base::ByteWriter& write) { start = encoder.stream(write); },
+      world, root, size, [&](const base::ByteWriter& write) { start = encoder.stream(write, read); },
       [&](std::span<const std::byte> chunk) {
         if (receives) bytes.append(reinterpret_cast<const char*>(chunk.data()), chunk.size());
       });

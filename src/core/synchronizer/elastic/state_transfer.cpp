@@ -37,7 +37,7 @@ struct Summary {
   std::uint64_t absences = 0;  ///< how many it has from earlier generations
   ExchangeCounts exchanges = {};
   std::uint64_t has_data = 0;
-  std::uint64_t is_assumed = 0;  ///< whether `global_model` only names the generation, and `distance` is 0
+  std::uint64_t is_assumed = 0;  ///< whether the arrays are still unread; see summary_of()
   std::uint32_t is_ending = 0;
   std::uint32_t may_use_gpu = 0;
 };
@@ -63,7 +63,8 @@ State counters_of(const State& method) {
   return counters;
 }
 
-/// With `may_assume`, a large global model from an earlier generation is not read.
+/// With `may_assume`, a large global model is not read. Its generation stands in for its hash, or else a
+/// number that no other rank has.
 Summary summary_of(const Run& run, const State& state, bool may_assume) {
   const State method = state.part(method_prefix);
   Summary summary{.version = method.find_integer(version_name).value_or(0),
@@ -72,9 +73,10 @@ Summary summary_of(const Run& run, const State& state, bool may_assume) {
                   .ranks_differ = state.integer("ranks_differ")};
   summary.pace = method.find_real(pace_name).value_or(0);
   if (const State arrays = global_model_in(method); !arrays.empty()) {
-    if (may_assume && state.contains(generation_name) && is_worth_downloading(run)) {
+    if (may_assume && is_worth_downloading(run)) {
       summary.is_assumed = 1;
-      summary.global_model = base::mix(base::mix(state.integer(generation_name)));
+      summary.global_model = base::mix(base::mix(
+          state.find_integer(generation_name).value_or(~static_cast<std::uint64_t>(run.world.rank()))));
     } else {
       summary.global_model = hash_of_global_model(arrays, run.gpu.get());
       summary.distance = distance_from_global_model(run, method);
@@ -173,12 +175,12 @@ Received send_state(Communicator& group, const Run& run, const State& method, bo
       broadcast_to_copies(group, *part, differing_ranges(group, *part), received.tensors);
   }
   State state;
-  // An array in host memory is streamed from where it is.
-  if (group.rank() == 0) state.add(method_prefix, run.gpu ? copied_to_host(method, run.gpu.get()) : method);
+  if (group.rank() == 0) state.add(method_prefix, method);
   const std::string packed = pack_state && group.rank() == 0 ? pack_state(with_replica) : "";
   state.borrow_array(packed_name,
                      std::span(reinterpret_cast<const std::uint8_t*>(packed.data()), packed.size()));
-  received.state = lend_all(collectives::broadcast_state(group, state, 0, group.rank() != 0));
+  received.state = lend_all(
+      collectives::broadcast_state(group, state, 0, group.rank() != 0, reader_of_lent(run.gpu.get())));
   return received;
 }
 
@@ -191,7 +193,10 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   const auto summarize = [&](bool may_assume) {
     Summary summary = arrival.counts ? summary_of(run, own, may_assume) : Summary{};
     summary.counters = base::hash_of(own_counters);
-    summary.downloaded = hash_of_global_model(arrival.downloaded, nullptr);
+    if (!may_assume)
+      summary.downloaded = hash_of_global_model(arrival.downloaded, nullptr);
+    else if (!arrival.downloaded.empty())
+      summary.is_assumed = 1;
     summary.samples = arrival.samples;
     summary.absences = absences_in(method).size();
     summary.exchanges = arrival.exchanges;
@@ -204,7 +209,8 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   Summary own_summary = summarize(true);
   std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
   // Ranks that have merged the same exchanges in the same generation have the same global model. That is the
-  // usual case after a failure, and only otherwise are the arrays worth reading.
+  // usual case after a failure, and only otherwise are the arrays worth reading. All ranks then read theirs
+  // at the same time.
   const auto is_like_own = [&](const Summary& each) {
     return each.step > 0 && each.fingerprint == own_summary.fingerprint;
   };

@@ -33,8 +33,11 @@ struct Transfer {
 
 /// Brings the ranks of a new generation to one state of the run. `own`, from Driver::save_portable(), and
 /// the tensors of `run` are this rank's state from before. They change only after the last message, so if it
-/// throws, they are still complete. Collective. If no rank needs a state, it takes one round trip, and a
-/// second one if the members have already changed in this period.
+/// throws, they are still complete. The exception is a callback of the program that throws while the tensors
+/// are written: `own` then becomes the state of a newcomer.
+///
+/// Collective. If no rank needs a state, it takes one round trip. It takes one more if the members have
+/// already changed in this period, and one if ranks have to compare the hashes of large global models.
 ///
 /// The *source* is the rank with the highest Run::version, and among those the one with the highest
 /// step whose replica looks healthy. Ranks can differ in that, because a collective that fails on some of
