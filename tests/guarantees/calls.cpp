@@ -158,7 +158,17 @@ class AllocateSubject final : public Subject {
 /// buffers.
 class ReducerSubject final : public Subject {
  public:
-  enum class Kind : std::uint8_t { construct, dense, started, codec, sparse, without_data, save, restore };
+  enum class Kind : std::uint8_t {
+    construct,
+    dense,
+    started,
+    codec,
+    blocktopk,
+    sparse,
+    without_data,
+    save,
+    restore
+  };
 
   ReducerSubject(Job& job, Communicator& group, Case test, Kind kind)
       : group_(group),
@@ -171,7 +181,8 @@ class ReducerSubject final : public Subject {
     std::ranges::copy(conformance::contribution(test_, group.rank(), test_.count), gradient_.bytes().begin());
     gradient_.make_read_only();
     // The others have no GPU version, or none that this test could read.
-    const bool has_gpu_version = kind == Kind::dense || kind == Kind::started || kind == Kind::codec;
+    const bool has_gpu_version =
+        kind == Kind::dense || kind == Kind::started || kind == Kind::codec || kind == Kind::blocktopk;
     if (has_gpu_version) gpu_ = job.gpu_memory(true);
     if (gpu_ != nullptr) {
       gpu_gradient_ = gpu_->put(gradient_.bytes());
@@ -226,6 +237,7 @@ class ReducerSubject final : public Subject {
   void construct() {
     ReducerOptions options{.op = test_.op, .uneven_inputs = kind_ == Kind::without_data};
     if (kind_ == Kind::codec) options.codec = "bf16";  // exact for the small integers of an exact case
+    if (kind_ == Kind::blocktopk) options.codec = "blocktopk:density=1";
     if (kind_ == Kind::save || kind_ == Kind::restore) options.codec = "topk:density=0.25";  // has a residual
     if (gpu_ != nullptr) options.stream = gpu_->stream();
     if (gpu_ != nullptr && !test_.exact) options.order = Order::levels;
@@ -506,6 +518,7 @@ std::vector<Call> list_calls() {
                  .arguments = {Argument::count, Argument::op, Argument::name}});
   all.push_back({.name = "Reducer::finish", .prepare = prepare<ReducerSubject>(Kind::dense), .adds = true});
   all.push_back({.name = "Reducer::finish+codec", .prepare = prepare<ReducerSubject>(Kind::codec)});
+  all.push_back({.name = "Reducer::finish+blocktopk", .prepare = prepare<ReducerSubject>(Kind::blocktopk)});
   all.push_back(
       {.name = "Reducer::finish+sparse", .prepare = prepare<ReducerSubject>(Kind::sparse), .adds = true});
   all.push_back(
