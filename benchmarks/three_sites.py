@@ -1,27 +1,30 @@
-"""Trains a language model on three simulated sites with tutti's "auto", DDP, post-local SGD and torchft, and
-compares their time to a loss.
+"""Trains a language model on three simulated sites with tutti's "auto" and its peers, and compares their time
+to a loss with the limit: DDP on a free network, with the same machines and the same failure.
 
     python three_sites.py --text shakespeare.txt
     python three_sites.py --text shakespeare.txt --model distilbert/distilgpt2 --ranks 1/1/1 --mbit 200 \\
-        --pace 3000 --batch 3 --lr 0.0001 --kill 35 --downtime 10 --target 4.5 --limit 90 --interval 8 \\
-        --held-out 16 --seeds 1 --results three-sites-distilgpt2.jsonl \\
-        tutti torchft:period=4:delay=1:balanced post-local:period=4:balanced ddp:fp16:balanced
+        --mtu 9000 --pace 3000 --batch 3 --slow-batch 1 --lr 0.0001 --kill 35 --downtime 10 --target 4.5 \\
+        --timeout 90 --interval 8 --held-out 16 --seeds 1 --results three-sites-distilgpt2.jsonl \\
+        tutti torchft:period=4:delay=1 post-local:period=4 ddp:fp16
 
-The round trip between sites is 50 ms. The third site is three times slower, and the second one is killed and
-restarted. A step computes a real gradient, and then sleeps until its pace has passed, so ranks need not have
-a core each. It needs root, and `scripts/setup --frameworks`.
+By default, a site can send 0.5 bits for each parameter and step, as with a billion parameters, steps of 2 s
+and 250 Mbit/s. The round trip is 50 ms. The third site is three times slower for each sample. The second one
+is killed, and restarted with an empty disk. A step computes a real gradient, and then sleeps until its pace
+has passed, so ranks need not have a core each. It needs root, and `scripts/setup --frameworks`.
 
-All settings run with the first seed, and the best one of each contender with the others. A setting is
-`tutti`, `ddp`, `post-local` or `torchft` with options; see sites/contenders.py. With `balanced`, the slow
-site takes a third of the batch, so nobody waits for it.
+All settings run with the first seed, and the best one of each contender with the others. A setting is a
+contender with options; see sites/contenders.py. All get the same batches. With `no-return`, a job that is not
+elastic goes on without the killed site, instead of stopping to send it a checkpoint.
 
-The clock starts with the processes. The columns are medians over the seeds, and all but `computing` are
-measured at the first site:
+The clock starts with the processes. The columns are medians over the seeds, and all but `computing` and
+`back` are measured at the first site:
 
     MB sent    what has left the site until the target, with headers
+    step       the median time from one step to the next
     computing  the share of all ranks' time that is the pace of their steps
-    pause      the longest time from one step to the next, from the kill until the site has been back for as
-               long as it was away
+    stops      the time that is lost in steps of more than twice the median, including the start
+    pause      the longest time from one step to the next after the kill
+    back       the time from the restart of the killed site to the end of its first step
     gradient   the mean time of forward and backward. Except with DDP, whose allreduce it includes, it
                exceeds the pace only on a busy machine
 """
@@ -42,23 +45,30 @@ from measuring.progress import Progress
 from measuring.results import group_by
 from sites import report
 from sites.contenders import parse_setting
-from sites.run import SITES, SLOWDOWN, Run, Scenario, Tokens
+from sites.run import SITES, Run, Scenario, Tokens
 
 CHARACTERS = "characters"
 SETTINGS = [
+    "limit",
     "tutti",
-    "torchft:period=16:delay=4:outer-lr=0.7:outer-momentum=0.9:balanced",
-    "torchft:period=8:delay=3:outer-lr=0.7:outer-momentum=0.8:balanced",
-    "post-local:period=16:balanced",
-    "post-local:period=8:balanced",
-    "ddp",
-    "ddp:fp16:balanced",
+    "torchft:period=96:delay=40",
+    "post-local:period=128:no-return",
+    "demo",
+    "demo:no-return",
+    "powersgd:no-return",
+    "ddp:fp16:no-return",
 ]
 
 
 def positive_number(text):
     if not 0 < float(text) < math.inf:
         raise ArgumentTypeError(f"'{text}' is not a positive number")
+    return float(text)
+
+
+def fraction(text):
+    if not 0 <= float(text) < 1:
+        raise ArgumentTypeError(f"'{text}' is not a fraction such as 0.001")
     return float(text)
 
 
@@ -88,14 +98,18 @@ def read_options():
         "the name of a pretrained model of Hugging Face, or a new transformer of 0.8 million parameters",
     )
     add("--ranks", site_sizes, "4/3/1", "of the sites")
-    add("--mbit", positive, 50, "the Mbit/s that each site can send")
-    add("--pace", positive, 200, "the milliseconds of a step at the fast sites")
+    add("--mbit", positive, 1, "the Mbit/s that each site can send")
+    add("--packet-loss", fraction, 0.001, "the fraction of packets that are dropped at random")
+    add("--congestion-control", str, "cubic", "of all connections between sites")
+    add("--mtu", positive, 1500, "longer packets save processor time on a fast link")
+    add("--pace", positive, 400, "the milliseconds of a step at the fast sites")
     add("--batch", positive, 6, "sequences of 32 tokens for each rank and step")
+    add("--slow-batch", positive, 2, "the same at the slow site; with a third, nobody waits for that site")
     add("--lr", positive_number, 0.001, "of AdamW")
     add("--kill", positive_number, 20, "the second at which the second site is killed")
     add("--downtime", positive_number, 15, "the seconds until it is restarted")
     add("--target", positive_number, 2.1, "the held-out loss at which a run ends")
-    add("--limit", positive_number, 600, "the seconds after which it ends anyway")
+    add("--timeout", positive_number, 300, "the seconds after which it ends anyway")
     add(
         "--interval",
         positive_number,
@@ -112,11 +126,8 @@ def read_options():
     )
     options, settings = parser.parse()
     options.settings = list(dict.fromkeys(settings or SETTINGS))
-    if (
-        any([parse_setting(setting)[1].get("balanced") for setting in options.settings])
-        and options.batch % SLOWDOWN != 0
-    ):
-        parser.error(f"--batch {options.batch}: `balanced` needs a multiple of {SLOWDOWN}")
+    for setting in options.settings:
+        parse_setting(setting)
     return options
 
 

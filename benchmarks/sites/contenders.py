@@ -4,9 +4,11 @@ A rank creates one of these classes, calls `model` and then `step()`, and reads 
 """
 
 import itertools
+import math
 import os
 import signal
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import NamedTuple
 
 # torchft reads this at import; without it, it logs six lines for each exchange.
@@ -34,6 +36,23 @@ class Place(NamedTuple):
     site: int  # from 1
     rank: int  # in the site
     sizes: list[int]  # of the sites in this rank's job
+    batch: int  # the sequences of this site in a step
+
+    @property
+    def leaders(self):
+        """The first rank of each site of the job."""
+        return [0, *itertools.accumulate(self.sizes[:-1])]
+
+    def site_group(self):
+        """Collective."""
+        sites = [list(range(first, first + size)) for first, size in zip(self.leaders, self.sizes)]
+        return distributed.new_subgroups_by_enumeration(sites)[0]
+
+
+def parts_of(values, parameters):
+    """Cuts a flat tensor into views with the shapes of the parameters."""
+    parts = values.split([each.numel() for each in parameters])
+    return [part.view_as(each) for each, part in zip(parameters, parts)]
 
 
 class Contender:
@@ -41,6 +60,7 @@ class Contender:
     defaults: dict  # of the options of a setting
     # Whether each site is a job of its own. Otherwise all are one job, which a failure ends.
     is_elastic = False
+    shares_optimizer = False  # whether a site that returns to such a job needs the optimizer's state too
     plan = ""  # what the library has chosen by itself
 
     @staticmethod
@@ -49,7 +69,9 @@ class Contender:
 
 
 class Tutti(Contender):
-    title, defaults, is_elastic = "tutti", {}, True
+    """`method` has commas in place of colons, as in `tutti:method=local,period=8+int4`."""
+
+    title, defaults, is_elastic = "tutti", {"method": "auto"}, True
     URL = f"http://{SERVER}:2379"
 
     @classmethod
@@ -58,10 +80,12 @@ class Tutti(Contender):
             "ready to serve"
         )
 
-    def __init__(self, model, optimizer, _place, _options):
+    def __init__(self, model, optimizer, place, options):
         self.model, self.step = DistributedDataParallel(model, init_sync=False), optimizer.step
         members = tutti_torch.Membership(f"etcd://{SERVER}:2379/run", expected_ranks=3)
-        self._sync = tutti_torch.synchronize(self.model, optimizer, "auto", across=members)
+        self._sync = tutti_torch.synchronize(
+            self.model, optimizer, options["method"].replace(",", ":"), across=members, batch_size=place.batch
+        )
 
     @property
     def exchanges(self):
@@ -73,21 +97,14 @@ class Tutti(Contender):
 
 
 class Ddp(Contender):
-    """`fp16` and `powersgd=RANK` are PyTorch's hooks that compress gradients."""
+    """`fp16` is PyTorch's hook that compresses gradients."""
 
-    title, defaults = "DDP", {"balanced": False, "fp16": False, "powersgd": 0}
+    title, defaults, shares_optimizer = "DDP", {"no-return": False, "fp16": False}, True
 
     def __init__(self, model, optimizer, _place, options):
-        # PowerSGD starts allreduces in callbacks.
-        # With several buckets, Gloo's ranks would start them in different orders.
-        self.model = DistributedDataParallel(
-            model, init_sync=False, bucket_cap_mb=2**12 if options["powersgd"] else None
-        )
+        self.model = DistributedDataParallel(model, init_sync=False)
         self._optimizer, self.exchanges = optimizer, 0
-        if options["powersgd"]:
-            state = powerSGD_hook.PowerSGDState(None, options["powersgd"], start_powerSGD_iter=2)
-            self.model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-        elif options["fp16"]:
+        if options["fp16"]:
             self.model.register_comm_hook(None, default_hooks.fp16_compress_hook)
 
     def step(self):
@@ -98,12 +115,10 @@ class Ddp(Contender):
 class PostLocal(Contender):
     """Averages the gradients of a site in each step, and the parameters of all ranks after each period."""
 
-    title, defaults = "post-local SGD", {"balanced": False, "period": 16}
+    title, defaults = "post-local SGD", {"no-return": False, "period": 16}
 
     def __init__(self, model, optimizer, place, options):
-        bounds = itertools.pairwise([0, *itertools.accumulate(place.sizes)])
-        site, _ = distributed.new_subgroups_by_enumeration([list(range(*each)) for each in bounds])
-        self.model = DistributedDataParallel(model, process_group=site, init_sync=False)
+        self.model = DistributedDataParallel(model, process_group=place.site_group(), init_sync=False)
         self._averager = PeriodicModelAverager(options["period"], warmup_steps=options["period"] - 1)
         self.step = PostLocalSGDOptimizer(optimizer, self._averager).step
 
@@ -120,7 +135,7 @@ class Torchft(Contender):
     """
 
     title, is_elastic = "torchft", True
-    defaults = {"balanced": False, "period": 16, "delay": 0, "outer-lr": 1.0, "outer-momentum": 0.0}
+    defaults = {"period": 16, "delay": 0, "outer-lr": 1.0, "outer-momentum": 0.0}
     PATIENCE = timedelta(minutes=10)
     LIGHTHOUSE_PORT = 29510
 
@@ -201,16 +216,117 @@ class Torchft(Contender):
         ):
             parameters = list(self.model.parameters())
             distributed.broadcast(values := parameters_to_vector(parameters), 0)
-            for parameter, part in zip(parameters, values.split([each.numel() for each in parameters])):
-                parameter.copy_(part.view_as(parameter))
+            for parameter, part in zip(parameters, parts_of(values, parameters)):
+                parameter.copy_(part)
         self.exchanges = int(exchanges)
 
 
-CONTENDERS = {"tutti": Tutti, "torchft": Torchft, "post-local": PostLocal, "ddp": Ddp}
+class CompressedGradients(Contender):
+    """DDP averages inside each site. The first ranks of the sites exchange compressed gradients in each
+    step, and broadcast the result, so a slow link carries one message instead of one for each rank."""
+
+    def __init__(self, model, optimizer, place, options):
+        self._site, self._leaders = place.site_group(), distributed.new_group(place.leaders)
+        self.model = DistributedDataParallel(model, process_group=self._site, init_sync=False)
+        self._optimizer, self._options, self._parameters = optimizer, options, list(model.parameters())
+        self._weight = self._site.size() * len(place.sizes) / sum(place.sizes)
+        self.exchanges = 0
+
+    @torch.no_grad()
+    def step(self):
+        values = parameters_to_vector(each.grad for each in self._parameters)
+        if self._site.rank() == 0:
+            values = self.exchange(values.mul_(self._weight))
+        distributed.broadcast(values, group=self._site, group_src=0)
+        self.update(parts_of(values, self._parameters))
+        self.exchanges += 1
+
+
+class PowerSgd(CompressedGradients):
+    """PyTorch's hook for PowerSGD (Vogels et al., 2019), with the whole model as one bucket."""
+
+    title, defaults, shares_optimizer = "PowerSGD", {"no-return": False, "rank": 1}, True
+
+    def __init__(self, model, optimizer, place, options):
+        super().__init__(model, optimizer, place, options)
+        self._state = powerSGD_hook.PowerSGDState(self._leaders, options["rank"], start_powerSGD_iter=2)
+        self._state.iter = 2  # skips the uncompressed steps, in which DDP would rebuild its buckets
+
+    def exchange(self, gradient):
+        bucket = SimpleNamespace(
+            buffer=lambda: gradient,
+            gradients=lambda: parts_of(gradient, self._parameters),
+            index=lambda: 0,
+            is_last=lambda: True,
+        )
+        return powerSGD_hook.powerSGD_hook(self._state, bucket).wait()
+
+    def update(self, gradients):
+        for parameter, gradient in zip(self._parameters, gradients):
+            parameter.grad.copy_(gradient)
+        self._optimizer.step()
+
+
+class Demo(CompressedGradients):
+    """Our reconstruction of DeMo (Peng et al., 2024), not its authors' code.
+
+    A site sends the `top` largest DCT coefficients of each tile of its momentum, as bf16 with an index of 16
+    bits, and removes them from the momentum. The step is the sign of the sum, times `rate` learning rates.
+    """
+
+    title, defaults = "DeMo, reconstructed", {"no-return": False, "top": 16, "rate": 1.0}
+    SIDE = 64  # of a square tile of consecutive parameters
+    DECAY = 0.999
+
+    def __init__(self, model, optimizer, place, options):
+        super().__init__(model, optimizer, place, options)
+        tiles = math.ceil(sum(each.numel() for each in self._parameters) / self.SIDE**2)
+        self._momentum = torch.zeros(tiles, self.SIDE**2)  # as DCT coefficients
+        angles = torch.outer(torch.arange(self.SIDE), torch.arange(0.5, self.SIDE)) * math.pi / self.SIDE
+        self._dct = nn.functional.normalize(angles.cos())
+
+    def exchange(self, gradient):
+        shape = (-1, self.SIDE, self.SIDE)
+        tiles = nn.functional.pad(gradient, (0, self._momentum.numel() - len(gradient))).view(shape)
+        self._momentum.mul_(self.DECAY).add_((self._dct @ tiles @ self._dct.T).flatten(1))
+        indices = self._momentum.abs().topk(self._options["top"], sorted=False).indices
+        values = self._momentum.gather(1, indices).bfloat16()
+        self._momentum.scatter_(1, indices, 0)
+        message = torch.stack([indices.short(), values.view(torch.int16)]).view(torch.uint8)
+        # Gloo's all_gather is a ring, which takes more round trips.
+        sent = message.repeat(self._leaders.size(), 1, 1, 1)
+        distributed.all_to_all_single(received := torch.empty_like(sent), sent, group=self._leaders)
+        indices, values = torch.cat(list(received), 2).view(torch.int16)
+        total = torch.zeros_like(self._momentum)
+        total.scatter_add_(1, indices.long(), values.view(torch.bfloat16).float())
+        return (self._dct.T @ total.view(shape) @ self._dct).flatten()[: len(gradient)].sign()
+
+    def update(self, signs):
+        group = self._optimizer.param_groups[0]
+        for parameter, sign in zip(self._parameters, signs):
+            parameter.mul_(1 - group["lr"] * group["weight_decay"])
+            parameter.sub_(sign, alpha=group["lr"] * self._options["rate"])
+
+
+class Limit(Contender):
+    """DDP on a free network. It has no ranks; see Run.measure_limit()."""
+
+    title, defaults = "DDP on a free network", {}
+
+
+CONTENDERS = {
+    "limit": Limit,
+    "tutti": Tutti,
+    "torchft": Torchft,
+    "post-local": PostLocal,
+    "demo": Demo,
+    "powersgd": PowerSgd,
+    "ddp": Ddp,
+}
 
 
 def parse_setting(setting):
-    """Returns the class and the options for a text such as `post-local:period=8:balanced`."""
+    """Returns the class and the options for a text such as `post-local:period=8:no-return`."""
     name, *given = setting.split(":")
     if name not in CONTENDERS:
         raise Failure(f"unknown contender '{name}'; expected one of {', '.join(CONTENDERS)}")

@@ -11,7 +11,24 @@ from measuring.results import group_by
 
 from .contenders import CONTENDERS
 
-COLORS = {"tutti": "tab:blue", "torchft": "tab:orange", "post-local": "tab:green", "ddp": "tab:purple"}
+COLORS = {
+    "limit": "black",
+    "demo": "tab:brown",
+    "powersgd": "tab:olive",
+    "tutti": "tab:blue",
+    "torchft": "tab:orange",
+    "post-local": "tab:green",
+    "ddp": "tab:purple",
+}
+# The title and the format of each figure that a result may have.
+COLUMNS = {
+    "step_ms": ("step (ms)", ".0f"),
+    "gradient_ms": ("gradient (ms)", ".0f"),
+    "computing": ("computing", ".0%"),
+    "stops": ("stops (s)", ".1f"),
+    "pause": ("pause (s)", ".1f"),
+    "back": ("back (s)", ".0f"),
+}
 
 
 def contender_of(result):
@@ -47,24 +64,34 @@ def format_seconds(seconds):
 
 def print_table(groups, scenario):
     """Prints a row of medians for each list of results."""
-    print(
-        "\n| setting | seeds | seconds to the target | MB sent | computing (%) | pause (s) | last loss | "
-        "gradient (ms) |\n" + "|---" * 8 + "|"
-    )
+    titles = [
+        "setting",
+        "seeds",
+        "seconds to the target",
+        "MB sent",
+        "last loss",
+        "steps",
+        *(title for title, _ in COLUMNS.values()),
+    ]
+    print(f"\n| {' | '.join(titles)} |\n" + "|---" * len(titles) + "|")
     for results in groups:
         seconds, sent = zip(*(at_target(result, scenario.target) for result in results))
         spread = (
             f" ({format_seconds(min(seconds))} to {format_seconds(max(seconds))})" if len(results) > 1 else ""
         )
         megabytes = f"{median(sent):.1f}" if median(sent) < math.inf else "-"
-        computing, pause, gradient = (
-            median(result[key] for result in results) for key in ("computing", "pause", "gradient_ms")
-        )
-        print(
-            f"| `{results[0]['setting']}` | {len(results)} | {format_seconds(median(seconds))}{spread} | "
-            f"{megabytes} | {100 * computing:.0f} | {pause:.1f} | "
-            f"{median(result['curve'][-1][1] for result in results):.3f} | {gradient:.0f} |"
-        )
+        cells = [
+            f"`{results[0]['setting']}`",
+            str(len(results)),
+            format_seconds(median(seconds)) + spread,
+            megabytes,
+            f"{median(result['curve'][-1][1] for result in results):.3f}",
+            f"{median(result['steps'][0] for result in results):.0f}",
+        ]
+        for key, (_, form) in COLUMNS.items():
+            value = median(math.inf if result.get(key) is None else result[key] for result in results)
+            cells.append(format(value, form) if value < math.inf else "-")
+        print(f"| {' | '.join(cells)} |")
 
 
 def plot(groups, scenario, path):
@@ -82,21 +109,22 @@ def plot(groups, scenario, path):
         result = ranked(results, scenario.target)[len(results) // 2]
         name = contender_of(result)
         seconds, sent = map(median, zip(*(at_target(each, scenario.target) for each in results)))
-        outcome = (
-            f"{seconds:.0f} s, {sent:.0f} MB" if seconds < math.inf else f"not within {scenario.limit:.0f} s"
-        )
+        outcome = f"{seconds:.0f} s" if seconds < math.inf else f"not within {scenario.timeout:.0f} s"
+        if 0 < sent < math.inf:
+            outcome += f", {sent:.0f} MB"
         times, losses, _ = zip(*result["curve"])
         axes.plot(
             times,
             losses,
             color=COLORS[name],
             linewidth=2.4 if name == "tutti" else 1.3,
+            linestyle="--" if name == "limit" else "-",
             label=f"{CONTENDERS[name].title}: {outcome}",
         )
     axes.axhline(scenario.target, color="gray", linestyle=":", linewidth=1)
     axes.axvspan(
         scenario.kill,
-        scenario.kill + scenario.downtime,
+        scenario.restart,
         color="tab:red",
         alpha=0.12,
         linewidth=0,

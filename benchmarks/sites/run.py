@@ -9,6 +9,7 @@ import json
 import os
 import time
 from pathlib import Path
+from statistics import median
 
 import torch
 from convergence import Text, bytes_of
@@ -18,7 +19,7 @@ from measuring.hosts import Hosts
 from torch import distributed, nn
 from torch.nn import functional
 
-from .contenders import Place, parse_setting
+from .contenders import Limit, Place, parse_setting
 
 SITES = OBSERVED, KILLED, SLOW = 1, 2, 3
 SLOWDOWN = 3
@@ -33,20 +34,30 @@ class Scenario:
     model: str
     ranks: list[int]
     mbit: int
+    packet_loss: float
+    congestion_control: str
+    mtu: int
     pace: int
     batch: int
+    slow_batch: int
     lr: float
     kill: float
     downtime: float
     target: float
-    limit: float
+    timeout: float
     interval: float
     held_out: int
 
     @property
-    def end_of_failure(self):
-        """The restarted site gets as long to join as it was away."""
-        return self.kill + 2 * self.downtime
+    def restart(self):
+        return self.kill + self.downtime
+
+    def batch_of(self, site):
+        return self.slow_batch if site == SLOW else self.batch
+
+    def pace_of(self, site):
+        """The seconds of a step."""
+        return self.pace / 1000 * (SLOWDOWN * self.slow_batch / self.batch if site == SLOW else 1)
 
 
 class Pretrained(nn.Module):
@@ -89,12 +100,26 @@ class Run:
         torch.manual_seed(seed)
         self.model = task.create()
         self.hosts, self.forks, self.jobs, self.begin = Hosts(len(SITES)), {}, 0, None
+        self.checkpoint = None  # the last snapshot when a job that is not elastic starts
 
     def seconds(self):
         return time.monotonic() - self.begin
 
     def snapshots(self):
         return sorted(self.hosts.folder.glob("*.pt"), key=lambda path: float(path.stem))
+
+    def create_optimizer(self):
+        return torch.optim.AdamW(
+            self.model.parameters(), self.scenario.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True
+        )
+
+    def batch(self, site, rank, step):
+        """Returns the batch of a rank's own step, which is the same for all contenders."""
+        random = torch.Generator().manual_seed(hash((self.seed, site, rank, step)) % 2**32)
+        return self.task.batch(self.scenario.batch_of(site), random)
+
+    def log_of(self, site):
+        return self.hosts.folder / f"site{site}.jsonl"
 
     # ---- In each rank
 
@@ -103,41 +128,24 @@ class Run:
         scenario, folder = self.scenario, self.hosts.folder
         os.environ["GLOO_SOCKET_IFNAME"] = f"far{place.site}"
         torch.manual_seed(hash((self.seed, self.jobs, rank_in_job)) % 2**32)
-        optimizer = torch.optim.AdamW(
-            self.model.parameters(), scenario.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True
-        )
-        if not self.contender.is_elastic and self.snapshots():
-            checkpoint = torch.load(self.snapshots()[-1])
-            self.model.load_state_dict(checkpoint["model"])
-            optimizer.load_state_dict(checkpoint["optimizer"])
+        optimizer = self.create_optimizer()
+        first_step = len(self.log_of(place.site).read_text().splitlines())
         distributed.init_process_group(
             "gloo", f"file://{folder}/job{self.jobs}", rank=rank_in_job, world_size=sum(place.sizes)
         )
+        if not self.contender.is_elastic and self.checkpoint:
+            self.resume(place, optimizer)
         contender = self.contender(self.model, optimizer, place, self.options)
-        batch, pace = scenario.batch, scenario.pace / 1000
-        if place.site == SLOW:
-            batch, pace = (
-                (batch // SLOWDOWN, pace) if self.options.get("balanced") else (batch, pace * SLOWDOWN)
-            )
         saved_at = self.seconds()
-        while True:
+        for step in itertools.count(first_step):
             exchanges = contender.exchanges
             optimizer.zero_grad()
-            duration = self.compute_gradient(contender.model, batch, pace)
+            duration = self.compute_gradient(contender.model, place, step)
             contender.step()
             if place.rank == 0:
-                with open(folder / f"site{place.site}.jsonl", "a") as log:
-                    print(
-                        json.dumps(
-                            {
-                                "end": self.seconds(),
-                                "pace": pace,
-                                "duration": duration,
-                                "plan": contender.plan,
-                            }
-                        ),
-                        file=log,
-                    )
+                line = {"end": self.seconds(), "duration": duration, "plan": contender.plan}
+                with open(self.log_of(place.site), "a") as log:
+                    print(json.dumps(line), file=log)
             # A replica is at its best right after an exchange.
             if (
                 (place.site, place.rank) == (OBSERVED, 0)
@@ -147,13 +155,32 @@ class Run:
                 saved_at = self.seconds()
                 self.save(saved_at, optimizer)
 
-    def compute_gradient(self, model, batch, pace):
+    def resume(self, place, optimizer):
+        """Loads the checkpoint. The killed site has lost its disk, so one copy crosses its link."""
+        checkpoint = self.checkpoint
+        if len(place.sizes) == len(SITES):
+            receiver, site = place.leaders[KILLED - 1], place.site_group()
+            if (place.site, place.rank) == (OBSERVED, 0):
+                needed = checkpoint if self.contender.shares_optimizer else checkpoint | {"optimizer": None}
+                distributed.send_object_list([needed], receiver)
+            elif place.site == KILLED:
+                received = [None]
+                if place.rank == 0:
+                    distributed.recv_object_list(received, 0)
+                distributed.broadcast_object_list(received, receiver, site)
+                checkpoint = received[0]
+        self.model.load_state_dict(checkpoint["model"])
+        if checkpoint["optimizer"]:
+            optimizer.load_state_dict(checkpoint["optimizer"])
+
+    def compute_gradient(self, model, place, step):
         """Sleeps so that forward takes a third of the pace and backward the rest, which DDP can overlap with
         its allreduce. Returns the time."""
-        begin = time.monotonic()
-        x, y = self.task.batch(batch, None)
-        # The factor makes DDP weight all samples equally.
-        loss = functional.cross_entropy(model(x), y) * (batch / self.scenario.batch)
+        begin, pace = time.monotonic(), self.scenario.pace_of(place.site)
+        x, y = self.batch(place.site, place.rank, step)
+        # The factor makes a mean over all ranks weight all samples equally. tutti is told the batch sizes.
+        factor = 1 if self.contender.is_elastic else len(x) / self.scenario.batch
+        loss = functional.cross_entropy(model(x), y) * factor
         sleep_until(begin + pace / 3)
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)
@@ -174,10 +201,16 @@ class Run:
 
     def start(self, sites):
         """Starts a job for each of these sites, or one for all of them."""
+        if not self.contender.is_elastic and self.snapshots():
+            self.checkpoint = torch.load(self.snapshots()[-1])
         for job in [[site] for site in sites] if self.contender.is_elastic else [sites]:
             self.jobs += 1
             sizes = [self.scenario.ranks[site - 1] for site in job]
-            places = [Place(site, rank, sizes) for site, size in zip(job, sizes) for rank in range(size)]
+            places = [
+                Place(site, rank, sizes, size * self.scenario.batch_of(site))
+                for site, size in zip(job, sizes)
+                for rank in range(size)
+            ]
             for rank_in_job, place in enumerate(places):
                 self.forks[place.site, place.rank] = Fork(
                     self.hosts, place.site, functools.partial(self.train, place, rank_in_job)
@@ -210,13 +243,14 @@ class Run:
         else:
             self.kill(SITES)
             self.start([OBSERVED, SLOW])
-        self.wait_until(self.scenario.kill + self.scenario.downtime)
+        self.wait_until(self.scenario.restart)
         if self.contender.is_elastic:
             self.start([KILLED])
-        else:
+        elif not self.options["no-return"]:
             self.kill(SITES)
             self.start(SITES)
-        self.wait_until(self.scenario.end_of_failure)
+        # Evaluations would take the processor from the ranks that are starting.
+        self.wait_until(self.scenario.restart + self.scenario.downtime)
 
     @torch.no_grad()
     def held_out_loss(self, model):
@@ -233,9 +267,9 @@ class Run:
         """
         curve = [[0, round(initial_loss, 4), 0]]
         while True:
-            is_over = self.seconds() >= self.scenario.limit
+            is_over = self.seconds() >= self.scenario.timeout
             for path in self.snapshots():
-                if float(path.stem) > self.scenario.limit:
+                if float(path.stem) > self.scenario.timeout:
                     return curve
                 snapshot = torch.load(path, mmap=True)
                 model.load_state_dict(snapshot["model"])
@@ -253,21 +287,53 @@ class Run:
                 return curve
             self.wait_until(self.seconds() + 0.5)
 
+    def measure_limit(self, initial_loss):
+        """Trains in this process on the samples that the living sites compute in each step of the fast
+        ones. Communication, the start and both changes of sites take no time."""
+        scenario, optimizer = self.scenario, self.create_optimizer()
+        pace, taken, uptime = scenario.pace_of(OBSERVED), dict.fromkeys(SITES, 0), dict.fromkeys(SITES, 0)
+        curve = [[0, round(initial_loss, 4), 0]]
+        for step in range(1, int(scenario.timeout / pace) + 1):
+            batches = []
+            for site, ranks in zip(SITES, scenario.ranks):
+                uptime[site] += site != KILLED or not scenario.kill < step * pace <= scenario.restart
+                due = int(round(uptime[site] * pace / scenario.pace_of(site), 6))
+                batches += [
+                    self.batch(site, rank, own) for own in range(taken[site], due) for rank in range(ranks)
+                ]
+                taken[site] = due
+            x, y = map(torch.cat, zip(*batches))
+            optimizer.zero_grad()
+            functional.cross_entropy(self.model.train()(x), y).backward()
+            nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+            optimizer.step()
+            if step * pace >= curve[-1][0] + scenario.interval:
+                curve.append([round(step * pace, 1), round(self.held_out_loss(self.model.eval()), 4), 0])
+                if curve[-1][1] <= scenario.target:
+                    break
+        return {"curve": curve, "steps": list(taken.values()), "step_ms": scenario.pace}
+
     def measure(self):
         """Returns the curve, and figures from the logs of the steps."""
         evaluated = copy.deepcopy(self.model).eval()
         if (initial_loss := self.held_out_loss(evaluated)) <= self.scenario.target:
             raise Failure(f"the held-out loss is {initial_loss:.3f} before training; choose a lower --target")
+        if self.contender is Limit:
+            return self.measure_limit(initial_loss)
+        scenario = self.scenario
         with self.hosts as hosts:
-            # Long packets save processor time. The published figures were measured with BBR.
             hosts.add_long_link(
-                ROUND_TRIP, rate=self.scenario.mbit * 10**6, mtu=9000, congestion_control="bbr"
+                ROUND_TRIP,
+                scenario.packet_loss,
+                scenario.mbit * 10**6,
+                scenario.mtu,
+                f"lock {scenario.congestion_control}",
             )
             for site in SITES:
                 hosts.cut_off(site)  # from the fast network
                 hosts.set_names(site, {f"h{other}": f"10.94.9.{other}" for other in SITES})
             self.contender.start_server(hosts)
-            logs = [hosts.folder / f"site{site}.jsonl" for site in SITES]
+            logs = [self.log_of(site) for site in SITES]
             for log in logs:
                 log.touch()
             self.begin = time.monotonic()
@@ -284,19 +350,24 @@ def summarize(scenario, steps, last_snapshot, end):
     """`steps` has the log of each site."""
     observed = steps[OBSERVED - 1]
     counted = [[step for step in site if step["end"] <= last_snapshot] for site in steps]
-    computing = sum(ranks * step["pace"] for ranks, site in zip(scenario.ranks, counted) for step in site)
-    gaps = itertools.pairwise([0, *(step["end"] for step in observed), end])
+    computing = sum(
+        ranks * scenario.pace_of(site) * len(own) for site, ranks, own in zip(SITES, scenario.ranks, counted)
+    )
+    gaps = {
+        after: after - before
+        for before, after in itertools.pairwise([0, *(step["end"] for step in observed), end])
+    }
+    usual = median(gaps.values())
+    returned = [step["end"] for step in steps[KILLED - 1] if step["end"] > scenario.restart]
     return {
         "steps": [len(site) for site in counted],
-        "computing": round(computing / sum(scenario.ranks) / last_snapshot, 3),
-        "pause": round(
-            max(
-                after - before
-                for before, after in gaps
-                if after > scenario.kill and before < scenario.end_of_failure
-            ),
-            2,
+        "step_ms": round(1000 * usual),
+        "stops": round(
+            sum(gap - usual for at, gap in gaps.items() if at <= last_snapshot and gap > 2 * usual), 1
         ),
+        "computing": round(computing / sum(scenario.ranks) / last_snapshot, 3),
+        "pause": round(max(gap for at, gap in gaps.items() if at > scenario.kill), 2),
+        "back": round(returned[0] - scenario.restart, 1) if returned else None,
         "gradient_ms": round(1000 * sum(step["duration"] for step in observed) / max(1, len(observed))),
         "plans": [
             [round(next(group)["end"], 1), plan]

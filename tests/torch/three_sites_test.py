@@ -9,11 +9,13 @@ from programs import BENCHMARKS, ROOT
 
 pytestmark = [pytest.mark.long("torch-frameworks"), pytest.mark.root]
 SETTINGS = [
+    "limit",
     "tutti",
     "torchft:period=4:delay=1",
-    "post-local:period=2:balanced",
-    "ddp:fp16",
-    "ddp:powersgd=4:balanced",
+    "post-local:period=2",
+    "ddp:fp16:no-return",
+    "powersgd:rank=4",
+    "demo",
 ]
 
 
@@ -30,6 +32,9 @@ def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
         "--mbit=200",
         "--pace=100",
         "--batch=3",
+        "--slow-batch=1",
+        "--packet-loss=0",
+        "--mtu=9000",
         "--kill=5",
         "--downtime=3",
         "--interval=1",
@@ -43,6 +48,9 @@ def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
     saved = (tmp_path / "three-sites.jsonl").read_text()
     _, *results = map(json.loads, saved.splitlines())
     assert [result["setting"] for result in results] == SETTINGS
+    limit, *results = results
+    seconds, loss, _ = limit["curve"][-1]
+    assert loss <= 3.9 and limit["steps"] == [round(seconds / 0.1)] * 3, limit
     for result in results:
         _, loss, megabytes = result["curve"][-1]
         assert loss <= 3.9 and megabytes > 0 and 0 < result["computing"] < 1, result
@@ -51,6 +59,22 @@ def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
     assert benchmark(tmp_path, *options).stdout == first.stdout
     assert "was measured with --mbit 200, not 50" in benchmark(tmp_path, *options, "--mbit=50").stderr
     assert (tmp_path / "three-sites.jsonl").read_text() == saved
+
+
+def test_a_returning_site_gets_its_checkpoint_over_the_link(tmp_path):
+    """DeMo sends 1.6 kB in a step here, and the model has 3.3 MB."""
+    shape = (
+        "--ranks=1/2/1 --mbit=50 --packet-loss=0 --pace=200 --batch=1 --slow-batch=1 --held-out=8 --seeds=1"
+    )
+    times = "--kill=8 --downtime=2 --interval=1 --target=0.1 --timeout=25"
+    result = benchmark(
+        tmp_path, *shape.split(), *times.split(), "demo:top=1", "demo:top=1:no-return", "limit"
+    )
+    assert result.returncode == 0, result.stderr
+    _, returns, stays_out, limit = map(json.loads, (tmp_path / "three-sites.jsonl").read_text().splitlines())
+    assert 3.2 < returns["curve"][-1][2] < 4.5 and returns["back"] > 0
+    assert stays_out["curve"][-1][2] < 1 and stays_out["back"] is None
+    assert limit["steps"] == [125, 125 - 10, 125 // 3]
 
 
 @pytest.mark.parametrize(
