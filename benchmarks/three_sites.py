@@ -14,7 +14,8 @@ has passed, so ranks need not have a core each. It needs root, and `scripts/setu
 
 All settings run with the first seed, and the best one of each contender with the others. A setting is a
 contender with options; see sites/contenders.py. All get the same batches. With `no-return`, a job that is not
-elastic goes on without the killed site, instead of stopping to send it a checkpoint.
+elastic goes on without the killed site, instead of stopping to send it a checkpoint. torchft and post-local
+SGD cannot weight replicas by their samples; the others do.
 
 The clock starts with the processes. The columns are medians over the seeds, and all but `computing` and
 `back` are measured at the first site:
@@ -52,6 +53,7 @@ SETTINGS = [
     "limit",
     "tutti",
     "torchft:period=96:delay=40",
+    "torchft:period=96:delay=40:outer-lr=0.7:outer-momentum=0.8",
     "post-local:period=128:no-return",
     "demo",
     "demo:no-return",
@@ -114,7 +116,7 @@ def read_options():
         "--interval",
         positive_number,
         3,
-        "the least seconds between two snapshots, which are also the checkpoints",
+        "the least seconds between two evaluated snapshots",
     )
     add("--held-out", positive, 256, "about this many sequences are evaluated")
     add("--seeds", list_of(positive), "1 2 3", "the first one chooses the settings")

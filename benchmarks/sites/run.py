@@ -100,7 +100,7 @@ class Run:
         torch.manual_seed(seed)
         self.model = task.create()
         self.hosts, self.forks, self.jobs, self.begin = Hosts(len(SITES)), {}, 0, None
-        self.checkpoint = None  # the last snapshot when a job that is not elastic starts
+        self.checkpoint = None  # from which a job that is not elastic restarts
 
     def seconds(self):
         return time.monotonic() - self.begin
@@ -133,7 +133,7 @@ class Run:
         distributed.init_process_group(
             "gloo", f"file://{folder}/job{self.jobs}", rank=rank_in_job, world_size=sum(place.sizes)
         )
-        if not self.contender.is_elastic and self.checkpoint:
+        if self.checkpoint:
             self.resume(place, optimizer)
         contender = self.contender(self.model, optimizer, place, self.options)
         saved_at = self.seconds()
@@ -146,14 +146,15 @@ class Run:
                 line = {"end": self.seconds(), "duration": duration, "plan": contender.plan}
                 with open(self.log_of(place.site), "a") as log:
                     print(json.dumps(line), file=log)
+            if (place.site, place.rank) != (OBSERVED, 0):
+                continue
             # A replica is at its best right after an exchange.
-            if (
-                (place.site, place.rank) == (OBSERVED, 0)
-                and contender.exchanges != exchanges
-                and self.seconds() >= saved_at + scenario.interval
-            ):
+            if contender.exchanges != exchanges and self.seconds() >= saved_at + scenario.interval:
                 saved_at = self.seconds()
-                self.save(saved_at, optimizer)
+                sent = int(Path(f"/sys/class/net/far{OBSERVED}/statistics/tx_bytes").read_text())
+                self.save(f"{saved_at:.3f}.pt", sent=sent)
+            if not self.contender.is_elastic and self.seconds() < scenario.restart:
+                self.save("checkpoint", optimizer=optimizer.state_dict())
 
     def resume(self, place, optimizer):
         """Loads the checkpoint. The killed site has lost its disk, so one copy crosses its link."""
@@ -187,22 +188,16 @@ class Run:
         sleep_until(begin + pace)
         return time.monotonic() - begin
 
-    def save(self, seconds, optimizer):
-        sent = int(Path(f"/sys/class/net/far{OBSERVED}/statistics/tx_bytes").read_text())
-        state = {
-            "model": self.model.state_dict(),
-            "optimizer": None if self.contender.is_elastic else optimizer.state_dict(),
-            "sent": sent,
-        }
-        torch.save(state, partial := self.hosts.folder / "partial")
-        partial.rename(self.hosts.folder / f"{seconds:.3f}.pt")
+    def save(self, name, **more):
+        torch.save({"model": self.model.state_dict(), **more}, partial := self.hosts.folder / "partial")
+        partial.rename(self.hosts.folder / name)
 
     # ---- In the launcher
 
     def start(self, sites):
         """Starts a job for each of these sites, or one for all of them."""
-        if not self.contender.is_elastic and self.snapshots():
-            self.checkpoint = torch.load(self.snapshots()[-1])
+        if (path := self.hosts.folder / "checkpoint").exists():
+            self.checkpoint = torch.load(path)
         for job in [[site] for site in sites] if self.contender.is_elastic else [sites]:
             self.jobs += 1
             sizes = [self.scenario.ranks[site - 1] for site in job]
@@ -235,7 +230,7 @@ class Run:
             sleep_until(min(self.begin + seconds, time.monotonic() + 0.5))
 
     def fail_and_recover(self):
-        """A job that is not elastic restarts from its last snapshot whenever the sites change, as under an
+        """A job that is not elastic restarts from its last step whenever the sites change, as under an
         elastic torchrun."""
         self.wait_until(self.scenario.kill)
         if self.contender.is_elastic:
