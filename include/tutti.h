@@ -559,10 +559,12 @@ typedef struct {
   void* user;
   const char* replay;             ///< a journal to replay, as newline-terminated lines
   const char* registry_identity;  ///< common to all clients of a registry; by default, names and sizes
+  double adam_beta1;  ///< see tutti::SyncOptions::adam_betas; leave both at 0 for another optimizer
+  double adam_beta2;
 } tutti_sync_config_t;
 
 #define TUTTI_SYNC_CONFIG_INIT \
-  { sizeof(tutti_sync_config_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_sync_config_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// Kinds of request.
 enum {

@@ -44,7 +44,8 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     const std::string& codec, std::uint64_t steps, std::uint64_t seed, std::size_t totals, bool uneven_data,
     ModelSynchronizer::Access access, std::optional<c10::Device> gpu,
     std::function<std::string(bool)> pack_state, std::function<void(const pybind11::bytes&)> unpack_state,
-    const std::string& journal, const std::string& replay, std::function<bool(std::size_t)> is_constant) {
+    const std::string& journal, const std::string& replay, std::function<bool(std::size_t)> is_constant,
+    std::optional<std::pair<double, double>> adam_betas) {
   const pybind11::gil_scoped_release unlocked;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
@@ -54,7 +55,8 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
                              .defers_broadcast = true,
                              .is_constant = std::move(is_constant),
                              .pack_state = std::move(pack_state),
-                             .replay = replay};
+                             .replay = replay,
+                             .adam_betas = adam_betas};
   // This holds no Python object, since the group may destroy it after the interpreter has ended.
   if (!journal.empty()) {
     options.on_journal = [journal](std::string_view line) {
@@ -262,7 +264,8 @@ void define_synchronizer(pybind11::module& module) {
     synchronizer.def(pybind11::init(create_with_ranks), arg("ranks"), arg("tensors"), arg("method"),
                      arg("codec"), arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"),
                      arg("access"), arg("gpu"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr,
-                     arg("journal") = "", arg("replay") = "", arg("is_constant") = nullptr);
+                     arg("journal") = "", arg("replay") = "", arg("is_constant") = nullptr,
+                     arg("adam_betas") = pybind11::none());
   };
   define_constructor(&create_synchronizer<c10::intrusive_ptr<Backend>>);
   define_constructor(&create_synchronizer<std::shared_ptr<ElasticRun>>);

@@ -33,7 +33,8 @@
 ///     sync.finish();  // now all ranks have the same model
 namespace tutti {
 
-/// Settings of a Synchronizer. All but the callbacks and `measures_distance` must be the same on every rank.
+/// Settings of a Synchronizer. All but the callbacks, `adam_betas` and `measures_distance` must be the same
+/// on every rank.
 struct SyncOptions {
   /// Name and options of the method, such as "local:period=16:fragments=2:delay=3". `tutti train --list-sync`
   /// lists them. `subnet` and `codistill` change the model itself, so only `tutti train` offers them.
@@ -100,6 +101,10 @@ struct SyncOptions {
   std::string replay = {};
   /// Whether this rank computes SyncStatistics::distance, which takes a pass over the model in each exchange.
   bool measures_distance = false;
+  /// β₁ and β₂, if the optimizer is Adam or AdamW. List its moments with Role::momentum and
+  /// Role::second_moment, both in the same order, and take its step count from Request::update. The moments
+  /// then tell how much shorter local steps are than those of bsp.
+  std::optional<std::pair<double, double>> adam_betas = {};
 };
 
 /// Measurements of one rank. With a Membership, the three counts of exchanges are those of the whole run, and

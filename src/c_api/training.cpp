@@ -54,6 +54,8 @@ SyncOptions sync_options(const tutti_sync_config_t* config) {
   if (given.codec != nullptr) options.reducer.codec = given.codec;
   if (given.max_queued_bytes != 0) options.max_queued_bytes = given.max_queued_bytes;
   if (given.registry_identity != nullptr) options.registry_identity = {{"identity", given.registry_identity}};
+  if (given.adam_beta1 != 0 || given.adam_beta2 != 0)
+    options.adam_betas = {given.adam_beta1, given.adam_beta2};
   if (given.read != nullptr) {
     options.read = [given](std::size_t tensor, std::size_t offset, std::span<float> to) {
       check_callback(given.read(given.user, tensor, offset, to.data(), to.size()), "read");

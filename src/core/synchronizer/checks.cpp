@@ -90,6 +90,18 @@ void require_valid_tensors(const Run& run) {
   }
 }
 
+void require_valid_adam(const Run& run) {
+  if (!run.options.adam_betas) return;
+  const auto [beta1, beta2] = *run.options.adam_betas;
+  base::require(beta1 >= 0 && beta1 < 1 && beta2 >= 0 && beta2 < 1,
+                "Adam's betas are {} and {}; expected at least 0 and less than 1", beta1, beta2);
+  base::require(
+      !run.second_moments.entries().empty() && run.first_moments.size() == run.second_moments.size(),
+      "Adam's betas are set, but the tensors have {} first and {} second moments; list both, with "
+      "Role::momentum and Role::second_moment",
+      run.first_moments.size(), run.second_moments.size());
+}
+
 void require_valid_fragments(const Run& run, std::span<const methods::Phase> phases) {
   std::size_t last = 0;
   for (const Tensors::Entry& entry : run.parameters.entries()) {
@@ -176,6 +188,7 @@ std::vector<methods::Phase> checked_phases(const Run& run) {
   std::vector<methods::Phase> phases;
   run.check([&] {
     require_valid_tensors(run);
+    require_valid_adam(run);
     base::require(split_setting(run.options.method).second.empty(),
                   "the method '{}' names a codec, and so does the option '{}'; omit one of them",
                   run.options.method, run.options.reducer.codec);

@@ -30,6 +30,7 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
       copied_buffers(tensors, {Tensors::Role::buffer}, options, world, gpu.get()),
       averaged_buffers(tensors, {Tensors::Role::statistic}, options, world, gpu.get()),
       optimizer(tensors, {Tensors::Role::momentum, Tensors::Role::second_moment}, options, world, gpu.get()),
+      first_moments(tensors, {Tensors::Role::momentum}, options, world, gpu.get()),
       second_moments(tensors, {Tensors::Role::second_moment}, options, world, gpu.get()),
       clock(collectives::state_of(communicator).runtime().progress->scheduler()),
       trace(collectives::state_of(communicator).trace()),

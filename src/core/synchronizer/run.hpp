@@ -154,6 +154,7 @@ struct Run : private base::NonCopyable {
   const Tensors copied_buffers;    ///< Role::buffer
   const Tensors averaged_buffers;  ///< Role::statistic
   const Tensors optimizer;         ///< momentum and second moments
+  const Tensors first_moments;     ///< Role::momentum
   const Tensors second_moments;
   base::Scheduler& clock;    ///< that of `world`
   base::Trace* const trace;  ///< null without one

@@ -43,6 +43,9 @@ SyncOptions sync_options(const StepContext& context, const std::string& method, 
       .replay = std::move(replay),
       .measures_distance = context.options.log_steps && context.world.rank() == 0};
   options.reducer.stream = context.replica.executor().stream();
+  if (context.options.optimizer == "adam")
+    options.adam_betas = {static_cast<double>(context.options.beta1),
+                          static_cast<double>(context.options.beta2)};
   // The trainer has written the first line itself, with all options of the run.
   options.on_journal = [&log = context.run_log, is_first = true](std::string_view line) mutable {
     if (!std::exchange(is_first, false)) log.journal(line);

@@ -79,6 +79,18 @@ def state_keys(optimizer: Optimizer) -> StateKeys:
     )
 
 
+def adam_betas(optimizers: Iterable[Optimizer]) -> tuple[float, float] | None:
+    """Returns None unless all optimizers are Adam or AdamW, with the same betas in all groups."""
+    found = set()
+    for optimizer in optimizers:
+        if not isinstance(optimizer, (torch.optim.Adam, torch.optim.AdamW)):
+            return None
+        for group in optimizer.param_groups:
+            beta1, beta2 = group["betas"]
+            found.add((float(beta1), float(beta2)))
+    return found.pop() if len(found) == 1 else None
+
+
 def is_empty_step(optimizer: Optimizer) -> bool:
     """Whether a step has zero gradients and rate. torch.distributed.checkpoint creates the state that way."""
     if optimizer.state or any(float(group.get("lr", 1) or 0) for group in optimizer.param_groups):

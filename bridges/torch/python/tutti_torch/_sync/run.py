@@ -121,7 +121,15 @@ class Run:
             is_constant=self.replica.is_constant,
             pack_state=_weak(packer.pack) if packer else None,
             unpack_state=_weak(packer.unpack) if packer else None,
+            adam_betas=self._adam_betas(),
         )
+
+    def _adam_betas(self) -> tuple[float, float] | None:
+        """The stages of a pipeline may have different optimizers, but their engines must act alike."""
+        betas = optimizers.adam_betas(self.replica.optimizers)
+        if self.parallelism.inside and any(self.parallelism.on_any_rank_inside([betas is None])):
+            return None
+        return betas
 
     def _introduce_replica(self, created: Engine, batch_size: int | None) -> None:
         """Tells the engine how much this replica counts, and what other members must agree on."""

@@ -1,0 +1,61 @@
+#include "synchronizer/lockstep/shortfall.hpp"
+
+#include <algorithm>
+#include <cmath>
+#include <vector>
+
+#include "base/random.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+/// Returns a sample of the first moments, followed by the second moments of the same elements. Each piece
+/// may cost a callback, so there are few: one at a random place in each sixteenth of the model.
+std::vector<float> sample_of_moments(const Run& run, Array<float>& scratch) {
+  constexpr std::size_t pieces = 16;
+  constexpr std::size_t piece_size = 256;
+  const std::span<float> sample = scratch.resize(2 * pieces * piece_size);
+  std::size_t filled = 0;
+  for (const Tensors* const moments : {&run.first_moments, &run.second_moments}) {
+    for (std::size_t i = 0; i < pieces; ++i) {
+      const base::Range part = base::part_of(moments->size(), i, pieces);
+      const std::size_t count = std::min(part.size(), piece_size);
+      if (count == 0) continue;
+      const std::size_t offset = base::mix(run.updates * pieces + i) % (part.size() - count + 1);
+      moments->read(part.first + offset, sample.subspan(filled, count), scratch.workspace());
+      filled += count;
+    }
+  }
+  return scratch.workspace().download(sample.first(filled));
+}
+
+}  // namespace
+
+std::optional<double> signal_share(const Run& run, Array<float>& scratch) {
+  if (!run.options.adam_betas || run.updates < 2 || run.second_moments.size() == 0) return {};
+  const auto [beta1, beta2] = *run.options.adam_betas;
+  const double bias1 = std::pow(beta1, static_cast<double>(run.updates));
+  const double bias2 = std::pow(beta2, static_cast<double>(run.updates));
+  const double of_noise = (1 - beta1) / (1 + beta1) * (1 + bias1) / (1 - bias1);
+  if (of_noise >= 1) return {};  // without momentum, signal and noise look alike
+
+  const std::vector<float> sample = sample_of_moments(run, scratch);
+  const std::size_t count = sample.size() / 2;
+  double sum = 0;
+  double used = 0;
+  for (std::size_t i = 0; i < count; ++i) {
+    const double m = static_cast<double>(sample[i]) / (1 - bias1);
+    const double v = static_cast<double>(sample[count + i]) / (1 - bias2);
+    if (!std::isfinite(m) || !std::isfinite(v) || v <= 0) continue;  // such as an unused row
+    sum += m * m / v;
+    ++used;
+  }
+  if (used == 0) return {};
+  return std::clamp((sum / used - of_noise) / (1 - of_noise), 0.0, 1.0);
+}
+
+double shortfall(double signal_share, double replicas) {
+  return 1 / std::sqrt(signal_share + (1 - signal_share) / replicas);
+}
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,25 @@
+#pragma once
+
+#include <optional>
+
+#include "synchronizer/run.hpp"
+
+/// Adam divides each step by the root of the gradient's mean square, which is signal plus noise. The gradient
+/// of one of n replicas has n times the noise of their mean, so its steps are up to √n times shorter than
+/// those of bsp. That ratio is the *shortfall*.
+namespace tutti::synchronizer {
+
+/// Estimates the signal's share in the mean square of this rank's gradients, from a sample of Adam's moments.
+/// After t steps and with bias correction, m² / v is 1 for a constant gradient, and for pure noise about
+///
+///     (1 - β₁) / (1 + β₁) · (1 + β₁ᵗ) / (1 - β₁ᵗ).
+///
+/// The share is the position of the sample's mean between these two. It is empty without
+/// SyncOptions::adam_betas, or if the moments cannot tell, as before the second step. `scratch` is in
+/// Run::workspace(), for which the host waits once. Not collective.
+std::optional<double> signal_share(const Run& run, Array<float>& scratch);
+
+/// Returns how many times longer Adam's steps would be with the mean gradient of so many replicas.
+double shortfall(double signal_share, double replicas);
+
+}  // namespace tutti::synchronizer
