@@ -1,38 +1,44 @@
-"""Trains a small model with AdamW through synchronize(), once for each setting, and prints the held-out loss,
-the time and the bytes.
+"""Trains a small model through synchronize(), once for each setting, and prints the held-out loss, the time
+and the bytes.
 
     python convergence.py --data text:book.txt --ranks 8 --steps 2000 --seeds "1 2 3" bsp local:period=16+int4
+    python convergence.py --task cnn alone bsp local:period=4:outer-momentum=auto+int4
 
-A setting is a method with an optional +CODEC. `alone` is one rank without the others. Each rank clips its own
-gradient. The program forks its ranks. A step computes a real gradient, and then sleeps until its pace has
-passed, so that ranks need not have a core each. The table shows the batches of each rank, which fall behind
-the pace on a busy machine.
+A setting is a method with an optional +CODEC. `alone` is one rank without the others. With it and `bsp`,
+which equals DDP, a second table says how much of DDP's gain each setting keeps. That is
+log(alone / setting) / log(alone / bsp), of the geometric means of the losses: 1 for DDP, and 0 for one rank.
+
+The models of --data have AdamW, and each rank clips its own gradient. Each --task has a recipe of its own.
+The program forks its ranks. A step computes a real gradient, and then sleeps until its pace has passed, so
+that ranks need not have a core each. The table shows the batches of each rank, which fall behind the pace on
+a busy machine.
 """
 
+import copy
 import functools
-import gzip
 import itertools
 import math
 import multiprocessing
 import os
 import re
+import statistics
 import sys
 import tempfile
 import time
 from pathlib import Path
 
 import torch
+import torch.distributed.checkpoint  # each rank would take seconds to import it
+import tutti_torch
 from measuring.command_line import Failure, Parser, list_of, positive, run_script
 from measuring.datasets import installed
-from measuring.training_csv import DIVERGED, POINTS, Row, Run, append_run, finished_runs
+from measuring.training_csv import DIVERGED, POINTS, Row, Run, append_run, finished_runs, read_csv
+from tasks import SUITE, Task, bytes_of, fashion_mnist
 from torch import distributed, nn
 from torch.nn import functional
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-import tutti_torch
-
 CONTEXT = 32
-WARMUP_STEPS = 32
 REGIME_SECONDS = 3
 
 
@@ -72,16 +78,7 @@ class Transformer(nn.Module):
         return self.layers(self.letters(x) + self.places).flatten(0, 1)
 
 
-def bytes_of(*paths):
-    content = b"".join(
-        gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes() for path in paths
-    )
-    if not content:
-        raise Failure(f"'{paths[0]}' is empty")
-    return torch.frombuffer(bytearray(content), dtype=torch.uint8)
-
-
-class Text:
+class Text(Task):
     """A transformer predicts the next character. The last tenth of the text is held out."""
 
     lr, batch_size = 0.006, 8
@@ -113,7 +110,7 @@ class Text:
         return rows[:, :-1], rows[:, 1:].flatten()
 
 
-class Images:
+class Images(Task):
     """A CNN classifies Fashion-MNIST.
 
     Each rank has an equal share of the images, which may first be sorted by label.
@@ -122,14 +119,8 @@ class Images:
     lr, batch_size = 0.003, 32
 
     def __init__(self, options):
-        folder = installed("fashion-mnist")
-
-        def read(part):
-            return bytes_of(folder / f"{part}-images-idx3-ubyte.gz")[16:].view(-1, 1, 28, 28), bytes_of(
-                folder / f"{part}-labels-idx1-ubyte.gz"
-            )[8:].long()
-
-        (self.images, self.labels), (images, labels) = read("train"), read("t10k")
+        self.images, self.labels = fashion_mnist("train")
+        images, labels = fashion_mnist("t10k")
         self.test = images[:4000] / 128 - 0.5, labels[:4000]
         self.shares = (
             self.labels.argsort(stable=True) if options.by_label else torch.arange(len(self.labels))
@@ -157,19 +148,16 @@ class Images:
 class Training:
     """One rank of one run.
 
-    `points` has this rank's parameters and totals at even intervals of the run, and after it.
+    `points` has this rank's parameters, buffers and totals at even intervals of the run, and after it.
     """
 
     def __init__(self, options, task, setting, seed):
         self.options, self.task, self.begin, self.batches, self.points = options, task, None, 0, []
         torch.manual_seed(seed)
         self.model = task.create()
-        self.optimizer = torch.optim.AdamW(
-            self.model.parameters(), options.lr or task.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True
-        )
+        self.optimizer = task.optimizer(self.model.parameters(), options.lr or task.lr)
         schedule = torch.optim.lr_scheduler.LambdaLR(
-            self.optimizer,
-            lambda step: min((step + 1) / WARMUP_STEPS, 0.5 + 0.5 * math.cos(math.pi * self.progress(step))),
+            self.optimizer, lambda step: task.schedule(step, self.progress)
         )
         self.sync = tutti_torch.synchronize(
             self.model,
@@ -179,7 +167,8 @@ class Training:
             scheduler=schedule,
             seed=seed,
         )
-        self.random = torch.Generator().manual_seed(1000 * seed + distributed.get_rank())
+        rank = distributed.get_rank()
+        self.loader = task.batches(options.batch or task.batch_size, rank, 1000 * seed + rank)
 
     def seconds(self):
         return time.perf_counter() - self.begin if self.begin else 0
@@ -203,15 +192,17 @@ class Training:
             now["sent_bytes"] - before["sent_bytes"],
             now["seconds"] - before["seconds"],
         ]
-        self.points.append((parameters_to_vector(self.model.parameters()).detach(), totals))
+        buffers = copy.deepcopy(dict(self.model.named_buffers()))
+        self.points.append((parameters_to_vector(self.model.parameters()).detach(), buffers, totals))
 
     def take_step(self):
         regime = self.options.paces[int(self.seconds() / REGIME_SECONDS) % len(self.options.paces)]
         end = time.perf_counter() + regime[distributed.get_rank() % len(regime)] / 1e3
         self.optimizer.zero_grad()
-        x, y = self.task.batch(self.options.batch or self.task.batch_size, self.random)
-        functional.cross_entropy(self.model(x), y).backward()
-        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+        x, y = next(self.loader)
+        self.task.loss(self.model(x), y).backward()
+        if self.task.clips:
+            nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
         time.sleep(max(0, end - time.perf_counter()))
         self.optimizer.step()
         self.batches += 1
@@ -234,13 +225,23 @@ class Training:
         while len(self.points) < POINTS:
             self.add_point(before)
 
+    @torch.no_grad()
+    def evaluate(self):
+        """Returns the held-out loss, and the accuracy as a text, which is empty without classes."""
+        inputs, targets = self.task.test
+        outputs = self.model.eval()(inputs)
+        loss = self.task.loss(outputs, targets).item()
+        if targets.is_floating_point():
+            return loss, ""
+        return loss, f"{(outputs.argmax(1) == targets).float().mean():.4f}"
+
     def rows(self, run):
-        """Evaluates the mean of the replicas at each point.
+        """Evaluates the mean of the replicas at each point, with the buffers of rank 0.
 
         That waits until the run is over, so that it does not change its timing.
         """
         rows, ranks = [], distributed.get_world_size()
-        for parameters, own in self.points:
+        for parameters, buffers, own in self.points:
             distributed.all_reduce(parameters, distributed.ReduceOp.AVG)
             distributed.all_gather_into_tensor(
                 totals := torch.empty(ranks * len(own)).double(), torch.tensor(own, dtype=torch.float64)
@@ -249,9 +250,9 @@ class Training:
                 continue
             steps, batches, seconds, sent, waited = totals.view(ranks, -1).T
             vector_to_parameters(parameters, self.model.parameters())
-            with torch.no_grad():
-                outputs, targets = self.model(self.task.test[0]), self.task.test[1]
-            step, loss = max(1, int(steps.max())), functional.cross_entropy(outputs, targets).item()
+            self.model.load_state_dict(buffers, strict=False)
+            loss, accuracy = self.evaluate()
+            step = max(1, int(steps.max()))
             rows.append(
                 Row(
                     *run,
@@ -261,8 +262,8 @@ class Training:
                     sent_bytes=f"{sent.mean():.0f}",
                     step_ms=f"{1e3 * seconds.max() / step:.2f}",
                     exposed_ms=f"{1e3 * waited.mean() / step:.2f}",
-                    accuracy=f"{(outputs.argmax(1) == targets).float().mean():.4f}",
-                    loss=f"{loss:.4f}",
+                    accuracy=accuracy,
+                    loss=f"{loss:#.5g}",
                 )
             )
             self.batches_of_ranks = batches.int().tolist()
@@ -276,8 +277,7 @@ def run_rank(options, task, run, store, rank, ranks):
     rows = training.rows(run)
     if rank == 0:
         last = rows[-1]
-        if options.csv:
-            append_run(options.csv, rows)
+        append_run(options.csv, rows)
         print(
             f"| {run.method} | {run.seed} | {last.loss} | {last.accuracy} | "
             f"{float(last.sent_bytes or 'nan') / 1e6:.3f} | {last.seconds} | "
@@ -312,6 +312,11 @@ def read_options():
         default="text:fortunes",
         help="text:FILE for a transformer, or fashion-mnist for a CNN [%(default)s]",
     )
+    add(
+        "--task",
+        choices=SUITE,
+        help="a task of tasks.py instead, with its own defaults for steps, rate, batch and ranks",
+    )
     add("--by-label", action="store_true", help="gives each rank the images of only a few classes")
     add("--steps", type=positive, help="of the run")
     add("--seconds", type=positive, help="ends the run after this time, or after --steps if that is sooner")
@@ -324,7 +329,7 @@ def read_options():
     add("--width", type=positive, default=64, help="of the transformer [64]")
     add("--layers", type=positive, default=2, help="of the transformer [2]")
     task_options = list(parser.takes_value)
-    add("--ranks", type=positive, default=4, help="[4]")
+    add("--ranks", type=positive, help=f"[{Task.ranks}]")
     add("--link", default="none", help="puts each rank behind an emulated link, such as 100mbit,1ms")
     add(
         "--pace",
@@ -340,6 +345,14 @@ def read_options():
         "runs that it has",
     )
     options, options.settings = parser.parse()
+    defaults = SUITE.get(options.task, Task)
+    options.ranks = options.ranks or defaults.ranks
+    if not options.steps and not options.seconds:
+        options.steps = defaults.steps
+    if options.task and any(
+        getattr(options, name) != parser.get_default(name) for name in ("data", "width", "layers")
+    ):
+        parser.error("--task has its own data and model, so leave out --data, --width and --layers")
     if not options.settings or not (options.steps or options.seconds):
         parser.error("expected at least one setting, and --steps or --seconds")
     if not re.fullmatch(r"text:.+|fashion-mnist", options.data) or (
@@ -365,6 +378,45 @@ def read_options():
     return options
 
 
+def create_task(options):
+    if not options.task:
+        return Images(options) if options.data == "fashion-mnist" else Text(options)
+    task = SUITE[options.task]()
+    task.ranks = options.ranks
+    return task
+
+
+def run_of(options, setting, seed):
+    return Run(options.label, str(options.ranks), options.link, options.pace, setting, seed)
+
+
+def run_all(options, task):
+    finished = finished_runs(options.csv)
+    print(
+        "| setting | seed | held-out loss | accuracy | MB sent by a rank | seconds | batches of the ranks |\n"
+        + "|---" * 7
+        + "|"
+    )
+    for seed, setting in itertools.product(options.seeds, options.settings):
+        if (run := run_of(options, setting, seed)) not in finished:
+            run_ranks(options, task, run)
+
+
+def print_kept(options):
+    final_loss = {Run(*row[:6]): float(row.loss or math.inf) for row in read_csv(options.csv)}
+    logs = {
+        setting: statistics.fmean(
+            math.log(final_loss[run_of(options, setting, seed)]) for seed in options.seeds
+        )
+        for setting in options.settings
+    }
+    gain = logs["alone"] - logs["bsp"]
+    print("\n| setting | held-out loss | kept |\n|---|---|---|")
+    for setting, log in logs.items():
+        kept = f"{(logs['alone'] - log) / gain:.2f}" if gain > 0 else "bsp gains nothing"
+        print(f"| {setting} | {math.exp(log):#.4g} | {kept} |")
+
+
 def main():
     options = read_options()
     os.environ["TUTTI_SHM"] = "off"  # only messages are counted
@@ -372,18 +424,11 @@ def main():
         os.environ["TUTTI_EMULATE_LINK"] = options.link
     torch.set_num_threads(1)
     torch.optim.AdamW([torch.zeros(1)])  # the first optimizer imports much, which each rank would repeat
-    task = Images(options) if options.data == "fashion-mnist" else Text(options)
-    finished = finished_runs(options.csv) if options.csv else set()
-    print(
-        "| setting | seed | held-out loss | accuracy | MB sent by a rank | seconds | batches of the ranks |\n"
-        + "|---" * 7
-        + "|"
-    )
-    for seed, setting in itertools.product(options.seeds, options.settings):
-        if (
-            run := Run(options.label, str(options.ranks), options.link, options.pace, setting, seed)
-        ) not in finished:
-            run_ranks(options, task, run)
+    with tempfile.TemporaryDirectory() as folder:
+        options.csv = options.csv or Path(folder, "runs.csv")
+        run_all(options, create_task(options))
+        if {"alone", "bsp"} <= set(options.settings):
+            print_kept(options)
 
 
 if __name__ == "__main__":

@@ -11,10 +11,11 @@ import time
 from pathlib import Path
 
 import torch
-from convergence import Text, bytes_of
+from convergence import Text
 from measuring.command_line import Failure
 from measuring.forks import EndedEarly, Fork
 from measuring.hosts import Hosts
+from tasks import bytes_of
 from torch import distributed, nn
 from torch.nn import functional
 

@@ -4,17 +4,17 @@ scripts/reproduce."""
 import contextlib
 import csv
 import io
+import math
 import re
 import runpy
 import sys
 from pathlib import Path
 
 import pytest
+import tutti_torch
 from programs import ROOT, run
 from ranks import run_ranks
 from torch import distributed
-
-import tutti_torch
 
 needs_fashion_mnist = pytest.mark.skipif(
     not Path("/usr/share/datasets/fashion-mnist").exists(), reason="run scripts/setup --data"
@@ -59,6 +59,16 @@ def test_convergence_counts_samples_and_bytes(tmp_path):
         r"convergence.py --data \S+ --width 16 --layers 1 --steps 40", results["bsp"]["options"]
     )
     assert all(2 < float(row["loss"]) < 4 for row in results.values())
+
+
+@pytest.mark.long("torch")
+@needs_fashion_mnist
+@pytest.mark.parametrize("task", ["cnn", "recommender", "bf16", "sites", "regression", "vqvae", "short"])
+def test_the_recommended_setting_keeps_most_of_the_gain_of_ddp(tmp_path, task):
+    recommended = "local:period=4:fragments=4:delay=1:outer-momentum=auto+int4"
+    results = converge(tmp_path, "--task", task, "alone", "bsp", recommended)
+    alone, bsp, local = (math.log(float(row["loss"])) for row in results.values())
+    assert alone - local > 0.5 * (alone - bsp) > 0
 
 
 @pytest.mark.long("torch")
