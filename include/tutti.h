@@ -538,7 +538,7 @@ typedef struct {
   size_t struct_size;
   const char* method;                     ///< such as "local:period=16"; by default "bsp"
   const char* codec;                      ///< compresses what the method sends; overrides reducer->codec
-  uint64_t steps;                         ///< planned step count, for sync-switch and smooth-switch
+  uint64_t steps;                         ///< planned step count, or 0 if unknown
   const tutti_reducer_config_t* reducer;  ///< buckets, shards, order, seed and stream
   size_t totals;                          ///< values, such as the loss, that are reduced with the gradients
   /// Max bytes in a straggler's result queue; 0 derives it from the available memory.
@@ -603,10 +603,11 @@ typedef struct {
   const char* plan;     ///< what the method "auto" now runs, or ""; valid until the next call for statistics
   uint64_t exchanges_due;      ///< how many exchanges the method has called for
   uint64_t exchanges_dropped;  ///< how often one was broken off or spoiled
+  double shortfall;            ///< how many times shorter Adam's unscaled local steps are than those of bsp
 } tutti_sync_statistics_t;
 
 #define TUTTI_SYNC_STATISTICS_INIT \
-  { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_sync_statistics_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// How to change an optimizer that is tuned for uncompressed, synchronous steps; see tutti::Advice.
 typedef struct {

@@ -104,7 +104,8 @@ METHODS = (
 BY_LABEL, EQUAL_SAMPLES = ", by label", ", equal samples"
 STREAMING = "local:fragments=4:delay=2"
 FIXED_NUMBERS = tuple(f"backup:backup={number}" for number in range(4))
-RECOMMENDED = "local:period=4:delay=1:outer-momentum=auto"
+# The other methods keep the learning rate of these short runs too.
+RECOMMENDED = "local:period=4:delay=1:outer-momentum=auto:scale-rate=off"
 
 
 def references(make):

@@ -220,6 +220,7 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("is_bulk_synchronous", &tutti::SyncTraits::is_bulk_synchronous)
       .def_readonly("averages_parameters", &tutti::SyncTraits::averages_parameters)
       .def_readonly("has_outer_momentum", &tutti::SyncTraits::has_outer_momentum)
+      .def_readonly("scales_rate", &tutti::SyncTraits::scales_rate)
       .def_readonly("has_phases", &tutti::SyncTraits::has_phases)
       .def_readonly("is_lockstep", &tutti::SyncTraits::is_lockstep)
       .def_readonly("skips_steps", &tutti::SyncTraits::skips_steps)
@@ -232,6 +233,7 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("exchanges_dropped", &tutti::SyncStatistics::exchanges_dropped)
       .def_readonly("sent_bytes", &tutti::SyncStatistics::sent_bytes)
       .def_readonly("pace", &tutti::SyncStatistics::pace)
+      .def_readonly("shortfall", &tutti::SyncStatistics::shortfall)
       .def_readonly("drops", &tutti::SyncStatistics::drops)
       .def_readonly("plan", &tutti::SyncStatistics::plan);
   const auto describe = [](const std::string& name, std::size_t count, std::size_t rows,

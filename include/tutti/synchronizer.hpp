@@ -44,7 +44,8 @@ struct SyncOptions {
   std::string method = "bsp";
   /// Total number of training steps, or 0 if unknown. `sync-switch` and `smooth-switch` require it for their
   /// schedules. If it is set, `local` averages the replicas after the last step, and `auto` takes it into
-  /// account when it chooses how often to synchronize.
+  /// account when it chooses how often to synchronize. Below 500, both may scale the learning rate of Adam;
+  /// see `adam_betas`.
   std::uint64_t steps = 0;
   /// Codec, buckets, order of additions and seed. The codec compresses what the method sends: gradients or
   /// deltas. Methods that send whole replicas reject a codec.
@@ -103,7 +104,8 @@ struct SyncOptions {
   bool measures_distance = false;
   /// β₁ and β₂, if the optimizer is Adam or AdamW. List its moments with Role::momentum and
   /// Role::second_moment, both in the same order, and take its step count from Request::update. The moments
-  /// then tell how much shorter local steps are than those of bsp.
+  /// then tell how much shorter local steps are than those of bsp, and in a short run Request::rate_factor
+  /// makes up for it; see "Short runs" in docs/methods.md.
   std::optional<std::pair<double, double>> adam_betas = {};
 };
 
@@ -130,6 +132,10 @@ struct SyncStatistics {
   double pace = 1;          ///< the fraction of the run's steps that this rank now takes
   std::uint64_t drops = 0;  ///< how often this rank's replica diverged and was reset to the global model
   std::string plan = {};    ///< what the method "auto" now runs, as METHOD+CODEC; empty before the first step
+  /// How many times shorter Adam's local steps are than those of bsp, after the outer momentum and before
+  /// Request::rate_factor. It is a mean over the first 500 steps, and 1 where it is not measured; see "Short
+  /// runs" in docs/methods.md.
+  double shortfall = 1;
 };
 
 /// Properties of a method with its options, for programs that support any method.
@@ -149,6 +155,7 @@ struct SyncTraits {
   bool has_phases = false;            ///< whether it changes at a planned step, as after a warm-up
   bool depends_on_gradients = false;  ///< whether their values decide in which steps ranks exchange
   bool changes_momentum = false;      ///< whether it writes to tensors with Role::momentum
+  bool scales_rate = false;           ///< whether local steps may have a Request::rate_factor above 1
 };
 
 /// Decides when a rank computes, when it updates its model, and when and how ranks combine their results.
@@ -250,7 +257,7 @@ class TUTTI_API Synchronizer {
     std::uint64_t batch = 0;   ///< for a gradient: index of the batch on this rank, from 0
     std::uint64_t step = 0;    ///< completed steps of the run, for the learning-rate schedule
     std::uint64_t update = 0;  ///< number of this optimizer step, from 1, for Adam's bias correction
-    float rate_factor = 1;     ///< learning-rate multiplier; below 1 only in asynchronous methods
+    float rate_factor = 1;     ///< learning-rate multiplier, for asynchronous methods and short runs
   };
 
   /// How the state of the ranks can differ after next() has returned nullopt.

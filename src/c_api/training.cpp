@@ -433,7 +433,8 @@ tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t*
                                      .drops = now.drops,
                                      .plan = object->plan.c_str(),
                                      .exchanges_due = now.exchanges_due,
-                                     .exchanges_dropped = now.exchanges_dropped};
+                                     .exchanges_dropped = now.exchanges_dropped,
+                                     .shortfall = now.shortfall};
     });
   });
 }

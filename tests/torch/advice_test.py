@@ -12,7 +12,6 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
-
 from tutti_torch import compress, synchronize
 
 CODECS = listed("--list-codecs")
@@ -95,7 +94,8 @@ def test_synchronize_warns_once_and_only_about_momentum_on_compressed_parameters
             == count(lambda model: torch.optim.Adam(model.parameters()))
             == 0
         )
-        assert count(sgd(0, 0.9)) == count(sgd(0.9, 0.9), "local:period=2") == 1
+        assert count(sgd(0, 0.9)) == count(sgd(0.9, 0.9), "local:warmup=2") == 1
+        assert count(sgd(0.9, 0.9), "local:period=2") == 0
         assert (
             count(
                 sgd(0, 0),

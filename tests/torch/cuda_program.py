@@ -16,12 +16,11 @@ import warnings
 
 import on_gpu
 import torch
+import tutti_torch
 from on_gpu import STREAMING, Setup, flat_parameters, prepare, take_steps
 from ranks import wait_until
 from torch import distributed, nn
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
-
-import tutti_torch
 
 GPU = torch.device("cuda", 0)
 
@@ -41,7 +40,7 @@ def count(setup, period):
         model = nn.parallel.DistributedDataParallel(module)
     optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
     sync = (
-        tutti_torch.synchronize(model, optimizer, setup.method, setup.codec)
+        tutti_torch.synchronize(model, optimizer, setup.method, setup.codec, steps=100)
         if setup.method
         else tutti_torch.compress(model, setup.codec)
     )
@@ -100,6 +99,22 @@ def check_counts():
         )
 
 
+def check_short_run():
+    def train(device):
+        torch.manual_seed(distributed.get_rank())
+        model = nn.Linear(40, 20).to(device)
+        optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
+        with tutti_torch.synchronize(model, optimizer, "local:period=6:outer-momentum=auto", steps=8) as sync:
+            for x in torch.randn(8, 2, 40):
+                optimizer.zero_grad()
+                model(x.to(device)).square().mean().backward()
+                optimizer.step()
+        return sync.statistics()["shortfall"]
+
+    on_host = train("cpu")
+    assert on_host > 1.1 and abs(train(GPU) - on_host) < 1e-4
+
+
 def check_resume(offload):
     """A state with an exchange in flight is saved on the GPU.
 
@@ -142,6 +157,7 @@ def pair():
     distributed.init_process_group("cpu:tutti,cuda:nccl")
     check_counts()
     check_buffers()
+    check_short_run()
     for offload in (False, True):
         check_resume(offload)
     check_without_kernels()

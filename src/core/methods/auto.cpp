@@ -11,7 +11,8 @@ namespace {
 std::vector<Phase> make_auto(Setup& setup) {
   return {{.policy = PlanningPolicy{.overhead = setup.options.real("overhead", 0.1, 0.001, 1e12),
                                     .may_skip_steps = setup.options.flag("pace", true),
-                                    .steps = setup.steps}}};
+                                    .steps = setup.steps},
+           .may_scale_rate = setup.options.flag("scale-rate", true)}};
 }
 
 }  // namespace

@@ -41,6 +41,7 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
 ///
 /// outer-momentum=auto is the rule that GlobalModel describes. With `pace`, slow ranks skip steps; see
 /// pace.hpp. second-moment=N also averages Adam's second moments, in one of N periods; see MomentExchange.
+/// scale-rate=off keeps outer-momentum=auto from scaling Adam's rate in a short run; see RateScaling.
 std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
   constexpr std::uint64_t max_fragments = 1024;
@@ -68,7 +69,8 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
     policy.exchanges = [=](const StepInfo& info) { return due(info.step + 1) > due(info.step); };
     policy.fragment = [=](std::uint64_t step) { return due(step) % fragments; };
   }
-  const Phase averaging{.first_step = warmup, .policy = std::move(policy)};
+  const bool may_scale_rate = setup.options.flag("scale-rate", true) && policy.global_model.is_automatic();
+  const Phase averaging{.first_step = warmup, .policy = std::move(policy), .may_scale_rate = may_scale_rate};
   if (warmup == 0) return {averaging};
   return {Phase{.policy = LockstepPolicy{}}, averaging};
 }

@@ -17,6 +17,22 @@
 #include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
+namespace {
+
+/// At the end of a run of unknown length, warns if its rate should have been scaled; see RateScaling.
+void warn_of_short_steps(const Run& run) {
+  constexpr double tolerated = 1.2;
+  const bool is_affected = run.options.steps == 0 && run.step < methods::GlobalModel::ramp_steps &&
+                           !run.statistics.plan.starts_with("bsp");
+  if (!is_affected || run.statistics.shortfall <= tolerated || run.world.rank() != 0) return;
+  collectives::log_of(run.world)(
+      base::Level::warning,
+      "in this run of only {} steps, Adam's local steps were {:.1f} times shorter than DDP's; pass steps= "
+      "(SyncOptions::steps) so that tutti makes up for it, or raise the learning rate by that much",
+      run.step, run.statistics.shortfall);
+}
+
+}  // namespace
 
 Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
                const SyncOptions& options, bool is_elastic)
@@ -29,6 +45,8 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       times_calls_(run_.trace != nullptr || (is_lockstep() && depends_on_time())) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
+  run_.measures_shortfall =
+      phases_.back().may_scale_rate && options.adam_betas && options.steps < methods::GlobalModel::ramp_steps;
   place_steppers(std::nullopt);
   sent_before_ = communicator.traffic().bytes;
   if (!is_elastic && !options.defers_broadcast) broadcast_model();
@@ -197,6 +215,7 @@ void Driver::make_final_model() {
     if (stepper_) stepper_->close();
     average_model(nullptr);
   });
+  warn_of_short_steps(run_);
 }
 
 void Driver::close() {

@@ -21,7 +21,13 @@ _warning_of: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictiona
 _checked: weakref.WeakKeyDictionary[Optimizer, list[int]] = weakref.WeakKeyDictionary()
 
 
-def watch(caller: str, codec: str, module: nn.Module, optimizers: Iterable[Optimizer] = ()) -> None:
+def watch(
+    caller: str,
+    codec: str,
+    module: nn.Module,
+    optimizers: Iterable[Optimizer] = (),
+    compresses_gradients: bool = True,
+) -> None:
     """Notes a module's new codec, which may be empty, and checks the optimizers that are already known."""
     forget(module)
     if any(each.name == codec.partition(":")[0] and not each.keeps_zeros for each in engine.list_codecs()):
@@ -32,7 +38,8 @@ def watch(caller: str, codec: str, module: nn.Module, optimizers: Iterable[Optim
             stacklevel=1,
         )
     advice = engine.codec_advice(codec)
-    if not advice.without_momentum:
+    # What a codec leaves out of a delta never passes through the optimizer. But dgc adds a second momentum.
+    if not advice.without_momentum or not (compresses_gradients or codec.partition(":")[0] == "dgc"):
         return
     rate = "" if advice.rate_factor == 1 else f" and about {advice.rate_factor:g} times the learning rate"
     warning = (

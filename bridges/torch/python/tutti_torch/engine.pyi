@@ -136,6 +136,7 @@ class Traits:
     is_bulk_synchronous: Final[bool]
     averages_parameters: Final[bool]
     has_outer_momentum: Final[bool]
+    scales_rate: Final[bool]
     has_phases: Final[bool]
     is_lockstep: Final[bool]
     skips_steps: Final[bool]
@@ -149,6 +150,7 @@ class Statistics:
     exchanges_dropped: Final[int]
     sent_bytes: Final[int]
     pace: Final[float]
+    shortfall: Final[float]
     drops: Final[int]
     plan: Final[str]
 

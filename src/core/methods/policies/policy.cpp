@@ -15,6 +15,10 @@ namespace {
 
 using workspace::Formula;
 
+double ramp_at(std::uint64_t step) {
+  return std::min(1.0, static_cast<double>(step) / static_cast<double>(GlobalModel::ramp_steps));
+}
+
 Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
   const bool keeps_global_model = policy.sends_deltas(has_codec) || policy.drops_diverged_replicas;
@@ -91,15 +95,17 @@ void GlobalModel::merge(std::span<float> replica, std::span<const float> mean, s
   workspace().move_towards(replica, values().subspan(first, replica.size()), options_.pull);
 }
 
+double GlobalModel::automatic_gain(const Exchange& exchange) {
+  return 1 + std::sqrt(exchange.replicas) * (1 - 1 / exchange.replicas) * ramp_at(exchange.step);
+}
+
 void GlobalModel::move_by(std::size_t first, std::span<const float> delta, const Exchange& exchange) {
   if (is_automatic()) {
-    constexpr double lag = 32;    // steps
-    constexpr double ramp = 500;  // steps; early deltas are large, and their directions do not last
+    constexpr double lag = 32;  // steps
     const auto period = static_cast<double>(options_.automatic_period);
     const double h = period / (period + lag);
     const auto kept = static_cast<float>(1 - h / std::sqrt(exchange.replicas));
-    const auto added = static_cast<float>(h * (1 - 1 / exchange.replicas) *
-                                          std::min(1.0, static_cast<double>(exchange.step) / ramp));
+    const auto added = static_cast<float>(h * (1 - 1 / exchange.replicas) * ramp_at(exchange.step));
     workspace().apply({.formula = Formula::lookahead,
                        .count = delta.size(),
                        .y = values().data() + first,

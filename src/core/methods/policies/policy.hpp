@@ -112,6 +112,12 @@ class GlobalModel {
     Array<bfloat16> automatic_velocity = Array<bfloat16>();
   };
 
+  /// Automatic momentum rises over so many steps: early deltas are large, and their directions do not last.
+  static constexpr std::uint64_t ramp_steps = 500;
+
+  /// Returns the factor by which automatic momentum lengthens a direction that lasts.
+  static double automatic_gain(const Exchange& exchange);
+
   GlobalModel() = default;
 
   explicit GlobalModel(const Options& options) : options_(options) {}
@@ -304,6 +310,7 @@ struct Phase {
   MomentumPolicy momentum = MomentumPolicy::keep;  ///< treatment of the previous phase's momentum
   std::string note = {};                           ///< information for the user before the run
   bool supports_membership = false;                ///< that of its Method
+  bool may_scale_rate = false;                     ///< in a short run; see synchronizer::RateScaling
 
   /// Whether ranks add up gradients in some steps. Otherwise only parameters are sent.
   bool adds_gradients() const;

@@ -222,7 +222,8 @@ void Site::share(const std::optional<Request>& request) {
                 .exchanges_due = statistics.exchanges_due,
                 .exchanges_dropped = statistics.exchanges_dropped,
                 .drops = statistics.drops,
-                .pace = statistics.pace};
+                .pace = statistics.pace,
+                .shortfall = statistics.shortfall};
   }
   outcomes_.broadcast(outcome_, 0, {.name = "request of a site"});
   if (outcome_.has_news) share_news();
@@ -267,7 +268,8 @@ SyncStatistics Site::statistics() {
           .exchanges_dropped = outcome_.exchanges_dropped,
           .pace = outcome_.pace,
           .drops = outcome_.drops,
-          .plan = plan_};
+          .plan = plan_,
+          .shortfall = outcome_.shortfall};
 }
 
 State Site::save() {

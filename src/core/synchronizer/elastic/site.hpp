@@ -77,6 +77,7 @@ class Site : private base::NonCopyable {
     std::uint64_t exchanges_dropped = 0;
     std::uint64_t drops = 0;
     double pace = 1;
+    double shortfall = 1;
   };
 
   bool is_leader() const { return steps_.rank() == 0; }

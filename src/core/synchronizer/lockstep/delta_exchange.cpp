@@ -293,6 +293,7 @@ void DeltaExchange::merge() {
     if (weights.ranks > 0) part.divisor = weights.divisor;
     const methods::GlobalModel::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
                                                   .step = flight.sent_at};
+    replicas_ = exchange.replicas;
     const std::span<float> sum = sum_.span();
     upload_deltas(run_, policy_.global_model, *part.sum, sum, part.divisor, exchange);
     workspace_.divide(sum, part.divisor);
@@ -521,6 +522,7 @@ void DeltaExchange::save(State& own) {
   State codecs;
   for (const Fragment& part : fragments_) part.sum->save(codecs);
   save_progress(own, codecs);
+  if (run_.measures_shortfall) own.set_real("effective_replicas", replicas_);
   if (!flight_) return;
   const std::size_t i = flight_->fragment;
   std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
@@ -540,6 +542,7 @@ void DeltaExchange::restore(const State& state) {
   // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its deltas.
   if (growth != 1 && !run_.elastic) return;
   fastest_seconds_ = state.find_real(fastest_seconds_name).value_or(0);
+  replicas_ = state.find_real("effective_replicas").value_or(replicas_);
   completed_until_ = state.find_integer(completed_name()).value_or(run_.step);
   const State codecs = state.part(method_codecs_prefix);
   if (policy_.pace.follows_speed) run_.statistics.pace = state.find_real(pace_name).value_or(1);

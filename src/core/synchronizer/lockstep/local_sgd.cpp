@@ -10,6 +10,7 @@
 #include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/lockstep/delta_exchange.hpp"
 #include "synchronizer/lockstep/lockstep.hpp"
+#include "synchronizer/lockstep/rate_scaling.hpp"
 #include "synchronizer/lockstep/weights.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/rounds/neighbor_exchange.hpp"
@@ -32,6 +33,7 @@ class ParameterStepper final : public LockstepStepper {
         check_(run, policy.schedule.fragments, policy.drops_diverged_replicas) {
     run.statistics.pace = policy.pace.own;
     if (policy.sends_deltas(!run.codec.empty())) deltas_.emplace(run, policy, check_, own_steps_);
+    if (run.measures_shortfall && policy.global_model.is_automatic()) scaling_.emplace(run);
   }
 
   void begin() override { start_global_model({}); }
@@ -55,7 +57,9 @@ class ParameterStepper final : public LockstepStepper {
     check_.count_step();
     record_batch();
     const bool skips_next = !methods::takes_step(run_.statistics.pace, run_.step + 1);
-    return local_update(has_exchange_ || is_merge_due() || run_.step + 1 == until || skips_next);
+    Request request = local_update(has_exchange_ || is_merge_due() || run_.step + 1 == until || skips_next);
+    if (scaling_) request.rate_factor = scaling_->next_factor(deltas_->replicas());
+    return request;
   }
 
   void after_update(std::uint64_t until) override {
@@ -64,6 +68,7 @@ class ParameterStepper final : public LockstepStepper {
     if (std::exchange(is_payload_temporary_, false)) payload_.release();
     // A slow rank keeps the batch of a step that it skips, or it might skip the same ones in every epoch.
     if (has_stepped_ || !has_data_) ++run_.batch;
+    if (scaling_ && has_stepped_ && !has_exchange_) scaling_->after_step_without_exchange();
     if (std::exchange(has_stepped_, false) && deltas_) deltas_->adapt_first_steps();
     // Count the step before any collective. After a failure, the next generation would otherwise repeat a
     // step that the replica already has.
@@ -185,6 +190,7 @@ class ParameterStepper final : public LockstepStepper {
     run_.check([&] {
       check_.restore(state);
       if (deltas_) deltas_->restore(state);
+      if (scaling_) scaling_->restore(state);
     });
     // The change of members may have cancelled a round of buffers.
     if (run_.elastic) buffers_.equalize_unchanged(!check_.has_bad_buffers());
@@ -210,6 +216,7 @@ class ParameterStepper final : public LockstepStepper {
     own.set_integer("last_exchange", last_exchange_);
     own.set_real("relative_batch", static_cast<double>(own_steps_.batch));
     if (check_.drops()) check_.save(common, own);
+    if (scaling_) scaling_->save(own);
   }
 
   float weight() const override { return has_data_ || has_changed() ? own_steps_.weight(run_) : 0; }
@@ -252,7 +259,9 @@ class ParameterStepper final : public LockstepStepper {
   /// The arguments are those of DeltaExchange::start().
   void exchange_replicas(std::uint64_t scheduled, std::uint64_t due) {
     if (deltas_) {
-      deltas_->start(scheduled, due);
+      if (scaling_) scaling_->before_exchange(last_exchange_);
+      deltas_->start(scheduled, due);  // waits for the workspace
+      if (scaling_) scaling_->after_exchange();
       if (due <= run_.step) deltas_->merge();
     } else if (policy_.graph) {
       merge(mean_with_peers());
@@ -406,6 +415,7 @@ class ParameterStepper final : public LockstepStepper {
   ReplicaCheck check_;
   std::uint64_t drops_before_buffers_ = 0;  ///< when their last round started
   std::optional<DeltaExchange> deltas_;
+  std::optional<RateScaling> scaling_;  ///< only with `deltas_`
 };
 
 }  // namespace

@@ -2,19 +2,31 @@
 
 #include <algorithm>
 #include <cmath>
-#include <vector>
 
 #include "base/random.hpp"
 
 namespace tutti::synchronizer {
 namespace {
 
-/// Returns a sample of the first moments, followed by the second moments of the same elements. Each piece
-/// may cost a callback, so there are few: one at a random place in each sixteenth of the model.
-std::vector<float> sample_of_moments(const Run& run, Array<float>& scratch) {
+/// Signal and noise look alike unless the first moment is a mean of several gradients.
+bool can_tell_signal(const Run& run) {
+  return run.options.adam_betas && run.options.adam_betas->first > 0 && run.updates >= 2;
+}
+
+}  // namespace
+
+std::optional<double> signal_share(const Run& run, Array<float>& scratch) {
+  const std::span<const float> sample = sample_moments(run, scratch);
+  if (sample.empty()) return {};
+  return signal_share_in(scratch.workspace().download(sample), run);
+}
+
+// Each piece may cost a callback, so there are few: one at a random place in each sixteenth of the model.
+std::span<const float> sample_moments(const Run& run, Array<float>& scratch) {
+  if (!can_tell_signal(run)) return {};
   constexpr std::size_t pieces = 16;
-  constexpr std::size_t piece_size = 256;
-  const std::span<float> sample = scratch.resize(2 * pieces * piece_size);
+  constexpr std::size_t piece_size = max_sampled_moments / 2 / pieces;
+  const std::span<float> sample = scratch.resize(max_sampled_moments);
   std::size_t filled = 0;
   for (const Tensors* const moments : {&run.first_moments, &run.second_moments}) {
     for (std::size_t i = 0; i < pieces; ++i) {
@@ -26,20 +38,15 @@ std::vector<float> sample_of_moments(const Run& run, Array<float>& scratch) {
       filled += count;
     }
   }
-  return scratch.workspace().download(sample.first(filled));
+  return sample.first(filled);
 }
 
-}  // namespace
-
-std::optional<double> signal_share(const Run& run, Array<float>& scratch) {
-  if (!run.options.adam_betas || run.updates < 2 || run.second_moments.size() == 0) return {};
+std::optional<double> signal_share_in(std::span<const float> sample, const Run& run) {
+  if (!can_tell_signal(run)) return {};
   const auto [beta1, beta2] = *run.options.adam_betas;
   const double bias1 = std::pow(beta1, static_cast<double>(run.updates));
   const double bias2 = std::pow(beta2, static_cast<double>(run.updates));
   const double of_noise = (1 - beta1) / (1 + beta1) * (1 + bias1) / (1 - bias1);
-  if (of_noise >= 1) return {};  // without momentum, signal and noise look alike
-
-  const std::vector<float> sample = sample_of_moments(run, scratch);
   const std::size_t count = sample.size() / 2;
   double sum = 0;
   double used = 0;

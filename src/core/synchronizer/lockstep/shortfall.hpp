@@ -1,6 +1,8 @@
 #pragma once
 
+#include <cstddef>
 #include <optional>
+#include <span>
 
 #include "synchronizer/run.hpp"
 
@@ -18,6 +20,14 @@ namespace tutti::synchronizer {
 /// SyncOptions::adam_betas, or if the moments cannot tell, as before the second step. `scratch` is in
 /// Run::workspace(), for which the host waits once. Not collective.
 std::optional<double> signal_share(const Run& run, Array<float>& scratch);
+
+inline constexpr std::size_t max_sampled_moments = 1024;
+
+/// The first half of signal_share(), which does not wait. Returns some first moments in `scratch`, followed
+/// by the second moments of the same elements.
+std::span<const float> sample_moments(const Run& run, Array<float>& scratch);
+/// The second half, for a copy of that sample in host memory. No optimizer step may lie between the two.
+std::optional<double> signal_share_in(std::span<const float> sample, const Run& run);
 
 /// Returns how many times longer Adam's steps would be with the mean gradient of so many replicas.
 double shortfall(double signal_share, double replicas);

@@ -64,6 +64,7 @@ class Hooks:
             run.scaler.update = update  # type: ignore[method-assign]  # GradScaler has no hooks
 
     def remove(self) -> None:
+        self._steps.local_rates.restore()
         for handle in self._handles:
             handle.remove()
         if self._run.scaler:
@@ -124,6 +125,8 @@ class Hooks:
             self._checks.before_step_with_averaged_gradient(optimizer)
         if steps.phase is not Phase.DROPPED:
             steps.prepare_update(has_contributed=True)
+        if steps.is_local_update:
+            steps.local_rates.scale(optimizer)
         self._request_of_step = steps.request
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
@@ -133,6 +136,7 @@ class Hooks:
         self._depth -= 1
         if self._depth > 0 or self._is_empty_step:
             return
+        self._steps.local_rates.restore()
         if waiting := self._steps.note_stepped(optimizer):
             self._checks.after_part_of_step(waiting)
             return

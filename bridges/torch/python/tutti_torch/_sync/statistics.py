@@ -18,6 +18,7 @@ class Statistics:
     sent_bytes: int = 0
     drops: int = 0
     pace: float = 1.0
+    shortfall: float = 1.0
 
     @classmethod
     def copy_of(cls, source: "engine.Statistics | Statistics") -> "Statistics":

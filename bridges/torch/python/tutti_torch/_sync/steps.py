@@ -28,6 +28,7 @@ from .checks import Checks
 from .epochs import Epoch
 from .gradients import Gradients
 from .loads import LoadWatch
+from .rates import LocalRates
 from .run import FOREVER, Run
 
 
@@ -90,6 +91,7 @@ class Steps:
         self.phase = Phase.NOT_STARTED
         self.request: engine.Request | site.Request | None = None
         self.epoch = Epoch(run)
+        self.local_rates = LocalRates(run)
         self.stepped: set[Optimizer] = set()  # the optimizers that have taken the current step
         self.takes_own_step = False  # whether this class is calling the optimizers, instead of the program
         self._until = FOREVER  # the step at which the engine stops making requests
@@ -104,6 +106,11 @@ class Steps:
     def shares_gradient(self) -> bool:
         """Whether a request is open, and the ranks average the gradient of its step."""
         return self.request is not None and self.request.shares_gradient
+
+    @property
+    def is_local_update(self) -> bool:
+        """Whether the engine waits for an optimizer step with this replica's own gradient."""
+        return self.phase is Phase.UPDATING and not self.shares_gradient
 
     @property
     def is_running(self) -> bool:
@@ -216,6 +223,7 @@ class Steps:
             return
         if self.shares_gradient and not counts_as_step and not self.stepped:
             self._run.count_extra_exchange()
+        self.local_rates.restore()
         self._gradients.use_own_settings()
         self.advance()
 
@@ -286,6 +294,8 @@ class Steps:
         until = min(min(self._until, self.epoch.pause) + run.extra_exchanges, FOREVER)
         self.request = run.change_model(run.engine.next if has_data else run.engine.next_without_data, until)
         self._follow_request()
+        if run.traits.scales_rate and self.request and self.is_local_update:
+            run.timed(self.local_rates.agree_on, self.request.rate_factor)
         if run.membership:
             run.membership._report_change()
         if run.traits.remembers_model:

@@ -1,0 +1,54 @@
+"""Applies the factor by which the engine scales the learning rate of local steps in a short run."""
+
+import dataclasses
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from .._backend.groups import all_gather_numbers, group_of_tutti
+from .run import Run
+
+
+@dataclasses.dataclass(frozen=True)
+class _ScaledGroup:
+    group: dict[str, Any]
+    own_rate: float | torch.Tensor
+    scaled_rate: float | torch.Tensor
+
+
+class LocalRates:
+    """Scales a rate only inside its optimizer's step(), so that no scheduler or checkpoint sees the factor.
+
+    The constructor is collective within the replica.
+    """
+
+    def __init__(self, run: Run) -> None:
+        inside = run.parallelism.inside
+        # With a group for the CPU, no rank waits for its GPU.
+        self._inside = group_of_tutti(inside) if inside and run.traits.scales_rate else None
+        self._factor = 1.0
+        self._scaled: list[_ScaledGroup] = []
+
+    def agree_on(self, factor: float) -> None:
+        """Sets the factor of the next local step. Collective within the replica.
+
+        The engine of each rank sees other rows of the moments, but copies of a parameter must stay equal.
+        """
+        factors = [each for (each,) in all_gather_numbers([factor], self._inside, torch.float64)]
+        self._factor = sum(factors) / len(factors)
+
+    def scale(self, optimizer: Optimizer) -> None:
+        self.restore()  # a closure may run twice, and a step that raises an exception has no post-hook
+        if self._factor == 1:
+            return
+        for group in optimizer.param_groups:
+            own_rate = group["lr"]
+            group["lr"] = own_rate * self._factor  # not in place, since the rate may be a tensor
+            self._scaled.append(_ScaledGroup(group, own_rate, group["lr"]))
+
+    def restore(self) -> None:
+        for each in self._scaled:
+            if each.group["lr"] is each.scaled_rate:  # otherwise the program has set a new one
+                each.group["lr"] = each.own_rate
+        self._scaled.clear()
