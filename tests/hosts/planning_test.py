@@ -33,7 +33,9 @@ def test_auto_plans_again_when_the_link_becomes_slower_and_the_run_can_be_replay
         hosts.limit_links("4mbit")
         wait_until(lambda: len(plans()) > before, lambda: job.output, 100)
         assert job.status(200) == 0, job.output
-        assert "blocktopk" in plans()[-1], job.output
+        # The link now has 0.4 bits for each parameter and step. The codec depends on the processor's speed.
+        bits = 1 if "blocktopk" in plans()[-1] else 4.5
+        assert bits / int(re.search(r"period=(\d+)", plans()[-1])[1]) < 1, job.output
         hosts.limit_links("1gbit")
         replay = train("--replay", "run/journal.jsonl", "--output-dir", "")
         assert replay.status(200) == 0 and hash_in(replay.output) == hash_in(job.output), replay.output

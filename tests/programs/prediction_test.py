@@ -66,7 +66,7 @@ def test_only_the_host_is_charged_for_a_codec_with_kernels():
 
     on_gpu, on_host = (row(f"--codec blocktopk --device {device}") for device in ("cuda", "cpu"))
     assert on_gpu["step_ms"] < on_host["step_ms"]
-    assert re.match(r"local:period=32:.*\+blocktopk", row("--sync auto --device cuda")["plan"])
+    assert re.match(r"local:period=18:.*\+blocktopk", row("--sync auto --device cuda")["plan"])
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@
 #include "base/error.hpp"
 #include "methods/policies/memory.hpp"
 #include "reducer/layout.hpp"
-#include "synchronizer/lockstep/auto.hpp"
+#include "synchronizer/lockstep/job_meter.hpp"
 #include "tutti/catalog.hpp"
 
 namespace tutti::prediction {
@@ -191,12 +191,13 @@ SizeEstimate predict_size(AllreducePredictor& allreduce, const Training& trainin
 std::string predict_plan(AllreducePredictor& allreduce, const Training& training,
                          const methods::PlanningPolicy& policy) {
   require_stragglers_exist(training, allreduce.ranks());
-  methods::Job job;
   std::uint64_t bytes = 0;
   for (const std::uint64_t tensor : training.tensors) bytes += tensor;
-  job.parameters = static_cast<double>(bytes) / sizeof(float);
+  methods::Job job = synchronizer::job_on(allreduce.topology(), allreduce.compresses_in_levels(),
+                                          static_cast<double>(bytes) / sizeof(float));
   job.latency = allreduce.selected(sizeof(float)).seconds;
   job.seconds_per_byte = (allreduce.selected(bytes).seconds - job.latency) / static_cast<double>(bytes);
+  std::vector<double> step_seconds;
   for (Rank rank = 0; rank < allreduce.ranks(); ++rank) {
     std::vector<double> seconds;
     for (std::size_t step = 0; step < sampled_steps; ++step)
@@ -204,10 +205,11 @@ std::string predict_plan(AllreducePredictor& allreduce, const Training& training
     std::ranges::sort(seconds);
     base::require(seconds[sampled_steps / 2] > 0,
                   "a plan needs steps that take some time, such as --compute 50ms");
-    job.step_seconds.push_back(seconds[sampled_steps / 2]);
+    step_seconds.push_back(seconds[sampled_steps / 2]);
   }
-  synchronizer::add_codec_costs(job, allreduce.topology(), allreduce.compresses_in_levels(), training.on_gpu);
-  return methods::plan_for(job, policy);
+  job.steps = methods::StepTimes::of(step_seconds);
+  synchronizer::measure_codecs(job, training.on_gpu, base::SteadyClock());
+  return methods::text_of(methods::plan_for(job, policy), job);
 }
 
 }  // namespace tutti::prediction

@@ -3,6 +3,11 @@
 namespace tutti::methods {
 namespace {
 
+std::optional<bool> may_return_from(OptionParser& options) {
+  const std::string choice = options.choice("back-to-bsp", {"auto", "on", "off"});
+  return choice == "auto" ? std::nullopt : std::optional(choice == "on");
+}
+
 /// Measures steps, codecs and link, and runs the setting of bsp or local that plan_for() chooses for them. It
 /// adapts to the link and to the speed of the ranks, never to the loss.
 ///
@@ -11,6 +16,7 @@ namespace {
 std::vector<Phase> make_auto(Setup& setup) {
   return {{.policy = PlanningPolicy{.overhead = setup.options.real("overhead", 0.1, 0.001, 1e12),
                                     .may_skip_steps = setup.options.flag("pace", true),
+                                    .may_return = may_return_from(setup.options),
                                     .steps = setup.steps},
            .may_scale_rate = setup.options.flag("scale-rate", true)}};
 }

@@ -1,7 +1,6 @@
 #pragma once
 
 #include <cstddef>
-#include <functional>
 #include <memory>
 #include <span>
 #include <string>
@@ -34,11 +33,6 @@ struct CollectiveCost {
   double shares = 1;
 };
 
-/// Benchmarks `call`, and returns the median time of the slowest rank, in seconds. All ranks must call this
-/// function, and all get the same result.
-double agreed_time(Communicator& communicator, const base::Clock& clock, int times,
-                   const std::function<void()>& call);
-
 /// Returns the seconds for each element that a rank spends in a codec with owners: it encodes its values and
 /// its slice of the sum, and decodes the contributions to that slice and the result.
 double work_with_owners(const CodecCandidate& candidate, Rank ranks);
@@ -52,6 +46,7 @@ double predict(const CollectiveCost& network, const CodecCandidate& candidate, R
 
 /// Measures the speed and the bytes of a candidate that has a codec, on this rank. If the values are
 /// `on_gpu`, a codec with kernels counts as taking no time: kernels are far faster than links that need them.
-void measure_codec(CodecCandidate& candidate, bool on_gpu = false);
+void measure_codec(CodecCandidate& candidate, bool on_gpu = false,
+                   const base::Clock& clock = base::SteadyClock());
 
 }  // namespace tutti::reducer

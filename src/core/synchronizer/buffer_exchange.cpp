@@ -127,11 +127,13 @@ void BufferExchange::start(std::uint64_t delay, bool is_healthy) {
   round.comparison =
       comparison_of(hashes_, candidate_of(run_, is_healthy), world.rank(), is_source && has_trained);
   round.works.push_back(world.allreduce_async(round.comparison, Op::max, {.name = "hashes of buffers"}));
+  run_.buffer_bytes = 0;
   if (plan_.buffers.empty()) return;
   for (const base::Range& range : plan_.ranges_in(run_.copied_buffers)) {
     round.values.resize(round.values.size() + range.size());
     if (is_source) run_.copied_buffers.read(range.first, std::span(round.values).last(range.size()));
   }
+  run_.buffer_bytes = round.values.size() * sizeof(float);
   round.works.push_back(world.broadcast_async(round.values, plan_.source, {.name = "buffers"}));
 }
 

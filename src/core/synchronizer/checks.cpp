@@ -95,8 +95,9 @@ void require_valid_adam(const Run& run) {
   const auto [beta1, beta2] = *run.options.adam_betas;
   base::require(beta1 >= 0 && beta1 < 1 && beta2 >= 0 && beta2 < 1,
                 "Adam's betas are {} and {}; expected at least 0 and less than 1", beta1, beta2);
+  // Further state may follow the first moments, such as the step counts of PyTorch.
   base::require(
-      !run.second_moments.entries().empty() && run.first_moments.size() == run.second_moments.size(),
+      !run.second_moments.entries().empty() && run.first_moments.size() >= run.second_moments.size(),
       "Adam's betas are set, but the tensors have {} first and {} second moments; list both, with "
       "Role::momentum and Role::second_moment",
       run.first_moments.size(), run.second_moments.size());

@@ -108,7 +108,6 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
 
 void Driver::time_call(const std::optional<Request>& previous_request) {
   const Seconds now = run_.clock.now();
-  if (had_data_) run_.timer.add_waiting(now - run_.call_began);
   if (run_.trace != nullptr) trace_call(previous_request, now);
   returned_at_ = now;
 }

@@ -14,7 +14,7 @@ struct Control {
   /// How much the rank's gradient or replica counts; 0 if it has nothing new.
   float weight = 0;
   float stop = 0;  ///< 1 if the rank was asked to stop
-  float vote = 0;  ///< 1 if the rank votes for an exchange, or with `auto` for a review
+  float vote = 0;  ///< 1 if the rank votes for an exchange
 
   static constexpr std::size_t size = 4;
 

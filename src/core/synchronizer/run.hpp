@@ -84,10 +84,10 @@ struct BatchSize {
   std::uint64_t global = 0;
 };
 
-/// How the method `auto` asks all ranks to measure the job again. The stepper of its plan carries the vote.
-struct ReviewVote {
-  bool is_wanted = false;  ///< by this rank
-  bool is_due = false;     ///< whether all ranks know that some rank wants a review
+/// How long an exchange of deltas has taken on this rank, whether or not it had to wait; see JobMeter.
+struct ExchangeTime {
+  Seconds whole{0};
+  Seconds after_reports{0};  ///< the part after the arrival of all ranks' reports
 };
 
 /// What the steppers of one Synchronizer share, and hand on from phase to phase. The Driver owns the Run.
@@ -177,11 +177,12 @@ struct Run : private base::NonCopyable {
   std::string codec;     ///< that of the options, or of the current plan
   bool has_codec_state;  ///< whether gradients have a codec, or residuals of the codec of an earlier run
   Replicas replicas = Replicas::identical;
-  bool stop_requested = false;  ///< on this rank
-  bool stopped = false;         ///< whether all ranks know of a stop request
-  bool out_of_data = false;     ///< whether all ranks know that none has data
-  ReviewVote review;
-  StepTimer timer;  ///< runs only if a lockstep method depends on time
+  bool stop_requested = false;                ///< on this rank
+  bool stopped = false;                       ///< whether all ranks know of a stop request
+  bool out_of_data = false;                   ///< whether all ranks know that none has data
+  std::optional<ExchangeTime> exchange_time;  ///< of the last merged exchange, under the method `auto`
+  std::size_t buffer_bytes = 0;               ///< in the last round of buffers that was not idle
+  StepTimer timer;                            ///< runs only if a lockstep method depends on time
 
   BatchSize batch_size;
   std::optional<float> learning_rate;

@@ -11,12 +11,13 @@
 
 namespace tutti::synchronizer {
 
-/// Divides a rank's time into computing, while the program answers a request, and waiting, inside next().
+/// Measures how long a rank computes in a step: the time in which the program answers its requests.
 class StepTimer {
  public:
+  static constexpr std::size_t remembered_steps = 9;
+
   /// The program has worked on a request for this long. An optimizer step completes its step.
   void add_computing(Seconds time, bool completes_step) {
-    computed_ += time;
     open_step_ += time;
     if (!completes_step) return;
     ++steps_;
@@ -30,20 +31,16 @@ class StepTimer {
 
   /// Adds the time by which the GPU lagged behind the host in the steps since the previous call.
   void add_backlog(Seconds time) {
-    computed_ += time;
     const std::uint64_t steps = steps_ - std::exchange(steps_at_backlog_, steps_);
     if (steps == 0) open_step_ += time;
     for (std::size_t i = 0; i < steps && i < last_steps_.size(); ++i)
       last_steps_[last_steps_.size() - 1 - i] += time / static_cast<double>(steps);
   }
 
-  void add_waiting(Seconds time) { waited_ += time; }
-
   std::uint64_t steps() const { return steps_; }
 
-  Seconds computed() const { return computed_; }
-
-  Seconds waited() const { return waited_; }
+  /// The oldest comes first.
+  const std::deque<Seconds>& last_steps() const { return last_steps_; }
 
   /// The median of the last steps, so that a checkpoint or a warm-up does not count. During the first step it
   /// is the time so far, and before that 0.
@@ -55,12 +52,8 @@ class StepTimer {
   }
 
  private:
-  static constexpr std::size_t remembered_steps = 9;
-
   std::uint64_t steps_ = 0;
   std::uint64_t steps_at_backlog_ = 0;
-  Seconds computed_{0};
-  Seconds waited_{0};
   Seconds open_step_{0};
   std::deque<Seconds> last_steps_;
 };

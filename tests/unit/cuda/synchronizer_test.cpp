@@ -464,7 +464,9 @@ TEST_CASE("methods that depend on time train parameters on GPUs") {
 TEST_CASE("the method auto has the bits of the host through all its plans") {
   const auto plans = GENERATE(values<std::vector<const char*>>(
       {{"bsp+blocktopk", "bsp+int8", "local:period=2+blocktopk", "local:period=1+int4"},
-       {"local:period=2+blocktopk"}}));
+       {"local:period=2+blocktopk"},
+       {"local:period=1+int4", "bsp", "local:period=2:outer-momentum=auto+int4",
+        "local:period=1:outer-momentum=auto+int4"}}));
   Job("a1:2").run([&](Communicator& world, const auto& gpu) {
     SyncOptions options = setting("auto");
     options.on_journal = [&](std::string_view line) {

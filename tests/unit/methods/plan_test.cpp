@@ -1,29 +1,84 @@
 #include "methods/policies/plan.hpp"
 
+#include "codecs/codec.hpp"
 #include "support/catch.hpp"
 
 using namespace tutti;
 using namespace tutti::methods;
 
+namespace {
+
+/// A job with steps of a second, in which each replica can send `bits` for each parameter and step.
+Job job_with(Rank replicas, double bits, double round_trip, double parameters = 1e9) {
+  return {.parameters = parameters,
+          .replicas = replicas,
+          .senders = replicas,
+          .steps = {1, 1, 1},
+          .latency = round_trip / 2,
+          .seconds_per_byte = 2 * (1 - 1.0 / replicas) * 8 / bits / parameters};
+}
+
+std::pair<std::string, std::string> method_and_codec(const Plan& plan, const Job& job) {
+  const std::string text = text_of(plan, job);
+  return {text.substr(0, text.find('+')), text.substr(text.find('+') + 1)};
+}
+
+}  // namespace
+
+TEST_CASE("a plan exchanges about as often as the link allows") {
+  CHECK_FALSE(plan_for(job_with(8, 2e5, 1e-4), {}).is_local);
+  CHECK(plan_for(job_with(8, 24, 0.5), {}).schedule.period == 1);
+  for (const Rank replicas : {2, 3, 8, 1000}) {
+    for (const double bits : {0.3, 0.05}) {
+      const Job job = job_with(replicas, bits, 0.25);
+      const Plan plan = plan_for(job, {});
+      const auto [method, codec] = method_and_codec(plan, job);
+      CAPTURE(replicas, bits, method, codec);
+      constexpr std::size_t count = 1 << 20;
+      const double bytes =
+          static_cast<double>(codecs::make_codec(codec)->max_bytes(count)) / count * job.parameters;
+      const double load = bytes * job.seconds_per_byte / static_cast<double>(plan.schedule.period);
+      CHECK((load > 0.5 && load < 1));
+    }
+  }
+}
+
+TEST_CASE("each plan is valid, respects the limits of its job, and costs little more than any other") {
+  const Rank replicas = GENERATE(2, 8);
+  const double bits = GENERATE(12.0, 0.3, 1e-4);
+  Job job = job_with(replicas, bits, GENERATE(0.25, 3.0));
+  job.may_use_bsp = false;
+  job.may_be_sparse = job.may_delay = GENERATE(true, false);
+  job.min_period = job.may_delay ? 1 : 37;
+  const PlanningPolicy policy{.steps = 1600};
+  const Plan plan = plan_for(job, policy);
+  const auto [method, codec] = method_and_codec(plan, job);
+  CAPTURE(replicas, bits, method, codec);
+  const std::vector<Phase> phases = make_phases(method, 0, replicas, 0, 0);
+  CHECK(text_of(plan_of(std::get<LockstepPolicy>(phases.front().policy), codec), job) == text_of(plan, job));
+  CHECK((plan.schedule.period >= job.min_period && plan.schedule.period <= 100));
+  CHECK((job.may_delay || (plan.schedule.delay == 0 && codec == "int4")));
+  double least = HUGE_VAL;
+  for (std::uint64_t period = job.min_period; period <= 100; ++period) {
+    for (std::uint64_t fragments = 1; fragments <= max_planned_fragments; ++fragments) {
+      if (period % fragments != 0) continue;
+      for (std::uint64_t delay = 0; delay <= (job.may_delay ? std::min(period / fragments, period / 2) : 0);
+           ++delay) {
+        for (const Plan::Codec each : {Plan::int4, Plan::sparse})
+          least = std::min(least, cost_of({each, true, {period, fragments, delay}}, job, policy));
+      }
+    }
+  }
+  CHECK(cost_of(plan, job, policy) < 1.03 * least);
+}
+
 TEST_CASE("a plan has no fragments that leave too few rails for the work of the codec") {
-  // With int4, the model has 512 KiB, which take a quarter of a step on the link. A period of four steps has
-  // 0.4 s for the codec, so at least four rails must share its 1.5 s.
-  constexpr double parameters = 1 << 20;
-  Job job{.parameters = parameters,
-          .senders = 4,
-          .step_seconds = {1},
-          .seconds_per_byte = 0.5 / parameters,
-          .int4 = {.bytes = 0.5, .seconds = 1.5 / parameters},
-          .rails = 4,
-          .may_use_bsp = false,
-          .may_be_sparse = false};
-  const auto plan_with = [&](double kibibytes_per_rail) {
-    job.bytes_per_rail = 1024 * kibibytes_per_rail;
-    return plan_for(job, {.overhead = 0.1});
-  };
-  CHECK(plan_with(32) == "local:period=4:fragments=4:delay=1:outer-momentum=auto+int4");
-  CHECK(plan_with(64) == "local:period=4:fragments=2:delay=1:outer-momentum=auto+int4");
-  CHECK(plan_with(128) == "local:period=4:fragments=1:delay=1:outer-momentum=auto+int4");
-  job.rails = 2;
-  CHECK(plan_with(1) == "local:period=8:fragments=8:delay=1:outer-momentum=auto+int4");
+  // With int4, the model has 576 KiB, and one rail needs two steps for its codec.
+  Job job = job_with(4, 3, 0, 1 << 20);
+  job.codec_seconds[Plan::int4] = 2 / job.parameters;
+  job.rails = 4;
+  job.may_be_sparse = false;
+  CHECK(plan_for(job, {}).schedule.fragments > 2);
+  job.bytes_per_rail = 64 << 10;
+  CHECK(plan_for(job, {}).schedule.fragments <= 2);
 }

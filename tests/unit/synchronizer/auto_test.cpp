@@ -1,7 +1,15 @@
 // The methods that follow measured times, pace=auto and auto, in virtual time.
 #include <fmt/format.h>
 
+#include <map>
+#include <numeric>
+
+#include "base/random.hpp"
+#include "collectives/communicator/state.hpp"
+#include "support/amount.hpp"
 #include "support/simulation.hpp"
+#include "synchronizer/driver.hpp"
+#include "synchronizer/lent_arrays.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
@@ -22,6 +30,11 @@ struct Scenario {
   };
   std::function<double(std::uint64_t step)> megabits = [](std::uint64_t) { return 1e4; };
   std::uint64_t batches_of_rank_1 = Synchronizer::forever;
+  std::size_t size = parameters;
+  Seconds latency{0.0002};  ///< one way
+  double jitter = 0;
+  std::size_t buffer_size = 0;  ///< of a buffer that changes in each step
+  double backward = 0;          ///< seconds between ready() and the end of a gradient
 };
 
 struct Outcome {
@@ -31,11 +44,20 @@ struct Outcome {
   std::vector<double> times;           ///< at which rank 0 began each step
   std::vector<std::string> plans;      ///< of each of these steps
   std::string journal;
+  std::vector<Values> replicas = models;  ///< before finish()
+
+  std::size_t changes() const {
+    std::vector<std::string> distinct;
+    std::ranges::unique_copy(
+        plans | std::views::filter([](const std::string& plan) { return !plan.empty(); }),
+        std::back_inserter(distinct));
+    return distinct.size() - 1;
+  }
 };
 
 Outcome simulate(const Scenario& scenario) {
   const auto ranks = static_cast<std::size_t>(scenario.ranks);
-  Outcome outcome{std::vector(ranks, Values(parameters)),
+  Outcome outcome{std::vector(ranks, Values(scenario.size)),
                   std::vector<std::uint64_t>(ranks),
                   std::vector<double>(ranks),
                   {},
@@ -45,18 +67,25 @@ Outcome simulate(const Scenario& scenario) {
   outcome.plans.resize(scenario.steps);
   SyncOptions options = scenario.options;
   options.on_journal = [&](std::string_view line) { outcome.journal += fmt::format("{}\n", line); };
+  const Values ones(scenario.size, 1);
+  Values offsets(scenario.size);
+  for (std::size_t i = 0; i < offsets.size(); ++i) offsets[i] = static_cast<float>(i % 7) / 64;
   std::uint64_t current = 0;
-  const SimulationOptions network{.latencies = std::vector(ranks, Seconds(0.0002)),
-                                  .seconds_per_byte = [&] { return 8e-6 / scenario.megabits(current); }};
+  const SimulationOptions network{.latencies = std::vector(ranks, scenario.latency),
+                                  .seconds_per_byte = [&] { return 8e-6 / scenario.megabits(current); },
+                                  .jitter = scenario.jitter};
   run_simulated(scenario.ranks, network, [&](Communicator& world) {
     const auto own = static_cast<std::size_t>(world.rank());
     Values& w = outcome.models[own];
-    Synchronizer sync(world, {{.name = "w", .values = w}}, options);
+    collectives::state_of(world).lay_out(nullptr, world.rank());
+    Values buffer(scenario.buffer_size);
+    Synchronizer sync(
+        world, {{.name = "w", .values = w}, {.name = "b", .values = buffer, .role = Role::buffer}}, options);
     std::uint64_t batches = own == 1 ? scenario.batches_of_rank_1 : Synchronizer::forever;
     const auto answer = [&](const Request& request) {
       const std::span<float> g = sync.gradients();
       if (!request.wants_gradient) {
-        for (std::size_t i = 0; i < parameters; ++i) w[i] -= rate * g[i];
+        workspace::host().add(w, g, -rate);
         ++outcome.updates[own];
         if (own == 0) outcome.plans[request.step] = sync.statistics().plan;
         return;
@@ -64,13 +93,20 @@ Outcome simulate(const Scenario& scenario) {
       if (own == 0) outcome.times[current = request.step] = virtual_time(world).count();
       spend(world, Seconds(scenario.step_seconds(world.rank(), request.step)));
       const float target = sample(world.rank(), request.batch, 0);
-      for (std::size_t i = 0; i < parameters; ++i) g[i] = w[i] - target - static_cast<float>(i % 7) / 64;
+      std::ranges::copy(w, g.begin());
+      workspace::host().add(g, ones, -target);
+      workspace::host().add(g, offsets, -1);
+      for (float& value : buffer) value += target;
+      if (scenario.backward == 0) return;
+      sync.ready(0);
+      spend(world, Seconds(scenario.backward));
     };
     auto request = sync.next(scenario.steps);
     for (; request && (!request->wants_gradient || batches-- > 0); request = sync.next(scenario.steps))
       answer(*request);
     while (request && (request = sync.next_without_data(scenario.steps))) answer(*request);
     outcome.paces[own] = sync.statistics().pace;
+    outcome.replicas[own] = w;
     sync.finish();
   });
   return outcome;
@@ -96,6 +132,23 @@ void require_same_replay(Scenario scenario, const Outcome& recorded) {
 bool has_converged(const Outcome& outcome) {
   return all_equal(outcome.models) &&
          largest_difference(outcome.models[0], Values(parameters, 1.05F)) < 0.35F;
+}
+
+/// Returns a factor from 0.7 to 1.3.
+double noise_at(std::uint64_t step, Rank source) {
+  return 0.7 + 0.6 * base::Random(step, static_cast<std::uint64_t>(source)).unit();
+}
+
+auto constant_rate(double megabits) {
+  return [megabits](std::uint64_t) { return megabits; };
+}
+
+/// Returns options with which `auto` runs these plans, each from its step on.
+SyncOptions with_plans(const std::map<std::uint64_t, std::string>& plans) {
+  SyncOptions options{.method = "auto"};
+  options.replay = synchronizer::journal_line(synchronizer::journal_header(0, "auto", "")) + "\n";
+  for (const auto& [step, plan] : plans) options.replay += synchronizer::plan_journal_line(step, plan) + "\n";
+  return options;
 }
 
 }  // namespace
@@ -143,9 +196,9 @@ TEST_CASE("auto chooses a setting that keeps ranks computing, on any link", "[sl
   const auto [megabits, expected] =
       GENERATE(table<double, std::string>({{1e4, "^bsp$"},
                                            {100, R"(^bsp\+int[48]$)"},
-                                           {4, R"(^local:period=4:.*\+int4$)"},
-                                           {0.5, R"(^local:period=4:.*\+blocktopk.*)"},
-                                           {0.1, R"(^local:period=(16|32):.*density=0.15.*)"}}));
+                                           {4, R"(^local:period=[12]:.*$)"},
+                                           {0.5, R"(^local:period=[34]:.*\+blocktopk.*)"},
+                                           {0.1, R"(^local:period=(1[4-9]|2.):.*density=0.15.*)"}}));
   CAPTURE(megabits);
   const Scenario scenario{.options = {.method = "auto"},
                           .steps = 200,
@@ -161,11 +214,10 @@ TEST_CASE("auto chooses a setting that keeps ranks computing, on any link", "[sl
   CHECK((simulate(pasted).models == outcome.models));
 }
 
-TEST_CASE("auto plans again within five periods if the link becomes ten times slower", "[slow]") {
+TEST_CASE("auto plans again within twenty steps if the link becomes ten times slower", "[slow]") {
   const double megabits = GENERATE(1000, 100, 3);
   CAPTURE(megabits);
   constexpr std::uint64_t change = 101;
-  constexpr std::uint64_t period = 4;
   const Scenario scenario{
       .options = {.method = "auto"},
       .steps = 200,
@@ -173,20 +225,175 @@ TEST_CASE("auto plans again within five periods if the link becomes ten times sl
       .batches_of_rank_1 = GENERATE(Synchronizer::forever, std::uint64_t{107})};
   const Outcome outcome = simulate(scenario);
   CHECK(outcome.plans[change] == outcome.plans[0]);
-  CHECK(outcome.plans[change + 5 * period] != outcome.plans[change]);
-  CHECK(step_time(outcome, change + 5 * period) < 1.2 * usual_step);
+  CHECK(outcome.plans[change + 20] != outcome.plans[change]);
+  CHECK(step_time(outcome, change + 20) < 1.2 * usual_step);
   CHECK(has_converged(outcome));
   require_same_replay(scenario, outcome);
 }
 
-TEST_CASE("auto sends more again once the link is faster, but keeps its optimizers apart", "[slow]") {
-  const Outcome outcome =
-      simulate({.options = {.method = "auto"}, .steps = 800, .megabits = [](std::uint64_t step) {
-                  return step < 50 ? 2 : 1e4;
-                }});
-  CHECK_THAT(outcome.plans[0], ContainsSubstring("+"));
-  CHECK(outcome.plans.back() == "local:period=4:fragments=4:delay=0:outer-momentum=auto");
+TEST_CASE("auto follows a link that becomes faster, back to bsp if it knows the optimizer", "[slow]") {
+  const std::string method = GENERATE("auto", "auto:back-to-bsp=on");
+  const Scenario scenario{.options = {.method = method},
+                          .steps = 120,
+                          .megabits = [](std::uint64_t step) { return step < 50 ? 0.2 : 1e4; },
+                          .batches_of_rank_1 = GENERATE(Synchronizer::forever, std::uint64_t{40})};
+  const Outcome outcome = simulate(scenario);
+  INFO(outcome.journal);
+  CHECK_THAT(outcome.plans[50], ContainsSubstring("blocktopk"));
+  CHECK_THAT(outcome.plans.back(), StartsWith(method == "auto" ? "local:period=1:" : "bsp"));
+  CHECK((method == "auto" || all_equal(outcome.replicas)));
   CHECK(has_converged(outcome));
+  require_same_replay(scenario, outcome);
+}
+
+TEST_CASE("auto drops the codec of bsp once the link is fast, but not because backward hides it") {
+  const bool becomes_fast = GENERATE(true, false);
+  const Outcome outcome =
+      simulate({.options = {.method = "auto"},
+                .steps = 100,
+                .megabits = [=](std::uint64_t step) { return becomes_fast && step > 20 ? 1e4 : 30; },
+                .backward = becomes_fast ? 0 : 0.01});
+  INFO(outcome.journal);
+  CHECK_THAT(outcome.plans[20], StartsWith("bsp+"));
+  CHECK((outcome.plans.back() == "bsp") == becomes_fast);
+  CHECK(outcome.changes() <= 1);
+}
+
+TEST_CASE("auto does not stop to measure a long link") {
+  Scenario scenario{.options = {.method = "auto"},
+                    .steps = 40,
+                    .step_seconds = [](Rank, std::uint64_t) { return 0.5; },
+                    .megabits = constant_rate(2.5),
+                    .latency = Seconds(0.2)};
+  const Outcome outcome = simulate(scenario);
+  INFO(outcome.journal);
+  scenario.options.method = outcome.plans.back();
+  const Outcome control = simulate(scenario);
+  CHECK(outcome.times[8] - outcome.times[0] < control.times[8] - control.times[0] + 3);
+  CHECK(step_time(outcome, 1) < 1.01 * step_time(control, 1));
+}
+
+TEST_CASE("with 30 % noise on a steady link, auto changes its plan at most twice in 1,000 steps", "[slow]") {
+  // 6 Mbit/s are near the border of bsp.
+  const Rank ranks = GENERATE(range(2, is_long_test() ? 4 : 3));
+  const double megabits =
+      is_long_test() ? GENERATE(0.05, 0.15, 0.5, 1.5, 3.0, 6.0, 12.0, 25.0) : GENERATE(0.1, 6.0);
+  CAPTURE(ranks, megabits);
+  const Outcome outcome = simulate(
+      {.options = {.method = "auto:back-to-bsp=on"},
+       .ranks = ranks,
+       .steps = 1000,
+       .step_seconds = [](Rank rank, std::uint64_t step) { return usual_step * noise_at(step, rank); },
+       .megabits = [mean = megabits](std::uint64_t step) { return mean * noise_at(step, 99); },
+       .size = 10'000,
+       .jitter = 0.3});
+  INFO(outcome.journal);
+  CHECK(outcome.changes() <= 2);
+}
+
+TEST_CASE("auto takes a late rank neither for a slow link nor for a fast one") {
+  // The sparse exchange of two ranks has one round, which takes the late rank no time.
+  const Rank ranks = GENERATE(2, 3);
+  const double megabits = GENERATE(0.1, 1e4);
+  CAPTURE(ranks, megabits);
+  Scenario scenario{.options = {.method = "auto:pace=off:back-to-bsp=on"},
+                    .ranks = ranks,
+                    .steps = 1,
+                    .step_seconds = [](Rank, std::uint64_t) { return 3 * usual_step; },
+                    .megabits = constant_rate(megabits)};
+  const std::string if_nobody_waits = simulate(scenario).plans.back();
+  scenario.steps = 50;
+  scenario.step_seconds = [](Rank rank, std::uint64_t) { return usual_step * (rank == 1 ? 3 : 0.2); };
+  const Outcome outcome = simulate(scenario);
+  INFO(outcome.journal);
+  CHECK(outcome.changes() == 0);
+  CHECK(outcome.plans.back() == if_nobody_waits);
+}
+
+TEST_CASE("auto leaves time for buffers that change") {
+  const Outcome outcome = simulate(
+      {.options = {.method = "auto"}, .steps = 120, .megabits = constant_rate(8), .buffer_size = 20'000});
+  INFO(outcome.journal);
+  CHECK(step_time(outcome, 60) < 1.2 * usual_step);
+  CHECK(outcome.changes() <= 2);
+}
+
+TEST_CASE("a new generation goes on with the plan of auto, and waits for no measurement") {
+  State state;
+  const auto train = [&](Rank ranks, std::uint64_t until) {
+    Seconds waited{0};
+    run_simulated(ranks, {.latencies = std::vector(3, Seconds(0.1))}, [&](Communicator& world) {
+      collectives::state_of(world).lay_out(nullptr, world.rank());
+      Values w(parameters);
+      synchronizer::Driver driver(world, {{.name = "w", .values = w}}, {.method = "auto"}, true);
+      if (!state.empty()) driver.restore(state);
+      const Seconds began = virtual_time(world);
+      Seconds computed{0};
+      for (; driver.next(until, true); computed += Seconds(0.1)) spend(world, Seconds(0.1));
+      waited = std::max(waited, virtual_time(world) - began - computed);
+      driver.drain();
+      if (world.rank() == 0) state = synchronizer::copied_to_host(driver.save_portable(), nullptr);
+    });
+    return waited.count();
+  };
+  train(3, 20);
+  const std::string plan = state.text("method/plan");
+  CAPTURE(plan);
+  CHECK(train(2, 60) < 0.1);
+  CHECK(train(3, 100) < 0.1);
+  CHECK(state.text("method/plan") == plan);
+}
+
+TEST_CASE("a shorter period does not multiply the outer momentum") {
+  const SyncOptions options =
+      with_plans({{0, "local:period=32:outer-momentum=auto"}, {640, "local:period=1:outer-momentum=auto"}});
+  run_simulated(2, {}, [&](Communicator& world) {
+    Values w(4);
+    Synchronizer sync(world, {{.name = "w", .values = w}}, options);
+    const auto distance_until = [&](std::uint64_t until) {
+      const float before = w[0];
+      while (const auto request = sync.next(until)) w[0] += request->wants_gradient ? 0.0F : 1.0F;
+      return w[0] - before;
+    };
+    distance_until(608);
+    const float before = distance_until(640);
+    CHECK(std::abs(distance_until(672) / before - 1) < 0.1F);
+  });
+}
+
+TEST_CASE("after a return to bsp, Adam has about the second moments of a run that never left it") {
+  const std::uint64_t leaves_at = GENERATE(10U, 300U);
+  const auto mean_moment = [&](SyncOptions options) {
+    options.adam_betas = {0.9, 0.999};
+    std::vector<Values> moments(4, Values(512));
+    run_simulated(4, {}, [&](Communicator& world) {
+      Values w(256);
+      const std::span<float> both = moments[static_cast<std::size_t>(world.rank())];
+      Synchronizer sync(world,
+                        {{.name = "w", .values = w},
+                         {.name = "m", .values = both.first(256), .role = Role::momentum},
+                         {.name = "v", .values = both.last(256), .role = Role::second_moment}},
+                        options);
+      base::Random random(1, static_cast<std::uint64_t>(world.rank()));
+      while (const auto request = sync.next(leaves_at + 41)) {
+        for (std::size_t i = 0; float& g : sync.gradients()) {
+          if (request->wants_gradient) {
+            g = static_cast<float>(random.normal());
+          } else {
+            both[i] += 0.1F * (g - both[i]);
+            both[256 + i] += 0.001F * (g * g - both[256 + i]);
+          }
+          ++i;
+        }
+      }
+      CHECK(sync.replicas() == Synchronizer::Replicas::identical);
+    });
+    CHECK(all_equal(moments));
+    return std::accumulate(moments[0].begin() + 256, moments[0].end(), 0.0F);
+  };
+  const float returned =
+      mean_moment(with_plans({{0, "bsp"}, {leaves_at, "local:period=2+int4"}, {leaves_at + 40, "bsp"}}));
+  CHECK(std::abs(returned / mean_moment({}) - 1) < 0.2F);
 }
 
 TEST_CASE("auto corrects the plan of a slow first step") {
@@ -215,9 +422,9 @@ TEST_CASE("auto lets a slow rank go at its own pace, unless that is turned off",
   CHECK(waiting.updates == std::vector<std::uint64_t>(3, 60));
 }
 
-TEST_CASE("auto leaves bsp at its first review if a rank has been far slower from the start") {
+TEST_CASE("auto soon leaves bsp if a rank is far slower") {
   const auto [fast, slow, leaves] =
-      GENERATE(table<double, double, bool>({{0.2, 0.6, true}, {0.2, 0.35, false}, {0.002, 0.02, false}}));
+      GENERATE(table<double, double, bool>({{0.2, 0.6, true}, {0.2, 0.25, false}}));
   CAPTURE(fast, slow);
   const Outcome outcome = simulate({.options = {.method = "auto"},
                                     .steps = 24,
@@ -227,7 +434,7 @@ TEST_CASE("auto leaves bsp at its first review if a rank has been far slower fro
   CHECK(outcome.plans[16].starts_with("local") == leaves);
 }
 
-TEST_CASE("if the first step hides a slow rank, auto soon corrects its plan without measuring the link") {
+TEST_CASE("if the first step hides a slow rank, auto soon corrects its plan") {
   const Outcome outcome = simulate(
       {.options = {.method = "auto"},
        .steps = 24,
@@ -236,16 +443,15 @@ TEST_CASE("if the first step hides a slow rank, auto soon corrects its plan with
        .megabits = [](std::uint64_t) { return 4; }});
   CHECK_THAT(outcome.plans[0], StartsWith("local") && !ContainsSubstring("pace"));
   CHECK_THAT(outcome.plans[8], ContainsSubstring("pace=auto"));
-  // Step 0 includes a measurement of the link.
-  const double first_review = outcome.times[1] - outcome.times[0];
   for (std::size_t step = 1; step + 1 < outcome.times.size(); ++step)
-    CHECK(outcome.times[step + 1] - outcome.times[step] < first_review / 2 + 3 * usual_step);
+    CHECK(outcome.times[step + 1] - outcome.times[step] < 8 * usual_step);
 }
 
-TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor bsp", "[slow]") {
-  const std::string method = GENERATE("auto", "local:period=4:fragments=4:delay=1:pace=auto");
-  const auto [first, last] = GENERATE(std::pair<std::uint64_t, std::uint64_t>(0, 2),
-                                      std::pair<std::uint64_t, std::uint64_t>(20, 40));
+TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor bsp for good", "[slow]") {
+  const std::string method = GENERATE("auto:back-to-bsp=on", "local:period=4:fragments=4:delay=1:pace=auto");
+  const auto [first, last] =
+      GENERATE(std::pair<std::uint64_t, std::uint64_t>(0, 2), std::pair<std::uint64_t, std::uint64_t>(0, 16),
+               std::pair<std::uint64_t, std::uint64_t>(20, 40));
   CAPTURE(method, first);
   const Outcome outcome =
       simulate({.options = {.method = method},
@@ -255,7 +461,7 @@ TEST_CASE("a slow start or a short slow spell costs a rank neither its pace nor 
                 }});
   CHECK(outcome.updates[2] > 150);
   CHECK(outcome.paces[2] == 1);
-  CHECK(outcome.plans.back() == (method == "auto" ? "bsp" : ""));
+  CHECK(outcome.plans.back() == (method.starts_with("auto") ? "bsp" : ""));
 }
 
 TEST_CASE("auto leaves bsp if ranks keep waiting, although neither link nor medians explain it") {
@@ -263,7 +469,7 @@ TEST_CASE("auto leaves bsp if ranks keep waiting, although neither link nor medi
       {.options = {.method = "auto"}, .steps = 120, .step_seconds = [](Rank rank, std::uint64_t step) {
          return usual_step * (std::cmp_equal(step % 4, rank) ? 5 : 1);
        }});
-  CHECK(outcome.plans[40] == "bsp");
+  CHECK(outcome.plans[8] == "bsp");
   CHECK_THAT(outcome.plans.back(), StartsWith("local"));
 }
 
@@ -276,10 +482,10 @@ TEST_CASE("a short last batch in each epoch changes no pace") {
   CHECK(outcome.updates == std::vector<std::uint64_t>(3, 100));
 }
 
-TEST_CASE("a hopelessly slow rank makes auto choose neither a long period nor a codec") {
+TEST_CASE("a hopelessly slow rank makes auto choose neither a long period nor a sparse codec") {
   const Outcome outcome =
       simulate({.options = {.method = "auto", .steps = 200},
                 .steps = 100,
                 .step_seconds = [](Rank rank, std::uint64_t) { return usual_step * (rank == 2 ? 35 : 1); }});
-  CHECK(outcome.plans.back() == "local:period=4:fragments=4:delay=1:outer-momentum=auto:pace=auto");
+  CHECK(outcome.plans.back() == "local:period=1:fragments=1:delay=1:outer-momentum=auto:pace=auto+int4");
 }

@@ -592,3 +592,56 @@ TEST_CASE("without a change of members, an elastic run has the bits of a fixed j
       .method = GENERATE(as<std::string>(), "bsp", "bsp:payload=parameters", "local:period=4", streaming)};
   CHECK(undisturbed(options, 14, 3) == trained(3, options, 14, 0.5F).front());
 }
+
+TEST_CASE("auto returns to bsp with equal replicas, at whichever access to its tensors a member dies") {
+  // A run has about 30 accesses, the last of which merge the optimizers. With 0, nobody dies.
+  const int fatal_access = GENERATE(range(0, 32, is_long_test() ? 1 : 10));
+  CAPTURE(fatal_access);
+  const Folder folder;
+  const auto run_member = [&](Rank number) -> Values {
+    Values state(2);  // a weight and its momentum
+    int accesses = 0;
+    bool is_training = false;
+    const auto access = [&](std::size_t tensor) -> float& {
+      if (number == 2 && is_training && ++accesses == fatal_access) throw Dies{};
+      return state[tensor];
+    };
+    SyncOptions options{.method = "auto:overhead=1e12"};
+    options.read = [&](std::size_t tensor, std::size_t, std::span<float> to) { to[0] = access(tensor); };
+    options.write = [&](std::size_t tensor, std::size_t, std::span<const float> from) {
+      access(tensor) = from[0];
+    };
+    Membership members(open_store(folder.path("store")), {.expected_ranks = 3});
+    Synchronizer sync(members, {{.name = "w", .count = 1}, {.name = "m", .count = 1, .role = Role::momentum}},
+                      options);
+    State start;
+    start.set_integer("step", 1);
+    start.set_integer("ranks_differ", 0);
+    start.set("method/plan", std::string("local:period=1:delay=1+int4"));
+    sync.restore(start);
+    try {
+      while (const auto request = sync.next(30)) {
+        is_training = true;
+        float& gradient = sync.gradients()[0];
+        if (request->wants_gradient) {
+          gradient = state[0] - 1 - 0.1F * static_cast<float>(number);
+        } else {
+          state[1] = 0.5F * state[1] + gradient;
+          state[0] -= 0.2F * state[1];
+        }
+      }
+    } catch (const Dies&) {
+      return {};
+    }
+    is_training = false;
+    Values before_finish = state;
+    sync.finish();
+    return before_finish;
+  };
+  std::array members{std::async(std::launch::async, run_member, 0),
+                     std::async(std::launch::async, run_member, 1),
+                     std::async(std::launch::async, run_member, 2)};
+  const Values first = members[0].get();
+  CHECK(first == members[1].get());
+  CHECK(std::abs(first[0] - (members[2].get().empty() ? 1.05F : 1.1F)) < 0.01F);
+}

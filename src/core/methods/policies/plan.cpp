@@ -3,173 +3,207 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <array>
 #include <bit>
 #include <cmath>
-#include <cstdint>
 #include <limits>
-#include <optional>
 
 namespace tutti::methods {
 namespace {
 
-/// An exchange that overlaps with compute may take this fraction of the compute time; the rest is headroom.
-constexpr double link_utilization = 0.8;
-constexpr double usual_density = 0.15;
 constexpr std::uint64_t usual_block = 8192;
 
-struct Speeds {
-  explicit Speeds(const std::vector<double>& seconds)
-      : fastest(std::ranges::min(seconds)), slowest(std::ranges::max(seconds)) {
-    double rate = 0;
-    for (const double each : seconds) rate += 1 / each;
-    mean = static_cast<double>(seconds.size()) / rate;
+/// Among more than two senders, each needs a few sparse blocks of a fragment, or the links of some would
+/// carry most of it.
+std::uint64_t sparse_block(const Plan& plan, const Job& job) {
+  constexpr std::uint64_t min_block = 256;
+  const auto slice = static_cast<std::uint64_t>(job.parameters / job.senders) / plan.schedule.fragments;
+  return job.senders <= 2 ? usual_block : std::clamp(std::bit_floor(slice / 4), min_block, usual_block);
+}
+
+/// Between two senders, owners would select a second time, and save no bytes.
+bool sums_everywhere(const Plan& plan, const Job& job) {
+  return plan.codec == Plan::sparse && job.senders == 2;
+}
+
+/// What one exchange of a plan needs.
+struct ExchangeNeeds {
+  ExchangeNeeds(const Plan& plan, const Job& job) {
+    constexpr double header_bytes = 48;  // for each sender, including its report
+    const double values = job.parameters / static_cast<double>(plan.schedule.fragments);
+    const std::array bits{32.0, 8.125, 4.5, 1 + 48 / static_cast<double>(sparse_block(plan, job))};
+    bytes = values * bits[plan.codec] / 8 + header_bytes * job.senders;
+    const double rails = std::clamp(std::floor(bytes / job.bytes_per_rail), 1.0, job.rails);
+    work = values * job.codec_seconds[plan.codec] / rails;
+    const bool has_owners = plan.codec != Plan::dense && !sums_everywhere(plan, job);
+    fixed = (has_owners ? 2 : 1) * job.latency + work;
   }
 
-  double fastest;
-  double slowest;
-  double mean;  ///< the time of a step of all ranks if none waits for another
+  double bytes;
+  double work;   ///< seconds of the codec
+  double fixed;  ///< seconds that do not depend on the rate of the link
 };
 
-/// The time to encode and decode the whole model, if it is exchanged in `parts` equal parts.
-double codec_seconds(const Job& job, const CodecCost& codec, double parts = 1) {
-  const double filled_rails = std::floor(codec.bytes * job.parameters / parts / job.bytes_per_rail);
-  return codec.seconds * job.parameters / std::clamp(filled_rails, 1.0, job.rails);
+/// The steps that a plan needs for one step of bsp. The formula was fitted with two to eight replicas of a
+/// small transformer, so it is not extrapolated far. Other tasks lose more by any local step, which is why
+/// bsp gets a bonus.
+double steps_needed(const Plan& plan, const Job& job, const PlanningPolicy& policy) {
+  if (!plan.is_local)
+    return (1 + 0.4 * policy.overhead * static_cast<double>(plan.codec)) / (1 + policy.overhead_of_bsp());
+  const std::uint64_t lag =
+      (plan.codec == Plan::sparse ? 2 : 1) * plan.schedule.period + 2 * plan.schedule.delay;
+  return 1 + 0.007 * (std::clamp(job.replicas, 2, 32) - 1) * static_cast<double>(lag);
 }
 
-std::optional<std::string> plan_bsp(const Job& job, const PlanningPolicy& policy, const Speeds& speeds) {
-  if (!job.may_use_bsp) return {};
-  const auto overhead = [&](const CodecCost& codec) {
-    return (job.allreduce_seconds(codec.bytes) + codec_seconds(job, codec)) / speeds.slowest;
-  };
-  const double waiting = policy.may_skip_steps ? speeds.slowest / speeds.mean - 1 : 0;
-  const std::array names{"bsp", "bsp+int8", "bsp+int4"};
-  const std::array overheads{overhead({}), overhead(job.int8), overhead(job.int4)};
-  // Use a lossier codec only if it saves a noticeable fraction of the step time.
-  const double accepted = std::max(policy.overhead, std::ranges::min(overheads) + policy.overhead / 2);
-  std::size_t chosen = 0;
-  while (overheads[chosen] > accepted) ++chosen;
-  if (overheads[chosen] + waiting > policy.overhead_of_bsp()) return {};
-  return names[chosen];
+double seconds_of_bsp_step(const Plan& plan, const Job& job) {
+  const ExchangeNeeds exchange(plan, job);
+  const double transfer = std::max(0.0, exchange.bytes * job.seconds_per_byte - job.overlap);
+  return job.steps.slowest + job.steps.jitter + exchange.fixed + transfer +
+         job.buffer_bytes * job.seconds_per_byte;
 }
 
-/// Bits for each parameter in blocktopk with values=2bit: an entry has a value and the low bits of its index,
-/// the high bits are coded in unary, and a block has a header.
-double sparse_bits(double density, std::uint64_t block) {
-  constexpr double header_bits = 48;
-  const double low_bits = std::floor(-std::log2(density));
-  return density * (3 + low_bits) + std::exp2(-low_bits) + header_bits / static_cast<double>(block);
-}
-
-/// A codec for fragments of some size.
-struct Encoding {
-  std::string suffix;  ///< of the plan
-  CodecCost cost;
-  double harm = 1;  ///< it costs as much loss as a period that is this many times as long
-};
-
-/// Searches the settings of local SGD for one job.
-///
-/// Their losses follow one number: (period + 2 · delay) · Encoding::harm. That was fitted with eight replicas
-/// of a small transformer. So many fragments with a short delay beat one with a long delay, and for the same
-/// bytes a short period with few values beats a long one with all, down to the usual density.
-class LocalPlans {
+/// The times of a plan with local steps, for any delay.
+class LocalTimes {
  public:
-  LocalPlans(const Job& job, const PlanningPolicy& policy, const Speeds& speeds)
+  LocalTimes(const Plan& plan, const Job& job)
       : job_(job),
-        policy_(policy),
-        is_paced_(policy.may_skip_steps && speeds.slowest > 1.25 * speeds.fastest),
-        step_(is_paced_ ? speeds.fastest : speeds.slowest),
-        slowness_(speeds.slowest <= max_slowness * step_ ? speeds.slowest / step_ : 1) {}
+        period_(static_cast<double>(plan.schedule.period)),
+        fragments_(static_cast<double>(plan.schedule.fragments)),
+        step_(plan.is_paced ? job.steps.fastest : job.steps.slowest) {
+    constexpr double link_utilization = 0.8;  // the rest is headroom
+    const ExchangeNeeds needs(plan, job);
+    exchange_ = needs.fixed + needs.bytes * job.seconds_per_byte / link_utilization;
+    // Taking deltas and merging them costs about as many passes over the model as int8 does.
+    work_ = fragments_ * needs.work + job.parameters * job.codec_seconds[Plan::int8];
+    if (!plan.is_paced) return;
+    // A slow replica must fit a whole step between a merge and the next one, unless it adds almost nothing.
+    constexpr double max_slowness = 16;
+    const double slow_step = job.steps.slowest <= max_slowness * step_ ? job.steps.slowest : step_;
+    exchange_ += std::max(step_, 1.25 * slow_step - period_ / fragments_ * step_);
+    taken_ = step_ / job.steps.mean;
+  }
 
-  std::string best() {
-    // With too few exchanges, replicas learn no more than a single rank, so cap the period in short runs.
-    constexpr std::uint64_t min_periods = 16;
-    const std::uint64_t max_period = std::clamp<std::uint64_t>(
-        policy_.steps > 0 ? std::bit_floor(policy_.steps / min_periods) : 1024, 16, 1024);
-    constexpr std::uint64_t max_fragments = 16;
-    constexpr double min_slice = 512;  // parameters for each sender; in fewer, headers outweigh the values
-    constexpr std::array densities{0.3, usual_density, 0.08, 0.04, 0.02, 0.01};
-    for (std::uint64_t period = 4; period <= max_period; period *= 2) {
-      for (std::uint64_t fragments = 1; fragments <= std::min(period, max_fragments); fragments *= 2) {
-        if (fragments > 1 && job_.parameters < min_slice * job_.senders * static_cast<double>(fragments))
-          break;
-        // Without a codec, the whole exchange must be short, since int4 learns as well.
-        if (job_.allreduce_seconds(4) <= policy_.overhead * seconds_of(period))
-          consider(period, fragments, {});
-        consider(period, fragments, {"+int4", job_.int4, 1.01});
-        if (!job_.may_be_sparse) continue;
-        for (const double density : densities) consider(period, fragments, sparse(density, fragments));
-      }
-    }
-    if (!best_.empty()) return best_;
-    // Nothing fits. If the reason is the latency, fewer bytes would not help.
-    const bool is_latency_bound = job_.allreduce_seconds(job_.int4.bytes) <= 2 * job_.allreduce_seconds(0);
-    return text_of(max_period, 1, max_period,
-                   is_latency_bound || !job_.may_be_sparse ? "+int4" : sparse(densities.back(), 1).suffix);
+  double steps_of_exchange() const { return exchange_ / step_; }
+
+  /// The seconds for the samples of one step of all replicas.
+  double seconds_of_step(std::uint64_t delay) const {
+    const double excess = exchange_ - static_cast<double>(delay) * step_;
+    const double waiting = (fragments_ - 1) * std::max(0.0, excess) +
+                           std::max(0.0, excess + job_.buffer_bytes * job_.seconds_per_byte);
+    const double jitter = job_.steps.jitter / std::sqrt(period_ / fragments_ + static_cast<double>(delay));
+    return (step_ + jitter + (waiting + work_) / period_) / taken_;
   }
 
  private:
-  /// A slower rank adds too little to justify a longer period.
-  static constexpr double max_slowness = 16;
-
-  double seconds_of(std::uint64_t steps) const { return static_cast<double>(steps) * step_; }
-
-  /// Between two senders, owners would select a second time, and save no bytes. Among more, each needs a few
-  /// blocks of a fragment, or the links of some would carry most of it.
-  Encoding sparse(double density, std::uint64_t fragments) const {
-    constexpr std::uint64_t min_block = 256;
-    const auto slice = static_cast<std::uint64_t>(job_.parameters / job_.senders) / fragments;
-    const std::uint64_t block =
-        job_.senders <= 2 ? usual_block : std::clamp(std::bit_floor(slice / 4), min_block, usual_block);
-    return {
-        .suffix = fmt::format("+blocktopk:values=2bit:density={}{}{}", density,
-                              block < usual_block ? fmt::format(":block={}", block) : "",
-                              job_.senders == 2 ? ":sum=everywhere" : ""),
-        .cost = {job_.sparse.bytes * sparse_bits(density, block) / sparse_bits(usual_density, usual_block),
-                 job_.sparse.seconds},
-        .harm = 1.55 * std::pow(usual_density / density, density > usual_density ? 0.3 : 0.85)};
-  }
-
-  /// Takes the least delay that hides an exchange, and keeps the setting if it fits and is the best so far.
-  void consider(std::uint64_t period, std::uint64_t fragments, const Encoding& encoding) {
-    const auto parts = static_cast<double>(fragments);
-    const double work = codec_seconds(job_, encoding.cost, parts);
-    if (work > policy_.overhead * seconds_of(period)) return;
-    const std::uint64_t interval = period / fragments;
-    const double exchange = job_.allreduce_seconds(encoding.cost.bytes, parts) + work / parts;
-    const bool is_negligible = exchange <= policy_.overhead / 4 * seconds_of(interval);
-    // A slow rank must fit a whole step between a merge and the time at which the next one is due.
-    const double slack = is_paced_ ? std::max(1.0, 1.25 * slowness_ - static_cast<double>(interval)) : 0;
-    const double delay = std::ceil((is_negligible ? 0 : exchange / (link_utilization * step_)) + slack);
-    const double harm = (static_cast<double>(period) + 2 * delay) * encoding.harm;
-    // Among equals, more fragments need less memory.
-    if (delay > static_cast<double>(interval) || harm > least_harm_) return;
-    least_harm_ = harm;
-    best_ = text_of(period, fragments, static_cast<std::uint64_t>(delay), encoding.suffix);
-  }
-
-  std::string text_of(std::uint64_t period, std::uint64_t fragments, std::uint64_t delay,
-                      std::string_view codec) const {
-    return fmt::format("local:period={}:fragments={}:delay={}:outer-momentum=auto{}{}", period, fragments,
-                       delay, is_paced_ ? ":pace=auto" : "", codec);
-  }
-
   const Job& job_;
-  const PlanningPolicy& policy_;
-  bool is_paced_;
-  double step_;  ///< seconds of a step of the run
-  double slowness_;
-  std::string best_;
-  double least_harm_ = std::numeric_limits<double>::infinity();
+  double period_;
+  double fragments_;
+  double step_;       ///< seconds of computing in a step of the run
+  double exchange_;   ///< seconds
+  double work_;       ///< seconds in a period
+  double taken_ = 1;  ///< the mean pace
+};
+
+/// Keeps the cheapest of the plans that it has considered.
+struct PlanSearch {
+  void consider(const Plan& plan) {
+    const double cost = cost_of(plan, job, policy);
+    if (cost >= least_cost * (1 - 1e-9)) return;  // among equals, the first wins
+    least_cost = cost;
+    best = plan;
+  }
+
+  void consider_periods(Plan plan) {
+    // With too few exchanges, replicas learn no more than a single rank, so cap the period in short runs.
+    constexpr std::uint64_t min_periods = 16;
+    const std::uint64_t cap =
+        std::clamp<std::uint64_t>(policy.steps > 0 ? policy.steps / min_periods : 1024, 16, 1024);
+    auto& [period, fragments, delay] = plan.schedule;
+    for (std::uint64_t interval = (job.min_period + fragments - 1) / fragments;;
+         interval += 1 + interval / 16) {
+      period = fragments * interval;
+      delay = 0;
+      if (period > std::max(cap, job.min_period) ||
+          steps_needed(plan, job, policy) * job.steps.mean >= least_cost)
+        return;
+      // A long delay harms more than the formula says if it exceeds half the period.
+      const std::uint64_t longest =
+          job.may_delay ? std::min(interval, std::max<std::uint64_t>(2, period / 2)) : 0;
+      const auto filled =
+          static_cast<std::uint64_t>(std::min(LocalTimes(plan, job).steps_of_exchange(), 1e6));
+      for (const std::uint64_t wanted : {std::uint64_t{0}, filled, filled + 1, longest}) {
+        delay = std::min(wanted, longest);
+        consider(plan);
+      }
+    }
+  }
+
+  const Job& job;
+  const PlanningPolicy& policy;
+  Plan best = {};
+  double least_cost = std::numeric_limits<double>::infinity();
 };
 
 }  // namespace
 
-std::string plan_for(const Job& job, const PlanningPolicy& policy) {
-  const Speeds speeds(job.step_seconds);
-  const std::optional<std::string> bsp = plan_bsp(job, policy, speeds);
-  return bsp ? *bsp : LocalPlans(job, policy, speeds).best();
+StepTimes StepTimes::of(std::span<const double> seconds) {
+  double rate = 0;
+  for (const double each : seconds) rate += 1 / each;
+  return {std::ranges::min(seconds), std::ranges::max(seconds), static_cast<double>(seconds.size()) / rate};
+}
+
+double cost_of(const Plan& plan, const Job& job, const PlanningPolicy& policy) {
+  if (plan.codec == Plan::sparse && !job.may_be_sparse) return std::numeric_limits<double>::infinity();
+  const double seconds = plan.is_local ? LocalTimes(plan, job).seconds_of_step(plan.schedule.delay)
+                                       : seconds_of_bsp_step(plan, job);
+  return steps_needed(plan, job, policy) * seconds;
+}
+
+Plan plan_for(const Job& job, const PlanningPolicy& policy) {
+  PlanSearch search{job, policy};
+  for (const Plan::Codec codec : {Plan::dense, Plan::int8, Plan::int4}) {
+    if (job.may_use_bsp) search.consider({codec});
+  }
+  const bool may_pace = policy.may_skip_steps && job.steps.slowest > 1.25 * job.steps.fastest;
+  constexpr double min_slice = 512;  // parameters for each sender; in fewer, headers outweigh the values
+  const auto slices = static_cast<std::uint64_t>(job.parameters / min_slice / job.senders);
+  // More fragments come first, since they need less memory.
+  for (auto fragments = std::clamp<std::uint64_t>(slices, 1, max_planned_fragments); fragments > 0;
+       --fragments) {
+    for (const Plan::Codec codec : {Plan::int4, Plan::sparse}) {
+      Plan plan{.codec = codec, .is_local = true, .schedule = {.fragments = fragments}};
+      search.consider_periods(plan);
+      plan.is_paced = true;
+      if (may_pace) search.consider_periods(plan);
+    }
+  }
+  return search.best;
+}
+
+double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Job& job) {
+  const ExchangeNeeds needs(plan, job);
+  // If latency and codec explain nearly all of the time, the rest is noise, and must not make bytes free.
+  const double transfer = std::max(exchange_seconds - needs.fixed, 0.1 * exchange_seconds);
+  if (!plan.is_local) return (transfer + job.overlap) / needs.bytes;
+  return transfer / (needs.bytes + (plan.schedule.fragments == 1 ? job.buffer_bytes : 0));
+}
+
+std::string text_of(const Plan& plan, const Job& job) {
+  std::string text = "bsp";
+  if (plan.is_local)
+    text = fmt::format("local:period={}:fragments={}:delay={}:outer-momentum=auto{}", plan.schedule.period,
+                       plan.schedule.fragments, plan.schedule.delay, plan.is_paced ? ":pace=auto" : "");
+  if (plan.codec != Plan::dense) text += fmt::format("+{}", planned_codecs[plan.codec]);
+  if (plan.codec == Plan::sparse && sparse_block(plan, job) < usual_block)
+    text += fmt::format(":block={}", sparse_block(plan, job));
+  return sums_everywhere(plan, job) ? text + ":sum=everywhere" : text;
+}
+
+Plan plan_of(const LockstepPolicy& policy, std::string_view codec) {
+  const auto* const found = std::find(planned_codecs.data(), &planned_codecs[Plan::sparse], codec);
+  return {.codec = static_cast<Plan::Codec>(found - planned_codecs.data()),
+          .is_local = policy.payload == Payload::parameters,
+          .schedule = policy.schedule,
+          .is_paced = policy.pace.follows_speed};
 }
 
 }  // namespace tutti::methods

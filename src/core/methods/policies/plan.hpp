@@ -1,52 +1,80 @@
 #pragma once
 
+#include <array>
+#include <cstdint>
+#include <span>
 #include <string>
 #include <string_view>
-#include <vector>
 
 #include "methods/policies/policy.hpp"
 #include "tutti/types.hpp"
 
 /// How the method `auto` chooses a method and a codec. The choice is a pure function of a description of the
-/// job, which a Synchronizer measures and `tutti explain` predicts.
+/// job, which a Synchronizer measures and `tutti explain` predicts. Each rank computes it, so it uses only
+/// arithmetic that gives the same bits on all processors.
 namespace tutti::methods {
 
-/// The sparse codec of the plans at its usual density, for measuring its cost.
-inline constexpr std::string_view planned_sparse_codec = "blocktopk:values=2bit:density=0.15";
+inline constexpr std::uint64_t max_planned_fragments = 16;
 
-/// The cost of one exchange with a codec, for each parameter.
-struct CodecCost {
-  double bytes = 4;
-  double seconds = 0;  ///< for encoding and decoding, if one rank of each sender does all of that
+/// The codecs of plans, in the order of Plan::Codec.
+inline constexpr std::array<std::string_view, 4> planned_codecs{"", "int8", "int4",
+                                                                "blocktopk:values=2bit:density=0.15"};
+
+/// A setting of bsp, or of local with outer-momentum=auto.
+struct Plan {
+  enum Codec : std::uint8_t { dense, int8, int4, sparse };  ///< each loses more than the previous one
+
+  Codec codec = dense;
+  bool is_local = false;
+  ExchangeSchedule schedule = {};
+  bool is_paced = false;
+};
+
+/// The seconds for which replicas compute in a step.
+struct StepTimes {
+  /// `seconds` has the usual time of at least one replica.
+  static StepTimes of(std::span<const double> seconds);
+
+  double fastest = 0;
+  double slowest = 0;
+  double mean = 0;    ///< the time for the samples of a step, if no replica waits for another
+  double jitter = 0;  ///< how much later than `slowest` the last replica ends a step, by chance
 };
 
 struct Job {
   double parameters = 0;
-  Rank senders = 1;                       ///< sites, or else nodes, or else ranks
-  std::vector<double> step_seconds = {};  ///< without communication; one for each rank that has a measurement
-  double latency = 0;                     ///< seconds of an allreduce of one value
-  double seconds_per_byte = 0;            ///< of an allreduce, for each further byte of its buffer
-  CodecCost int8 = {};
-  CodecCost int4 = {};
-  CodecCost sparse = {};  ///< see planned_sparse_codec
-  double rails = 1;       ///< the ranks of a sender that can share the work of a codec
+  Rank replicas = 1;
+  Rank senders = 1;  ///< sites, or else nodes, or else ranks
+  StepTimes steps = {};
+  double latency = 0;           ///< seconds of an allreduce of one value
+  double seconds_per_byte = 0;  ///< of an allreduce, for each further byte of its buffer
+  /// For each Plan::Codec, the seconds to encode and decode a parameter, if one rank of a sender does it all.
+  std::array<double, planned_codecs.size()> codec_seconds = {};
+  double rails = 1;  ///< the ranks of a sender that can share the work of a codec
   /// The encoded bytes that an exchange needs for each rail that it takes; see reducer::Chunker.
   double bytes_per_rail = 1;
-  /// False once ranks have taken a local step: their optimizers then differ, and tutti may not know all of
-  /// their state. Also false if bsp has proved to be too slow.
-  bool may_use_bsp = true;
-  /// False while a newcomer follows the run: the sum of sparse messages is much larger than each of them.
-  bool may_be_sparse = true;
+  double buffer_bytes = 0;  ///< of the buffers that change; they are sent once in a period
+  double overlap = 0;       ///< the seconds of backward in which bsp sends gradients already
 
-  /// The time for one of `parts` equal parts of the model. A codec has two rounds, to the owners and back.
-  double allreduce_seconds(double bytes_per_parameter, double parts = 1) const {
-    return (bytes_per_parameter < 4 ? 2 : 1) * latency +
-           seconds_per_byte * bytes_per_parameter * parameters / parts;
-  }
+  bool may_use_bsp = true;
+  bool may_be_sparse = true;
+  bool may_delay = true;
+  std::uint64_t min_period = 1;
 };
 
-/// Returns the setting that learns most in a step, of those for which ranks hardly wait. It has the form
-/// METHOD or METHOD+CODEC. `job` needs at least one step time.
-std::string plan_for(const Job& job, const PlanningPolicy& policy);
+/// Returns a number that is proportional to the time to a loss: the steps that a plan needs for one step of
+/// bsp, times the seconds of a step. It ranks plans, but does not predict a task, so it is never printed.
+double cost_of(const Plan& plan, const Job& job, const PlanningPolicy& policy);
+/// Returns the plan with the least cost, of those that the job permits.
+Plan plan_for(const Job& job, const PlanningPolicy& policy);
+
+/// Returns the Job::seconds_per_byte that explains the time of an exchange. With bsp, that is the time after
+/// backward.
+double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Job& job);
+
+/// Returns METHOD or METHOD+CODEC.
+std::string text_of(const Plan& plan, const Job& job);
+/// Describes the policy and codec that such a text has given.
+Plan plan_of(const LockstepPolicy& policy, std::string_view codec);
 
 }  // namespace tutti::methods

@@ -207,11 +207,14 @@ struct LockstepPolicy {
 
 /// Lockstep policies follow each other, as measurements of the job suggest; see plan_for().
 struct PlanningPolicy {
-  /// The time that ranks may lose to communication, as a fraction of a step, before a setting is chosen that
-  /// sends less.
+  /// Scales the time that bsp may lose to communication, as a fraction of a step, before it gets a codec or
+  /// gives way to local steps.
   double overhead = 0.1;
   bool may_skip_steps = true;  ///< whether slow ranks may get a pace below 1
-  std::uint64_t steps = 0;     ///< of the run; 0 if unknown
+  /// Whether the run may go from local steps back to bsp, for which tutti must know all state of the
+  /// optimizer. By default it may if the program lists any such state.
+  std::optional<bool> may_return = {};
+  std::uint64_t steps = 0;  ///< of the run; 0 if unknown
 
   /// bsp learns more in a step than local SGD, so it is kept up to this overhead.
   double overhead_of_bsp() const { return 3 * overhead; }

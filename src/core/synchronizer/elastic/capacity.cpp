@@ -7,6 +7,7 @@
 #include "base/error.hpp"
 #include "codecs/codec.hpp"
 #include "methods/policies/memory.hpp"
+#include "methods/policies/plan.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -14,9 +15,11 @@ namespace {
 /// Returns the bytes for each parameter that training needs with any number of members. `auto` may leave bsp
 /// at any step, so it needs those of its smallest plan with local steps.
 double least_memory(std::span<const methods::Phase> phases, const Codec* codec) {
-  if (std::ranges::any_of(phases, methods::has<methods::PlanningPolicy>))
-    return least_memory(methods::make_phases("local:period=16:fragments=16:outer-momentum=auto", 0, 1, 0, 0),
-                        nullptr);
+  if (std::ranges::any_of(phases, methods::has<methods::PlanningPolicy>)) {
+    constexpr std::uint64_t fragments = methods::max_planned_fragments;
+    const methods::Plan smallest{.is_local = true, .schedule = {.period = fragments, .fragments = fragments}};
+    return least_memory(methods::make_phases(methods::text_of(smallest, {}), 0, 1, 0, 0), nullptr);
+  }
   // Two members keep no last sum, and many have negligible shares of the owners' residuals.
   constexpr Rank many = 1024;
   return std::min(methods::memory_per_parameter(phases, codec, 2).least,

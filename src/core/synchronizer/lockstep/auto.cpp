@@ -1,11 +1,8 @@
-#include "synchronizer/lockstep/auto.hpp"
-
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <array>
-#include <deque>
-#include <limits>
+#include <cmath>
 #include <memory>
 #include <optional>
 #include <string>
@@ -17,10 +14,9 @@
 #include "collectives/communicator/internal.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "membership/download.hpp"
-#include "reducer/buckets.hpp"
-#include "reducer/cost.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
-#include "synchronizer/lockstep/fragment_sum.hpp"
+#include "synchronizer/lockstep/job_meter.hpp"
+#include "synchronizer/lockstep/shortfall.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "synchronizer/stepper.hpp"
@@ -29,127 +25,89 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Measurements that differ by less than this factor may be equal.
-constexpr double noise = 1.25;
+using methods::Plan;
+
 /// A newcomer's link counts as this many times slower than it is, since it needs most of it to catch up.
 constexpr double newcomer_reserve = 3;
 
-/// The cost of an allreduce; see methods::Job.
-struct Link {
-  double latency = 0;
-  double seconds_per_byte = 0;
-};
-
-/// Times allreduces that grow until their transfer takes long enough to be measured, or until they have the
-/// size of the model. Collective.
-Link measure_link(const Run& run) {
-  Link link;
-  constexpr double long_transfer = 0.04;  // seconds; also longer than the burst that traffic shaping allows
-  const std::size_t max_count = std::clamp<std::size_t>(run.parameters.size(), 1, std::size_t{4} << 20U);
-  std::vector<float> values(1);
-  const auto allreduce = [&] { run.world.allreduce(values, Op::sum, run.sum_of("measured allreduce")); };
-  const auto per_byte = [&](double seconds, std::size_t element_bytes) {
-    return base::time_for_bytes(seconds, link.latency) / static_cast<double>(values.size() * element_bytes);
+/// Returns how many times larger this rank's second moments are than they would be if the last `local_steps`
+/// had been steps of bsp. Only those steps have added the noise of a single replica; see shortfall.hpp.
+double excess_of_second_moments(const Run& run, std::uint64_t local_steps) {
+  Array<float> scratch(run.workspace());
+  const std::optional<double> share = signal_share(run, scratch);
+  if (!share) return 1;
+  const auto weight_of = [beta2 = run.options.adam_betas->second](std::uint64_t steps) {
+    return 1 - std::pow(beta2, static_cast<double>(steps));
   };
-  link.latency = reducer::agreed_time(run.world, run.clock, 3, allreduce);
-  double seconds = 0;
-  do {
-    values.resize(std::min(max_count, std::max<std::size_t>(2048, values.size() * 4)));
-    seconds = reducer::agreed_time(run.world, run.clock, 1, allreduce);
-  } while (values.size() < max_count && seconds - link.latency < std::max(long_transfer, 2 * link.latency));
-  // The first call of a size also makes connections and buffers.
-  const int times = seconds < long_transfer ? 3 : 1;
-  if (seconds < 10 * long_transfer) seconds = reducer::agreed_time(run.world, run.clock, times, allreduce);
-  link.seconds_per_byte = per_byte(seconds, sizeof(float));
-
-  // A short allreduce may send more than the minimum to save rounds, which a codec never does.
-  values.resize(std::min(max_count, 2 * values.size()));
-  const std::unique_ptr<Codec> bf16 = codecs::make_codec("bf16");
-  Array<float> unused;
-  FragmentSum sum(run, {0, std::min(values.size(), run.parameters.size())}, bf16.get(), 0, unused);
-  seconds = reducer::agreed_time(run.world, run.clock, times, [&] {
-    sum.start(values, {}, 0);
-    sum.wait();
-  });
-  link.seconds_per_byte = std::min(link.seconds_per_byte, per_byte(seconds, sizeof(bfloat16)));
-  return link;
+  const double local_weight = weight_of(std::min(local_steps, run.updates)) / weight_of(run.updates);
+  return 1 + local_weight * (std::pow(shortfall(*share, run.world.size()), 2) - 1);
 }
 
-/// Watches how long this rank waits, in windows of one period, and says when the plan needs a review.
-class Watch {
- public:
-  /// `accepted` is the overhead that a review has found no better plan for.
-  Watch(const Run& run, std::uint64_t period, double accepted)
-      : run_(run), period_(std::max(period, min_period)), accepted_(accepted) {
-    begin_window();
+/// Gives all ranks the same optimizer state, close to the one that bsp would have reached. Collective.
+void merge_optimizers(Run& run, std::uint64_t local_steps) {
+  // The moments of a much younger optimizer, as on a newcomer, are still far too small.
+  constexpr std::uint64_t mature = 1000;
+  const std::uint64_t age = is_finite(run.optimizer) ? std::min(run.updates, mature) : 0;
+  std::uint64_t oldest = age;
+  run.world.allreduce(oldest, Op::max, {.name = "age of optimizers"});
+  const bool is_included = 2 * age >= oldest;
+  std::array<double, 3> sums{};
+  if (is_included) sums = {1, static_cast<double>(run.updates), excess_of_second_moments(run, local_steps)};
+  run.world.allreduce(sums, Op::sum, run.sum_of("steps of optimizers"));
+  const auto [ranks, updates, excess] = sums;
+  average_of_some(run.world, run.optimizer, std::array{run.optimizer.all()}, run.sum_of("optimizer state"),
+                  is_included, static_cast<Rank>(ranks));
+  run.updates = static_cast<std::uint64_t>(std::ceil(updates / ranks));
+  Workspace& home = run.second_moments.home();
+  const auto shrink = [&, divisor = excess / ranks](std::size_t, std::span<float> values) {
+    home.divide(values, divisor);
+  };
+  run.second_moments.update(run.second_moments.all(), shrink, home);
+}
+
+/// Divides the outer momentum. It is a distance for each period, so a shorter period would multiply its
+/// effect.
+void slow_down(const methods::GlobalModel& global_model, double divisor) {
+  constexpr std::size_t chunk = std::size_t{1} << 20U;
+  Workspace& where = global_model.workspace();
+  const std::span<bfloat16> velocity = global_model.memory().automatic_velocity.span();
+  Array<float> scratch(where);
+  for (std::size_t at = 0; at < velocity.size(); at += chunk) {
+    const std::span<float> part = scratch.resize(std::min(chunk, velocity.size() - at));
+    where.convert({part.data()}, {velocity.data() + at, DType::bf16}, part.size());
+    where.divide(part, divisor);
+    where.convert({velocity.data() + at, DType::bf16}, {part.data()}, part.size());
   }
-
-  /// Call it before each step.
-  void update() {
-    const Seconds computed = run_.timer.computed() - computed_;
-    if (run_.step < first_step_ + period_ || computed <= Seconds(0)) return;
-    overheads_.push_back((run_.timer.waited() - waited_) / computed);
-    if (overheads_.size() > windows) overheads_.pop_front();
-    begin_window();
-  }
-
-  bool exceeds(double allowed) const {
-    return overheads_.size() == windows && std::ranges::min(overheads_) > allowed + noise * accepted_;
-  }
-
-  /// The waiting time for each second of computing.
-  double overhead() const { return overheads_.empty() ? 0 : std::ranges::min(overheads_); }
-
- private:
-  static constexpr std::size_t windows = 3;
-  static constexpr std::uint64_t min_period = 4;
-
-  void begin_window() {
-    first_step_ = run_.step;
-    computed_ = run_.timer.computed();
-    waited_ = run_.timer.waited();
-  }
-
-  const Run& run_;
-  std::uint64_t period_;
-  double accepted_;
-  std::deque<double> overheads_;  ///< of the last windows
-  std::uint64_t first_step_ = 0;
-  Seconds computed_{0};
-  Seconds waited_{0};
-};
+  where.wait();
+}
 
 /// Runs the method `auto`: it chooses a *plan*, a setting of bsp or local, and passes all calls on to the
 /// stepper of that.
 ///
-/// **The first plan** needs the time of a step. So the first gradient is computed before there is a stepper,
-/// and handed to it afterwards. A first step is often slow, which gives a plan that communicates too much;
-/// the first review corrects that.
+/// 1. **The first plan** needs the time of a step. So the first gradient is computed before there is a
+///    stepper, while a probe measures the link, and is handed to the stepper afterwards.
+/// 2. Every few steps, a **review** gives all ranks the same description of the job; see JobMeter. So all
+///    find the same cheapest plan, without a vote.
+/// 3. **The plan changes** when two reviews in a row have found a clearly cheaper one. Only then do the ranks
+///    meet. They merge what is in flight, and keep global model, outer momentum and residuals. For **a return
+///    to bsp**, they average replicas and optimizers instead, on a link that is fast enough for that.
 ///
-/// **A review** allgathers the step times and may benchmark the link again, which blocks all ranks. So it
-/// runs only on request. A rank requests one (it "votes") by a flag that is sent along with an exchange, if
-/// - its waiting time has exceeded the allowed overhead in three periods in a row,
-/// - ranks have joined or left,
-/// - its step time differs much from that of the first step, or
-/// - the link is due for another benchmark, in case it has become faster. Benchmarks are spaced so that they
-///   take at most 1 % of the time.
-///
-/// All ranks see the flag after the same step. Rank 0 then chooses the plan, and logs it in the journal.
+/// Rank 0 logs each plan in the journal. A replay takes them from there, and measures nothing.
 ///
 /// **A newcomer** that downloads from a rank counts with its link already. So a slow one makes the run leave
 /// bsp, which has no global model to download, and choose exchanges that are small enough for it to catch up.
 /// It is held back until a review has done that.
-///
-/// **A change of plan** merges what is in flight, and keeps global model, outer momentum and residuals.
 class PlanningStepper final : public Stepper {
  public:
-  PlanningStepper(Run& run, const methods::PlanningPolicy& policy) : run_(run), policy_(policy) {
+  PlanningStepper(Run& run, const methods::PlanningPolicy& policy)
+      : run_(run), policy_(policy), meter_(run), last_seen_step_(run.step), local_since_(run.step) {
     first_payload_ = Array<float>(run.workspace());
     run.statistics.plan.clear();
-    run.review = {};
+    admit_newcomers_up_to(0);
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    if (!stepper_ && !run_.replay) meter_.start_probe();
     if (!stepper_ && has_data) {
       if (first_payload_.empty()) first_payload_.assign_zeros(Payload::size_for(run_));
       return Request{.wants_gradient = true,
@@ -168,13 +126,10 @@ class PlanningStepper final : public Stepper {
     }
     if (run_.replay) {
       if (const auto plan = run_.replay->plan(run_.step)) adopt(*plan, has_data, "as recorded");
-    } else {
-      if (run_.review.is_due) review(has_data);
-      if (run_.uploads() != nullptr && std::exchange(announced_limit_, newcomer_limit()) != newcomer_limit())
-        run_.uploads()->hold_back_slower_than(newcomer_limit() / newcomer_reserve);
-      run_.review.is_wanted = wants_review();
+    } else if (follows_exchange() && meter_.after_exchange(plan_, has_data)) {
+      review(has_data);
     }
-    if (run_.stopped) return {};  // the review has read a stop request
+    if (run_.stopped) return {};  // a change of plan has read a stop request
     return stepper_->begin_step(until, has_data);
   }
 
@@ -184,7 +139,10 @@ class PlanningStepper final : public Stepper {
       stepper_->begin_step(until, true);
       stepper_->set_payload(std::exchange(first_payload_, Array<float>()));
     }
-    return stepper_->after_gradient(until, is_computed);
+    const Seconds began = run_.clock.now();
+    const std::optional<Request> request = stepper_->after_gradient(until, is_computed);
+    if (!plan_.is_local) meter_.note_wait(began);
+    return request;
   }
 
   void after_update(std::uint64_t until) override { stepper_->after_update(until); }
@@ -192,7 +150,9 @@ class PlanningStepper final : public Stepper {
   std::span<float> payload() override { return stepper_ ? stepper_->payload() : first_payload_.span(); }
 
   void ready(std::size_t parameter) override {
-    if (stepper_) stepper_->ready(parameter);
+    if (!stepper_) return;
+    if (!plan_.is_local) meter_.note_ready();
+    stepper_->ready(parameter);
   }
 
   bool is_sending() const override { return stepper_ && stepper_->is_sending(); }
@@ -203,6 +163,7 @@ class PlanningStepper final : public Stepper {
 
   void finish() override {
     if (stepper_) stepper_->finish();
+    meter_.await();
   }
 
   Reducer* gradient_reducer() override { return stepper_ ? stepper_->gradient_reducer() : nullptr; }
@@ -213,213 +174,131 @@ class PlanningStepper final : public Stepper {
 
   void drain() override {
     if (stepper_) stepper_->drain();
+    meter_.await();
   }
 
   void save(State& common, State& own) override {
     if (!stepper_) return;
-    common.set(plan_name, run_.statistics.plan);
+    save_plan(common);
     stepper_->save(common, own);
   }
 
   void save_portable(State& common, State& own) override {
     if (!stepper_) return;
-    common.set(plan_name, run_.statistics.plan);
+    save_plan(common);
+    meter_.save(common);
     stepper_->save_portable(common, own);
   }
 
   // A state without a plan is that of another method, or of a run that had not begun.
   void restore(const State& state) override {
     if (!state.contains(plan_name)) return;
+    local_since_ = std::min(run_.step, state.find_integer("local_since").value_or(run_.step));
+    meter_.restore(state);
     create_stepper(state.text(plan_name));
     stepper_->restore(state);
   }
 
  private:
+  void save_plan(State& common) const {
+    common.set(plan_name, run_.statistics.plan);
+    if (plan_.is_local) common.set_integer("local_since", local_since_);
+  }
+
+  /// True once after each step with an exchange. No rank skips that point, even without data.
+  bool follows_exchange() {
+    if (std::exchange(last_seen_step_, run_.step) == run_.step) return false;
+    return !lockstep_->exchanges || lockstep_->exchanges({.step = run_.step - 1});
+  }
+
+  // ---- The decision
+
   void choose_first_plan(bool has_data) {
+    if (!run_.replay) return change_plan(has_data, run_.replicas == Replicas::identical);
     if (!collectives::on_any_rank(run_.world, has_data)) return;
-    if (!run_.replay) return review(has_data);
     const std::optional<std::string> plan = run_.replay->plan(run_.step);
     base::require(plan.has_value(), "the journal has no plan for step {}; it is incomplete", run_.step);
     adopt(*plan, has_data, "as recorded");
   }
 
-  bool wants_review() {
-    watch_->update();
-    // These ranks have not been measured yet, since they have restored their plan.
-    if (!reviewed_at_) return run_.timer.step_time() > Seconds(0);
-    if (newcomer_seconds_per_byte() > newcomer_limit() || was_first_step_misleading()) return true;
-    // Reviews take at most a fifth of the time while ranks wait, and otherwise a hundredth.
-    constexpr Seconds min_idle_interval{10};
-    const Seconds age = run_.clock.now() - *reviewed_at_;
-    if (watch_->exceeds(policy_.overhead)) return age > 4 * review_time_;
-    return age > std::max(100 * review_time_, min_idle_interval) && run_.statistics.plan != "bsp";
-  }
-
-  /// Whether this rank's steps take a very different time than the first plan has assumed. With bsp the
-  /// answer is no: leaving it cannot be undone, so that decision waits for more steps.
-  bool was_first_step_misleading() const {
-    constexpr std::uint64_t min_steps = 4;
-    if (!first_step_seconds_ || is_in_bsp() || run_.timer.steps() < min_steps) return false;
-    const double ratio = run_.timer.step_time().count() / *first_step_seconds_;
-    return std::max(ratio, 1 / ratio) > noise * noise;
-  }
-
-  bool is_in_bsp() const { return run_.statistics.plan.starts_with("bsp"); }
-
-  double newcomer_seconds_per_byte() const {
-    return run_.uploads() != nullptr ? newcomer_reserve * run_.uploads()->seconds_per_byte() : 0;
-  }
-
-  /// The plan suits newcomers whose links take up to this time for a byte.
-  double newcomer_limit() const { return 2 * seconds_per_byte_; }
-
-  void review(bool has_data) {
-    if (stepper_) stepper_->await();
-    run_.review = {};
-    methods::Job job = measure_steps(has_data);
-    if (job.step_seconds.empty()) return;
-    first_step_seconds_ = stepper_ ? std::nullopt : std::optional(job.step_seconds.front());
-    add_link(job);
-    seconds_per_byte_ = job.seconds_per_byte;
-    double overhead = !has_data ? std::numeric_limits<double>::infinity() : watch_ ? watch_->overhead() : 0;
-    run_.world.allreduce(overhead, Op::min, {.name = "overhead"});
-    const std::string plan =
-        collectives::broadcast_string(run_.world, run_.world.rank() == 0 ? decide(job, overhead) : "");
-    reviewed_at_ = run_.clock.now();
-    reviewed_step_ = run_.step;
-    if (plan.empty() || plan == run_.statistics.plan) {
-      const double accepted = plan.empty() ? 0 : watch_->overhead();
-      watch_.emplace(run_, period(), accepted);
-      return;
-    }
-    const auto [fastest, slowest] = std::ranges::minmax(job.step_seconds);
-    adopt(
-        plan, has_data,
-        fmt::format(
-            "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
-            1e3 * fastest, slowest > noise * fastest ? fmt::format(" to {:.3g}", 1e3 * slowest) : "",
-            1e3 * job.allreduce_seconds(sizeof(float)), 1e3 * job.latency));
-  }
-
-  /// Returns a description of the job that lacks only the link. Collective.
-  methods::Job measure_steps(bool has_data) {
-    if (!codec_costs_) {
-      codec_costs_.emplace().parameters = static_cast<double>(run_.parameters.size());
-      add_codec_costs(*codec_costs_, collectives::state_of(run_.world).topology(),
-                      reducer::compresses_in_levels(run_.world, run_.options.reducer.order),
-                      run_.workspace().stream().has_value());
-      const std::array costs{&codec_costs_->int8, &codec_costs_->int4, &codec_costs_->sparse};
-      std::array slowest{costs[0]->seconds, costs[1]->seconds, costs[2]->seconds};
-      run_.world.allreduce(slowest, Op::max, {.name = "rates of codecs"});
-      for (std::size_t i = 0; i < costs.size(); ++i) costs[i]->seconds = slowest[i];
-    }
-    methods::Job job = *codec_costs_;
-    job.may_use_bsp = run_.replicas == Replicas::identical;
-    // A simulated step may take no time at all.
-    const bool has_stepped = !stepper_ || run_.timer.computed() > Seconds(0);
-    const double own = has_data && has_stepped ? std::max(run_.timer.step_time().count(), 1e-9) : 0;
-    job.step_seconds = run_.world.allgather_value(own, {.name = "step times"});
-    std::erase(job.step_seconds, 0.0);
-    // First steps differ by chance, and leaving bsp for that reason could not be undone.
-    if (!stepper_ && !job.step_seconds.empty()) job.step_seconds = {std::ranges::max(job.step_seconds)};
+  /// Returns the measured job, with the needs of the optimizer and of newcomers.
+  methods::Job current_job() const {
+    methods::Job job = meter_.job();
+    if (run_.world.size() == 1) job.latency = job.seconds_per_byte = 0;
+    const double newcomer = newcomer_reserve * meter_.newcomer_seconds_per_byte();
+    job.seconds_per_byte = std::max(job.seconds_per_byte, newcomer);
+    job.may_be_sparse = newcomer == 0;  // the record of a sparse sum can be much larger than its messages
+    if (!plan_.is_local) return job;
+    // Both bsp and a shorter period would void a download. A lone member keeps its plan for those who return.
+    const bool expects_newcomer = meter_.has_newcomer() || (run_.elastic && run_.world.size() == 1);
+    if (expects_newcomer) job.min_period = plan_.schedule.period;
+    job.may_use_bsp = !expects_newcomer && policy_.may_return.value_or(!run_.optimizer.entries().empty());
     return job;
   }
 
-  /// Completes a description of the job with the slowest link of members and newcomers. Collective.
-  ///
-  /// Benchmarking a slow link takes seconds. It is skipped if the cached result, together with the new step
-  /// times or a joining rank's link, already shows that the plan must change.
-  void add_link(methods::Job& job) {
-    double newcomers = newcomer_seconds_per_byte();
-    if (run_.elastic) run_.world.allreduce(newcomers, Op::max, {.name = "links of newcomers"});
-    job.may_be_sparse = newcomers == 0;
-    const auto apply = [&](const Link& link) {
-      job.latency = link.latency;
-      job.seconds_per_byte = std::max(link.seconds_per_byte, newcomers);
-    };
-    if (link_) {
-      apply(*link_);
-      if (collectives::on_any_rank(run_.world, !is_plausible(job))) return;
+  bool is_worth_a_change(const Plan& best, const methods::Job& job) const {
+    // A margin in one direction prevents going back and forth. So bsp keeps no needless codec, and its bonus
+    // does not grow by the margin.
+    const bool needs_margin = plan_.is_local || (!best.is_local && best.codec > plan_.codec);
+    const double uncertainty = 1 / static_cast<double>(meter_.timed_exchanges());
+    return methods::cost_of(best, job, policy_) * ((needs_margin ? 1.1 : 1) + uncertainty) <
+           methods::cost_of(plan_, job, policy_);
+  }
+
+  void review(bool has_data) {
+    const methods::Job job = current_job();
+    const Plan best = methods::plan_for(job, policy_);
+    if (!is_worth_a_change(best, job)) {
+      agreeing_reviews_ = 0;
+      return admit_newcomers_up_to(job.seconds_per_byte);
     }
-    const Seconds begin = run_.clock.now();
-    apply(link_.emplace(measure_link(run_)));
-    review_time_ = run_.clock.now() - begin;
+    if (std::exchange(prefers_local_, best.is_local) != best.is_local) agreeing_reviews_ = 0;
+    const bool returns = plan_.is_local && !best.is_local;
+    const bool newcomer_waits = meter_.newcomer_seconds_per_byte() > newcomer_limit_;
+    if (++agreeing_reviews_ < (returns ? reviews_to_return_ : 2) && !newcomer_waits) return;
+    agreeing_reviews_ = 0;
+    if (returns) reviews_to_return_ *= 4;  // each return loses the outer momentum
+    stepper_->await();
+    change_plan(has_data, returns || !plan_.is_local);
   }
 
-  /// Returns the plan to follow, or "" if the current one stays for now, and ranks should go on watching.
-  /// `overhead` is that of the rank that waits least.
-  std::string decide(methods::Job job, double overhead) {
-    if (!is_plausible(job)) {
-      const std::string plan = methods::plan_for(job, policy_);
-      if (!is_in_bsp() || !is_only_uneven(job, plan) || has_slower_hardware(job)) return plan;
-    } else if (is_in_bsp() && overhead > noise * policy_.overhead_of_bsp()) {
-      // Ranks lose time that neither link nor medians explain, as when they are slow at random.
-      job.may_use_bsp = false;
-    } else {
-      doubts_ = 0;
-      return run_.statistics.plan;
-    }
-    return has_lasted() ? methods::plan_for(job, policy_) : "";
+  void admit_newcomers_up_to(double planned_seconds_per_byte) {
+    newcomer_limit_ = 2 * planned_seconds_per_byte / newcomer_reserve;
+    if (run_.uploads() != nullptr) run_.uploads()->hold_back_slower_than(newcomer_limit_);
   }
 
-  /// Whether errors of measurement could explain the current plan. A latency is the least certain.
-  bool is_plausible(const methods::Job& job) const {
-    for (const double step_error : {1.0, 1 / noise, noise}) {
-      for (const double latency_error : {1.0, 0.5, 2.0}) {
-        methods::Job similar = job;
-        for (double& seconds : similar.step_seconds) seconds *= step_error;
-        similar.latency *= latency_error;
-        if (methods::plan_for(similar, policy_) == run_.statistics.plan) return true;
-      }
-    }
-    return false;
-  }
+  // ---- A change of plan
 
-  /// Whether a plan leaves bsp only because some ranks are slow.
-  bool is_only_uneven(methods::Job job, std::string_view plan) const {
-    job.step_seconds = {std::ranges::max(job.step_seconds)};
-    return !plan.starts_with("bsp") && methods::plan_for(job, policy_).starts_with("bsp");
-  }
-
-  /// Whether some rank has been a straggler since the first steps, which suggests slower hardware. If so,
-  /// the run switches from bsp to local SGD immediately. Other stragglers must show up in five consecutive
-  /// measurements of the step times, which can take minutes; see has_lasted().
-  bool has_slower_hardware(const methods::Job& job) const {
-    constexpr std::uint64_t last_step_of_first_review = 20;
-    constexpr double min_gap = 0.1;  // seconds; smaller differences may be OS jitter
-    const auto [fastest, slowest] = std::ranges::minmax(job.step_seconds);
-    return run_.step <= last_step_of_first_review && slowest > std::max(2 * fastest, fastest + min_gap);
-  }
-
-  /// Counts a doubt about bsp that the link does not explain. There is no way back, so it must last for
-  /// several reviews in a row.
-  bool has_lasted() {
-    constexpr int min_reviews = 5;
-    constexpr std::uint64_t max_gap = 100;  // steps, unless reviews are rarer for their cost
-    const bool follows_last = run_.step - reviewed_step_ <= max_gap ||
-                              (reviewed_at_ && run_.clock.now() - *reviewed_at_ <= 20 * review_time_);
-    doubts_ = follows_last ? doubts_ + 1 : 1;
-    return doubts_ >= min_reviews;
+  void change_plan(bool has_data, bool may_use_bsp) {
+    if (!meter_.meet(plan_, has_data)) return;
+    methods::Job job = current_job();
+    job.may_use_bsp = job.may_use_bsp && may_use_bsp;
+    const methods::StepTimes& steps = job.steps;
+    const std::string reason = fmt::format(
+        "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
+        1e3 * steps.fastest,
+        steps.slowest > 1.25 * steps.fastest ? fmt::format(" to {:.3g}", 1e3 * steps.slowest) : "",
+        1e3 * (job.latency + job.seconds_per_byte * sizeof(float) * job.parameters), 1e3 * job.latency);
+    adopt(methods::text_of(methods::plan_for(job, policy_), job), has_data, reason);
+    admit_newcomers_up_to(job.seconds_per_byte);
   }
 
   void adopt(const std::string& plan, bool has_data, std::string_view reason) {
     if (plan == run_.statistics.plan) return;
     State method;
     State residuals;
-    const bool had_no_global_model = gradient_reducer() != nullptr;
-    if (Reducer* const reducer = gradient_reducer()) {
-      if (run_.has_codec_state) residuals = reducer->save_local();
+    const bool was_bsp = stepper_ && !plan_.is_local;
+    if (was_bsp) {
+      if (run_.has_codec_state) residuals = gradient_reducer()->save_local();
       make_replicas_equal(run_, has_data);
+      local_since_ = run_.step;
     } else if (stepper_) {
-      stepper_->drain();
-      stepper_->save_portable(method, method);
-      method.erase(fragments_prefix);  // the new plan cuts the model elsewhere
+      method = end_local_plan(methods::plan_of(policy_of(plan), ""), has_data);
     }
     create_stepper(plan);
     stepper_->restore(method);
-    if (Reducer* const reducer = gradient_reducer(); reducer != nullptr && !residuals.empty())
-      reducer->restore_local(residuals);
-    if (had_no_global_model && gradient_reducer() == nullptr && run_.elastic) {
+    if (!plan_.is_local && !residuals.empty()) gradient_reducer()->restore_local(residuals);
+    if (was_bsp && plan_.is_local && run_.elastic) {
       stepper_->save_portable(method, method);
       upload_first_global_model(run_, method);
     }
@@ -430,57 +309,69 @@ class PlanningStepper final : public Stepper {
                                            run_.step, plan, reason);
   }
 
-  void create_stepper(const std::string& plan) {
-    stepper_.reset();
-    const auto [method, codec] = split_setting(plan);
-    phases_ = methods::make_phases(method, run_.world.rank(), run_.world.size(), run_.options.steps,
-                                   run_.options.reducer.seed, "the plan");
-    base::require(phases_.size() == 1 && methods::has<methods::LockstepPolicy>(phases_.front()),
-                  "'{}' is not a plan of the method auto; the saved state or the journal is damaged", plan);
-    if (run_.workspace().stream()) compressed_allreduce::require_kernels(codec);  // a journal may name any
-    run_.codec = codec;
-    run_.has_codec_state = run_.has_codec_state || !codec.empty();
-    stepper_ = make_stepper(run_, std::get<methods::LockstepPolicy>(phases_.front().policy));
-    run_.statistics.plan = plan;
-    watch_.emplace(run_, period(), 0);
+  /// Returns the state for the next plan. A failure leaves the old plan intact, since all that cannot be
+  /// repeated comes after the last collective.
+  State end_local_plan(const Plan& next, bool has_data) {
+    stepper_->drain();
+    State method;
+    if (next.is_local) {
+      const double ratio =
+          static_cast<double>(plan_.schedule.period) / static_cast<double>(next.schedule.period);
+      if (ratio > 1) slow_down(lockstep_->global_model, ratio);
+      stepper_->save_portable(method, method);
+      method.erase(fragments_prefix);  // the new plan cuts the model elsewhere
+      return method;
+    }
+    stepper_->finish();
+    make_replicas_equal(run_, has_data);
+    merge_optimizers(run_, run_.step - local_since_);
+    run_.replicas = Replicas::identical;
+    run_.has_codec_state = false;
+    run_.statistics.pace = 1;
+    if (run_.elastic) {
+      run_.elastic->last_merge = {};
+      run_.elastic->last_sum.release();
+    }
+    return method;
   }
 
-  std::uint64_t period() const {
-    return std::get<methods::LockstepPolicy>(phases_.front().policy).schedule.period;
+  methods::LockstepPolicy policy_of(const std::string& plan) const {
+    std::vector phases = methods::make_phases(split_setting(plan).first, run_.world.rank(), run_.world.size(),
+                                              run_.options.steps, run_.options.reducer.seed, "the plan");
+    base::require(phases.size() == 1 && methods::has<methods::LockstepPolicy>(phases.front()),
+                  "'{}' is not a plan of the method auto; the saved state or the journal is damaged", plan);
+    return std::get<methods::LockstepPolicy>(std::move(phases.front().policy));
+  }
+
+  void create_stepper(const std::string& plan) {
+    stepper_.reset();
+    lockstep_.emplace(policy_of(plan));
+    run_.codec = split_setting(plan).second;
+    if (run_.workspace().stream())
+      compressed_allreduce::require_kernels(run_.codec);  // a journal may name any
+    run_.has_codec_state = run_.has_codec_state || !run_.codec.empty();
+    stepper_ = make_stepper(run_, *lockstep_);
+    run_.statistics.plan = plan;
+    plan_ = methods::plan_of(*lockstep_, run_.codec);
+    meter_.begin_plan();
   }
 
   Run& run_;
   const methods::PlanningPolicy& policy_;
+  JobMeter meter_;
   Array<float> first_payload_;
-  std::vector<methods::Phase> phases_;  ///< the only one of the plan
-  std::unique_ptr<Stepper> stepper_;    ///< null before the first plan
-  std::optional<methods::Job> codec_costs_;
-  std::optional<Watch> watch_;
-  std::optional<Seconds> reviewed_at_;
-  std::uint64_t reviewed_step_ = 0;
-  std::optional<double> first_step_seconds_;  ///< on the slowest rank; empty from the second review on
-  std::optional<Link> link_;                  ///< result of the last link benchmark
-  Seconds review_time_{0};                    ///< duration of the last link benchmark
-  double announced_limit_ = -1;
-  double seconds_per_byte_ = 0;  ///< of the last review
-  int doubts_ = 0;               ///< on rank 0; see has_lasted()
+  Plan plan_;
+  std::optional<methods::LockstepPolicy> lockstep_;  ///< of the plan
+  std::unique_ptr<Stepper> stepper_;                 ///< null before the first plan
+  std::uint64_t last_seen_step_;
+  std::uint64_t local_since_;           ///< the step at which the run has left bsp
+  std::uint64_t agreeing_reviews_ = 0;  ///< in a row, that want a change and agree on `prefers_local_`
+  bool prefers_local_ = false;
+  std::uint64_t reviews_to_return_ = 2;
+  double newcomer_limit_ = 0;  ///< the plan suits newcomers that need up to this time for a byte
 };
 
 }  // namespace
-
-void add_codec_costs(methods::Job& job, const collectives::Topology& topology, bool in_levels, bool on_gpu) {
-  job.senders = in_levels ? topology.top_groups() : topology.ranks();
-  job.rails = in_levels ? static_cast<double>(topology.shares()) : 1;
-  job.bytes_per_rail = static_cast<double>(collectives::efficient_message_bytes) * job.senders;
-  const auto cost_of = [&](std::string_view spec) {
-    reducer::CodecCandidate codec{.spec = std::string(spec), .codec = codecs::make_codec(spec)};
-    reducer::measure_codec(codec, on_gpu);
-    return methods::CodecCost{.bytes = codec.bytes, .seconds = reducer::work_with_owners(codec, job.senders)};
-  };
-  job.int8 = cost_of("int8");
-  job.int4 = cost_of("int4");
-  job.sparse = cost_of(methods::planned_sparse_codec);
-}
 
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::PlanningPolicy& policy) {
   return std::make_unique<PlanningStepper>(run, policy);

@@ -11,7 +11,7 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
-#include "collectives/communicator/internal.hpp"
+#include "collectives/communicator/state.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/saved_state.hpp"
 
@@ -240,8 +240,18 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
                    .due = due,
                    .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
                    .began = run_.call_began};
-  flight_->gathering = run_.world.allgather_async(own_report_, flight_->reports, {.name = "sizes of deltas"});
-  part.sum->start(delta, sent_.span(), part.exchanges);
+  collectives::CommunicatorState& state = collectives::state_of(run_.world);
+  const auto gathering = state.start(state.prepare({.collective = schedule::Collective::allgather,
+                                                    .input = &own_report_,
+                                                    .output = flight_->reports.data(),
+                                                    .count = sizeof(Report),
+                                                    .type = DType::u8},
+                                                   {.name = "sizes of deltas"}));
+  flight_->gathering.emplace(gathering);
+  if (!run_.statistics.plan.empty())
+    flight_->timing = Timing{run_.clock.now(), EndTime(run_.world, {gathering})};
+  const AsyncCalls calls = part.sum->start(delta, sent_.span(), part.exchanges);
+  if (flight_->timing) flight_->timing->sum.emplace(run_.world, calls);
   is_flushed_ = false;
 }
 
@@ -277,6 +287,10 @@ void DeltaExchange::merge() {
   if (!flight_) return;
   await();
   const Flight flight = *std::exchange(flight_, std::nullopt);
+  if (const std::optional<Timing>& timing = flight.timing) {
+    const Seconds end = timing->sum->get();
+    run_.exchange_time = {.whole = end - timing->began, .after_reports = end - timing->reports.get()};
+  }
   Fragment& part = fragments_[flight.fragment];
   const std::vector<bool> has_sent = senders_in(flight.reports);
   const std::vector<bool> is_healthy = judge(flight.reports);

@@ -111,6 +111,12 @@ class DeltaExchange : private base::NonCopyable {
     double divisor = 1;  ///< of that exchange
   };
 
+  struct Timing {
+    Seconds began;
+    EndTime reports;
+    std::optional<EndTime> sum = {};
+  };
+
   struct Flight {
     enum class Stage : std::uint8_t {
       in_transit,
@@ -126,6 +132,7 @@ class DeltaExchange : private base::NonCopyable {
     std::optional<Work> gathering = {};  ///< of the reports, until receive() has begun
     std::optional<Seconds> began = {};   ///< start time for the trace; empty after a restore
     Stage stage = Stage::in_transit;
+    std::optional<Timing> timing = {};  ///< only under the method `auto`
   };
 
   /// Consecutive parameters that the program holds in one type.

@@ -189,37 +189,46 @@ void FragmentSum::cut_into_pieces() {
   }
 }
 
-void FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
-  if (values.empty()) return;  // the fragment is then empty on all ranks
+AsyncCalls FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
+  AsyncCalls calls;
+  if (values.empty()) return calls;  // the fragment is then empty on all ranks
   add_leftovers(values);
   CallOptions options = run_.sum_of("deltas", workspace_);
   options.algorithm = nccl_ == UseOfNccl::none ? "mpi" : run_.algorithm();
+  collectives::CommunicatorState& state = collectives::state_of(run_.world);
+  const auto keep = [&](const AsyncCalls::value_type& call) {
+    works_.emplace_back(calls.emplace_back(call));
+  };
+  const auto add_exactly = [&](std::span<float> part) {
+    keep(state.start(
+        state.prepare({.input = part.data(), .output = part.data(), .count = part.size()}, options)));
+  };
   if (!is_compressed(number)) {
-    works_.push_back(run_.world.allreduce_async(values, Op::sum, options));
-    return;
+    add_exactly(values);
+    return calls;
   }
   collectives::monitor_of(run_.world)->expect(values.size_bytes(), "deltas");
-  for (const base::Range& range : exact_)
-    works_.push_back(run_.world.allreduce_async(values.subspan(range.first, range.size()), Op::sum, options));
+  for (const base::Range& range : exact_) add_exactly(values.subspan(range.first, range.size()));
   if (codec_->has_feedback()) sent_ = sent;
   // On a slow link, all chunks are in flight at once. Free each residual right after encoding, to limit peak
   // memory.
   const bool is_early = !sent_.empty() && returns_early();
   if (is_on_gpu() && codec_->has_feedback()) lend_residuals();
   for (const compressed_allreduce::Chunk& chunk : chunks_)
-    works_.emplace_back(compressed_allreduce::start_coded_allreduce(
-        collectives::state_of(run_.world), {.bucket = values,
-                                            .chunk = &chunk,
-                                            .states = states_,
-                                            .codec = codec_,
-                                            .op = Op::sum,
-                                            .step = number,
-                                            .seed = seed_,
-                                            .stream = workspace_.stream(),
-                                            .nccl = nccl_,
-                                            .after_encoding = is_early ? &after_encoding_ : nullptr,
-                                            .takes_residuals = is_early ? sent_ : std::span<float>()}));
+    keep(compressed_allreduce::start_coded_allreduce(
+        state, {.bucket = values,
+                .chunk = &chunk,
+                .states = states_,
+                .codec = codec_,
+                .op = Op::sum,
+                .step = number,
+                .seed = seed_,
+                .stream = workspace_.stream(),
+                .nccl = nccl_,
+                .after_encoding = is_early ? &after_encoding_ : nullptr,
+                .takes_residuals = is_early ? sent_ : std::span<float>()}));
   collectives::monitor_of(run_.world)->expect(0);
+  return calls;
 }
 
 void FragmentSum::wait() {

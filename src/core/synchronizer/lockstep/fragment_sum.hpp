@@ -13,6 +13,7 @@
 #include "base/range.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 #include "reducer/device_states.hpp"
+#include "synchronizer/lockstep/end_time.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -36,7 +37,8 @@ class FragmentSum : private base::NonCopyable {
 
   /// Starts replacing `values` by their sum. `number` counts the exchanges of this fragment. `sent` is empty,
   /// or a copy of `values` from which wait() will have subtracted what the codec has not sent. Collective.
-  void start(std::span<float> values, std::span<float> sent, std::uint64_t number);
+  /// The result is only for an EndTime.
+  AsyncCalls start(std::span<float> values, std::span<float> sent, std::uint64_t number);
   void wait();
   /// Takes the place of start() and wait() for a sum that was saved after wait(). Call it after restore().
   void resume(std::span<float> sent, std::uint64_t number);

@@ -146,7 +146,6 @@ class GradientStepper final : public LockstepStepper {
     } else if (is_announced_ && all.has_data < ranks) {
       sum.scale_for_fraction(all.weight);
     }
-    if (!is_announced_ && all.vote > 0) run_.review.is_due = true;
     payload_asks_to_stop_ = !is_announced_ && all.stop > 0;
     run_.count_exchange({}, {});
     return {.shares_gradient = true,

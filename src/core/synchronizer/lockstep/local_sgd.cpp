@@ -108,7 +108,7 @@ class ParameterStepper final : public LockstepStepper {
       while (due < latest && !exchanges_in(due - 1)) ++due;  // only one fragment can be in flight
       run_.exchanges.add_due(scheduled);
       has_data_ = has_changed();
-      announce();  // stop requests and votes were lost with the exchange
+      announce();  // stop requests were lost with the exchange
       exchange_replicas(scheduled, due);
       close_step(true);
     }

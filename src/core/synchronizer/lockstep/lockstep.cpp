@@ -60,7 +60,7 @@ Request LockstepStepper::local_update(bool blocks) {
 }
 
 void LockstepStepper::close_step(bool is_last) {
-  if (is_announced_ && read_announcements(is_last ? 0 : lag())) run_.review.is_due = true;
+  if (is_announced_) read_announcements(is_last ? 0 : lag());
 }
 
 void LockstepStepper::await() {
@@ -101,10 +101,7 @@ void LockstepStepper::reach_sync_point() {
 // ---- Announcements
 
 Control LockstepStepper::own_control() const {
-  return {.has_data = has_data_ ? 1.0F : 0.0F,
-          .weight = weight(),
-          .stop = run_.stop_requested ? 1.0F : 0.0F,
-          .vote = run_.review.is_wanted ? 1.0F : 0.0F};
+  return {.has_data = has_data_ ? 1.0F : 0.0F, .weight = weight(), .stop = run_.stop_requested ? 1.0F : 0.0F};
 }
 
 Announcement& LockstepStepper::announce(bool vote) {
@@ -127,16 +124,13 @@ std::size_t LockstepStepper::lag() const {
   return policy_.schedule.delay > 0 ? 1 : 0;
 }
 
-bool LockstepStepper::read_announcements(std::size_t kept) {
-  bool has_vote = false;
+void LockstepStepper::read_announcements(std::size_t kept) {
   while (unread_.size() > (run_.stopped ? 0 : kept)) {
     if (unread_.size() == 1) receive_buffers();
     last_read_ = unread_.front().wait();
     unread_.pop_front();
     if (last_read_.stop > 0) run_.stopped = true;
-    has_vote = has_vote || last_read_.vote > 0;
   }
-  return has_vote;
 }
 
 // ---- Buffers

@@ -128,8 +128,7 @@ class LockstepStepper : public Stepper {
   std::uint64_t next_announced_step(std::uint64_t until) const;
   std::size_t lag() const;
   /// Reads all announcements but the last `kept`. A stop request stops the run, and then all are read.
-  /// Returns whether one had a vote.
-  bool read_announcements(std::size_t kept);
+  void read_announcements(std::size_t kept);
   /// No rank has data. They may have run out in different steps since the last exchange.
   void reach_sync_point();
 

@@ -30,7 +30,7 @@ std::span<const float> sample_moments(const Run& run, Array<float>& scratch) {
   std::size_t filled = 0;
   for (const Tensors* const moments : {&run.first_moments, &run.second_moments}) {
     for (std::size_t i = 0; i < pieces; ++i) {
-      const base::Range part = base::part_of(moments->size(), i, pieces);
+      const base::Range part = base::part_of(run.second_moments.size(), i, pieces);
       const std::size_t count = std::min(part.size(), piece_size);
       if (count == 0) continue;
       const std::size_t offset = base::mix(run.updates * pieces + i) % (part.size() - count + 1);

@@ -1,0 +1,50 @@
+#include "synchronizer/lockstep/end_time.hpp"
+
+#include <algorithm>
+#include <utility>
+
+#include "collectives/communicator/state.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+class EndWatch final : public collectives::Operation {
+ public:
+  EndWatch(AsyncCalls calls, const base::Clock& clock, std::shared_ptr<std::atomic<Seconds>> end)
+      : calls_(std::move(calls)), clock_(clock), end_(std::move(end)) {}
+
+  collectives::Status advance() override {
+    while (!calls_.empty() && calls_.back()->finished()) calls_.pop_back();
+    if (!calls_.empty()) return collectives::Status::waiting;
+    *end_ = clock_.now();
+    return collectives::Status::complete;
+  }
+
+  std::string describe() const override { return "the timing of an exchange"; }
+
+  bool speaks_for_waiting_ranks() const override { return false; }
+
+  // There is nothing to undo, but this keeps the handle from waiting in its destructor.
+  std::function<void()> withdrawal() override {
+    return [] {};
+  }
+
+ private:
+  AsyncCalls calls_;
+  const base::Clock& clock_;
+  std::shared_ptr<std::atomic<Seconds>> end_;
+};
+
+}  // namespace
+
+EndTime::EndTime(Communicator& world, AsyncCalls calls) {
+  collectives::ProgressEngine& engine = *collectives::state_of(world).runtime().progress;
+  clock_ = &engine.scheduler();
+  watching_ = Work(engine.add(std::make_unique<EndWatch>(std::move(calls), *clock_, end_), Seconds(0)));
+}
+
+Seconds EndTime::get() const {
+  return std::min(end_->load(), clock_->now());
+}
+
+}  // namespace tutti::synchronizer

@@ -1,0 +1,289 @@
+#include "synchronizer/lockstep/job_meter.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "base/median.hpp"
+#include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/state.hpp"
+#include "membership/download.hpp"
+#include "reducer/buckets.hpp"
+#include "reducer/cost.hpp"
+#include "synchronizer/lockstep/fragment_sum.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+float float_seconds(Seconds time) {
+  return static_cast<float>(time.count());
+}
+
+bool shares_memory(const Run& run) {
+  return collectives::state_of(run.world).shm_group() != nullptr;
+}
+
+bool has_progress_thread(const Run& run) {
+  return collectives::state_of(run.world).runtime().progress->has_thread();
+}
+
+/// Returns the slowest link as the communicator knows it from its start, or else a free one.
+schedule::LinkCost link_at_start(const Run& run) {
+  const collectives::CommunicatorState& state = collectives::state_of(run.world);
+  if (state.topology().nodes() == 1) return {.latency_s = 0, .seconds_per_byte = 0};
+  return state.runtime().slowest_link(state.topology().sites);
+}
+
+/// A probe is no larger than the sparsest exchange of the model. On a link that is known to be thin, it takes
+/// only long enough to stand out from the latency.
+std::size_t probed_values(const Run& run) {
+  constexpr double fewest = 4 << 10;
+  constexpr double most = 2 << 20;
+  double values = static_cast<double>(run.parameters.size()) / 16;
+  if (const schedule::LinkCost link = link_at_start(run); link.seconds_per_byte > 0)
+    values = std::min(values, std::max(0.1, link.latency_s) / link.seconds_per_byte / sizeof(bfloat16));
+  return std::min(run.parameters.size(), static_cast<std::size_t>(std::clamp(values, fewest, most)));
+}
+
+}  // namespace
+
+methods::Job job_on(const collectives::Topology& topology, bool in_levels, double parameters) {
+  const Rank senders = in_levels ? topology.top_groups() : topology.ranks();
+  return {.parameters = parameters,
+          .replicas = topology.ranks(),
+          .senders = senders,
+          .rails = in_levels ? static_cast<double>(topology.shares()) : 1,
+          .bytes_per_rail = static_cast<double>(collectives::efficient_message_bytes) * senders};
+}
+
+void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock) {
+  job.codec_seconds = {};
+  for (std::size_t i = methods::Plan::int8; i < job.codec_seconds.size() && !on_gpu; ++i) {
+    const std::string spec(methods::planned_codecs[i]);
+    reducer::CodecCandidate codec{.spec = spec, .codec = codecs::make_codec(spec)};
+    reducer::measure_codec(codec, false, clock);
+    job.codec_seconds[i] = reducer::work_with_owners(codec, job.senders);
+  }
+}
+
+/// It has a codec, since a short dense allreduce may send more than the minimum to save rounds.
+struct JobMeter::Probe {
+  explicit Probe(const Run& run)
+      : values(probed_values(run)),
+        sum(run, {0, values.size()}, codec.get(), 0, residuals),
+        began(run.clock.now()),
+        end(run.world, sum.start(values, {}, 0)) {}
+
+  std::vector<float> values;
+  std::unique_ptr<Codec> codec = codecs::make_codec("bf16");
+  Array<float> residuals;
+  FragmentSum sum;
+  Seconds began;
+  EndTime end;
+};
+
+JobMeter::JobMeter(Run& run)
+    : run_(run),
+      job_(job_on(collectives::state_of(run.world).topology(),
+                  reducer::compresses_in_levels(run.world, run.options.reducer.order),
+                  static_cast<double>(run.parameters.size()))),
+      step_seconds_(static_cast<std::size_t>(run.world.size())) {}
+
+JobMeter::~JobMeter() = default;
+
+double JobMeter::Average::add(double value) {
+  constexpr double jump = 1.5;
+  constexpr double memory = 12;
+  count = value > jump * mean || mean > jump * value ? 1 : std::min(count + 1, memory);
+  return mean += (value - mean) / count;
+}
+
+// ---- This rank's times
+
+void JobMeter::start_probe() {
+  if (probe_) return;
+  probe_ = std::make_unique<Probe>(run_);
+  if (!has_progress_thread(run_)) probe_->sum.wait();
+}
+
+void JobMeter::note_ready() {
+  if (!first_ready_) first_ready_ = run_.clock.now();
+}
+
+void JobMeter::note_wait(Seconds began) {
+  const Seconds now = run_.clock.now();
+  const std::optional<Seconds> previous = std::exchange(plan_.last_end, now);
+  own_.samples[own_samples_] = {.negated_wait = float_seconds(began - now),
+                                .since_last_arrival = previous ? float_seconds(now - *previous) : 0,
+                                .computing = previous ? float_seconds(began - *previous) : 0,
+                                .overlap = float_seconds(began - first_ready_.value_or(began))};
+  first_ready_.reset();
+}
+
+void JobMeter::begin_plan() {
+  plan_ = {};
+  run_.exchange_time.reset();
+}
+
+// ---- Reviews
+
+bool JobMeter::after_exchange(const methods::Plan& plan, bool has_data) {
+  if (const std::optional<ExchangeTime> time = std::exchange(run_.exchange_time, std::nullopt)) {
+    const Seconds since_last_arrival = std::min(time->whole, time->after_reports + Seconds(job_.latency));
+    own_.samples[own_samples_] = {float_seconds(-time->whole), float_seconds(since_last_arrival)};
+  }
+  ++own_samples_;
+  if (++plan_.started == review_due_ && !works_.empty()) return read_review(plan);
+  // A new plan is reviewed as often as possible, since it may rest on a wrong guess.
+  const bool is_due = run_.step >= review_step_ + review_interval || plan_.started <= 6;
+  const bool has_times = plan.schedule.delay == 0 || plan_.started > 2;
+  if (!works_.empty() || !is_due || !has_times) return false;
+  start_review(has_data);
+  // The review queues behind a delayed exchange, but ends before the following one does.
+  review_due_ = plan_.started + (plan.schedule.delay > 0 ? 2 : 1);
+  return false;
+}
+
+void JobMeter::start_review(bool has_data) {
+  shared_ = own_;
+  own_.samples = {};
+  own_samples_ = 0;
+  review_step_ = run_.step;
+  // A simulated step may take no time at all.
+  own_step_seconds_ =
+      has_data ? static_cast<float>(own_step_.add(std::max(run_.timer.step_time().count(), 1e-9))) : 0;
+  if (has_data) {
+    const auto& steps = run_.timer.last_steps();
+    std::transform(steps.rbegin(), steps.rend(), shared_.last_steps.begin(), float_seconds);
+    shared_.negated_step_count = -static_cast<float>(run_.timer.steps());
+  }
+  if (const membership::Uploads* const uploads = run_.uploads()) {
+    shared_.has_newcomer = uploads->has_readers() ? 1 : 0;
+    shared_.newcomer_seconds_per_byte = static_cast<float>(uploads->seconds_per_byte());
+  }
+  shared_.buffer_bytes = static_cast<float>(run_.buffer_bytes);
+  shared_.lacks_progress_thread = has_progress_thread(run_) ? 0 : 1;
+  const std::span numbers(reinterpret_cast<float*>(&shared_), sizeof shared_ / sizeof(float));
+  works_.push_back(run_.world.allreduce_async(numbers, Op::max, {.name = "review of the plan"}));
+  works_.push_back(run_.world.allgather_async(own_step_seconds_, step_seconds_, {.name = "step times"}));
+}
+
+void JobMeter::await() {
+  for (Work& work : works_) work.wait();
+}
+
+bool JobMeter::read_review(const methods::Plan& plan) {
+  await();
+  works_.clear();
+  if (shared_.negated_step_count == absent) return false;
+  job_.latency = shared_.negated_latency == absent ? 0 : static_cast<double>(-shared_.negated_latency);
+  std::ranges::copy(shared_.codec_seconds, job_.codec_seconds.begin());
+  job_.buffer_bytes = static_cast<double>(shared_.buffer_bytes);
+  job_.may_delay = shared_.lacks_progress_thread == 0;
+  read_steps(plan);
+  read_exchanges(plan);
+  return plan_.timed > 0 && -shared_.negated_step_count >= 2;  // a rank's first step is often slow
+}
+
+void JobMeter::read_steps(const methods::Plan& plan) {
+  std::vector<double> seconds(step_seconds_.begin(), step_seconds_.end());
+  std::erase(seconds, 0.0);
+  // First steps differ by chance, which is no reason to leave bsp.
+  const bool is_warm = -shared_.negated_step_count >= 7;
+  if (!is_warm && !plan.is_local) seconds = {std::ranges::max(seconds)};
+  job_.steps = methods::StepTimes::of(seconds);
+  if (!is_warm) return;
+  const double longest =
+      base::lower_median(std::vector<double>(shared_.last_steps.begin(), shared_.last_steps.end()));
+  job_.steps.jitter = std::max(0.0, longest_step_.add(longest) - job_.steps.slowest);
+}
+
+void JobMeter::read_exchanges(const methods::Plan& plan) {
+  const auto append = [](std::vector<double>& last, float value) {
+    constexpr std::size_t remembered = 6;
+    if (last.size() == remembered) last.erase(last.begin());
+    last.push_back(static_cast<double>(value));
+  };
+  for (const Sample& sample : shared_.samples) {
+    if (sample.negated_wait == absent) continue;
+    const float shortest = -sample.negated_wait;
+    const float longest = std::max(shortest, sample.since_last_arrival - sample.computing);
+    append(plan_.seconds, plan.is_local ? longest : (shortest + longest) / 2);
+    append(plan_.overlaps, sample.overlap);
+    ++plan_.timed;
+  }
+  if (plan_.timed == 0) return;
+  const double seconds = plan_.average.add(base::lower_median(plan_.seconds));
+  job_.overlap = base::lower_median(plan_.overlaps);
+  job_.latency = std::min(job_.latency, seconds);
+  const double found = methods::seconds_per_byte_from(seconds, plan, job_);
+  // Memory does not become slower. There, a long exchange has waited for a processor, and no codec helps.
+  if (!shares_memory(run_) || job_.seconds_per_byte == 0 || found < job_.seconds_per_byte)
+    job_.seconds_per_byte = found;
+}
+
+// ---- Before a change of plan
+
+bool JobMeter::meet(const methods::Plan& plan, bool has_data) {
+  if (!std::exchange(has_measured_codecs_, true)) {
+    methods::Job own = job_;
+    measure_codecs(own, run_.workspace().stream().has_value(), run_.clock);
+    std::ranges::transform(own.codec_seconds, own_.codec_seconds.begin(),
+                           [](double seconds) { return static_cast<float>(seconds); });
+  }
+  if (probe_) {
+    probe_->sum.wait();
+    own_.negated_probe_seconds = float_seconds(probe_->began - probe_->end.get());
+  }
+  if (!collectives::on_any_rank(run_.world, has_data)) return false;
+  // A single call would take no time on a rank that has left the previous one late.
+  const Seconds began = run_.clock.now();
+  run_.world.barrier();
+  run_.world.barrier();
+  own_.negated_latency = float_seconds(began - run_.clock.now()) / 2;
+  start_review(has_data);
+  read_review(plan);
+  if (probe_) read_probe();
+  return true;
+}
+
+void JobMeter::read_probe() {
+  const std::size_t count = std::max<std::size_t>(std::exchange(probe_, nullptr)->values.size(), 1);
+  const auto bytes = static_cast<double>(count * sizeof(bfloat16));
+  const auto seconds = static_cast<double>(-shared_.negated_probe_seconds);
+  job_.seconds_per_byte = std::max(seconds - 2 * job_.latency, 0.1 * seconds) / bytes;
+  // Traffic shaping lets a burst pass at any rate.
+  constexpr double burst_bytes = 256 << 10;
+  const double least =
+      bytes < burst_bytes ? 2 * (1 - 1.0 / job_.senders) * link_at_start(run_).seconds_per_byte : 0;
+
+  // On a fast link, the probe has mostly waited for a processor, and a blocking one costs next to nothing.
+  constexpr double short_time = 0.01;
+  if (shares_memory(run_) || std::max(seconds, least * bytes) < short_time) {
+    std::vector<float> values(2 * count);
+    double dense = base::median_time(run_.clock, 3,
+                                     [&] { run_.world.allreduce(values, Op::sum, run_.sum_of("probe")); });
+    run_.world.allreduce(dense, Op::max, {.name = "time of the probe"});
+    job_.seconds_per_byte = std::max(dense - job_.latency, 0.1 * dense) / (4 * bytes);
+  }
+  job_.seconds_per_byte = std::max(job_.seconds_per_byte, least);
+}
+
+// ---- Saved state
+
+void JobMeter::save(State& common) const {
+  if (own_.negated_latency == absent) return;
+  common.set_real("measured/latency", static_cast<double>(-own_.negated_latency));
+  for (std::size_t i = 0; i < own_.codec_seconds.size(); ++i)
+    common.set_real(fmt::format("measured/codec {}", i), static_cast<double>(own_.codec_seconds[i]));
+}
+
+void JobMeter::restore(const State& state) {
+  if (!state.contains("measured/latency")) return;
+  own_.negated_latency = static_cast<float>(-state.real("measured/latency"));
+  for (std::size_t i = 0; i < own_.codec_seconds.size(); ++i)
+    own_.codec_seconds[i] = static_cast<float>(state.real(fmt::format("measured/codec {}", i)));
+}
+
+}  // namespace tutti::synchronizer
