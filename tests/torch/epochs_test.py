@@ -231,8 +231,8 @@ def test_weights_that_are_overwritten_after_the_last_epoch_are_the_result():
 
 def test_a_pace_that_auto_has_measured():
     def body(rank):
-        program = Program("auto")
-        state = program.sync.state_dict()  # auto would take some 60 steps to leave bsp
+        program = Program("auto:back-to-bsp=off")
+        state = program.sync.state_dict()  # begin with local steps, whatever the link
         state["run"] = json.dumps(json.loads(state["run"]) | {"plan": "local:period=4:pace=auto"})
         program.sync.load_state_dict(state)
         # Rank 1 becomes slower and slower, until it skips steps however busy the machine is.

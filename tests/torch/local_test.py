@@ -107,6 +107,60 @@ def test_measured_decisions_are_journaled_and_replayed(method, tmp_path):
     assert "pace" in {json.loads(line)["event"] for line in (tmp_path / "journal").read_text().splitlines()}
 
 
+def start_with_plan(sync, plan, step=0):
+    state = sync.state_dict() | {"step": step}
+    if "run" in state:  # in a site, only the leader has it
+        state["run"] = json.dumps(json.loads(state["run"]) | {"plan": plan})
+    sync.load_state_dict(state)
+
+
+def test_auto_returns_to_bsp_if_it_can_merge_the_optimizers():
+    cases = [
+        (torch.optim.AdamW, {}, False, True),
+        (torch.optim.SGD, {"momentum": 0.9}, False, True),
+        (torch.optim.SGD, {}, False, True),
+        (torch.optim.Adam, {"amsgrad": True}, False, False),
+        (torch.optim.Adagrad, {}, False, False),
+        (torch.optim.AdamW, {}, True, False),
+    ]
+
+    def body(rank):
+        for kind, settings, has_scaler, returns in cases:
+            model = create()
+            model.rare = nn.Parameter(torch.ones(3))  # only rank 0 trains it
+            optimizer = kind(model.parameters(), 0.01, **settings)
+            scaler = torch.amp.GradScaler("cpu") if has_scaler else None
+            # With this overhead, every review prefers bsp, however busy the machine is.
+            with synchronize(model, optimizer, "auto:overhead=1e12", scaler=scaler) as sync:
+                start_with_plan(sync, "local:period=2:delay=1:outer-momentum=auto:pace=1,0.5+int4")
+                for batch in sync.batches(itertools.count(), until=30):
+                    optimizer.zero_grad()
+                    (loss_of(model, batch) + (model.rare.sum() if rank == 0 else 0)).backward()
+                    optimizer.step()
+                assert (sync.plan == "bsp") == returns, (kind, settings, sync.plan)
+                if returns:
+                    require_equal_replicas(model, f"{kind} {settings}")
+
+    run_ranks(2, body)
+
+
+@pytest.mark.long("torch")
+def test_auto_is_back_at_bsp_after_a_cold_start():
+    def body(rank):
+        model = WRAPPERS[1](create())
+        optimizer, scheduler = adam(model)
+        with synchronize(model, optimizer, "auto", scheduler=scheduler) as sync:
+            has_left = False
+            while not (has_left and sync.plan == "bsp"):
+                for batch in sync.batches(itertools.count(), until=sync.step + 8):
+                    time.sleep(0.4 if rank == 1 and not has_left else 0.1)
+                    train(model, optimizer, [batch])
+                has_left |= sync.plan.startswith("local")
+            require_equal_replicas(model)
+
+    run_ranks(2, body)
+
+
 @pytest.mark.parametrize("factor", [math.nan, 1e30])
 def test_a_diverged_replica_restarts_with_a_new_optimizer_and_healthy_statistics(factor, capfd):
     def body(rank):

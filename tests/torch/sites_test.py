@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from local_test import start_with_plan
 from membership_test import die, processes  # noqa: F401 (a fixture)
 from programs import is_long
 from ranks import PATIENCE, PROCESSES, join, run_ranks, wait_until
@@ -627,3 +628,22 @@ def test_kills_of_any_rank_of_three_sites(processes, tmp_path):  # noqa: F811
         len(others) == 5 and all(each["values"] == first["values"] for each in others) and first["loss"] < 0.1
     )
     print("longest pauses at a kill and at a join: {:.2f} s, {:.2f} s".format(*map(max, zip(*measured))))
+
+
+def test_auto_merges_the_sharded_optimizer_of_a_site_and_returns_to_bsp(processes, tmp_path):  # noqa: F811
+    def body(kind):
+        job = Job(kind).join(tmp_path / "store", "auto:overhead=1e12", min_ranks=2)
+        start_with_plan(job.sync, "local:period=1:outer-momentum=auto+int4", step=1)
+        plans = set()
+        while job.sync.step < 16:
+            plans.add(job.sync.plan.partition(":")[0])
+            job.take_step(job.sync.step + 100 * job.size)
+        assert plans == {"local", "bsp"}
+        before_finish = job.values().tolist()
+        job.sync.finish()
+        return before_finish
+
+    start_site(processes, tmp_path, 2, lambda: body("fsdp"))
+    start_site(processes, tmp_path, 1, lambda: body("plain"))
+    first, *others = processes.results()
+    assert others == [first, first]

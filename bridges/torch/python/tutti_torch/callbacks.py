@@ -24,7 +24,7 @@ from ._backend.values import all_gather_values
 from ._sync.state import StateDict
 from ._torch_private import sync_ddp_buffers
 from .membership import Membership
-from .settings import Codec, Method
+from .settings import Codec, Method, with_return
 from .synchronizer import Synchronizer, synchronize
 
 
@@ -41,8 +41,13 @@ class _Training:
         last_step: int,
         saved: StateDict | None,
         arguments: dict[str, Any],
+        scales_loss: bool,
     ) -> None:
         """`saved` is what state_dict() or state_of_first_replica() has returned at `first_step`."""
+        if scales_loss and str(arguments["method"]).startswith(
+            "auto"
+        ):  # each replica gets a scale of its own
+            arguments = arguments | {"method": with_return(str(arguments["method"]), False)}
         sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
         self.sync = sync
         run = sync._run
@@ -342,6 +347,7 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
                 last_step=state.max_steps,
                 saved=_load_state(checkpoint) if checkpoint else None,
                 arguments={"method": method, "codec": codec, **options},
+                scales_loss=trainer.accelerator.scaler is not None,
             )
             self.sync = self._training.sync
             _adapt_trainer(self._training, trainer, args, is_elastic)
@@ -477,6 +483,7 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                 last_step=int(last_step) if math.isfinite(last_step) else 0,
                 saved=self._saved,
                 arguments={"method": method, "codec": codec, **options},
+                scales_loss=getattr(trainer.precision_plugin, "scaler", None) is not None,
             )
             self.sync = self._training.sync
             self._saved = None

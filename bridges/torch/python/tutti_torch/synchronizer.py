@@ -15,6 +15,7 @@ from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 
 from . import advice
+from ._model import optimizers
 from ._model.parallelism import Parallelism
 from ._model.replica import Replica
 from ._sync import distributed_checkpoint
@@ -28,7 +29,7 @@ from ._sync.state import State
 from ._sync.statistics import Statistics
 from ._sync.steps import Phase, Steps
 from .membership import Membership
-from .settings import Codec, Method, strings_of
+from .settings import Codec, Method, parse_method, strings_of, with_return
 
 _Batch = TypeVar("_Batch")
 
@@ -43,6 +44,15 @@ def _check_batch_size(batch_size: int | None, method: str) -> None:
             f"synchronize: {method!r} does not weight replicas by batch_size=; "
             "use bsp, local, diloco or auto, or leave it out"
         )
+
+
+def _prepare_return_to_bsp(method: str, replica: Replica, scaler: torch.amp.GradScaler | None) -> str:
+    """Returns the setting of "auto". State that tutti cannot merge would drive the replicas of bsp apart."""
+    if (scaler and scaler.is_enabled()) or not all(map(optimizers.is_mergeable, replica.optimizers)):
+        return with_return(method, False)
+    replica.let_engine_merge_optimizers()
+    has_state = any(optimizers.state_keys(each).momentum for each in replica.optimizers)
+    return method if has_state else with_return(method, True)
 
 
 class Synchronizer:
@@ -342,6 +352,8 @@ def synchronize(
     _check_batch_size(batch_size, method_spec)
     parallelism = Parallelism("synchronize", model, across)
     replica = Replica(parallelism, optimizer, method, codec, offload)
+    if parse_method(method_spec)[0] == "auto":
+        method_spec = _prepare_return_to_bsp(method_spec, replica, scaler)
     options = Options(
         method=method_spec,
         codec=codec_spec,

@@ -91,6 +91,28 @@ def adam_betas(optimizers: Iterable[Optimizer]) -> tuple[float, float] | None:
     return found.pop() if len(found) == 1 else None
 
 
+def is_mergeable(optimizer: Optimizer) -> bool:
+    """Whether all of an optimizer's state is in state_keys() and in Adam's step counts."""
+    groups = optimizer.param_groups
+    if type(optimizer) is torch.optim.SGD:
+        return len({bool(group["momentum"]) for group in groups}) == 1
+    is_adam = type(optimizer) in (torch.optim.Adam, torch.optim.AdamW)
+    return is_adam and not any(group["amsgrad"] for group in groups)
+
+
+@torch.inference_mode(False)
+def create_state(optimizer: Optimizer, parameter: nn.Parameter) -> None:
+    """Gives a parameter of a mergeable optimizer the state with which its first step would begin."""
+    state = optimizer.state[parameter]
+    keys = state_keys(optimizer)
+    if keys.second_moment:
+        [group] = [group for group in optimizer.param_groups if parameter in set(group["params"])]
+        device = parameter.device if group["fused"] or group["capturable"] else "cpu"
+        state["step"] = torch.zeros((), dtype=torch.float32, device=device)
+    for key in filter(None, keys):
+        state[key] = torch.zeros_like(parameter)
+
+
 def is_empty_step(optimizer: Optimizer) -> bool:
     """Whether a step has zero gradients and rate. torch.distributed.checkpoint creates the state that way."""
     if optimizer.state or any(float(group.get("lr", 1) or 0) for group in optimizer.param_groups):

@@ -160,6 +160,9 @@ class Replica:
         self._is_written: dict[int, bool] = {}
         # The parameter's name, by the number of each second moment. Cleared after the first warning.
         self._second_moments: dict[int, str] = {}
+        # The parameter, by the number of each tensor of an optimizer.
+        self._parameter_of_state: dict[int, nn.Parameter] = {}
+        self._step_counts: set[int] = set()  # the numbers of those tensors
         self._first_fingerprints: dict[str, int] = {}
         self._sampled_addresses: list[int] = []
         self._sampled_views: list[torch.Tensor] = []
@@ -181,6 +184,7 @@ class Replica:
         self._add_buffers()
         for name, parameter in self.trained.items():
             self._add_moments(name, parameter)
+        self._merges_optimizers = False
 
     def _require_supported(self, trained: Mapping[str, nn.Parameter]) -> None:
         for name, parameter in trained.items():
@@ -249,6 +253,8 @@ class Replica:
         """Shows the engine a parameter, or the tensor of the same layout that get() returns."""
         rows = self.parallelism.own_rows(parameter)
         sharers = self.parallelism.sharers(parameter)
+        if get:
+            self._parameter_of_state[len(self._sources)] = parameter
         if sharers:
             self._is_written[len(self._sources)] = False
         if role == engine.Role.parameter and _flat_if_dense(rows) is None:
@@ -259,6 +265,21 @@ class Replica:
         dtype = None if get else parameter.dtype  # an optimizer chooses the type of its state later
         self.tensors.append(describe(name, values, role, compress, fragment, is_direct, dtype))
         self._sources.append(_Source(get or (lambda: parameter), sharers, name, dtype))
+
+    def _step_count_of(self, parameter: nn.Parameter) -> Callable[[], torch.Tensor | None]:
+        optimizer = self.optimizer_of[parameter]
+        return lambda: optimizer.state.get(parameter, {}).get("step")
+
+    def let_engine_merge_optimizers(self) -> None:
+        """Also shows the engine Adam's step counts, which differ between ranks that have skipped steps."""
+        self._merges_optimizers = True
+        count = torch.empty(1, device="meta")
+        for name, parameter in self.trained.items():
+            if optimizers.state_keys(self.optimizer_of[parameter]).second_moment:
+                self._step_counts.add(len(self._sources))
+                self._parameter_of_state[len(self._sources)] = parameter
+                self.tensors.append(describe(f"step of {name}", count, engine.Role.momentum))
+                self._sources.append(_Source(self._step_count_of(parameter)))
 
     def _add_buffers(self) -> None:
         kinds = self.buffer_kinds
@@ -291,6 +312,13 @@ class Replica:
             )
         return values
 
+    def create_missing_state(self, number: int, values: torch.Tensor | None = None) -> None:
+        """Prepares a write of `values`. A merge brings state for what only other ranks have trained."""
+        is_missing = self._merges_optimizers and self._sources[number].get() is None
+        if is_missing and number in self._parameter_of_state and (values is None or values.any()):
+            parameter = self._parameter_of_state[number]
+            optimizers.create_state(self.optimizer_of[parameter], parameter)
+
     @contextlib.contextmanager
     def keeping_buffers(self) -> Iterator[None]:
         """A context for backward, which needs the buffers of its forward pass.
@@ -317,6 +345,8 @@ class Replica:
             elif not self._keeps_buffers:
                 buffer.write(offset, view)
             return
+        if writes:
+            self.create_missing_state(tensor, view)
         source = self._sources[tensor]
         values = self.tensor(tensor)
         if values is None:
@@ -344,7 +374,7 @@ class Replica:
         if not writes:
             view.copy_(part)
             return
-        part.copy_(view)
+        part.copy_(view.ceil() if tensor in self._step_counts else view)
         if is_copy:
             assign(values, elements.view(local(values).shape))
 

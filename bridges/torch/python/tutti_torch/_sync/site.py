@@ -355,6 +355,8 @@ class Site:
 
     def access(self, number: int, offset: int, view: torch.Tensor, writes: bool) -> None:
         """See Replica.access(). The engine goes through a tensor in chunks, so the tensor stays gathered."""
+        if writes:
+            self._replica.create_missing_state(number, view)
         tensor = self._replica.tensor(number)
         if tensor is None or not is_dtensor(tensor):
             self._replica.access(number, offset, view, writes)
@@ -443,6 +445,7 @@ class Site:
 
     def _tensor(self, number: int) -> torch.Tensor:
         """Returns a tensor that the leader's engine has accessed."""
+        self._replica.create_missing_state(number)
         tensor = self._replica.tensor(number)
         assert tensor is not None
         return tensor

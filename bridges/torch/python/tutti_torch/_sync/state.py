@@ -534,7 +534,7 @@ class State:
         header = _Header.of(self.pending) if is_one_state else None
         if header and self._run.membership:
             entries |= _entries_of_progress(header.elastic, has_global_model=bool(arrays))
-        # After restart(), "auto" must not return to bsp, since the optimizers may differ.
+        # After restart(), "auto" must keep its plan, since the optimizers may differ.
         plan = header.plan if header else self._run.plan()
         if plan:
             entries[_PLAN] = plan
