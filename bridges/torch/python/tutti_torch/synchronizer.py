@@ -15,6 +15,7 @@ from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 
 from . import advice
+from ._model import optimizers
 from ._model.parallelism import Parallelism
 from ._model.replica import Replica
 from ._sync import distributed_checkpoint
@@ -28,7 +29,7 @@ from ._sync.state import State
 from ._sync.statistics import Statistics
 from ._sync.steps import Phase, Steps
 from .membership import Membership
-from .settings import Codec, Method, strings_of
+from .settings import Codec, Method, parse_method, strings_of, with_return
 
 _Batch = TypeVar("_Batch")
 
@@ -43,6 +44,15 @@ def _check_batch_size(batch_size: int | None, method: str) -> None:
             f"synchronize: {method!r} does not weight replicas by batch_size=; "
             "use bsp, local, diloco or auto, or leave it out"
         )
+
+
+def _prepare_return_to_bsp(method: str, replica: Replica, scaler: torch.amp.GradScaler | None) -> str:
+    """Returns the setting of "auto". State that tutti cannot merge would drive the replicas of bsp apart."""
+    if (scaler and scaler.is_enabled()) or not all(map(optimizers.is_mergeable, replica.optimizers)):
+        return with_return(method, False)
+    replica.let_engine_merge_optimizers()
+    has_state = any(optimizers.state_keys(each).momentum for each in replica.optimizers)
+    return method if has_state else with_return(method, True)
 
 
 class Synchronizer:
@@ -69,7 +79,14 @@ class Synchronizer:
             distributed_checkpoint.install()
             if not run.traits.is_bulk_synchronous and run.rail.size() > 1:
                 distributed_checkpoint.save_only_first_replica(replica.optimizers)
-        advice.watch("synchronize", run.codec, run.parallelism.module, replica.optimizers)
+        is_local_sgd = run.method.startswith(("local", "diloco")) and not run.traits.has_phases
+        advice.watch(
+            "synchronize",
+            run.codec,
+            run.parallelism.module,
+            replica.optimizers,
+            compresses_gradients=not is_local_sgd,
+        )
 
         gradients = Gradients(run, checks)
         loads = LoadWatch(run)
@@ -157,6 +174,8 @@ class Synchronizer:
         - `sent_bytes`: the payload of this rank's messages.
         - `drops`: how often this rank's replica has diverged, and was reset to the global model.
         - `pace`: the fraction of the run's steps that this rank now takes.
+        - `shortfall`: how many times shorter than DDP's the local steps of a short run of Adam are, unless
+          their rate is scaled; see `steps` of `synchronize()`.
         - `seconds`: the time spent in tutti instead of computing.
 
         With a membership, all counts of exchanges are those of the whole run.
@@ -308,7 +327,9 @@ def synchronize(
             receives the model, learning rate, scheduler, scaler and step, and unless it begins at the global
             model of local SGD, the optimizer's state. A step interrupted by a failure changes nothing, so end
             the loop based on `sync.step`.
-        steps: The planned number of steps. Required by sync-switch and smooth-switch.
+        steps: The planned number of steps. Required by sync-switch and smooth-switch. Below 500, "auto" and
+            `outer-momentum=auto` scale the learning rate of Adam and AdamW inside each local step, so that
+            it is as long as DDP's; see "Short runs" in docs/methods.md.
         scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
         scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks
             exchange in the same iteration. Otherwise a loop with its own collectives could deadlock.
@@ -331,6 +352,8 @@ def synchronize(
     _check_batch_size(batch_size, method_spec)
     parallelism = Parallelism("synchronize", model, across)
     replica = Replica(parallelism, optimizer, method, codec, offload)
+    if parse_method(method_spec)[0] == "auto":
+        method_spec = _prepare_return_to_bsp(method_spec, replica, scaler)
     options = Options(
         method=method_spec,
         codec=codec_spec,

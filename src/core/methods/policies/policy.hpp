@@ -112,6 +112,12 @@ class GlobalModel {
     Array<bfloat16> automatic_velocity = Array<bfloat16>();
   };
 
+  /// Automatic momentum rises over so many steps: early deltas are large, and their directions do not last.
+  static constexpr std::uint64_t ramp_steps = 500;
+
+  /// Returns the factor by which automatic momentum lengthens a direction that lasts.
+  static double automatic_gain(const Exchange& exchange);
+
   GlobalModel() = default;
 
   explicit GlobalModel(const Options& options) : options_(options) {}
@@ -201,11 +207,14 @@ struct LockstepPolicy {
 
 /// Lockstep policies follow each other, as measurements of the job suggest; see plan_for().
 struct PlanningPolicy {
-  /// The time that ranks may lose to communication, as a fraction of a step, before a setting is chosen that
-  /// sends less.
+  /// Scales the time that bsp may lose to communication, as a fraction of a step, before it gets a codec or
+  /// gives way to local steps.
   double overhead = 0.1;
   bool may_skip_steps = true;  ///< whether slow ranks may get a pace below 1
-  std::uint64_t steps = 0;     ///< of the run; 0 if unknown
+  /// Whether the run may go from local steps back to bsp, for which tutti must know all state of the
+  /// optimizer. By default it may if the program lists any such state.
+  std::optional<bool> may_return = {};
+  std::uint64_t steps = 0;  ///< of the run; 0 if unknown
 
   /// bsp learns more in a step than local SGD, so it is kept up to this overhead.
   double overhead_of_bsp() const { return 3 * overhead; }
@@ -304,6 +313,7 @@ struct Phase {
   MomentumPolicy momentum = MomentumPolicy::keep;  ///< treatment of the previous phase's momentum
   std::string note = {};                           ///< information for the user before the run
   bool supports_membership = false;                ///< that of its Method
+  bool may_scale_rate = false;                     ///< in a short run; see synchronizer::RateScaling
 
   /// Whether ranks add up gradients in some steps. Otherwise only parameters are sent.
   bool adds_gradients() const;

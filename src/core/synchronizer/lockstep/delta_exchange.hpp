@@ -70,6 +70,9 @@ class DeltaExchange : private base::NonCopyable {
   /// All exchanges that the schedule has up to this step are complete.
   std::uint64_t completed_until() const { return completed_until_; }
 
+  /// Weights::replicas of the last merge, or before that the number of ranks.
+  double replicas() const { return replicas_; }
+
   /// The global model has all steps up to this one, in every fragment.
   std::uint64_t oldest_exchange() const;
 
@@ -108,6 +111,12 @@ class DeltaExchange : private base::NonCopyable {
     double divisor = 1;  ///< of that exchange
   };
 
+  struct Timing {
+    Seconds began;
+    EndTime reports;
+    std::optional<EndTime> sum = {};
+  };
+
   struct Flight {
     enum class Stage : std::uint8_t {
       in_transit,
@@ -123,6 +132,7 @@ class DeltaExchange : private base::NonCopyable {
     std::optional<Work> gathering = {};  ///< of the reports, until receive() has begun
     std::optional<Seconds> began = {};   ///< start time for the trace; empty after a restore
     Stage stage = Stage::in_transit;
+    std::optional<Timing> timing = {};  ///< only under the method `auto`
   };
 
   /// Consecutive parameters that the program holds in one type.
@@ -175,6 +185,7 @@ class DeltaExchange : private base::NonCopyable {
   ReplicaCheck& check_;
   const OwnSteps& own_steps_;
   std::uint64_t completed_until_;
+  double replicas_ = run_.world.size();
   std::vector<Rounding> roundings_;  ///< they cover all parameters, in order
   std::unique_ptr<Codec> codec_;
   Array<float> sum_;  ///< of the fragment in flight; scratch space between exchanges
