@@ -13,6 +13,7 @@ import tempfile
 import time
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -320,6 +321,24 @@ def test_sites_resume_with_the_steps_of_their_period(processes, tmp_path, method
     for slope, size in (1, 2), (3, 2), (2, 1):
         start_site(processes, tmp_path, size, lambda slope=slope: train(slope))
     assert processes.results() == [pytest.approx([12, 24])] * 5
+
+
+def test_a_merge_takes_one_broadcast_for_each_bucket(tmp_path, monkeypatch):
+    monkeypatch.setattr("tutti_torch._sync.site._BUCKET_BYTES", 4 * 170)
+
+    def body(*_):
+        job = Job("ddp").join(tmp_path / "store", "local:period=4:outer-lr=0.5").train(7)
+        with mock.patch.object(distributed, "broadcast", wraps=distributed.broadcast) as broadcast:
+            job.train(9)
+        sent = [call.args[0] for call in broadcast.call_args_list]
+        sizes = [each.numel() for each in sent if each.dtype == torch.float32]
+        assert [size for size in sizes if size != len(job.module.scale)] == [8 * 18 + 18, 18 * 2 + 2]
+        of_leader = job.values()
+        distributed.broadcast(of_leader, 0)
+        assert torch.equal(job.values(), of_leader)
+        job.finish()
+
+    run_ranks(2, body)
 
 
 def test_a_site_downloads_a_large_model_and_sends_each_value_once(processes, tmp_path, monkeypatch):  # noqa: F811

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from .newcomers import Newcomers
 
 _PATIENCE = 10  # seconds after which a rank that begins alone says so
+_BUCKET_BYTES = 25 << 20  # tensors share a broadcast up to this size, as in DDP
 
 
 def whole(tensor: torch.Tensor) -> torch.Tensor:
@@ -130,6 +131,7 @@ class _Command:
 
     action: _Action
     tensor: int = 0  # for GATHER and SCATTER: the tensor's number in the engine
+    count: int = 1  # for SCATTER: how many consecutive tensors share the broadcast
     result: _Result = _Result()  # for RETURN
 
 
@@ -382,11 +384,29 @@ class Site:
         """Gives the other ranks what the engine has written."""
         gathered = self._gathered
         self._gathered = None
-        while self._written:
-            number = self._written.pop()
-            self._send(_Command(_Action.SCATTER, tensor=number))
-            values = gathered.values if gathered and gathered.number == number else self._tensor(number)
-            self._scatter_written(number, values)
+        written = self._written
+        self._written = set()
+        for bucket in self._buckets(sorted(written)):
+            self._send(_Command(_Action.SCATTER, tensor=bucket[0], count=len(bucket)))
+            values = gathered.values if gathered and gathered.number == bucket[0] else self._tensor(bucket[0])
+            self._scatter_written(bucket, values)
+
+    def _buckets(self, numbers: Iterable[int]) -> list[list[int]]:
+        """Groups consecutive parameters of one type. Sharded and all other tensors stay alone."""
+        buckets: list[list[int]] = []
+        size = 0
+        successor = None  # the number and type of a parameter that could join the last bucket
+        for number in numbers:
+            tensor = self._tensor(number)
+            is_plain = number < len(self._replica.parameters) and not is_dtensor(tensor)
+            tensor_bytes = tensor.numel() * tensor.element_size()
+            if not is_plain or successor != (number, tensor.dtype) or size + tensor_bytes > _BUCKET_BYTES:
+                buckets.append([])
+                size = 0
+            buckets[-1].append(number)
+            size += tensor_bytes
+            successor = (number + 1, tensor.dtype) if is_plain else None
+        return buckets
 
     def pack(self, with_optimizer: bool) -> bytes:
         self._flush()
@@ -424,7 +444,7 @@ class Site:
                 case _Action.GATHER:
                     whole(self._tensor(command.tensor))
                 case _Action.SCATTER:
-                    self._scatter_written(command.tensor, None)
+                    self._scatter_written(range(command.tensor, command.tensor + command.count), None)
                 case _Action.GATHER_OPTIMIZERS:
                     self._newcomers.gather_optimizers("meta")
                 case _Action.UNPACK:
@@ -470,11 +490,24 @@ class Site:
             values = values.detach().to(self._device).contiguous()
         assign(tensor, local(placed_like(tensor, self._broadcast(values))))
 
-    def _scatter_written(self, number: int, values: torch.Tensor | None) -> None:
-        if buffer := self._replica.buffer_at.get(number):
+    def _scatter_written(self, bucket: Sequence[int], values: torch.Tensor | None) -> None:
+        """`values` are those for _scatter(), if the bucket has a single tensor."""
+        if len(bucket) > 1:
+            self._broadcast_together([self._tensor(number) for number in bucket])
+        elif buffer := self._replica.buffer_at.get(bucket[0]):
             buffer.broadcast(self._group)
         else:
-            self._scatter(self._tensor(number), values)
+            self._scatter(self._tensor(bucket[0]), values)
+
+    def _broadcast_together(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Copies the leader's tensors, which have one type and are not sharded."""
+        if self.is_leader:
+            self._broadcast(torch.cat([each.detach().to(self._device).reshape(-1) for each in tensors]))
+            return
+        sizes = [each.numel() for each in tensors]
+        received = self._broadcast(torch.empty(sum(sizes), dtype=tensors[0].dtype, device=self._device))
+        for tensor, values in zip(tensors, received.split(sizes)):
+            assign(tensor, values.view(tensor.shape))
 
     def _share(self, tensors: Iterable[torch.Tensor]) -> None:
         for tensor in tensors:
