@@ -280,6 +280,19 @@ def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, metho
 
 
 @long
+def test_a_join_does_not_measure_a_thin_link_again():
+    with network.Hosts(3) as hosts:
+        hosts.add_long_link(0.05, rate=10**6)
+        run = Run(hosts, *LOCAL, address="10.94.9.1", TUTTI_HOST_TIMEOUT=20).start_etcd()
+        sent = {}
+        for host in hosts.numbers:
+            run.add(host)
+            run.await_ranks(host)
+            sent[host] = hosts.sent_bytes(host, f"far{host}")
+        assert sent[3] < 540 << 10 < sent[2]  # the long messages of one measurement
+
+
+@long
 def test_a_kill_at_a_round_trip_of_100_ms():
     with network.Hosts(2) as hosts:
         hosts.add_long_link(0.1)

@@ -5,6 +5,7 @@
 #include <cstring>
 #include <limits>
 #include <map>
+#include <mutex>
 #include <utility>
 
 #include "base/error.hpp"
@@ -48,27 +49,58 @@ std::vector<Seconds> time_exchange(transport::SetupCollectives& ranks, std::size
   return times;
 }
 
+/// The last long link whose rate has taken this process seconds to measure. An elastic run forms a group at
+/// each change of members, and must not stop for that again.
+class ThinLink {
+ public:
+  /// Returns the time of the long messages if at least two of the hosts were on that link, and otherwise 0.
+  Seconds time_between(const std::vector<std::string>& hosts) {
+    const std::scoped_lock lock(mutex_);
+    const auto is_known = [this](const std::string& host) { return std::ranges::count(hosts_, host) > 0; };
+    return std::ranges::count_if(hosts, is_known) >= 2 ? time_ : Seconds(0);
+  }
+
+  void note(const std::vector<std::string>& hosts, Seconds time) {
+    if (time < Seconds(2)) return;
+    const std::scoped_lock lock(mutex_);
+    hosts_ = hosts;
+    time_ = time;
+  }
+
+ private:
+  std::mutex mutex_;
+  std::vector<std::string> hosts_;
+  Seconds time_{0};
+};
+
 /// Measures the messages between all ranks of a transport. The long ones together exceed what a rate-limited
 /// network lets pass in a burst. On a slow network they are measured only once. On a long link, the noise is
 /// small beside the latency, and each sample is expensive, so a few must do.
-NetworkCost measure_messages(transport::SetupCollectives& ranks) {
+NetworkCost measure_messages(transport::SetupCollectives& ranks, const std::vector<std::string>& hosts) {
+  static ThinLink thin_link;
   constexpr std::size_t message_bytes = 60 << 10;  // MPI sends such messages eagerly, without a rendezvous
   constexpr std::uint32_t messages = 9;
-  // All ranks must make the same exchanges, so they go by the shortest and the longest time of any.
-  const auto extremes = [&ranks](Seconds own) {
-    const std::int64_t nanoseconds = std::chrono::duration_cast<std::chrono::nanoseconds>(own).count();
-    std::array both{nanoseconds, -nanoseconds};
+  // All ranks must make the same exchanges, so they agree on the minimum of one time and the maximum of
+  // another.
+  const auto extremes = [&ranks](Seconds for_min, Seconds for_max) {
+    std::array<std::int64_t, 2> both{std::chrono::duration_cast<std::chrono::nanoseconds>(for_min).count(),
+                                     -std::chrono::duration_cast<std::chrono::nanoseconds>(for_max).count()};
     ranks.allreduce_min(both);
     return std::pair<Seconds, Seconds>(std::chrono::nanoseconds(both[0]), std::chrono::nanoseconds(-both[1]));
   };
   time_exchange(ranks, 8, 1, 1);  // the first messages establish connections
-  const Seconds rough = extremes(time_exchange(ranks, 8, 1, 1, 4).front()).first;
+  const auto [rough, known_time] =
+      extremes(time_exchange(ranks, 8, 1, 1, 4).front(), thin_link.time_between(hosts));
   const bool is_far = rough > Seconds(5e-3);
   const Seconds latency = is_far ? rough : base::median(time_exchange(ranks, 8, 1, 7, 8));
   const Seconds three = is_far ? latency : base::median(time_exchange(ranks, 8, 3, 5, 4));
-  Seconds long_time = time_exchange(ranks, message_bytes, messages, 1).front();
-  if (!is_far) {
-    const auto [shortest, longest] = extremes(long_time);
+  Seconds long_time = is_far && known_time > Seconds(0)
+                          ? known_time
+                          : time_exchange(ranks, message_bytes, messages, 1).front();
+  if (is_far) {
+    thin_link.note(hosts, long_time);
+  } else {
+    const auto [shortest, longest] = extremes(long_time, long_time);
     const bool has_slow_link = longest > Seconds(0.25);  // more than a busy processor would explain
     if (has_slow_link)
       long_time = longest;
@@ -163,7 +195,9 @@ NetworkCost Job::measure_between(transport::Transport& world, std::vector<Rank> 
   if (measures) {
     wire->show_ranks_as(ranks);
     transport::SetupCollectives measuring(*wire, {}, setup_timeout_);
-    cost = measure_messages(measuring);
+    std::vector<std::string> hosts;
+    for (const Rank rank : ranks) hosts.push_back(host_names()[static_cast<std::size_t>(rank)]);
+    cost = measure_messages(measuring, hosts);
   }
   // Between many nodes, a rank that sends to all others also pays for their connections, and for the queues
   // where these messages meet. Three messages to one neighbor do not show that.
