@@ -31,9 +31,9 @@ inline constexpr std::size_t dtype_count = 10;  ///< number of DType enumerators
 ///
 /// - `sum` and `product` of integers wrap on overflow. Those of half types are accumulated in fp32 and are
 ///   rounded at the end. Order::levels says when a sum is rounded once more.
-/// - `average` is the sum divided by the number of ranks. It is divided after the last addition, and before
-///   the final rounding. Integers are summed in twice as many bits, at least 64, so every average that fits
-///   in its type is right. The quotient is rounded toward zero.
+/// - `average` is the sum divided by the number of ranks, before the final rounding. If equally large nodes
+///   or sites round their sums, each sends its own average instead. Integers are summed in twice as many
+///   bits, at least 64, so every average that fits in its type is right. The quotient is rounded toward zero.
 /// - `min` and `max` order −0 below +0. They return NaN if any operand is NaN.
 /// - `bit_and`, `bit_or` and `bit_xor` take only integers; other types give InvalidArgument.
 ///

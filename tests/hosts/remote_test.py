@@ -270,7 +270,7 @@ def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, metho
     joined = run.wait_until(lambda: [each for each in run.generations() if each["ranks"] == 3])[0]
     received = (hosts.sent_bytes("switch", "port0-3") - bytes_before) / parameters
     # The center and its momentum have 6 bytes, and take 10 s.
-    # auto leaves bsp while it sends 4 more, which measure the link.
+    # auto leaves bsp while it sends up to 4 more, which measure the link.
     assert joined["step"] > begin + 30 and 6 < received < (16 if method == "auto" else 10)
     assert run.await_ranks(3) == joined
     print(

@@ -2,20 +2,35 @@
 
 #include <algorithm>
 #include <array>
-#include <cstring>
+#include <bitset>
+#include <cmath>
+#include <deque>
 #include <utility>
 
+#include "base/bits.hpp"
 #include "base/error.hpp"
 #include "base/huge_pages.hpp"
 
 namespace tutti::membership {
 namespace {
 
-/// What a reader sends, first and then now and then. An empty frame ends the session.
+/// What a reader sends, first and then now and then. Each repeats all that it wants, so losing one with its
+/// connection does no harm. An empty frame ends the session.
 struct Acknowledgement {
   std::array<char, net::Credentials::token_size> session{};
-  std::uint64_t received = 0;  ///< bytes
-  std::uint64_t marks = 0;     ///< how many it has asked for
+  std::uint64_t received = 0;   ///< bytes
+  std::uint64_t marks = 0;      ///< how many it has asked for
+  std::uint64_t snapshots = 0;  ///< likewise
+  base::Range parts = {};       ///< of the last of these snapshots
+  double seconds_per_byte = 0;
+};
+
+// NOLINTNEXTLINE(performance-enum-size): a header has no padding
+enum class MessageKind : std::uint64_t { snapshot, record, mark, outdated };
+
+struct MessageHeader {
+  MessageKind kind = MessageKind::mark;
+  std::uint64_t length = 0;
 };
 
 /// The first byte from the source on each connection.
@@ -27,56 +42,119 @@ constexpr std::size_t max_bytes_at_once = 4 << 20;             // keeps probes a
 constexpr Seconds upload_keep_alive{5};
 constexpr Seconds min_measured_time{0.5};
 constexpr int patiences_before_report = 3;
+constexpr std::size_t max_sources = 4;
+/// Bounds the memory of the snapshots that are arriving from all sources together.
+constexpr std::size_t max_arriving_parts = model_parts / 4;
 
 std::optional<Acknowledgement> acknowledgement_in(const std::string& frame) {
-  Acknowledgement found;
-  if (frame.size() != sizeof found) return std::nullopt;
-  std::memcpy(&found, frame.data(), sizeof found);
-  return found;
+  if (frame.size() != sizeof(Acknowledgement)) return std::nullopt;
+  const auto found = base::load<Acknowledgement>(frame.data());
+  const bool is_valid = found.parts.first <= found.parts.last && found.parts.last <= model_parts &&
+                        std::isfinite(found.seconds_per_byte) && found.seconds_per_byte >= 0;
+  return is_valid ? std::optional(found) : std::nullopt;
+}
+
+using PartSet = std::bitset<model_parts>;
+
+PartSet set_of(base::Range parts) {
+  return ~PartSet() >> (model_parts - parts.size()) << parts.first;
+}
+
+std::vector<base::Range> ranges_in(const PartSet& parts) {
+  std::vector<base::Range> ranges;
+  for (std::size_t part = 0; part < model_parts; ++part) {
+    if (!parts[part]) continue;
+    if (ranges.empty() || ranges.back().last != part) ranges.push_back({part, part});
+    ++ranges.back().last;
+  }
+  return ranges;
+}
+
+/// Chooses up to `count` of the parts that are `missing`, for a source that has `own`. Each range of a source
+/// needs a record of its own, so a range grows while it can. A new one begins far from the others.
+base::Range choose_parts(const PartSet& missing, const PartSet& own, std::size_t count) {
+  const std::vector<base::Range> gaps = ranges_in(missing);
+  const auto from_start = [count](base::Range gap) {
+    return base::Range{gap.first, gap.first + std::min(count, gap.size())};
+  };
+  const auto from_end = [count](base::Range gap) {
+    return base::Range{gap.last - std::min(count, gap.size()), gap.last};
+  };
+  for (const base::Range& gap : gaps) {
+    if (gap.first == 0 || own[gap.first - 1]) return from_start(gap);
+    if (gap.last == model_parts ? own.none() : own[gap.last]) return from_end(gap);
+  }
+  const base::Range widest = std::ranges::max(gaps, {}, &base::Range::size);
+  return from_start({widest.first + (widest.size() - std::min(count, widest.size())) / 2, widest.last});
 }
 
 }  // namespace
 
 // ---- The source
 
-void Uploads::Session::add(const Piece& message) {
-  const std::uint64_t length = message->size();
-  pieces.push_back(
-      std::make_shared<const std::string>(reinterpret_cast<const char*>(&length), sizeof length));
-  if (length > 0) pieces.push_back(message);
-  end += sizeof length + length;
-}
+struct Uploads::Session {
+  struct Piece {
+    std::string bytes;
+    std::size_t parts = 0;  ///< 0 unless it is a snapshot
+  };
 
-void Uploads::Session::read_acknowledgements(Seconds now) {
-  while (const auto frame = stream->take_frame(sizeof(Acknowledgement))) {
-    const std::optional<Acknowledgement> ack = acknowledgement_in(*frame);
-    if (!ack || ack->received > sent) {
-      is_over = true;
-      return;
-    }
-    last_heard = now;
-    if (first < snapshot_bytes && ack->received > 0 && now - began >= min_measured_time)
-      seconds_per_byte = (now - began).count() / static_cast<double>(ack->received);
-    for (; !pieces.empty() && first + pieces.front()->size() <= ack->received; pieces.pop_front())
-      first += pieces.front()->size();
-    marks_wanted = std::min(ack->marks, ack->received);
-  }
-}
+  std::string id;
+  std::unique_ptr<net::Stream> stream;
+  Seconds last_heard{0};
+  Acknowledgement wanted;
+  std::uint64_t snapshots = 0;
+  std::uint64_t marks = 0;
+  PartSet followed;
+  bool is_over = false;
 
-void Uploads::Session::send() {
-  const std::uint64_t limit = sent + max_bytes_at_once;
-  std::uint64_t offset = first;
-  for (const Piece& piece : pieces) {
-    const std::uint64_t end_of_piece = offset + piece->size();
-    while (sent < end_of_piece) {
-      const std::size_t written = stream->write({}, std::as_bytes(std::span(*piece)).subspan(sent - offset));
-      sent += written;
-      if (written == 0 || sent >= limit) return;
-    }
-    offset = end_of_piece;
+  std::deque<Piece> pieces;    ///< what the reader has not acknowledged
+  std::size_t held_parts = 0;  ///< of the snapshots in `pieces`
+  std::uint64_t backlog = 0;   ///< bytes of the other pieces
+  std::uint64_t first = 0;     ///< offset of `pieces` in the stream
+  std::uint64_t sent = 0;
+  std::uint64_t end = 0;
+
+  void add(MessageKind kind, std::string message = {}, std::size_t parts = 0) {
+    const MessageHeader header{kind, message.size()};
+    end += sizeof header + message.size();
+    backlog += sizeof header + (parts == 0 ? message.size() : 0);
+    held_parts += parts;
+    pieces.push_back({std::string(reinterpret_cast<const char*>(&header), sizeof header)});
+    pieces.push_back({std::move(message), parts});
   }
-  stream->flush();
-}
+
+  void read_acknowledgements(Seconds now) {
+    while (const auto frame = stream->take_frame(sizeof(Acknowledgement))) {
+      const std::optional<Acknowledgement> ack = acknowledgement_in(*frame);
+      if (!ack || ack->received > sent) {
+        is_over = true;
+        return;
+      }
+      last_heard = now;
+      wanted = *ack;
+      for (; !pieces.empty() && first + pieces.front().bytes.size() <= ack->received; pieces.pop_front()) {
+        const Piece& piece = pieces.front();
+        first += piece.bytes.size();
+        held_parts -= piece.parts;
+        if (piece.parts == 0) backlog -= piece.bytes.size();
+      }
+    }
+  }
+
+  void send() {
+    const std::uint64_t limit = sent + max_bytes_at_once;
+    for (std::uint64_t offset = first; const Piece& piece : pieces) {
+      while (sent < offset + piece.bytes.size()) {
+        const std::size_t written =
+            stream->write({}, std::as_bytes(std::span(piece.bytes)).subspan(sent - offset));
+        sent += written;
+        if (written == 0 || sent >= limit) return;
+      }
+      offset += piece.bytes.size();
+    }
+    stream->flush();
+  }
+};
 
 void Uploads::accept(std::unique_ptr<net::Stream> stream) {
   stream->socket().keep_alive(upload_keep_alive, upload_keep_alive);
@@ -90,16 +168,18 @@ bool Uploads::assign(std::unique_ptr<net::Stream>& stream, Seconds now) {
   const std::optional<Acknowledgement> ack = acknowledgement_in(*frame);
   if (!ack) return true;
   const std::string id(ack->session.begin(), ack->session.end());
-  auto session = std::ranges::find(sessions_, id, &Session::id);
-  if (session == sessions_.end() && ack->received == 0)
-    session = sessions_.insert(sessions_.end(), Session{.id = id});
+  auto found = std::ranges::find(sessions_, id, &Session::id);
+  if (found == sessions_.end() && ack->received == 0)
+    found = sessions_.insert(found, std::make_shared<Session>());
   const bool can_resume =
-      session != sessions_.end() && ack->received >= session->first && ack->received <= session->end;
+      found != sessions_.end() && ack->received >= (*found)->first && ack->received <= (*found)->end;
   stream->send({can_resume ? &has_session : &has_no_session, 1});
   if (!can_resume) return true;
-  session->stream = std::move(stream);
-  session->sent = ack->received;
-  session->last_heard = now;
+  Session& session = **found;
+  session.id = id;
+  session.stream = std::move(stream);
+  session.sent = ack->received;
+  session.last_heard = now;
   return true;
 }
 
@@ -109,40 +189,32 @@ void Uploads::serve(net::Poller& poller) {
   std::erase_if(unassigned_,
                 [&](auto& each) { return assign(each.first, now) || now > each.second + lifetime_; });
   for (const auto& [stream, arrival] : unassigned_) stream->watch(poller);
-  share();
-  for (Session& session : sessions_) {
+  double slowest = 0;
+  for (const std::shared_ptr<Session>& each : sessions_) {
+    Session& session = *each;
     if (session.stream) session.read_acknowledgements(now);
-    for (; session.marks < session.marks_wanted && session.seconds_per_byte <= max_seconds_per_byte_;
-         ++session.marks)
-      session.add(std::make_shared<const std::string>());
-    if (session.stream && !session.is_over) session.send();
-    if (session.stream &&
-        (session.stream->is_broken() || session.stream->socket().stalled_for() > lifetime_)) {
+    if (!session.stream && now > session.last_heard + lifetime_) session.is_over = true;
+    if (session.is_over) continue;
+    slowest = std::max(slowest, session.wanted.seconds_per_byte);
+    if (session.marks < session.wanted.marks && session.wanted.seconds_per_byte <= max_seconds_per_byte_) {
+      ++session.marks;
+      session.add(MessageKind::mark);
+    }
+    if (!session.stream) continue;
+    session.send();
+    if (session.stream->is_broken() || session.stream->socket().stalled_for() > lifetime_) {
       session.stream.reset();
       session.last_heard = now;
+      continue;
     }
-    const bool is_too_far_behind =
-        session.max_backlog > 0 && session.end - session.first > session.max_backlog;
-    session.is_over =
-        session.is_over || is_too_far_behind || (!session.stream && now > session.last_heard + lifetime_);
-    if (!session.stream || session.is_over) continue;
     session.stream->watch(poller);
     if (session.sent < session.end) poller.watch(session.stream->socket().descriptor(), POLLOUT);
   }
-  std::erase_if(sessions_, [](const Session& session) { return session.is_over; });
-  if (!shared_.empty() && shared_.front().use_count() == 1) shared_.clear();  // all readers have the snapshot
+  std::erase_if(sessions_, [](const auto& session) { return session->is_over; });
   if (!sessions_.empty() || !unassigned_.empty()) poller.wake_at(now + Seconds(1));
-  const bool is_sending_snapshot = std::ranges::any_of(sessions_, [&](const Session& session) {
-    return session.first < session.snapshot_bytes && now < session.last_heard + lifetime_;
-  });
-  has_new_reader_ = !is_sending_snapshot && std::ranges::any_of(sessions_, [](const Session& session) {
-    return session.max_backlog == 0;
-  });
   has_readers_ = !sessions_.empty();
-  seconds_per_byte_ =
-      sessions_.empty()
-          ? 0
-          : std::ranges::max_element(sessions_, {}, &Session::seconds_per_byte)->seconds_per_byte;
+  has_request_ = next_to_answer() != nullptr;
+  seconds_per_byte_ = slowest;
 }
 
 void Uploads::hold_back_slower_than(double seconds_per_byte) {
@@ -151,196 +223,382 @@ void Uploads::hold_back_slower_than(double seconds_per_byte) {
   interrupt_.raise();
 }
 
-void Uploads::share() {
-  for (Session& session : sessions_) {
-    if (shared_.empty() || session.max_backlog > 0) continue;
-    session.add(shared_.front());
-    session.snapshot_bytes = session.end;
-    session.began = session.last_heard = base::SteadyClock().now();
-    for (const Piece& record : std::span(shared_).subspan(1)) session.add(record);
-    session.max_backlog = session.end + max_backlog_;
+std::shared_ptr<Uploads::Session> Uploads::next_to_answer() const {
+  const Seconds now = base::SteadyClock().now();
+  std::size_t held_parts = 0;
+  for (const auto& session : sessions_) {
+    if (now < session->last_heard + lifetime_) held_parts += session->held_parts;
+  }
+  const auto found = std::ranges::find_if(sessions_, [&](const auto& session) {
+    return session->snapshots < session->wanted.snapshots &&
+           held_parts + session->wanted.parts.size() <= model_parts;
+  });
+  return found != sessions_.end() ? *found : nullptr;
+}
+
+void Uploads::send_snapshots(const Encoder& snapshot_of) {
+  std::unique_lock lock(mutex_);
+  // Readers ask again at once, and must not keep this rank from its next step.
+  for (std::size_t answers = sessions_.size(); answers > 0; --answers) {
+    const std::shared_ptr<Session> session = next_to_answer();
+    if (!session) break;
+    const Acknowledgement wanted = session->wanted;
+    lock.unlock();
+    std::string snapshot = snapshot_of(wanted.parts);
+    lock.lock();
+    session->add(MessageKind::snapshot, std::move(snapshot), wanted.parts.size());
+    session->snapshots = wanted.snapshots;
+    session->followed |= set_of(wanted.parts);
+    session->last_heard = base::SteadyClock().now();
+    interrupt_.raise();
+  }
+  has_request_ = next_to_answer() != nullptr;
+}
+
+void Uploads::send_records(const Encoder& record_of, std::uint64_t max_backlog) {
+  std::unique_lock lock(mutex_);
+  std::vector<std::shared_ptr<Session>> sessions = sessions_;
+  std::ranges::sort(sessions, {}, &Session::backlog);
+  for (std::uint64_t backlog = 0; const std::shared_ptr<Session>& session : sessions) {
+    backlog += session->backlog;
+    if (backlog > max_backlog) session->is_over = true;
+    for (const base::Range& parts : ranges_in(session->is_over ? PartSet() : session->followed)) {
+      lock.unlock();
+      std::string record = record_of(parts);
+      lock.lock();
+      if (!record.empty()) session->add(MessageKind::record, std::move(record));
+    }
+    interrupt_.raise();
   }
 }
 
-void Uploads::begin(std::string snapshot, std::uint64_t max_backlog) {
+void Uploads::invalidate() {
   const std::scoped_lock lock(mutex_);
-  shared_ = {std::make_shared<const std::string>(std::move(snapshot))};
-  shared_record_bytes_ = 0;
-  max_backlog_ = max_backlog;
-  share();
-  has_new_reader_ = false;
-  interrupt_.raise();
-}
-
-void Uploads::stop_sharing() {
-  const std::scoped_lock lock(mutex_);
-  shared_.clear();
-}
-
-void Uploads::append(std::string record) {
-  const Piece message = std::make_shared<const std::string>(std::move(record));
-  const std::scoped_lock lock(mutex_);
-  for (Session& session : sessions_) {
-    if (session.max_backlog > 0) session.add(message);
+  for (const auto& session : sessions_) {
+    if (std::exchange(session->followed, {}).any()) session->add(MessageKind::outdated);
   }
-  shared_record_bytes_ += message->size();
-  if (!shared_.empty() && shared_record_bytes_ < shared_.front()->size())
-    shared_.push_back(message);
-  else
-    shared_.clear();
   interrupt_.raise();
 }
 
 // ---- The reader
 
-Download::Download(std::vector<net::Address> addresses, net::Credentials credentials, Receiver receive,
-                   Seconds patience, std::function<void(const std::string&)> report)
-    : addresses_(std::move(addresses)),
-      credentials_(std::move(credentials)),
-      receive_(std::move(receive)),
-      patience_(patience),
-      report_(std::move(report)) {}
+/// The reader's side of one session.
+class Download::Source : private base::NonCopyable {
+ public:
+  Source(const Download& download, std::vector<net::Address> addresses, net::Credentials credentials)
+      : download_(download), addresses_(std::move(addresses)), credentials_(std::move(credentials)) {
+    std::ranges::copy(net::make_token(), ack_.session.begin());
+  }
 
-Download::~Download() {
-  if (stream_) stream_->send_frame({});
-}
+  ~Source() {
+    if (stream_) stream_->send_frame({});
+  }
 
-void Download::advance(Seconds limit) {
-  const std::pair before(has_caught_up_, marks_received_);
-  net::Poller poller;
-  for (const Seconds deadline = poller.now() + limit; !has_failed_; poller.wait()) {
+  const std::string& name() const { return credentials_.token; }
+
+  const PartSet& arrived() const { return arrived_; }
+
+  PartSet assigned() const { return arrived_ | arriving_ | requested_; }
+
+  double bytes_per_part() const { return bytes_per_part_; }
+
+  bool is_receiving() const { return header_.has_value(); }
+
+  bool awaits_mark() const { return marks_received_ < ack_.marks; }
+
+  bool has_caught_up() const { return has_caught_up_; }
+
+  bool has_failed() const { return has_failed_; }
+
+  /// Returns the number of new bytes.
+  std::uint64_t advance(net::Poller& poller) {
+    const std::uint64_t before = ack_.received;
     if (!stream_) connect(poller);
     if (stream_) read();
-    report_progress(poller.now());
     // A source that is up to date has nothing to send, which is no stall.
-    if (has_snapshot_ && marks_received_ == marks_wanted_) last_progress_ = poller.now();
-    const bool is_stalled = poller.now() > last_progress_ + patience_;
+    if (ack_.received != before || (requested_.none() && !header_ && !awaits_mark())) note_progress();
+    const bool is_stalled = poller.now() > last_progress_ + download_.patience_;
     if (is_stalled || (stream_ && stream_->is_broken())) {
-      constexpr int max_stalls = 6;
-      // A source that answers is alive, but serves newcomers only between two steps.
-      const bool is_source_busy = is_stalled && stream_ && is_confirmed_ && !length_;
-      if (is_source_busy && ++idle_connections_ == patiences_before_report)
-        report_(
-            "waiting to join the run: the rank that provides the model is busy, perhaps with a long step, an "
-            "evaluation, a checkpoint or another newcomer");
-      has_failed_ = has_failed_ || ++stalls_ - idle_connections_ >= max_stalls;
-      last_progress_ = poller.now();
-      dial_.reset();
-      stream_.reset();
+      disconnect(is_stalled);
       poller.wake_at(poller.now());
     }
-    if (has_failed_ || poller.now() >= deadline || before != std::pair(has_caught_up_, marks_received_))
-      return;
     if (stream_) stream_->watch(poller);
-    poller.wake_at(deadline);
+    return ack_.received - before;
   }
-}
 
-void Download::report_progress(Seconds now) {
-  if (!length_ || !message_report_->is_due(now)) return;
-  report_(message_report_->next_line(now, has_snapshot_ ? "download of an exchange" : "download of the model",
-                                     static_cast<double>(partial_.size()), static_cast<double>(*length_)));
-}
-
-void Download::complete(const std::function<void()>& on_progress) {
-  if (!has_snapshot_) return;
-  const std::uint64_t mark = ++marks_wanted_;
-  last_progress_ = base::SteadyClock().now();
-  stalls_ = idle_connections_ = 0;
-  if (stream_) acknowledge();
-  // The other ranks are waiting now, so one new connection is all that it tries.
-  while (!has_failed_ && marks_received_ < mark && stalls_ < 2) {
-    const std::uint64_t before = received_;
-    advance(Seconds(0.1));
-    if (received_ != before) on_progress();
+  /// Asks for some of the missing parts, unless it has an open request.
+  void request_parts(const PartSet& missing, std::size_t max_count) {
+    has_caught_up_ = false;
+    bytes_of_last_round_.reset();
+    if (requested_.any() || missing.none()) return;
+    ack_.parts = choose_parts(missing, assigned(), std::min(parts_per_request_, max_count));
+    requested_ = set_of(ack_.parts);
+    ++ack_.snapshots;
+    acknowledge();
   }
-}
 
-void Download::connect(net::Poller& poller) {
-  if (!dial_) dial_.emplace(addresses_, credentials_, net::Hello{.purpose = net::Purpose::download});
-  stream_ = dial_->advance(poller);
-  constexpr std::size_t attempts = 5;  // at each address; they take milliseconds
-  has_failed_ =
-      dial_->failures() >= attempts * addresses_.size() && dial_->failure() != net::Dial::Failure::silent;
-  if (!stream_) return;
-  has_failed_ = is_confirmed_ = false;
-  dial_.reset();
-  acknowledge();  // names the session
-  acknowledge();  // repeats a request for a mark
-}
-
-void Download::acknowledge() {
-  Acknowledgement ack{.received = received_, .marks = marks_wanted_};
-  std::ranges::copy(id_, ack.session.begin());
-  stream_->send_frame({reinterpret_cast<const char*>(&ack), sizeof ack});
-  acknowledged_ = received_;
-}
-
-void Download::read() {
-  stream_->flush();
-  if (!is_confirmed_) {
-    const std::optional<std::string> answer = stream_->take(1);
-    if (!answer) return;
-    is_confirmed_ = true;
-    has_failed_ = answer->front() != has_session;
+  void request_mark() {
+    ++ack_.marks;
+    bytes_of_round_ = 0;
+    acknowledge();
   }
-  std::array<char, 64 << 10> buffer;  // NOLINT(cppcoreguidelines-pro-type-member-init)
-  const std::uint64_t before = received_;
-  while (!has_failed_ && received_ < before + max_bytes_at_once) {
-    const std::uint64_t size = length_.value_or(sizeof(std::uint64_t));
-    if (partial_.size() == size) {
-      deliver();
-      continue;
+
+  /// The other ranks are waiting now, so one new connection is all that it tries.
+  void request_last_mark() {
+    is_urgent_ = true;
+    note_progress();
+    request_mark();
+  }
+
+ private:
+  void note_progress() {
+    last_progress_ = base::SteadyClock().now();
+    stalls_ = idle_connections_ = 0;
+  }
+
+  void connect(net::Poller& poller) {
+    if (!dial_) dial_.emplace(addresses_, credentials_, net::Hello{.purpose = net::Purpose::download});
+    stream_ = dial_->advance(poller);
+    constexpr std::size_t attempts = 5;  // at each address; they take milliseconds
+    has_failed_ =
+        dial_->failures() >= attempts * addresses_.size() && dial_->failure() != net::Dial::Failure::silent;
+    if (!stream_) return;
+    has_failed_ = is_confirmed_ = false;
+    dial_.reset();
+    acknowledge();  // names the session
+    acknowledge();  // repeats the requests
+  }
+
+  void disconnect(bool is_stalled) {
+    constexpr int max_stalls = 6;
+    // A source that answers is alive, but serves newcomers only between two steps.
+    const bool is_busy = is_stalled && stream_ && is_confirmed_ && !header_;
+    if (is_busy && ++idle_connections_ == patiences_before_report)
+      download_.report_(
+          "waiting to join the run: a rank that provides the model is busy, perhaps with a long step, an "
+          "evaluation, a checkpoint or another newcomer");
+    ++stalls_;
+    if (is_urgent_ ? stalls_ >= 2 : stalls_ - idle_connections_ >= max_stalls) has_failed_ = true;
+    last_progress_ = base::SteadyClock().now();
+    dial_.reset();
+    stream_.reset();
+  }
+
+  void acknowledge() {
+    if (!stream_) return;
+    ack_.seconds_per_byte = download_.seconds_per_byte();
+    stream_->send_frame({reinterpret_cast<const char*>(&ack_), sizeof ack_});
+    acknowledged_ = ack_.received;
+  }
+
+  void read() {
+    stream_->flush();
+    if (!is_confirmed_) {
+      const std::optional<std::string> answer = stream_->take(1);
+      if (!answer) return;
+      is_confirmed_ = true;
+      has_failed_ = answer->front() != has_session;
     }
-    const std::size_t wanted = std::min<std::uint64_t>(buffer.size(), size - partial_.size());
-    const std::size_t count = stream_->read(std::as_writable_bytes(std::span(buffer).first(wanted)));
-    if (count == 0) break;
-    partial_.append(buffer.data(), count);
-    received_ += count;
+    std::array<char, 64 << 10> buffer;  // NOLINT(cppcoreguidelines-pro-type-member-init)
+    for (const std::uint64_t limit = ack_.received + max_bytes_at_once; !has_failed_;) {
+      const std::uint64_t rest = (header_ ? header_->length : sizeof(MessageHeader)) - partial_.size();
+      if (rest == 0) {
+        header_ ? end_message() : begin_message();
+        continue;
+      }
+      const std::span room = std::span(buffer).first(std::min<std::uint64_t>(buffer.size(), rest));
+      const std::size_t count = ack_.received < limit ? stream_->read(std::as_writable_bytes(room)) : 0;
+      if (count == 0) break;
+      partial_.append(buffer.data(), count);
+      ack_.received += count;
+    }
+    if (ack_.received >= acknowledged_ + acknowledgement_interval) acknowledge();
   }
-  while (!has_failed_ && partial_.size() == length_.value_or(sizeof(std::uint64_t))) deliver();
-  if (received_ == before) return;
-  last_progress_ = base::SteadyClock().now();  // only now, since decoding a large model takes minutes
-  stalls_ = idle_connections_ = 0;
-  if (received_ >= acknowledged_ + acknowledgement_interval) acknowledge();
-}
 
-void Download::deliver() {
-  std::string bytes = std::exchange(partial_, {});
-  if (!length_) {
-    std::memcpy(&length_.emplace(), bytes.data(), sizeof *length_);
-    // A string that grows would need up to twice the memory of a snapshot.
+  /// Returns the time since a message has last begun or ended.
+  Seconds lap() {
+    const Seconds now = base::SteadyClock().now();
+    return now - std::exchange(lap_began_, now);
+  }
+
+  void begin_message() {
+    header_ = base::load<MessageHeader>(std::exchange(partial_, {}).data());
+    idle_time_ += lap();
+    if (header_->kind == MessageKind::snapshot) {
+      arriving_ = std::exchange(requested_, {});
+      has_failed_ = arriving_.none();
+      if (has_failed_) return;
+      bytes_per_part_ = static_cast<double>(header_->length) / static_cast<double>(arriving_.count());
+    }
+    // A string that grows would need up to twice the memory.
     try {
-      partial_.reserve(*length_);
+      partial_.reserve(header_->length);
     } catch (const std::exception&) {
       has_failed_ = true;
     }
     base::prefer_huge_pages(partial_.data(), partial_.capacity());
-    message_report_.emplace(
-        base::SteadyClock().now(), 0,
-        std::min(patiences_before_report * patience_, base::TransferReport::default_delay));
-    return;
   }
-  length_.reset();
-  if (!bytes.empty()) {
-    records_since_mark_ += has_snapshot_ ? 1 : 0;
+
+  void end_message() {
+    const Seconds duration = lap();
+    std::string bytes = std::exchange(partial_, {});
+    acknowledge();
+    switch (std::exchange(header_, std::nullopt)->kind) {
+      case MessageKind::snapshot:
+        adapt_requests(duration);
+        arrived_ |= std::exchange(arriving_, {});
+        return deliver(std::move(bytes));
+      case MessageKind::record: bytes_of_round_ += bytes.size(); return deliver(std::move(bytes));
+      case MessageKind::mark: return end_round();
+      case MessageKind::outdated: arrived_.reset(); return;
+    }
+    has_failed_ = true;
+  }
+
+  void deliver(std::string message) {
     try {
-      receive_(std::move(bytes));
+      download_.receive_(std::move(message));
     } catch (const InvalidArgument&) {
       has_failed_ = true;
     }
-    if (std::exchange(has_snapshot_, true)) return;
-  } else {
-    // Each round fetches the records that were made during the one before, so on a link that can keep up with
-    // the run, rounds get shorter.
-    ++marks_received_;
-    const std::uint64_t records = std::exchange(records_since_mark_, 0);
-    has_caught_up_ =
-        has_caught_up_ || records <= 1 || records >= records_of_last_round_.value_or(records + 1);
-    records_of_last_round_ = records;
   }
-  if (!has_caught_up_) ++marks_wanted_;
-  acknowledge();
+
+  /// Short snapshots let all sources finish together. But a source makes only one in a step, so they must
+  /// grow while its link is idle between them. `duration` is that of the snapshot that has just arrived.
+  void adapt_requests(Seconds duration) {
+    constexpr Seconds min_duration{2};
+    constexpr double max_growth = 4;
+    const Seconds wanted = std::max(min_duration, 0.75 * duration + std::exchange(idle_time_, {}));
+    const double growth = wanted / std::max(duration, wanted / max_growth);
+    parts_per_request_ =
+        static_cast<std::size_t>(std::round(growth * static_cast<double>(arriving_.count())));
+  }
+
+  /// Each round fetches the records that were made during the one before, so on a link that can keep up with
+  /// the run, rounds get shorter.
+  void end_round() {
+    ++marks_received_;
+    if (bytes_of_round_ == 0 || (bytes_of_last_round_ && bytes_of_round_ >= *bytes_of_last_round_))
+      has_caught_up_ = true;
+    bytes_of_last_round_ = bytes_of_round_;
+  }
+
+  const Download& download_;
+  const std::vector<net::Address> addresses_;
+  const net::Credentials credentials_;
+  std::optional<net::Dial> dial_;
+  std::unique_ptr<net::Stream> stream_;
+  bool is_confirmed_ = false;  ///< whether the source has said on this connection that it has the session
+  Seconds last_progress_ = base::SteadyClock().now();
+  int stalls_ = 0;            ///< connections in a row that have brought no byte
+  int idle_connections_ = 0;  ///< how many of them the source has confirmed
+  bool is_urgent_ = false;
+  bool has_failed_ = false;
+
+  Acknowledgement ack_;
+  std::uint64_t acknowledged_ = 0;
+  std::optional<MessageHeader> header_;  ///< of the message that is arriving
+  std::string partial_;                  ///< what has arrived of that header or message
+
+  PartSet requested_;
+  PartSet arriving_;
+  PartSet arrived_;
+  std::size_t parts_per_request_ = 1;
+  double bytes_per_part_ = 0;
+  Seconds lap_began_ = last_progress_;
+  Seconds idle_time_{0};  ///< between messages, since the last snapshot
+
+  std::uint64_t marks_received_ = 0;
+  std::uint64_t bytes_of_round_ = 0;  ///< of the records since the last request for a mark
+  std::optional<std::uint64_t> bytes_of_last_round_;
+  bool has_caught_up_ = false;
+};
+
+Download::Download(Receiver receive, Seconds patience, std::function<void(const std::string&)> report)
+    : receive_(std::move(receive)),
+      patience_(patience),
+      report_(std::move(report)),
+      progress_(base::SteadyClock().now(), 0,
+                std::min(patiences_before_report * patience, base::TransferReport::default_delay)) {}
+
+Download::~Download() = default;
+
+bool Download::wants_source(const std::string& name) const {
+  return sources_.size() < max_sources && arrived_parts() < model_parts && !tried_.contains(name);
+}
+
+void Download::add_source(std::vector<net::Address> addresses, net::Credentials credentials) {
+  tried_.insert(credentials.token);
+  sources_.push_back(std::make_unique<Source>(*this, std::move(addresses), std::move(credentials)));
+}
+
+void Download::keep_sources(const std::function<bool(const std::string&)>& is_kept) {
+  std::erase_if(sources_, [&](const auto& source) { return !is_kept(source->name()); });
+  std::erase_if(tried_, std::not_fn(is_kept));
+}
+
+std::size_t Download::arrived_parts() const {
+  std::size_t count = 0;
+  for (const auto& source : sources_) count += source->arrived().count();
+  return count;
+}
+
+bool Download::has_caught_up() const {
+  return arrived_parts() == model_parts && std::ranges::all_of(sources_, &Source::has_caught_up);
+}
+
+double Download::seconds_per_byte() const {
+  return receiving_time_ < min_measured_time ? 0 : receiving_time_.count() / static_cast<double>(received_);
+}
+
+void Download::advance(Seconds limit) {
+  const std::pair before(has_caught_up(), sources_.size());
+  net::Poller poller;
+  for (const Seconds deadline = poller.now() + limit; has_sources(); poller.wait()) {
+    receive(poller);
+    make_requests();
+    if (poller.now() >= deadline || before != std::pair(has_caught_up(), sources_.size())) return;
+    poller.wake_at(deadline);
+  }
+}
+
+void Download::receive(net::Poller& poller) {
+  const Seconds now = poller.now();
+  for (const auto& source : sources_) {
+    received_ += source->advance(poller);
+    bytes_per_part_ = std::max(bytes_per_part_, source->bytes_per_part());
+  }
+  std::erase_if(sources_, std::mem_fn(&Source::has_failed));
+  receiving_time_ += now - receiving_since_.value_or(now);
+  receiving_since_ = std::ranges::any_of(sources_, &Source::is_receiving) ? std::optional(now) : std::nullopt;
+  if (bytes_per_part_ > 0 && arrived_parts() < model_parts && progress_.is_due(now))
+    report_(progress_.next_line(now, "download of the model",
+                                bytes_per_part_ * static_cast<double>(arrived_parts()),
+                                bytes_per_part_ * model_parts));
+}
+
+void Download::make_requests() {
+  const bool has_all_parts = arrived_parts() == model_parts;
+  PartSet missing = ~PartSet();
+  for (const auto& source : sources_) missing &= ~source->assigned();
+  for (const auto& source : sources_) {
+    if (!has_all_parts)
+      source->request_parts(missing, max_arriving_parts / sources_.size());
+    else if (!source->has_caught_up() && !source->awaits_mark())
+      source->request_mark();
+    missing &= ~source->assigned();
+  }
+}
+
+void Download::complete(const std::function<void()>& on_progress) {
+  for (const auto& source : sources_) source->request_last_mark();
+  for (net::Poller poller;; poller.wait()) {
+    const std::uint64_t before = received_;
+    receive(poller);
+    if (received_ != before) on_progress();
+    if (arrived_parts() < model_parts || std::ranges::none_of(sources_, &Source::awaits_mark)) return;
+    poller.wake_at(poller.now() + Seconds(0.1));
+  }
 }
 
 }  // namespace tutti::membership

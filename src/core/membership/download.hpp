@@ -1,167 +1,146 @@
 #pragma once
 
 #include <atomic>
+#include <cstddef>
 #include <cstdint>
-#include <deque>
 #include <functional>
 #include <limits>
 #include <list>
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
 #include "base/non_copyable.hpp"
+#include "base/range.hpp"
 #include "base/transfer_report.hpp"
 #include "net/handshake.hpp"
 
-/// Lets a newcomer follow a rank that goes on training: it gets a *snapshot*, and then a *record* of each
-/// later change. What these contain is the business of synchronizer/lockstep/catch_up.hpp.
+/// Lets a newcomer, the *reader*, follow a model that changes while ranks, its *sources*, go on training.
+/// What the messages contain is the business of synchronizer/lockstep/catch_up.hpp.
 ///
-/// A session is a byte stream of messages, each after its length. The reader tells the source how many bytes
-/// it has, and the source keeps the rest. So a broken connection is resumed where it has stopped. The reader
-/// can also ask for a *mark*, an empty message at the current end of the stream. When that arrives, it has
-/// everything that the source had at the time of the request.
+/// 1. The model has `model_parts` parts. The reader asks each source for a few that it lacks.
+/// 2. Between two steps, the source answers with a *snapshot* of those parts. From then on, it also sends a
+///    *record* of each change to them.
+/// 3. When a snapshot begins to arrive, the reader asks that source for more parts. So the uplinks of all
+///    sources are used, each as far as it can be, and no record is sent for a part that the reader lacks.
+/// 4. With all parts, it asks each source for a *mark*, an empty message at the current end of its stream.
+///    When that arrives, the reader has everything that the source had at the time of the request.
 ///
-/// While a reader is receiving a snapshot, later readers share it and the records since, so they cost the
-/// source no memory and no pause. Once those records are as large as the snapshot, later readers wait until
-/// nobody needs it any more. So there is a second snapshot only beside a reader that has frozen.
+/// Invariant: each part has at most one source, so its snapshot and records arrive in order. If that source
+/// fails, or declares its snapshots outdated, the reader lacks these parts again, but keeps the others.
+///
+/// A *session* is the byte stream from one source to one reader. The reader tells the source how many bytes
+/// it has, and the source keeps the rest. So a broken connection is resumed where it has stopped.
 namespace tutti::membership {
+
+inline constexpr std::size_t model_parts = 64;
 
 /// The source's side. The thread of Presence calls accept() and serve(), and the training thread the rest.
 class Uploads : private base::NonCopyable {
  public:
+  /// Returns the message for some consecutive parts. It is called without a lock.
+  using Encoder = std::function<std::string(base::Range parts)>;
+
   /// `interrupt` wakes the thread that calls serve(). A session without a connection ends after `lifetime`.
   Uploads(const net::Interrupt& interrupt, Seconds lifetime) : interrupt_(interrupt), lifetime_(lifetime) {}
 
   void accept(std::unique_ptr<net::Stream> stream);
   void serve(net::Poller& poller);
 
-  /// Whether a reader waits for begin(). Like has_readers(), it takes no lock.
-  bool has_new_reader() const { return has_new_reader_.load(std::memory_order_relaxed); }
+  /// Whether a reader waits for send_snapshots(). Like has_readers(), it takes no lock.
+  bool has_request() const { return has_request_.load(std::memory_order_relaxed); }
 
   bool has_readers() const { return has_readers_.load(std::memory_order_relaxed); }
 
-  /// The time that the slowest reader needs for a byte of its snapshot. It is 0 unless one has taken long
-  /// enough to tell. It takes no lock.
+  /// Download::seconds_per_byte() of the slowest reader. It takes no lock.
   double seconds_per_byte() const { return seconds_per_byte_.load(std::memory_order_relaxed); }
 
   /// Readers that need longer for a byte get no marks, so they do not join yet. By default there is no limit.
   void hold_back_slower_than(double seconds_per_byte);
 
-  /// Gives the waiting readers their snapshot. One that falls more than `max_backlog` bytes behind is
-  /// dropped.
-  void begin(std::string snapshot, std::uint64_t max_backlog);
-  /// Sends a record to the readers that have a snapshot.
-  void append(std::string record);
-  /// Later readers wait for begin(). Call it after a change that has no record.
-  void stop_sharing();
+  /// Answers the requests. Readers wait if the snapshots in memory would exceed one model, not counting those
+  /// for readers that have frozen.
+  void send_snapshots(const Encoder& snapshot_of);
+  /// Sends each reader the records for the parts that it has from here; an empty one is omitted. While the
+  /// records in memory exceed `max_backlog` bytes, the reader that is furthest behind is dropped.
+  void send_records(const Encoder& record_of, std::uint64_t max_backlog);
+  /// Makes the readers ask for their parts again. Call it after a change that has no record.
+  void invalidate();
 
  private:
-  using Piece = std::shared_ptr<const std::string>;
-
-  struct Session {
-    std::string id;
-    std::unique_ptr<net::Stream> stream = {};
-    Seconds last_heard{0};
-    std::deque<Piece> pieces = {};  ///< what the reader has not acknowledged
-    std::uint64_t first = 0;        ///< offset of `pieces` in the stream
-    std::uint64_t sent = 0;
-    std::uint64_t end = 0;
-    std::uint64_t max_backlog = 0;  ///< 0 before the snapshot
-    std::uint64_t snapshot_bytes = 0;
-    Seconds began{0};  ///< when the snapshot was added
-    double seconds_per_byte = 0;
-    std::uint64_t marks_wanted = 0;
-    std::uint64_t marks = 0;
-    bool is_over = false;
-
-    void add(const Piece& message);
-    void read_acknowledgements(Seconds now);
-    void send();
-  };
+  struct Session;
 
   /// Returns false while the first request of a connection has not arrived.
   bool assign(std::unique_ptr<net::Stream>& stream, Seconds now);
-
-  /// Gives `shared_` to the readers that have no snapshot.
-  void share();
+  /// Returns a session whose request can be answered now, or null.
+  std::shared_ptr<Session> next_to_answer() const;
 
   const net::Interrupt& interrupt_;
   const Seconds lifetime_;
-  std::atomic<bool> has_new_reader_ = false;
+  std::atomic<bool> has_request_ = false;
   std::atomic<bool> has_readers_ = false;
   std::atomic<double> seconds_per_byte_ = 0;
   std::mutex mutex_;
-  std::list<std::pair<std::unique_ptr<net::Stream>, Seconds>>
-      unassigned_;  ///< with the time of their arrival
-  std::list<Session> sessions_;
-  std::vector<Piece> shared_;  ///< the last snapshot and the records since, or nothing
-  std::uint64_t shared_record_bytes_ = 0;
-  std::uint64_t max_backlog_ = 0;  ///< of the last begin()
+  /// Connections, with the time of their arrival.
+  std::list<std::pair<std::unique_ptr<net::Stream>, Seconds>> unassigned_;
+  std::vector<std::shared_ptr<Session>> sessions_;
   double max_seconds_per_byte_ = std::numeric_limits<double>::infinity();
 };
 
-/// The reader's side of one session.
+/// The reader's side.
 class Download : private base::NonCopyable {
  public:
-  /// Gets each message. It may throw InvalidArgument to give up.
+  /// Gets each snapshot and record. It may throw InvalidArgument to give up on their source.
   using Receiver = std::function<void(std::string message)>;
 
-  /// `credentials` have the name of the source as their token. After `patience` without a byte, it connects
-  /// again. `report` gets lines for the user about a wait of more than three times `patience`.
-  Download(std::vector<net::Address> addresses, net::Credentials credentials, Receiver receive,
-           Seconds patience, std::function<void(const std::string&)> report);
+  /// After `patience` without a byte from a source, it connects again. `report` gets lines for the user about
+  /// a wait of more than three times `patience`.
+  Download(Receiver receive, Seconds patience, std::function<void(const std::string&)> report);
   ~Download();
 
-  const std::string& source() const { return credentials_.token; }
+  /// Whether there is room for another source, and this one has not been tried.
+  bool wants_source(const std::string& name) const;
+  /// `credentials` have the name of the source as their token.
+  void add_source(std::vector<net::Address> addresses, net::Credentials credentials);
+  /// Drops the other sources. They may be added again.
+  void keep_sources(const std::function<bool(const std::string& name)>& is_kept);
 
-  /// Receives for at most this long, or until the state below changes.
+  /// A source is dropped if it has lost the session, refuses connections, or is silent for a long time.
+  bool has_sources() const { return !sources_.empty(); }
+
+  /// Receives for at most this long, or until it has caught up or lost a source.
   void advance(Seconds limit);
-  /// Receives all that the source has now. It gives up if that makes no progress, and otherwise calls
-  /// `on_progress` now and then.
+  /// If it has all parts, receives all records that the sources have now. It gives up if that makes no
+  /// progress, and otherwise calls `on_progress` now and then.
   void complete(const std::function<void()>& on_progress);
 
-  /// Whether the source has lost the session, refuses connections, or has not answered for a long time.
-  bool has_failed() const { return has_failed_; }
-
-  /// Whether at most one record is missing, or more waiting would not get closer.
-  bool has_caught_up() const { return has_caught_up_; }
+  /// Whether it has all parts, and more waiting would not bring it closer to the sources.
+  bool has_caught_up() const;
+  /// The time that a byte takes with all sources together. It is 0 unless that has been long enough to tell.
+  double seconds_per_byte() const;
 
  private:
-  void connect(net::Poller& poller);
-  void read();
-  void deliver();
-  void acknowledge();
-  void report_progress(Seconds now);
+  class Source;
 
-  const std::vector<net::Address> addresses_;
-  const net::Credentials credentials_;
+  /// Does what is possible without waiting, except to make requests.
+  void receive(net::Poller& poller);
+  void make_requests();
+  std::size_t arrived_parts() const;
+
   const Receiver receive_;
   const Seconds patience_;
   const std::function<void(const std::string&)> report_;
-  const std::string id_ = net::make_token();
-  std::optional<net::Dial> dial_;
-  std::unique_ptr<net::Stream> stream_;
-  bool is_confirmed_ = false;  ///< whether the source has said on this connection that it has the session
-  Seconds last_progress_ = base::SteadyClock().now();
-  int stalls_ = 0;            ///< connections in a row that have brought no byte
-  int idle_connections_ = 0;  ///< how many of them the source has confirmed
+  std::vector<std::unique_ptr<Source>> sources_;
+  std::set<std::string> tried_;  ///< the names of `sources_`, and of those that have failed
 
-  std::uint64_t received_ = 0;  ///< bytes of the stream
-  std::uint64_t acknowledged_ = 0;
-  std::optional<std::uint64_t> length_;  ///< of the message that is arriving
-  std::string partial_;                  ///< what has arrived of that length or message
-  bool has_snapshot_ = false;
-  std::optional<base::TransferReport> message_report_;  ///< set together with `length_`
-
-  std::uint64_t marks_wanted_ = 0;
-  std::uint64_t marks_received_ = 0;
-  std::uint64_t records_since_mark_ = 0;
-  std::optional<std::uint64_t> records_of_last_round_;
-  bool has_caught_up_ = false;
-  bool has_failed_ = false;
+  std::uint64_t received_ = 0;              ///< bytes
+  Seconds receiving_time_{0};               ///< during which a message was arriving
+  std::optional<Seconds> receiving_since_;  ///< empty if none is arriving now
+  double bytes_per_part_ = 0;
+  base::TransferReport progress_;
 };
 
 }  // namespace tutti::membership

@@ -352,7 +352,7 @@ Member::Opening Member::await_admission() {
     if (is_spare && admission.has_roll_call()) return Opening::beside_ranks;
     const std::string problem = admission.problem();
     // A download fills the link, so probes may time out although they have succeeded before it.
-    const bool is_downloading = download_ && !download_->has_failed() && !download_->has_caught_up();
+    const bool is_downloading = download_ && download_->has_sources() && !download_->has_caught_up();
     base::require(verdict != Admission::Verdict::unreachable || has_been_rank_ || download_,
                   "this process cannot join the run: {}", problem);
     if (verdict == Admission::Verdict::welcome || is_downloading) give_up_at = Seconds::max();
@@ -371,36 +371,40 @@ Member::Opening Member::await_admission() {
         base::fail<TimeoutError>("this process could not join the run within {:g} s: {}",
                                  rules_.max_wait.count(), problem);
     }
-    if (download_ && !download_->has_failed())
-      download_->advance(poll_backoff.longest_sleep);
+    // The answers of the store may share a thin link with the download.
+    const bool is_slow = is_downloading && download_->seconds_per_byte() > 0;
+    if (download_ && download_->has_sources())
+      download_->advance((is_slow ? 5 : 1) * poll_backoff.longest_sleep);
     else
       backoff.wait_once([&](Seconds sleep) { await_finding_and_advance_mpi(presence_, seen_, sleep); });
   }
 }
 
-/// Starts a download, or replaces one that has failed. Returns whether there is no more to gain from it.
+/// Starts a download, or replaces sources that have failed. Returns whether there is no more to gain from it.
 bool Member::has_downloaded(const Admission& admission) {
   if (!receive_) return true;
-  if (download_ && download_->has_failed()) failed_sources_.insert(download_->source());
-  if (download_ && (download_->has_failed() || !decision().rank_of(download_->source()))) download_.reset();
-  if (download_) return download_->has_caught_up();
+  if (!download_)
+    download_.emplace(receive_, network_.host_timeout / 2,
+                      [this](const std::string& line) { log_(base::Level::warning, "{}", line); });
+  drop_departed_sources();
   for (const Entry& source : admission.reachable_ranks()) {
-    if (failed_sources_.contains(source.name)) continue;
+    if (!download_->wants_source(source.name)) continue;
     net::Credentials credentials = presence_.credentials();
     credentials.token = source.name;
-    download_.emplace(presence_.addresses_of(source), std::move(credentials), receive_,
-                      network_.host_timeout / 2,
-                      [this](const std::string& line) { log_(base::Level::warning, "{}", line); });
-    return false;
+    download_->add_source(presence_.addresses_of(source), std::move(credentials));
   }
-  return true;
+  return download_->has_caught_up() || !download_->has_sources();
+}
+
+void Member::drop_departed_sources() {
+  download_->keep_sources([this](const std::string& name) { return decision().rank_of(name).has_value(); });
 }
 
 void Member::complete_download() {
-  if (download_ && download_->has_caught_up() && decision().rank_of(download_->source()))
-    download_->complete([this] { collectives::note_work(*group_); });
+  if (!download_) return;
+  drop_departed_sources();
+  if (download_->has_caught_up()) download_->complete([this] { collectives::note_work(*group_); });
   download_.reset();
-  failed_sources_.clear();
 }
 
 // ---- The roll call

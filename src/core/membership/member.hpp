@@ -90,10 +90,10 @@ class Member : private base::NonCopyable {
 
   Uploads& uploads() { return presence_.uploads(); }
 
-  /// From now on, this process follows the nearest rank before it interrupts a generation; see Download.
+  /// From now on, this process follows the nearest ranks before it interrupts a generation; see Download.
   void download_before_joining(Download::Receiver receive) { receive_ = std::move(receive); }
 
-  /// Receives the records that the source has made until it has left its generation, and ends the download.
+  /// Receives the records that the sources have made in their last generation, and ends the download.
   void complete_download();
 
  private:
@@ -122,6 +122,7 @@ class Member : private base::NonCopyable {
   enum class Opening : std::uint8_t { none, beside_ranks, without_ranks };
   Opening await_admission();
   bool has_downloaded(const Admission& admission);
+  void drop_departed_sources();
 
   Liveness await_probe(const Entry& process);
   std::vector<std::string> unreachable_ranks();
@@ -170,7 +171,6 @@ class Member : private base::NonCopyable {
 
   Download::Receiver receive_;
   std::optional<Download> download_;
-  std::set<std::string> failed_sources_;
 
   /// Guards the members below, which the watcher shares. Only the caller's thread changes them.
   std::mutex mutex_;

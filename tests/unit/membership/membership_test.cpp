@@ -2,9 +2,6 @@
 // close.
 #include "tutti/membership.hpp"
 
-#include <netinet/in.h>
-#include <sys/socket.h>
-
 #include <atomic>
 #include <fstream>
 #include <future>
@@ -530,101 +527,6 @@ TEST_CASE("only a process itself can answer for its port") {
   const net::Socket proxy = net::Socket::listen({"127.0.0.1", 0});
   predecessor.presence.loopback = proxy.local().port;
   check(predecessor, membership::Liveness::mute);
-}
-
-TEST_CASE("a download goes on where a broken connection has left it") {
-  const base::Log log(base::Level::error, "");
-  membership::Presence source("", {}, log);
-  const net::Address address = source.addresses_of(source.entry()).front();
-  std::vector<std::string> sent{std::string(20 << 20, 'a')};
-  for (std::size_t i = 0; i < sent.front().size(); i += 4093) sent.front()[i] = static_cast<char>(i);
-  std::vector<std::string> received;
-  membership::Download download(
-      {address}, source.credentials(), [&](std::string message) { received.push_back(std::move(message)); },
-      Seconds(60), [](const std::string&) {});
-  while (!source.uploads().has_new_reader()) download.advance(Seconds(0.01));
-  source.uploads().begin(sent.front(), 1 << 20);
-  int cuts = 0;
-  while (received.empty() && !download.has_failed()) {
-    download.advance(Seconds(0));
-    source.uploads().append(sent.emplace_back(std::to_string(sent.size())));
-    // Each attempt reads a few megabytes at most.
-    for (int descriptor = 3; descriptor < 1024 && cuts < 3 && sent.size() % 3 == 0; ++descriptor) {
-      sockaddr_in peer{};
-      socklen_t size = sizeof peer;
-      if (getpeername(descriptor, reinterpret_cast<sockaddr*>(&peer), &size) == 0 &&
-          ntohs(peer.sin_port) == address.port)
-        cuts += shutdown(descriptor, SHUT_RDWR) == 0 ? 1 : 0;
-    }
-  }
-  download.complete([] {});
-  CHECK((cuts > 0 && !download.has_failed()));
-  CHECK((received == sent));
-}
-
-TEST_CASE("later readers share a snapshot while it is being sent and its records are few") {
-  const std::string event =
-      GENERATE("none", "long record", "change without a record", "end of the download", "frozen reader");
-  CAPTURE(event);
-  const base::Log log(base::Level::error, "");
-  membership::Presence source("", {.host_timeout = Seconds(event == "frozen reader" ? 2 : 60)}, log);
-  membership::Uploads& uploads = source.uploads();
-  std::array<std::vector<std::string>, 2> received;
-  const auto download_into = [&](std::vector<std::string>& messages) {
-    return membership::Download(
-        source.addresses_of(source.entry()), source.credentials(),
-        [&messages](std::string message) { messages.push_back(std::move(message)); }, Seconds(60),
-        [](const std::string&) {});
-  };
-  const auto complete = [](membership::Download& download) {
-    while (!download.has_caught_up() && !download.has_failed()) download.advance(Seconds(0.01));
-    download.complete([] {});
-  };
-  membership::Download first = download_into(received[0]);
-  while (!uploads.has_new_reader()) first.advance(Seconds(0.01));
-  const std::vector<std::string> all{"first snapshot", event == "long record" ? std::string(99, 'a') : "a",
-                                     "b"};
-  uploads.begin(all[0], 1 << 20);
-  uploads.append(all[1]);
-  if (event == "change without a record" || event == "frozen reader") uploads.stop_sharing();
-  if (event == "end of the download") complete(first);
-  membership::Download second = download_into(received[1]);
-  if (event == "long record" || event == "change without a record") {
-    for (int turn = 0; turn < 5; ++turn) second.advance(Seconds(0.01));
-    CHECK_FALSE(uploads.has_new_reader());  // it would get a second snapshot
-    complete(first);
-  }
-  while (received[1].empty() && !uploads.has_new_reader()) second.advance(Seconds(0.01));
-  if (uploads.has_new_reader()) uploads.begin("second snapshot", 1 << 20);
-  uploads.append(all[2]);
-  complete(first);
-  complete(second);
-  CHECK(received[0] == all);
-  CHECK(received[1] == (event == "none" ? all : std::vector<std::string>{"second snapshot", "b"}));
-}
-
-TEST_CASE("a download waits for a busy source, and reports its progress", "[slow]") {
-  const bool is_source_busy = GENERATE(true, false);
-  const Seconds patience(is_source_busy ? 0.25 : 0.75);
-  const base::Log log(base::Level::error, "");
-  membership::Presence source("", {}, log);
-  const std::string model(20 << 20, 'a');
-  std::string received;
-  std::string lines;
-  membership::Download download(
-      source.addresses_of(source.entry()), source.credentials(),
-      [&](std::string message) { received = std::move(message); }, patience,
-      [&](const std::string& line) { lines += line; });
-  while (!source.uploads().has_new_reader() && !download.has_failed()) download.advance(Seconds(0.01));
-  for (int turn = 0; is_source_busy && !download.has_failed() && (turn < 16 || lines.empty()); ++turn)
-    download.advance(patience / 2);
-  source.uploads().begin(model, 1 << 20);
-  while (received.empty() && !download.has_failed()) {
-    if (lines.empty()) std::this_thread::sleep_for(patience);
-    download.advance(Seconds(0));  // reads 4 MiB at most
-  }
-  CHECK((received == model));
-  CHECK_THAT(lines, ContainsSubstring(is_source_busy ? "is busy" : "of 20.0 MiB"));
 }
 
 TEST_CASE("after an exchange that outlasts the timeout, the roll call still waits for a busy rank",

@@ -1,12 +1,16 @@
 // What makes large models affordable: state stays where it is, and tensors travel in their own type.
+#include <bit>
 #include <numeric>
 #include <set>
 
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
+#include "membership/presence.hpp"
 #include "support/catch.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/elastic/state_transfer.hpp"
+#include "synchronizer/lockstep/catch_up.hpp"
+#include "synchronizer/lockstep/correction.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "unit/cuda/device_array.hpp"
 
@@ -235,6 +239,104 @@ TEST_CASE("a rank on a GPU that has missed a merge moves only that fragment") {
     expect(arrays == global_model_in(driver->save(false)).encode(),
            "the snapshot differs from the checkpoint");
     expect(arrays == collectives::broadcast_string(world, arrays, 2), "the global models differ");
+  });
+}
+
+TEST_CASE("a correction restores any bits, and is refused if it is cut or has another size") {
+  const std::size_t size = GENERATE(as<std::size_t>(), 0, 30, 1000, 70'000);
+  const double share_of_errors = GENERATE(0, 0.001, 0.3);
+  base::Random random(size);
+  Floats estimate = noise(size, 1);
+  Floats values = estimate;
+  for (std::size_t i = 0; i < size; ++i) {
+    if (i % 100 > 50) values[i] = estimate[i] = i % 3 == 0 ? -0.0F : 0.0F;
+    if (random.unit() < share_of_errors)
+      values[i] = std::bit_cast<float>(static_cast<std::uint32_t>(base::mix(i % 2 == 0 ? i : i % 7)));
+  }
+  const std::vector<std::uint32_t> correction = correction_of(estimate, values).value();
+  apply_correction(correction, estimate);
+  CHECK(std::ranges::equal(std::as_bytes(std::span(estimate)), std::as_bytes(std::span(values))));
+  CHECK_THROWS_AS(apply_correction(std::span(correction).first(correction.size() - 1), estimate),
+                  InvalidArgument);
+  if (size > 0)
+    CHECK_THROWS_AS(apply_correction(correction, std::span(estimate).first(size - 1)), InvalidArgument);
+}
+
+TEST_CASE("a newcomer follows two ranks with short records, although one of them misses the last merge") {
+  constexpr std::size_t size = 132'001;
+
+  struct Case {
+    std::string codec;
+    double bits;  ///< for each value, in the messages that a third member would need to learn the sum
+    bool is_on_gpu = false;
+  };
+
+  const Case test = GENERATE(Case{"+onebit:block=256", 1.125}, Case{"+int4", 4.5, true}, Case{"+int8", 8.5},
+                             Case{"+blocktopk:values=2bit:density=0.15", 1},
+                             Case{"+blocktopk:values=2bit:density=0.15:sum=everywhere", 2},
+                             Case{"+topk:density=0.9", 32}, Case{"", 32});
+  const std::string method = "local:period=6:fragments=3:delay=1:outer-momentum=auto" + test.codec;
+  CAPTURE(method);
+  const base::Log log(base::Level::error, "");
+  const base::NetworkOptions network{.host_timeout = Seconds(600)};
+  std::array<membership::Presence, 2> sources{{{"", network, log}, {"", network, log}}};
+  CatchUp catch_up(size);
+  std::size_t bytes = 0;
+  const auto receive = [&](std::string message) {
+    bytes += message.size();
+    catch_up.receive(std::move(message));
+  };
+  membership::Download download(receive, network.host_timeout, [](const std::string&) {});
+  for (membership::Presence& source : sources)
+    download.add_source(source.addresses_of(source.entry()), source.credentials());
+
+  fakes::Setup setup(3, false, 1, {}, {.open = true});
+  run_local(3, setup.options, [&](Communicator& world) {
+    const bool is_newcomer = world.rank() == 2;
+    Communicator group = world.split(world.rank() / 2);
+    Walker walker(setup, world, test.is_on_gpu, size);
+    const SyncOptions options = walker.options(method.c_str());
+    std::optional<Driver> driver(std::in_place, group, walker.tensors(), options, true);
+    membership::Uploads& uploads = sources[static_cast<std::size_t>(group.rank())].uploads();
+    if (!is_newcomer) driver->set_uploads(uploads);
+    // The first snapshots are of different steps.
+    for (std::uint64_t step = 0; !collectives::on_any_rank(world, is_newcomer && download.has_caught_up());) {
+      if (is_newcomer) {
+        expect(download.has_sources(), "the download has failed");
+        download.advance(Seconds(0.002));
+      } else if (collectives::on_any_rank(group, uploads.has_request())) {
+        walker.walk(*driver, std::min<std::uint64_t>(++step, 6));
+        upload_snapshots(driver->run(), driver->save_portable().part(method_prefix));
+      }
+    }
+    for (const std::uint64_t until : {6, 12}) {
+      if (!is_newcomer) walker.walk(*driver, until);
+      world.barrier();
+      if (is_newcomer) {
+        bytes = 0;
+        download.complete([] {});
+      }
+      world.barrier();
+    }
+    if (is_newcomer) {
+      const double bits = 8.0 * static_cast<double>(bytes) / size;
+      expect(bits < test.bits + 0.6, "the records of a period have {} bits for each value", bits);
+    } else {
+      walker.walk(*driver, 16);  // the middle fragment is in flight, of which both have provided parts
+      if (world.rank() == 1 || test.codec.empty()) driver->drain();
+    }
+    State own = driver->save_portable();
+    const LastMerge last_merge = driver->run().elastic->last_merge;
+    driver.emplace(world, walker.tensors(), options, true);
+    world.barrier();
+    if (is_newcomer) download.complete([] {});
+    transfer_state(driver->run(), own,
+                   {.downloaded = is_newcomer ? &catch_up : nullptr, .last_merge = last_merge});
+    expect(
+        !is_newcomer || addresses_of_global_model(own) == addresses_of_global_model(catch_up.global_model()),
+        "the global model was sent again");
+    const std::string arrays = encode_lent(global_model_in(own), driver->run().gpu.get());
+    expect(arrays == collectives::broadcast_string(world, arrays, 1), "the global models differ");
   });
 }
 

@@ -156,8 +156,8 @@ bool Elastic::leaves_before(const Request& request) {
 }
 
 void Elastic::serve_newcomers() {
-  if (member_.uploads().has_new_reader())
-    upload_snapshot(driver_->run(), driver_->save_portable().part(method_prefix));
+  if (member_.uploads().has_request())
+    upload_snapshots(driver_->run(), driver_->save_portable().part(method_prefix));
 }
 
 Elastic::SyncPoint Elastic::reach_sync_point() {
@@ -280,7 +280,7 @@ void Elastic::regroup() {
 
 void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge) {
   member_.complete_download();
-  const State downloaded = catch_up_ ? catch_up_->release() : State();
+  CatchUp downloaded = catch_up_ ? catch_up_->release() : CatchUp(0);
   create_driver(group);
   driver_->set_uploads(member_.uploads());
   // If the program states the global batch, its own part is that of the last generation, or not known yet.
@@ -289,7 +289,7 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
   const Transfer transfer = transfer_state(driver_->run(), own,
                                            {.counts = member_.state_counts(),
                                             .is_ending = is_ending_,
-                                            .downloaded = downloaded,
+                                            .downloaded = &downloaded,
                                             .last_merge = last_merge,
                                             .samples = samples,
                                             .exchanges = exchanges_,

@@ -96,7 +96,7 @@ class Elastic : private base::NonCopyable {
   /// Whether this rank should leave the generation now, before it computes the gradient of this request.
   bool leaves_before(const Request& request);
   SyncPoint reach_sync_point();
-  /// Gives newcomers that wait for it a snapshot of the global model. Call it between steps.
+  /// Gives newcomers the parts of the global model that they have asked for. Call it between steps.
   void serve_newcomers();
   /// One attempt of finish(). Returns whether the run has ended.
   bool try_to_finish(bool is_complete);

@@ -188,10 +188,11 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   Communicator& world = run.world;
   State method = transferable_method(own);
   const State own_counters = counters_of(method);
+  const State downloaded = arrival.downloaded != nullptr ? arrival.downloaded->global_model() : State();
   const auto summarize = [&](bool may_assume) {
     Summary summary = arrival.counts ? summary_of(run, own, may_assume) : Summary{};
     summary.counters = base::hash_of(own_counters);
-    summary.downloaded = hash_of_global_model(arrival.downloaded, nullptr);
+    summary.downloaded = hash_of_global_model(downloaded, nullptr);
     summary.samples = arrival.samples;
     summary.absences = absences_in(method).size();
     summary.exchanges = arrival.exchanges;
@@ -228,6 +229,9 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     if (lacks_last_merge(own_summary)) {
       missed.emplace(run, std::move(record), own_global_model);
       own_summary.downloaded = own_summary.global_model + missed->change_of_hash();
+    } else if (!downloaded.empty()) {  // some parts may be from a rank that lacks the exchange
+      arrival.downloaded->receive(std::move(record));
+      own_summary.downloaded = hash_of_global_model(downloaded, nullptr);
     }
     all = world.allgather_value(own_summary, {.name = "state: summary"});
   }
@@ -293,7 +297,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     if (!with_global_model) {
       const bool has_caught_up = own_summary.downloaded == newest.global_model;
       if (has_caught_up && missed) missed->commit();
-      next.add(method_prefix, has_caught_up && !missed ? arrival.downloaded : own_global_model);
+      next.add(method_prefix, has_caught_up && !missed ? downloaded : own_global_model);
     }
     own = std::move(next);
   } else {
@@ -308,7 +312,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   own.add(method_prefix, absences);
   if (!receives) return transfer;
 
-  if (run.uploads() != nullptr) run.uploads()->stop_sharing();  // no record leads to this global model
+  if (run.uploads() != nullptr) run.uploads()->invalidate();  // no record leads to this global model
   // If a callback of the program throws, the tensors fit no state, and this rank is a newcomer again.
   State complete = std::exchange(own, {});
   for (const char* const name : {"step", "updates", "ranks_differ"}) own.set_integer(name, 0);

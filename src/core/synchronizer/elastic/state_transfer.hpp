@@ -7,6 +7,8 @@
 
 namespace tutti::synchronizer {
 
+class CatchUp;
+
 /// The entry of a portable state that has the generation in which this rank has trained with it, if any.
 inline constexpr const char* generation_name = "generation";
 
@@ -14,7 +16,7 @@ inline constexpr const char* generation_name = "generation";
 struct Arrival {
   bool counts = true;      ///< false if its state is from elsewhere, so that it is a newcomer
   bool is_ending = false;  ///< whether it is in Synchronizer::finish(), or knows of a rank that is
-  State downloaded = {};   ///< see CatchUp::release()
+  CatchUp* downloaded = nullptr;
   LastMerge last_merge = {};
   std::uint64_t samples = 1;  ///< see Attendance
   ExchangeCounts exchanges = {};

@@ -1,17 +1,19 @@
 #include "synchronizer/lockstep/catch_up.hpp"
 
 #include <algorithm>
-#include <bit>
 #include <cstdint>
+#include <limits>
 #include <memory>
 #include <utility>
 #include <vector>
 
+#include "base/bits.hpp"
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "base/state.hpp"
 #include "codecs/codec.hpp"
 #include "membership/download.hpp"
+#include "synchronizer/lockstep/correction.hpp"
 #include "synchronizer/lockstep/fragment_sum.hpp"
 #include "synchronizer/saved_state.hpp"
 
@@ -21,49 +23,127 @@ namespace {
 /// A newcomer that is this many fp32 models behind will not catch up, and must not fill the source's memory.
 constexpr std::uint64_t max_backlog_in_models = 4;
 
-/// A correction is a list of runs. Each is a word with the number of values that are right in its upper half,
-/// and the number of wrong ones that follow in its lower half; then come the right bits for those.
-constexpr std::size_t max_run = 0xFFFF;
-
-std::vector<std::uint32_t> correction_of(std::span<const float> decoded, std::span<const float> values) {
-  const auto bits = [](float value) { return std::bit_cast<std::uint32_t>(value); };
-  std::vector<std::uint32_t> runs;
-  for (std::size_t i = 0; i < values.size();) {
-    const std::size_t first = i;
-    while (i < values.size() && i - first < max_run && bits(decoded[i]) == bits(values[i])) ++i;
-    const std::size_t first_wrong = i;
-    while (i < values.size() && i - first_wrong < max_run && bits(decoded[i]) != bits(values[i])) ++i;
-    runs.push_back(static_cast<std::uint32_t>((first_wrong - first) << 16U | (i - first_wrong)));
-    for (const float value : values.subspan(first_wrong, i - first_wrong)) runs.push_back(bits(value));
-  }
-  return runs;
+base::Range elements_of(base::Range parts, std::size_t parameters) {
+  return {base::part_of(parameters, parts.first, membership::model_parts).first,
+          base::part_of(parameters, parts.last, membership::model_parts).first};
 }
 
-void apply_correction(std::span<const std::uint32_t> runs, std::span<float> values) {
-  while (!runs.empty()) {
-    const std::size_t right = runs.front() >> 16U;
-    const std::size_t wrong = runs.front() & max_run;
-    base::require(right + wrong <= values.size() && wrong < runs.size(),
-                  "a record has an invalid correction");
-    std::ranges::transform(runs.subspan(1, wrong), values.subspan(right).begin(),
-                           [](std::uint32_t bits) { return std::bit_cast<float>(bits); });
-    values = values.subspan(right + wrong);
-    runs = runs.subspan(1 + wrong);
-  }
+base::Range overlap_of(base::Range a, base::Range b) {
+  const std::size_t first = std::max(a.first, b.first);
+  return {first, std::max(first, std::min(a.last, b.last))};
 }
 
-/// Decodes the pieces of a record into `values`, whose other elements stay as they are.
-void decode_pieces(const Codec& codec, std::span<const std::uint64_t> bounds,
-                   std::span<const std::byte> encoded, std::span<float> values) {
+/// Returns the elements of the model that a message is about.
+base::Range range_in(const State& message, std::size_t parameters = std::numeric_limits<std::size_t>::max()) {
+  const std::uint64_t first = message.integer("first");
+  const std::uint64_t count = message.integer("count");
+  base::require(count <= parameters && first <= parameters - count, "a record exceeds the model");
+  return {first, first + count};
+}
+
+void set_range(State& message, base::Range range) {
+  message.set_integer("first", range.first);
+  message.set_integer("count", range.size());
+}
+
+/// Returns an entry that is only read, and shares some elements of another one while that exists.
+State::Array lent_slice(const State::Value& whole, std::size_t first, std::size_t count, Workspace* gpu) {
+  const auto& array = std::get<State::Array>(whole);
+  const std::byte* const data = array.bytes().data() + first * size_of(array.type);
+  return lent({std::shared_ptr<void>(), const_cast<std::byte*>(data)}, array.type, count,
+              home_of(whole, gpu));
+}
+
+/// Returns what the encoded pieces of a record say about its sum, and zeros elsewhere. The first and the last
+/// piece may reach beyond the record, by less than a block.
+Array<float> estimate_in(const State& record) {
+  const base::Range range = range_in(record);
+  Array<float> estimate;
+  if (!record.contains("codec")) {
+    estimate.assign_zeros(range.size());
+    return estimate;
+  }
+  const std::unique_ptr<Codec> codec = codecs::make_codec(record.text("codec"));
+  const base::Range padded{range.first - std::min(range.first, codec->block()), range.last + codec->block()};
+  const std::span<float> values = estimate.assign_zeros(padded.size());
+  const std::span<const std::uint64_t> bounds = record.array<std::uint64_t>("pieces");
+  std::span<const std::byte> encoded = std::as_bytes(record.array<std::uint8_t>("encoded"));
   for (std::size_t i = 0; i + 1 < bounds.size(); i += 2) {
-    base::require(bounds[i] <= bounds[i + 1] && bounds[i + 1] <= values.size(),
+    base::require(padded.first <= bounds[i] && bounds[i] <= bounds[i + 1] && bounds[i + 1] <= padded.last,
                   "a record has an invalid piece");
     const std::size_t count = bounds[i + 1] - bounds[i];
-    const std::size_t bytes = codec.max_bytes(count);
+    const std::size_t bytes = codec->max_bytes(count);
     base::require(bytes <= encoded.size(), "a record is too short");
-    codec.decode({.size = count}, encoded.first(bytes), values.subspan(bounds[i], count));
+    codec->decode({.size = count}, encoded.first(bytes), values.subspan(bounds[i] - padded.first, count));
     encoded = encoded.subspan(bytes);
   }
+  return estimate.part(range.first - padded.first, range.size());
+}
+
+/// Returns the record for some elements of a merge, with the entry `name` as it is.
+std::string plain_record(State merged, const std::string& name, base::Range range, Workspace* gpu) {
+  const State::Value whole = merged.entries().at(name);
+  merged.set(name, lent_slice(whole, range.first - range_in(merged).first, range.size(), gpu));
+  set_range(merged, range);
+  return encode_lent(merged, gpu);
+}
+
+/// Returns the record for some elements of a sum that has passed through a codec.
+std::string compressed_record(const State& merged, base::Range range, Workspace* gpu) {
+  const std::unique_ptr<Codec> codec =
+      merged.contains("codec") ? codecs::make_codec(merged.text("codec")) : nullptr;
+  const std::size_t block = codec ? codec->block() : 0;
+  const base::Range fragment = range_in(merged);
+  const base::Range padded =
+      overlap_of(fragment, {range.first - std::min(range.first, block), range.last + block});
+  State record = merged;
+  record.set("sum",
+             lent_slice(merged.entries().at("sum"), padded.first - fragment.first, padded.size(), gpu));
+  const Array<float> on_host = take<float>(record, "sum", workspace::host(), gpu);
+  const auto values_of = [&](base::Range some) {
+    return on_host.span().subspan(some.first - padded.first, some.size());
+  };
+  record.erase("sum");
+  set_range(record, range);
+  if (codec) {
+    const std::span<const std::uint64_t> owned = merged.array<std::uint64_t>("pieces");
+    std::vector<std::uint64_t> bounds;
+    std::vector<std::uint8_t> encoded;
+    for (std::size_t i = 0; i < owned.size(); i += 2) {
+      base::Range piece = overlap_of({owned[i], owned[i + 1]}, range);
+      if (piece.size() == 0) continue;
+      // Only the owner's blocks give the same values again.
+      piece.first -= (piece.first - owned[i]) % block;
+      piece.last = std::min(owned[i + 1], piece.first + base::ceil_div(piece.size(), block) * block);
+      bounds.insert(bounds.end(), {piece.first, piece.last});
+      const std::size_t bytes = codec->max_bytes(piece.size());
+      encoded.resize(encoded.size() + bytes);
+      CodecState state(piece.size());
+      codec->encode({.size = piece.size()}, values_of(piece), state,
+                    std::as_writable_bytes(std::span(encoded).last(bytes)));
+    }
+    record.set_array("pieces", std::move(bounds));
+    record.set_array("encoded", std::move(encoded));
+  }
+  if (auto correction = correction_of(estimate_in(record).span(), values_of(range))) {
+    record.set_array("correction", std::move(*correction));
+  } else {
+    record.erase("encoded");
+    record.borrow_array("sum", values_of(range));
+  }
+  return record.encode();
+}
+
+/// Sends each newcomer the record for those elements of a merge that it has from this rank.
+void upload_records(const Run& run, const State& merged) {
+  const auto record_of = [&](base::Range parts) {
+    const base::Range range = overlap_of(range_in(merged), elements_of(parts, run.parameters.size()));
+    if (range.size() == 0) return std::string();
+    if (merged.contains("mean")) return plain_record(merged, "mean", range, run.gpu.get());
+    if (run.codec.empty()) return plain_record(merged, "sum", range, run.gpu.get());
+    return compressed_record(merged, range, run.gpu.get());
+  };
+  run.uploads()->send_records(record_of, max_backlog_in_models * run.parameters.size() * sizeof(float));
 }
 
 bool is_followed(const Run& run, const methods::GlobalModel& global_model) {
@@ -75,14 +155,14 @@ State::Array lent_view(std::span<const float> values, const Workspace& where) {
   return lent({std::shared_ptr<void>(), const_cast<float*>(values.data())}, DType::f32, values.size(), where);
 }
 
-State record_for(const methods::GlobalModel& global_model, std::size_t first, std::size_t count) {
+State record_for(const Run& run, const methods::GlobalModel& global_model, base::Range range) {
   const methods::GlobalModel::Options& options = global_model.options();
   State record;
   record.set_array("options",
                    std::vector{options.rate, options.momentum, options.nesterov ? 1.0F : 0.0F, options.pull});
   record.set_integer("automatic_period", options.automatic_period);
-  record.set_integer("first", first);
-  record.set_integer("count", count);
+  record.set_integer("version", run.version);
+  set_range(record, range);
   return record;
 }
 
@@ -92,14 +172,6 @@ methods::GlobalModel::Options options_in(const State& record) {
   return {numbers[0], numbers[1], numbers[2] != 0, numbers[3], record.integer("automatic_period")};
 }
 
-/// Returns the elements of the model that a record changes.
-base::Range range_in(const State& record, std::size_t parameters) {
-  const std::uint64_t first = record.integer("first");
-  const std::uint64_t count = record.integer("count");
-  base::require(count <= parameters && first <= parameters - count, "a record exceeds the model");
-  return {first, first + count};
-}
-
 /// Returns the sum in a decoded record. Without a codec, that is the record's own memory.
 Array<float> sum_in(const State& record) {
   const std::size_t count = record.integer("count");
@@ -107,18 +179,15 @@ Array<float> sum_in(const State& record) {
     array_of_size<float>(record, "sum", count);
     return take<float>(lend_all(record), "sum", workspace::host(), nullptr);
   }
-  Array<float> sum;
-  sum.assign_zeros(count);
-  if (record.contains("codec"))
-    decode_pieces(*codecs::make_codec(record.text("codec")), record.array<std::uint64_t>("pieces"),
-                  std::as_bytes(record.array<std::uint8_t>("encoded")), sum.span());
+  Array<float> sum = estimate_in(record);
   apply_correction(record.array<std::uint32_t>("correction"), sum.span());
   return sum;
 }
 
-/// Applies the record of a sum to a global model, from its element `first` on. It consumes the record.
-void apply_record(const State& record, methods::GlobalModel& global_model, std::size_t first) {
-  const Array<float> sum = sum_in(record);
+/// Applies all or a part of the sum in a record to a global model, from its element `first` on. It overwrites
+/// the sum.
+void apply_sum(const State& record, const Array<float>& sum, methods::GlobalModel& global_model,
+               std::size_t first) {
   const std::span<float> values = sum.span();
   workspace::host().divide(values, record.real("divisor"));
   Workspace& where = global_model.workspace();
@@ -129,57 +198,64 @@ void apply_record(const State& record, methods::GlobalModel& global_model, std::
 
 }  // namespace
 
-void upload_snapshot(const Run& run, const State& method) {
-  const State snapshot = global_model_in(method);
-  const auto read_parameters = [&](const base::ByteWriter& write) {
-    run.parameters.inspect(run.parameters.all(),
-                           [&](std::size_t, std::span<float> values) { write(std::as_bytes(values)); });
-  };
-  const base::StreamedArrays parameters{{{std::string(methods::global_model_name), run.parameters.size()}},
-                                        read_parameters};
-  run.uploads()->begin(
-      snapshot.empty() ? base::StateEncoder({}, parameters).text() : encode_lent(snapshot, run.gpu.get()),
-      max_backlog_in_models * run.parameters.size() * sizeof(float));
+void upload_snapshots(const Run& run, const State& method) {
+  const State arrays = global_model_in(method);
+  run.uploads()->send_snapshots([&](base::Range parts) {
+    const base::Range range = elements_of(parts, run.parameters.size());
+    State snapshot;
+    snapshot.set_integer("version", run.version);
+    set_range(snapshot, range);
+    for (const auto& [name, array] : arrays.entries())
+      snapshot.set(name, lent_slice(array, range.first, range.size(), run.gpu.get()));
+    if (!arrays.empty()) return encode_lent(snapshot, run.gpu.get());
+    const auto read = [&](const base::ByteWriter& write) {
+      run.parameters.inspect(range,
+                             [&](std::size_t, std::span<float> values) { write(std::as_bytes(values)); });
+    };
+    const base::StreamedArrays parameters{{{std::string(methods::global_model_name), range.size()}}, read};
+    return base::StateEncoder(snapshot, parameters).text();
+  });
 }
 
-void upload_first_global_model(const Run& run, const State& method) {
-  if (run.uploads() != nullptr && run.uploads()->has_readers())
-    run.uploads()->append(encode_lent(global_model_in(method), run.gpu.get()));
+void upload_first_global_model(const Run& run, const State& /*method*/) {
+  if (run.uploads() != nullptr) run.uploads()->invalidate();
 }
 
 void upload_mean(const Run& run, const methods::GlobalModel& global_model, std::span<const float> mean) {
   if (!is_followed(run, global_model)) return;
-  State record = record_for(global_model, 0, mean.size());
-  record.set("mean", lent_view(mean, global_model.workspace()));
-  run.uploads()->append(encode_lent(record, run.gpu.get()));
+  State merged = record_for(run, global_model, {0, mean.size()});
+  merged.set("mean", lent_view(mean, global_model.workspace()));
+  upload_records(run, merged);
 }
 
 void upload_deltas(Run& run, const methods::GlobalModel& global_model, const FragmentSum& fragment,
                    std::span<const float> sum, double divisor,
                    const methods::GlobalModel::Exchange& exchange) {
-  // Of two ranks, no pair survives a failure. Without a codec, a record is no smaller than the fragment.
-  const bool is_kept = run.elastic && run.world.size() > 2 && !run.codec.empty() && is_worth_downloading(run);
-  if (!is_kept && !is_followed(run, global_model)) return;
-  State merged = record_for(global_model, fragment.range().first, sum.size());
+  // Of two ranks, no pair survives a failure, but a newcomer may interrupt them. Without a codec, a record is
+  // no smaller than the fragment.
+  const bool has_newcomer = is_followed(run, global_model);
+  const bool is_kept = run.elastic && run.world.size() + (has_newcomer ? 1 : 0) > 2 && !run.codec.empty() &&
+                       is_worth_downloading(run);
+  if (run.elastic) run.elastic->last_merge = {};
+  if (!is_kept && !has_newcomer) return;
+  const std::size_t first = fragment.range().first;
+  State merged = record_for(run, global_model, fragment.range());
   merged.set_real("divisor", divisor);
   merged.set_real("replicas", exchange.replicas);
   merged.set_integer("step", exchange.step);
   std::vector<std::uint64_t> bounds;
   for (const base::Range& piece : fragment.owned_pieces())
-    bounds.insert(bounds.end(), {piece.first, piece.last});
+    bounds.insert(bounds.end(), {first + piece.first, first + piece.last});
   if (!bounds.empty()) {
     merged.set("codec", run.codec);
     merged.set_array("pieces", std::move(bounds));
   }
   Workspace& where = global_model.workspace();
   merged.set("sum", lent_view(sum, where));
-  if (is_followed(run, global_model))
-    run.uploads()->append(run.codec.empty() ? encode_lent(merged, run.gpu.get())
-                                            : record_of_sum(merged, run.gpu.get()));
+  if (has_newcomer) upload_records(run, merged);
   if (!is_kept) return;
   // A record costs as much as the exchange, and is rarely needed. So only the sum is kept, where it is.
   Array<float>& kept = run.elastic->last_sum;
-  run.elastic->last_merge = {};
   if (&kept.workspace() != &where) kept = Array<float>(where);
   where.copy(kept.resize(sum.size()), sum);
   merged.set("sum", lent(kept));
@@ -187,28 +263,7 @@ void upload_deltas(Run& run, const methods::GlobalModel& global_model, const Fra
 }
 
 std::string record_of_sum(const State& sum, Workspace* gpu) {
-  const Array<float> values = take<float>(sum, "sum", workspace::host(), gpu);
-  State record = sum;
-  record.erase("sum");
-  Array<float> decoded;
-  decoded.assign_zeros(values.span().size());
-  if (record.contains("codec")) {
-    const std::unique_ptr<Codec> codec = codecs::make_codec(record.text("codec"));
-    const std::span<const std::uint64_t> bounds = record.array<std::uint64_t>("pieces");
-    std::vector<std::uint8_t> encoded;
-    for (std::size_t i = 0; i < bounds.size(); i += 2) {
-      const std::span<const float> piece = values.span().subspan(bounds[i], bounds[i + 1] - bounds[i]);
-      const std::size_t bytes = codec->max_bytes(piece.size());
-      encoded.resize(encoded.size() + bytes);
-      CodecState state(piece.size());
-      codec->encode({.size = piece.size()}, piece, state,
-                    std::as_writable_bytes(std::span(encoded).last(bytes)));
-    }
-    decode_pieces(*codec, bounds, std::as_bytes(std::span(encoded)), decoded.span());
-    record.set_array("encoded", std::move(encoded));
-  }
-  record.set_array("correction", correction_of(decoded.span(), values.span()));
-  return record.encode();
+  return compressed_record(sum, range_in(sum), gpu);
 }
 
 std::uint64_t hash_of_global_model(const State& arrays, Workspace* gpu, std::size_t first) {
@@ -239,7 +294,7 @@ MissedMerge::MissedMerge(const Run& run, std::string record, const State& global
   fragment_ = methods::GlobalModel(options_in(merged));
   fragment_.resume({copy_of(whole_.values), copy_of(whole_.velocity), copy_of(whole_.automatic_velocity)});
   const std::uint64_t before = hash_of_global_model(lend_global_model(fragment_), gpu, first_);
-  apply_record(merged, fragment_, 0);
+  apply_sum(merged, sum_in(merged), fragment_, 0);
   change_of_hash_ = hash_of_global_model(lend_global_model(fragment_), gpu, first_) - before;
 }
 
@@ -254,24 +309,47 @@ void MissedMerge::commit() const {
   write(whole_.automatic_velocity, fragment_.memory().automatic_velocity);
 }
 
+CatchUp::CatchUp(std::size_t parameters) : parameters_(parameters), versions_(membership::model_parts) {}
+
+void CatchUp::copy_snapshot(const State& snapshot, base::Range range) {
+  const auto copy = [&]<class T>(std::string_view name, Array<T> whole) {
+    if (!snapshot.contains(name)) return;
+    if (whole.empty()) whole.assign_zeros(parameters_);
+    load_array(snapshot, name, whole.span().subspan(range.first, range.size()));
+    global_model_.set(std::string(name), lent(whole));
+  };
+  const auto memory = take_global_model(global_model_, parameters_, workspace::host(), nullptr);
+  copy(methods::global_model_name, memory.values);
+  copy(methods::velocity_name, memory.velocity);
+  copy(methods::automatic_velocity_name, memory.automatic_velocity);
+  for (std::size_t part = 0; part < versions_.size(); ++part) {
+    if (overlap_of(range, elements_of({part, part + 1}, parameters_)).size() > 0)
+      versions_[part] = snapshot.integer("version");
+  }
+}
+
 void CatchUp::receive(std::string message) {
   const State record = State::decode(std::move(message), "the download of the global model");
-  if (record.contains(methods::global_model_name)) {
-    const State snapshot = lend_all(global_model_in(record));
-    take_global_model(snapshot, parameters_, workspace::host(), nullptr);  // checks types and sizes
-    global_model_ = snapshot;
-    return;
-  }
   const base::Range range = range_in(record, parameters_);
+  if (record.contains(methods::global_model_name)) return copy_snapshot(record, range);
   base::require(!global_model_.empty(), "a record has arrived before the snapshot");
   // The method `auto` changes the options with its plan.
-  methods::GlobalModel global_model(options_in(record));
-  global_model.resume(take_global_model(global_model_, parameters_, workspace::host(), nullptr));
-  global_model_ = lend_global_model(global_model);
-  if (record.contains("mean"))
-    global_model.merge({}, array_of_size<float>(record, "mean", range.size()), range.first);
-  else
-    apply_record(record, global_model, range.first);
+  methods::GlobalModel model(options_in(record));
+  model.resume(take_global_model(global_model_, parameters_, workspace::host(), nullptr));
+  global_model_ = lend_global_model(model);
+  const std::uint64_t version = record.integer("version");
+  const Array<float> sum = record.contains("mean") ? Array<float>() : sum_in(record);
+  for (std::size_t part = 0; part < versions_.size(); ++part) {
+    const base::Range some = overlap_of(range, elements_of({part, part + 1}, parameters_));
+    if (some.size() == 0 || version < versions_[part]) continue;
+    versions_[part] = version + 1;
+    const std::size_t offset = some.first - range.first;
+    if (sum.empty())
+      model.merge({}, array_of_size<float>(record, "mean", range.size()).subspan(offset, some.size()),
+                  some.first);
+    else
+      apply_sum(record, sum.part(offset, some.size()), model, some.first);
+  }
 }
 
 }  // namespace tutti::synchronizer

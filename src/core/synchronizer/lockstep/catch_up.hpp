@@ -5,21 +5,23 @@
 #include <span>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "methods/policies/policy.hpp"
 #include "synchronizer/stepper.hpp"
 
 /// Lets a newcomer to a run with local steps get the global model without stopping the others.
 ///
-/// A rank that goes on training sends it a snapshot of the global model and the outer momentum, and then a
-/// record of each exchange that it merges; membership/download.hpp carries these. The newcomer applies the
-/// records with the same outer optimizer, so it has the same bits. When it joins, a hash confirms that, and
-/// otherwise transfer_state() sends the arrays again. So all of this saves time, but nothing depends on it.
+/// Ranks that go on training send it snapshots of parts of the global model and the outer momentum, and then
+/// a record of each exchange that changes those parts; membership/download.hpp carries these. The outer
+/// optimizer treats each element by itself, so the newcomer can apply the records to any parts, and gets the
+/// same bits. When it joins, a hash confirms that, and otherwise transfer_state() sends the arrays again. So
+/// all of this saves time, but nothing depends on it.
 ///
-/// A record must be as small as the exchange was, or a newcomer on a slow link would fall ever further
+/// A record must be about as small as the exchange was, or a newcomer on a slow link would fall ever further
 /// behind. The sum that an owner has encoded consists of values that its codec can represent. So a record
-/// encodes it again, and adds the bits in which that differs, which are mostly none. The sums of sparse
-/// codecs are mostly zeros, and need no more than that second part.
+/// encodes it again, and adds a correction for the bits that differ; see correction.hpp. A sparse sum without
+/// owners needs only the correction.
 namespace tutti::synchronizer {
 
 class FragmentSum;
@@ -30,9 +32,9 @@ inline bool is_worth_downloading(const Run& run) {
 }
 
 /// The source's side. `method` is the state of the method. If that has no global model, as in a plan of
-/// `auto` with bsp, the snapshot has the parameters, only so that the newcomer's link is measured.
-void upload_snapshot(const Run& run, const State& method);
-/// Gives the newcomers that follow this rank a new snapshot, since the run has just got a global model.
+/// `auto` with bsp, snapshots have the parameters, only so that the newcomer's link is measured.
+void upload_snapshots(const Run& run, const State& method);
+/// Makes the newcomers that follow this rank begin again, since the run has just got a global model.
 void upload_first_global_model(const Run& run, const State& method);
 /// Call these before GlobalModel::merge() and GlobalModel::move_by(). `sum` is the result of `fragment`, and
 /// not yet divided. They make a record only if a newcomer follows this rank, and set ElasticRun::last_merge.
@@ -72,17 +74,25 @@ class MissedMerge {
 /// The newcomer's side.
 class CatchUp {
  public:
-  explicit CatchUp(std::size_t parameters) : parameters_(parameters) {}
+  explicit CatchUp(std::size_t parameters);
 
-  /// Throws InvalidArgument if the message is damaged.
+  /// Takes a snapshot or a record. A record leaves the parts alone that have its exchange already. Throws
+  /// InvalidArgument if the message is damaged.
   void receive(std::string message);
 
-  /// Returns the entries that lend_global_model() would return on the source, or none, and forgets them.
-  State release() { return std::exchange(global_model_, {}); }
+  /// Returns the entries that lend_global_model() would return on the sources, or none. They are lent.
+  const State& global_model() const { return global_model_; }
+
+  /// Returns all that has arrived, and forgets it.
+  CatchUp release() { return std::exchange(*this, CatchUp(parameters_)); }
 
  private:
+  void copy_snapshot(const State& snapshot, base::Range range);
+
   std::size_t parameters_;
-  State global_model_;  ///< in the memory in which the snapshot has arrived
+  State global_model_;
+  /// For each part, the lowest Run::version from which an exchange can still be missing.
+  std::vector<std::uint64_t> versions_;
 };
 
 }  // namespace tutti::synchronizer
