@@ -270,13 +270,26 @@ def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, metho
     joined = run.wait_until(lambda: [each for each in run.generations() if each["ranks"] == 3])[0]
     received = (hosts.sent_bytes("switch", "port0-3") - bytes_before) / parameters
     # The center and its momentum have 6 bytes, and take 10 s.
-    # auto leaves bsp while it sends 4 more, which measure the link.
+    # auto leaves bsp while it sends up to 4 more, which measure the link.
     assert joined["step"] > begin + 30 and 6 < received < (16 if method == "auto" else 10)
     assert run.await_ranks(3) == joined
     print(
         f"it has received {received:.1f} bytes for each parameter; the longest step of the others took "
         f"{run.longest_step(begin):.2f} s"
     )
+
+
+@long
+def test_a_join_does_not_measure_a_thin_link_again():
+    with network.Hosts(3) as hosts:
+        hosts.add_long_link(0.05, rate=10**6)
+        run = Run(hosts, *LOCAL, address="10.94.9.1", TUTTI_HOST_TIMEOUT=20).start_etcd()
+        sent = {}
+        for host in hosts.numbers:
+            run.add(host)
+            run.await_ranks(host)
+            sent[host] = hosts.sent_bytes(host, f"far{host}")
+        assert sent[3] < 540 << 10 < sent[2]  # the long messages of one measurement
 
 
 @long
