@@ -23,7 +23,7 @@ def test_auto_plans_again_when_the_link_becomes_slower_and_the_run_can_be_replay
         )
 
     def plans():
-        return re.findall(r"the method is (\S+)", job.output)
+        return re.findall(r"the method is (\S+) \(a step takes (?:\S+ to )?(\S+) ms", job.output)
 
     with Hosts("2+2") as hosts:
         hosts.limit_links("40mbit")
@@ -33,9 +33,11 @@ def test_auto_plans_again_when_the_link_becomes_slower_and_the_run_can_be_replay
         hosts.limit_links("4mbit")
         wait_until(lambda: len(plans()) > before, lambda: job.output, 100)
         assert job.status(200) == 0, job.output
-        # The link now has 0.4 bits for each parameter and step. The codec depends on the processor's speed.
-        bits = 1 if "blocktopk" in plans()[-1] else 4.5
-        assert bits / int(re.search(r"period=(\d+)", plans()[-1])[1]) < 1, job.output
+        # The link now has 13 bits for each parameter and second. Codec and steps depend on the processor.
+        plan, step_ms = plans()[-1]
+        bits = {"": 32, "int8": 8, "int4": 4.5, "blocktopk": 1}[plan.partition("+")[2].partition(":")[0]]
+        period = int(re.search(r"period=(\d+)", plan)[1]) if plan.startswith("local") else 1
+        assert bits / (period * float(step_ms) / 1000) < 2.5 * 13, job.output
         hosts.limit_links("1gbit")
         replay = train("--replay", "run/journal.jsonl", "--output-dir", "")
         assert replay.status(200) == 0 and hash_in(replay.output) == hash_in(job.output), replay.output

@@ -144,6 +144,42 @@ def test_auto_returns_to_bsp_if_it_can_merge_the_optimizers():
     run_ranks(2, body)
 
 
+def test_auto_keeps_to_local_steps_with_a_scaler_that_it_does_not_know(capfd):
+    def body(rank):
+        model = WRAPPERS[1](create())
+        optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+        scaler = torch.amp.GradScaler("cpu", init_scale=2.0**rank)  # as after an overflow on one rank
+        with synchronize(model, optimizer, "auto:overhead=1e12") as sync:
+            start_with_plan(sync, "local:period=1+int4")
+            for _ in range(2):
+                for batch in sync.batches(itertools.count(), until=sync.step + 20):
+                    optimizer.zero_grad()
+                    scaler.scale(loss_of(model, batch)).backward()
+                    scaler.step(optimizer)
+                    scaler.update()
+                assert sync.plan.startswith("local")
+                sync.load_state_dict(sync.state_dict())
+        require_equal_replicas(model)
+
+    run_ranks(2, body)
+    assert capfd.readouterr().err.count("the replicas differ after the return to bsp") == 1
+
+
+def test_auto_without_a_return_takes_members_with_and_without_a_scaler(tmp_path):
+    def body(rank):
+        model = create()
+        optimizer, _ = adam(model)
+        scaler = torch.amp.GradScaler("cpu", init_scale=1.0, enabled=rank == 1)
+        members = Membership(str(tmp_path), expected_ranks=2, min_ranks=2)
+        with synchronize(model, optimizer, "auto:back-to-bsp=off", across=members, scaler=scaler):
+            scaler.scale(loss_of(model, 0)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        require_equal_replicas(model)
+
+    run_ranks(2, body)
+
+
 @pytest.mark.long("torch")
 def test_auto_is_back_at_bsp_after_a_cold_start():
     def body(rank):
@@ -151,11 +187,15 @@ def test_auto_is_back_at_bsp_after_a_cold_start():
         optimizer, scheduler = adam(model)
         with synchronize(model, optimizer, "auto", scheduler=scheduler) as sync:
             has_left = False
-            while not (has_left and sync.plan == "bsp"):
+            # The steps become longer and longer, until the noise of a busy machine no longer counts.
+            for turn in range(2, 14):
                 for batch in sync.batches(itertools.count(), until=sync.step + 8):
-                    time.sleep(0.4 if rank == 1 and not has_left else 0.1)
+                    time.sleep(0.05 * turn * (4 if rank == 1 and not has_left else 1))
                     train(model, optimizer, [batch])
                 has_left |= sync.plan.startswith("local")
+                if has_left and sync.plan.startswith("bsp"):
+                    break
+            assert has_left and sync.plan.startswith("bsp"), sync.plan
             require_equal_replicas(model)
 
     run_ranks(2, body)

@@ -14,7 +14,7 @@ namespace tutti::synchronizer {
 namespace {
 
 /// The version of the file format. It changes when another version of tutti could misread a journal.
-constexpr int journal_format = 4;
+constexpr int journal_format = 5;
 
 /// Describes the first option that differs from the recorded run; empty if all match.
 std::string difference(const base::Json& begin, const JournalHeader& expected) {

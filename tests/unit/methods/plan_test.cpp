@@ -27,7 +27,7 @@ std::pair<std::string, std::string> method_and_codec(const Plan& plan, const Job
 
 TEST_CASE("a plan exchanges about as often as the link allows") {
   CHECK_FALSE(plan_for(job_with(8, 2e5, 1e-4), {}).is_local);
-  CHECK(plan_for(job_with(8, 24, 0.5), {}).schedule.period == 1);
+  CHECK(plan_for(job_with(8, 24, 0.5, 1e7), {}).schedule.period == 1);
   for (const Rank replicas : {2, 3, 8, 1000}) {
     for (const double bits : {0.3, 0.05}) {
       const Job job = job_with(replicas, bits, 0.25);
@@ -48,7 +48,7 @@ TEST_CASE("each plan is valid, respects the limits of its job, and costs little 
   const double bits = GENERATE(12.0, 0.3, 1e-4);
   Job job = job_with(replicas, bits, GENERATE(0.25, 3.0));
   job.may_use_bsp = false;
-  job.may_be_sparse = job.may_delay = GENERATE(true, false);
+  job.may_delay = GENERATE(true, false);
   job.min_period = job.may_delay ? 1 : 37;
   const PlanningPolicy policy{.steps = 1600};
   const Plan plan = plan_for(job, policy);
@@ -57,10 +57,11 @@ TEST_CASE("each plan is valid, respects the limits of its job, and costs little 
   const std::vector<Phase> phases = make_phases(method, 0, replicas, 0, 0);
   CHECK(text_of(plan_of(std::get<LockstepPolicy>(phases.front().policy), codec), job) == text_of(plan, job));
   CHECK((plan.schedule.period >= job.min_period && plan.schedule.period <= 100));
-  CHECK((job.may_delay || (plan.schedule.delay == 0 && codec == "int4")));
+  CHECK((job.may_delay || plan.schedule.delay == 0));
+  CHECK(plan.schedule.fragments >= 4);  // since the model is large
   double least = HUGE_VAL;
   for (std::uint64_t period = job.min_period; period <= 100; ++period) {
-    for (std::uint64_t fragments = 1; fragments <= max_planned_fragments; ++fragments) {
+    for (std::uint64_t fragments = 4; fragments <= max_planned_fragments; ++fragments) {
       if (period % fragments != 0) continue;
       for (std::uint64_t delay = 0; delay <= (job.may_delay ? std::min(period / fragments, period / 2) : 0);
            ++delay) {
@@ -77,7 +78,7 @@ TEST_CASE("a plan has no fragments that leave too few rails for the work of the 
   Job job = job_with(4, 3, 0, 1 << 20);
   job.codec_seconds[Plan::int4] = 2 / job.parameters;
   job.rails = 4;
-  job.may_be_sparse = false;
+  job.codec_seconds[Plan::sparse] = 1;  // out of the question
   CHECK(plan_for(job, {}).schedule.fragments > 2);
   job.bytes_per_rail = 64 << 10;
   CHECK(plan_for(job, {}).schedule.fragments <= 2);

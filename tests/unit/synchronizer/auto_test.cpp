@@ -10,6 +10,7 @@
 #include "support/simulation.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/lent_arrays.hpp"
+#include "synchronizer/lockstep/shortfall.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
@@ -35,6 +36,7 @@ struct Scenario {
   double jitter = 0;
   std::size_t buffer_size = 0;  ///< of a buffer that changes in each step
   double backward = 0;          ///< seconds between ready() and the end of a gradient
+  float rate_of_rank_1 = rate;
 };
 
 struct Outcome {
@@ -85,7 +87,7 @@ Outcome simulate(const Scenario& scenario) {
     const auto answer = [&](const Request& request) {
       const std::span<float> g = sync.gradients();
       if (!request.wants_gradient) {
-        workspace::host().add(w, g, -rate);
+        workspace::host().add(w, g, own == 1 ? -scenario.rate_of_rank_1 : -rate);
         ++outcome.updates[own];
         if (own == 0) outcome.plans[request.step] = sync.statistics().plan;
         return;
@@ -246,17 +248,62 @@ TEST_CASE("auto follows a link that becomes faster, back to bsp if it knows the 
   require_same_replay(scenario, outcome);
 }
 
-TEST_CASE("auto drops the codec of bsp once the link is fast, but not because backward hides it") {
-  const bool becomes_fast = GENERATE(true, false);
-  const Outcome outcome =
-      simulate({.options = {.method = "auto"},
-                .steps = 100,
-                .megabits = [=](std::uint64_t step) { return becomes_fast && step > 20 ? 1e4 : 30; },
-                .backward = becomes_fast ? 0 : 0.01});
+TEST_CASE("auto keeps to local steps if the replicas differ after a return to bsp") {
+  const Scenario scenario{.options = {.method = "auto:back-to-bsp=on"},
+                          .steps = 120,
+                          .megabits = [](std::uint64_t step) { return step < 4 ? 0.5 : 1e4; },
+                          .size = 4000,
+                          .rate_of_rank_1 = rate / 2};
+  const Outcome outcome = simulate(scenario);
+  INFO(outcome.journal);
+  CHECK(std::ranges::count_if(outcome.plans, [](const auto& plan) { return plan.starts_with("bsp"); }) == 4);
+  CHECK_THAT(outcome.plans.back(), StartsWith("local"));
+  CHECK(all_equal(outcome.models));
+  require_same_replay(scenario, outcome);
+}
+
+TEST_CASE("auto drops the codec of bsp once the link is fast, also if backward might hide the exchange") {
+  const Outcome outcome = simulate({.options = {.method = "auto"},
+                                    .steps = 120,
+                                    .megabits = [](std::uint64_t step) { return step > 20 ? 1e4 : 30; },
+                                    .backward = GENERATE(0.0, 0.01)});
   INFO(outcome.journal);
   CHECK_THAT(outcome.plans[20], StartsWith("bsp+"));
-  CHECK((outcome.plans.back() == "bsp") == becomes_fast);
-  CHECK(outcome.changes() <= 1);
+  CHECK(outcome.plans.back() == "bsp");
+  CHECK(outcome.changes() <= 2);
+}
+
+TEST_CASE("auto tries a denser codec more and more rarely if the link is too slow for it") {
+  const Scenario scenario{.options = {.method = "auto"},
+                          .steps = 400,
+                          .megabits = constant_rate(8),
+                          .size = 4000,
+                          .backward = 0.03};
+  const Outcome outcome = simulate(scenario);
+  INFO(outcome.journal);
+  const auto dense_steps = std::ranges::count(outcome.plans, std::string("bsp"));
+  CHECK((dense_steps > 0 && dense_steps < 30));
+  CHECK(outcome.changes() <= 5);
+  CHECK(step_time(outcome, 0) < 1.1 * (usual_step + scenario.backward));
+  require_same_replay(scenario, outcome);
+}
+
+TEST_CASE("after a resume, auto does not take a long link for a thin one") {
+  const auto last_plan = [](bool resumes) {
+    std::string plan;
+    run_simulated(3, {.latencies = std::vector(3, Seconds(0.1))}, [&](Communicator& world) {
+      collectives::state_of(world).lay_out(nullptr, world.rank());
+      Values w(parameters);
+      Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = "auto"});
+      while (sync.next(200)) spend(world, Seconds(0.02));
+      if (resumes) sync.restore(sync.save());
+      while (sync.next(400)) spend(world, Seconds(0.02));
+      plan = sync.statistics().plan;
+      sync.finish();
+    });
+    return plan;
+  };
+  CHECK(last_plan(true) == last_plan(false));
 }
 
 TEST_CASE("auto does not stop to measure a long link") {
@@ -378,7 +425,7 @@ TEST_CASE("after a return to bsp, Adam has about the second moments of a run tha
       while (const auto request = sync.next(leaves_at + 41)) {
         for (std::size_t i = 0; float& g : sync.gradients()) {
           if (request->wants_gradient) {
-            g = static_cast<float>(random.normal());
+            g = i == 0 ? 1 : static_cast<float>(random.normal());
           } else {
             both[i] += 0.1F * (g - both[i]);
             both[256 + i] += 0.001F * (g * g - both[256 + i]);
@@ -389,11 +436,45 @@ TEST_CASE("after a return to bsp, Adam has about the second moments of a run tha
       CHECK(sync.replicas() == Synchronizer::Replicas::identical);
     });
     CHECK(all_equal(moments));
+    const double of_constant_gradient = 1 - std::pow(0.999, static_cast<double>(leaves_at + 41));
+    CHECK(std::abs(static_cast<double>(moments[0][256]) / of_constant_gradient - 1) < 0.01);
     return std::accumulate(moments[0].begin() + 256, moments[0].end(), 0.0F);
   };
   const float returned =
       mean_moment(with_plans({{0, "bsp"}, {leaves_at, "local:period=2+int4"}, {leaves_at + 40, "bsp"}}));
   CHECK(std::abs(returned / mean_moment({}) - 1) < 0.2F);
+}
+
+TEST_CASE("wherever auto's merge of optimizers may break off, no first moment lacks its second one") {
+  run_simulated(3, {}, [&](Communicator& world) {
+    // Each rank trains its own row. Rank 2 takes so few steps that it is left out of the mean.
+    SyncOptions options = with_plans({{0, "local:period=8:pace=1,1,0.25"}, {16, "bsp"}});
+    std::vector tensors(3, Values(3));
+    Values& m = tensors[1];
+    Values& v = tensors[2];
+    options.read = [&](std::size_t tensor, std::size_t first, std::span<float> to) {
+      std::copy_n(&tensors[tensor][first], to.size(), to.begin());
+    };
+    options.write = [&](std::size_t tensor, std::size_t first, std::span<const float> from) {
+      std::ranges::copy(from, &tensors[tensor][first]);
+      for (std::size_t i = 0; i < m.size(); ++i) CHECK((m[i] == 0 || v[i] > 0));
+    };
+    Synchronizer sync(world,
+                      {{.name = "w", .count = 3},
+                       {.name = "m", .count = 3, .role = Role::momentum},
+                       {.name = "v", .count = 3, .role = Role::second_moment}},
+                      options);
+    const auto own = static_cast<std::size_t>(world.rank());
+    while (const auto request = sync.next(17)) {
+      if (request->step < 16) m[own] = v[own] = 1;
+    }
+    CHECK(m == Values{0.5F, 0.5F, 0});
+  });
+}
+
+TEST_CASE("the shortfall that auto corrects is bounded for any number of replicas") {
+  CHECK(synchronizer::shortfall(0, 16) == 4);
+  CHECK(synchronizer::shortfall(0, 4096) < 6);
 }
 
 TEST_CASE("auto corrects the plan of a slow first step") {
@@ -426,12 +507,25 @@ TEST_CASE("auto soon leaves bsp if a rank is far slower") {
   const auto [fast, slow, leaves] =
       GENERATE(table<double, double, bool>({{0.2, 0.6, true}, {0.2, 0.25, false}}));
   CAPTURE(fast, slow);
-  const Outcome outcome = simulate({.options = {.method = "auto"},
+  const Outcome outcome = simulate({.options = {.method = "auto:back-to-bsp=on"},
                                     .steps = 24,
                                     .step_seconds = [usual = fast, longest = slow](Rank rank, std::uint64_t) {
                                       return rank == 2 ? longest : usual;
                                     }});
   CHECK(outcome.plans[16].starts_with("local") == leaves);
+}
+
+TEST_CASE("if auto cannot return to bsp, it leaves only for a rank that stays slow") {
+  const std::uint64_t slow_steps = GENERATE(24U, 60U);
+  const Outcome outcome = simulate(
+      {.options = {.method = "auto"},
+       .steps = 60,
+       .step_seconds = [=](Rank rank,
+                           std::uint64_t step) { return rank == 2 && step < slow_steps ? 0.02 : 0.002; },
+       .size = 4000,
+       .latency = Seconds(1e-5)});
+  INFO(outcome.journal);
+  CHECK(outcome.plans.back().starts_with("local") == (slow_steps == 60));
 }
 
 TEST_CASE("if the first step hides a slow rank, auto soon corrects its plan") {

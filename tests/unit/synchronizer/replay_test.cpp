@@ -87,5 +87,5 @@ TEST_CASE("in a journal of several runs, the one with the same first step and op
   CHECK_THROWS_WITH(Replay(journal, 1, header(0, "backup")),
                     ContainsSubstring("method 'async'") && ContainsSubstring("'backup'"));
   CHECK_THROWS_WITH(Replay("{\"event\":\"begin\",\"step\":0,\"format\":9}\n", 1),
-                    ContainsSubstring("it has format 9, but this version of tutti reads format 4 only"));
+                    ContainsSubstring("it has format 9, but this version of tutti reads format 5 only"));
 }

@@ -48,6 +48,8 @@ def _check_batch_size(batch_size: int | None, method: str) -> None:
 
 def _prepare_return_to_bsp(method: str, replica: Replica, scaler: torch.amp.GradScaler | None) -> str:
     """Returns the setting of "auto". State that tutti cannot merge would drive the replicas of bsp apart."""
+    if parse_method(method)[1].get("back-to-bsp") == "off":
+        return method
     if (scaler and scaler.is_enabled()) or not all(map(optimizers.is_mergeable, replica.optimizers)):
         return with_return(method, False)
     replica.let_engine_merge_optimizers()

@@ -103,6 +103,12 @@ class LocalTimes {
   double taken_ = 1;  ///< the mean pace
 };
 
+/// An exchange needs several copies of its fragment, for which a large model leaves little memory.
+std::uint64_t fewest_fragments(const Job& job) {
+  constexpr double large_model = 1 << 26;
+  return job.parameters >= large_model ? 4 : 1;
+}
+
 /// Keeps the cheapest of the plans that it has considered.
 struct PlanSearch {
   void consider(const Plan& plan) {
@@ -122,7 +128,7 @@ struct PlanSearch {
          interval += 1 + interval / 16) {
       period = fragments * interval;
       delay = 0;
-      if (period > std::max(cap, job.min_period) ||
+      if (period > std::max(cap, job.min_period + fewest_fragments(job) - 1) ||
           steps_needed(plan, job, policy) * job.steps.mean >= least_cost)
         return;
       // A long delay harms more than the formula says if it exceeds half the period.
@@ -152,7 +158,6 @@ StepTimes StepTimes::of(std::span<const double> seconds) {
 }
 
 double cost_of(const Plan& plan, const Job& job, const PlanningPolicy& policy) {
-  if (plan.codec == Plan::sparse && !job.may_be_sparse) return std::numeric_limits<double>::infinity();
   const double seconds = plan.is_local ? LocalTimes(plan, job).seconds_of_step(plan.schedule.delay)
                                        : seconds_of_bsp_step(plan, job);
   return steps_needed(plan, job, policy) * seconds;
@@ -166,9 +171,9 @@ Plan plan_for(const Job& job, const PlanningPolicy& policy) {
   const bool may_pace = policy.may_skip_steps && job.steps.slowest > 1.25 * job.steps.fastest;
   constexpr double min_slice = 512;  // parameters for each sender; in fewer, headers outweigh the values
   const auto slices = static_cast<std::uint64_t>(job.parameters / min_slice / job.senders);
+  const std::uint64_t fewest = fewest_fragments(job);
   // More fragments come first, since they need less memory.
-  for (auto fragments = std::clamp<std::uint64_t>(slices, 1, max_planned_fragments); fragments > 0;
-       --fragments) {
+  for (auto fragments = std::clamp(slices, fewest, max_planned_fragments); fragments >= fewest; --fragments) {
     for (const Plan::Codec codec : {Plan::int4, Plan::sparse}) {
       Plan plan{.codec = codec, .is_local = true, .schedule = {.fragments = fragments}};
       search.consider_periods(plan);

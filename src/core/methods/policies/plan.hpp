@@ -57,7 +57,6 @@ struct Job {
   double overlap = 0;       ///< the seconds of backward in which bsp sends gradients already
 
   bool may_use_bsp = true;
-  bool may_be_sparse = true;
   bool may_delay = true;
   std::uint64_t min_period = 1;
 };

@@ -4,6 +4,7 @@
 #include <array>
 #include <cmath>
 #include <memory>
+#include <numeric>
 #include <optional>
 #include <string>
 #include <utility>
@@ -14,7 +15,6 @@
 #include "collectives/communicator/internal.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "membership/download.hpp"
-#include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/lockstep/job_meter.hpp"
 #include "synchronizer/lockstep/shortfall.hpp"
 #include "synchronizer/payload.hpp"
@@ -29,6 +29,8 @@ using methods::Plan;
 
 /// A newcomer's link counts as this many times slower than it is, since it needs most of it to catch up.
 constexpr double newcomer_reserve = 3;
+/// The steps of bsp in which unknown state of an optimizer can show in the parameters.
+constexpr std::uint64_t steps_before_comparison = 4;
 
 /// Returns how many times larger this rank's second moments are than they would be if the last `local_steps`
 /// had been steps of bsp. Only those steps have added the noise of a single replica; see shortfall.hpp.
@@ -43,7 +45,33 @@ double excess_of_second_moments(const Run& run, std::uint64_t local_steps) {
   return 1 + local_weight * (std::pow(shortfall(*share, run.world.size()), 2) - 1);
 }
 
+/// Divides Adam's second moments, but not below the squares of the first ones. The divisor is a mean over the
+/// model, and would lengthen the steps of a parameter whose gradient has no noise.
+void shrink_second_moments(const Run& run, double divisor) {
+  constexpr std::size_t chunk = std::size_t{1} << 24U;  // large, since a site gathers a tensor for each
+  const auto [beta1, beta2] = *run.options.adam_betas;
+  const auto steps = static_cast<double>(run.updates);
+  const double bias = (1 - std::pow(beta2, steps)) / std::pow(1 - std::pow(beta1, steps), 2);
+  std::vector<float> first_moments;
+  for (std::size_t at = 0; at < run.second_moments.size(); at += chunk) {
+    first_moments.resize(std::min(chunk, run.second_moments.size() - at));
+    run.first_moments.read(at, first_moments);
+    const auto shrink = [&](std::size_t first, std::span<float> values) {
+      for (std::size_t i = 0; i < values.size(); ++i) {
+        const auto m = static_cast<double>(first_moments[first - at + i]);
+        const auto v = static_cast<double>(values[i]);
+        values[i] = static_cast<float>(std::max(v / divisor, std::min(v, bias * m * m)));
+      }
+    };
+    run.second_moments.update({at, at + first_moments.size()}, shrink);
+  }
+}
+
 /// Gives all ranks the same optimizer state, close to the one that bsp would have reached. Collective.
+///
+/// A member may die after any chunk, and the others then train on with what they have. A first moment must
+/// never contain a gradient that the second one lacks, or Adam would divide it by almost 0. So the second
+/// moments go first, and a rank that is left out of the mean clears its first moments before that.
 void merge_optimizers(Run& run, std::uint64_t local_steps) {
   // The moments of a much younger optimizer, as on a newcomer, are still far too small.
   constexpr std::uint64_t mature = 1000;
@@ -55,14 +83,24 @@ void merge_optimizers(Run& run, std::uint64_t local_steps) {
   if (is_included) sums = {1, static_cast<double>(run.updates), excess_of_second_moments(run, local_steps)};
   run.world.allreduce(sums, Op::sum, run.sum_of("steps of optimizers"));
   const auto [ranks, updates, excess] = sums;
-  average_of_some(run.world, run.optimizer, std::array{run.optimizer.all()}, run.sum_of("optimizer state"),
-                  is_included, static_cast<Rank>(ranks));
+  if (!is_included) scale_momentum(run, 0);
+  for (const Tensors* const moments : {&run.second_moments, &run.first_moments})
+    average_of_some(run.world, *moments, std::array{moments->all()}, run.sum_of("optimizer state"),
+                    is_included, static_cast<Rank>(ranks));
   run.updates = static_cast<std::uint64_t>(std::ceil(updates / ranks));
-  Workspace& home = run.second_moments.home();
-  const auto shrink = [&, divisor = excess / ranks](std::size_t, std::span<float> values) {
-    home.divide(values, divisor);
-  };
-  run.second_moments.update(run.second_moments.all(), shrink, home);
+  if (run.options.adam_betas && excess > ranks) shrink_second_moments(run, excess / ranks);
+}
+
+/// Whether the ranks that are included have the same parameters. Collective.
+bool have_equal_parameters(const Run& run, bool is_included) {
+  std::uint64_t own = 0;
+  if (is_included) {
+    const std::vector<std::uint64_t> hashes = run.parameters.hashes();
+    own = std::accumulate(hashes.begin(), hashes.end(), own) | 1U;
+  }
+  std::vector<std::uint64_t> all = run.world.allgather_value(own, {.name = "hashes of replicas"});
+  std::erase(all, std::uint64_t{0});
+  return std::ranges::all_of(all, [&](std::uint64_t each) { return each == all.front(); });
 }
 
 /// Divides the outer momentum. It is a distance for each period, so a shorter period would multiply its
@@ -91,6 +129,8 @@ void slow_down(const methods::GlobalModel& global_model, double divisor) {
 /// 3. **The plan changes** when two reviews in a row have found a clearly cheaper one. Only then do the ranks
 ///    meet. They merge what is in flight, and keep global model, outer momentum and residuals. For **a return
 ///    to bsp**, they average replicas and optimizers instead, on a link that is fast enough for that.
+/// 4. A few steps after a return, the ranks **compare their replicas**. If these differ, the optimizer has
+///    state that tutti does not know. bsp would never correct that, so the run takes local steps for good.
 ///
 /// Rank 0 logs each plan in the journal. A replay takes them from there, and measures nothing.
 ///
@@ -124,9 +164,14 @@ class PlanningStepper final : public Stepper {
       run_.out_of_data = true;
       return {};
     }
+    has_data_ = has_data;
+    const bool has_exchanged = follows_exchange();
+    if (has_exchanged && comparison_ && run_.step >= comparison_->step) compare_replicas(has_data);
     if (run_.replay) {
       if (const auto plan = run_.replay->plan(run_.step)) adopt(*plan, has_data, "as recorded");
-    } else if (follows_exchange() && meter_.after_exchange(plan_, has_data)) {
+    } else if (has_exchanged && stays_local_ && !plan_.is_local) {
+      change_plan(has_data, false);
+    } else if (has_exchanged && meter_.after_exchange(plan_, has_data)) {
       review(has_data);
     }
     if (run_.stopped) return {};  // a change of plan has read a stop request
@@ -145,7 +190,10 @@ class PlanningStepper final : public Stepper {
     return request;
   }
 
-  void after_update(std::uint64_t until) override { stepper_->after_update(until); }
+  void after_update(std::uint64_t until) override {
+    if (comparison_ && !has_data_) comparison_->is_included = false;
+    stepper_->after_update(until);
+  }
 
   std::span<float> payload() override { return stepper_ ? stepper_->payload() : first_payload_.span(); }
 
@@ -194,15 +242,24 @@ class PlanningStepper final : public Stepper {
   void restore(const State& state) override {
     if (!state.contains(plan_name)) return;
     local_since_ = std::min(run_.step, state.find_integer("local_since").value_or(run_.step));
+    stays_local_ = state.contains("stays_local");
+    if (state.contains("compares_replicas")) schedule_comparison();
     meter_.restore(state);
     create_stepper(state.text(plan_name));
     stepper_->restore(state);
   }
 
  private:
+  struct Comparison {
+    std::uint64_t step;
+    bool is_included;  ///< false after a step without data, which the program may have applied differently
+  };
+
   void save_plan(State& common) const {
     common.set(plan_name, run_.statistics.plan);
     if (plan_.is_local) common.set_integer("local_since", local_since_);
+    if (stays_local_) common.set_integer("stays_local", 1);
+    if (comparison_) common.set_integer("compares_replicas", 1);
   }
 
   /// True once after each step with an exchange. No rank skips that point, even without data.
@@ -211,7 +268,32 @@ class PlanningStepper final : public Stepper {
     return !lockstep_->exchanges || lockstep_->exchanges({.step = run_.step - 1});
   }
 
+  // ---- After a return to bsp
+
+  /// A new codec and a new generation make the replicas equal, so they postpone the comparison.
+  void schedule_comparison() { comparison_ = Comparison{run_.step + steps_before_comparison, true}; }
+
+  /// It does not depend on time, so a replay does the same.
+  void compare_replicas(bool has_data) {
+    stays_local_ = !have_equal_parameters(run_, comparison_->is_included);
+    comparison_.reset();
+    if (!stays_local_) return;
+    if (run_.world.rank() == 0)
+      collectives::log_of(run_.world)(
+          base::Level::warning,
+          "step {}: the replicas differ after the return to bsp, so auto makes them equal and keeps to local "
+          "steps. The optimizer probably has state that tutti does not know. In PyTorch, pass scaler= and "
+          "scheduler=; in C++ and C, list all its tensors and use the step count of the request. Or write "
+          "auto:back-to-bsp=off",
+          run_.step);
+    make_replicas_equal(run_, has_data);
+  }
+
   // ---- The decision
+
+  bool may_return() const {
+    return !stays_local_ && policy_.may_return.value_or(!run_.optimizer.entries().empty());
+  }
 
   void choose_first_plan(bool has_data) {
     if (!run_.replay) return change_plan(has_data, run_.replicas == Replicas::identical);
@@ -227,12 +309,11 @@ class PlanningStepper final : public Stepper {
     if (run_.world.size() == 1) job.latency = job.seconds_per_byte = 0;
     const double newcomer = newcomer_reserve * meter_.newcomer_seconds_per_byte();
     job.seconds_per_byte = std::max(job.seconds_per_byte, newcomer);
-    job.may_be_sparse = newcomer == 0;  // the record of a sparse sum can be much larger than its messages
     if (!plan_.is_local) return job;
     // Both bsp and a shorter period would void a download. A lone member keeps its plan for those who return.
     const bool expects_newcomer = meter_.has_newcomer() || (run_.elastic && run_.world.size() == 1);
     if (expects_newcomer) job.min_period = plan_.schedule.period;
-    job.may_use_bsp = !expects_newcomer && policy_.may_return.value_or(!run_.optimizer.entries().empty());
+    job.may_use_bsp = !expects_newcomer && may_return();
     return job;
   }
 
@@ -245,20 +326,42 @@ class PlanningStepper final : public Stepper {
            methods::cost_of(plan_, job, policy_);
   }
 
+  /// Returns how many reviews in a row must want a change to `best`.
+  std::uint64_t reviews_needed(const Plan& best, methods::Job job) const {
+    constexpr std::uint64_t usual = 2;
+    if (plan_.is_local) return best.is_local ? usual : reviews_to_return_;
+    if (!best.is_local || may_return()) return usual;
+    // There is no way back, and on a busy host, step times often differ for a while.
+    job.steps = methods::StepTimes::of(std::array{job.steps.slowest});
+    return methods::plan_for(job, policy_).is_local ? usual : 4 * usual;
+  }
+
+  /// If backward hides an exchange of bsp, the link may be much faster than it seems. Only a trial can tell.
+  void consider_denser_codec(methods::Job job, bool has_data) {
+    if (plan_.is_local || plan_.codec == Plan::dense || job.overlap == 0 || meter_.has_newcomer()) return;
+    const Plan denser{static_cast<Plan::Codec>(plan_.codec - 1)};
+    job.seconds_per_byte = std::min(job.seconds_per_byte, meter_.least_seconds_per_byte());
+    if (!is_worth_a_change(denser, job) || ++hopeful_reviews_ < reviews_to_try_ || !meet(has_data)) return;
+    adopt(methods::text_of(denser, job), has_data, "a trial, since backward hides the exchange");
+    is_trial_ = true;
+  }
+
   void review(bool has_data) {
+    if (!meter_.knows_latency() && !meet(has_data)) return;
     const methods::Job job = current_job();
     const Plan best = methods::plan_for(job, policy_);
     if (!is_worth_a_change(best, job)) {
       agreeing_reviews_ = 0;
-      return admit_newcomers_up_to(job.seconds_per_byte);
+      admit_newcomers_up_to(job.seconds_per_byte);
+      return consider_denser_codec(job, has_data);
     }
     if (std::exchange(prefers_local_, best.is_local) != best.is_local) agreeing_reviews_ = 0;
     const bool returns = plan_.is_local && !best.is_local;
     const bool newcomer_waits = meter_.newcomer_seconds_per_byte() > newcomer_limit_;
-    if (++agreeing_reviews_ < (returns ? reviews_to_return_ : 2) && !newcomer_waits) return;
+    if (++agreeing_reviews_ < reviews_needed(best, job) && !newcomer_waits) return;
     agreeing_reviews_ = 0;
     if (returns) reviews_to_return_ *= 4;  // each return loses the outer momentum
-    stepper_->await();
+    if (is_trial_ && best.codec > plan_.codec) reviews_to_try_ *= 4;
     change_plan(has_data, returns || !plan_.is_local);
   }
 
@@ -269,8 +372,19 @@ class PlanningStepper final : public Stepper {
 
   // ---- A change of plan
 
+  bool meet(bool has_data) {
+    if (stepper_) stepper_->await();
+    meter_.await();
+    return meter_.meet(plan_, has_data);
+  }
+
+  /// Makes newcomers begin again, since no record of an exchange leads to the new state.
+  void invalidate_uploads() const {
+    if (run_.uploads() != nullptr) run_.uploads()->invalidate();
+  }
+
   void change_plan(bool has_data, bool may_use_bsp) {
-    if (!meter_.meet(plan_, has_data)) return;
+    if (!meet(has_data)) return;
     methods::Job job = current_job();
     job.may_use_bsp = job.may_use_bsp && may_use_bsp;
     const methods::StepTimes& steps = job.steps;
@@ -295,13 +409,13 @@ class PlanningStepper final : public Stepper {
     } else if (stepper_) {
       method = end_local_plan(methods::plan_of(policy_of(plan), ""), has_data);
     }
+    const bool needs_comparison = plan_.is_local || comparison_.has_value();
     create_stepper(plan);
+    comparison_.reset();
+    if (needs_comparison && !plan_.is_local) schedule_comparison();
     stepper_->restore(method);
     if (!plan_.is_local && !residuals.empty()) gradient_reducer()->restore_local(residuals);
-    if (was_bsp && plan_.is_local && run_.elastic) {
-      stepper_->save_portable(method, method);
-      upload_first_global_model(run_, method);
-    }
+    if (was_bsp && plan_.is_local) invalidate_uploads();
     run_.journal(plan_journal_line(run_.step, plan));
     // The plan is no warning, but whoever sees those should see it.
     if (run_.world.rank() == 0 && collectives::log_of(run_.world).is_enabled(base::Level::warning))
@@ -309,19 +423,23 @@ class PlanningStepper final : public Stepper {
                                            run_.step, plan, reason);
   }
 
-  /// Returns the state for the next plan. A failure leaves the old plan intact, since all that cannot be
-  /// repeated comes after the last collective.
+  /// Returns the state for the next plan. A failure may leave replicas and optimizers partly averaged, with
+  /// which the old plan can go on. The divisions, which must not be repeated, follow the last collective.
   State end_local_plan(const Plan& next, bool has_data) {
     stepper_->drain();
     State method;
     if (next.is_local) {
       const double ratio =
           static_cast<double>(plan_.schedule.period) / static_cast<double>(next.schedule.period);
-      if (ratio > 1) slow_down(lockstep_->global_model, ratio);
+      if (ratio > 1) {
+        invalidate_uploads();
+        slow_down(lockstep_->global_model, ratio);
+      }
       stepper_->save_portable(method, method);
       method.erase(fragments_prefix);  // the new plan cuts the model elsewhere
       return method;
     }
+    invalidate_uploads();
     stepper_->finish();
     make_replicas_equal(run_, has_data);
     merge_optimizers(run_, run_.step - local_since_);
@@ -354,6 +472,8 @@ class PlanningStepper final : public Stepper {
     run_.statistics.plan = plan;
     plan_ = methods::plan_of(*lockstep_, run_.codec);
     meter_.begin_plan();
+    hopeful_reviews_ = 0;
+    is_trial_ = false;
   }
 
   Run& run_;
@@ -368,6 +488,12 @@ class PlanningStepper final : public Stepper {
   std::uint64_t agreeing_reviews_ = 0;  ///< in a row, that want a change and agree on `prefers_local_`
   bool prefers_local_ = false;
   std::uint64_t reviews_to_return_ = 2;
+  std::uint64_t hopeful_reviews_ = 0;  ///< of this plan, by which a denser codec might be better
+  std::uint64_t reviews_to_try_ = 4;   ///< grows with each trial that fails
+  bool is_trial_ = false;
+  bool has_data_ = true;  ///< in the current step
+  std::optional<Comparison> comparison_;
+  bool stays_local_ = false;   ///< whether a comparison has failed
   double newcomer_limit_ = 0;  ///< the plan suits newcomers that need up to this time for a byte
 };
 

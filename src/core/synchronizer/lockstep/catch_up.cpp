@@ -217,10 +217,6 @@ void upload_snapshots(const Run& run, const State& method) {
   });
 }
 
-void upload_first_global_model(const Run& run, const State& /*method*/) {
-  if (run.uploads() != nullptr) run.uploads()->invalidate();
-}
-
 void upload_mean(const Run& run, const methods::GlobalModel& global_model, std::span<const float> mean) {
   if (!is_followed(run, global_model)) return;
   State merged = record_for(run, global_model, {0, mean.size()});

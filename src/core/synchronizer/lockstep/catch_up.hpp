@@ -34,8 +34,6 @@ inline bool is_worth_downloading(const Run& run) {
 /// The source's side. `method` is the state of the method. If that has no global model, as in a plan of
 /// `auto` with bsp, snapshots have the parameters, only so that the newcomer's link is measured.
 void upload_snapshots(const Run& run, const State& method);
-/// Makes the newcomers that follow this rank begin again, since the run has just got a global model.
-void upload_first_global_model(const Run& run, const State& method);
 /// Call these before GlobalModel::merge() and GlobalModel::move_by(). `sum` is the result of `fragment`, and
 /// not yet divided. They make a record only if a newcomer follows this rank, and set ElasticRun::last_merge.
 void upload_mean(const Run& run, const methods::GlobalModel& global_model, std::span<const float> mean);

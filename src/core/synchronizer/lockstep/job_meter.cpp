@@ -177,7 +177,7 @@ bool JobMeter::read_review(const methods::Plan& plan) {
   await();
   works_.clear();
   if (shared_.negated_step_count == absent) return false;
-  job_.latency = shared_.negated_latency == absent ? 0 : static_cast<double>(-shared_.negated_latency);
+  job_.latency = knows_latency() ? static_cast<double>(-shared_.negated_latency) : 0;
   std::ranges::copy(shared_.codec_seconds, job_.codec_seconds.begin());
   job_.buffer_bytes = static_cast<double>(shared_.buffer_bytes);
   job_.may_delay = shared_.lacks_progress_thread == 0;
@@ -218,6 +218,9 @@ void JobMeter::read_exchanges(const methods::Plan& plan) {
   job_.overlap = base::lower_median(plan_.overlaps);
   job_.latency = std::min(job_.latency, seconds);
   const double found = methods::seconds_per_byte_from(seconds, plan, job_);
+  methods::Job without_overlap = job_;
+  without_overlap.overlap = 0;
+  least_seconds_per_byte_ = methods::seconds_per_byte_from(seconds, plan, without_overlap);
   // Memory does not become slower. There, a long exchange has waited for a processor, and no codec helps.
   if (!shares_memory(run_) || job_.seconds_per_byte == 0 || found < job_.seconds_per_byte)
     job_.seconds_per_byte = found;

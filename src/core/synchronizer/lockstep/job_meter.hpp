@@ -60,6 +60,12 @@ class JobMeter : private base::NonCopyable {
 
   const methods::Job& job() const { return job_; }
 
+  /// job() assumes that the link is busy during all of Job::overlap. This is the other bound.
+  double least_seconds_per_byte() const { return least_seconds_per_byte_; }
+
+  /// Whether any rank had the measurements of meet() in the review just read. A resumed job may have none.
+  bool knows_latency() const { return shared_.negated_latency != absent; }
+
   /// The exchanges of this plan on which job() is based.
   std::uint64_t timed_exchanges() const { return plan_.timed; }
 
@@ -125,6 +131,7 @@ class JobMeter : private base::NonCopyable {
 
   Run& run_;
   methods::Job job_;
+  double least_seconds_per_byte_ = 0;
   OfPlan plan_;
   std::unique_ptr<Probe> probe_;
   bool has_measured_codecs_ = false;

@@ -62,7 +62,8 @@ std::optional<double> signal_share_in(std::span<const float> sample, const Run& 
 }
 
 double shortfall(double signal_share, double replicas) {
-  return 1 / std::sqrt(signal_share + (1 - signal_share) / replicas);
+  constexpr double max_replicas = 32;  // with more, a small error of the share would decide the result
+  return 1 / std::sqrt(signal_share + (1 - signal_share) / std::min(replicas, max_replicas));
 }
 
 }  // namespace tutti::synchronizer
