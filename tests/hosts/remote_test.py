@@ -283,12 +283,14 @@ def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, metho
 def test_a_join_does_not_measure_a_thin_link_again():
     with network.Hosts(3) as hosts:
         hosts.add_long_link(0.05, rate=10**6)
-        run = Run(hosts, *LOCAL, address="10.94.9.1", TUTTI_HOST_TIMEOUT=20).start_etcd()
+        # The model is tiny, so that its exchanges hardly count, however late the bytes are read.
+        run = Run(hosts, *LOCAL, "--model", "2", address="10.94.9.1", TUTTI_HOST_TIMEOUT=20).start_etcd()
         sent = {}
         for host in hosts.numbers:
             run.add(host)
             run.await_ranks(host)
             sent[host] = hosts.sent_bytes(host, f"far{host}")
+        print(f"bytes that each host has sent by its first epoch: {sent}")
         assert sent[3] < 540 << 10 < sent[2]  # the long messages of one measurement
 
 

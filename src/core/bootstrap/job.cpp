@@ -5,7 +5,6 @@
 #include <cstring>
 #include <limits>
 #include <map>
-#include <mutex>
 #include <utility>
 
 #include "base/error.hpp"
@@ -15,6 +14,7 @@
 #include "base/median.hpp"
 #include "base/options.hpp"
 #include "bootstrap/tcp_job.hpp"
+#include "bootstrap/thin_link.hpp"
 #include "transport/setup_collectives.hpp"
 
 namespace tutti::bootstrap {
@@ -49,30 +49,6 @@ std::vector<Seconds> time_exchange(transport::SetupCollectives& ranks, std::size
   return times;
 }
 
-/// The last long link whose rate has taken this process seconds to measure. An elastic run forms a group at
-/// each change of members, and must not stop for that again.
-class ThinLink {
- public:
-  /// Returns the time of the long messages if at least two of the hosts were on that link, and otherwise 0.
-  Seconds time_between(const std::vector<std::string>& hosts) {
-    const std::scoped_lock lock(mutex_);
-    const auto is_known = [this](const std::string& host) { return std::ranges::count(hosts_, host) > 0; };
-    return std::ranges::count_if(hosts, is_known) >= 2 ? time_ : Seconds(0);
-  }
-
-  void note(const std::vector<std::string>& hosts, Seconds time) {
-    if (time < Seconds(2)) return;
-    const std::scoped_lock lock(mutex_);
-    hosts_ = hosts;
-    time_ = time;
-  }
-
- private:
-  std::mutex mutex_;
-  std::vector<std::string> hosts_;
-  Seconds time_{0};
-};
-
 /// Measures the messages between all ranks of a transport. The long ones together exceed what a rate-limited
 /// network lets pass in a burst. On a slow network they are measured only once. On a long link, the noise is
 /// small beside the latency, and each sample is expensive, so a few must do.
@@ -89,16 +65,15 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks, const std::vect
     return std::pair<Seconds, Seconds>(std::chrono::nanoseconds(both[0]), std::chrono::nanoseconds(-both[1]));
   };
   time_exchange(ranks, 8, 1, 1);  // the first messages establish connections
-  const auto [rough, known_time] =
-      extremes(time_exchange(ranks, 8, 1, 1, 4).front(), thin_link.time_between(hosts));
+  const auto [rough, known_time] = extremes(time_exchange(ranks, 8, 1, 1, 4).front(),
+                                            thin_link.time_between(hosts, base::SteadyClock().now()));
   const bool is_far = rough > Seconds(5e-3);
   const Seconds latency = is_far ? rough : base::median(time_exchange(ranks, 8, 1, 7, 8));
   const Seconds three = is_far ? latency : base::median(time_exchange(ranks, 8, 3, 5, 4));
-  Seconds long_time = is_far && known_time > Seconds(0)
-                          ? known_time
-                          : time_exchange(ranks, message_bytes, messages, 1).front();
+  const bool is_known = is_far && known_time > Seconds(0);
+  Seconds long_time = is_known ? known_time : time_exchange(ranks, message_bytes, messages, 1).front();
   if (is_far) {
-    thin_link.note(hosts, long_time);
+    if (!is_known) thin_link.note(hosts, long_time, base::SteadyClock().now());
   } else {
     const auto [shortest, longest] = extremes(long_time, long_time);
     const bool has_slow_link = longest > Seconds(0.25);  // more than a busy processor would explain

@@ -8,6 +8,7 @@
 #include <list>
 #include <thread>
 
+#include "bootstrap/thin_link.hpp"
 #include "membership/ledger.hpp"
 #include "membership/presence.hpp"
 #include "net/tls.hpp"
@@ -527,6 +528,14 @@ TEST_CASE("only a process itself can answer for its port") {
   const net::Socket proxy = net::Socket::listen({"127.0.0.1", 0});
   predecessor.presence.loopback = proxy.local().port;
   check(predecessor, membership::Liveness::mute);
+}
+
+TEST_CASE("the measurement of a thin link holds only for its hosts, and expires") {
+  bootstrap::ThinLink link;
+  link.note({"a", "b"}, Seconds(4), Seconds(1000));
+  CHECK(link.time_between({"a", "b", "c"}, Seconds(1500)).count() == 4);
+  CHECK(link.time_between({"a", "c"}, Seconds(1500)).count() == 0);
+  CHECK(link.time_between({"a", "b"}, Seconds(1700)).count() == 0);
 }
 
 TEST_CASE("after an exchange that outlasts the timeout, the roll call still waits for a busy rank",
