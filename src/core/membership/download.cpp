@@ -5,6 +5,7 @@
 #include <bitset>
 #include <cmath>
 #include <deque>
+#include <unordered_set>
 #include <utility>
 
 #include "base/bits.hpp"
@@ -43,8 +44,21 @@ constexpr Seconds upload_keep_alive{5};
 constexpr Seconds min_measured_time{0.5};
 constexpr int patiences_before_report = 3;
 constexpr std::size_t max_sources = 4;
-/// Bounds the memory of the snapshots that are arriving from all sources together.
-constexpr std::size_t max_arriving_parts = model_parts / 4;
+/// Snapshots should take this long. It is also the time after which the speed of a source is known.
+constexpr Seconds min_snapshot_time{2};
+
+/// The snapshots that are arriving from all sources take a quarter of the model, or 256 MiB if that is more.
+/// One request leaves half of a source's memory for snapshots to other readers.
+std::size_t max_parts_per_request(double bytes_per_part, std::size_t sources) {
+  const auto fitting = static_cast<std::size_t>((256 << 20) / std::max(bytes_per_part, 1.0));
+  return std::min(std::clamp(fitting, model_parts / 4, model_parts) / sources, model_parts / 2);
+}
+
+using SharedBytes = std::shared_ptr<const std::string>;
+
+SharedBytes share_bytes(std::string bytes) {
+  return std::make_shared<const std::string>(std::move(bytes));
+}
 
 std::optional<Acknowledgement> acknowledgement_in(const std::string& frame) {
   if (frame.size() != sizeof(Acknowledgement)) return std::nullopt;
@@ -94,7 +108,7 @@ base::Range choose_parts(const PartSet& missing, const PartSet& own, std::size_t
 
 struct Uploads::Session {
   struct Piece {
-    std::string bytes;
+    SharedBytes bytes;
     std::size_t parts = 0;  ///< 0 unless it is a snapshot
   };
 
@@ -114,12 +128,12 @@ struct Uploads::Session {
   std::uint64_t sent = 0;
   std::uint64_t end = 0;
 
-  void add(MessageKind kind, std::string message = {}, std::size_t parts = 0) {
-    const MessageHeader header{kind, message.size()};
-    end += sizeof header + message.size();
-    backlog += sizeof header + (parts == 0 ? message.size() : 0);
+  void add(MessageKind kind, SharedBytes message = share_bytes({}), std::size_t parts = 0) {
+    const MessageHeader header{kind, message->size()};
+    end += sizeof header + message->size();
+    backlog += sizeof header + (parts == 0 ? message->size() : 0);
     held_parts += parts;
-    pieces.push_back({std::string(reinterpret_cast<const char*>(&header), sizeof header)});
+    pieces.push_back({share_bytes({reinterpret_cast<const char*>(&header), sizeof header})});
     pieces.push_back({std::move(message), parts});
   }
 
@@ -132,11 +146,11 @@ struct Uploads::Session {
       }
       last_heard = now;
       wanted = *ack;
-      for (; !pieces.empty() && first + pieces.front().bytes.size() <= ack->received; pieces.pop_front()) {
+      for (; !pieces.empty() && first + pieces.front().bytes->size() <= ack->received; pieces.pop_front()) {
         const Piece& piece = pieces.front();
-        first += piece.bytes.size();
+        first += piece.bytes->size();
         held_parts -= piece.parts;
-        if (piece.parts == 0) backlog -= piece.bytes.size();
+        if (piece.parts == 0) backlog -= piece.bytes->size();
       }
     }
   }
@@ -144,13 +158,13 @@ struct Uploads::Session {
   void send() {
     const std::uint64_t limit = sent + max_bytes_at_once;
     for (std::uint64_t offset = first; const Piece& piece : pieces) {
-      while (sent < offset + piece.bytes.size()) {
+      while (sent < offset + piece.bytes->size()) {
         const std::size_t written =
-            stream->write({}, std::as_bytes(std::span(piece.bytes)).subspan(sent - offset));
+            stream->write({}, std::as_bytes(std::span(*piece.bytes)).subspan(sent - offset));
         sent += written;
         if (written == 0 || sent >= limit) return;
       }
-      offset += piece.bytes.size();
+      offset += piece.bytes->size();
     }
     stream->flush();
   }
@@ -244,7 +258,7 @@ void Uploads::send_snapshots(const Encoder& snapshot_of) {
     if (!session) break;
     const Acknowledgement wanted = session->wanted;
     lock.unlock();
-    std::string snapshot = snapshot_of(wanted.parts);
+    SharedBytes snapshot = share_bytes(snapshot_of(wanted.parts));
     lock.lock();
     session->add(MessageKind::snapshot, std::move(snapshot), wanted.parts.size());
     session->snapshots = wanted.snapshots;
@@ -255,21 +269,38 @@ void Uploads::send_snapshots(const Encoder& snapshot_of) {
   has_request_ = next_to_answer() != nullptr;
 }
 
-void Uploads::send_records(const Encoder& record_of, std::uint64_t max_backlog) {
-  std::unique_lock lock(mutex_);
+void Uploads::limit_backlog(std::uint64_t max_backlog) {
   std::vector<std::shared_ptr<Session>> sessions = sessions_;
   std::ranges::sort(sessions, {}, &Session::backlog);
-  for (std::uint64_t backlog = 0; const std::shared_ptr<Session>& session : sessions) {
-    backlog += session->backlog;
-    if (backlog > max_backlog) session->is_over = true;
-    for (const base::Range& parts : ranges_in(session->is_over ? PartSet() : session->followed)) {
-      lock.unlock();
-      std::string record = record_of(parts);
-      lock.lock();
-      if (!record.empty()) session->add(MessageKind::record, std::move(record));
+  std::unordered_set<const std::string*> counted;
+  for (std::uint64_t backlog = 0; const auto& session : sessions) {
+    for (const Session::Piece& piece : session->pieces) {
+      if (piece.parts == 0 && counted.insert(piece.bytes.get()).second) backlog += piece.bytes->size();
     }
-    interrupt_.raise();
+    if (backlog > max_backlog) session->is_over = true;
   }
+}
+
+void Uploads::send_records(const Encoder& record_of, std::uint64_t max_backlog) {
+  std::unique_lock lock(mutex_);
+  limit_backlog(max_backlog);
+  std::array<std::vector<std::shared_ptr<Session>>, model_parts> readers;
+  for (const auto& session : sessions_) {
+    for (std::size_t part = 0; part < model_parts; ++part) {
+      if (!session->is_over && session->followed[part]) readers[part].push_back(session);
+    }
+  }
+  // A record ends where the readers change, so each part is encoded and held only once.
+  for (base::Range parts; parts.first < model_parts; parts.first = parts.last) {
+    while (parts.last < model_parts && readers[parts.last] == readers[parts.first]) ++parts.last;
+    if (readers[parts.first].empty()) continue;
+    lock.unlock();
+    const SharedBytes record = share_bytes(record_of(parts));
+    lock.lock();
+    if (record->empty()) continue;
+    for (const auto& session : readers[parts.first]) session->add(MessageKind::record, record);
+  }
+  interrupt_.raise();
 }
 
 void Uploads::invalidate() {
@@ -310,6 +341,27 @@ class Download::Source : private base::NonCopyable {
 
   bool has_failed() const { return has_failed_; }
 
+  /// Whether it has delivered parts, and owes no more.
+  bool is_idle() const { return arrived_.any() && arrived_ == assigned(); }
+
+  /// The mean of the snapshots that have arrived, of which there must be one.
+  Seconds time_per_part() const { return snapshot_time_ / snapshot_parts_; }
+
+  /// Estimates how long an idle source would take for more parts, including the waits for its steps.
+  Seconds time_for(std::size_t parts, std::size_t parts_per_request) const {
+    return static_cast<double>(parts) * time_per_part() +
+           static_cast<double>(base::ceil_div(parts, parts_per_request)) * last_wait_;
+  }
+
+  /// Estimates how long the parts that it owes will take. It is 0 while its speed is unknown.
+  Seconds remaining_time(Seconds now) const {
+    const Seconds spent = snapshot_time_ + (arriving_.any() ? now - lap_began_ : Seconds(0));
+    const double begun = arriving_.any() ? static_cast<double>(partial_.size()) / bytes_per_part_ : 0;
+    if (spent < min_snapshot_time || snapshot_parts_ + begun == 0) return Seconds(0);
+    return spent / (snapshot_parts_ + begun) *
+           (static_cast<double>((arriving_ | requested_).count()) - begun);
+  }
+
   /// Returns the number of new bytes.
   std::uint64_t advance(net::Poller& poller) {
     const std::uint64_t before = ack_.received;
@@ -326,11 +378,12 @@ class Download::Source : private base::NonCopyable {
     return ack_.received - before;
   }
 
-  /// Asks for some of the missing parts, unless it has an open request.
+  /// Asks for some of the missing parts, unless it has an open request, or its first snapshot has yet to show
+  /// how many are right.
   void request_parts(const PartSet& missing, std::size_t max_count) {
     has_caught_up_ = false;
     bytes_of_last_round_.reset();
-    if (requested_.any() || missing.none()) return;
+    if (requested_.any() || missing.none() || (arriving_.any() && snapshot_parts_ == 0)) return;
     ack_.parts = choose_parts(missing, assigned(), std::min(parts_per_request_, max_count));
     requested_ = set_of(ack_.parts);
     ++ack_.snapshots;
@@ -343,7 +396,8 @@ class Download::Source : private base::NonCopyable {
     acknowledge();
   }
 
-  /// The other ranks are waiting now, so one new connection is all that it tries.
+  /// The other ranks are waiting now, so one new connection is all that it tries, and it is too late to hold
+  /// this reader back.
   void request_last_mark() {
     is_urgent_ = true;
     note_progress();
@@ -386,7 +440,7 @@ class Download::Source : private base::NonCopyable {
 
   void acknowledge() {
     if (!stream_) return;
-    ack_.seconds_per_byte = download_.seconds_per_byte();
+    ack_.seconds_per_byte = is_urgent_ ? 0 : download_.seconds_per_byte();
     stream_->send_frame({reinterpret_cast<const char*>(&ack_), sizeof ack_});
     acknowledged_ = ack_.received;
   }
@@ -445,6 +499,9 @@ class Download::Source : private base::NonCopyable {
     acknowledge();
     switch (std::exchange(header_, std::nullopt)->kind) {
       case MessageKind::snapshot:
+        snapshot_time_ += duration;
+        snapshot_parts_ += static_cast<double>(arriving_.count());
+        last_wait_ = std::exchange(idle_time_, {});
         adapt_requests(duration);
         arrived_ |= std::exchange(arriving_, {});
         return deliver(std::move(bytes));
@@ -466,10 +523,10 @@ class Download::Source : private base::NonCopyable {
   /// Short snapshots let all sources finish together. But a source makes only one in a step, so they must
   /// grow while its link is idle between them. `duration` is that of the snapshot that has just arrived.
   void adapt_requests(Seconds duration) {
-    constexpr Seconds min_duration{2};
-    constexpr double max_growth = 4;
-    const Seconds wanted = std::max(min_duration, 0.75 * duration + std::exchange(idle_time_, {}));
-    const double growth = wanted / std::max(duration, wanted / max_growth);
+    const Seconds wanted = std::max(min_snapshot_time, 0.75 * duration + last_wait_);
+    // A burst can make a thin link look faster than it is, so only a wide margin allows a jump.
+    const double margin = wanted / std::max(duration, wanted / model_parts);
+    const double growth = margin >= 16 ? margin : std::min(margin, 4.0);
     parts_per_request_ =
         static_cast<std::size_t>(std::round(growth * static_cast<double>(arriving_.count())));
   }
@@ -506,7 +563,10 @@ class Download::Source : private base::NonCopyable {
   std::size_t parts_per_request_ = 1;
   double bytes_per_part_ = 0;
   Seconds lap_began_ = last_progress_;
-  Seconds idle_time_{0};  ///< between messages, since the last snapshot
+  Seconds idle_time_{0};       ///< between messages, since the last snapshot
+  Seconds last_wait_{0};       ///< the same before that snapshot
+  Seconds snapshot_time_{0};   ///< of all snapshots that have arrived
+  double snapshot_parts_ = 0;  ///< likewise
 
   std::uint64_t marks_received_ = 0;
   std::uint64_t bytes_of_round_ = 0;  ///< of the records since the last request for a mark
@@ -524,17 +584,20 @@ Download::Download(Receiver receive, Seconds patience, std::function<void(const 
 Download::~Download() = default;
 
 bool Download::wants_source(const std::string& name) const {
+  if (outpaced_.contains(name)) return sources_.empty();
   return sources_.size() < max_sources && arrived_parts() < model_parts && !tried_.contains(name);
 }
 
 void Download::add_source(std::vector<net::Address> addresses, net::Credentials credentials) {
   tried_.insert(credentials.token);
+  outpaced_.erase(credentials.token);
   sources_.push_back(std::make_unique<Source>(*this, std::move(addresses), std::move(credentials)));
 }
 
 void Download::keep_sources(const std::function<bool(const std::string&)>& is_kept) {
   std::erase_if(sources_, [&](const auto& source) { return !is_kept(source->name()); });
   std::erase_if(tried_, std::not_fn(is_kept));
+  std::erase_if(outpaced_, std::not_fn(is_kept));
 }
 
 std::size_t Download::arrived_parts() const {
@@ -557,6 +620,7 @@ void Download::advance(Seconds limit) {
   for (const Seconds deadline = poller.now() + limit; has_sources(); poller.wait()) {
     receive(poller);
     make_requests();
+    if (drop_outpaced_source(poller.now())) make_requests();
     if (poller.now() >= deadline || before != std::pair(has_caught_up(), sources_.size())) return;
     poller.wake_at(deadline);
   }
@@ -583,11 +647,31 @@ void Download::make_requests() {
   for (const auto& source : sources_) missing &= ~source->assigned();
   for (const auto& source : sources_) {
     if (!has_all_parts)
-      source->request_parts(missing, max_arriving_parts / sources_.size());
+      source->request_parts(missing, max_parts_per_request(bytes_per_part_, sources_.size()));
     else if (!source->has_caught_up() && !source->awaits_mark())
       source->request_mark();
     missing &= ~source->assigned();
   }
+}
+
+bool Download::drop_outpaced_source(Seconds now) {
+  for (const auto& idle : sources_) {
+    if (!idle->is_idle()) continue;
+    const std::size_t per_request = max_parts_per_request(bytes_per_part_, sources_.size());
+    const auto slow = std::ranges::find_if(sources_, [&](const auto& source) {
+      const Seconds elsewhere = idle->time_for(source->assigned().count(), per_request);
+      return source->remaining_time(now) > 2 * elsewhere + min_snapshot_time;
+    });
+    if (slow == sources_.end()) continue;
+    // The wait for that source says nothing about this reader's link.
+    receiving_time_ = std::min(
+        receiving_time_, static_cast<double>(received_) / idle->bytes_per_part() * idle->time_per_part());
+    receiving_since_.reset();
+    outpaced_.insert((*slow)->name());
+    sources_.erase(slow);
+    return true;
+  }
+  return false;
 }
 
 void Download::complete(const std::function<void()>& on_progress) {

@@ -26,6 +26,8 @@
 ///    *record* of each change to them.
 /// 3. When a snapshot begins to arrive, the reader asks that source for more parts. So the uplinks of all
 ///    sources are used, each as far as it can be, and no record is sent for a part that the reader lacks.
+///    At the end, it drops a source if an idle one can send that whole share much sooner than the rest of it
+///    would arrive.
 /// 4. With all parts, it asks each source for a *mark*, an empty message at the current end of its stream.
 ///    When that arrives, the reader has everything that the source had at the time of the request.
 ///
@@ -59,13 +61,15 @@ class Uploads : private base::NonCopyable {
   double seconds_per_byte() const { return seconds_per_byte_.load(std::memory_order_relaxed); }
 
   /// Readers that need longer for a byte get no marks, so they do not join yet. By default there is no limit.
+  /// Download::complete() is exempt.
   void hold_back_slower_than(double seconds_per_byte);
 
   /// Answers the requests. Readers wait if the snapshots in memory would exceed one model, not counting those
   /// for readers that have frozen.
   void send_snapshots(const Encoder& snapshot_of);
   /// Sends each reader the records for the parts that it has from here; an empty one is omitted. While the
-  /// records in memory exceed `max_backlog` bytes, the reader that is furthest behind is dropped.
+  /// records in memory exceed `max_backlog` bytes, the reader that is furthest behind is dropped. Readers
+  /// share records.
   void send_records(const Encoder& record_of, std::uint64_t max_backlog);
   /// Makes the readers ask for their parts again. Call it after a change that has no record.
   void invalidate();
@@ -77,6 +81,7 @@ class Uploads : private base::NonCopyable {
   bool assign(std::unique_ptr<net::Stream>& stream, Seconds now);
   /// Returns a session whose request can be answered now, or null.
   std::shared_ptr<Session> next_to_answer() const;
+  void limit_backlog(std::uint64_t max_backlog);
 
   const net::Interrupt& interrupt_;
   const Seconds lifetime_;
@@ -101,7 +106,8 @@ class Download : private base::NonCopyable {
   Download(Receiver receive, Seconds patience, std::function<void(const std::string&)> report);
   ~Download();
 
-  /// Whether there is room for another source, and this one has not been tried.
+  /// Whether there is room for another source, and this one has not been tried. One that was only too slow is
+  /// wanted again if no other is left.
   bool wants_source(const std::string& name) const;
   /// `credentials` have the name of the source as their token.
   void add_source(std::vector<net::Address> addresses, net::Credentials credentials);
@@ -128,13 +134,17 @@ class Download : private base::NonCopyable {
   /// Does what is possible without waiting, except to make requests.
   void receive(net::Poller& poller);
   void make_requests();
+  /// Returns whether it has dropped one. Call it after make_requests(), which leaves a source idle only if
+  /// all parts are assigned.
+  bool drop_outpaced_source(Seconds now);
   std::size_t arrived_parts() const;
 
   const Receiver receive_;
   const Seconds patience_;
   const std::function<void(const std::string&)> report_;
   std::vector<std::unique_ptr<Source>> sources_;
-  std::set<std::string> tried_;  ///< the names of `sources_`, and of those that have failed
+  std::set<std::string> tried_;     ///< the names of `sources_`, and of those that were dropped
+  std::set<std::string> outpaced_;  ///< those of them that were only too slow
 
   std::uint64_t received_ = 0;              ///< bytes
   Seconds receiving_time_{0};               ///< during which a message was arriving

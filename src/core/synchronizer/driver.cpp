@@ -13,6 +13,7 @@
 #include "compressed_allreduce/device.hpp"
 #include "reducer/states.hpp"
 #include "synchronizer/checks.hpp"
+#include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/saved_state.hpp"
 
@@ -252,6 +253,13 @@ State Driver::save_portable() {
   if (Reducer* const reducer = has_failed_ ? nullptr : reducer_with_state())
     state.add(codec_prefix, reducer->save_local());
   return state;
+}
+
+void Driver::serve_newcomers() {
+  // save_portable() would also copy the residuals of the reducer.
+  State method;
+  if (stepper_) stepper_->save_portable(method, method);
+  upload_snapshots(run_, method);
 }
 
 State Driver::save(bool gathers_codec) {

@@ -6,6 +6,7 @@
 
 #include <list>
 #include <sstream>
+#include <thread>
 
 #include "base/random.hpp"
 #include "membership/presence.hpp"
@@ -17,6 +18,13 @@ namespace {
 
 using membership::model_parts;
 
+/// Returns bytes that depend on their position.
+std::string padding_of(std::size_t size) {
+  std::string bytes(size, '.');
+  for (std::size_t i = 0; i < size; i += 61) bytes[i] = static_cast<char>(base::mix(i));
+  return bytes;
+}
+
 struct Provider {
   explicit Provider(Seconds lifetime = Seconds(600))
       : presence("", {.host_timeout = lifetime}, base::Log(base::Level::error, "")) {}
@@ -25,32 +33,49 @@ struct Provider {
     presence.uploads().send_snapshots([&](base::Range parts) {
       sent_parts += parts.size();
       return fmt::format("= {} {} {} ", value, parts.first, parts.last) +
-             std::string(parts.size() * part_bytes, '.');
+             padding_of(parts.size() * part_bytes);
     });
   }
 
-  void send_records(int change, std::uint64_t max_backlog = 1 << 30) {
-    presence.uploads().send_records(
-        [&](base::Range parts) { return fmt::format("+ {} {} {} ", change, parts.first, parts.last); },
-        max_backlog);
+  void send_records(int change, std::uint64_t max_backlog = 1 << 30, std::size_t part_bytes = 0) {
+    const auto record_of = [&](base::Range parts) {
+      recorded_parts += parts.size();
+      return fmt::format("+ {} {} {} ", change, parts.first, parts.last) +
+             padding_of(parts.size() * part_bytes);
+    };
+    presence.uploads().send_records(record_of, max_backlog);
+  }
+
+  /// Returns this provider's sockets with getsockname(), and those of its readers with getpeername().
+  std::vector<int> sockets(int (*get_name)(int, sockaddr*, socklen_t*)) {
+    const std::uint16_t port = presence.addresses_of(presence.entry()).front().port;
+    std::vector<int> found;
+    for (int descriptor = 3; descriptor < 1024; ++descriptor) {
+      sockaddr_in name{};
+      socklen_t size = sizeof name;
+      if (get_name(descriptor, reinterpret_cast<sockaddr*>(&name), &size) == 0 &&
+          ntohs(name.sin_port) == port)
+        found.push_back(descriptor);
+    }
+    return found;
   }
 
   /// Returns how many connections to this provider there were.
   int cut_connections() {
-    const std::uint16_t port = presence.addresses_of(presence.entry()).front().port;
     int cuts = 0;
-    for (int descriptor = 3; descriptor < 1024; ++descriptor) {
-      sockaddr_in peer{};
-      socklen_t size = sizeof peer;
-      if (getpeername(descriptor, reinterpret_cast<sockaddr*>(&peer), &size) == 0 &&
-          ntohs(peer.sin_port) == port)
-        cuts += shutdown(descriptor, SHUT_RDWR) == 0 ? 1 : 0;
-    }
+    for (const int each : sockets(getpeername)) cuts += shutdown(each, SHUT_RDWR) == 0 ? 1 : 0;
     return cuts;
+  }
+
+  void limit_rate(unsigned bytes_per_second) {
+    for (const int each : sockets(getsockname))
+      REQUIRE(setsockopt(each, SOL_SOCKET, SO_MAX_PACING_RATE, &bytes_per_second, sizeof bytes_per_second) ==
+              0);
   }
 
   membership::Presence presence;
   std::size_t sent_parts = 0;
+  std::size_t recorded_parts = 0;
 };
 
 struct Follower {
@@ -71,7 +96,9 @@ struct Follower {
     int value = 0;
     base::Range parts;
     words >> operation >> value >> parts.first >> parts.last;
-    REQUIRE(message.find_first_not_of('.', static_cast<std::size_t>(words.tellg()) + 1) == std::string::npos);
+    const bool is_intact =
+        message.ends_with(padding_of(message.size() - static_cast<std::size_t>(words.tellg()) - 1));
+    REQUIRE(is_intact);
     for (std::size_t part = parts.first; part < parts.last; ++part)
       model.at(part) = value + (operation == '+' ? model.at(part) : 0);
   }
@@ -83,6 +110,17 @@ struct Follower {
 
   void await_request_at(Provider& provider) {
     while (!provider.presence.uploads().has_request()) advance();
+  }
+
+  /// Returns how many steps of the provider that has taken.
+  int catch_up_with(Provider& provider) {
+    int steps = 0;
+    for (; !download.has_caught_up(); advance()) {
+      if (!provider.presence.uploads().has_request()) continue;
+      provider.send_snapshots(1);
+      ++steps;
+    }
+    return steps;
   }
 
   std::size_t parts_with(int value) const {
@@ -104,7 +142,7 @@ TEST_CASE("a download goes on where a broken connection has left it") {
   for (; provider.sent_parts < model_parts; ++value) {
     follower.await_request_at(provider);  // so the last snapshot has begun to arrive
     if (cuts < 5) cuts += provider.cut_connections();
-    provider.send_snapshots(value, 400'000);
+    provider.send_snapshots(value, 800'000);
     provider.send_records(1);
   }
   while (!follower.download.has_caught_up()) follower.advance();
@@ -158,6 +196,69 @@ TEST_CASE("a slow source provides only one part") {
   for (; !follower.download.has_caught_up(); follower.advance()) slow.send_snapshots(1);
   CHECK(slow.sent_parts == 1);
   CHECK(follower.parts_with(1) == model_parts);
+}
+
+TEST_CASE("a download does not wait for a thin uplink while a fast source is idle", "[slow]") {
+  constexpr std::size_t part_bytes = 200'000;
+  Provider slow;
+  Provider fast;
+  Follower follower(slow);
+  follower.await_request_at(slow);
+  slow.limit_rate(100'000);
+  slow.send_snapshots(2, 20'000'000);
+  follower.add(fast);
+  const Seconds began = base::SteadyClock().now();
+  for (; follower.parts_with(1) < model_parts - 1; follower.advance()) fast.send_snapshots(1, part_bytes);
+  const Seconds time_of_fast = base::SteadyClock().now() - began;
+  while (!fast.presence.uploads().has_request() && !follower.download.has_caught_up()) follower.advance();
+  CHECK(follower.download.seconds_per_byte() < 2 * time_of_fast.count() / (model_parts * part_bytes));
+  CHECK_FALSE(follower.download.wants_source(slow.presence.name()));
+  follower.catch_up_with(fast);
+  CHECK(follower.parts_with(1) == model_parts);
+  follower.download.keep_sources([&](const std::string& name) { return name != fast.presence.name(); });
+  CHECK(follower.download.wants_source(slow.presence.name()));
+}
+
+TEST_CASE("a download over a fast link takes three steps of its source") {
+  Provider provider;
+  int steps = 0;
+  // A busy machine can make the link look slow.
+  for (int attempt = 0; attempt < 20 && steps != 3; ++attempt)
+    steps = Follower(provider).catch_up_with(provider);
+  CHECK(steps == 3);
+}
+
+TEST_CASE("a reader is not held back once the others wait for it") {
+  Provider provider;
+  Follower follower(provider, Seconds(30));
+  follower.catch_up_with(provider);
+  provider.presence.uploads().hold_back_slower_than(0);
+  provider.send_records(1, 1 << 30, 200'000);
+  while (follower.download.seconds_per_byte() == 0) {
+    std::this_thread::sleep_for(Seconds(0.2));
+    follower.download.advance(Seconds(0));  // reads less than a third of the record
+  }
+  follower.download.complete([] {});
+  CHECK(follower.download.has_sources());
+  CHECK(follower.parts_with(2) == model_parts);
+}
+
+TEST_CASE("readers share records, also if they have different parts") {
+  constexpr std::size_t part_bytes = 1000;
+  Provider provider;
+  std::list<Follower> followers;
+  for (int i = 0; i < 10; ++i) followers.emplace_back(provider).catch_up_with(provider);
+  Follower beginner(provider);
+  beginner.await_request_at(provider);
+  provider.send_snapshots(1);
+  for (int i = 0; i < 3; ++i) provider.send_records(1, 3 * model_parts * part_bytes, part_bytes);
+  CHECK(provider.recorded_parts == 3 * model_parts);
+  for (Follower& each : followers) {
+    each.download.complete([] {});
+    CHECK(each.parts_with(4) == model_parts);
+  }
+  while (beginner.parts_with(4) == 0) beginner.advance();
+  CHECK(beginner.parts_with(0) == model_parts - 1);
 }
 
 TEST_CASE("a source holds snapshots of one model at most, unless their readers have frozen") {

@@ -306,7 +306,7 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
         download.advance(Seconds(0.002));
       } else if (collectives::on_any_rank(group, uploads.has_request())) {
         walker.walk(*driver, std::min<std::uint64_t>(++step, 6));
-        upload_snapshots(driver->run(), driver->save_portable().part(method_prefix));
+        driver->serve_newcomers();
       }
     }
     for (const std::uint64_t until : {6, 12}) {
@@ -337,6 +337,26 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
         "the global model was sent again");
     const std::string arrays = encode_lent(global_model_in(own), driver->run().gpu.get());
     expect(arrays == collectives::broadcast_string(world, arrays, 1), "the global models differ");
+  });
+}
+
+TEST_CASE("serving newcomers leaves the residuals of bsp on the GPU") {
+  fakes::Setup setup(2, false, 1, {}, {.open = true});
+  run_local(2, setup.options, [&](Communicator& world) {
+    membership::Presence source("", {}, base::Log(base::Level::error, ""));
+    Walker walker(setup, world, true, 20'000);
+    Driver driver(world, walker.tensors(), walker.options("bsp+int4"), true);
+    driver.set_uploads(source.uploads());
+    fakes::DeviceArray<float> gradient(setup, world, noise(20'000, 1));
+    while (const auto request = driver.next(1, true)) {
+      if (request->wants_gradient) driver.run().gpu->copy(driver.gradient(0), gradient.span());
+    }
+    const fakes::FakeDevice& gpu = setup.device(world.rank());
+    const std::uint64_t before = gpu.pcie_bytes();
+    driver.serve_newcomers();
+    expect(gpu.pcie_bytes() == before, "the residuals have moved");
+    driver.save_portable();
+    expect(gpu.pcie_bytes() > before, "there are no residuals on the GPU");
   });
 }
 

@@ -163,10 +163,10 @@ TEST_CASE("a newcomer gets the global model while the others train, and no tenso
                                 },
                             .unpack_state = [](std::string_view) {}});
   std::atomic<std::uint64_t> last_step = Synchronizer::forever;
-  std::atomic<bool> has_begun = false;
   std::atomic<std::uint64_t> bytes_for_newcomer = 0;
   // The source takes one period for each poll of the newcomer. At full speed it could get so far ahead on a
-  // busy machine that it gives up the upload.
+  // busy machine that it gives up the upload. For the same reason, it cannot save up steps.
+  std::atomic<std::uint64_t> taken_steps = 0;
   std::atomic<std::uint64_t> allowed_steps = 6;
   const auto train = [&](SiteRank& rank) {
     while (rank.sync.step() < last_step) {
@@ -174,7 +174,7 @@ TEST_CASE("a newcomer gets the global model while the others train, and no tenso
       const Rank size = rank.members.size();
       await_condition([&] { return size == 2 || rank.sync.step() < allowed_steps; });
       rank.train(rank.sync.step() + 1);
-      has_begun = has_begun || rank.sync.step() > 4;
+      taken_steps = rank.sync.step();
       if (size == 1 && rank.members.size() == 2 && rank.members.rank() == 0)
         bytes_for_newcomer = rank.sync.statistics().sent_bytes - before;
     }
@@ -182,14 +182,14 @@ TEST_CASE("a newcomer gets the global model while the others train, and no tenso
   // Shared memory would hide the bytes.
   const Variable messages("TUTTI_SHM", "off");
   sites.start(1, train);
-  await_condition([&] { return has_begun.load(); });
+  await_condition([&] { return taken_steps > 4; });
   sites.start(1,
               [&](SiteRank& rank) {
                 rank.train(1);
                 last_step = rank.sync.step() + 60;
                 train(rank);
               },
-              {.on_wait = [&](bool) { allowed_steps += 2; }});
+              {.on_wait = [&](bool) { allowed_steps = taken_steps + 2; }});
   const std::vector<Values> models = sites.models();
   REQUIRE(models.size() == 2);
   CHECK(all_equal(models));

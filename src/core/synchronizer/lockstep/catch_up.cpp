@@ -21,7 +21,7 @@ namespace tutti::synchronizer {
 namespace {
 
 /// A newcomer that is this many fp32 models behind will not catch up, and must not fill the source's memory.
-constexpr std::uint64_t max_backlog_in_models = 4;
+constexpr std::uint64_t max_backlog_in_models = 5;
 
 base::Range elements_of(base::Range parts, std::size_t parameters) {
   return {base::part_of(parameters, parts.first, membership::model_parts).first,
