@@ -44,9 +44,8 @@ class _Training:
         scales_loss: bool,
     ) -> None:
         """`saved` is what state_dict() or state_of_first_replica() has returned at `first_step`."""
-        if scales_loss and str(arguments["method"]).startswith(
-            "auto"
-        ):  # each replica gets a scale of its own
+        # During local steps, each replica gets a loss scale of its own.
+        if scales_loss and str(arguments["method"]).startswith("auto"):
             arguments = arguments | {"method": with_return(str(arguments["method"]), False)}
         sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
         self.sync = sync
