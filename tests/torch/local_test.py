@@ -185,12 +185,12 @@ def test_auto_is_back_at_bsp_after_a_cold_start():
     def body(rank):
         model = WRAPPERS[1](create())
         optimizer, scheduler = adam(model)
-        with synchronize(model, optimizer, "auto", scheduler=scheduler) as sync:
+        with synchronize(model, optimizer, "auto:overhead=0.2", scheduler=scheduler) as sync:
             has_left = False
-            # The steps become longer and longer, until the noise of a busy machine no longer counts.
-            for turn in range(2, 14):
+            # The return takes about a dozen periods. The overhead leaves room for a busy machine.
+            for _ in range(50):
                 for batch in sync.batches(itertools.count(), until=sync.step + 8):
-                    time.sleep(0.05 * turn * (4 if rank == 1 and not has_left else 1))
+                    time.sleep(0.4 if rank == 1 and not has_left else 0.1)
                     train(model, optimizer, [batch])
                 has_left |= sync.plan.startswith("local")
                 if has_left and sync.plan.startswith("bsp"):
