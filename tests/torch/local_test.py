@@ -170,14 +170,15 @@ def test_auto_without_a_return_takes_members_with_and_without_a_scaler(tmp_path)
         model = create()
         optimizer, _ = adam(model)
         scaler = torch.amp.GradScaler("cpu", init_scale=1.0, enabled=rank == 1)
-        members = Membership(str(tmp_path), expected_ranks=2, min_ranks=2)
+        members = Membership(str(tmp_path), expected_ranks=2)
         with synchronize(model, optimizer, "auto:back-to-bsp=off", across=members, scaler=scaler):
-            scaler.scale(loss_of(model, 0)).backward()
+            scaler.scale(model(torch.full((8,), 1.0 + rank)).sum()).backward()
             scaler.step(optimizer)
             scaler.update()
-        require_equal_replicas(model)
+        return values(model).tolist()
 
-    run_ranks(2, body)
+    first, second = run_ranks(2, body, join=lambda *_: torch.set_num_threads(1))
+    assert first == second
 
 
 @pytest.mark.long("torch")

@@ -154,7 +154,8 @@ class Newcomers:
             optimizers.load_exactly(optimizer, saved)
         self._load_settings(state["settings"])
         for part, values in zip(self._other_parts(), state["parts"]):
-            part.load_state_dict(values)
+            if values:  # a disabled scaler has no state, which an enabled one would refuse
+                part.load_state_dict(values)
         self._schedule.continue_at(state["scheduled_steps"])
         self._followed = _ScheduleSnapshot(**state["followed"]) if state["followed"] else None
         self._has_received = True
