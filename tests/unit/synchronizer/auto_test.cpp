@@ -37,6 +37,7 @@ struct Scenario {
   std::size_t buffer_size = 0;  ///< of a buffer that changes in each step
   double backward = 0;          ///< seconds between ready() and the end of a gradient
   float rate_of_rank_1 = rate;
+  std::function<void(const std::string&)> on_plan = [](const std::string&) {};  ///< in each step
 };
 
 struct Outcome {
@@ -89,7 +90,7 @@ Outcome simulate(const Scenario& scenario) {
       if (!request.wants_gradient) {
         workspace::host().add(w, g, own == 1 ? -scenario.rate_of_rank_1 : -rate);
         ++outcome.updates[own];
-        if (own == 0) outcome.plans[request.step] = sync.statistics().plan;
+        if (own == 0) scenario.on_plan(outcome.plans[request.step] = sync.statistics().plan);
         return;
       }
       if (own == 0) outcome.times[current = request.step] = virtual_time(world).count();
@@ -286,6 +287,25 @@ TEST_CASE("auto tries a denser codec more and more rarely if the link is too slo
   CHECK(outcome.changes() <= 5);
   CHECK(step_time(outcome, 0) < 1.1 * (usual_step + scenario.backward));
   require_same_replay(scenario, outcome);
+}
+
+TEST_CASE("auto settles on a shaped link, which seems fast whenever the plan fits it", "[slow]") {
+  constexpr double sustained = 0.5;  // Mbit/s
+  bool is_overloaded = false;
+  int overloaded_steps = 0;
+  Scenario scenario{.options = {.method = "auto"}, .steps = 600};
+  scenario.megabits = [&](std::uint64_t) { return is_overloaded ? sustained : 10 * sustained; };
+  scenario.on_plan = [&](const std::string& plan) {
+    const double period = plan.starts_with("local") ? std::stod(plan.substr(plan.find('=') + 1)) : 1;
+    const double bits = plan.find("blocktopk") != std::string::npos ? 1 : 4.5;
+    is_overloaded = bits * parameters / (period * usual_step) > 1e6 * sustained;
+    overloaded_steps += is_overloaded ? 1 : 0;
+  };
+  const Outcome outcome = simulate(scenario);
+  INFO(outcome.journal);
+  CHECK(outcome.changes() <= 3);  // the correction of the first plan, one trial, and its end
+  CHECK(overloaded_steps > 0);
+  CHECK(overloaded_steps < 60);
 }
 
 TEST_CASE("after a resume, auto does not take a long link for a thin one") {

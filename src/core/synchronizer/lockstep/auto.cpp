@@ -326,10 +326,20 @@ class PlanningStepper final : public Stepper {
            methods::cost_of(plan_, job, policy_);
   }
 
+  /// Traffic shaping lets short bursts pass at any rate. So as soon as a plan with small exchanges fits such
+  /// a link, the link seems much faster, and only a plan that overloads it again would show otherwise.
+  bool may_see_bursts() const {
+    constexpr std::size_t max_values = std::size_t{1} << 21U;  // 256 KiB with the sparse codec
+    return run_.parameters.size() / plan_.schedule.fragments < max_values &&
+           2 * meter_.job().seconds_per_byte < planned_seconds_per_byte_;
+  }
+
   /// Returns how many reviews in a row must want a change to `best`.
   std::uint64_t reviews_needed(const Plan& best, methods::Job job) const {
     constexpr std::uint64_t usual = 2;
-    if (plan_.is_local) return best.is_local ? usual : reviews_to_return_;
+    if (plan_.is_local)
+      return std::max(best.is_local ? usual : reviews_to_return_,
+                      may_see_bursts() ? reviews_to_trust_bursts_ : usual);
     if (!best.is_local || may_return()) return usual;
     // There is no way back, and on a busy host, step times often differ for a while.
     job.steps = methods::StepTimes::of(std::array{job.steps.slowest});
@@ -362,11 +372,13 @@ class PlanningStepper final : public Stepper {
     agreeing_reviews_ = 0;
     if (returns) reviews_to_return_ *= 4;  // each return loses the outer momentum
     if (is_trial_ && best.codec > plan_.codec) reviews_to_try_ *= 4;
+    if (planned_seconds_per_byte_ > 0 && meter_.job().seconds_per_byte > 2 * planned_seconds_per_byte_)
+      reviews_to_trust_bursts_ = std::min<std::uint64_t>(32 * reviews_to_trust_bursts_, 512);
     change_plan(has_data, returns || !plan_.is_local);
   }
 
-  void admit_newcomers_up_to(double planned_seconds_per_byte) {
-    newcomer_limit_ = 2 * planned_seconds_per_byte / newcomer_reserve;
+  void admit_newcomers_up_to(double seconds_per_byte) {
+    newcomer_limit_ = 2 * seconds_per_byte / newcomer_reserve;
     if (run_.uploads() != nullptr) run_.uploads()->hold_back_slower_than(newcomer_limit_);
   }
 
@@ -387,6 +399,7 @@ class PlanningStepper final : public Stepper {
     if (!meet(has_data)) return;
     methods::Job job = current_job();
     job.may_use_bsp = job.may_use_bsp && may_use_bsp;
+    planned_seconds_per_byte_ = meter_.job().seconds_per_byte;
     const methods::StepTimes& steps = job.steps;
     const std::string reason = fmt::format(
         "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
@@ -488,8 +501,10 @@ class PlanningStepper final : public Stepper {
   std::uint64_t agreeing_reviews_ = 0;  ///< in a row, that want a change and agree on `prefers_local_`
   bool prefers_local_ = false;
   std::uint64_t reviews_to_return_ = 2;
-  std::uint64_t hopeful_reviews_ = 0;  ///< of this plan, by which a denser codec might be better
-  std::uint64_t reviews_to_try_ = 4;   ///< grows with each trial that fails
+  double planned_seconds_per_byte_ = 0;        ///< of the members' link; 0 for a restored plan
+  std::uint64_t reviews_to_trust_bursts_ = 2;  ///< grows with each plan that has overloaded the link
+  std::uint64_t hopeful_reviews_ = 0;          ///< of this plan, by which a denser codec might be better
+  std::uint64_t reviews_to_try_ = 4;           ///< grows with each trial that fails
   bool is_trial_ = false;
   bool has_data_ = true;  ///< in the current step
   std::optional<Comparison> comparison_;
