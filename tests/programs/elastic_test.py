@@ -15,7 +15,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from jobs import Job, hash_in, read_checkpoint, saved_step, train, wait_for
+from jobs import Job, first_steps, hash_in, read_checkpoint, saved_step, train, wait_for
 from launchers import free_port
 from programs import FAKE_TUTTI, TUTTI
 
@@ -172,9 +172,12 @@ class Run(Job):
             for line in lines_of(self.folder / "plain/metrics.jsonl")
             if line["event"] == "epoch"
         }
-        assert [line["train_loss"] for line in self.epochs()] == [
-            expected[line["step"]] for line in self.epochs()
-        ]
+        # A rank 0 that is cut off may save a step that the others lack. They then resume from that
+        # checkpoint, which has no sums, so the line of that epoch covers only the rest of it.
+        resumes = [step for step in first_steps(self.log) if step > 0 and step not in expected]
+        partial = {min(end for end in expected if end > step) for step in resumes}
+        whole = [line for line in self.epochs() if line["step"] not in partial]
+        assert [line["train_loss"] for line in whole] == [expected[line["step"]] for line in whole]
 
     def check_against_resumed_by_hand(self, *options):
         """Stops the run, and repeats each generation of its journal without --elastic."""
