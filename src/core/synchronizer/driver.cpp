@@ -13,7 +13,6 @@
 #include "compressed_allreduce/device.hpp"
 #include "reducer/states.hpp"
 #include "synchronizer/checks.hpp"
-#include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/saved_state.hpp"
 
@@ -273,11 +272,10 @@ State Driver::save_portable() {
   return state;
 }
 
-void Driver::serve_newcomers() {
-  // save_portable() would also copy the residuals of the reducer.
+State Driver::lend_method() {
   State method;
   if (stepper_) stepper_->save_portable(method, method);
-  upload_snapshots(run_, method);
+  return method;
 }
 
 State Driver::save(bool gathers_codec) {

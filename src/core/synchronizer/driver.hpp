@@ -103,8 +103,8 @@ class Driver {
   /// owner and no checksum, so they can be restored on any rank of any group. It also works after an error.
   /// The large arrays of local SGD are lent; see lent_arrays.hpp.
   State save_portable();
-  /// Answers the requests of newcomers for parts of the global model. Call it between steps.
-  void serve_newcomers();
+  /// Returns only the method's part of that state, which spares the copy of the reducer's residuals.
+  State lend_method();
 
  private:
   static constexpr std::size_t none = ~std::size_t{0};

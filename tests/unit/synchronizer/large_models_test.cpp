@@ -306,7 +306,7 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
         download.advance(Seconds(0.002));
       } else if (collectives::on_any_rank(group, uploads.has_request())) {
         walker.walk(*driver, std::min<std::uint64_t>(++step, 6));
-        driver->serve_newcomers();
+        upload_snapshots(driver->run(), driver->lend_method());
       }
     }
     for (const std::uint64_t until : {6, 12}) {
@@ -353,7 +353,7 @@ TEST_CASE("serving newcomers leaves the residuals of bsp on the GPU") {
     }
     const fakes::FakeDevice& gpu = setup.device(world.rank());
     const std::uint64_t before = gpu.pcie_bytes();
-    driver.serve_newcomers();
+    upload_snapshots(driver.run(), driver.lend_method());
     expect(gpu.pcie_bytes() == before, "the residuals have moved");
     driver.save_portable();
     expect(gpu.pcie_bytes() > before, "there are no residuals on the GPU");

@@ -156,7 +156,7 @@ bool Elastic::leaves_before(const Request& request) {
 }
 
 void Elastic::serve_newcomers() {
-  if (member_.uploads().has_request()) driver_->serve_newcomers();
+  if (member_.uploads().has_request()) upload_snapshots(driver_->run(), driver_->lend_method());
 }
 
 Elastic::SyncPoint Elastic::reach_sync_point() {
