@@ -16,6 +16,10 @@ class _ScaledGroup:
     own_rate: float | torch.Tensor
     scaled_rate: float | torch.Tensor
 
+    def restore(self) -> None:
+        if self.group["lr"] is self.scaled_rate:  # otherwise the program has set a new one
+            self.group["lr"] = self.own_rate
+
 
 class LocalRates:
     """Scales a rate only inside its optimizer's step(), so that no scheduler or checkpoint sees the factor.
@@ -49,6 +53,5 @@ class LocalRates:
 
     def restore(self) -> None:
         for each in self._scaled:
-            if each.group["lr"] is each.scaled_rate:  # otherwise the program has set a new one
-                each.group["lr"] = each.own_rate
+            each.restore()
         self._scaled.clear()
