@@ -237,7 +237,7 @@ class ReducerSubject final : public Subject {
   void construct() {
     ReducerOptions options{.op = test_.op, .uneven_inputs = kind_ == Kind::without_data};
     if (kind_ == Kind::codec) options.codec = "bf16";  // exact for the small integers of an exact case
-    if (kind_ == Kind::blocktopk) options.codec = "blocktopk:density=1";
+    if (kind_ == Kind::blocktopk) options.codec = "blocktopk:density=1:values=bf16";         // likewise
     if (kind_ == Kind::save || kind_ == Kind::restore) options.codec = "topk:density=0.25";  // has a residual
     if (gpu_ != nullptr) options.stream = gpu_->stream();
     if (gpu_ != nullptr && !test_.exact) options.order = Order::levels;
