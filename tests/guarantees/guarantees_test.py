@@ -25,6 +25,7 @@ from public_api import codec_interface, public_functions
 PROGRAM = BUILD / "tests/guarantees/guarantees"
 SLOWDOWN = CONFIG.slowdown  # multiplies all time limits, for sanitizers
 CELL_SECONDS = 40
+ENVIRONMENT = dict(os.environ)  # pytest changes os.environ while other threads start jobs
 # The cells of these variants of other paths run in the long tier, and under the sanitizers.
 # Their random calls always run.
 VARIANTS = (
@@ -115,7 +116,7 @@ def run_job(path, command, *arguments, seconds=600, survives_death=False):
     Returns the exit statuses of the processes that it started, and their output.
     """
     column = PATHS[path]
-    environment = {**os.environ, **column.variables}
+    environment = {**ENVIRONMENT, **column.variables}
     words = [PROGRAM, command, path, *map(str, arguments)]
     with (
         tempfile.TemporaryFile("w+", errors="replace") as log,
