@@ -47,6 +47,15 @@ void throw_failure(ControlMessage::Kind kind, const std::string& text) {
   throw NamedFailure<PeerLostError>(text);
 }
 
+void FailureDetector::link(FailureDetector& other) {
+  linked_.push_back(&other);
+  other.linked_.push_back(this);
+}
+
+void FailureDetector::unlink() noexcept {
+  for (FailureDetector* other : std::exchange(linked_, {})) std::erase(other->linked_, this);
+}
+
 void FailureDetector::throw_if_failed(const std::function<std::string()>& describe) const {
   if (failure_) throw_failure(failure_->kind, fmt::format("{}; meanwhile {}", failure_->text, describe()));
 }
@@ -62,6 +71,12 @@ void FailureDetector::send_heartbeat(Heartbeat heartbeat) noexcept {
 
 std::vector<Heartbeat> FailureDetector::take_heartbeats() {
   fetch_messages();
+  // A rank that waits in the shared memory of a linked part never calls check_operation(), so this is its
+  // check.
+  try {
+    if (!linked_.empty()) receive_messages();
+  } catch (const MismatchError&) {  // NOLINT(bugprone-empty-catch): it is kept in failure_
+  }
   std::vector<Heartbeat> all;
   for (const auto& [sender, heartbeat] : std::exchange(heartbeats_, {})) all.push_back(heartbeat);
   return all;
@@ -108,6 +123,9 @@ void FailureDetector::note_failure(const ControlMessage& failure) noexcept {
   failure_ = failure;
   if (board_ != nullptr) board_->report_failure(failure.kind, failure.text);
   for (FailureBoard* board : node_boards_) board->report_failure(failure.kind, failure.text);
+  for (FailureDetector* other : linked_) {
+    if (!other->has_failed()) other->report_failure(failure.kind, 0, failure.text);
+  }
 }
 
 /// Throws if a rank has destroyed its communicator before it started this operation, or if its process has
@@ -165,6 +183,7 @@ void FailureDetector::check_operation(std::uint32_t sequence, Seconds idle, Seco
   if (idle > Seconds(0)) waiting_since_ = clock_.now() - idle;
   const bool knew_absence = knows_absence();
   receive_messages();
+  for (FailureDetector* other : linked_) other->receive_messages();
   throw_if_failed(describe);
   check_missing(sequence, idle, describe);
   const transport::Signature signature = calls_.at(sequence);

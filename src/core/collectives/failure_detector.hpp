@@ -77,6 +77,13 @@ class FailureDetector {
   /// hierarchical collective.
   void post_to_node(FailureBoard& board) { node_boards_.push_back(&board); }
 
+  /// Makes a failure of either communicator one of both, and lets a rank that waits in one answer the
+  /// inquiries of the other. That suits an internal part whose calls alternate with those of the whole: a
+  /// rank may wait there for one that has already failed.
+  void link(FailureDetector& other);
+  /// Undoes all links. Call it before the transport is destroyed.
+  void unlink() noexcept;
+
   transport::Transport& transport() const { return transport_; }
 
   const CallLog& calls() const { return calls_; }
@@ -161,6 +168,7 @@ class FailureDetector {
   const CallLog& calls_;
   FailureBoard* board_ = nullptr;
   std::vector<FailureBoard*> node_boards_;
+  std::vector<FailureDetector*> linked_;
   std::deque<transport::ControlMessage> unread_;
   std::map<Rank, Heartbeat> heartbeats_;
   std::atomic<bool> is_aborted_ = false;

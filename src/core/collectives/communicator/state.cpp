@@ -237,6 +237,7 @@ CommunicatorState::~CommunicatorState() {
   mailbox_->wait_for_all(grace_period);
   const std::scoped_lock lock(runtime_->progress->lock());
   monitor_->remove(detector_);
+  detector_.unlink();
   transport_.reset();
 }
 
