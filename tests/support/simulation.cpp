@@ -9,6 +9,8 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
+#include <tuple>
 #include <utility>
 
 #include "base/error.hpp"
@@ -213,6 +215,8 @@ class SimulatedNetwork {
         jitter_(options.jitter),
         latencies_(options.latencies),
         seconds_per_byte_(options.seconds_per_byte),
+        links_(options.links),
+        inner_seconds_per_byte_(options.inner_seconds_per_byte),
         links_free_at_(engines.size()),
         last_arrivals_(engines.size() * engines.size()) {
     latencies_.resize(engines.size());
@@ -224,17 +228,32 @@ class SimulatedNetwork {
     const auto to = static_cast<std::size_t>(receiver);
     const Seconds latency = std::max(latencies_[from], latencies_[to]) * (1 + jitter_ * random_.unit());
     Seconds& arrival = last_arrivals_[from * engines.size() + to];
-    Seconds& departure = links_free_at_[from];
-    departure = std::max(departure, scheduler_.now()) +
-                Seconds(seconds_per_byte_ ? seconds_per_byte_() * static_cast<double>(bytes) : 0);
-    arrival = std::max(arrival, departure + latency);  // messages stay in order
+    if (has_shared_links() && links_[from] == links_[to]) {
+      arrival =
+          std::max(arrival, scheduler_.now()) + Seconds(inner_seconds_per_byte_ * static_cast<double>(bytes));
+    } else {
+      Seconds& departure = links_free_at_[has_shared_links() ? static_cast<std::size_t>(links_[from]) : from];
+      departure = std::max(departure, scheduler_.now()) +
+                  Seconds(seconds_per_byte_ ? seconds_per_byte_() * static_cast<double>(bytes) : 0);
+      arrival = std::max(arrival, departure + latency);  // messages stay in order
+    }
     scheduler_.at(arrival, [this, to, deliver = std::move(deliver)] {
       deliver();
       if (engines[to] != nullptr) scheduler_.wake(engines[to]);
     });
   }
 
-  std::vector<const collectives::ProgressEngine*> engines;  ///< of each rank; null until it has started
+  bool has_shared_links() const { return !links_.empty(); }
+
+  /// Lets the other threads run, although a rank holds its progress lock.
+  void yield(Rank rank) TUTTI_THREAD_ATTRIBUTE(no_thread_safety_analysis) {
+    base::Mutex& lock = engines[static_cast<std::size_t>(rank)]->lock();
+    lock.unlock();
+    scheduler_.sleep(Seconds(0.001));
+    lock.lock();
+  }
+
+  std::vector<collectives::ProgressEngine*> engines;  ///< of each rank; null until it has started
 
  private:
   VirtualScheduler& scheduler_;
@@ -242,21 +261,36 @@ class SimulatedNetwork {
   double jitter_;
   std::vector<Seconds> latencies_;
   std::function<double()> seconds_per_byte_;
+  std::vector<Rank> links_;
+  double inner_seconds_per_byte_;
   std::vector<Seconds> links_free_at_;  ///< for each sender
   std::vector<Seconds> last_arrivals_;  ///< for each pair of ranks
 };
 
 /// The endpoints of a communicator. They outlive it, so that the last messages of a rank still arrive.
 struct SimulatedGroup {
-  explicit SimulatedGroup(Rank ranks) : loopback(make_loopback(ranks, Protocol::eager)) {}
+  explicit SimulatedGroup(std::vector<Rank> of_world)
+      : ranks(std::move(of_world)),
+        loopback(make_loopback(static_cast<Rank>(ranks.size()), Protocol::eager)) {}
+
+  Rank index_of(Rank rank) const { return static_cast<Rank>(std::ranges::find(ranks, rank) - ranks.begin()); }
 
   void lose(Rank rank, const std::string& reason) {
-    abort_loopback(*loopback.hub, rank, reason);
-    for (const auto& part : parts) part->lose(rank, reason);
+    if (index_of(rank) == std::ssize(ranks)) return;
+    abort_loopback(*loopback.hub, index_of(rank), reason);
+    for (const auto& [number, split] : splits) {
+      for (const auto& [color, part] : split.parts) part->lose(rank, reason);
+    }
   }
 
+  struct Split {
+    std::set<std::tuple<int, int, Rank>> callers;          ///< color, key and rank
+    std::map<int, std::unique_ptr<SimulatedGroup>> parts;  ///< by color
+  };
+
+  std::vector<Rank> ranks;  ///< all ranks here are numbered as in the world
   Loopback loopback;
-  std::vector<std::unique_ptr<SimulatedGroup>> parts;  ///< in the order of the splits
+  std::map<std::size_t, Split> splits;
 };
 
 /// Delays the messages of collectives on their way to the loopback transport. A send completes at once, as
@@ -279,7 +313,7 @@ class SimulatedTransport final : public transport::Transport {
     count_sent(peer, bytes);
     const auto* const first = static_cast<const std::byte*>(data);
     network_.carry(
-        rank(), peer, bytes,
+        in_world(rank()), in_world(peer), bytes,
         [&below = below_, peer, tag, copy = std::vector(first, first + bytes),
          signature = opening != nullptr ? std::optional(*opening) : std::nullopt] {
           try {
@@ -312,17 +346,31 @@ class SimulatedTransport final : public transport::Transport {
 
   std::optional<transport::ControlMessage> receive_control() override { return below_.receive_control(); }
 
-  /// The caller holds the progress lock, so this must not wait for the colors of the other ranks.
+  /// A copy does not wait for the colors of the other ranks, so it needs no care for ranks that fail.
   std::unique_ptr<Transport> split(int color, int key, Seconds /*timeout*/) override {
-    base::require(color == 0 && key == rank(), "a simulated communicator can only be split into a copy");
-    if (splits_ == group_.parts.size()) group_.parts.push_back(std::make_unique<SimulatedGroup>(size()));
-    return std::make_unique<SimulatedTransport>(network_, *group_.parts[splits_++], rank());
+    SimulatedGroup::Split& split = group_.splits[splits_++];
+    std::vector<Rank> ranks;
+    if (network_.has_shared_links()) {
+      split.callers.emplace(color, key, in_world(rank()));
+      while (std::ssize(split.callers) < size()) network_.yield(in_world(rank()));
+      for (const auto& [its_color, its_key, caller] : split.callers) {
+        if (its_color == color) ranks.push_back(caller);
+      }
+    } else {
+      base::require(color == 0 && key == rank(), "a simulated communicator can only be split into a copy");
+      ranks = group_.ranks;
+    }
+    std::unique_ptr<SimulatedGroup>& part = split.parts[color];
+    if (!part) part = std::make_unique<SimulatedGroup>(ranks);
+    return std::make_unique<SimulatedTransport>(network_, *part, part->index_of(in_world(rank())));
   }
 
   std::string describe(Rank peer) const override { return fmt::format("rank {} (simulated)", peer); }
 
  private:
   static constexpr RequestId sent = ~RequestId{0};
+
+  Rank in_world(Rank peer) const { return group_.ranks[static_cast<std::size_t>(peer)]; }
 
   SimulatedNetwork& network_;
   SimulatedGroup& group_;
@@ -356,7 +404,7 @@ std::vector<std::string> simulated_errors(Rank ranks, const SimulationOptions& o
                                           const std::function<void(Communicator&)>& body) {
   const auto scheduler = std::make_shared<VirtualScheduler>(options);
   SimulatedNetwork network(ranks, options, *scheduler);
-  SimulatedGroup group(ranks);
+  SimulatedGroup group(collectives::all_ranks(ranks));
   std::vector<std::string> errors(static_cast<std::size_t>(ranks));
   const auto run_rank = [&](Rank rank) {
     const auto index = static_cast<std::size_t>(rank);

@@ -26,6 +26,9 @@ struct SimulationOptions {
   double jitter = 0;         ///< largest random addition to a latency, as a fraction of it
   Seconds longest_stall{0};  ///< one wakeup in 50 is delayed by up to this time, as on a busy machine
   Seconds timeout{30};       ///< of the communicators
+  /// For each rank, the lowest rank behind the same link. Empty means that each rank has a link of its own.
+  std::vector<Rank> links = {};
+  double inner_seconds_per_byte = 0;  ///< between ranks behind one link, whose messages have no latency
 };
 
 /// The longest time for which a simulated progress engine does not poll.
@@ -33,7 +36,7 @@ inline constexpr Seconds simulated_poll_interval{0.008};
 
 /// Runs `body` on each rank, with a background progress thread and the loopback transport. Returns the error
 /// message of each rank, or "". Throws Error if the ranks deadlock, or do not end within 300 virtual seconds.
-/// A communicator can be split only into a copy of itself.
+/// Without `links`, a communicator can be split only into a copy of itself.
 std::vector<std::string> simulated_errors(Rank ranks, const SimulationOptions& options,
                                           const std::function<void(Communicator&)>& body);
 
