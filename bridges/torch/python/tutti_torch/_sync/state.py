@@ -531,6 +531,10 @@ class State:
 
     def _start_from_first_replica(self, step: int, arrays: _Entries, is_one_state: bool) -> None:
         entries: _Entries = {"step": step, "ranks_differ": 0, **arrays}
+        if optimizers.adam_betas(self._replica.optimizers):  # it may have trained before this run
+            states = [state for each in self._replica.optimizers for state in each.state.values()]
+            if counts := [int(state["step"]) for state in states if "step" in state]:
+                entries["updates"] = max(counts)
         header = _Header.of(self.pending) if is_one_state else None
         if header and self._run.membership:
             entries |= _entries_of_progress(header.elastic, has_global_model=bool(arrays))
