@@ -579,17 +579,20 @@ typedef struct {
   int32_t kind;    ///< TUTTI_DONE, TUTTI_GRADIENT or TUTTI_UPDATE
   int32_t blocks;  ///< whether the next call may wait for other ranks
   /// The flattened gradients of all parameters: write them for TUTTI_GRADIENT, read them for TUTTI_UPDATE.
-  /// Null for a local step, whose gradients can stay in the caller's own buffers. If `reducer->sum` is set,
+  /// Null for a step of this rank alone, whose gradients can stay in the caller's own buffers. If `reducer->sum` is set,
   /// use the buffer of tutti_sync_gradients() in such a step instead.
   float* gradients;
   double rate_factor;  ///< multiply the learning rate of this update by it
   uint64_t batch;      ///< index of the batch on this rank, from 0
   uint64_t step;       ///< completed steps of the run; can repeat or jump if ranks go at their own pace
   uint64_t update;     ///< number of this optimizer step, from 1
+  /// Above 1 in a local step that the ranks of a node or site take together, as "auto" may choose. Only so
+  /// many ranks then share the gradients and totals.
+  int64_t replica_ranks;
 } tutti_request_t;
 
 #define TUTTI_REQUEST_INIT \
-  { sizeof(tutti_request_t), 0, 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_request_t), 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// One rank's measurements; see tutti::SyncStatistics.
 typedef struct {

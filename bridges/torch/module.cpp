@@ -45,7 +45,8 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     ModelSynchronizer::Access access, std::optional<c10::Device> gpu,
     std::function<std::string(bool)> pack_state, std::function<void(const pybind11::bytes&)> unpack_state,
     const std::string& journal, const std::string& replay, std::function<bool(std::size_t)> is_constant,
-    std::optional<std::pair<double, double>> adam_betas) {
+    std::optional<std::pair<double, double>> adam_betas,
+    std::function<std::vector<double>(std::vector<double>)> max_over_shards) {
   const pybind11::gil_scoped_release unlocked;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
@@ -63,6 +64,12 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
       std::ofstream file(journal, std::ios::app);
       file << line << '\n' << std::flush;
       if (!file) throw tutti::SystemError("synchronize: cannot write the journal '" + journal + "'");
+    };
+  }
+  if (max_over_shards) {
+    options.max_over_shards = [reduce = std::move(max_over_shards)](std::span<double> values) {
+      const std::vector<double> largest = reduce({values.begin(), values.end()});
+      for (std::size_t i = 0; i < values.size(); ++i) values[i] = largest.at(i);
     };
   }
   if (unpack_state) {
@@ -259,7 +266,8 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("wants_gradient", &Request::wants_gradient)
       .def_readonly("shares_gradient", &Request::shares_gradient)
       .def_readonly("step", &Request::step)
-      .def_readonly("rate_factor", &Request::rate_factor);
+      .def_readonly("rate_factor", &Request::rate_factor)
+      .def_readonly("replica_ranks", &Request::replica_ranks);
   pybind11::class_<ModelSynchronizer, c10::intrusive_ptr<ModelSynchronizer>> synchronizer(module,
                                                                                           "Synchronizer");
   const auto define_constructor = [&](auto create_with_ranks) {
@@ -267,7 +275,7 @@ void define_synchronizer(pybind11::module& module) {
                      arg("codec"), arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"),
                      arg("access"), arg("gpu"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr,
                      arg("journal") = "", arg("replay") = "", arg("is_constant") = nullptr,
-                     arg("adam_betas") = pybind11::none());
+                     arg("adam_betas") = pybind11::none(), arg("max_over_shards") = nullptr);
   };
   define_constructor(&create_synchronizer<c10::intrusive_ptr<Backend>>);
   define_constructor(&create_synchronizer<std::shared_ptr<ElasticRun>>);

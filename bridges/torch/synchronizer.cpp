@@ -128,6 +128,9 @@ std::vector<Synchronizer::Tensor> ModelSynchronizer::connect(const std::vector<T
   };
   is_constant_ = std::move(options.is_constant);
   options.is_constant = [this](std::size_t tensor) { return is_constant_ && is_constant_(tensor); };
+  max_over_shards_ = std::exchange(options.max_over_shards, nullptr);
+  if (max_over_shards_)
+    options.max_over_shards = [this](std::span<double> values) { max_over_shards_(values); };
   return all;
 }
 

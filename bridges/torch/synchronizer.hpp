@@ -47,8 +47,8 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   /// starts.
   using Access = std::function<void(std::size_t, std::size_t, const at::Tensor&, bool)>;
 
-  /// Collective and blocking. `options` has no function but is_constant. With a `gpu`, the engine has its
-  /// gradients and its state there.
+  /// Collective and blocking. `options` has no function but is_constant and max_over_shards. With a `gpu`,
+  /// the engine has its gradients and its state there.
   ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
                     SyncOptions options, Access access, std::optional<c10::Device> gpu);
   /// Does not wait. `options` may also have pack_state and unpack_state.
@@ -122,6 +122,7 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   std::shared_ptr<Group> group_;  ///< the generation of the backend at the start
   Access access_;
   std::function<bool(std::size_t)> is_constant_;
+  std::function<void(std::span<double>)> max_over_shards_;
   std::optional<EngineStream> stream_;  ///< empty if the engine uses only host memory
   std::vector<DirectTensor> direct_;
   Connection::Synchronized* owned_ = nullptr;  ///< belongs to the connection of the group

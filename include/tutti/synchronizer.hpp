@@ -107,6 +107,11 @@ struct SyncOptions {
   /// then tell how much shorter local steps are than those of bsp, and in a short run Request::rate_factor
   /// makes up for it; see "Short runs" in docs/methods.md.
   std::optional<std::pair<double, double>> adam_betas = {};
+  /// For a model that is sharded over the ranks of a replica, with a Synchronizer for each shard: replaces
+  /// each value by its maximum over those ranks. `auto` and `pace=auto` need this function to choose the same
+  /// plan and pace for all shards. Called on the same terms as `read`, by all of those ranks together, which
+  /// must also run out of data and call request_stop() together. Not for use with a Membership.
+  std::function<void(std::span<double> values)> max_over_shards = {};
 };
 
 /// Measurements of one rank. With a Membership, the three counts of exchanges are those of the whole run, and
@@ -258,6 +263,9 @@ class TUTTI_API Synchronizer {
     std::uint64_t step = 0;    ///< completed steps of the run, for the learning-rate schedule
     std::uint64_t update = 0;  ///< number of this optimizer step, from 1, for Adam's bias correction
     float rate_factor = 1;     ///< learning-rate multiplier, for asynchronous methods and short runs
+    /// Above 1 in a local step that the ranks of a node or site take together, as `auto` may choose. Only so
+    /// many ranks then share the gradient and totals().
+    Rank replica_ranks = 1;
   };
 
   /// How the state of the ranks can differ after next() has returned nullopt.

@@ -170,6 +170,7 @@ class SyntheticModel {
   bool may_skip(std::uint64_t step) const {
     constexpr double wanted_periods = 8;
     const double period = static_cast<double>(schedule().period) * options_.compute.count();
+    if (policy_.replica != methods::ReplicaScope::rank) return false;
     if (options_.seconds == 0 || wanted_periods * period <= options_.seconds) return false;
     for (std::uint64_t age = 0; age <= std::min(step, schedule().delay); ++age) {
       if (exchanges_in(step - age)) return false;

@@ -123,7 +123,8 @@ tutti_request_t request_from(const std::optional<Synchronizer::Request>& request
           .rate_factor = request->rate_factor,
           .batch = request->batch,
           .step = request->step,
-          .update = request->update};
+          .update = request->update,
+          .replica_ranks = request->replica_ranks};
 }
 
 /// Encodes the result of `save` into `memory`, and hands that out.

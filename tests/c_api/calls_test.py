@@ -155,6 +155,21 @@ class Trainer:
         return self.weights.tobytes()
 
 
+def test_a_request_says_how_many_ranks_share_a_local_step():
+    def body(comm, rank):
+        weights = np.zeros(SIZE, np.float32)
+        tensor = struct("tensor", count=SIZE, values=weights.ctypes.data)
+        sync = call("sync_create", comm, tensor, 1, struct("sync_config", method=b"local:replica=node"))
+        call("sync_next", sync, 1, request := struct("request"))
+        floats(request.gradients, SIZE)[:] = rank
+        call("sync_next", sync, 1, request)
+        assert request.replica_ranks == 2 and (floats(request.gradients, SIZE) == 0.5).all()
+        call("sync_next", sync, 1, request)
+        call("sync_finish", sync)
+
+    on_ranks(2, body)
+
+
 def test_the_betas_of_adam_give_a_short_run_a_higher_rate():
     def body(comm, _rank):
         arrays = np.zeros((3, SIZE), np.float32)

@@ -324,6 +324,7 @@ class SynchronizerSubject final : public Subject {
     replicas,
     changes,
     delayed,
+    nodes,
     buffers,
     without_data,
     common,
@@ -381,7 +382,9 @@ class SynchronizerSubject final : public Subject {
     Case mean = test_;
     mean.op = Op::average;
     const Rank contributors = group_.size() - (kind_ == Kind::without_data ? 1 : 0);
-    const bool is_right = std::ranges::equal(model_.bytes(), reduced_over(group_, mean, contributors));
+    const std::vector<std::byte> expected = reduced_over(group_, mean, contributors);
+    const bool is_right =
+        kind_ == Kind::nodes ? is_close_to(expected) : std::ranges::equal(model_.bytes(), expected);
     return is_right && sync_->step() == 1 ? "" : "the model is not that of the reference";
   }
 
@@ -391,7 +394,17 @@ class SynchronizerSubject final : public Subject {
 
  private:
   bool shares_gradients() const {
-    return kind_ == Kind::construct || kind_ == Kind::gradients || kind_ == Kind::save;
+    return kind_ == Kind::construct || kind_ == Kind::gradients || kind_ == Kind::save ||
+           kind_ == Kind::nodes;
+  }
+
+  /// The mean of the nodes' means is rounded twice.
+  bool is_close_to(std::span<const std::byte> bytes) {
+    const std::span expected(reinterpret_cast<const float*>(bytes.data()), test_.count);
+    float largest = 1;
+    for (const float value : expected) largest = std::max(largest, std::abs(value));
+    return std::ranges::equal(model_.as<float>(), expected,
+                              [&](float a, float b) { return std::abs(a - b) <= 1e-6F * largest; });
   }
 
   bool is_idle() const { return kind_ == Kind::without_data && group_.rank() == group_.size() - 1; }
@@ -403,6 +416,7 @@ class SynchronizerSubject final : public Subject {
     if (!shares_gradients()) options.method = "local:period=1";
     if (kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore)
       options.method = "local:period=9";
+    if (kind_ == Kind::nodes) options.method = "local:period=1:replica=node";
     if (kind_ == Kind::delayed) options.method = "local:period=1:delay=1";
     if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
     if (kind_ == Kind::construct)
@@ -540,6 +554,7 @@ std::vector<Call> list_calls() {
   add_step("next+replicas", Step::replicas, true);
   add_step("next+changes", Step::changes, false);
   add_step("next+delay", Step::delayed, true);
+  add_step("next+nodes", Step::nodes, false);
   add_step("next+buffers", Step::buffers, true);
   add_step("next_without_data", Step::without_data, false);
   add_step("use_averaged_model", Step::common, true);

@@ -450,6 +450,7 @@ TEST_CASE("each exchange of a method sends nearly the minimum over the slowest l
       if (methods::why_no_codec(phases).empty()) check_method(shapes[turn % shapes.size()], spec, "int8");
     }
   }
+  check_method("a1:2 a2:2 b1:3 b2", "local:period=1:replica=site", "int8");
   if (is_long_test()) check_method(many_nodes, "local:period=1", "onebit");
 }
 

@@ -5,9 +5,12 @@ Unlike those of backend_guarantees_test.py, they have state.
 A row is a generator. It prepares its call and yields, makes the call and yields, and then checks the result.
 """
 
+import contextlib
 import functools
+import json
 import os
 import signal
+import tempfile
 import threading
 
 import pytest
@@ -64,6 +67,39 @@ def synchronize(group, width, method, codec=None, call=None):
     yield
     sync.finish()
     require_mean(-model.weight.detach(), width)
+
+
+def return_to_bsp(group, width):
+    """The journal makes the first step a local one. Its end then averages the replicas and their momenta."""
+    model = create(width)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
+    with journal_of({0: "local:period=1", 1: "bsp"}, group) as journal:
+        sync = tutti_torch.synchronize(model, optimizer, "auto", across=group, replay=journal)
+    backward(model, width)
+    yield
+    optimizer.step()
+    yield
+    assert sync.plan == "bsp"
+    sync.finish()
+    require_mean(-model.weight.detach(), width)
+    require_mean(optimizer.state[model.weight]["momentum_buffer"], width)
+
+
+@contextlib.contextmanager
+def journal_of(plans, group):
+    """Yields a journal with these plans by step. A run that ends at once writes its header."""
+    with tempfile.NamedTemporaryFile("r+") as file:
+        model = create(1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
+        tutti_torch.synchronize(model, optimizer, "auto", across=group, journal=file.name).finish()
+        distributed.broadcast_object_list(lines := [file.readline()], 0, group, torch.device("cpu"))
+        lines += [
+            json.dumps({"event": "plan", "step": step, "plan": plan}) + "\n" for step, plan in plans.items()
+        ]
+        file.seek(0)
+        file.writelines(lines)
+        file.flush()
+        yield file.name
 
 
 def second_moments(group, width):
@@ -217,6 +253,8 @@ ROWS = {
     "step that sends compressed changes": functools.partial(
         synchronize, method="local:period=1", codec=LOSSLESS
     ),
+    "step that a site takes together": functools.partial(synchronize, method="local:period=9:replica=site"),
+    "step that returns to bsp": return_to_bsp,
     "step that sends some changes exactly": skip_codec,
     "step that averages second moments": second_moments,
     "step that chooses a plan": functools.partial(synchronize, method="auto:overhead=1e12"),

@@ -220,6 +220,13 @@ double AllreducePredictor::inner_seconds(std::uint64_t bytes) const {
   return predict_hierarchical(call, topology_, runtime_, rail_calls(call), Seconds(0)).count();
 }
 
+double AllreducePredictor::node_seconds(std::uint64_t bytes) const {
+  const Call call = call_of(bytes, false);
+  const collectives::Topology nodes = collectives::topology_of(topology_.node_of);
+  const collectives::RailCalls calls{call, nodes, HierarchicalBackend::segment_bytes_for(all_, nodes)};
+  return predict_hierarchical(call, nodes, runtime_, calls, Seconds(0)).count();
+}
+
 double AllreducePredictor::lower_bound(std::uint64_t bytes) const {
   if (topology_.nodes() == 1) return 0;
   const double top_groups = topology_.top_groups();

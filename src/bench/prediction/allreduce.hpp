@@ -59,6 +59,8 @@ class AllreducePredictor : private base::NonCopyable {
 
   /// The part of selected() that the inner levels take, if they have no rail to overlap with.
   double inner_seconds(std::uint64_t bytes) const;
+  /// The part of inner_seconds() within the nodes, of which one at least must have several ranks.
+  double node_seconds(std::uint64_t bytes) const;
 
   /// A lower bound in seconds for any algorithm in this model; 0 on a single node. It is the larger of the
   /// latency bound (a broadcast to all n top-level groups) and the bandwidth bound (2 (n - 1) / n of

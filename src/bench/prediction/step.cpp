@@ -207,7 +207,11 @@ std::string predict_plan(AllreducePredictor& allreduce, const Training& training
                   "a plan needs steps that take some time, such as --compute 50ms");
     step_seconds.push_back(seconds[sampled_steps / 2]);
   }
-  job.steps = methods::StepTimes::of(step_seconds);
+  synchronizer::set_step_times(job, allreduce.topology(), step_seconds);
+  if (auto& nodes = job.with(methods::ReplicaScope::node); nodes.count > 0)
+    nodes.allreduce_seconds = allreduce.node_seconds(bytes);
+  if (auto& sites = job.with(methods::ReplicaScope::site); sites.count > 0)
+    sites.allreduce_seconds = allreduce.inner_seconds(bytes);
   synchronizer::measure_codecs(job, training.on_gpu, base::SteadyClock());
   return methods::text_of(methods::plan_for(job, policy), job);
 }

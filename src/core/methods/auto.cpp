@@ -12,11 +12,13 @@ std::optional<bool> may_return_from(OptionParser& options) {
 /// adapts to the link and to the speed of the ranks, never to the loss.
 ///
 /// With pace=off no rank skips steps, for programs that have collectives of their own between steps. With a
-/// huge `overhead`, the plan is always plain bsp.
+/// huge `overhead`, the plan is always plain bsp. `replica` is the largest replica that a plan may have.
 std::vector<Phase> make_auto(Setup& setup) {
   return {{.policy = PlanningPolicy{.overhead = setup.options.real("overhead", 0.1, 0.001, 1e12),
                                     .may_skip_steps = setup.options.flag("pace", true),
                                     .may_return = may_return_from(setup.options),
+                                    .largest_replica = replica_scope_named(
+                                        setup.options.choice("replica", {"site", "node", "rank"})),
                                     .steps = setup.steps},
            .may_scale_rate = setup.options.flag("scale-rate", true)}};
 }

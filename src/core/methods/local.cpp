@@ -42,6 +42,7 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
 /// outer-momentum=auto is the rule that GlobalModel describes. With `pace`, slow ranks skip steps; see
 /// pace.hpp. second-moment=N also averages Adam's second moments, in one of N periods; see MomentExchange.
 /// scale-rate=off keeps outer-momentum=auto from scaling Adam's rate in a short run; see RateScaling.
+/// With replica=node or replica=site, those ranks take their local steps together; see ReplicaGradient.
 std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
   constexpr std::uint64_t max_fragments = 1024;
@@ -60,6 +61,7 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
   const std::uint64_t delay = setup.options.number("delay", 0, 0, period / fragments);
   policy.schedule = {period, fragments, delay};
   policy.pace = pace_from(setup.options, setup.rank, setup.ranks);
+  policy.replica = replica_scope_named(setup.options.choice("replica", {"rank", "node", "site"}));
   base::require(policy.momentum == MomentumPolicy::keep || (fragments == 1 && delay == 0),
                 "local SGD: fragments and delay need optimizer-state=keep, since there is no step after "
                 "which all of the model is merged");

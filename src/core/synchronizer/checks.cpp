@@ -144,7 +144,7 @@ void require_valid_options(const SyncOptions& options, std::span<const methods::
     refuse("shards", "only bsp has results that do not depend on the number of ranks");
 }
 
-void require_valid_for_membership(const SyncOptions& options) {
+void require_valid_for_membership(const SyncOptions& options, std::span<const methods::Phase> phases) {
   std::vector<std::string_view> supported;
   for (const methods::Method& method : methods::all_methods()) {
     if (method.supports_membership) supported.push_back(method.name);
@@ -155,6 +155,12 @@ void require_valid_for_membership(const SyncOptions& options) {
   base::require(
       options.replay.empty(),
       "a run with a membership cannot be replayed, since its journal does not say who came and left");
+  const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phases.back().policy);
+  base::require(lockstep == nullptr || lockstep->replica == methods::ReplicaScope::rank,
+                "with a membership, each member is a replica; omit replica= from '{}', and join the run with "
+                "the ranks of a node or site as one member",
+                options.method);
+  base::require(!options.max_over_shards, "SyncOptions::max_over_shards cannot be used with a membership");
   base::require(!options.pack_state == !options.unpack_state,
                 "only one of SyncOptions::pack_state and unpack_state is set; set both or neither");
 }
@@ -198,7 +204,7 @@ std::vector<methods::Phase> checked_phases(const Run& run) {
     require_valid_options(run.options, phases);
     require_valid_fragments(run, phases);
     if (run.elastic)
-      require_valid_for_membership(run.options);
+      require_valid_for_membership(run.options, phases);
     else
       methods::require_pace_of_known_ranks(phases, run.world.size());
     if (run.options.reducer.stream) collectives::state_of(run.world).require_devices("a Synchronizer");

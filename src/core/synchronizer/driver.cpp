@@ -219,6 +219,7 @@ void Driver::make_final_model() {
 
 void Driver::close() {
   stepper_.reset();
+  run_.replica_communicators.clear();
   is_finished_ = true;
   // Programs go on to evaluate or generate, and keep the Synchronizer for its statistics.
   for (methods::Phase& phase : phases_) {

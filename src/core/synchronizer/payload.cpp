@@ -6,11 +6,11 @@
 
 namespace tutti::synchronizer {
 
-void Payload::seal(Control control) const {
+void Payload::seal(Control control, Rank ranks) const {
   if (!run_.options.reducer.stream) std::ranges::copy(control.values(), values_.last(Control::size).begin());
   if (run_.options.reducer.op != Op::average) return;
   const std::size_t shards = run_.options.reducer.shards;
-  const auto divisor = shards > 0 ? static_cast<float>(shards) : static_cast<float>(run_.world.size());
+  const auto divisor = shards > 0 ? static_cast<float>(shards) : static_cast<float>(ranks);
   run_.workspace().scale(values_.subspan(run_.parameters.size()), divisor);
 }
 
@@ -34,7 +34,8 @@ void Payload::scale_for_fraction(float fraction) const {
   if (fraction > 0) run_.workspace().divide(gradients(), static_cast<double>(fraction));
 }
 
-std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator) {
+std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator,
+                                               std::string_view codec, std::string_view algorithm) {
   std::vector<Reducer::Parameter> parameters;
   for (const Tensors::Entry& entry : run.parameters.entries())
     parameters.push_back({.name = entry.tensor.name,
@@ -44,8 +45,8 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
   // The last parameter is reduced first, which suits values that are known before backward.
   parameters.push_back({.name = "(totals)", .count = run.options.totals + Control::size, .compress = false});
   ReducerOptions options = run.options.reducer;
-  options.codec = run.codec;
-  options.algorithm = run.algorithm();
+  options.codec = codec;
+  options.algorithm = algorithm;
   return std::make_unique<Reducer>(communicator, std::move(parameters), options);
 }
 

@@ -38,9 +38,9 @@ class Payload {
 
   std::span<float> totals() const { return values_.subspan(run_.parameters.size(), run_.options.totals); }
 
-  /// Completes the payload before it is reduced. Totals and control are sums even if gradients are averaged.
-  /// On a GPU it leaves the control out, which must be announced instead.
-  void seal(Control control) const;
+  /// Completes the payload before `ranks` ranks reduce it. Totals and control are sums even if gradients are
+  /// averaged. On a GPU it leaves the control out, which must be announced instead.
+  void seal(Control control, Rank ranks) const;
   Control control() const;
   void clear() const;
 
@@ -60,6 +60,7 @@ class Payload {
 
 /// Creates a Reducer whose buffer is a Payload: a parameter for each tensor, and a last one for the rest.
 /// Collective.
-std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator);
+std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator,
+                                               std::string_view codec, std::string_view algorithm);
 
 }  // namespace tutti::synchronizer

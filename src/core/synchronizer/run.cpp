@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <mutex>
 #include <tuple>
 
 #include "collectives/communicator/common_errors.hpp"
@@ -34,6 +35,7 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
       second_moments(tensors, {Tensors::Role::second_moment}, options, world, gpu.get()),
       clock(collectives::state_of(communicator).runtime().progress->scheduler()),
       trace(collectives::state_of(communicator).trace()),
+      replica_map(world.size()),
       codec(options.reducer.codec),
       has_codec_state(!codec.empty()),
       batch_size{.global = static_cast<std::uint64_t>(world.size())} {
@@ -56,6 +58,32 @@ void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
   // On a slow link, the last bytes stay in the socket for seconds. If this member exited meanwhile, the
   // others would lose the whole sum.
   if (elastic && values.size_bytes() >= collectives::large_call_bytes) world.barrier();
+}
+
+ReplicaMap Run::replicas_with(methods::ReplicaScope scope) const {
+  if (elastic || scope == methods::ReplicaScope::rank) return ReplicaMap(world.size());
+  ReplicaMap map(collectives::state_of(world).topology(), scope);
+  const double largest = max_over_shards(map.hash());
+  const bool shards_disagree = max_over_shards(largest - map.hash()) > 0;
+  return shards_disagree ? ReplicaMap(world.size()) : std::move(map);
+}
+
+Communicator& Run::ranks_of_replica(methods::ReplicaScope scope) {
+  if (replica_communicators.contains(scope)) return replica_communicators.at(scope);
+  collectives::CommunicatorState& whole = collectives::state_of(world);
+  const ReplicaMap map(whole.topology(), scope);
+  if (map.count() == 1) return world;
+  const Rank replica = map.replica_of(static_cast<std::size_t>(world.rank()));
+  Communicator& part =
+      replica_communicators.emplace(scope, collectives::split_internally(world, replica)).first->second;
+  const std::scoped_lock lock(whole.runtime().progress->lock());
+  whole.detector().link(collectives::state_of(part).detector());
+  return part;
+}
+
+double Run::max_over_shards(double own) const {
+  if (options.max_over_shards) options.max_over_shards({&own, 1});
+  return own;
 }
 
 std::string_view Run::algorithm() const {

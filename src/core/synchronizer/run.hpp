@@ -2,6 +2,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <span>
@@ -15,6 +16,7 @@
 #include "base/scheduler.hpp"
 #include "base/trace.hpp"
 #include "synchronizer/replay.hpp"
+#include "synchronizer/replica_map.hpp"
 #include "synchronizer/step_timer.hpp"
 #include "synchronizer/tensors.hpp"
 #include "tutti/synchronizer.hpp"
@@ -111,6 +113,15 @@ struct Run : private base::NonCopyable {
   /// so with Op::sum, except between unequal sites, whose steps would differ too much in length.
   bool has_weighted_steps() const;
 
+  /// Returns the replicas that a scope gives. Each rank is a replica in an elastic run, where ranks fail one
+  /// by one, and if the shards of the model disagree. Collective over the shards.
+  ReplicaMap replicas_with(methods::ReplicaScope scope) const;
+  /// Returns a communicator of this rank's replica, which fails together with `world`. Collective, if it is
+  /// the first call for the scope.
+  Communicator& ranks_of_replica(methods::ReplicaScope scope);
+  /// Applies SyncOptions::max_over_shards, if the model has shards.
+  double max_over_shards(double own) const;
+
   /// ReducerOptions::algorithm, unless only GPUs have it and the exchanges have fallen back to the host.
   std::string_view algorithm() const;
 
@@ -162,6 +173,8 @@ struct Run : private base::NonCopyable {
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay
   /// Empty in a fixed job. The ranks of an elastic run communicate only in steps and to finish.
   std::optional<ElasticRun> elastic;
+  ReplicaMap replica_map;  ///< of the current or last local steps
+  std::map<methods::ReplicaScope, Communicator> replica_communicators;
 
   std::uint64_t step = 0;     ///< completed steps of the run
   std::uint64_t updates = 0;  ///< optimizer steps so far

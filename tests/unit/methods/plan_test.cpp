@@ -11,9 +11,8 @@ namespace {
 /// A job with steps of a second, in which each replica can send `bits` for each parameter and step.
 Job job_with(Rank replicas, double bits, double round_trip, double parameters = 1e9) {
   return {.parameters = parameters,
-          .replicas = replicas,
+          .replicas = {ReplicaSet{.count = replicas, .steps = {1, 1, 1}}},
           .senders = replicas,
-          .steps = {1, 1, 1},
           .latency = round_trip / 2,
           .seconds_per_byte = 2 * (1 - 1.0 / replicas) * 8 / bits / parameters};
 }

@@ -7,6 +7,7 @@
 #include "base/random.hpp"
 #include "collectives/communicator/state.hpp"
 #include "support/amount.hpp"
+#include "support/shapes.hpp"
 #include "support/simulation.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/lent_arrays.hpp"
@@ -38,6 +39,8 @@ struct Scenario {
   double backward = 0;          ///< seconds between ready() and the end of a gradient
   float rate_of_rank_1 = rate;
   std::function<void(const std::string&)> on_plan = [](const std::string&) {};  ///< in each step
+  std::string_view hosts = {};  ///< a Shape; by default, each rank has a host of its own
+  double inner_megabits = 1e5;  ///< within a site, or else a host
 };
 
 struct Outcome {
@@ -74,13 +77,22 @@ Outcome simulate(const Scenario& scenario) {
   Values offsets(scenario.size);
   for (std::size_t i = 0; i < offsets.size(); ++i) offsets[i] = static_cast<float>(i % 7) / 64;
   std::uint64_t current = 0;
-  const SimulationOptions network{.latencies = std::vector(ranks, scenario.latency),
-                                  .seconds_per_byte = [&] { return 8e-6 / scenario.megabits(current); },
-                                  .jitter = scenario.jitter};
+  SimulationOptions network{.latencies = std::vector(ranks, scenario.latency),
+                            .seconds_per_byte = [&] { return 8e-6 / scenario.megabits(current); },
+                            .jitter = scenario.jitter,
+                            .inner_seconds_per_byte = 8e-6 / scenario.inner_megabits};
+  const Shape shape(scenario.hosts);
+  for (std::size_t rank = 0; rank < shape.nodes.size(); ++rank) {
+    const auto& groups = shape.top_groups();
+    network.links.push_back(static_cast<Rank>(std::ranges::find(groups, groups[rank]) - groups.begin()));
+  }
   run_simulated(scenario.ranks, network, [&](Communicator& world) {
     const auto own = static_cast<std::size_t>(world.rank());
     Values& w = outcome.models[own];
-    collectives::state_of(world).lay_out(nullptr, world.rank());
+    if (scenario.hosts.empty())
+      collectives::state_of(world).lay_out(nullptr, world.rank());
+    else
+      collectives::state_of(world).lay_out(nullptr, shape.nodes[own], shape.sites[own]);
     Values buffer(scenario.buffer_size);
     Synchronizer sync(
         world, {{.name = "w", .values = w}, {.name = "b", .values = buffer, .role = Role::buffer}}, options);
@@ -293,7 +305,7 @@ TEST_CASE("auto settles on a shaped link, which seems fast whenever the plan fit
   constexpr double sustained = 0.5;  // Mbit/s
   bool is_overloaded = false;
   int overloaded_steps = 0;
-  Scenario scenario{.options = {.method = "auto"}, .steps = 600};
+  Scenario scenario{.options = {.method = "auto"}, .steps = 680};
   scenario.megabits = [&](std::uint64_t) { return is_overloaded ? sustained : 10 * sustained; };
   scenario.on_plan = [&](const std::string& plan) {
     const double period = plan.starts_with("local") ? std::stod(plan.substr(plan.find('=') + 1)) : 1;
@@ -301,8 +313,14 @@ TEST_CASE("auto settles on a shaped link, which seems fast whenever the plan fit
     is_overloaded = bits * parameters / (period * usual_step) > 1e6 * sustained;
     overloaded_steps += is_overloaded ? 1 : 0;
   };
-  const Outcome outcome = simulate(scenario);
+  // The doubt about the link must not delay a change for another reason.
+  scenario.step_seconds = [](Rank rank, std::uint64_t step) {
+    return usual_step * (rank == 1 && step >= 600 ? 5 : 1);
+  };
+  Outcome outcome = simulate(scenario);
   INFO(outcome.journal);
+  CHECK_THAT(outcome.plans.back(), ContainsSubstring("pace=auto"));
+  outcome.plans.resize(600);
   CHECK(outcome.changes() <= 3);  // the correction of the first plan, one trial, and its end
   CHECK(overloaded_steps > 0);
   CHECK(overloaded_steps < 60);
@@ -602,4 +620,104 @@ TEST_CASE("a hopelessly slow rank makes auto choose neither a long period nor a 
                 .steps = 100,
                 .step_seconds = [](Rank rank, std::uint64_t) { return usual_step * (rank == 2 ? 35 : 1); }});
   CHECK(outcome.plans.back() == "local:period=1:fragments=1:delay=1:outer-momentum=auto:pace=auto+int4");
+}
+
+TEST_CASE("under auto, a replica is a site or else a node, if an allreduce within it costs little") {
+  const auto [hosts, inner_megabits, order, replica] = GENERATE(
+      table<const char*, double, Order, std::string>({{"a1:3 a2:2", 1e5, Order::levels, ":replica=node"},
+                                                      {"a1 a2:2 b1 b2", 1e5, Order::levels, ":replica=site"},
+                                                      {"a1 a2 a3 b1 b2", 20, Order::levels, ""},
+                                                      {"a1:3 a2:2", 1e5, Order::canonical, ""}}));
+  CAPTURE(hosts, inner_megabits);
+  const Scenario scenario{.options = {.method = "auto", .reducer = {.order = order}},
+                          .ranks = 5,
+                          .steps = 40,
+                          .megabits = constant_rate(1),
+                          .hosts = hosts,
+                          .inner_megabits = inner_megabits};
+  const Outcome outcome = simulate(scenario);
+  CHECK_THAT(outcome.plans.back(), ContainsSubstring("outer-momentum=auto" + replica + "+"));
+  CHECK(has_converged(outcome));
+  if (replica.empty()) return;
+  CHECK(step_time(outcome, 20) < 1.3 * usual_step);
+  CHECK(largest_difference(outcome.replicas[0], outcome.replicas[2]) < 1e-5F);
+  CHECK(largest_difference(outcome.replicas[0], outcome.replicas[3]) > 1e-3F);
+  require_same_replay(scenario, outcome);
+}
+
+TEST_CASE("auto paces a slow node as a whole, splits one with a straggler, and returns to bsp", "[slow]") {
+  const auto step_seconds = [](Rank rank, std::uint64_t step) {
+    const bool is_slow = step < 100 ? rank >= 2 : step < 200 && rank % 2 == 1;
+    return usual_step * (is_slow ? 4 : 1);
+  };
+  const Scenario scenario{.options = {.method = "auto:back-to-bsp=on"},
+                          .ranks = 4,
+                          .steps = 330,
+                          .step_seconds = step_seconds,
+                          .hosts = "a1:2 a2:2"};
+  const Outcome outcome = simulate(scenario);
+  CHECK_THAT(outcome.plans[99], ContainsSubstring("pace=auto:replica=node+"));
+  CHECK(outcome.times[99] - outcome.times[59] < 40 * 1.15 * usual_step);
+  CHECK_THAT(outcome.plans[199], ContainsSubstring("pace=auto+"));
+  CHECK(outcome.plans.back() == "bsp");
+  CHECK(all_equal(outcome.replicas));
+  CHECK(has_converged(outcome));
+  require_same_replay(scenario, outcome);
+}
+
+TEST_CASE("the shards of a model get the same plans and paces, whatever each has measured") {
+  std::vector<std::vector<std::string>> seen(4);
+  const SimulationOptions network{.seconds_per_byte = [] { return 8e-6; }, .links = {0, 0, 2, 2}};
+  run_simulated(4, network, [&](Communicator& world) {
+    collectives::state_of(world).lay_out(nullptr, world.rank() / 2);
+    Communicator rail = world.split(world.rank() % 2, world.rank());
+    Communicator shards = world.split(world.rank() / 2, world.rank());
+    Values w(shards.rank() == 0 ? 3 : parameters);
+    Synchronizer sync(rail, {{.name = "w", .values = w}},
+                      {.method = "auto", .max_over_shards = [&](std::span<double> values) {
+                         shards.allreduce(values, Op::max);
+                       }});
+    while (const auto request = sync.next(80)) {
+      if (!request->wants_gradient) continue;
+      std::ranges::fill(sync.gradients(), 0.0F);
+      spend(world, Seconds(usual_step * (1 + 2 * rail.rank()) * noise_at(request->step, world.rank())));
+      seen[static_cast<std::size_t>(world.rank())].push_back(
+          fmt::format("{} {}", request->step, sync.statistics().plan));
+    }
+    sync.finish();
+  });
+  CHECK(seen[0] == seen[1]);
+  CHECK(seen[2] == seen[3]);
+  CHECK(seen[2].size() < 60);
+  CHECK_THAT(seen[0].back(), ContainsSubstring("pace=auto"));
+}
+
+TEST_CASE("auto does not return to bsp because a slow rank has run out of data") {
+  const Outcome outcome =
+      simulate({.options = {.method = "auto:back-to-bsp=on"},
+                .ranks = 2,
+                .steps = 160,
+                .step_seconds = [](Rank rank, std::uint64_t) { return usual_step * (1 + 4 * rank); },
+                .batches_of_rank_1 = 30});
+  CHECK_THAT(outcome.plans.back(), StartsWith("local"));
+}
+
+TEST_CASE("the pace of a node follows its steps with their allreduce") {
+  const Outcome outcome = simulate({.options = {.method = "local:period=16:delay=4:pace=auto:replica=node"},
+                                    .steps = 100,
+                                    .hosts = "a1 a2:2",
+                                    .inner_megabits = 32e-6 * parameters / usual_step});
+  CHECK(outcome.paces[1] > 0.4);
+  CHECK(outcome.paces[1] == outcome.paces[2]);
+  CHECK(step_time(outcome, 50) < 1.2 * usual_step);
+}
+
+TEST_CASE("the option replica of auto limits the size of replicas") {
+  const std::string scope = GENERATE("rank", "node");
+  const Outcome outcome = simulate({.options = {.method = "auto:replica=" + scope},
+                                    .ranks = 5,
+                                    .steps = 3,
+                                    .megabits = constant_rate(1),
+                                    .hosts = "a1:2 a2 b1:2"});
+  CHECK_THAT(outcome.plans.back(), ContainsSubstring(scope == "rank" ? "=auto+" : "replica=node+"));
 }

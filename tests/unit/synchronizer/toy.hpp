@@ -148,7 +148,8 @@ inline std::vector<SyncOptions> all_settings(std::uint64_t steps) {
     for (const std::string& spec : specs_of(method)) add(spec);
     if (methods::why_no_codec(phases_of(method.name)).empty()) add(method.name, "int4");
   }
-  for (const char* method : {"local:period=4:delay=4", "local:period=7:fragments=2:delay=1"})
+  for (const char* method : {"local:period=4:delay=4", "local:period=7:fragments=2:delay=1",
+                             "local:period=3:delay=1:replica=node"})
     add(method, "int4");
   return all;
 }

@@ -24,7 +24,7 @@ from ._backend.values import all_gather_values
 from ._sync.state import StateDict
 from ._torch_private import sync_ddp_buffers
 from .membership import Membership
-from .settings import Codec, Method, with_return
+from .settings import Codec, Method, with_return, with_single_ranks
 from .synchronizer import Synchronizer, synchronize
 
 
@@ -44,9 +44,12 @@ class _Training:
         scales_loss: bool,
     ) -> None:
         """`saved` is what state_dict() or state_of_first_replica() has returned at `first_step`."""
-        # During local steps, each replica gets a loss scale of its own.
+        # During local steps, each replica gets a loss scale of its own. And a rank that skips a step
+        # may reach a collective of the framework while the others of its node wait for its gradient.
         if scales_loss and str(arguments["method"]).startswith("auto"):
-            arguments = arguments | {"method": with_return(str(arguments["method"]), False)}
+            arguments = arguments | {
+                "method": with_single_ranks(with_return(str(arguments["method"]), False))
+            }
         sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
         self.sync = sync
         run = sync._run

@@ -175,6 +175,7 @@ class Request:
     shares_gradient: Final[bool]
     step: Final[int]
     rate_factor: Final[float]
+    replica_ranks: Final[int]
 
 class Synchronizer:
     def __init__(
@@ -195,6 +196,7 @@ class Synchronizer:
         replay: str = "",
         is_constant: Callable[[int], bool] | None = None,
         adam_betas: tuple[float, float] | None = None,
+        max_over_shards: Callable[[list[float]], list[float]] | None = None,
     ) -> None: ...
     def next(self, until: int, /) -> Request | None: ...
     def next_without_data(self, until: int, /) -> Request | None: ...

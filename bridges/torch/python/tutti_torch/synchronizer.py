@@ -29,7 +29,7 @@ from ._sync.state import State
 from ._sync.statistics import Statistics
 from ._sync.steps import Phase, Steps
 from .membership import Membership
-from .settings import Codec, Method, parse_method, strings_of, with_return
+from .settings import Codec, Method, parse_method, strings_of, with_return, with_single_ranks
 
 _Batch = TypeVar("_Batch")
 
@@ -55,6 +55,16 @@ def _prepare_return_to_bsp(method: str, replica: Replica, scaler: torch.amp.Grad
     replica.let_engine_merge_optimizers()
     has_state = any(optimizers.state_keys(each).momentum for each in replica.optimizers)
     return method if has_state else with_return(method, True)
+
+
+def _scaler_prevents_sharing(
+    optimizer: object, replica: Replica, scaler: torch.amp.GradScaler | None
+) -> bool:
+    """Whether loss scaling keeps the ranks of a node from averaging their gradients in optimizer.step()."""
+    if scaler:  # it unscales the gradients of one optimizer at a time
+        return scaler.is_enabled() and len(replica.optimizers) > 1
+    # Accelerate's would skip a step unnoticed, while the other ranks wait in theirs.
+    return getattr(optimizer, "scaler", None) is not None
 
 
 class Synchronizer:
@@ -356,6 +366,8 @@ def synchronize(
     replica = Replica(parallelism, optimizer, method, codec, offload)
     if parse_method(method_spec)[0] == "auto":
         method_spec = _prepare_return_to_bsp(method_spec, replica, scaler)
+        if parallelism.across and _scaler_prevents_sharing(optimizer, replica, scaler):
+            method_spec = with_single_ranks(method_spec)
     options = Options(
         method=method_spec,
         codec=codec_spec,

@@ -72,7 +72,12 @@ EngineMemory memory_per_parameter(std::span<const Phase> phases, const Codec* co
                                   double weight_bytes) {
   EngineMemory most;
   for (const Phase& phase : phases) {
-    const EngineMemory one = memory_of_phase(phase, codec, replicas, weight_bytes);
+    EngineMemory one = memory_of_phase(phase, codec, replicas, weight_bytes);
+    const auto* const policy = std::get_if<LockstepPolicy>(&phase.policy);
+    if (policy != nullptr && policy->replica != ReplicaScope::rank) {
+      for (double* const bytes : {&one.training, &one.peak, &one.least})
+        *bytes += fp32_bytes;  // the gradient
+    }
     most = {.training = std::max(most.training, one.training),
             .peak = std::max(most.peak, one.peak),
             .snapshot = std::max(most.snapshot, one.snapshot),

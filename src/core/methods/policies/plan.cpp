@@ -51,14 +51,22 @@ double steps_needed(const Plan& plan, const Job& job, const PlanningPolicy& poli
     return (1 + 0.4 * policy.overhead * static_cast<double>(plan.codec)) / (1 + policy.overhead_of_bsp());
   const std::uint64_t lag =
       (plan.codec == Plan::sparse ? 2 : 1) * plan.schedule.period + 2 * plan.schedule.delay;
-  return 1 + 0.007 * (std::clamp(job.replicas, 2, 32) - 1) * static_cast<double>(lag);
+  return 1 + 0.007 * (std::clamp(job.with(plan.replica).count, 2, 32) - 1) * static_cast<double>(lag);
 }
 
 double seconds_of_bsp_step(const Plan& plan, const Job& job) {
   const ExchangeNeeds exchange(plan, job);
   const double transfer = std::max(0.0, exchange.bytes * job.seconds_per_byte - job.overlap);
-  return job.steps.slowest + job.steps.jitter + exchange.fixed + transfer +
+  return job.with(ReplicaScope::rank).steps.slowest + job.jitter + exchange.fixed + transfer +
          job.buffer_bytes * job.seconds_per_byte;
+}
+
+/// The times of local steps, with the allreduce within a replica. Its ranks wait for each other, but for
+/// fewer ranks than with bsp. No overlap with backward is assumed, since a program need not call ready().
+StepTimes local_steps(const Plan& plan, const Job& job) {
+  const auto& [count, steps, allreduce] = job.with(plan.replica);
+  const double added = plan.replica == ReplicaScope::rank ? 0 : allreduce + job.jitter / 2;
+  return {steps.fastest + added, steps.slowest + added, steps.mean + added};
 }
 
 /// The times of a plan with local steps, for any delay.
@@ -68,7 +76,9 @@ class LocalTimes {
       : job_(job),
         period_(static_cast<double>(plan.schedule.period)),
         fragments_(static_cast<double>(plan.schedule.fragments)),
-        step_(plan.is_paced ? job.steps.fastest : job.steps.slowest) {
+        jitter_(plan.replica == ReplicaScope::rank ? job.jitter : job.jitter / 2) {
+    const StepTimes steps = local_steps(plan, job);
+    step_ = plan.is_paced ? steps.fastest : steps.slowest;
     constexpr double link_utilization = 0.8;  // the rest is headroom
     const ExchangeNeeds needs(plan, job);
     exchange_ = needs.fixed + needs.bytes * job.seconds_per_byte / link_utilization;
@@ -77,9 +87,9 @@ class LocalTimes {
     if (!plan.is_paced) return;
     // A slow replica must fit a whole step between a merge and the next one, unless it adds almost nothing.
     constexpr double max_slowness = 16;
-    const double slow_step = job.steps.slowest <= max_slowness * step_ ? job.steps.slowest : step_;
+    const double slow_step = steps.slowest <= max_slowness * step_ ? steps.slowest : step_;
     exchange_ += std::max(step_, 1.25 * slow_step - period_ / fragments_ * step_);
-    taken_ = step_ / job.steps.mean;
+    taken_ = step_ / steps.mean;
   }
 
   double steps_of_exchange() const { return exchange_ / step_; }
@@ -89,7 +99,7 @@ class LocalTimes {
     const double excess = exchange_ - static_cast<double>(delay) * step_;
     const double waiting = (fragments_ - 1) * std::max(0.0, excess) +
                            std::max(0.0, excess + job_.buffer_bytes * job_.seconds_per_byte);
-    const double jitter = job_.steps.jitter / std::sqrt(period_ / fragments_ + static_cast<double>(delay));
+    const double jitter = jitter_ / std::sqrt(period_ / fragments_ + static_cast<double>(delay));
     return (step_ + jitter + (waiting + work_) / period_) / taken_;
   }
 
@@ -97,6 +107,7 @@ class LocalTimes {
   const Job& job_;
   double period_;
   double fragments_;
+  double jitter_;     ///< between replicas
   double step_;       ///< seconds of computing in a step of the run
   double exchange_;   ///< seconds
   double work_;       ///< seconds in a period
@@ -129,7 +140,7 @@ struct PlanSearch {
       period = fragments * interval;
       delay = 0;
       if (period > std::max(cap, job.min_period + fewest_fragments(job) - 1) ||
-          steps_needed(plan, job, policy) * job.steps.mean >= least_cost)
+          steps_needed(plan, job, policy) * local_steps(plan, job).mean >= least_cost)
         return;
       // A long delay harms more than the formula says if it exceeds half the period.
       const std::uint64_t longest =
@@ -139,6 +150,24 @@ struct PlanSearch {
       for (const std::uint64_t wanted : {std::uint64_t{0}, filled, filled + 1, longest}) {
         delay = std::min(wanted, longest);
         consider(plan);
+      }
+    }
+  }
+
+  void consider_local_plans(ReplicaScope scope) {
+    const StepTimes& steps = job.with(scope).steps;
+    const bool may_pace = policy.may_skip_steps && steps.slowest > 1.25 * steps.fastest;
+    constexpr double min_slice = 512;  // parameters for each sender; in fewer, headers outweigh the values
+    const auto slices = static_cast<std::uint64_t>(job.parameters / min_slice / job.senders);
+    const std::uint64_t fewest = fewest_fragments(job);
+    // More fragments come first, since they need less memory.
+    for (auto fragments = std::clamp(slices, fewest, max_planned_fragments); fragments >= fewest;
+         --fragments) {
+      for (const Plan::Codec codec : {Plan::int4, Plan::sparse}) {
+        Plan plan{.codec = codec, .is_local = true, .schedule = {.fragments = fragments}, .replica = scope};
+        consider_periods(plan);
+        plan.is_paced = true;
+        if (may_pace) consider_periods(plan);
       }
     }
   }
@@ -168,18 +197,8 @@ Plan plan_for(const Job& job, const PlanningPolicy& policy) {
   for (const Plan::Codec codec : {Plan::dense, Plan::int8, Plan::int4}) {
     if (job.may_use_bsp) search.consider({codec});
   }
-  const bool may_pace = policy.may_skip_steps && job.steps.slowest > 1.25 * job.steps.fastest;
-  constexpr double min_slice = 512;  // parameters for each sender; in fewer, headers outweigh the values
-  const auto slices = static_cast<std::uint64_t>(job.parameters / min_slice / job.senders);
-  const std::uint64_t fewest = fewest_fragments(job);
-  // More fragments come first, since they need less memory.
-  for (auto fragments = std::clamp(slices, fewest, max_planned_fragments); fragments >= fewest; --fragments) {
-    for (const Plan::Codec codec : {Plan::int4, Plan::sparse}) {
-      Plan plan{.codec = codec, .is_local = true, .schedule = {.fragments = fragments}};
-      search.consider_periods(plan);
-      plan.is_paced = true;
-      if (may_pace) search.consider_periods(plan);
-    }
+  for (const ReplicaScope scope : replica_scopes) {
+    if (job.with(scope).count > 0 && scope <= policy.largest_replica) search.consider_local_plans(scope);
   }
   return search.best;
 }
@@ -197,6 +216,8 @@ std::string text_of(const Plan& plan, const Job& job) {
   if (plan.is_local)
     text = fmt::format("local:period={}:fragments={}:delay={}:outer-momentum=auto{}", plan.schedule.period,
                        plan.schedule.fragments, plan.schedule.delay, plan.is_paced ? ":pace=auto" : "");
+  if (plan.replica != ReplicaScope::rank)
+    text += plan.replica == ReplicaScope::node ? ":replica=node" : ":replica=site";
   if (plan.codec != Plan::dense) text += fmt::format("+{}", planned_codecs[plan.codec]);
   if (plan.codec == Plan::sparse && sparse_block(plan, job) < usual_block)
     text += fmt::format(":block={}", sparse_block(plan, job));
@@ -208,7 +229,8 @@ Plan plan_of(const LockstepPolicy& policy, std::string_view codec) {
   return {.codec = static_cast<Plan::Codec>(found - planned_codecs.data()),
           .is_local = policy.payload == Payload::parameters,
           .schedule = policy.schedule,
-          .is_paced = policy.pace.follows_speed};
+          .is_paced = policy.pace.follows_speed,
+          .replica = policy.replica};
 }
 
 }  // namespace tutti::methods

@@ -28,25 +28,36 @@ struct Plan {
   bool is_local = false;
   ExchangeSchedule schedule = {};
   bool is_paced = false;
+  ReplicaScope replica = ReplicaScope::rank;
 };
 
 /// The seconds for which replicas compute in a step.
 struct StepTimes {
-  /// `seconds` has the usual time of at least one replica.
+  /// `seconds` has the usual time for at least one rank: that of its replica.
   static StepTimes of(std::span<const double> seconds);
 
   double fastest = 0;
   double slowest = 0;
-  double mean = 0;    ///< the time for the samples of a step, if no replica waits for another
-  double jitter = 0;  ///< how much later than `slowest` the last replica ends a step, by chance
+  double mean = 0;  ///< the time for the samples of a step, if no replica waits for another
+};
+
+/// The replicas that a job has with one ReplicaScope.
+struct ReplicaSet {
+  Rank count = 0;  ///< 0 if a plan cannot have this scope
+  StepTimes steps = {};
+  double allreduce_seconds = 0;  ///< to average a gradient within a replica
 };
 
 struct Job {
+  ReplicaSet& with(ReplicaScope scope) { return replicas[static_cast<std::size_t>(scope)]; }
+
+  const ReplicaSet& with(ReplicaScope scope) const { return replicas[static_cast<std::size_t>(scope)]; }
+
   double parameters = 0;
-  Rank replicas = 1;
-  Rank senders = 1;  ///< sites, or else nodes, or else ranks
-  StepTimes steps = {};
-  double latency = 0;           ///< seconds of an allreduce of one value
+  std::array<ReplicaSet, replica_scopes.size()> replicas = {};
+  Rank senders = 1;    ///< sites, or else nodes, or else ranks
+  double jitter = 0;   ///< how much later than StepTimes::slowest the last rank ends a step, by chance
+  double latency = 0;  ///< seconds of an allreduce of one value
   double seconds_per_byte = 0;  ///< of an allreduce, for each further byte of its buffer
   /// For each Plan::Codec, the seconds to encode and decode a parameter, if one rank of a sender does it all.
   std::array<double, planned_codecs.size()> codec_seconds = {};

@@ -299,6 +299,11 @@ MomentumPolicy momentum_from(OptionParser& options) {
   return static_cast<MomentumPolicy>(options.index("optimizer-state", {"keep", "average", "reset"}));
 }
 
+ReplicaScope replica_scope_named(std::string_view name) {
+  if (name == "rank") return ReplicaScope::rank;
+  return name == "node" ? ReplicaScope::node : ReplicaScope::site;
+}
+
 LatePolicy late_policy_from(OptionParser& options) {
   return static_cast<LatePolicy>(options.index("late", {"drop", "carry", "stale"}));
 }

@@ -43,6 +43,10 @@ enum class LatePolicy : std::uint8_t {
 /// average, or is reset. When a phase begins, momentum can also be divided by the number of ranks.
 enum class MomentumPolicy : std::uint8_t { keep, average, reset, rescale };
 
+/// The ranks that are one replica of local SGD, and so average their gradients in each step.
+enum class ReplicaScope : std::uint8_t { rank, node, site };
+inline constexpr std::array replica_scopes{ReplicaScope::rank, ReplicaScope::node, ReplicaScope::site};
+
 /// The state of a run on which decisions depend. It is the same on all ranks.
 struct StepInfo {
   std::uint64_t step = 0;   ///< number of completed steps
@@ -196,6 +200,7 @@ struct LockstepPolicy {
   bool drops_diverged_replicas = false;
   /// The second moments of the optimizer are averaged in one of this many periods; 0 for never.
   std::uint64_t second_moment_interval = 0;
+  ReplicaScope replica = ReplicaScope::rank;
 
   /// Whether ranks send their deltas, instead of their parameters.
   bool sends_deltas(bool has_codec) const {
@@ -214,6 +219,7 @@ struct PlanningPolicy {
   /// Whether the run may go from local steps back to bsp, for which tutti must know all state of the
   /// optimizer. By default it may if the program lists any such state.
   std::optional<bool> may_return = {};
+  ReplicaScope largest_replica = ReplicaScope::site;
   std::uint64_t steps = 0;  ///< of the run; 0 if unknown
 
   /// bsp learns more in a step than local SGD, so it is kept up to this overhead.
@@ -417,6 +423,8 @@ std::uint64_t required_steps(const Setup& setup, std::string_view method);
 
 /// Reads the option "optimizer-state=keep|average|reset".
 MomentumPolicy momentum_from(OptionParser& options);
+/// Converts a value of the option "replica".
+ReplicaScope replica_scope_named(std::string_view name);
 /// Reads the option "late=drop|carry|stale".
 LatePolicy late_policy_from(OptionParser& options);
 /// Reads the option "merge=sum|mean". Returns true for sum.

@@ -44,7 +44,7 @@ class CompressedRounds {
  public:
   explicit CompressedRounds(const Run& run)
       : communicator_(collectives::split_internally(run.world, 0)),
-        reducer_(make_gradient_reducer(run, communicator_)),
+        reducer_(make_gradient_reducer(run, communicator_, run.codec, run.algorithm())),
         parameters_(run.parameters.entries().size() + 1) {}
 
   void reduce(std::span<float> payload) {
@@ -120,7 +120,7 @@ class QuorumStepper final : public Stepper {
       own.scale_for_own_step();
       return Request{.blocks = true, .step = run_.step, .update = ++run_.updates};
     }
-    own.seal({.weight = run_.batch_fraction()});
+    own.seal({.weight = run_.batch_fraction()}, run_.world.size());
     // Accumulate the late gradient, but not its trailer: the sum still counts as one batch.
     for (std::size_t i = 0; i + Control::size < carried_.size(); ++i) own_payload_[i] += carried_[i];
     offer(own_payload_);

@@ -26,6 +26,7 @@ namespace tutti::synchronizer {
 namespace {
 
 using methods::Plan;
+using methods::ReplicaScope;
 
 /// A newcomer's link counts as this many times slower than it is, since it needs most of it to catch up.
 constexpr double newcomer_reserve = 3;
@@ -42,7 +43,7 @@ double excess_of_second_moments(const Run& run, std::uint64_t local_steps) {
     return 1 - std::pow(beta2, static_cast<double>(steps));
   };
   const double local_weight = weight_of(std::min(local_steps, run.updates)) / weight_of(run.updates);
-  return 1 + local_weight * (std::pow(shortfall(*share, run.world.size()), 2) - 1);
+  return 1 + local_weight * (std::pow(shortfall(*share, run.replica_map.count()), 2) - 1);
 }
 
 /// Divides Adam's second moments, but not below the squares of the first ones. The divisor is a mean over the
@@ -75,20 +76,22 @@ void shrink_second_moments(const Run& run, double divisor) {
 void merge_optimizers(Run& run, std::uint64_t local_steps) {
   // The moments of a much younger optimizer, as on a newcomer, are still far too small.
   constexpr std::uint64_t mature = 1000;
-  const std::uint64_t age = is_finite(run.optimizer) ? std::min(run.updates, mature) : 0;
+  const std::uint64_t own_age = is_finite(run.optimizer) ? std::min(run.updates, mature) : 0;
+  const auto age = static_cast<std::uint64_t>(-run.max_over_shards(-static_cast<double>(own_age)));
   std::uint64_t oldest = age;
   run.world.allreduce(oldest, Op::max, {.name = "age of optimizers"});
   const bool is_included = 2 * age >= oldest;
-  std::array<double, 3> sums{};
+  std::array<double, 4> sums{};
   if (is_included) sums = {1, static_cast<double>(run.updates), excess_of_second_moments(run, local_steps)};
+  sums.back() = run.options.adam_betas ? 0 : 1;
   run.world.allreduce(sums, Op::sum, run.sum_of("steps of optimizers"));
-  const auto [ranks, updates, excess] = sums;
+  const auto [ranks, updates, excess, without_betas] = sums;
   if (!is_included) scale_momentum(run, 0);
   for (const Tensors* const moments : {&run.second_moments, &run.first_moments})
     average_of_some(run.world, *moments, std::array{moments->all()}, run.sum_of("optimizer state"),
                     is_included, static_cast<Rank>(ranks));
   run.updates = static_cast<std::uint64_t>(std::ceil(updates / ranks));
-  if (run.options.adam_betas && excess > ranks) shrink_second_moments(run, excess / ranks);
+  if (without_betas == 0 && excess > ranks) shrink_second_moments(run, excess / ranks);
 }
 
 /// Whether the ranks that are included have the same parameters. Collective.
@@ -245,7 +248,7 @@ class PlanningStepper final : public Stepper {
     stays_local_ = state.contains("stays_local");
     if (state.contains("compares_replicas")) schedule_comparison();
     meter_.restore(state);
-    create_stepper(state.text(plan_name));
+    create_stepper(fitted_to_job(state.text(plan_name)));
     stepper_->restore(state);
   }
 
@@ -262,6 +265,14 @@ class PlanningStepper final : public Stepper {
     if (comparison_) common.set_integer("compares_replicas", 1);
   }
 
+  /// A saved plan may be of a job with other nodes or sites.
+  std::string fitted_to_job(const std::string& saved) const {
+    Plan plan = methods::plan_of(policy_of(saved), split_setting(saved).second);
+    if (meter_.job().with(plan.replica).count > 0 && plan.replica <= policy_.largest_replica) return saved;
+    plan.replica = ReplicaScope::rank;
+    return methods::text_of(plan, meter_.job());
+  }
+
   /// True once after each step with an exchange. No rank skips that point, even without data.
   bool follows_exchange() {
     if (std::exchange(last_seen_step_, run_.step) == run_.step) return false;
@@ -275,7 +286,7 @@ class PlanningStepper final : public Stepper {
 
   /// It does not depend on time, so a replay does the same.
   void compare_replicas(bool has_data) {
-    stays_local_ = !have_equal_parameters(run_, comparison_->is_included);
+    stays_local_ = run_.max_over_shards(have_equal_parameters(run_, comparison_->is_included) ? 0 : 1) > 0;
     comparison_.reset();
     if (!stays_local_) return;
     if (run_.world.rank() == 0)
@@ -306,6 +317,7 @@ class PlanningStepper final : public Stepper {
   /// Returns the measured job, with the needs of the optimizer and of newcomers.
   methods::Job current_job() const {
     methods::Job job = meter_.job();
+    job.seconds_per_byte = trusted_seconds_per_byte();
     if (run_.world.size() == 1) job.latency = job.seconds_per_byte = 0;
     const double newcomer = newcomer_reserve * meter_.newcomer_seconds_per_byte();
     job.seconds_per_byte = std::max(job.seconds_per_byte, newcomer);
@@ -313,7 +325,8 @@ class PlanningStepper final : public Stepper {
     // Both bsp and a shorter period would void a download. A lone member keeps its plan for those who return.
     const bool expects_newcomer = meter_.has_newcomer() || (run_.elastic && run_.world.size() == 1);
     if (expects_newcomer) job.min_period = plan_.schedule.period;
-    job.may_use_bsp = !expects_newcomer && may_return();
+    // A rank without data could not take part in the comparison after a return.
+    job.may_use_bsp = !expects_newcomer && may_return() && !meter_.has_idle_rank();
     return job;
   }
 
@@ -329,20 +342,26 @@ class PlanningStepper final : public Stepper {
   /// Traffic shaping lets short bursts pass at any rate. So as soon as a plan with small exchanges fits such
   /// a link, the link seems much faster, and only a plan that overloads it again would show otherwise.
   bool may_see_bursts() const {
-    constexpr std::size_t max_values = std::size_t{1} << 21U;  // 256 KiB with the sparse codec
-    return run_.parameters.size() / plan_.schedule.fragments < max_values &&
+    constexpr double max_values = 8 * burst_bytes;  // the sparse codec sends a bit for each
+    return plan_.is_local &&
+           meter_.job().parameters / static_cast<double>(plan_.schedule.fragments) < max_values &&
            2 * meter_.job().seconds_per_byte < planned_seconds_per_byte_;
+  }
+
+  double trusted_seconds_per_byte() const {
+    const bool is_doubted = may_see_bursts() && reviews_with_bursts_ + 2 < reviews_to_trust_bursts_;
+    return is_doubted ? planned_seconds_per_byte_ : meter_.job().seconds_per_byte;
   }
 
   /// Returns how many reviews in a row must want a change to `best`.
   std::uint64_t reviews_needed(const Plan& best, methods::Job job) const {
     constexpr std::uint64_t usual = 2;
-    if (plan_.is_local)
-      return std::max(best.is_local ? usual : reviews_to_return_,
-                      may_see_bursts() ? reviews_to_trust_bursts_ : usual);
+    if (plan_.is_local) return best.is_local ? usual : reviews_to_return_;
     if (!best.is_local || may_return()) return usual;
     // There is no way back, and on a busy host, step times often differ for a while.
-    job.steps = methods::StepTimes::of(std::array{job.steps.slowest});
+    job.jitter = 0;
+    for (methods::ReplicaSet& each : job.replicas)
+      each.steps = methods::StepTimes::of(std::array{each.steps.slowest});
     return methods::plan_for(job, policy_).is_local ? usual : 4 * usual;
   }
 
@@ -357,7 +376,11 @@ class PlanningStepper final : public Stepper {
   }
 
   void review(bool has_data) {
-    if (!meter_.knows_latency() && !meet(has_data)) return;
+    if (!meter_.knows_latency()) {
+      if (!meet(has_data)) return;
+      if (plan_.is_local) meter_.measure_replicas(policy_.largest_replica);
+    }
+    reviews_with_bursts_ = may_see_bursts() ? reviews_with_bursts_ + 1 : 0;
     const methods::Job job = current_job();
     const Plan best = methods::plan_for(job, policy_);
     if (!is_worth_a_change(best, job)) {
@@ -399,8 +422,12 @@ class PlanningStepper final : public Stepper {
     if (!meet(has_data)) return;
     methods::Job job = current_job();
     job.may_use_bsp = job.may_use_bsp && may_use_bsp;
-    planned_seconds_per_byte_ = meter_.job().seconds_per_byte;
-    const methods::StepTimes& steps = job.steps;
+    // Until now, an allreduce within a replica has counted as free. So a job that keeps to bsp needs no
+    // further communicators, which cost memory on a GPU.
+    if (methods::plan_for(job, policy_).is_local) meter_.measure_replicas(policy_.largest_replica);
+    job.replicas = meter_.job().replicas;
+    planned_seconds_per_byte_ = trusted_seconds_per_byte();
+    const methods::StepTimes& steps = job.with(ReplicaScope::rank).steps;
     const std::string reason = fmt::format(
         "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
         1e3 * steps.fastest,
@@ -485,7 +512,7 @@ class PlanningStepper final : public Stepper {
     run_.statistics.plan = plan;
     plan_ = methods::plan_of(*lockstep_, run_.codec);
     meter_.begin_plan();
-    hopeful_reviews_ = 0;
+    hopeful_reviews_ = reviews_with_bursts_ = 0;
     is_trial_ = false;
   }
 
@@ -502,6 +529,7 @@ class PlanningStepper final : public Stepper {
   bool prefers_local_ = false;
   std::uint64_t reviews_to_return_ = 2;
   double planned_seconds_per_byte_ = 0;        ///< of the members' link; 0 for a restored plan
+  std::uint64_t reviews_with_bursts_ = 0;      ///< in a row
   std::uint64_t reviews_to_trust_bursts_ = 2;  ///< grows with each plan that has overloaded the link
   std::uint64_t hopeful_reviews_ = 0;          ///< of this plan, by which a denser codec might be better
   std::uint64_t reviews_to_try_ = 4;           ///< grows with each trial that fails

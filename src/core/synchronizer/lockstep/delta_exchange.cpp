@@ -225,7 +225,12 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
         static_cast<std::uint32_t>(scheduled - std::min(scheduled, own_steps_.last_with_data));
   if (policy_.pace.follows_speed && own_report_.idle_steps == 0 && has_new_time &&
       timed_steps_ >= min_timed_steps)
-    own_report_.step_seconds = static_cast<float>(run_.timer.step_time().count());
+    own_report_.step_seconds =
+        static_cast<float>((run_.timer.step_time() + own_steps_.sharing.step_time()).count());
+  // The shard that has waited least for the others within a step has the shortest time.
+  if (policy_.pace.follows_speed)
+    own_report_.step_seconds =
+        static_cast<float>(-run_.max_over_shards(static_cast<double>(-own_report_.step_seconds)));
   const bool withholds = own_report_.size == Report::Size::outlier;
   if (withholds) workspace_.zero(delta);
   apply_factor(delta, own_report_);
@@ -274,7 +279,7 @@ void DeltaExchange::await() {
   for (std::size_t rank = 0; rank < has_sent.size(); ++rank)
     factors.push_back(has_sent[rank] ? flight_->reports[rank].factor : 0);
   sum.share_unsent(factors);
-  const std::vector<bool> is_healthy = judge(flight_->reports);
+  const std::vector<bool> is_healthy = judge(flight_->reports, run_.replica_map);
   check_.require_recoverable(flight_->reports, is_healthy);
   if (is_spoiled(has_sent, is_healthy))
     sum.reset();
@@ -293,7 +298,7 @@ void DeltaExchange::merge() {
   }
   Fragment& part = fragments_[flight.fragment];
   const std::vector<bool> has_sent = senders_in(flight.reports);
-  const std::vector<bool> is_healthy = judge(flight.reports);
+  const std::vector<bool> is_healthy = judge(flight.reports, run_.replica_map);
   const auto own = static_cast<std::size_t>(run_.world.rank());
   if (is_spoiled(has_sent, is_healthy)) {
     ++run_.exchanges.spoiled;
@@ -303,7 +308,7 @@ void DeltaExchange::merge() {
                                       "spoiled its sum; the next one sends its deltas too",
                                       flight.sent_at);
   } else {
-    const Weights weights = weights_of(flight.reports, has_sent);
+    const Weights weights = weights_of(flight.reports, has_sent, run_.replica_map);
     if (weights.ranks > 0) part.divisor = weights.divisor;
     const methods::GlobalModel::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
                                                   .step = flight.sent_at};
@@ -370,17 +375,19 @@ void DeltaExchange::adapt_pace(const Flight& flight) {
         run_.replay->pace(flight.sent_at, run_.world.rank()).value_or(run_.statistics.pace);
     return;
   }
-  float fastest = std::numeric_limits<float>::max();
-  for (const Report& report : flight.reports) {
-    if (report.step_seconds > 0) fastest = std::min(fastest, report.step_seconds);
+  std::vector<double> seconds;
+  for (const Report& report : flight.reports) seconds.push_back(static_cast<double>(report.step_seconds));
+  seconds = run_.replica_map.largest_of(seconds);
+  double fastest = std::numeric_limits<double>::max();
+  for (const double each : seconds) {
+    if (each > 0) fastest = std::min(fastest, each);
   }
-  if (fastest < std::numeric_limits<float>::max()) fastest_seconds_ = static_cast<double>(fastest);
+  if (fastest < std::numeric_limits<double>::max()) fastest_seconds_ = fastest;
   std::vector<double> new_paces(flight.reports.size());  // 0 where it stays
   for (std::size_t rank = 0; rank < new_paces.size(); ++rank) {
-    const Report& report = flight.reports[rank];
-    if (report.step_seconds == 0 || (rank != own && own != 0)) continue;
-    const auto current = static_cast<double>(report.pace);
-    const auto slowness = static_cast<double>(report.step_seconds / fastest);
+    if (seconds[rank] == 0 || (rank != own && own != 0)) continue;
+    const auto current = static_cast<double>(flight.reports[rank].pace);
+    const double slowness = seconds[rank] / fastest;
     const double pace = methods::pace_for(slowness, policy_.schedule, current);
     if (rank == own && pace * slowness < 0.25)
       collectives::log_of(run_.world)
@@ -420,7 +427,7 @@ DeltaExchange::Survey DeltaExchange::survey(Array<float>& buffer) {
                .is_healthy = std::vector(ranks, true)};
   for (std::size_t i = 0; i < all.size(); ++i) found.reports[i % own.size()].push_back(all[i]);
   for (const std::vector<Report>& reports : found.reports) {
-    const std::vector<bool> is_healthy = judge(reports);
+    const std::vector<bool> is_healthy = judge(reports, run_.replica_map);
     for (std::size_t rank = 0; rank < ranks; ++rank)
       found.is_healthy[rank] = found.is_healthy[rank] && is_healthy[rank];
   }
@@ -438,7 +445,7 @@ void DeltaExchange::average(std::size_t fragment, const Survey& survey, std::spa
   sum.wait();
   // If no rank has had data since the last exchange, only its compression error is left, so reuse its
   // divisor.
-  const Weights weights = weights_of(survey.reports[fragment], survey.is_healthy);
+  const Weights weights = weights_of(survey.reports[fragment], survey.is_healthy, run_.replica_map);
   workspace_.divide(delta, weights.ranks > 0 ? weights.divisor : part.divisor);
 }
 

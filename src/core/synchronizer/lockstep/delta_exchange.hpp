@@ -70,7 +70,7 @@ class DeltaExchange : private base::NonCopyable {
   /// All exchanges that the schedule has up to this step are complete.
   std::uint64_t completed_until() const { return completed_until_; }
 
-  /// Weights::replicas of the last merge, or before that the number of ranks.
+  /// Weights::replicas of the last merge, or before that the number of replicas.
   double replicas() const { return replicas_; }
 
   /// The global model has all steps up to this one, in every fragment.
@@ -185,7 +185,7 @@ class DeltaExchange : private base::NonCopyable {
   ReplicaCheck& check_;
   const OwnSteps& own_steps_;
   std::uint64_t completed_until_;
-  double replicas_ = run_.world.size();
+  double replicas_ = run_.replica_map.count();
   std::vector<Rounding> roundings_;  ///< they cover all parameters, in order
   std::unique_ptr<Codec> codec_;
   Array<float> sum_;  ///< of the fragment in flight; scratch space between exchanges

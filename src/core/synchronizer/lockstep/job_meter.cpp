@@ -16,6 +16,8 @@
 namespace tutti::synchronizer {
 namespace {
 
+using methods::ReplicaScope;
+
 float float_seconds(Seconds time) {
   return static_cast<float>(time.count());
 }
@@ -46,15 +48,53 @@ std::size_t probed_values(const Run& run) {
   return std::min(run.parameters.size(), static_cast<std::size_t>(std::clamp(values, fewest, most)));
 }
 
+/// Extrapolates the time of an allreduce of all gradients from one of some milliseconds. Collective.
+double time_of_gradients(const Run& run, Communicator& ranks) {
+  if (ranks.size() == 1) return 0;
+  Array<float> values(run.workspace());
+  const auto time_of = [&](std::size_t count) {
+    const std::span<float> sample = values.assign_zeros(count);
+    double seconds = base::median_time(run.clock, 3, [&] {
+      ranks.allreduce(sample, Op::sum, run.sum_of("probe of a replica", run.workspace()));
+      await_gpu_collectives(ranks, run.workspace());
+    });
+    ranks.allreduce(seconds, Op::max, {.name = "time of the probe"});
+    return seconds;
+  };
+  constexpr double long_enough = 0.02;
+  const std::size_t most = std::clamp<std::size_t>(run.parameters.size(), 1, 4 << 20);
+  const double latency = time_of(1);
+  for (std::size_t count = std::min<std::size_t>(64 << 10, most);; count = std::min(4 * count, most)) {
+    const double transfer = std::max(0.0, time_of(count) - latency);
+    if (count == most || transfer > long_enough)
+      return latency + transfer * static_cast<double>(run.parameters.size()) / static_cast<double>(count);
+  }
+}
+
 }  // namespace
 
 methods::Job job_on(const collectives::Topology& topology, bool in_levels, double parameters) {
   const Rank senders = in_levels ? topology.top_groups() : topology.ranks();
-  return {.parameters = parameters,
-          .replicas = topology.ranks(),
-          .senders = senders,
-          .rails = in_levels ? static_cast<double>(topology.shares()) : 1,
-          .bytes_per_rail = static_cast<double>(collectives::efficient_message_bytes) * senders};
+  methods::Job job{.parameters = parameters,
+                   .senders = senders,
+                   .rails = in_levels ? static_cast<double>(topology.shares()) : 1,
+                   .bytes_per_rail = static_cast<double>(collectives::efficient_message_bytes) * senders};
+  job.with(ReplicaScope::rank).count = topology.ranks();
+  // Without levels, the results must not depend on the placement of the ranks.
+  if (!in_levels) return job;
+  for (const collectives::Grouping& level : topology.inner)
+    job.with(level.is_of_nodes ? ReplicaScope::node : ReplicaScope::site).count =
+        static_cast<Rank>(level.units.size());
+  return job;
+}
+
+void set_step_times(methods::Job& job, const collectives::Topology& topology,
+                    std::span<const double> seconds) {
+  for (const ReplicaScope scope : methods::replica_scopes) {
+    std::vector<double> slowest = ReplicaMap(topology, scope).largest_of(seconds);
+    std::erase(slowest, 0.0);
+    job.with(scope).steps = methods::StepTimes::of(slowest);
+  }
 }
 
 void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock) {
@@ -88,7 +128,14 @@ JobMeter::JobMeter(Run& run)
       job_(job_on(collectives::state_of(run.world).topology(),
                   reducer::compresses_in_levels(run.world, run.options.reducer.order),
                   static_cast<double>(run.parameters.size()))),
-      step_seconds_(static_cast<std::size_t>(run.world.size())) {}
+      step_seconds_(static_cast<std::size_t>(run.world.size())) {
+  for (const ReplicaScope scope : {ReplicaScope::node, ReplicaScope::site}) {
+    Rank& count = job_.with(scope).count;
+    const bool is_refused = run.replicas_with(scope).count() != count;
+    if (run.max_over_shards(is_refused ? 1 : 0) > 0) count = 0;
+  }
+  agree_with_shards();
+}
 
 JobMeter::~JobMeter() = default;
 
@@ -183,20 +230,20 @@ bool JobMeter::read_review(const methods::Plan& plan) {
   job_.may_delay = shared_.lacks_progress_thread == 0;
   read_steps(plan);
   read_exchanges(plan);
+  agree_with_shards();
   return plan_.timed > 0 && -shared_.negated_step_count >= 2;  // a rank's first step is often slow
 }
 
 void JobMeter::read_steps(const methods::Plan& plan) {
   std::vector<double> seconds(step_seconds_.begin(), step_seconds_.end());
-  std::erase(seconds, 0.0);
   // First steps differ by chance, which is no reason to leave bsp.
   const bool is_warm = -shared_.negated_step_count >= 7;
-  if (!is_warm && !plan.is_local) seconds = {std::ranges::max(seconds)};
-  job_.steps = methods::StepTimes::of(seconds);
+  if (!is_warm && !plan.is_local) std::ranges::fill(seconds, std::ranges::max(seconds));
+  set_step_times(job_, collectives::state_of(run_.world).topology(), seconds);
   if (!is_warm) return;
   const double longest =
       base::lower_median(std::vector<double>(shared_.last_steps.begin(), shared_.last_steps.end()));
-  job_.steps.jitter = std::max(0.0, longest_step_.add(longest) - job_.steps.slowest);
+  job_.jitter = std::max(0.0, longest_step_.add(longest) - std::ranges::max(seconds));
 }
 
 void JobMeter::read_exchanges(const methods::Plan& plan) {
@@ -226,6 +273,29 @@ void JobMeter::read_exchanges(const methods::Plan& plan) {
     job_.seconds_per_byte = found;
 }
 
+void JobMeter::agree_with_shards() {
+  if (!run_.options.max_over_shards) return;
+  double senders = job_.senders;
+  double may_delay = job_.may_delay ? 1 : 0;
+  std::vector largest{&job_.parameters,     &senders,           &job_.latency, &job_.seconds_per_byte,
+                      &job_.bytes_per_rail, &job_.buffer_bytes, &job_.overlap, &least_seconds_per_byte_};
+  std::vector smallest{&job_.jitter, &job_.rails, &may_delay};
+  for (double& seconds : job_.codec_seconds) largest.push_back(&seconds);
+  for (auto& [count, steps, allreduce_seconds] : job_.replicas) {
+    largest.push_back(&allreduce_seconds);
+    smallest.insert(smallest.end(), {&steps.fastest, &steps.slowest, &steps.mean});
+  }
+  std::vector<double> values;
+  for (const double* const each : largest) values.push_back(*each);
+  for (const double* const each : smallest) values.push_back(-*each);
+  run_.options.max_over_shards(values);
+  auto agreed = values.begin();
+  for (double* const each : largest) *each = *agreed++;
+  for (double* const each : smallest) *each = -*agreed++;
+  job_.senders = static_cast<Rank>(senders);
+  job_.may_delay = may_delay > 0;
+}
+
 // ---- Before a change of plan
 
 bool JobMeter::meet(const methods::Plan& plan, bool has_data) {
@@ -252,12 +322,12 @@ bool JobMeter::meet(const methods::Plan& plan, bool has_data) {
 }
 
 void JobMeter::read_probe() {
-  const std::size_t count = std::max<std::size_t>(std::exchange(probe_, nullptr)->values.size(), 1);
+  // The probe of a small shard has waited behind those of the others.
+  const auto own_count = static_cast<double>(std::exchange(probe_, nullptr)->values.size());
+  const auto count = static_cast<std::size_t>(std::max(run_.max_over_shards(own_count), 1.0));
   const auto bytes = static_cast<double>(count * sizeof(bfloat16));
   const auto seconds = static_cast<double>(-shared_.negated_probe_seconds);
   job_.seconds_per_byte = std::max(seconds - 2 * job_.latency, 0.1 * seconds) / bytes;
-  // Traffic shaping lets a burst pass at any rate.
-  constexpr double burst_bytes = 256 << 10;
   const double least =
       bytes < burst_bytes ? 2 * (1 - 1.0 / job_.senders) * link_at_start(run_).seconds_per_byte : 0;
 
@@ -271,6 +341,18 @@ void JobMeter::read_probe() {
     job_.seconds_per_byte = std::max(dense - job_.latency, 0.1 * dense) / (4 * bytes);
   }
   job_.seconds_per_byte = std::max(job_.seconds_per_byte, least);
+  agree_with_shards();
+}
+
+void JobMeter::measure_replicas(ReplicaScope largest) {
+  for (const ReplicaScope scope : {ReplicaScope::node, ReplicaScope::site}) {
+    if (job_.with(scope).count == 0 || scope > largest) continue;
+    double seconds = time_of_gradients(run_, run_.ranks_of_replica(scope));
+    run_.world.allreduce(seconds, Op::max, {.name = "time within replicas"});
+    double& known = job_.with(scope).allreduce_seconds;
+    known = known > 0 ? std::min(known, seconds) : seconds;  // noise only lengthens it
+  }
+  agree_with_shards();
 }
 
 // ---- Saved state

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <cstdint>
 #include <memory>
@@ -12,8 +13,15 @@
 
 namespace tutti::synchronizer {
 
+/// Traffic shaping may let so many bytes pass at any rate.
+inline constexpr double burst_bytes = 256 << 10;
+
 /// Describes a job without its times. `in_levels` is whether the ranks of a top-level group encode together.
 methods::Job job_on(const collectives::Topology& topology, bool in_levels, double parameters);
+/// Sets the step times of all kinds of replicas. `seconds` has the usual time of each rank, or 0 if the rank
+/// is out of data.
+void set_step_times(methods::Job& job, const collectives::Topology& topology,
+                    std::span<const double> seconds);
 /// Sets Job::codec_seconds, which takes some hundredths of a second. On a GPU, codecs count as free; see
 /// reducer::measure_codec().
 void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock);
@@ -33,6 +41,10 @@ void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock);
 ///   is averaged with the excess of the longest step over the longest computation.
 ///
 /// **The latency** can be told from the rate only on an idle link, so meet() measures it.
+///
+/// **Shards** of a model each have a JobMeter. After a review, all take the slowest link and the shortest
+/// steps that any has seen, so the invariant holds for them too. Longer steps only contain waits for another
+/// shard.
 class JobMeter : private base::NonCopyable {
  public:
   explicit JobMeter(Run& run);
@@ -55,6 +67,8 @@ class JobMeter : private base::NonCopyable {
   /// Updates job() before a change of plan, in four small blocking calls. Nothing but the probe may be in
   /// flight. Returns false if no rank has data. Collective.
   bool meet(const methods::Plan& plan, bool has_data);
+  /// Times an allreduce within each node and site that may be a replica. Collective, after meet().
+  void measure_replicas(methods::ReplicaScope largest);
   /// Forgets the exchanges of the previous plan.
   void begin_plan();
 
@@ -68,6 +82,9 @@ class JobMeter : private base::NonCopyable {
 
   /// The exchanges of this plan on which job() is based.
   std::uint64_t timed_exchanges() const { return plan_.timed; }
+
+  /// Whether any rank was out of data.
+  bool has_idle_rank() const { return std::ranges::min(step_seconds_) == 0; }
 
   /// Whether a newcomer downloads from any rank.
   bool has_newcomer() const { return shared_.has_newcomer > 0; }
@@ -128,6 +145,7 @@ class JobMeter : private base::NonCopyable {
   void read_steps(const methods::Plan& plan);
   void read_exchanges(const methods::Plan& plan);
   void read_probe();
+  void agree_with_shards();
 
   Run& run_;
   methods::Job job_;

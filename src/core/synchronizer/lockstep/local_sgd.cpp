@@ -9,6 +9,7 @@
 #include "synchronizer/diverged_alone.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/lockstep/delta_exchange.hpp"
+#include "synchronizer/lockstep/gradient_sum.hpp"
 #include "synchronizer/lockstep/lockstep.hpp"
 #include "synchronizer/lockstep/rate_scaling.hpp"
 #include "synchronizer/lockstep/weights.hpp"
@@ -32,6 +33,7 @@ class ParameterStepper final : public LockstepStepper {
         last_exchange_(run.step),
         check_(run, policy.schedule.fragments, policy.drops_diverged_replicas) {
     run.statistics.pace = policy.pace.own;
+    group_ranks();
     if (policy.sends_deltas(!run.codec.empty())) deltas_.emplace(run, policy, check_, own_steps_);
     if (run.measures_shortfall && policy.global_model.is_automatic()) scaling_.emplace(run);
   }
@@ -39,26 +41,42 @@ class ParameterStepper final : public LockstepStepper {
   void begin() override { start_global_model({}); }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
-    if (!open_step(until, has_data)) return {};
-    if (has_data && methods::takes_step(run_.statistics.pace, run_.step)) {
-      Request request = gradient_request(policy_.vote != nullptr);
+    const bool is_taken = methods::takes_step(run_.statistics.pace, run_.step);
+    const bool replica_has_data = shared_ ? shared_->open_step(has_data, has_data && is_taken) : has_data;
+    if (replica_has_data && !has_data) require_uneven_data();
+    if (!open_step(until, replica_has_data)) return {};
+    if (has_data && is_taken) {
+      Request request = gradient_request(policy_.vote || shared_);
       request.batch = run_.batch;
+      request.replica_ranks = replica_ranks();
       return request;
     }
-    if (has_data) own_steps_.last_with_data = run_.step + 1;
+    if (replica_has_data && is_taken) return after_gradient(until, false);
+    if (replica_has_data) own_steps_.last_with_data = run_.step + 1;
     after_update(until);
     return {};
   }
 
+  void ready(std::size_t parameter) override {
+    if (shared_) shared_->ready(parameter);
+  }
+
+  bool is_sending() const override { return shared_ && shared_->is_sending(); }
+
   std::optional<Request> after_gradient(std::uint64_t until, bool /*is_computed*/) override {
     vote();
+    const float batch = shared_ ? share_gradient() : run_.relative_batch();
     own_steps_.last_with_data = run_.step + 1;
     has_stepped_ = true;
     check_.count_step();
-    record_batch();
+    if (batch > 0) record_batch(batch);
     const bool skips_next = !methods::takes_step(run_.statistics.pace, run_.step + 1);
-    Request request = local_update(has_exchange_ || is_merge_due() || run_.step + 1 == until || skips_next);
-    if (scaling_) request.rate_factor = scaling_->next_factor(deltas_->replicas());
+    Request request = local_update(has_exchange_ || is_merge_due() || run_.step + 1 == until || skips_next,
+                                   replica_ranks());
+    const double relative_size = 1.0 * replica_ranks() * run_.replica_map.count() / run_.world.size();
+    if (scaling_)
+      request.rate_factor =
+          scaling_->next_factor(deltas_->replicas(), static_cast<double>(batch) * relative_size);
     return request;
   }
 
@@ -116,10 +134,12 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   std::span<float> payload() override {
+    if (shared_) return shared_->payload();
     return payload_.empty() ? payload_.assign_zeros(Payload::size_for(run_)) : payload_.span();
   }
 
   void set_payload(const Array<float>& computed) override {
+    if (shared_) return Stepper::set_payload(computed);
     payload_ = computed;
     is_payload_temporary_ = true;
   }
@@ -128,7 +148,7 @@ class ParameterStepper final : public LockstepStepper {
     if (deltas_) return deltas_->write_mean(before_writing);
     if (!check_.drops()) return {};
     const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_healthy = judge(reports);
+    const std::vector<bool> is_healthy = judge(reports, run_.replica_map);
     check_.require_any_healthy(is_healthy);
     if (!needs_weights(reports)) return averaged_model_of(run_, is_healthy, false);
     before_writing();
@@ -192,11 +212,38 @@ class ParameterStepper final : public LockstepStepper {
       if (deltas_) deltas_->restore(state);
       if (scaling_) scaling_->restore(state);
     });
+    if (shared_) shared_->agree_on_pace();  // the ranks may have been replicas of their own
     // The change of members may have cancelled a round of buffers.
     if (run_.elastic) buffers_.equalize_unchanged(!check_.has_bad_buffers());
   }
 
  private:
+  void group_ranks() {
+    run_.replica_map = run_.replicas_with(policy_.replica);
+    if (!run_.replica_map.has_groups()) return;
+    Communicator& ranks = run_.ranks_of_replica(policy_.replica);
+    if (ranks.size() > 1) shared_.emplace(run_, ranks).agree_on_pace();
+    if (!policy_.pace.is_uneven || policy_.pace.follows_speed) return;
+    run_.check([&] {
+      base::require(run_.statistics.pace == policy_.pace.own,
+                    "local SGD: this rank has the pace {}, but another one of its replica has {}; give all "
+                    "ranks of a replica the same pace, or use pace=auto",
+                    policy_.pace.own, run_.statistics.pace);
+    });
+  }
+
+  /// Returns the result of ReplicaGradient::reduce().
+  float share_gradient() {
+    const Seconds began = run_.clock.now();
+    const float batch = shared_->reduce();
+    own_steps_.sharing.add_computing(run_.clock.now() - began, true);
+    return batch;
+  }
+
+  Rank replica_ranks() const {
+    return run_.replica_map.size_around(static_cast<std::size_t>(run_.world.rank()));
+  }
+
   bool stores_global_model() const { return policy_.global_model.is_stored(deltas_ || check_.drops()); }
 
   /// Continues with the global model of a state, or else with a copy of the replica.
@@ -225,10 +272,9 @@ class ParameterStepper final : public LockstepStepper {
     return run_.elastic->attendance[static_cast<std::size_t>(run_.world.rank())].absences;
   }
 
-  void record_batch() {
-    if (run_.batch_size.own == 0) return;
+  void record_batch(float relative_batch) {
     const auto memory = static_cast<float>(own_steps_.batch > 0 ? policy_.schedule.period : 1);
-    own_steps_.batch += (run_.relative_batch() - own_steps_.batch) / memory;
+    own_steps_.batch += (relative_batch - own_steps_.batch) / memory;
   }
 
   void await_exchange() override {
@@ -318,8 +364,8 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   /// Returns which replicas make up the mean: the healthy ones that have changed, or else all healthy ones.
-  static std::vector<bool> contributors(std::span<const Report> reports, std::vector<bool> is_healthy) {
-    if (weights_of(reports, is_healthy).ranks == 0) return is_healthy;
+  std::vector<bool> contributors(std::span<const Report> reports, std::vector<bool> is_healthy) const {
+    if (weights_of(reports, is_healthy, run_.replica_map).ranks == 0) return is_healthy;
     for (std::size_t rank = 0; rank < reports.size(); ++rank)
       is_healthy[rank] = is_healthy[rank] && reports[rank].has_data;
     return is_healthy;
@@ -338,7 +384,7 @@ class ParameterStepper final : public LockstepStepper {
       reports[rank].has_data = true;  // a whole replica counts even if it has not changed
       if (is_included[rank]) factors += static_cast<double>(reports[rank].factor);
     }
-    const Weights weights = weights_of(reports, is_included);
+    const Weights weights = weights_of(reports, is_included, run_.replica_map);
     const double divisor = weights.ranks > 0 ? weights.divisor : factors;
     const auto own = static_cast<std::size_t>(run_.world.rank());
     const std::span<float> mean = sum_of(is_included[own] ? reports[own].factor : 0);
@@ -358,7 +404,7 @@ class ParameterStepper final : public LockstepStepper {
 
   void exchange_healthy_replicas() {
     const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_healthy = judge(reports);
+    const std::vector<bool> is_healthy = judge(reports, run_.replica_map);
     check_.require_recoverable(reports, is_healthy);
     merge(mean_of(reports, contributors(reports, is_healthy)));
     check_.record(0, reports, is_healthy);
@@ -368,7 +414,7 @@ class ParameterStepper final : public LockstepStepper {
   /// Leaves only replicas that count for the final model, or copies of their mean.
   void leave_out_diverged_replicas() {
     const std::vector<Report> reports = gather_reports();
-    const std::vector<bool> is_healthy = judge(reports);
+    const std::vector<bool> is_healthy = judge(reports, run_.replica_map);
     check_.require_any_healthy(is_healthy);
     const std::vector<bool> is_included = contributors(reports, is_healthy);
     if (std::ranges::count(is_included, false) == 0 && !needs_weights(reports)) return;
@@ -414,6 +460,7 @@ class ParameterStepper final : public LockstepStepper {
   bool has_stepped_ = false;     ///< whether this rank has taken the current step
   ReplicaCheck check_;
   std::uint64_t drops_before_buffers_ = 0;  ///< when their last round started
+  std::optional<ReplicaGradient> shared_;   ///< only if the replica has several ranks
   std::optional<DeltaExchange> deltas_;
   std::optional<RateScaling> scaling_;  ///< only with `deltas_`
 };

@@ -29,14 +29,18 @@ bool LockstepStepper::open_step(std::uint64_t until, bool has_data) {
     reach_sync_point();
     return false;
   }
+  require_uneven_data();
+  if (!policy_.vote) skip_to(next_announced_step(until));
+  has_exchange_ = exchanges_in(run_.step, all.vote > 0);
+  return true;
+}
+
+void LockstepStepper::require_uneven_data() const {
   base::require(
       may_run_out_,
       "this rank has ended after step {}, but others continue; take the same steps on all ranks, or set "
       "SyncOptions::uneven_data, without shards",
       run_.step);
-  if (!policy_.vote) skip_to(next_announced_step(until));
-  has_exchange_ = exchanges_in(run_.step, all.vote > 0);
-  return true;
 }
 
 Request LockstepStepper::gradient_request(bool shares) const {
@@ -53,10 +57,14 @@ void LockstepStepper::vote() {
   has_exchange_ = exchanges_in(run_.step, announce(own).wait().vote > 0);
 }
 
-Request LockstepStepper::local_update(bool blocks) {
+Request LockstepStepper::local_update(bool blocks, Rank replica_ranks) {
   // Check the op first, since payload() may allocate a buffer that the program never uses.
-  if (run_.options.reducer.op == Op::sum) Payload(run_, payload()).scale_for_own_step();
-  return {.blocks = blocks || buffers_.is_first_step(run_.step), .step = run_.step, .update = ++run_.updates};
+  if (run_.options.reducer.op == Op::sum && replica_ranks == 1) Payload(run_, payload()).scale_for_own_step();
+  return {.shares_gradient = replica_ranks > 1,
+          .blocks = blocks || buffers_.is_first_step(run_.step),
+          .step = run_.step,
+          .update = ++run_.updates,
+          .replica_ranks = replica_ranks};
 }
 
 void LockstepStepper::close_step(bool is_last) {

@@ -87,12 +87,14 @@ class LockstepStepper : public Stepper {
   /// Begins a step. A rank without data skips ahead to the next announced step. Returns false if no rank has
   /// data; they have then met.
   bool open_step(std::uint64_t until, bool has_data);
+  /// Throws unless this rank may be without data while others have some.
+  void require_uneven_data() const;
   /// `shares` is whether other ranks wait for the gradient.
   Request gradient_request(bool shares) const;
   /// If the policy votes, lets the gradients of all ranks decide whether this step has an exchange.
   void vote();
-  /// Asks for an optimizer step with this rank's own gradient.
-  Request local_update(bool blocks);
+  /// Asks for an optimizer step with the gradient of this rank's replica.
+  Request local_update(bool blocks, Rank replica_ranks = 1);
   /// Reads the announcements that are due after a step. At `until`, that is all of them.
   void close_step(bool is_last);
 

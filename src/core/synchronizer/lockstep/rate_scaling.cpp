@@ -32,14 +32,14 @@ RateScaling::RateScaling(Run& run)
       on_host_(std::static_pointer_cast<float>(
           run.workspace().allocate_for_host(max_sampled_moments * sizeof(float)))) {}
 
-float RateScaling::next_factor(double replicas) {
+float RateScaling::next_factor(double replicas, double relative_batch) {
   if (has_momentum_risen(run_)) return 1;
   double factor = 1;
   // The estimate does not describe a new optimizer, as on a newcomer or after a divergence.
   if (run_.updates == 1) signal_share_.reset();
   if (signal_share_ && replicas > 1) {
     // A large batch has less noise. A small one gets no more than the others, or its replica might diverge.
-    const double noise_ratio = replicas / std::max(1.0, static_cast<double>(run_.relative_batch()));
+    const double noise_ratio = replicas / std::max(1.0, relative_batch);
     const double gain = methods::GlobalModel::automatic_gain({.replicas = replicas, .step = run_.step});
     factor = std::max(1.0, shortfall(*signal_share_, noise_ratio) / gain);
   }

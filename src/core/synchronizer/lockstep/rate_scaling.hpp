@@ -26,8 +26,8 @@ class RateScaling {
   explicit RateScaling(Run& run);
 
   /// Returns Request::rate_factor for the step that Run::updates has just counted. `replicas` is the
-  /// effective number in the last exchange.
-  float next_factor(double replicas);
+  /// effective number in the last exchange, and `relative_batch` this replica's batch relative to the mean.
+  float next_factor(double replicas, double relative_batch);
 
   /// Starts to copy a sample of the moments to the host, if one is due. `previous` is the step of the
   /// previous exchange.

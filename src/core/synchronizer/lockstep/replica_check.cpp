@@ -37,13 +37,16 @@ bool is_reference(const Report& report) {
          std::isfinite(report.largest_norm);
 }
 
-/// Returns the norm that the other ranks lead one to expect of a delta. Empty if none has taken a step.
-std::optional<double> expected_norm(const Report& own, std::span<const Report> reports,
-                                    const std::vector<bool>& is_healthy) {
+/// Returns the norm that the other replicas lead one to expect of a rank's delta. Empty if none has taken a
+/// step.
+std::optional<double> expected_norm(std::size_t own_rank, std::span<const Report> reports,
+                                    const std::vector<bool>& is_healthy, const ReplicaMap& replicas) {
+  const Report& own = reports[own_rank];
   std::vector<double> others;
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
     const Report& other = reports[rank];
-    if (&other == &own || !is_healthy[rank] || !is_reference(other)) continue;
+    if (replicas.replica_of(rank) == replicas.replica_of(own_rank)) continue;
+    if (!is_healthy[rank] || !is_reference(other)) continue;
     const double more_steps =
         std::max({1.0, 1.0 * own.steps / other.steps, static_cast<double>(own.presence / other.presence)});
     if (own.size == Report::Size::familiar && more_steps > 1) continue;
@@ -59,10 +62,12 @@ float to_float(double norm) {
              : std::numeric_limits<float>::infinity();
 }
 
-std::string reason_to_drop(const Report& own, std::span<const Report> reports,
-                           const std::vector<bool>& is_healthy) {
+std::string reason_to_drop(std::size_t rank, std::span<const Report> reports,
+                           const std::vector<bool>& is_healthy, const ReplicaMap& replicas) {
+  const Report& own = reports[rank];
   if (!std::isfinite(own.norm)) return "or its optimizer state is not finite";
-  const std::optional<double> expected = expected_norm(own, reports, is_healthy);
+  if (own.size == Report::Size::usual) return "has diverged on another of its ranks";
+  const std::optional<double> expected = expected_norm(rank, reports, is_healthy, replicas);
   if (!expected || static_cast<double>(own.norm) <= max_ratio * *expected)
     return "has moved far more than before";
   return fmt::format("has moved by {:.3g}, and the others by {:.3g}", own.norm, *expected);
@@ -70,7 +75,7 @@ std::string reason_to_drop(const Report& own, std::span<const Report> reports,
 
 }  // namespace
 
-std::vector<bool> judge(std::span<const Report> reports) {
+std::vector<bool> judge(std::span<const Report> reports, const ReplicaMap& replicas) {
   std::vector<bool> is_healthy(reports.size(), true);
   // A bad rank must not serve as a reference, so repeat the test without it until nothing changes.
   for (std::vector<bool> witnesses; witnesses != is_healthy;) {
@@ -78,11 +83,16 @@ std::vector<bool> judge(std::span<const Report> reports) {
     for (std::size_t rank = 0; rank < reports.size(); ++rank) {
       const Report& own = reports[rank];
       if (own.size == Report::Size::usual || !is_healthy[rank]) continue;
-      const std::optional<double> expected = expected_norm(own, reports, witnesses);
+      const std::optional<double> expected = expected_norm(rank, reports, witnesses, replicas);
       is_healthy[rank] = expected ? static_cast<double>(own.norm) <= max_ratio * *expected
                                   : own.size != Report::Size::outlier;
     }
   }
+  // The gradients of a bad rank are in the optimizer of its whole replica.
+  std::vector<double> is_bad;
+  for (const bool healthy : is_healthy) is_bad.push_back(healthy ? 0 : 1);
+  is_bad = replicas.largest_of(is_bad);
+  for (std::size_t rank = 0; rank < reports.size(); ++rank) is_healthy[rank] = is_bad[rank] == 0;
   return is_healthy;
 }
 
@@ -153,7 +163,7 @@ Report ReplicaCheck::report(std::size_t fragment, const std::function<double()>&
   const auto usual = static_cast<double>(usual_norm_);
   if (!std::isfinite(own.norm)) {
     own.size = Report::Size::outlier;
-  } else if (drops_ && run_.world.size() > 1 && norm > max_ratio * usual) {
+  } else if (drops_ && run_.replica_map.count() > 1 && norm > max_ratio * usual) {
     const double model = run_.workspace().norm(global_model);
     const double reference = usual > 0 ? static_cast<double>(peak_norm_) : model;
     const bool is_outlier = reference > 0 && norm > max_ratio * reference;
@@ -212,7 +222,8 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
 
   // With no other rank's update to compare with, a large norm may just mean a higher learning rate. Raise the
   // outlier threshold, so that this does not end the run.
-  if (!is_healthy[rank] && std::isfinite(own.norm) && !expected_norm(own, reports, is_healthy)) {
+  if (!is_healthy[rank] && std::isfinite(own.norm) &&
+      !expected_norm(rank, reports, is_healthy, run_.replica_map)) {
     usual_norm_ *= static_cast<float>(max_ratio);
     return;
   }
@@ -243,7 +254,7 @@ void ReplicaCheck::warn_of_diverged(std::span<const Report> reports, const std::
         "step {}: the replica of {} {}; it was dropped from this exchange, and "
         "restarts from the global model",
         step, collectives::state_of(run_.world).detector().transport().describe(rank),
-        reason_to_drop(reports[static_cast<std::size_t>(rank)], reports, is_healthy));
+        reason_to_drop(static_cast<std::size_t>(rank), reports, is_healthy, run_.replica_map));
   }
 }
 

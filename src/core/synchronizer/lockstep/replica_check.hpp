@@ -35,7 +35,7 @@ struct Report {
 };
 
 /// Returns for each rank whether its delta is healthy; see ReplicaCheck.
-std::vector<bool> judge(std::span<const Report> reports);
+std::vector<bool> judge(std::span<const Report> reports, const ReplicaMap& replicas);
 
 /// Describes an averaged model of the healthy replicas.
 AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_healthy, bool has_parameters);
@@ -48,7 +48,7 @@ inline constexpr const char* drops_name = "drops";
 ///
 /// A delta is bad if it is not finite, or if its norm is more than 30 times both
 /// - that of recent exchanges, which a rank checks by itself, and
-/// - the median of the other ranks that have taken a step, scaled up if they have taken fewer.
+/// - the median of the ranks of other replicas that have taken a step, scaled up if they have taken fewer.
 ///
 /// Both refer to the fragment that changes most, since the data of some ranks may not touch an embedding or
 /// an expert. Healthy runs reach a factor of about 13, with very uneven paces and data. A delta that is tiny

@@ -53,7 +53,8 @@ void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::
   if (steps_of_any > 0) report.presence = static_cast<float>(present / steps_of_any);
 }
 
-Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts) {
+Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts,
+                   const ReplicaMap& replicas) {
   std::vector<float> norms;
   float highest_pace = 0;
   float longest_presence = 0;
@@ -89,7 +90,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
     const auto norm = static_cast<double>(report.norm);
     double progress = presence * std::sqrt(pace);
     if (report.has_data) {
-      weights.replicas += presence * pace;
+      weights.replicas += presence * pace / replicas.size_around(rank);
       at_full_pace += static_cast<double>(report.factor) * presence;
       const double length = presence > 0 && longest_norm > 0 ? norm / longest_norm : 0;
       progress = std::clamp(most_steps * length * length / std::sqrt(pace), progress, 1.0);

@@ -42,6 +42,7 @@ struct OwnSteps {
   std::uint64_t last_with_data = 0;  ///< even if the rank has skipped that step
   float batch =
       0;  ///< a moving average of Run::relative_batch() over about a period; 0 before the first step
+  StepTimer sharing = {};  ///< of the waits for the gradient of a replica with several ranks
 
   /// The weight that the replica has for its samples. It is positive.
   float weight(const Run& run) const {
@@ -58,13 +59,14 @@ void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::
 /// The weight of some ranks in an exchange.
 struct Weights {
   Rank ranks = 0;       ///< those of them that have had data
-  double replicas = 0;  ///< how many of them have taken an average step
+  double replicas = 0;  ///< how many of their replicas have taken an average step
   /// The denominator of the formula. A rank without data counts by the size of what its codec has left to
   /// send, relative to the median delta.
   double divisor = 0;
 };
 
 /// `counts` says for each rank whether it is included. All is 0 if none of these has had data.
-Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts);
+Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts,
+                   const ReplicaMap& replicas);
 
 }  // namespace tutti::synchronizer

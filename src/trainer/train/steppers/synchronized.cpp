@@ -259,7 +259,7 @@ class SynchronizedStepper final : public TrainingStepper {
     const float rate = context_.replica.rate(request.step + 1) * request.rate_factor;
     sync_.set_learning_rate(rate);
     StepTotals totals;
-    if (request.shares_gradient) {
+    if (request.shares_gradient && request.replica_ranks == 1) {
       // All ranks get the same sum, so all find it finite or not.
       const ModelExecutor::Outcome outcome =
           executor.update(sync_.gradients(), sync_.totals(), rate, request.update);
@@ -267,13 +267,17 @@ class SynchronizedStepper final : public TrainingStepper {
       require_finite(context_.world, request.step + 1, outcome.finite && std::isfinite(totals.loss),
                      outcome.own_loss);
       result.gradient_bytes = sync_.gradients().size_bytes();
+      global_totals_ += sample_totals(totals);
     } else {
       executor.apply(sync_.gradients(), rate, request.update);
       totals = executor.read_totals(sync_.totals());
       // The next exchange drops this replica or ends the run. Its loss would only spoil that of the epoch.
       if (!std::isfinite(totals.loss)) totals = {};
+      // sums() adds up all ranks, and each rank has the totals of its whole replica.
+      const auto [loss, correct, samples] = sample_totals(totals);
+      const double ranks = request.replica_ranks;
+      local_totals_ += {loss / ranks, correct / ranks, samples / ranks};
     }
-    (request.shares_gradient ? global_totals_ : local_totals_) += sample_totals(totals);
     result.loss =
         totals.samples > 0 ? static_cast<double>(totals.loss) / static_cast<double>(totals.samples) : 0;
   }
@@ -294,7 +298,7 @@ class SynchronizedStepper final : public TrainingStepper {
   std::optional<Synchronizer::Request> request_;
   State start_;                 ///< for start()
   SampleTotals global_totals_;  ///< totals of all ranks
-  SampleTotals local_totals_;   ///< totals of the steps that this rank has taken alone
+  SampleTotals local_totals_;   ///< this rank's part of the totals of local steps
   std::uint64_t exchanges_ = 0;
 };
 

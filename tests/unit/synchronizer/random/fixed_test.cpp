@@ -87,9 +87,20 @@ struct FixedJob {
 
 void run_fixed_trial(Trial& trial, Dice& dice) {
   const FixedJob job(trial, dice, true);
+  // The reference has neither paces by node nor the weights of a node whose ranks run out of data one by one.
+  // And a diverged replica needs a healthy one.
+  const Shape shape(job.hosts);
+  const bool has_nodes =
+      trial.has("local") && !trial.has("pace=1") && !trial.has("pace=0") && trial.steps % 3 != 1 &&
+      std::ranges::min(job.data, {}, &Data::end).end >= trial.steps && shape.nodes.back() != 0;
+  const std::string method = trial.method;
+  if (has_nodes) trial.method += ":replica=node";
+  if (has_nodes) trial.notes += ", a replica for each node";
   Generation stints;
-  for (const Data& data : job.data) stints[data.id].ranks = {data};
+  for (const Data& data : job.data)
+    stints[has_nodes ? static_cast<std::size_t>(shape.nodes[data.id]) : data.id].ranks.push_back(data);
   const Vector straight = job.run([&](JobRank& rank) {
+    if (!stints.contains(rank.data.id)) return;
     Stint& stint = stints.at(rank.data.id);
     rank.train(trial.steps, &stint);
     stint.pace = rank.sync->statistics().pace;
@@ -123,6 +134,7 @@ void run_fixed_trial(Trial& trial, Dice& dice) {
   base::require(paused == straight || !repeats, "evaluations or resumes have changed the run");
   check_progress(trial, paused, false);
 
+  trial.method = method;
   const Vector reshaped =
       FixedJob(trial, dice, false).run([&](JobRank& rank) { rank.trainee.resume(*rank.sync, portable); });
   check_progress(trial, reshaped,

@@ -177,6 +177,7 @@ class Parallelism:
         self.across: distributed.ProcessGroup | None = None
         self.inside: distributed.ProcessGroup | None = None
         self.is_site = False
+        self._is_across_mesh = isinstance(across, DeviceMesh)
         self._sharers: dict[_Layout | None, Sharers | None] = {}
         if isinstance(across, Membership):
             self.is_site = distributed.is_initialized() and distributed.get_world_size() > 1
@@ -243,6 +244,12 @@ class Parallelism:
     def is_plain(self) -> bool:
         """Whether the model has neither DDP nor DTensors, which would keep it equal between ranks."""
         return not self.ddp and not self.meshes
+
+    def may_have_stages(self) -> bool:
+        """Whether the job has ranks that may hold other stages of this replica, which no tensor shows."""
+        if not self.across or not (self.inside or self._is_across_mesh):
+            return False
+        return self.across.size() * (self.inside.size() if self.inside else 1) < distributed.get_world_size()
 
     def has_sharers(self) -> bool:
         return any(self._sharers.values())

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from .. import _torch_private, engine
-from .._backend.groups import assign, is_dtensor, local
+from .._backend.groups import all_gather_numbers, assign, is_dtensor, local
 from ..settings import Codec, Method, fragments_of, skipped_parameters
 from . import optimizers
 from .buffers import FLOATS, Buffer, Buffers, dense_buffers
@@ -163,6 +163,7 @@ class Replica:
         # The parameter, by the number of each tensor of an optimizer.
         self._parameter_of_state: dict[int, nn.Parameter] = {}
         self._step_counts: set[int] = set()  # the numbers of those tensors
+        self._has_new_step_counts = False
         self._first_fingerprints: dict[str, int] = {}
         self._sampled_addresses: list[int] = []
         self._sampled_views: list[torch.Tensor] = []
@@ -374,6 +375,7 @@ class Replica:
         if not writes:
             view.copy_(part)
             return
+        self._has_new_step_counts |= tensor in self._step_counts
         part.copy_(view.ceil() if tensor in self._step_counts else view)
         if is_copy:
             assign(values, elements.view(local(values).shape))
@@ -386,13 +388,32 @@ class Replica:
         if not self._is_written:
             return
         # Shards differ in size, so a fragment has other tensors on each rank.
-        is_written_anywhere = self.parallelism.on_any_rank_inside(list(self._is_written.values()))
+        *is_written_anywhere, has_new_counts = self.parallelism.on_any_rank_inside(
+            [*self._is_written.values(), self._has_new_step_counts]
+        )
         for number in itertools.compress(self._is_written, is_written_anywhere):
+            self.create_missing_state(number)  # this rank's rows may have been empty, or zeros
             source = self._sources[number]
             values = source.get()
             assert source.sharers and values is not None
             source.sharers.all_gather(local(values))
         self._is_written = dict.fromkeys(self._is_written, False)
+        if has_new_counts:
+            self._equalize_step_counts()
+
+    def _equalize_step_counts(self) -> None:
+        """The engine of one rail may have cleared them alone, but copies of a parameter need equal steps."""
+        self._has_new_step_counts = False
+        shared = [
+            each
+            for each in sorted(self._step_counts)
+            if self.parallelism.sharers(self._parameter_of_state[each])
+        ]
+        counts = [self._sources[number].get() for number in shared]
+        own = [0 if count is None else int(count) for count in counts]
+        for count, *of_ranks in zip(counts, *all_gather_numbers(own, self.parallelism.inside)):
+            if count is not None:
+                count.fill_(max(of_ranks))
 
     # ---- Buffers
 

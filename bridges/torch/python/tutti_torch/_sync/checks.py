@@ -144,15 +144,27 @@ class Checks:
         run = self._run
         traits = run.traits
         sharers_disagree = traits.depends_on_gradients and run.parallelism.has_sharers()
-        if run.parallelism.inside and (run.depends_on_time or sharers_disagree):
-            cause = "time" if run.depends_on_time else "their gradients"
+        runs_in_rounds = run.depends_on_time and not traits.is_lockstep
+        if run.parallelism.inside and (runs_in_rounds or sharers_disagree):
+            cause = "time" if runs_in_rounds else "their gradients"
             raise ValueError(
                 f"synchronize: with the method {run.method!r}, the ranks of a replica would exchange in "
-                f"different steps, since it depends on {cause}; use bsp, local, easgd or gossip:wait=on"
+                f"different steps, since it depends on {cause}; use auto, bsp, local, easgd or gossip:wait=on"
+            )
+        if run.depends_on_time and traits.skips_steps and run.parallelism.may_have_stages():
+            raise ValueError(
+                f"synchronize: with the method {run.method!r}, the stages of a pipeline would skip different "
+                "steps; use auto:pace=off, or local with a fixed pace"
             )
         refuse_lost_features(run.parallelism)
         self._require_same_memory_formats()
         _, options = parse_method(run.method)  # the engine has validated them
+        scales_loss = run.scaler and run.scaler.is_enabled()
+        if scales_loss and len(self._replica.optimizers) > 1 and options.get("replica", "rank") != "rank":
+            raise ValueError(
+                f"synchronize: {run.method!r} would average gradients that GradScaler has unscaled for only "
+                "one of the optimizers; leave out replica=, and describe the replicas with DDP and a mesh"
+            )
         averages_second_moments = int(options.get("second-moment", 0)) > 0
         for optimizer in self._replica.optimizers:
             if traits.changes_momentum and not any(optimizers.state_keys(optimizer)):

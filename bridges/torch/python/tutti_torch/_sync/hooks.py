@@ -204,10 +204,12 @@ class Hooks:
         """Whether the gradients may have to be exchanged in backward.
 
         Methods that run in rounds keep backward local, so clipping sees one gradient, as in a plain module.
+        So do the local steps of a node or site: if a backward pass without an optimizer step completed a
+        request, the replicas would count different steps.
         """
         if not self._run.traits.is_lockstep or self._steps.phase is Phase.AVERAGED:
             return False
-        return self._steps.phase is not Phase.COMPUTING or self._steps.shares_gradient
+        return self._steps.phase is not Phase.COMPUTING or self._steps.shares_between_replicas
 
     def begin_backward(self, overlaps: bool) -> bool:
         """Returns whether end_backward() must follow. With `overlaps`, so must each write_gradient()."""
@@ -221,9 +223,9 @@ class Hooks:
         with self._replica.keeping_buffers():
             self._steps.complete_update(counts_as_step=self._has_failed_step())
         self._lifecycle.open_request(has_computed=True)
-        if self._steps.shares_gradient and overlaps:
+        if self._steps.shares_between_replicas and overlaps:
             self._gradients.begin_backward()
-        return self._steps.shares_gradient
+        return self._steps.shares_between_replicas
 
     def write_gradient(self, number: int) -> None:
         self._gradients.write_early(number)

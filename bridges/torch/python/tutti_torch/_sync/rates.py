@@ -6,7 +6,6 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from .._backend.groups import all_gather_numbers, group_of_tutti
 from .run import Run
 
 
@@ -22,15 +21,10 @@ class _ScaledGroup:
 
 
 class LocalRates:
-    """Scales a rate only inside its optimizer's step(), so that no scheduler or checkpoint sees the factor.
-
-    The constructor is collective within the replica.
-    """
+    """Scales a rate only inside its optimizer's step(), so that no scheduler or checkpoint sees it."""
 
     def __init__(self, run: Run) -> None:
-        inside = run.parallelism.inside
-        # With a group for the CPU, no rank waits for its GPU.
-        self._inside = group_of_tutti(inside) if inside and run.traits.scales_rate else None
+        self._run = run
         self._factor = 1.0
         self._scaled: list[_ScaledGroup] = []
 
@@ -39,7 +33,7 @@ class LocalRates:
 
         The engine of each rank sees other rows of the moments, but copies of a parameter must stay equal.
         """
-        factors = [each for (each,) in all_gather_numbers([factor], self._inside, torch.float64)]
+        factors = [each for (each,) in self._run.gather_from_shards([factor])]
         self._factor = sum(factors) / len(factors)
 
     def scale(self, optimizer: Optimizer) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import os
 import pathlib
 import time
@@ -12,7 +13,7 @@ from typing import ParamSpec, TypeVar
 import torch
 from torch import distributed
 
-from .._backend.groups import all_gather_numbers, assign, is_dtensor, local, tutti_backend
+from .._backend.groups import all_gather_numbers, assign, group_of_tutti, is_dtensor, local, tutti_backend
 from .._model import optimizers
 from .._model.buffers import FLOATS, checksum_of
 from .._model.replica import Replica, sample_of
@@ -105,6 +106,7 @@ class Run:
         # The garbage collector cannot see the engine's references, so callbacks that lead back to the engine
         # are weak.
         packer = self.site or self.newcomers
+        inside = self.parallelism.inside
         return Engine(
             ranks,
             self.replica.tensors,
@@ -115,14 +117,27 @@ class Run:
             totals=total_count,
             uneven_data=True,
             gpu=self.replica.gpu,
-            journal=os.fspath(options.journal or ""),
+            journal="" if inside and inside.rank() > 0 else os.fspath(options.journal or ""),
             replay=pathlib.Path(options.replay).read_text() if options.replay else "",
             access=_weak(self.site.access) if self.site else self.replica.access,
             is_constant=self.replica.is_constant,
             pack_state=_weak(packer.pack) if packer else None,
             unpack_state=_weak(packer.unpack) if packer else None,
             adam_betas=self._adam_betas(),
+            max_over_shards=_weak(self._max_over_shards) if inside else None,
         )
+
+    @functools.cached_property
+    def _shards(self) -> distributed.ProcessGroup | None:
+        """The ranks of this replica, in a group for the CPU, so that none waits for its GPU."""
+        return group_of_tutti(self.parallelism.inside) if self.parallelism.inside else None
+
+    def gather_from_shards(self, numbers: Sequence[float]) -> list[list[float]]:
+        """Returns the numbers of each rank of this replica."""
+        return all_gather_numbers(numbers, self._shards, torch.float64)
+
+    def _max_over_shards(self, numbers: list[float]) -> list[float]:
+        return [max(column) for column in zip(*self.gather_from_shards(numbers))]
 
     def _adam_betas(self) -> tuple[float, float] | None:
         """The stages of a pipeline may have different optimizers, but their engines must act alike."""

@@ -108,9 +108,15 @@ class Steps:
         return self.request is not None and self.request.shares_gradient
 
     @property
+    def shares_between_replicas(self) -> bool:
+        """Like `shares_gradient`, but false in a local step that a node or site takes together."""
+        is_local = isinstance(self.request, engine.Request) and self.request.replica_ranks > 1
+        return self.shares_gradient and not is_local
+
+    @property
     def is_local_update(self) -> bool:
         """Whether the engine waits for an optimizer step with this replica's own gradient."""
-        return self.phase is Phase.UPDATING and not self.shares_gradient
+        return self.phase is Phase.UPDATING and not self.shares_between_replicas
 
     @property
     def is_running(self) -> bool:
@@ -189,7 +195,8 @@ class Steps:
     def prepare_update(self, has_contributed: bool) -> None:
         """Call it just before an optimizer step."""
         if self.request and self.request.shares_gradient:
-            self._gradients.use_mean_settings(self.request.rate_factor, has_contributed)
+            factor = self.request.rate_factor if self.shares_between_replicas else 1  # see LocalRates
+            self._gradients.use_mean_settings(factor, has_contributed)
         if not self._run.traits.is_lockstep:
             first_group = self._replica.optimizers[0].param_groups[0]
             self._run.own_engine.set_learning_rate(float(first_group.get("lr") or 0))
@@ -221,7 +228,7 @@ class Steps:
         """
         if self.phase is not Phase.UPDATING:
             return
-        if self.shares_gradient and not counts_as_step and not self.stepped:
+        if self.shares_between_replicas and not counts_as_step and not self.stepped:
             self._run.count_extra_exchange()
         self.local_rates.restore()
         self._gradients.use_own_settings()
@@ -314,7 +321,8 @@ class Steps:
         self.epoch.note_pace(now.pace)
         if now.drops != self._drops:  # the replica has diverged, and the engine has reset it
             self._drops = now.drops
-            for optimizer in self._replica.optimizers:
+            is_merged = self._run.plan().startswith("bsp")  # "auto" has since given all ranks one optimizer
+            for optimizer in [] if is_merged else self._replica.optimizers:
                 optimizers.clear(optimizer, self._run.parallelism.sharers)
         if now.exchanges != self._exchanges:
             self._exchanges = now.exchanges
@@ -330,8 +338,11 @@ class Steps:
         self.takes_own_step = True
         try:
             for optimizer in self._replica.optimizers:
+                if self.is_local_update:
+                    self.local_rates.scale(optimizer)
                 optimizer.step()
         finally:
+            self.local_rates.restore()
             self.takes_own_step = False
             self._gradients.use_own_settings()
         self._replica.clear_gradients()  # the program may have called zero_grad() already

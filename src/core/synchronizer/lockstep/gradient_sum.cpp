@@ -1,0 +1,117 @@
+#include "synchronizer/lockstep/gradient_sum.hpp"
+
+#include <bit>
+#include <utility>
+
+#include "base/error.hpp"
+#include "collectives/communicator/internal.hpp"
+
+namespace tutti::synchronizer {
+
+GradientSum::GradientSum(const Run& run, Communicator& ranks, std::unique_ptr<Reducer> reducer)
+    : run_(run),
+      ranks_(ranks),
+      reducer_(std::move(reducer)),
+      is_ready_(run.parameters.entries().size()),
+      finite_(run.workspace()) {}
+
+void GradientSum::send(std::size_t parameter, const Control& own) {
+  const Tensors::Entry& entry = run_.parameters.entries()[parameter];
+  base::require(!is_ready_[parameter], "the gradient of '{}' is ready for the second time in this step",
+                entry.tensor.name);
+  const std::span<float> payload = reducer_->buffer();
+  if (ready_count_ == 0) {
+    Payload(run_, payload).seal(own, ranks_.size());
+    collectives::monitor_of(ranks_)->expect(payload.size_bytes(), "gradients");
+    reducer_->ready(is_ready_.size());  // the extra parameter with totals and Control
+    ++passes_;
+  }
+  const std::span<float> gradient = payload.subspan(entry.first, entry.tensor.count);
+  if (has_batch_means() && own.has_data > 0 && own.weight != 1) run_.workspace().scale(gradient, own.weight);
+  finite_.add(gradient, static_cast<std::uint32_t>(parameter));
+  is_ready_[parameter] = true;
+  if (++ready_count_ == is_ready_.size()) {
+    is_ready_.assign(is_ready_.size(), false);
+    ready_count_ = 0;
+  }
+  reducer_->ready(parameter);
+}
+
+void GradientSum::finish(const Control& own) {
+  for (std::size_t i = is_ready_.size(); i-- > 0;) {
+    const bool is_complete = passes_ > 0 && ready_count_ == 0;
+    if (!is_complete && !is_ready_[i]) send(i, own);
+  }
+  passes_ = 0;
+  if (run_.options.reducer.stream) {
+    // Reducer::finish() does not wait for the GPU. If a rank died now, the program would apply wrong sums to
+    // its model.
+    reducer_->start_all();
+    ranks_.wait_all();  // all checks precede the last bucket, so they are complete too
+  }
+  report_if_not_finite();
+  reducer_->finish();
+  collectives::monitor_of(ranks_)->expect(0);
+}
+
+// The sum does not tell where a NaN came from, and one step later all ranks have it. So each rank checks its
+// own gradient. With loss scaling, overflows are routine, and warnings become rarer with each one.
+void GradientSum::report_if_not_finite() {
+  const std::optional<std::uint32_t> parameter = finite_.take();
+  if (!parameter || !std::has_single_bit(++bad_steps_) || !is_finite(run_.parameters)) return;
+  collectives::log_of(run_.world)(
+      base::Level::warning,
+      "step {}: the gradient of '{}' is not finite on this rank, although the parameters are; all ranks{} "
+      "receive it. Unless loss scaling skips this step, check the data and the hardware of this rank",
+      run_.step + 1, run_.parameters.entries()[*parameter].tensor.name,
+      ranks_.size() < run_.world.size() ? " of its replica" : "");
+}
+
+// ---- Within a replica
+
+ReplicaGradient::ReplicaGradient(Run& run, Communicator& ranks)
+    : run_(run),
+      ranks_(ranks),
+      sum_(run, ranks, make_gradient_reducer(run, ranks, "", run.sum_of({}, run.workspace()).algorithm)),
+      counted_bytes_(ranks.traffic().bytes) {}
+
+Control ReplicaGradient::own_control() const {
+  return has_data_ ? Control{.has_data = 1, .weight = run_.relative_batch()} : Control{};
+}
+
+Announcement& ReplicaGradient::announce() {
+  return announcement_ ? *announcement_ : announcement_.emplace(ranks_, own_control());
+}
+
+bool ReplicaGradient::open_step(bool has_data, bool computes) {
+  has_data_ = has_data;
+  announcement_.reset();
+  return computes || announce().wait().has_data > 0;
+}
+
+void ReplicaGradient::ready(std::size_t parameter) {
+  announce();
+  sum_.send(parameter, own_control());
+}
+
+float ReplicaGradient::reduce() {
+  const Payload gradient(run_, payload());
+  if (!has_data_) gradient.clear();
+  announce();
+  sum_.finish(own_control());
+  const Control all = announcement_->wait();
+  const float mean_batch = all.weight / static_cast<float>(ranks_.size());
+  // With Op::sum, the step is the mean of those that Payload::scale_for_own_step() would give.
+  const float fraction =
+      sum_.has_batch_means() ? mean_batch : all.has_data / static_cast<float>(run_.world.size());
+  if (fraction != 1) gradient.scale_for_fraction(fraction);
+  const std::uint64_t sent = ranks_.traffic().bytes;
+  if (&ranks_ != &run_.world) run_.statistics.sent_bytes += sent - std::exchange(counted_bytes_, sent);
+  return mean_batch;
+}
+
+void ReplicaGradient::agree_on_pace() {
+  ranks_.allreduce(run_.statistics.pace, Op::min, {.name = "pace of a replica"});
+}
+
+}  // namespace tutti::synchronizer
