@@ -53,9 +53,9 @@ def ranked(results, target):
     return sorted(results, key=lambda result: (at_target(result, target)[0], result["curve"][-1][1]))
 
 
-def best_settings(results, target):
-    """Returns the fastest setting of each contender."""
-    return [ranked(tried, target)[0]["setting"] for tried in group_by(results, contender_of).values()]
+def best_results(results, target):
+    """Returns the fastest result of each contender."""
+    return [ranked(tried, target)[0] for tried in group_by(results, contender_of).values()]
 
 
 def format_seconds(seconds):
