@@ -28,7 +28,8 @@ struct SimulationOptions {
   Seconds timeout{30};       ///< of the communicators
   /// For each rank, the lowest rank behind the same link. Empty means that each rank has a link of its own.
   std::vector<Rank> links = {};
-  double inner_seconds_per_byte = 0;  ///< between ranks behind one link, whose messages have no latency
+  double inner_seconds_per_byte = 0;     ///< between ranks behind one link, whose messages have no latency
+  double measured_seconds_per_byte = 0;  ///< as if the start of the job had found that; 0 for the default
 };
 
 /// The longest time for which a simulated progress engine does not poll.

@@ -41,6 +41,7 @@ struct Scenario {
   std::function<void(const std::string&)> on_plan = [](const std::string&) {};  ///< in each step
   std::string_view hosts = {};  ///< a Shape; by default, each rank has a host of its own
   double inner_megabits = 1e5;  ///< within a site, or else a host
+  double measured_seconds_per_byte = 0;
 };
 
 struct Outcome {
@@ -80,7 +81,8 @@ Outcome simulate(const Scenario& scenario) {
   SimulationOptions network{.latencies = std::vector(ranks, scenario.latency),
                             .seconds_per_byte = [&] { return 8e-6 / scenario.megabits(current); },
                             .jitter = scenario.jitter,
-                            .inner_seconds_per_byte = 8e-6 / scenario.inner_megabits};
+                            .inner_seconds_per_byte = 8e-6 / scenario.inner_megabits,
+                            .measured_seconds_per_byte = scenario.measured_seconds_per_byte};
   const Shape shape(scenario.hosts);
   for (std::size_t rank = 0; rank < shape.nodes.size(); ++rank) {
     const auto& groups = shape.top_groups();
@@ -313,6 +315,8 @@ TEST_CASE("auto settles on a shaped link, which seems fast whenever the plan fit
     is_overloaded = bits * parameters / (period * usual_step) > 1e6 * sustained;
     overloaded_steps += is_overloaded ? 1 : 0;
   };
+  const bool is_known = GENERATE(false, true);
+  if (is_known) scenario.measured_seconds_per_byte = 8e-6 / sustained;
   // The doubt about the link must not delay a change for another reason.
   scenario.step_seconds = [](Rank rank, std::uint64_t step) {
     return usual_step * (rank == 1 && step >= 600 ? 5 : 1);
@@ -322,7 +326,7 @@ TEST_CASE("auto settles on a shaped link, which seems fast whenever the plan fit
   CHECK_THAT(outcome.plans.back(), ContainsSubstring("pace=auto"));
   outcome.plans.resize(600);
   CHECK(outcome.changes() <= 3);  // the correction of the first plan, one trial, and its end
-  CHECK(overloaded_steps > 0);
+  CHECK((overloaded_steps == 0) == is_known);
   CHECK(overloaded_steps < 60);
 }
 

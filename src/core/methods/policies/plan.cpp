@@ -203,6 +203,10 @@ Plan plan_for(const Job& job, const PlanningPolicy& policy) {
   return search.best;
 }
 
+double bytes_of_exchange(const Plan& plan, const Job& job) {
+  return ExchangeNeeds(plan, job).bytes;
+}
+
 double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Job& job) {
   const ExchangeNeeds needs(plan, job);
   // If latency and codec explain nearly all of the time, the rest is noise, and must not make bytes free.

@@ -78,6 +78,8 @@ double cost_of(const Plan& plan, const Job& job, const PlanningPolicy& policy);
 /// Returns the plan with the least cost, of those that the job permits.
 Plan plan_for(const Job& job, const PlanningPolicy& policy);
 
+/// The size of the encoded buffer in one exchange.
+double bytes_of_exchange(const Plan& plan, const Job& job);
 /// Returns the Job::seconds_per_byte that explains the time of an exchange. With bsp, that is the time after
 /// backward.
 double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Job& job);

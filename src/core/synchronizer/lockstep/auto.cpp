@@ -341,10 +341,9 @@ class PlanningStepper final : public Stepper {
 
   /// Traffic shaping lets short bursts pass at any rate. So as soon as a plan with small exchanges fits such
   /// a link, the link seems much faster, and only a plan that overloads it again would show otherwise.
+  /// JobMeter sees through that only if the link was as slow at the start of the job.
   bool may_see_bursts() const {
-    constexpr double max_values = 8 * burst_bytes;  // the sparse codec sends a bit for each
-    return plan_.is_local &&
-           meter_.job().parameters / static_cast<double>(plan_.schedule.fragments) < max_values &&
+    return plan_.is_local && methods::bytes_of_exchange(plan_, meter_.job()) < burst_bytes &&
            2 * meter_.job().seconds_per_byte < planned_seconds_per_byte_;
   }
 

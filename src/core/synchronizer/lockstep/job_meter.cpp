@@ -37,6 +37,11 @@ schedule::LinkCost link_at_start(const Run& run) {
   return state.runtime().slowest_link(state.topology().sites);
 }
 
+/// The Job::seconds_per_byte of that link.
+double seconds_per_byte_at_start(const Run& run, const methods::Job& job) {
+  return 2 * (1 - 1.0 / job.senders) * link_at_start(run).seconds_per_byte;
+}
+
 /// A probe is no larger than the sparsest exchange of the model. On a link that is known to be thin, it takes
 /// only long enough to stand out from the latency.
 std::size_t probed_values(const Run& run) {
@@ -271,6 +276,18 @@ void JobMeter::read_exchanges(const methods::Plan& plan) {
   // Memory does not become slower. There, a long exchange has waited for a processor, and no codec helps.
   if (!shares_memory(run_) || job_.seconds_per_byte == 0 || found < job_.seconds_per_byte)
     job_.seconds_per_byte = found;
+  if (plan.is_local && methods::bytes_of_exchange(plan, job_) < burst_bytes) discount_bursts();
+}
+
+// A small exchange may have passed a traffic shaper as a burst, whereas the start of the job has timed long
+// messages. Links do become faster, so that bound fades, but so slowly that a plan overloads the link only
+// slightly before the true rate shows again.
+void JobMeter::discount_bursts() {
+  constexpr double kept_by_review = 0.995;
+  const double at_start = seconds_per_byte_at_start(run_, job_);
+  if (at_start == 0) return;
+  job_.seconds_per_byte = std::max(job_.seconds_per_byte, weight_of_start_ * at_start);
+  weight_of_start_ = kept_by_review * std::min(1.0, job_.seconds_per_byte / at_start);
 }
 
 void JobMeter::agree_with_shards() {
@@ -328,8 +345,7 @@ void JobMeter::read_probe() {
   const auto bytes = static_cast<double>(count * sizeof(bfloat16));
   const auto seconds = static_cast<double>(-shared_.negated_probe_seconds);
   job_.seconds_per_byte = std::max(seconds - 2 * job_.latency, 0.1 * seconds) / bytes;
-  const double least =
-      bytes < burst_bytes ? 2 * (1 - 1.0 / job_.senders) * link_at_start(run_).seconds_per_byte : 0;
+  const double least = bytes < burst_bytes ? seconds_per_byte_at_start(run_, job_) : 0;
 
   // On a fast link, the probe has mostly waited for a processor, and a blocking one costs next to nothing.
   constexpr double short_time = 0.01;

@@ -144,12 +144,14 @@ class JobMeter : private base::NonCopyable {
   bool read_review(const methods::Plan& plan);
   void read_steps(const methods::Plan& plan);
   void read_exchanges(const methods::Plan& plan);
+  void discount_bursts();
   void read_probe();
   void agree_with_shards();
 
   Run& run_;
   methods::Job job_;
   double least_seconds_per_byte_ = 0;
+  double weight_of_start_ = 1;  ///< see discount_bursts()
   OfPlan plan_;
   std::unique_ptr<Probe> probe_;
   bool has_measured_codecs_ = false;
