@@ -579,8 +579,8 @@ typedef struct {
   int32_t kind;    ///< TUTTI_DONE, TUTTI_GRADIENT or TUTTI_UPDATE
   int32_t blocks;  ///< whether the next call may wait for other ranks
   /// The flattened gradients of all parameters: write them for TUTTI_GRADIENT, read them for TUTTI_UPDATE.
-  /// Null for a step of this rank alone, whose gradients can stay in the caller's own buffers. If `reducer->sum` is set,
-  /// use the buffer of tutti_sync_gradients() in such a step instead.
+  /// Null for a step of this rank alone, whose gradients can stay in the caller's own buffers. If
+  /// `reducer->sum` is set, use the buffer of tutti_sync_gradients() in such a step instead.
   float* gradients;
   double rate_factor;  ///< multiply the learning rate of this update by it
   uint64_t batch;      ///< index of the batch on this rank, from 0

@@ -41,3 +41,27 @@ def test_auto_plans_again_when_the_link_becomes_slower_and_the_run_can_be_replay
         hosts.limit_links("1gbit")
         replay = train("--replay", "run/journal.jsonl", "--output-dir", "")
         assert replay.status(200) == 0 and hash_in(replay.output) == hash_in(job.output), replay.output
+
+
+def test_under_auto_unequal_hosts_are_the_replicas_and_count_each_sample_once():
+    def train(*options):
+        job = hosts.start_mpirun(TUTTI, "train", "--model", "256", "--epochs", 2, *options)
+        assert job.status(200) == 0, job.output
+        return job.output
+
+    with Hosts("3+1") as hosts:
+        # The model hardly moves, so the training loss is the mean over the same samples.
+        options = ("--lr", "1e-9", "--stragglers", "50ms")
+        train(*options, "--output-dir", "bsp")
+        hosts.limit_links("500kbit")
+        assert ":replica=node+" in train(*options, "--sync", "auto:pace=off", "--output-dir", "auto")
+        bsp, auto = (
+            [
+                float(each)
+                for each in re.findall(
+                    r'"train_loss":([\d.]+)', (hosts.folder / name / "metrics.jsonl").read_text()
+                )
+            ]
+            for name in ("bsp", "auto")
+        )
+        assert len(bsp) >= 2 and auto == pytest.approx(bsp, rel=1e-5)
