@@ -410,11 +410,8 @@ std::vector<std::string> simulated_errors(Rank ranks, const SimulationOptions& o
     const auto index = static_cast<std::size_t>(rank);
     try {
       auto runtime = simulated_runtime(scheduler, options.timeout);
-      if (options.measured_seconds_per_byte > 0) {
-        auto profile = std::make_shared<collectives::TuningProfile>();
-        profile->remote = schedule::LinkCost{.seconds_per_byte = options.measured_seconds_per_byte};
-        runtime->profile = std::move(profile);
-      }
+      if (options.measured_seconds_per_byte > 0)
+        runtime->node_link = schedule::LinkCost{.seconds_per_byte = options.measured_seconds_per_byte};
       network.engines[index] = runtime->progress.get();
       Communicator world(std::make_shared<collectives::CommunicatorState>(
           std::move(runtime), std::make_unique<SimulatedTransport>(network, group, rank)));

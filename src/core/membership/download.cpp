@@ -524,9 +524,12 @@ class Download::Source : private base::NonCopyable {
   /// grow while its link is idle between them. `duration` is that of the snapshot that has just arrived.
   void adapt_requests(Seconds duration) {
     const Seconds wanted = std::max(min_snapshot_time, 0.75 * duration + last_wait_);
-    // A burst can make a thin link look faster than it is, so only a wide margin allows a jump.
+    // A burst can make a thin link look faster than it is, so only a wide margin allows a jump. A snapshot
+    // that may have been nothing but a burst allows only a short one, or this source would get all parts.
     const double margin = wanted / std::max(duration, wanted / model_parts);
-    const double growth = margin >= 16 ? margin : std::min(margin, 4.0);
+    double growth = margin >= 16 ? margin : std::min(margin, 4.0);
+    const double bytes = std::max(1.0, bytes_per_part_ * static_cast<double>(arriving_.count()));
+    if (bytes < burst_bytes) growth = std::min(growth, std::max(4.0, 2 * burst_bytes / bytes));
     parts_per_request_ =
         static_cast<std::size_t>(std::round(growth * static_cast<double>(arriving_.count())));
   }

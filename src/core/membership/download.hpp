@@ -39,6 +39,8 @@
 namespace tutti::membership {
 
 inline constexpr std::size_t model_parts = 64;
+/// Traffic shaping may let so many bytes pass at any rate.
+inline constexpr double burst_bytes = 256 << 10;
 
 /// The source's side. The thread of Presence calls accept() and serve(), and the training thread the rest.
 class Uploads : private base::NonCopyable {

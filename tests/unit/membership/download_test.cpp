@@ -228,6 +228,16 @@ TEST_CASE("a download over a fast link takes three steps of its source") {
   CHECK(steps == 3);
 }
 
+TEST_CASE("a source does not get half of the model for one snapshot that may have been a burst") {
+  Provider provider;
+  Follower follower(provider);
+  for (int step = 0; step < 2; ++step) {
+    follower.await_request_at(provider);
+    provider.send_snapshots(1, 76'000);
+  }
+  CHECK(provider.sent_parts <= 8);
+}
+
 TEST_CASE("a reader is not held back once the others wait for it") {
   Provider provider;
   Follower follower(provider, Seconds(30));

@@ -343,7 +343,7 @@ class PlanningStepper final : public Stepper {
   /// a link, the link seems much faster, and only a plan that overloads it again would show otherwise.
   /// JobMeter sees through that only if the link was as slow at the start of the job.
   bool may_see_bursts() const {
-    return plan_.is_local && methods::bytes_of_exchange(plan_, meter_.job()) < burst_bytes &&
+    return plan_.is_local && methods::bytes_of_exchange(plan_, meter_.job()) < membership::burst_bytes &&
            2 * meter_.job().seconds_per_byte < planned_seconds_per_byte_;
   }
 

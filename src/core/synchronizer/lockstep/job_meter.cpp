@@ -276,7 +276,7 @@ void JobMeter::read_exchanges(const methods::Plan& plan) {
   // Memory does not become slower. There, a long exchange has waited for a processor, and no codec helps.
   if (!shares_memory(run_) || job_.seconds_per_byte == 0 || found < job_.seconds_per_byte)
     job_.seconds_per_byte = found;
-  if (plan.is_local && methods::bytes_of_exchange(plan, job_) < burst_bytes) discount_bursts();
+  if (plan.is_local && methods::bytes_of_exchange(plan, job_) < membership::burst_bytes) discount_bursts();
 }
 
 // A small exchange may have passed a traffic shaper as a burst, whereas the start of the job has timed long
@@ -345,7 +345,7 @@ void JobMeter::read_probe() {
   const auto bytes = static_cast<double>(count * sizeof(bfloat16));
   const auto seconds = static_cast<double>(-shared_.negated_probe_seconds);
   job_.seconds_per_byte = std::max(seconds - 2 * job_.latency, 0.1 * seconds) / bytes;
-  const double least = bytes < burst_bytes ? seconds_per_byte_at_start(run_, job_) : 0;
+  const double least = bytes < membership::burst_bytes ? seconds_per_byte_at_start(run_, job_) : 0;
 
   // On a fast link, the probe has mostly waited for a processor, and a blocking one costs next to nothing.
   constexpr double short_time = 0.01;

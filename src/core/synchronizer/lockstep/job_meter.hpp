@@ -13,9 +13,6 @@
 
 namespace tutti::synchronizer {
 
-/// Traffic shaping may let so many bytes pass at any rate.
-inline constexpr double burst_bytes = 256 << 10;
-
 /// Describes a job without its times. `in_levels` is whether the ranks of a top-level group encode together.
 methods::Job job_on(const collectives::Topology& topology, bool in_levels, double parameters);
 /// Sets the step times of all kinds of replicas. `seconds` has the usual time of each rank, or 0 if the rank
