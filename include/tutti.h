@@ -588,7 +588,7 @@ typedef struct {
   uint64_t update;     ///< number of this optimizer step, from 1
   /// Above 1 in a local step that the ranks of a node or site take together, as "auto" may choose. Only so
   /// many ranks then share the gradients and totals.
-  int64_t replica_ranks;
+  uint64_t replica_ranks;
 } tutti_request_t;
 
 #define TUTTI_REQUEST_INIT \

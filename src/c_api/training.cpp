@@ -124,7 +124,7 @@ tutti_request_t request_from(const std::optional<Synchronizer::Request>& request
           .batch = request->batch,
           .step = request->step,
           .update = request->update,
-          .replica_ranks = request->replica_ranks};
+          .replica_ranks = static_cast<std::uint64_t>(request->replica_ranks)};
 }
 
 /// Encodes the result of `save` into `memory`, and hands that out.
