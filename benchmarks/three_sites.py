@@ -12,11 +12,10 @@ and 250 Mbit/s. The round trip is 50 ms. The third site is three times slower fo
 is killed, and restarted with an empty disk. A step computes a real gradient, and then sleeps until its pace
 has passed, so ranks need not have a core each. It needs root, and `scripts/setup --frameworks`.
 
-All settings run with the first seed, and the best one of each contender with the others, unless its loss has
-ended more than 0.05 above the target. A setting is a contender with options; see sites/contenders.py. All get
-the same batches. With `no-return`, a job that is not elastic goes on without the killed site, instead of
-stopping to send it a checkpoint. torchft and post-local SGD cannot weight replicas by their samples; the
-others do.
+All settings run with the first seed, and the best one of each contender with the others, if it has reached the
+target. A setting is a contender with options; see sites/contenders.py. All get the same batches. With
+`no-return`, a job that is not elastic goes on without the killed site, instead of stopping to send it a
+checkpoint. torchft and post-local SGD cannot weight replicas by their samples; the others do.
 
 The clock starts with the processes. The columns are medians over the seeds, and all but `computing` and
 `back` are measured at the first site:
@@ -50,7 +49,6 @@ from sites.contenders import parse_setting
 from sites.run import SITES, Run, Scenario, Tokens
 
 CHARACTERS = "characters"
-CLOSE_LOSS = 0.05
 SETTINGS = [
     "limit",
     "tutti",
@@ -204,9 +202,9 @@ def main():
     tried = measure_missing(options, scenario, task, [(setting, first_seed) for setting in options.settings])
     report.print_table([[result] for result in tried], scenario)
     best = report.best_results(tried, scenario.target)
-    close = [each["setting"] for each in best if each["curve"][-1][1] <= scenario.target + CLOSE_LOSS]
+    reached = [each["setting"] for each in best if each["curve"][-1][1] <= scenario.target]
     results = best + measure_missing(
-        options, scenario, task, [(setting, seed) for seed in options.seeds[1:] for setting in close]
+        options, scenario, task, [(setting, seed) for seed in options.seeds[1:] for setting in reached]
     )
     groups = group_by(results, report.contender_of).values()
     if len(options.seeds) > 1:
