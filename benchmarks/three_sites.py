@@ -12,8 +12,8 @@ and 250 Mbit/s. The round trip is 50 ms. The third site is three times slower fo
 is killed, and restarted with an empty disk. A step computes a real gradient, and then sleeps until its pace
 has passed, so ranks need not have a core each. It needs root, and `scripts/setup --frameworks`.
 
-All settings run with the first seed, and the best one of each contender with the others, if it has reached the
-target. A setting is a contender with options; see sites/contenders.py. All get the same batches. With
+All settings run with the first seed, and the best one of each contender with the others, if it has reached
+the target. A setting is a contender with options; see sites/contenders.py. All get the same batches. With
 `no-return`, a job that is not elastic goes on without the killed site, instead of stopping to send it a
 checkpoint. torchft and post-local SGD cannot weight replicas by their samples; the others do.
 
