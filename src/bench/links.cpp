@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "base/median.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/state.hpp"
 
@@ -73,11 +74,6 @@ Seconds time_for_slow_start(const LinkRound& round) {
   constexpr Seconds delay_of_busy_processor(0.01);
   const auto [nearest, farthest] = std::ranges::minmax(round, {}, &Transfer::latency);
   return 90 * (farthest.latency > delay_of_busy_processor ? farthest : nearest).latency;
-}
-
-double upper_median_of(std::vector<double> values) {
-  std::ranges::sort(values);
-  return values[values.size() / 2];
 }
 
 /// The best results of some transfers, and their losses.
@@ -178,7 +174,7 @@ class LinkSurvey {
     }
     std::ranges::sort(rates, std::greater());
     const std::size_t place = std::min((rates.size() - 1) / 2, std::max<std::size_t>(2, rates.size() / 4));
-    return {rates[place], Seconds(upper_median_of(latencies))};
+    return {rates[place], Seconds(base::median(latencies))};
   }
 
   void repeat_slow_rounds() {
@@ -209,7 +205,7 @@ class LinkSurvey {
       if (rates.size() > 4 || !has_time(1, 0.8)) break;
       rates.push_back(measure_alone(pair).bytes_per_second);
     }
-    healthy.rate = std::max(healthy.rate, upper_median_of(rates));
+    healthy.rate = std::max(healthy.rate, base::median(rates));
     return healthy;
   }
 
@@ -310,7 +306,7 @@ std::string table_of_links(const std::vector<LinkRound>& rounds, const std::map<
     }
     text +=
         fmt::format("{:<{}} {:10.1f} {:10.1f} {:13.1f} {:>9} {:10.1f} to {}\n", name, width,
-                    upper_median_of(sends), upper_median_of(receives), upper_median_of(latencies),
+                    base::median(sends), base::median(receives), base::median(latencies),
                     counters.sent > 0 ? fmt::format("{:.2f}", 100 * counters.lost / counters.sent) : "N/A",
                     by_rate.begin()->first, names.at(by_rate.begin()->second));
   }

@@ -231,7 +231,6 @@ Socket& Socket::operator=(Socket&& other) noexcept {
   std::swap(interrupt_, other.interrupt_);
   std::swap(connect_error_, other.connect_error_);
   std::swap(timeout_, other.timeout_);
-  std::swap(total_left_, other.total_left_);
   std::swap(peer_, other.peer_);
   return *this;
 }
@@ -405,17 +404,12 @@ bool Socket::on_loopback() const {
 
 void Socket::wait_for(short event, Seconds timeout) {
   std::array<pollfd, 2> watched{pollfd{descriptor_, event, 0}, pollfd{interrupt_, POLLIN, 0}};
-  const bool limited = total_left_ >= Seconds(0);
-  if (limited) timeout = timeout < Seconds(0) ? total_left_ : std::min(timeout, total_left_);
   const int milliseconds =
       timeout < Seconds(0) ? -1 : static_cast<int>(std::ceil(std::min(1e6, timeout.count()) * 1e3));
-  const base::SteadyClock clock;
-  const Seconds start = clock.now();
   int ready = 0;
   // A signal restarts the timeout. Signals are rare, and limits are seconds.
   while ((ready = poll(watched.data(), watched.size(), milliseconds)) < 0 && errno == EINTR) {
   }
-  if (limited) total_left_ = std::max(Seconds(0), total_left_ - (clock.now() - start));
   if (ready < 0) base::fail<SystemError>("cannot wait for {}: {}", peer_, base::errno_text(errno));
   if (watched[1].revents != 0) throw Interrupted();
   if (ready == 0) base::fail<TimeoutError>("{} sent no data within {:g} s", peer_, timeout.count());

@@ -116,9 +116,6 @@ class Socket {
   /// Limits each wait for the other end.
   void set_timeout(Seconds timeout) { timeout_ = timeout; }
 
-  /// Limits the sum of all waits from now on. `forever` removes this limit.
-  void set_total_timeout(Seconds total) { total_left_ = total; }
-
   void set_interrupt(const Interrupt& interrupt) { interrupt_ = interrupt.descriptor(); }
 
   void send(std::span<const std::byte> bytes);
@@ -168,7 +165,6 @@ class Socket {
   int interrupt_ = -1;
   int connect_error_ = 0;  ///< errno if connect() failed immediately; else 0
   Seconds timeout_ = forever;
-  Seconds total_left_ = forever;
   std::string peer_;
 };
 
