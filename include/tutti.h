@@ -685,7 +685,11 @@ tutti_result_t tutti_sync_use_averaged_model(tutti_sync_t sync);
 /// Gives this rank its own replica back. Call it before the run continues.
 tutti_result_t tutti_sync_use_own_model(tutti_sync_t sync);
 /// Ends the run, and leaves the averaged model in the tensors of all ranks. Collective.
+/// An elastic run that ends before its planned `steps` can be resumed.
 tutti_result_t tutti_sync_finish(tutti_sync_t sync);
+/// Leaves an elastic run at once, as after the notice of a spot machine; the other members go on. Call it
+/// after TUTTI_DONE, or before computing a gradient. tutti_sync_save() still works afterwards.
+tutti_result_t tutti_sync_leave(tutti_sync_t sync);
 /// Returns the state that this rank stores beside its model and optimizer. Collective, after TUTTI_DONE. The
 /// bytes are a safetensors file; see tutti::State. They belong to the synchronizer, and are valid until it
 /// saves again.

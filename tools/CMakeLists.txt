@@ -1,6 +1,6 @@
 # Each subcommand has one file. The objects are separate from the program, because the tests
 # also link them with simulated devices.
-add_library(tutti_tools OBJECT tutti.cpp bench.cpp command_line.cpp device.cpp explain.cpp feed.cpp info.cpp launch.cpp predict.cpp registry.cpp report.cpp stop_signal.cpp train.cpp tune.cpp verify.cpp)
+add_library(tutti_tools OBJECT tutti.cpp bench.cpp command_line.cpp device.cpp explain.cpp feed.cpp info.cpp launch.cpp predict.cpp registry.cpp report.cpp status.cpp stop_signal.cpp train.cpp tune.cpp verify.cpp)
 target_include_directories(tutti_tools PUBLIC ${PROJECT_SOURCE_DIR})
 target_sources(tutti_tools PRIVATE build_description.cpp help.cpp launcher_mpi.cpp nccl_tests.cpp progress.cpp terminal.cpp)  # helpers of subcommands
 set(description "${CMAKE_BUILD_TYPE}, ${CMAKE_CXX_COMPILER_ID} ${CMAKE_CXX_COMPILER_VERSION}")

@@ -82,6 +82,7 @@ Subcommand describe_tune();
 Subcommand describe_predict();
 Subcommand describe_export();
 Subcommand describe_report();
+Subcommand describe_status();
 Subcommand describe_registry();
 Subcommand describe_feed();
 Subcommand describe_info();

@@ -24,6 +24,8 @@ using tools::Command;
 
 constexpr std::array commands{
     Command{"train", "Train a model with data-parallel SGD on all ranks", tools::describe_train},
+    Command{"status", "Show the members of an elastic run, and whether it is healthy",
+            tools::describe_status},
     Command{"predict", "Apply a trained model to new data", tools::describe_predict},
     Command{"export", "Write the parameters of a trained model as safetensors, for PyTorch and NumPy",
             tools::describe_export},

@@ -107,8 +107,9 @@ struct MembershipOptions {
 /// With TUTTI_SECRET_FILE, all values in the store are signed, and others are ignored. If the store loses its
 /// keys, the ranks write them again.
 ///
-/// Each process has two TCP ports: one for its generation, and one that proves that it is alive. Both accept
-/// only loopback connections until a process on another host has announced itself in the store.
+/// Each process has two TCP ports: one for its generation, and one that proves that it is alive. Without a
+/// secret, both accept only loopback connections until a process on another host has announced itself in the
+/// store.
 class TUTTI_API Membership {
  public:
   /// Does not wait, and does not use the store yet. Throws InvalidArgument and SystemError.
@@ -119,6 +120,10 @@ class TUTTI_API Membership {
 
   /// Appends lines to MembershipOptions::identity. Throws InvalidArgument after the first call to next().
   void add_identity(std::string_view lines);
+
+  /// Says for how many ranks this process stands, if the program forms a site by itself. Only `tutti status`
+  /// uses the number.
+  void set_site_size(Rank ranks);
 
   /// Calls `train` once for each generation that includes this process, until the run ends. `train` returns
   /// true, on all ranks, when the run is complete, and false to form the next generation. PeerLostError,

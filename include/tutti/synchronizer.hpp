@@ -45,7 +45,7 @@ struct SyncOptions {
   /// Total number of training steps, or 0 if unknown. `sync-switch` and `smooth-switch` require it for their
   /// schedules. If it is set, `local` averages the replicas after the last step, and `auto` takes it into
   /// account when it chooses how often to synchronize. Below 500, both may scale the learning rate of Adam;
-  /// see `adam_betas`.
+  /// see `adam_betas`. An elastic run that ends before this step can be resumed.
   std::uint64_t steps = 0;
   /// Codec, buckets, order of additions and seed. The codec compresses what the method sends: gradients or
   /// deltas. Methods that send whole replicas reject a codec.
@@ -291,7 +291,9 @@ class TUTTI_API Synchronizer {
   ///   The result of save() omits codec state and in-flight exchanges, so any process can load it. Pass it to
   ///   restore() before the first next(); the run resumes from the newest state that any process has. A
   ///   state has the ID of its run, and next() throws InvalidArgument if another run is training.
-  /// - finish() ends the run for all processes. After request_stop(), later processes can resume it.
+  /// - finish() waits for the others, and ends the run for all processes. If that is before
+  ///   SyncOptions::steps, or without them after request_stop(), later processes can resume the run. To go
+  ///   alone, as after the notice of a spot machine, call leave().
   /// - next() and finish() throw the errors of Membership::next(), after which save() still works, and
   ///   PeerLostError if the run has ended without this process. MembershipOptions::on_wait may also call
   ///   save().
@@ -383,6 +385,13 @@ class TUTTI_API Synchronizer {
   /// deltas that have not been sent yet; with a codec of under 16 bits per value, it uses int8. Collective.
   /// Throws InvalidArgument if this rank still has optimizer steps to take; see next_without_data().
   void finish();
+  /// Leaves an elastic run without waiting for the other members, which go on, and lack this member's steps
+  /// since the last exchange. If all leave, later processes can resume the run from a saved state. The
+  /// tensors keep this replica. Afterwards, only save(), step() and statistics() may be used.
+  ///
+  /// Call it where save() is allowed. It writes to the store, so if time is short, save first. Collective
+  /// over a site. Throws InvalidArgument without a Membership.
+  void leave();
 
   /// Returns what this rank needs to resume the run, besides its own model and optimizer. Call it after
   /// next() has returned nullopt, or, if all ranks take all steps, before a gradient is computed. It waits

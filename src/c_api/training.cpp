@@ -456,6 +456,10 @@ tutti_result_t tutti_sync_finish(tutti_sync_t sync) {
   return guard(__func__, [&] { find<SyncObject>(sync)->sync.finish(); });
 }
 
+tutti_result_t tutti_sync_leave(tutti_sync_t sync) {
+  return guard(__func__, [&] { find<SyncObject>(sync)->sync.leave(); });
+}
+
 tutti_result_t tutti_sync_save(tutti_sync_t sync, int32_t portable, const void** state, size_t* bytes) {
   return guard(__func__, [&] {
     const auto object = find<SyncObject>(sync);

@@ -294,6 +294,19 @@ def test_a_newcomer_gets_the_state_of_an_elastic_synchronizer():
         call("membership_free", C.c_void_p(each))
 
 
+def test_a_member_that_has_left_does_not_end_the_run():
+    memberships = [call("membership_create", struct("membership_config", store=b"store")) for _ in range(2)]
+    first, second = [Trainer(each, 0, "sync_create_elastic") for each in memberships]
+    call("sync_leave", first.train(5).sync)
+    with pytest.raises(Failure, match="after leave"):
+        first.train(10)
+    second.train(10).finish()
+    assert [call("membership_is_complete", each) for each in memberships] == [0, 1]
+    call("sync_free", C.c_void_p(first.sync))
+    for each in memberships:
+        call("membership_free", C.c_void_p(each))
+
+
 @pytest.mark.parametrize(
     ("function", "spec", "expected"),
     [

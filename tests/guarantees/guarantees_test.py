@@ -77,9 +77,11 @@ WITHOUT_ROW = {
     + "".join(
         f" Membership::{name}"
         for name in (
-            "Membership run next someone_waits end is_complete generation change add_identity rank size abort"
+            "Membership run next someone_waits end is_complete generation change add_identity rank size "
+            "abort set_site_size"
         ).split()
     ),
+    "it needs a membership; tests/unit/synchronizer/elastic_test.cpp has its promises": "Synchronizer::leave",
     "it is a column, and tests/unit/session checks that of Session": "abort",
 }
 

@@ -16,6 +16,11 @@ Seconds ProgressMonitor::last_progress(Seconds now) const {
   return std::max(last_own_progress(now), last_heartbeat_.load());
 }
 
+Seconds ProgressMonitor::last_recorded_progress() const {
+  return std::max(
+      {last_advance_.load(), last_work_.load(), last_presumption_.load(), last_heartbeat_.load()});
+}
+
 bool ProgressMonitor::is_update_due(Seconds now) const {
   constexpr Seconds longest_interval{2};
   constexpr double updates_per_timeout = 32;  // more than the hops of any heartbeat
@@ -77,16 +82,22 @@ void ProgressMonitor::end_call(const Operation* operation) {
   if (call == open_calls_.end()) return;
   transfer_.completed_bytes += call->bytes;
   open_calls_.erase(call);
+  if (open_calls_.empty() && still_expected_ == 0) transfer_bytes_.store(0, std::memory_order_relaxed);
 }
 
 std::string ProgressMonitor::report_transfer(Seconds now, bool has_waited) {
-  if (open_calls_.empty()) return {};
+  if (open_calls_.empty()) {
+    transfer_bytes_ = 0;
+    return {};
+  }
   auto done = static_cast<double>(transfer_.completed_bytes);
   double total = done + static_cast<double>(expected_bytes_);
   for (const auto& [operation, bytes] : open_calls_) {
     done += operation->fraction_done() * static_cast<double>(bytes);
     total += static_cast<double>(bytes);
   }
+  transfer_fraction_ = done / total;
+  transfer_bytes_ = total;
   // A transfer that stands still waits for a late rank, which has a warning of its own.
   const bool stands_still = now - last_own_progress(now) > base::TransferReport::default_delay / 2;
   if (!has_waited || stands_still) transfer_.report = base::TransferReport(now, done);

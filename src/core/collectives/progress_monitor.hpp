@@ -59,6 +59,8 @@ class ProgressMonitor : private base::NonCopyable {
   /// The time of the last progress on this rank, and on any rank. Both may be late, but never early.
   Seconds last_own_progress(Seconds now) const;
   Seconds last_progress(Seconds now) const;
+  /// Likewise on any rank, but it may be early, and is never late: a rank that hangs makes no update().
+  Seconds last_recorded_progress() const;
 
   /// Declares that the next calls have this many bytes in all, and form one transfer. `what` is a string
   /// literal; if it is null, reports use the name of the first call. Pass 0 bytes after the last call.
@@ -68,6 +70,12 @@ class ProgressMonitor : private base::NonCopyable {
   }
 
   bool is_update_due(Seconds now) const;
+
+  /// The completed and the total bytes of the calls in flight, as of the last update(). Zeros without any.
+  std::pair<double, double> last_transfer() const {
+    const double total = transfer_bytes_;
+    return {total * transfer_fraction_, total};
+  }
 
   // These functions need the progress lock.
 
@@ -120,6 +128,8 @@ class ProgressMonitor : private base::NonCopyable {
   std::atomic<Seconds> last_heartbeat_ = never;
   std::atomic<std::uint64_t> expected_bytes_ = 0;  ///< of calls that have not begun
   std::atomic<const char*> expected_name_ = nullptr;
+  std::atomic<double> transfer_bytes_ = 0;
+  std::atomic<double> transfer_fraction_ = 0;
 
   FailureDetector* carrier_;  ///< null after the communicator was destroyed
   std::vector<FailureDetector*> detectors_;

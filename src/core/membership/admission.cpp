@@ -53,7 +53,13 @@ Ledger::View Admission::poll() {
 
   std::vector<std::string> wanted{position_.next_key(keys::entry(0))};
   for (std::size_t rank = 0; rank < ranks.size(); ++rank)
-    wanted.push_back(position_.key(keys::reply(*join_request_, rank)));
+    wanted.push_back(position_.key(keys::reply(*join_request_, presence_.name(), rank)));
+  std::vector<std::size_t> doubtful;
+  for (std::size_t rank = 0; rank < ranks.size(); ++rank) {
+    if (peers_[rank].has_left || peers_[rank].finding.liveness == Liveness::alive) continue;
+    doubtful.push_back(rank);
+    wanted.push_back(keys::departure(ranks[rank].name));
+  }
   // The time is taken first. Otherwise an outage of the store would count as the silence of the ranks.
   const Seconds now = clock_.now();
   Ledger::View view = ledger_.look(position_, std::move(wanted));
@@ -63,18 +69,22 @@ Ledger::View Admission::poll() {
   has_roll_call_ = view.values.front().has_value();
   for (std::size_t rank = 0; rank < ranks.size(); ++rank) {
     Peer& peer = peers_[rank];
+    if (peer.has_left) continue;
     const std::optional<std::string>& reply = view.values[1 + rank];
     peer.finding = presence_.finding(ranks[rank].name);
     if (has_missed_polls || peer.finding.liveness == Liveness::alive || (reply && !peer.reaches_us))
       peer.last_sign = now;
     if (reply) peer.reaches_us = *reply == keys::reaches;
   }
+  for (std::size_t i = 0; i < doubtful.size(); ++i) {
+    if (view.values[1 + ranks.size() + i]) peers_[doubtful[i]] = {.has_left = true};
+  }
   return view;
 }
 
 bool Admission::is_gone(const Peer& peer) const {
   const Liveness liveness = peer.finding.liveness;
-  if (liveness == Liveness::ended && trusts_loopback_) return true;
+  if (peer.has_left || (liveness == Liveness::ended && trusts_loopback_)) return true;
   if (peer.reaches_us || liveness == Liveness::alive || liveness == Liveness::unknown) return false;
   const bool is_refused = liveness == Liveness::ended || liveness == Liveness::refused;
   return polled_at_ - requested_at_ >= limits_.refused &&

@@ -33,8 +33,9 @@ class Admission {
     Seconds silent;   ///< after which any rank without a sign of life does
   };
 
-  /// `position` has the generation. `trusts_loopback` says that nobody else can write to the store, so that
-  /// ranks of this host that have ended prove the end of the run.
+  /// `position` has the generation. `trusts_loopback` says that nobody else can write to the store, and that
+  /// the handshake of a probe can succeed, so that ranks of this host that have ended prove the end of the
+  /// run.
   Admission(Ledger& ledger, Presence& presence, const Position& position, const Limits& limits,
             bool trusts_loopback);
 
@@ -58,6 +59,7 @@ class Admission {
     Finding finding = {};
     std::optional<bool> reaches_us = {};  ///< its reply to the last join request
     Seconds last_sign{0};                 ///< of life
+    bool has_left = false;                ///< see keys::departure()
 
     bool is_linked() const { return finding.liveness == Liveness::alive && reaches_us == true; }
   };

@@ -638,10 +638,12 @@ void Download::receive(net::Poller& poller) {
   std::erase_if(sources_, std::mem_fn(&Source::has_failed));
   receiving_time_ += now - receiving_since_.value_or(now);
   receiving_since_ = std::ranges::any_of(sources_, &Source::is_receiving) ? std::optional(now) : std::nullopt;
-  if (bytes_per_part_ > 0 && arrived_parts() < model_parts && progress_.is_due(now))
-    report_(progress_.next_line(now, "download of the model",
-                                bytes_per_part_ * static_cast<double>(arrived_parts()),
-                                bytes_per_part_ * model_parts));
+  if (const auto [done, total] = progress(); done < total && progress_.is_due(now))
+    report_(progress_.next_line(now, "download of the model", done, total));
+}
+
+std::pair<double, double> Download::progress() const {
+  return {bytes_per_part_ * static_cast<double>(arrived_parts()), bytes_per_part_ * model_parts};
 }
 
 void Download::make_requests() {

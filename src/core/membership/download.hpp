@@ -11,6 +11,7 @@
 #include <optional>
 #include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "base/non_copyable.hpp"
@@ -129,6 +130,8 @@ class Download : private base::NonCopyable {
   bool has_caught_up() const;
   /// The time that a byte takes with all sources together. It is 0 unless that has been long enough to tell.
   double seconds_per_byte() const;
+  /// The bytes of the parts that have arrived, and of the model. Zeros until a snapshot has begun to arrive.
+  std::pair<double, double> progress() const;
 
  private:
   class Source;

@@ -13,7 +13,7 @@ namespace tutti::membership {
 namespace {
 
 /// Begins each value. The number changes with the format of entries, decisions or keys.
-constexpr std::string_view protocol = "tutti 2, ";
+constexpr std::string_view protocol = "tutti 3, ";
 constexpr std::size_t prefix_size = 16;
 constexpr int max_invalid_values = 256;
 
@@ -48,15 +48,13 @@ std::optional<Decision> successor_in(const std::string& value, const Position& f
   return next.may_follow(from.decision) ? std::optional(std::move(next)) : std::nullopt;
 }
 
-/// Which of two live runs keeps the store: the one that began first. A wrong clock can thus cost at most as
-/// much training as it is wrong. Runs have one origin only if a writer has shown their ranks two decisions
+/// Which of two live runs keeps the store: the one whose lineage began first. Ancestors do not count, since a
+/// writer can give a starting process any that it has recorded. A wrong clock can cost at most as much
+/// training as it is wrong. Two runs have one lineage only if a writer has shown their ranks two decisions
 /// for one generation.
 bool has_priority(const Position& one, const Position& other) {
-  const auto origin = [](const Decision& each) {
-    return each.ancestors.empty() ? each.lineage : each.ancestors.front();
-  };
-  return std::tuple(origin(one.decision), other.generation, one.decision.token) <
-         std::tuple(origin(other.decision), one.generation, other.decision.token);
+  return std::tuple(one.decision.lineage, other.generation, one.decision.token) <
+         std::tuple(other.decision.lineage, one.generation, other.decision.token);
 }
 
 }  // namespace
@@ -180,6 +178,13 @@ Position Ledger::follow(Position position) {
   }
   if (found) position.decision = Decision::decode(*found);
   return position;
+}
+
+std::optional<Position> Ledger::read_newest() {
+  const std::vector<Root> roots = read_roots();
+  if (!roots.empty()) return follow(roots.back().start);
+  require_same_header();
+  return std::nullopt;
 }
 
 Position Ledger::locate(const Position& known, bool is_rank) {

@@ -45,12 +45,12 @@ struct Position {
 /// they copy their decision to a new prefix, and add a root for that.
 ///
 /// **Replays.** A signature does not show that a value is new. So a rank gives up its decision only for one
-/// that names its lineage, which no earlier run could know:
-/// - a later generation of that lineage, or of one that descends from it;
+/// that names its token or lineage, which no earlier run could know:
+/// - a later generation that descends from that decision;
 /// - that of an older lineage whose root says that it overrules this one. This settles a contest between two
 ///   live runs, as when a second one has begun in an emptied store. Each overrules a root that it does not
 ///   know, and the younger gives way when the older has answered. A replayed run never answers.
-/// Keys other than those of decisions contain the lineage too.
+/// Keys other than those of decisions contain the lineage too, or the random name of a process.
 class Ledger {
  public:
   using Values = std::vector<std::optional<std::string>>;
@@ -68,7 +68,11 @@ class Ledger {
   /// `known` again if the store has lost it. Throws InvalidArgument if `known` is empty, and the store is
   /// used with another secret or protocol.
   Position locate(const Position& known, bool is_rank);
+  /// Like locate() without a known position, but it writes nothing. Empty if no run has used the store.
+  std::optional<Position> read_newest();
   View look(const Position& from, std::vector<std::string> keys);
+  /// See Store::find_all().
+  Values find_all(const std::vector<std::string>& keys);
   /// See Store::propose().
   std::string propose(const std::string& key, const std::string& value);
   /// Proposes the decision that follows a position, and returns the one that counts. If it returns nothing,
@@ -82,7 +86,6 @@ class Ledger {
   };
 
   static Root decode_root(std::size_t number, const std::string& encoded);
-  Values find_all(const std::vector<std::string>& keys);
   std::string signed_text(const std::string& key, std::string_view content) const;
   std::string sign(const std::string& key, const std::string& content) const;
   /// Returns the content of a stored value, or nothing if its signature is wrong.

@@ -31,7 +31,7 @@
 //   of them has answered, G - 1 cannot complete a new collective. If none answers, newcomers take over only
 //   when no rank gives a sign of life, neither directly nor in the store. A rank that was merely cut off from
 //   both is then aborted by its watcher, as soon as that can read the decision.
-// - A rank follows only decisions that were made with knowledge of its lineage; see Ledger.
+// - A rank follows only decisions that were made with knowledge of its own; see Ledger.
 // - Rank 0 has the highest step of its generation, so the other ranks can take their state from it.
 // - Timeouts and probes only influence what is proposed, and when. A wrong guess can cost time or exclude a
 //   healthy process, but processes never disagree about who is in a generation.
@@ -40,6 +40,7 @@
 #include <algorithm>
 #include <chrono>
 #include <cmath>
+#include <tuple>
 #include <utility>
 
 #include "base/error.hpp"
@@ -78,10 +79,15 @@ base::NetworkOptions network_options(const MembershipOptions& options) {
   return network;
 }
 
+base::Settings handshake_settings(const base::NetworkOptions& network) {
+  return {{"the protocol version", std::string(net::protocol_name)},
+          {"TUTTI_ENCRYPT", base::on_or_off(network.encrypts)}};
+}
+
 /// A process with another version or other library options could never join, but its entry would spoil every
 /// generation.
 std::string complete_identity(const std::string& identity, const base::NetworkOptions& network) {
-  return base::lines_of({{"tutti", version}, {"TUTTI_ENCRYPT", base::on_or_off(network.encrypts)}}) +
+  return base::lines_of(handshake_settings(network)) + base::lines_of({{"tutti version", version}}) +
          base::lines_of(common_options()) + identity;
 }
 
@@ -125,6 +131,14 @@ Seconds collective_timeout(const MembershipOptions& options) {
   return given > Seconds(0) ? given : default_timeout;
 }
 
+std::string difference_in_handshake(std::string_view identity_of_run, const base::NetworkOptions& network) {
+  const base::Settings own = handshake_settings(network);
+  std::size_t end = 0;
+  for (std::size_t line = 0; line < own.size(); ++line) end = identity_of_run.find('\n', end) + 1;
+  return base::describe_difference({"this process", base::lines_of(own)},
+                                   {"the run", identity_of_run.substr(0, end)});
+}
+
 bool is_failure_of_peer(const std::exception& error, Rank own_rank) {
   if (const auto* const agreed = dynamic_cast<const base::AgreedError*>(&error))
     return agreed->faulty_rank.value_or(own_rank) != own_rank;
@@ -145,11 +159,16 @@ Member::Member(std::shared_ptr<Store> store, const MembershipOptions& options)
       ledger_(std::move(store), presence_.credentials().key, log_),
       watcher_(ledger_, presence_, network_.host_timeout / 20, events_of_watcher()) {
   base::raise_descriptor_limit();
+  activity().update([this](Activity& own) {
+    own.timeout = timeout_;
+    own.min_ranks = rules_.min_ranks;
+  });
 }
 
 Member::~Member() {
   leave();
   presence_.close();  // the watcher may be waiting for the store
+  announce_departure(keys::orderly_departure);
 }
 
 void Member::add_identity(std::string_view lines) {
@@ -205,7 +224,9 @@ Communicator* Member::next(std::uint64_t step) {
     if (has_been_rank_) run_id_ = last_run_id_;  // the state has come from that generation
   }
   step_ = step;
+  activity().update([step](Activity& own) { own.step = step; });
   while (!has_ended_) {
+    activity().begin(is_rank() ? Activity::Phase::regrouping : Activity::Phase::joining);
     require_progress();
     call_on_wait(false);
     // A rank saves these round trips. If it is behind, the roll call shows that.
@@ -213,6 +234,7 @@ Communicator* Member::next(std::uint64_t step) {
     if (has_ended_) break;
     const Opening opening = is_rank() ? Opening::beside_ranks : await_admission();
     if (opening == Opening::none) continue;
+    activity().begin(Activity::Phase::regrouping);
     if (!take_part_in_roll_call(opening == Opening::without_ranks)) continue;
     const std::optional<Rank> rank = decision().rank_of(presence_.name());
     if (rank && join(*rank)) return &*group_;
@@ -235,6 +257,7 @@ void Member::require_progress() const {
 
 bool Member::someone_waits() {
   last_step_at_ = clock_.now();
+  activity().begin(Activity::Phase::computing);
   return someone_waits_.load(std::memory_order_relaxed);
 }
 
@@ -252,7 +275,8 @@ bool Member::end(bool is_complete) {
                    .token = net::make_token(),
                    .run_id = run_id(),
                    .lineage = decision().lineage,
-                   .ancestors = decision().ancestors};
+                   .ancestors = decision().ancestors_of_next(),
+                   .last_step = activity().read().step};
   try {
     last.decision = with_retries(
         [&] {
@@ -281,6 +305,15 @@ void Member::leave_for_good(std::string_view reason) {
   presence_.close();
   watcher_.watch({});
   abort(reason);
+  announce_departure(reason);
+}
+
+void Member::announce_departure(std::string_view reason) noexcept {
+  if (std::exchange(has_departed_, true) || !is_rank()) return;
+  try {
+    ledger_.propose(keys::departure(presence_.name()), std::string(reason));
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the others find out by their probes
+  }
 }
 
 void Member::adopt(Position position) {
@@ -306,6 +339,9 @@ void Member::catch_up() {
               "read its model or end it; see SECURITY.md");
   Position found = with_retries([&] { return ledger_.locate(position_, is_rank()); });
   const bool is_sequel = found.follows(position_);
+  // A fork of the run that has given way may have more steps, but must not replace the model.
+  const bool was_fork = is_rank() && !is_sequel && found.decision.lineage != decision().lineage;
+  if (was_fork && found.decision.run_id == run_id()) run_id_ = last_run_id_ = 0;
   adopt(std::move(found));
   // An end that was already in the store at startup belongs to an earlier run. It applies to this process
   // only if that run completed the same work. A later one applies only to the run that it follows.
@@ -340,7 +376,7 @@ Member::Opening Member::await_admission() {
       std::min(host_timeout / 20 * (std::exp2(std::max(0, exclusions_ - 1)) - 1), 3 * host_timeout);
   Admission admission(ledger_, presence_, position_,
                       {.retry = host_timeout / 20, .refused = host_timeout / 4, .silent = rules_.max_wait},
-                      !has_remote_store_);
+                      !has_remote_store_ && difference_in_handshake(decision().identity, network_).empty());
   Seconds give_up_at = Seconds::max();
   std::set<std::string> warnings;
   for (base::Backoff backoff(poll_backoff);; call_on_wait(false)) {
@@ -371,6 +407,11 @@ Member::Opening Member::await_admission() {
         base::fail<TimeoutError>("this process could not join the run within {:g} s: {}",
                                  rules_.max_wait.count(), problem);
     }
+    activity().update([&](Activity& own) {
+      own.phase = is_downloading ? Activity::Phase::downloading : Activity::Phase::joining;
+      std::tie(own.transferred_bytes, own.transfer_bytes) =
+          is_downloading ? download_->progress() : std::pair(0.0, 0.0);
+    });
     // The answers of the store may share a thin link with the download.
     const bool is_slow = is_downloading && download_->seconds_per_byte() > 0;
     if (download_ && download_->has_sources())
@@ -557,8 +598,13 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
     call.waited = now - begin;
     if (has_rank_answered) call.since_first_rank = now - first_rank_at;
 
-    const bool is_over =
-        record_liveness(call, now - last_entry_at) && now >= earliest_decision && call.is_over(rules_);
+    const bool is_settled = record_liveness(call, now - last_entry_at);
+    // The entry of a rank that has given no sign of life may be a replay, and must not hand on its lineage.
+    for (const Entry& rank : decision().ranks) {
+      if (are_ranks_gone && presence_.finding(rank.name).liveness != Liveness::alive)
+        call.ended.insert(rank.name);
+    }
+    const bool is_over = is_settled && now >= earliest_decision && call.is_over(rules_);
     if (std::optional<Decision> proposal = is_over ? call.decide(rules_) : std::nullopt) {
       proposal->token = net::make_token();
       if (proposal->run_id == 0) proposal->run_id = base::hash_string(net::make_token()) >> 1U | 1U;
@@ -636,14 +682,15 @@ void Member::warn_about_steps(const Decision& next) const {
   const Entry& first = next.ranks.front();
   const auto survivor = std::ranges::find_if(
       next.ranks, [&](const Entry& each) { return decision().rank_of(each.name).has_value(); });
-  const bool is_same_run = decision().kind == Decision::Kind::generation && decision().run_id == next.run_id;
+  const bool may_lose_steps =
+      decision().kind == Decision::Kind::generation || first.step < decision().last_step;
   if (step_ > first.step)
     log_(base::Level::warning,
          "this process has a checkpoint of step {}, but the run goes on after step {}, since that checkpoint "
          "was not saved by this "
          "run; to start from it, end all processes, and start this one first",
          step_, first.step);
-  if (first.name != presence_.name() || !is_same_run) return;
+  if (first.name != presence_.name() || decision().run_id != next.run_id || !may_lose_steps) return;
   if (survivor == next.ranks.end())
     log_(base::Level::warning,
          "all ranks of the run have ended, so it goes on after step {}, {}. If another host has a newer "
@@ -694,6 +741,8 @@ bool Member::join(Rank rank) {
     watcher_.set_forming(true);
     Communicator group = make_world(*job, {.timeout = timeout_, .is_session = false, .is_generation = true});
     progress_timeouts_.emplace(collectives::monitor_of(group));
+    activity().set_monitor(collectives::monitor_of(group));
+    activity().begin(Activity::Phase::computing);
     last_step_at_ = clock_.now();
     status_.rank = group.rank();
     status_.size = group.size();
@@ -722,6 +771,7 @@ void Member::leave() {
   status_.rank = 0;
   status_.size = 1;
   last_step_at_.reset();
+  activity().set_monitor(nullptr);
   const std::string failure = old ? collectives::state_of(*old).failure() : "";
   if (failure.empty()) return;
   last_error_ = failure;

@@ -35,6 +35,10 @@ bool is_failure_of_peer(const std::exception& error, Rank own_rank);
 /// Returns the timeout of an elastic run: from the options, or else from TUTTI_TIMEOUT, or else the default.
 Seconds collective_timeout(const MembershipOptions& options);
 
+/// Says how this process differs from a run in the settings without which they cannot even connect, so that
+/// the run's ranks would look dead. Empty if it does not.
+std::string difference_in_handshake(std::string_view identity_of_run, const base::NetworkOptions& network);
+
 /// Implements Membership, whose functions of the same names are documented there. The others are for the
 /// Synchronizer and the trainer. The protocol is explained in member.cpp.
 class Member : private base::NonCopyable {
@@ -90,6 +94,8 @@ class Member : private base::NonCopyable {
 
   Uploads& uploads() { return presence_.uploads(); }
 
+  SharedActivity& activity() { return presence_.activity(); }
+
   /// From now on, this process follows the nearest ranks before it interrupts a generation; see Download.
   void download_before_joining(Download::Receiver receive) { receive_ = std::move(receive); }
 
@@ -135,6 +141,7 @@ class Member : private base::NonCopyable {
 
   bool join(Rank rank);
   void leave();
+  void announce_departure(std::string_view reason) noexcept;
   Watcher::Events events_of_watcher();
 
   base::OwningProcess process_;
@@ -154,6 +161,7 @@ class Member : private base::NonCopyable {
   Status status_;
   bool has_ended_ = false;
   bool has_been_rank_ = false;
+  bool has_departed_ = false;
   bool has_seen_run_ = false;  ///< whether the store has ever had a decision
   std::uint64_t step_ = 0;
   std::uint64_t run_id_ = 0;       ///< of this process's state; 0 if unknown

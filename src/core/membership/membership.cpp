@@ -45,10 +45,17 @@ void Membership::add_identity(std::string_view lines) {
   member_->add_identity(lines);
 }
 
+void Membership::set_site_size(Rank ranks) {
+  member_->process().require_owner("Membership::set_site_size");
+  member_->activity().update([ranks](membership::Activity& own) { own.ranks = ranks; });
+}
+
 bool Membership::run(const std::uint64_t& step, const std::function<bool(Communicator&)>& train) {
   while (Communicator* const group = next(step)) {
     try {
-      if (train(*group) && end()) return true;
+      if (!train(*group)) continue;
+      member_->activity().update([&](membership::Activity& own) { own.step = step; });
+      if (end()) return true;
     } catch (const Error& error) {
       if (!membership::is_failure_of_peer(error, rank())) throw;
       member_->note_error(error);

@@ -31,7 +31,8 @@ Presence::Presence(std::string common_host, base::NetworkOptions options, base::
       log_(std::move(log)),
       credentials_(net::Credentials::create(options_)),
       patience_(std::max(options_.host_timeout / 20, Seconds(0.1))),
-      uploads_(interrupt_, options_.host_timeout) {
+      uploads_(interrupt_, options_.host_timeout),
+      is_open_(credentials_.key.has_value()) {
   bind();
   thread_ = std::thread([this] { run(); });
 }
@@ -126,11 +127,18 @@ net::Socket Presence::take_group_port(bool loopback) {
 
 // ---- Probes
 
-std::vector<net::Address> Presence::all_addresses_of(const Entry& process) const {
-  if (process.contact.stack == contact_.stack) return {{loopback_host, process.presence.loopback}};
+std::vector<net::Address> presence_addresses(const Entry& process, const net::Contact& from) {
+  if (process.contact.stack == from.stack) return {{loopback_host, process.presence.loopback}};
   std::vector<net::Address> addresses;
-  for (const std::string& host : process.contact.hosts)
-    addresses.emplace_back(host, process.presence.outside);
+  for (const std::string& host : process.contact.hosts) {
+    // Hosts can have the same address on a private network, such as Docker's. It would lead to this one.
+    if (net::source_address_towards(host) != host) addresses.emplace_back(host, process.presence.outside);
+  }
+  return addresses;
+}
+
+std::vector<net::Address> Presence::all_addresses_of(const Entry& process) const {
+  std::vector<net::Address> addresses = presence_addresses(process, contact_);
   const auto known = targets_.find(process.name);
   if (known != targets_.end())
     std::stable_partition(addresses.begin(), addresses.end(),
@@ -174,10 +182,7 @@ void Presence::start(Target& target, bool has_news) {
   target.was_refused = false;
   const net::Hello hello{.purpose = net::Purpose::probe,
                          .connection = has_news ? news_connection : std::uint8_t{0}};
-  const bool is_local = target.entry.contact.stack == contact_.stack;
   for (const net::Address& address : all_addresses_of(target.entry)) {
-    // Hosts can have the same address on a private network, such as Docker's. It would lead to this one.
-    if (!is_local && net::source_address_towards(address.host) == address.host) continue;
     target.dials.emplace_back(address.host, net::Dial({address}, target.credentials, hello));
     if (address.host == target.finding.host) break;  // a silent second address would delay a refusal
   }
@@ -295,6 +300,10 @@ void Presence::run_once(net::Poller& poller) {
       listener.welcome(*caller.stream);
       if (caller.hello.purpose == net::Purpose::download) {
         uploads_.accept(std::move(caller.stream));
+      } else if (caller.hello.purpose == net::Purpose::status) {
+        Activity now = activity_.read();
+        now.is_uploading = uploads_.has_readers();
+        caller.stream->send_frame(now.encode());  // it fits into the buffer of a new socket
       } else if (caller.hello.connection == news_connection) {
         ++events_.news;
         has_event_.notify_all();

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
+#include "membership/activity.hpp"
 #include "membership/download.hpp"
 #include "membership/roll_call.hpp"
 #include "net/addresses.hpp"
@@ -37,14 +38,20 @@ struct Finding {
   std::string host = {};  ///< the address that has led to the process; empty if none is known
 };
 
+/// Returns the addresses at which the process `from` can try the presence port of another one.
+std::vector<net::Address> presence_addresses(const Entry& process, const net::Contact& from);
+
 /// Proves to other processes that this one is alive, and probes theirs. It also holds the port of the next
-/// generation, and serves Uploads. A thread of its own does all that, so no call blocks. Thread-safe.
+/// generation, serves Uploads, and reports the Activity. A thread of its own does all that, so no call
+/// blocks. Thread-safe.
 ///
 /// A probe is the handshake of net::Dial with the name of a process as the token, under TLS if there is a
 /// secret. So a successor on the same port, or a proxy, is never taken for that process.
 ///
 /// Each port consists of two sockets. One listens on loopback. The other is only reserved until open(), so a
 /// run on one host cannot be reached from others, although its addresses are in the store from the start.
+/// With a secret, both listen at once. Otherwise a writer could hide a newcomer from the ranks, and the
+/// newcomer would take their closed ports for the end of the run.
 class Presence : private base::NonCopyable {
  public:
   /// `common_host` selects the network, as in JoinOptions. Throws InvalidArgument and SystemError.
@@ -56,6 +63,8 @@ class Presence : private base::NonCopyable {
   const std::string& name() const { return credentials_.token; }
 
   Uploads& uploads() { return uploads_; }
+
+  SharedActivity& activity() { return activity_; }
 
   /// Returns an entry with the name and the addresses of this process.
   Entry entry() const;
@@ -131,6 +140,7 @@ class Presence : private base::NonCopyable {
   const Seconds patience_;  ///< after which a probe without an answer has a result
   const net::Interrupt interrupt_;
   Uploads uploads_;
+  SharedActivity activity_;
 
   mutable std::mutex mutex_;  ///< guards the members below
   std::string route_;         ///< the address that leads to the common host; may be empty
@@ -141,7 +151,7 @@ class Presence : private base::NonCopyable {
   std::list<net::Listener> listeners_;
   std::map<std::string, Target> targets_;
   Seen events_;
-  bool is_open_ = false;
+  bool is_open_;
   bool is_closed_ = false;
   std::condition_variable has_event_;
   std::thread thread_;

@@ -8,6 +8,7 @@
 
 #include "base/error.hpp"
 #include "base/json.hpp"
+#include "base/settings.hpp"
 #include "net/handshake.hpp"
 
 namespace tutti::membership {
@@ -82,14 +83,6 @@ std::vector<Entry> without_broken_links(std::vector<Entry> processes, const Deci
     const auto last_worst = std::ranges::max_element(processes.rbegin(), processes.rend(), {}, blame);
     processes.erase(std::prev(last_worst.base()));
   }
-}
-
-std::vector<std::uint64_t> ancestors_after(const Decision& previous) {
-  constexpr std::size_t max_ancestors = 128;
-  std::vector<std::uint64_t> ancestors = previous.ancestors;
-  if (previous.lineage != 0) ancestors.push_back(previous.lineage);
-  if (ancestors.size() > max_ancestors) ancestors.erase(ancestors.begin() + 1);
-  return ancestors;
 }
 
 /// Sets the run of a decision. Removes the processes with the state of another run, and sets the step to 0
@@ -174,9 +167,16 @@ std::optional<Rank> Decision::rank_of(const std::string& name) const {
   return found == ranks.end() ? std::nullopt : std::optional(static_cast<Rank>(found - ranks.begin()));
 }
 
+std::vector<std::uint64_t> Decision::ancestors_of_next() const {
+  constexpr std::size_t max_ancestors = 256;  // a process may sleep through so many generations
+  std::vector<std::uint64_t> all = ancestors;
+  if (!token.empty()) all.push_back(base::hash_string(token));
+  if (all.size() > max_ancestors) all.erase(all.begin());
+  return all;
+}
+
 bool Decision::may_follow(const Decision& earlier) const {
-  return earlier.lineage == 0 || lineage == earlier.lineage ||
-         std::ranges::count(ancestors, earlier.lineage) > 0;
+  return earlier.token.empty() || std::ranges::count(ancestors, base::hash_string(earlier.token)) > 0;
 }
 
 std::string Decision::encode() const {
@@ -187,7 +187,8 @@ std::string Decision::encode() const {
               {"ancestors", ancestors},
               {"identity", identity},
               {"ranks", encode_all(ranks)},
-              {"spares", encode_all(spares)}}
+              {"spares", encode_all(spares)},
+              {"last step", last_step}}
       .dump();
 }
 
@@ -205,7 +206,8 @@ Decision Decision::decode(const std::string& encoded) {
                     .lineage = fields.at("lineage").get<std::uint64_t>(),
                     .ancestors = all_in<std::uint64_t>(fields.at("ancestors")),
                     .ranks = decode_all(fields.at("ranks")),
-                    .spares = decode_all(fields.at("spares"))};
+                    .spares = decode_all(fields.at("spares")),
+                    .last_step = fields.at("last step").get<std::uint64_t>()};
   });
 }
 
@@ -268,7 +270,7 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   Decision decision{.kind = Decision::Kind::generation,
                     .identity = is_live ? previous.identity : living.front().identity,
                     .lineage = is_live ? previous.lineage : 0,
-                    .ancestors = is_live ? previous.ancestors : ancestors_after(previous)};
+                    .ancestors = previous.ancestors_of_next()};
   std::erase_if(living, [&](const Entry& entry) { return entry.identity != decision.identity; });
   if (living.empty()) return std::nullopt;
   choose_run(decision, living, previous, is_live);

@@ -56,15 +56,17 @@ struct Decision {
   /// A *lineage* is a sequence of generations of which each has a rank of the one before. Its ID is the time
   /// at which it began, in nanoseconds since 1970, so no value that was signed earlier can contain it.
   std::uint64_t lineage = 0;
-  /// The lineages that have led to it in this store, oldest first. Of many, the first and the latest ones are
-  /// kept.
+  /// Hashes of the tokens of the latest decisions that have led to this one, oldest first.
   std::vector<std::uint64_t> ancestors = {};
   std::vector<Entry> ranks = {};  ///< without their identities
   std::vector<Entry> spares = {};
+  std::uint64_t last_step = 0;  ///< of a run that has ended; 0 if unknown
 
   std::optional<Rank> rank_of(const std::string& name) const;
 
-  /// Whether this decision can come after another one. One that is replayed from an earlier run cannot.
+  std::vector<std::uint64_t> ancestors_of_next() const;
+  /// Whether this decision descends from another one. A decision that is replayed from an earlier run does
+  /// not, nor does one of processes from which a writer has hidden `earlier`.
   bool may_follow(const Decision& earlier) const;
 
   std::string encode() const;

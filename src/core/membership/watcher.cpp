@@ -20,8 +20,12 @@ std::string keys::join_request(std::size_t number) {
   return fmt::format("join-request/{}", number);
 }
 
-std::string keys::reply(std::size_t number, std::size_t rank) {
-  return fmt::format("reply/{}/{}", number, rank);
+std::string keys::reply(std::size_t number, const std::string& caller, std::size_t rank) {
+  return fmt::format("reply/{:.16}/{}/{}", caller, number, rank);
+}
+
+std::string keys::departure(const std::string& name) {
+  return fmt::format("left/{:.16}", name);
 }
 
 Watcher::Watcher(Ledger& ledger, Presence& presence, Seconds audit_interval, Events events)
@@ -129,7 +133,7 @@ void Watcher::answer_join_requests(Watched& watched) {
       continue;
     }
     const bool is_reached = liveness == Liveness::alive || liveness == Liveness::mute;
-    ledger_.propose(watched.position.key(keys::reply(number, watched.rank)),
+    ledger_.propose(watched.position.key(keys::reply(number, caller.name, watched.rank)),
                     is_reached ? keys::reaches : keys::does_not_reach);
     request = watched.unanswered.erase(request);
     presence_.wake();  // another join request may be waiting

@@ -22,10 +22,16 @@ namespace keys {
 /// The answers to a roll call. Number 0 is the first of all; ranks that come later have keys of their own.
 std::string entry(std::size_t number);
 std::string entry_of_rank(std::size_t rank);
-/// A process asks whether the ranks can reach it, and each of them replies.
+/// A process asks whether the ranks can reach it, and each of them replies. The name of the caller keeps an
+/// old reply from being replayed.
 std::string join_request(std::size_t number);
-std::string reply(std::size_t number, std::size_t rank);
+std::string reply(std::size_t number, const std::string& caller, std::size_t rank);
+/// The whole key with which a rank says that it has left for good. Its host may vanish next, and silence
+/// alone would keep newcomers waiting for minutes.
+std::string departure(const std::string& name);
 
+/// The value of a departure is its reason.
+inline constexpr const char* orderly_departure = "it has left the run";
 inline constexpr const char* reaches = "yes";
 inline constexpr const char* does_not_reach = "no";
 

@@ -14,9 +14,6 @@
 namespace tutti::net {
 namespace {
 
-/// Begins the hello and the answer. The digits change with any protocol that follows them.
-constexpr std::string_view protocol_name = "TUTTI/04";
-
 enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption };
 
 /// A hello or its answer, as it is sent.

@@ -31,6 +31,9 @@
 /// Nothing here blocks, so a stranger who stalls in the middle delays nobody.
 namespace tutti::net {
 
+/// Begins the hello and the answer. The digits change with any protocol that follows them.
+inline constexpr std::string_view protocol_name = "TUTTI/05";
+
 /// The shared secrets with which the ranks of a group authenticate.
 struct Credentials {
   static constexpr std::size_t token_size = 64;
@@ -52,7 +55,7 @@ std::string make_token();
 /// service.
 bool is_token(std::string_view text);
 
-enum class Purpose : std::uint8_t { rendezvous, watch, messages, trace, probe, download };
+enum class Purpose : std::uint8_t { rendezvous, watch, messages, trace, probe, download, status };
 
 /// Identifies the connecting process and its purpose.
 struct Hello {

@@ -7,6 +7,7 @@
 #include <tuple>
 
 #include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
 #include "tutti/catalog.hpp"
 
@@ -45,6 +46,12 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
 
 void Run::journal(std::string_view line) const {
   if (world.rank() == 0 && options.on_journal) options.on_journal(line);
+}
+
+void Run::inform_user(std::string_view method, std::string_view text) const {
+  if (world.rank() != 0 || !collectives::log_of(world).is_enabled(base::Level::warning)) return;
+  const base::Log log(base::Level::info, std::string(method));
+  log(base::Level::info, "{}", text);
 }
 
 void Run::check(const std::function<void()>& body) const {

@@ -17,6 +17,7 @@
 #include "base/trace.hpp"
 #include "synchronizer/replay.hpp"
 #include "synchronizer/replica_map.hpp"
+#include "synchronizer/same_data.hpp"
 #include "synchronizer/step_timer.hpp"
 #include "synchronizer/tensors.hpp"
 #include "tutti/synchronizer.hpp"
@@ -78,6 +79,7 @@ struct ElasticRun {
   membership::Uploads* uploads = nullptr;
   LastMerge last_merge = {};
   Array<float> last_sum = Array<float>();  ///< the memory that `last_merge` has been lent
+  SameDataCheck same_data = {};
 };
 
 /// The samples in a step; see Synchronizer::set_batch_size().
@@ -105,6 +107,8 @@ struct Run : private base::NonCopyable {
 
   /// Passes a line to the journal, on rank 0.
   void journal(std::string_view line) const;
+  /// Logs a decision of a method on rank 0. It is no warning, but is shown whenever warnings are.
+  void inform_user(std::string_view method, std::string_view text) const;
   /// Returns the fraction of a global batch that this rank's gradient stands for.
   float batch_fraction() const;
   /// Returns this rank's samples in a step, relative to the mean over the ranks.

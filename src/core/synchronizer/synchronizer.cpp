@@ -43,6 +43,14 @@ class Synchronizer::Impl {
     return site_ ? call(*site_) : elastic_ ? call(*elastic_) : call(*fixed_);
   }
 
+  void leave() {
+    base::require(!fixed_,
+                  "leave() needs a Membership, since a fixed job cannot go on without a rank; call "
+                  "request_stop() instead");
+    process_.require_owner("Synchronizer::leave");
+    site_ ? site_->leave() : elastic_->leave();
+  }
+
   /// Whether set_batch_size() was called before the first next(); empty before either.
   std::optional<bool> began_with_batch_size;
 
@@ -182,6 +190,10 @@ void Synchronizer::use_own_model() {
 
 void Synchronizer::finish() {
   impl_->visit([&](auto& self) { self.usable("Synchronizer::finish").finish(); });
+}
+
+void Synchronizer::leave() {
+  impl_->leave();
 }
 
 State Synchronizer::save(bool gathers_codec) {

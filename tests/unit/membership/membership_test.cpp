@@ -10,6 +10,7 @@
 
 #include "bootstrap/thin_link.hpp"
 #include "membership/ledger.hpp"
+#include "membership/member.hpp"
 #include "membership/presence.hpp"
 #include "net/tls.hpp"
 #include "support/amount.hpp"
@@ -462,7 +463,7 @@ TEST_CASE("a process that has slept through several restarts learns that the run
   CHECK(sleeper.next(5) == nullptr);
 }
 
-TEST_CASE("a second run that has begun in an emptied store gives way to the first", "[slow]") {
+TEST_CASE("a second run that has begun in an emptied or replayed store gives way to the first", "[slow]") {
   /// Fails while it is switched off, as a store does for the ranks until they have a new connection.
   struct Switched final : Store {
     std::string propose(const std::string& key, const std::string& value) override {
@@ -480,10 +481,13 @@ TEST_CASE("a second run that has begun in an emptied store gives way to the firs
   const Folder folder;
   const auto store = std::make_shared<Switched>();
   store->inner = open_store(folder.path("store"));
+  REQUIRE(Membership(open_store(folder.path("earlier"))).next(0) != nullptr);
   Membership first(store, {.host_timeout = 4});
   REQUIRE(first.next(0) != nullptr);
   store->is_on = false;
   std::filesystem::remove_all(folder.path("store"));
+  // The second run then has an ancestor that is older than the first.
+  if (GENERATE(false, true)) std::filesystem::rename(folder.path("earlier"), folder.path("store"));
   Membership second(open_store(folder.path("store")), {.host_timeout = 4});
   REQUIRE(second.next(0) != nullptr);
   if (GENERATE(false, true)) {  // the second run writes the store again before the first
@@ -499,6 +503,56 @@ TEST_CASE("a second run that has begun in an emptied store gives way to the firs
   // A run that has done its steps needs no store.
   store->is_on = false;
   CHECK((first.end() && first.is_complete()));
+}
+
+TEST_CASE("a process that was shown the past of a live run neither ends nor replaces it", "[slow]") {
+  namespace fs = std::filesystem;
+  const Folder folder;
+  const std::string store = folder.path("store");
+  const std::string shown = folder.path("shown");
+  Membership live(open_store(store), {.host_timeout = 4});
+  {
+    Membership founder(open_store(store));
+    REQUIRE(founder.next(0) != nullptr);
+    fs::copy(store, folder.path("past"));
+    auto joins = std::async(std::launch::async, [&] { live.next(0)->barrier(); });
+    spin_until([&] { return founder.someone_waits(); });
+    founder.next(1)->barrier();
+    joins.get();
+    live.abort("the founder leaves");
+  }
+  REQUIRE(live.next(2)->size() == 1);
+
+  fs::create_directory_symlink(folder.path("past"), shown);
+  Membership fork(open_store(shown), {.host_timeout = 4});
+  const bool ends = GENERATE(false, true);
+  for (std::uint64_t step = 0; fork.generation() < live.generation() + (ends ? 0 : 1); step += 50)
+    fork.next(step);
+  if (ends) REQUIRE(fork.end());
+  const fs::path decision = key_file(shown, fmt::format(".{}.decision", live.generation() + 1));
+  fs::create_hard_link(decision, store / decision.filename());
+  spin_until([&] { return has_key(store, "root.1"); });
+  CHECK_FALSE(live.someone_waits());
+  if (ends) return;
+
+  fs::remove(shown);
+  fs::create_directory_symlink(store, shown);
+  spin_until([&] { return fork.someone_waits(); });
+  auto returns = std::async(std::launch::async, [&] { fork.next(500)->barrier(); });
+  spin_until([&] { return live.someone_waits(); });
+  live.next(3)->barrier();
+  returns.get();
+  CHECK(live.rank() == 0);
+  CHECK_FALSE(membership::Member::of(fork).state_counts());
+  for (Membership* const each : {&live, &fork}) each->abort("the test is over");
+}
+
+TEST_CASE("with a secret, a process can be probed from other hosts before it has heard of any") {
+  if (!net::PreSharedKey::available()) return;
+  const Folder folder;
+  base::NetworkOptions options;
+  options.secret_file = folder.write("secret", "0123456789abcdef");
+  CHECK(membership::Presence("", options, base::Log(base::Level::error, "")).entry().is_open);
 }
 
 TEST_CASE("only a process itself can answer for its port") {
@@ -572,6 +626,18 @@ TEST_CASE("a run that was stopped, or whose processes have all died, can be cont
   REQUIRE(members.next(5) != nullptr);
   CHECK(members.generation() == 4);
   CHECK((members.end() && members.is_complete()));
+}
+
+TEST_CASE("a restart does not wait for the silent host of a rank that has left") {
+  const Folder folder;
+  const auto store = open_store(folder.path("store"));
+  std::optional<Membership> first(std::in_place, store);
+  REQUIRE(first->next(0) != nullptr);
+  membership::Ledger ledger(store, {}, base::Log(base::Level::error, ""));
+  const std::uint16_t port = ledger.read_newest()->decision.ranks.front().presence.loopback;
+  first.reset();
+  const net::Socket silent = net::Socket::listen({"127.0.0.1", port});
+  CHECK(Membership(store, {.host_timeout = 600}).next(5) != nullptr);
 }
 
 TEST_CASE("a process gives up without enough others, without the store, and without progress") {

@@ -258,6 +258,16 @@ TEST_CASE("entries and decisions survive their encoding") {
   CHECK((decoded.ranks.front().group.loopback == 4 && decoded.ranks.front().run_id == ~0ULL));
 }
 
+TEST_CASE("a decision follows only those that it descends from, also within a lineage") {
+  const auto after = [](const Decision& earlier) {
+    return Decision{.token = net::make_token(), .lineage = 7, .ancestors = earlier.ancestors_of_next()};
+  };
+  const Decision first = after({});
+  const Decision second = after(first);
+  CHECK(after(after(second)).may_follow(second));
+  CHECK_FALSE(after(after(first)).may_follow(second));
+}
+
 TEST_CASE("values of other programs or versions are refused") {
   for (const char* const value :
        {"", "x", "{}", R"({"kind":1,"token":"GET /","run":1,"identity":"","ranks":[],"spares":[]})"}) {

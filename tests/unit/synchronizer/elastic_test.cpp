@@ -329,6 +329,55 @@ TEST_CASE("a stopped elastic run continues from the state of any process, on ano
   CHECK(run.models() == std::vector(3, undisturbed(with_shards, 30)));
 }
 
+TEST_CASE("a member that leaves holds up nobody, and can still save") {
+  ElasticRun run({.method = GENERATE(as<std::string>(), "bsp", "local:period=4:delay=2"), .steps = 30});
+  std::atomic<bool> is_complete = false;
+  std::uint64_t saved_step = 0;
+  std::string refusal;
+  run.start(2, [&](Process& process) {
+    process.use_constant_gradient();
+    process.train(1);
+    if (process.members.rank() == 1) {
+      process.train(30);
+      process.sync.finish();
+      is_complete = process.members.is_complete();
+      return;
+    }
+    process.train(9);
+    process.sync.leave();
+    await([&] { return is_complete.load(); });
+    saved_step = process.sync.save().integer("step");
+    try {
+      process.sync.next();
+    } catch (const InvalidArgument& error) {
+      refusal = error.what();
+    }
+    throw Dies{};
+  });
+  CHECK(largest_difference(run.models().at(0), Values(model_size, 30)) < 1e-3F);
+  CHECK(saved_step == 9);
+  CHECK_THAT(refusal, ContainsSubstring("after leave()"));
+}
+
+TEST_CASE("a run is complete only at its planned step, or without a plan if nobody has stopped it") {
+  const auto [planned, stops, is_complete] = GENERATE(table<std::uint64_t, bool, bool>(
+      {{0, false, true}, {0, true, false}, {8, true, true}, {9, false, false}}));
+  ElasticRun run({.method = "local:period=4", .steps = planned});
+  std::atomic<int> complete = 0;
+  run.start(2, [&, stops = stops](Process& process) {
+    process.train(5);
+    if (process.members.rank() == 1) {  // the other member is in finish() before the stop
+      if (stops) process.sync.request_stop();
+      process.train(8);
+    }
+    process.sync.finish();
+    complete += process.members.is_complete() ? 1 : 0;
+    throw Dies{};
+  });
+  run.models();
+  CHECK(complete == (is_complete ? 2 : 0));
+}
+
 TEST_CASE("a rank of an elastic run that has no data follows the others through a failure") {
   const std::string method = GENERATE(as<std::string>{}, "bsp", streaming);
   ElasticRun run({.method = method});

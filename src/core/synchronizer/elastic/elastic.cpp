@@ -50,6 +50,8 @@ Elastic::Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors,
       ranks_(static_cast<std::uint64_t>(ranks)) {
   create_solo_driver();
   members_.add_identity(identity_of(driver_->run()));
+  if (ranks > 1) members_.set_site_size(ranks);
+  member_.activity().update([&](membership::Activity& own) { own.planned_steps = options_.steps; });
   if (methods::is_bsp(driver_->phases()) || !is_worth_downloading(driver_->run())) return;
   catch_up_ = std::make_shared<CatchUp>(driver_->run().parameters.size());
   member_.download_before_joining(
@@ -99,6 +101,7 @@ Driver& Elastic::driver() {
 
 Elastic& Elastic::usable(std::string_view call) {
   base::require(waiting_state_ == nullptr, "{} while this process waits for a generation", call);
+  base::require(!has_left_, "{} after leave()", call);
   if (has_failed_)
     driver().require_owner(call);
   else
@@ -112,10 +115,35 @@ void Elastic::check_capacity() {
 }
 
 std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
+  const base::SteadyClock clock;
+  if (const auto answered = std::exchange(open_request_, std::nullopt); answered && has_data)
+    timer_.add_computing(clock.now() - returned_at_, !answered->wants_gradient);
+  open_request_ = advance(until, has_data);
+  report_activity(membership::Activity::Phase::computing);
+  returned_at_ = clock.now();
+  return open_request_;
+}
+
+void Elastic::report_activity(membership::Activity::Phase phase) {
+  const Run& run = driver_->run();
+  member_.activity().begin(phase);
+  member_.activity().update([&](membership::Activity& own) {
+    own.step = run.step;
+    own.step_time = timer_.steps() > 1 ? timer_.step_time() : Seconds(0);  // the first step warms up
+    own.pace = run.statistics.pace;
+    own.last_exchange = std::min(run.version, run.step);
+    own.exchanges = run.exchanges.made;
+    own.exchanges_due = run.exchanges.due;
+    own.drops = past_statistics_.drops + run.statistics.drops;
+  });
+}
+
+std::optional<Request> Elastic::advance(std::uint64_t until, bool has_data) {
   check_capacity();
   has_data_ = has_data;
   for (bool regroups = solo_comm_ || has_failed_;; regroups = true) {
     if (regroups) regroup();
+    member_.activity().begin(membership::Activity::Phase::exchanging);
     if (is_ending_ && !is_finishing_) {  // another rank is in finish(), so this program must stop too
       is_stopped_ = true;
       sync_point_ = SyncPoint::stop;
@@ -131,13 +159,17 @@ std::optional<Request> Elastic::next(std::uint64_t until, bool has_data) {
     if (request && leaves_before(*request)) continue;
     if (!request || request->wants_gradient) serve_newcomers();
     is_stopped_ = sync_point_ == SyncPoint::stop;
-    if (is_stopped_) wants_stop_ = false;
+    if (is_stopped_) {
+      wants_stop_ = false;
+      stopped_at_ = driver_->run().step;
+    }
     return request;
   }
 }
 
 std::optional<Request> Elastic::follow(std::uint64_t until) {
   for (const Run& run = driver_->run();; serve_newcomers()) {
+    report_activity(membership::Activity::Phase::finishing);
     const std::optional<Request> request = driver_->next(std::min(until, run.step + 1), false);
     if (request || run.step >= until || run.stopped || run.out_of_data) return request;
   }
@@ -164,10 +196,14 @@ Elastic::SyncPoint Elastic::reach_sync_point() {
   // A request that came after the last exchange has not caused this synchronization point, and is left for
   // the next one.
   const bool has_caused_stop = wants_stop_ && run.stopped;
-  std::array<int, 2> any{has_caused_stop ? 1 : 0, is_finishing_ ? 0 : 1};
+  const bool ends_in_stop = wants_stop_ || stopped_at_ == run.step;
+  std::array<int, 3> any{has_caused_stop ? 1 : 0, is_finishing_ ? 0 : 1, ends_in_stop ? 1 : 0};
   run.world.allreduce(any, Op::max, {.name = "reason for a synchronization point"});
-  const auto [stops, goes_on] = any;
-  if (run.out_of_data && goes_on == 0) return SyncPoint::finish;
+  const auto [stops, goes_on, was_stopped] = any;
+  if (run.out_of_data && goes_on == 0) {
+    if (was_stopped != 0) stopped_at_ = run.step;  // any rank may be the one that writes the end to the store
+    return SyncPoint::finish;
+  }
   if (stops != 0) return SyncPoint::stop;
   return run.out_of_data ? SyncPoint::pause : SyncPoint::regroup;
 }
@@ -205,11 +241,10 @@ void Elastic::restore(const State& state) {
 
 void Elastic::finish() {
   driver_->use_own_model();
-  const bool is_complete = !is_stopped_ || is_ending_;
   const bool was_ending = std::exchange(is_ending_, is_ending_ || sync_point_);
   is_finishing_ = true;
   try {
-    while (!try_to_finish(is_complete)) has_failed_ = true;  // makes the next attempt regroup
+    while (!try_to_finish()) has_failed_ = true;  // makes the next attempt regroup
   } catch (const PeerLostError&) {
     // The run has ended. If it did so in the generation that gave this rank the final model, only the last
     // barrier has failed here.
@@ -223,10 +258,20 @@ void Elastic::finish() {
   driver_->close();
 }
 
-bool Elastic::try_to_finish(bool is_complete) {
+void Elastic::leave() {
+  base::require(waiting_state_ == nullptr,
+                "leave() while this process waits for a generation; throw from on_wait instead");
+  if (!std::exchange(has_left_, true) && !is_finishing_)
+    member_.leave_for_good(membership::keys::orderly_departure);
+}
+
+bool Elastic::try_to_finish() {
   do {
     base::require(!next(Synchronizer::forever, false), "{}", finish_too_early);
   } while (sync_point_ != SyncPoint::finish);
+  report_activity(membership::Activity::Phase::finishing);
+  const std::uint64_t step = driver_->run().step;
+  const bool is_complete = options_.steps > 0 ? step >= options_.steps : stopped_at_ != step;
   bool has_ended = false;
   survives([&] {
     driver_->make_final_model();
@@ -262,9 +307,10 @@ void Elastic::regroup() {
       drop_driver();
       if (group == nullptr)
         base::fail<PeerLostError>(
-            "the run has ended without this process, which has the model of step {}; take the result from "
-            "another process, or use a new store for a new run",
-            own.integer("step"));
+            "the run has ended without this process, which has the model of step {}; {}", own.integer("step"),
+            members_.is_complete() ? "the run is complete, so take the result from another process, or use a "
+                                     "new store for a new run"
+                                   : "the run was stopped, so start its members again to resume it");
       has_entered = survives([&] { enter(*group, own, last_merge); });
     }
   } catch (...) {
@@ -278,6 +324,7 @@ void Elastic::regroup() {
 }
 
 void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge) {
+  member_.activity().begin(membership::Activity::Phase::regrouping);
   member_.complete_download();
   CatchUp downloaded = catch_up_ ? catch_up_->release() : CatchUp(0);
   create_driver(group);

@@ -57,6 +57,7 @@ class Elastic : private base::NonCopyable {
 
   SyncStatistics statistics();
   void finish();
+  void leave();
   void restore(const State& state);
 
   /// Calls require_capacity() unless that has succeeded before, as next() and restore() do. The constructor
@@ -99,7 +100,10 @@ class Elastic : private base::NonCopyable {
   /// Gives newcomers the parts of the global model that they have asked for. Call it between steps.
   void serve_newcomers();
   /// One attempt of finish(). Returns whether the run has ended.
-  bool try_to_finish(bool is_complete);
+  bool try_to_finish();
+  /// next(), without the bookkeeping for `tutti status`.
+  std::optional<Request> advance(std::uint64_t until, bool has_data);
+  void report_activity(membership::Activity::Phase phase);
 
   Membership& members_;
   membership::Member& member_;
@@ -128,12 +132,19 @@ class Elastic : private base::NonCopyable {
 
   bool wants_stop_ = false;  ///< whether the program has asked for a stop that has not come yet
   bool is_stopped_ = false;
+  std::optional<std::uint64_t> stopped_at_;  ///< the step of the last stop
+  bool has_left_ = false;
   std::optional<SyncPoint> sync_point_;  ///< why next() last returned nothing; empty if it reached `until`
   bool is_finishing_ = false;
   /// Whether a rank has called finish() after a synchronization point. It can take no more optimizer steps,
   /// so nobody may train any more, not even a newcomer or a rank that has failed at that point.
   bool is_ending_ = false;
   std::uint64_t final_generation_ = 0;  ///< the last one in which this rank has received the final model
+
+  /// For `tutti status`. Unlike Run::timer, it outlives a generation, and never waits for a GPU.
+  StepTimer timer_;
+  std::optional<Request> open_request_;
+  Seconds returned_at_{0};
 };
 
 }  // namespace tutti::synchronizer

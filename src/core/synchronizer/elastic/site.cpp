@@ -91,7 +91,7 @@ SyncOptions Site::options_for_leader() {
 Site& Site::usable(std::string_view call) {
   if (is_leader()) elastic_.usable(call);
   member_.process().require_owner(call);
-  if (has_failed_)
+  if (has_left_)
     base::fail<Error>("{} after this site has left the run; restart the job to join it again", call);
   base::require(!is_finished_, "{} after finish()", call);
   return *this;
@@ -102,7 +102,7 @@ void Site::guarded(const Body& body) {
   try {
     body();
   } catch (const std::exception& error) {
-    has_failed_ = true;
+    has_left_ = true;
     member_.leave_for_good(fmt::format("its site has failed: {}", error.what()));
     for (Communicator* const each : {&outcomes_, &steps_}) each->abort(error.what());
     throw;
@@ -200,6 +200,14 @@ void Site::finish() {
     share({});
   });
   is_finished_ = true;
+}
+
+void Site::leave() {
+  if (has_left_ || is_finished_) return;
+  if (is_leader()) elastic_.leave();
+  // A rank that has called next() instead gets an error here, and does not wait for the leader.
+  guarded([&] { steps_.barrier(); });
+  has_left_ = true;
 }
 
 void Site::share(const std::optional<Request>& request) {

@@ -57,6 +57,7 @@ class Site : private base::NonCopyable {
 
   SyncStatistics statistics();
   void finish();
+  void leave();
   State save();
   void restore(const State& state);
 
@@ -128,7 +129,7 @@ class Site : private base::NonCopyable {
   BatchSize batch_size_;                  ///< the arguments of set_batch_size()
   std::uint64_t last_gradient_step_ = 0;  ///< of this rank; see Run
   bool wants_stop_ = false;
-  bool has_failed_ = false;
+  bool has_left_ = false;
   bool is_finished_ = false;
 };
 

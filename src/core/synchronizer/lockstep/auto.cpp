@@ -456,10 +456,7 @@ class PlanningStepper final : public Stepper {
     if (!plan_.is_local && !residuals.empty()) gradient_reducer()->restore_local(residuals);
     if (was_bsp && plan_.is_local) invalidate_uploads();
     run_.journal(plan_journal_line(run_.step, plan));
-    // The plan is no warning, but whoever sees those should see it.
-    if (run_.world.rank() == 0 && collectives::log_of(run_.world).is_enabled(base::Level::warning))
-      base::Log(base::Level::info, "auto")(base::Level::info, "from step {} on, the method is {} ({})",
-                                           run_.step, plan, reason);
+    run_.inform_user("auto", fmt::format("from step {} on, the method is {} ({})", run_.step, plan, reason));
   }
 
   /// Returns the state for the next plan. A failure may leave replicas and optimizers partly averaged, with

@@ -74,7 +74,11 @@ Array<float> estimate_in(const State& record) {
     const std::size_t count = bounds[i + 1] - bounds[i];
     const std::size_t bytes = codec->max_bytes(count);
     base::require(bytes <= encoded.size(), "a record is too short");
-    codec->decode({.size = count}, encoded.first(bytes), values.subspan(bounds[i] - padded.first, count));
+    try {
+      codec->decode({.size = count}, encoded.first(bytes), values.subspan(bounds[i] - padded.first, count));
+    } catch (const MismatchError& error) {
+      base::fail<InvalidArgument>("a record is damaged: {}", error.what());
+    }
     encoded = encoded.subspan(bytes);
   }
   return estimate.part(range.first - padded.first, range.size());

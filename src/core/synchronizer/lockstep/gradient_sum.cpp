@@ -27,6 +27,10 @@ void GradientSum::send(std::size_t parameter, const Control& own) {
     ++passes_;
   }
   const std::span<float> gradient = payload.subspan(entry.first, entry.tensor.count);
+  // Shards divide the data already.
+  if (run_.elastic && ranks_.size() > 1 && run_.options.reducer.shards == 0 &&
+      run_.elastic->same_data.is_due())
+    norm_ = norm_.value_or(0) + run_.workspace().norm(gradient);
   if (has_batch_means() && own.has_data > 0 && own.weight != 1) run_.workspace().scale(gradient, own.weight);
   finite_.add(gradient, static_cast<std::uint32_t>(parameter));
   is_ready_[parameter] = true;

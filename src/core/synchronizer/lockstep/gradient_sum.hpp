@@ -5,6 +5,7 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include "synchronizer/lockstep/lockstep.hpp"
@@ -32,6 +33,10 @@ class GradientSum : private base::NonCopyable {
   /// Sends the remaining gradients, and waits until the reduction has succeeded. Collective.
   void finish(const Control& own);
 
+  /// After finish() of a step in which a SameDataCheck is due: the sum of the norms of this rank's own
+  /// gradients.
+  std::optional<double> take_norm() { return std::exchange(norm_, std::nullopt); }
+
  private:
   void report_if_not_finite();
 
@@ -44,6 +49,7 @@ class GradientSum : private base::NonCopyable {
   std::size_t passes_ = 0;         ///< backward passes of this step that have begun to send gradients
   workspace::FiniteCheck finite_;  ///< of this rank's gradients
   std::uint64_t bad_steps_ = 0;
+  std::optional<double> norm_;
 };
 
 /// Makes the ranks of a node or site one replica of local SGD, by averaging their gradients in each step.

@@ -86,6 +86,10 @@ class GradientStepper final : public LockstepStepper {
   Request reduce() {
     begin_exchange();
     sum_.finish(own_control());
+    if (const std::optional<double> norm = sum_.take_norm())
+      run_.elastic->same_data.compare(run_.world,
+                                      run_.world.allgather_value(*norm, {.name = "norms of gradients"}));
+    if (run_.elastic) run_.elastic->same_data.count_step();
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
     const auto ranks = static_cast<float>(run_.world.size());

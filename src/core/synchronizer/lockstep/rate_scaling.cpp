@@ -1,9 +1,10 @@
 #include "synchronizer/lockstep/rate_scaling.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <utility>
 
-#include "collectives/communicator/internal.hpp"
 #include "methods/policies/policy.hpp"
 #include "synchronizer/lockstep/shortfall.hpp"
 
@@ -12,16 +13,6 @@ namespace {
 
 bool has_momentum_risen(const Run& run) {
   return run.step >= methods::GlobalModel::ramp_steps;
-}
-
-// Like the plan of auto, this is no warning, but whoever sees those should see it.
-void announce_scaling(const Run& run) {
-  if (run.world.rank() != 0 || !collectives::log_of(run.world).is_enabled(base::Level::warning)) return;
-  const base::Log log(base::Level::info, "local");
-  log(base::Level::info,
-      "this run has only {} steps, so Adam's learning rate is scaled up to give local steps the length of "
-      "DDP's; the method's option scale-rate=off prevents that",
-      run.options.steps);
 }
 
 }  // namespace
@@ -43,7 +34,12 @@ float RateScaling::next_factor(double replicas, double relative_batch) {
     const double gain = methods::GlobalModel::automatic_gain({.replicas = replicas, .step = run_.step});
     factor = std::max(1.0, shortfall(*signal_share_, noise_ratio) / gain);
   }
-  if (is_applied() && factor > 1 && excess_ == 0) announce_scaling(run_);
+  if (is_applied() && factor > 1 && excess_ == 0) {
+    run_.inform_user(
+        "local", fmt::format("this run has only {} steps, so Adam's learning rate is scaled up to give local "
+                             "steps the length of DDP's; the method's option scale-rate=off prevents that",
+                             run_.options.steps));
+  }
   ++steps_;
   excess_ += factor - 1;
   update_statistics();

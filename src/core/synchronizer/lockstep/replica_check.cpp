@@ -208,6 +208,12 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
                           const std::vector<bool>& is_healthy) {
   const auto rank = static_cast<std::size_t>(run_.world.rank());
   const Report& own = reports[rank];
+  if (run_.elastic) {
+    std::vector<double> of_deltas;
+    for (const Report& each : reports)
+      of_deltas.push_back(each.steps > 0 ? static_cast<double>(each.norm) : 0);
+    run_.elastic->same_data.compare(run_.world, of_deltas);
+  }
   const auto exchanges_per_period = static_cast<float>(fragments_.size());
   Fragment& part = fragments_[fragment];
   // Steps since the report belong to the next exchange. If it has saturated, their number is unknown.

@@ -1,0 +1,58 @@
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/options.hpp"
+#include "membership/activity.hpp"
+#include "membership/presence.hpp"
+#include "membership/roll_call.hpp"
+#include "tutti/membership.hpp"
+
+/// Looks at an elastic run from outside, for `tutti status`. It writes nothing to the store, and talks only
+/// to the presence threads of the members, so training does not notice it.
+namespace tutti::membership {
+
+/// One member, or a process that waits to become one.
+struct MemberStatus {
+  Entry entry = {};
+  std::optional<Rank> rank = {};  ///< in the newest generation
+  Liveness liveness = Liveness::unknown;
+  std::optional<std::string> departure = {};  ///< its reason, if it has left
+  std::optional<Activity> activity = {};      ///< set if it is alive
+  std::string problem = {};                   ///< why a connection has failed
+
+  std::string state = {};  ///< one word, from diagnose(); docs/elastic.md lists them
+};
+
+struct RunStatus {
+  enum class State : std::uint8_t {
+    training,
+    degraded,  ///< a member needs attention, or there are too few
+    complete,
+    stopped,  ///< no process is left, and the run can be resumed
+  };
+
+  std::uint64_t generation = 0;
+  Decision decision = {};
+  std::vector<MemberStatus> members = {};
+
+  // diagnose() sets these.
+  State state = State::stopped;
+  std::uint64_t step = 0;  ///< the highest that is known
+  std::vector<std::string> findings = {};
+};
+
+/// Reads the store, asks all processes at once, and calls diagnose(). A process has `patience` to answer.
+/// Returns nothing if no run has ever used the store. Throws InvalidArgument if the run has another secret or
+/// version, and SystemError if the store is unreachable.
+std::optional<RunStatus> read_status(std::shared_ptr<Store> store, const base::NetworkOptions& network,
+                                     Seconds patience);
+
+/// Derives the states and the findings from what was observed. It neither communicates nor reads a clock.
+void diagnose(RunStatus& run);
+
+}  // namespace tutti::membership
