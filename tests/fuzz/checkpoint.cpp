@@ -11,6 +11,7 @@
 #include "data/format.hpp"
 #include "driver.hpp"
 #include "registry/state.hpp"
+#include "state_steps.hpp"
 #include "support/state_file.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 #include "train/trained_model.hpp"
@@ -18,13 +19,6 @@
 
 namespace tutti::fuzz {
 namespace {
-
-Input input_for(const State& state) {
-  const std::string file = state.encode();
-  const std::size_t begin = file.find(',', base::StateEncoder::start_bytes) + 1;
-  const std::size_t end = sizeof(std::uint64_t) + value_from<std::uint64_t>(file);
-  return {1, {{0, file.substr(begin, end - begin)}, {0, file.substr(end)}}};
-}
 
 void use_model(const State& state) {
   try {
@@ -59,7 +53,8 @@ std::vector<Input> examples() {
                                 .buffered = {{"ann", 0, 1, {}}},
                                 .weighted_sum = {1, 2},
                                 .last_pushes = {{"id", {}}}};
-  return {input_for(checkpoint), input_for(registry::to_state(ledger)), {0, {{0, checkpoint.encode()}}}};
+  return {
+      {1, steps_of(checkpoint)}, {1, steps_of(registry::to_state(ledger))}, {0, {{0, checkpoint.encode()}}}};
 }
 
 void run(const Input& input) {
