@@ -108,6 +108,8 @@ void define_membership(pybind11::module& module) {
            arg("expected_ranks"), arg("identity"), arg("timeout"), arg("host_timeout"), arg("on_wait"))
       .def("generation", generation)
       .def("someone_waits", [](ElasticRun& self) { return self.member()->membership.someone_waits(); })
+      .def("set_site_size",
+           [](ElasticRun& self, tutti::Rank ranks) { self.member()->membership.set_site_size(ranks); })
       .def("add_identity",
            [](ElasticRun& self, const std::string& lines) {
              with_errors_for_pytorch([&] { self.member()->membership.add_identity(lines); });
@@ -284,6 +286,9 @@ void define_synchronizer(pybind11::module& module) {
       .def("use_averaged_model", forward(&Synchronizer::use_averaged_model), Unlocked())
       .def("use_own_model", forward(&Synchronizer::use_own_model), Unlocked())
       .def("finish", &ModelSynchronizer::finish, Unlocked())
+      .def("leave", forward(&Synchronizer::leave), Unlocked())
+      .def("request_stop", forward(&Synchronizer::request_stop), Unlocked())
+      .def("is_stopped", forward(&Synchronizer::is_stopped))
       .def("allgather", &ModelSynchronizer::allgather, Unlocked())
       .def("broadcast", &ModelSynchronizer::broadcast, Unlocked())
       .def("abort", &ModelSynchronizer::abort, Unlocked())

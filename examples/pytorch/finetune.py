@@ -15,11 +15,10 @@ The same command continues a run that was interrupted. The result is in --output
 
 import argparse
 import os
-import random
+import sys
 
 import torch
 import transformers
-from transformers.trainer_utils import get_last_checkpoint
 
 import tutti_torch
 
@@ -37,13 +36,9 @@ parser.add_argument("--output", default="finetuned")
 parser.add_argument("--store", help="makes the run elastic; see docs/elastic.md")
 parser.add_argument("--hosts", type=int, default=1, help="with --store: the processes that start together")
 parser.add_argument(
-    "--seed",
-    type=int,
-    help="of the order of the data; with --store it must differ between hosts, and is random by default",
+    "--seed", type=int, default=42, help="of the order of the data, unless there is a --store"
 )
 options = parser.parse_args()
-if options.seed is None:
-    options.seed = random.randrange(2**31) if options.store else 42
 
 try:
     with open(options.text, encoding="utf-8") as file:
@@ -61,7 +56,7 @@ members = tutti_torch.Membership(options.store, expected_ranks=options.hosts) if
 if "RANK" in os.environ and not members:
     torch.distributed.init_process_group("cpu:tutti,cuda:nccl" if torch.cuda.is_available() else "tutti")
 callback = tutti_torch.trainer_callback(options.method, options.codec, across=members)
-checkpoint = get_last_checkpoint(options.output) if os.path.isdir(options.output) else None
+checkpoint = tutti_torch.last_checkpoint(options.output)
 # The Trainer would take one more step if it resumed a complete run.
 is_complete = checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps
 model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint if is_complete else options.model)
@@ -79,6 +74,7 @@ trainer = transformers.Trainer(
         save_steps=options.save_steps,
         save_total_limit=2,
         save_on_each_node=True,
+        enable_jit_checkpoint=bool(members),  # after SIGTERM, save and leave the run
         seed=options.seed,
         use_cpu=not torch.cuda.is_available(),
         report_to=[],
@@ -93,6 +89,9 @@ trainer = transformers.Trainer(
 before = trainer.evaluate()["eval_loss"]
 if not is_complete:
     trainer.train(checkpoint)
+    if trainer.state.global_step < options.steps:
+        print(f"stopped after step {trainer.state.global_step}; to continue, repeat the command")
+        sys.exit(75)
 after = trainer.evaluate()["eval_loss"]
 trainer.save_model()
 if trainer.is_world_process_zero():

@@ -121,6 +121,7 @@ def start_site(started, folder, size, body):
 
     def run(rank):
         warnings.filterwarnings("error", "synchronize")
+        warnings.filterwarnings("ignore", ".*sync.step skips values")  # these loops only end by it
         try:
             if size > 1:
                 join(rendezvous, rank, size)

@@ -27,7 +27,7 @@ from .version import __version__  # first, because it checks that the engine fit
 from . import catalog, engine
 from ._backend.launch import Network, network, read_launcher, start_mpi_if_whole_job
 from ._backend.views import pass_views_to_backend
-from .callbacks import lightning_callback, trainer_callback
+from .callbacks import last_checkpoint, lightning_callback, trainer_callback
 from .catalog import *  # noqa: F403
 from .compression import Compression, compress
 from .membership import Membership, host_of
@@ -44,6 +44,7 @@ __all__ = [
     "Synchronizer",
     "__version__",
     "compress",
+    "last_checkpoint",
     "lightning_callback",
     "network",
     "register",

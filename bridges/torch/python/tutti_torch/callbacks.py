@@ -8,9 +8,14 @@ whole evaluation.
 """
 
 import contextlib
+import functools
 import inspect
+import json
 import math
 import os
+import pathlib
+import signal
+import threading
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -21,6 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ._backend.values import all_gather_values
+from ._sync.shuffling import reshuffle
 from ._sync.state import StateDict
 from ._torch_private import sync_ddp_buffers
 from .membership import Membership
@@ -57,10 +63,11 @@ class _Training:
         self.is_bulk_synchronous = run.traits.is_bulk_synchronous
         self._undo = contextlib.ExitStack()  # undoes the changes to the framework
         self._evaluated: dict[str, torch.Tensor] | None = None  # the averaged model of the current step
+        self._last_steps = range(0)  # of an elastic run, by which the last call of follow_run() has advanced
         if run.newcomers:
             run.newcomers.add_schedulers(schedulers)
         if sync.steps_differ and not run.membership:
-            sync._leave()
+            sync._abort()
             raise ValueError(
                 f"{framework} has collectives of its own between steps, so it needs a method whose ranks "
                 "take the same steps: bsp, local without pace, auto:pace=off, selsync, easgd or "
@@ -180,7 +187,17 @@ class _Training:
         assert self._run.newcomers is not None
         step = self.sync.step
         self._run.newcomers.follow(schedulers, step)
+        self._last_steps = range(self._last_steps.stop or step + 1, step + 1)
         return step
+
+    def has_passed_multiple_of(self, interval: int) -> bool:
+        """Replaces `step % interval == 0`, which may never hold on a member that skips steps."""
+        steps = self._last_steps
+        return interval > 0 and (steps.stop - 1) // interval > (steps.start - 1) // interval
+
+    def has_notice(self, has_own: bool) -> bool:
+        """Collective in a site, whose ranks may get their signals in different steps."""
+        return self._run.site.has_notice(has_own) if self._run.site else has_own
 
     def begin_step(self) -> None:
         self._evaluated = None
@@ -194,7 +211,16 @@ class _Training:
         statistics = self.sync.statistics()
         return {"tutti/sent_bytes": statistics["sent_bytes"], "tutti/waiting_seconds": statistics["seconds"]}
 
-    def finish(self) -> None:
+    def end(self, is_early: bool) -> None:
+        """`is_early` says that the framework was told to stop before the last step."""
+        if is_early and self._run.membership and not self.sync.is_stopped:
+            warnings.warn(
+                f"tutti: this member leaves the run after step {self.sync.step}, with its own replica; the "
+                "others go on. To stop all members, call callback.sync.request_stop()",
+                stacklevel=1,
+            )
+            self.sync.leave()
+            return
         self._share_buffers()
         self._evaluated = None
         self.sync.finish()
@@ -213,9 +239,9 @@ class _Training:
         return repair
 
     def close(self) -> None:
-        """Gives the framework its methods and settings back. Without finish(), it leaves the run."""
+        """Gives the framework its methods and settings back. Without end(), it leaves the run."""
         self._undo.close()
-        self.sync._leave()
+        self.sync._abort()
 
 
 # ---- Hugging Face
@@ -260,20 +286,81 @@ def _load_state(checkpoint: str) -> StateDict | None:
     return torch.load(first, map_location="cpu")
 
 
+def last_checkpoint(folder: str | os.PathLike) -> str | None:
+    """Returns the newest complete checkpoint in the `output_dir` of a Hugging Face Trainer, or None.
+
+    The Trainer's own search also finds one whose writing was cut short, and then fails at every restart.
+    """
+    by_step = {}
+    for file in pathlib.Path(folder).glob("checkpoint-*/trainer_state.json"):  # the Trainer writes it last
+        with contextlib.suppress(ValueError):
+            by_step[json.loads(file.read_bytes())["global_step"]] = str(file.parent)
+    return by_step[max(by_step)] if by_step else None
+
+
 def _schedulers_of(lr_scheduler: Any) -> list[LRScheduler]:
     scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # Accelerate wraps it
     return [scheduler] if scheduler and not isinstance(scheduler, ReduceLROnPlateau) else []
 
 
-def _follow_run_in_trainer(training: _Training, state: Any, control: Any, lr_scheduler: Any) -> None:
-    step = training.follow_run(_schedulers_of(lr_scheduler))
-    if step != state.global_step:
-        state.global_step = step
-        control.should_training_stop = step >= state.max_steps
+def _follow_run_in_trainer(training: _Training, state: Any, lr_scheduler: Any) -> None:
+    state.global_step = training.follow_run(_schedulers_of(lr_scheduler))
+
+
+def _take_over_flow(training: _Training, flow: Any) -> None:
+    """Makes the Trainer's DefaultFlowCallback log, evaluate, save and end by the step of an elastic run.
+
+    That callback comes first, so all others see the step of the run too.
+    """
+    original = flow.on_step_end
+
+    def on_step_end(args: Any, state: Any, control: Any, **others: Any) -> None:
+        _follow_run_in_trainer(training, state, others.get("lr_scheduler"))
+        original(args, state, control, **others)
+        is_due = training.has_passed_multiple_of
+        may_evaluate = args.eval_strategy == "steps" and args.eval_delay <= state.global_step
+        control.should_log |= args.logging_strategy == "steps" and is_due(state.logging_steps)
+        control.should_evaluate |= may_evaluate and is_due(state.eval_steps)
+        control.should_save |= args.save_strategy == "steps" and is_due(state.save_steps)
+
+    training.replace(flow, "on_step_end", on_step_end)
+
+
+def _take_over_notice(training: _Training, jit: Any) -> None:
+    """Makes the callback of enable_jit_checkpoint ask for an ordinary checkpoint at the end of the step.
+
+    By itself, that callback saves in the middle of a step, without the state of tutti, and on each rank of a
+    site at another moment.
+    """
+    has_notice = False
+
+    def on_step_end(args: Any, state: Any, control: Any, **_: object) -> None:
+        nonlocal has_notice
+        has_notice = training.has_notice(jit.jit_manager.is_checkpoint_requested)
+        if has_notice:
+            jit.jit_manager.is_checkpoint_requested = False
+            control.should_save = control.should_training_stop = True
+            control.should_evaluate = False  # the machine has only seconds left
+
+    def on_epoch_end(args: Any, state: Any, control: Any, **_: object) -> None:
+        if has_notice:
+            control.should_save = control.should_evaluate = False
+
+    for event in ("on_step_begin", "on_pre_optimizer_step"):
+        training.replace(jit, event, lambda *_, **__: None)
+    training.replace(jit, "on_step_end", on_step_end)
+    training.replace(jit, "on_epoch_end", on_epoch_end)
 
 
 def _adapt_trainer(training: _Training, trainer: Any, args: Any, is_elastic: bool) -> None:
     """Replaces methods and settings of the Trainer until the run ends."""
+    from transformers import DefaultFlowCallback
+
+    for callback in trainer.callback_handler.callbacks if is_elastic else ():
+        if isinstance(callback, DefaultFlowCallback):
+            _take_over_flow(training, callback)
+        elif getattr(callback, "jit_manager", None):
+            _take_over_notice(training, callback)
     has_local_steps = args.world_size > 1 and not training.is_bulk_synchronous and not is_elastic
     if args.average_tokens_across_devices and has_local_steps:
         training.replace(args, "average_tokens_across_devices", False)
@@ -308,9 +395,11 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
     bit-identical to an uninterrupted one. The logs get `tutti/sent_bytes` and `tutti/waiting_seconds`, the
     totals of the logging rank. In a single process, the callback does nothing.
 
-    With a `Membership` as `across=`, start each site separately, with its own `data_seed` and `output_dir`.
-    The Trainer's step and learning rate then follow the run's step. A failed step still consumes its batch,
-    so if the last epoch has none to spare, the run ends that many steps early.
+    With a `Membership` as `across=`, start each site separately, with its own `output_dir`. The Trainer's
+    step, learning rate and checkpoints then follow the run's step, and each start of a member shuffles the
+    data in a new order, whatever the seed. A member whose Trainer stops early leaves the run, as after
+    SIGTERM with `enable_jit_checkpoint`. A failed step still consumes its batch, so if the last epoch has
+    none to spare, the run stops that many steps early.
     """
     import transformers
 
@@ -327,6 +416,7 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
             control: Any,
             optimizer: Any = None,
             lr_scheduler: Any = None,
+            train_dataloader: Any = None,
             **_: object,
         ) -> None:
             if self._training:  # an earlier train() has ended with an exception
@@ -354,21 +444,20 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
             self.sync = self._training.sync
             _adapt_trainer(self._training, trainer, args, is_elastic)
             if is_elastic:
-                _follow_run_in_trainer(self._training, state, control, lr_scheduler)
+                _follow_run_in_trainer(self._training, state, lr_scheduler)
+                reshuffle(train_dataloader)
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if self._training:
                 self._training.begin_step()
 
-        def on_step_end(
-            self, args: Any, state: Any, control: Any, lr_scheduler: Any = None, **_: object
-        ) -> None:
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if not self._training:
                 return
-            if is_elastic:
-                _follow_run_in_trainer(self._training, state, control, lr_scheduler)
-            else:
+            if not is_elastic:
                 self._training.end_step(state.global_step)
+            if self._training.sync.is_stopped:
+                control.should_save = control.should_training_stop = True
 
         def on_save(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if self._training and not args.save_only_model:
@@ -380,7 +469,8 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
         def on_train_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if not self._training:
                 return
-            self._training.finish()  # it keeps the best model, which the Trainer has loaded already
+            # This keeps the best model, which the Trainer has loaded already.
+            self._training.end(is_early=control.should_training_stop and state.global_step < state.max_steps)
             step = self._training.sync.step
             if is_elastic and step < state.max_steps and state.epoch >= state.num_train_epochs:
                 warnings.warn(
@@ -408,6 +498,52 @@ def _follow_run_in_lightning(training: _Training, trainer: Any) -> None:
     progress.total.completed = training.follow_run(schedulers)  # this is global_step
 
 
+@contextlib.contextmanager
+def _saving_after_jumps(training: _Training, checkpoints: Any) -> Iterator[None]:
+    """Makes a ModelCheckpoint save after a stop, or a jump over a multiple of `every_n_train_steps`."""
+    interval = checkpoints._every_n_train_steps
+    if not training.has_passed_multiple_of(interval) and not training.sync.is_stopped:
+        yield
+        return
+    # The interval is also part of the key under which a checkpoint has the state of the callback.
+    vars(checkpoints)["_every_n_train_steps"] = _DividesAll(interval)
+    try:
+        yield
+    finally:
+        vars(checkpoints)["_every_n_train_steps"] = interval
+
+
+class _DividesAll(int):
+    """An interval that is due at every step, but prints as the number that it replaces."""
+
+    def __rmod__(self, step: int) -> int:
+        return 0
+
+
+def _share_notice_in_site(training: _Training, trainer: Any) -> None:
+    """Lightning broadcasts inside its signal handler, which hangs unless all ranks get SIGTERM at once."""
+    handler: Any = signal.getsignal(signal.SIGTERM)
+    if not hasattr(handler, "signal_handlers"):
+        return
+    notice = threading.Event()
+    training.replace(handler, "signal_handlers", [lambda *_: notice.set(), *handler.signal_handlers[1:]])
+
+    @contextlib.contextmanager
+    def after_agreement() -> Iterator[None]:
+        trainer._signal_connector.received_sigterm = training.has_notice(notice.is_set())
+        yield
+
+    training.wrap(trainer.fit_loop.epoch_loop, "on_advance_end", after_agreement)
+
+
+def _reshuffle_in_lightning(trainer: Any) -> None:
+    loaders = trainer.fit_loop._combined_loader.flattened
+    reshuffled = [each for each in loaders if reshuffle(each)]
+    has_restored_position = trainer.ckpt_path and any(hasattr(each, "load_state_dict") for each in loaders)
+    if reshuffled and not has_restored_position:
+        iter(trainer.fit_loop._data_fetcher)  # workers have already begun to load in the old order
+
+
 def _adapt_lightning(training: _Training, trainer: Any, is_elastic: bool) -> None:
     """Replaces methods of Lightning's Trainer until the run ends."""
     from lightning.pytorch import callbacks
@@ -420,21 +556,26 @@ def _adapt_lightning(training: _Training, trainer: Any, is_elastic: bool) -> Non
     else:
         training.wrap(loop.val_loop, "run", training.evaluating)
     training.wrap(trainer, "save_checkpoint", training.saving)
+    for each in trainer.checkpoint_callbacks:
+        if isinstance(each, callbacks.ModelCheckpoint):
+            training.wrap(each, "on_train_batch_end", functools.partial(_saving_after_jumps, training, each))
+    if is_elastic and trainer.world_size > 1:
+        _share_notice_in_site(training, trainer)
     if not is_elastic and not training.is_bulk_synchronous and hasattr(loop, "_broadcast_sigterm_tensor"):
         training.only_after_exchanges(loop, "_broadcast_sigterm_tensor")
 
 
-def _call_after_all_callbacks(trainer: Any, function: Callable[[], None]) -> None:
-    """At the end of training, Lightning calls the strategy last."""
+def _call_after_all_callbacks(trainer: Any, event: str, function: Callable[[], None]) -> None:
+    """At the end of training and after an exception, Lightning calls the strategy last."""
     strategy = trainer.strategy
-    original = strategy.on_train_end
+    original = getattr(strategy, event)
 
-    def call_both() -> None:
-        del strategy.on_train_end
+    def call_both(*arguments: object) -> None:
+        delattr(strategy, event)
         function()
-        original()
+        original(*arguments)
 
-    strategy.on_train_end = call_both
+    setattr(strategy, event, call_both)
 
 
 def lightning_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
@@ -447,9 +588,11 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
     only after each exchange.
 
     With a `Membership` as `across=`, give the Trainer `max_steps`. Its `global_step`, and schedulers with the
-    interval "step", then follow the run.
+    interval "step", then follow the run. After SIGTERM, the member leaves the run, and
+    `ModelCheckpoint(save_on_exception=True)` saves a checkpoint from which the run can resume.
     """
     import lightning.pytorch as lightning
+    from lightning.pytorch.utilities.exceptions import SIGTERMException
 
     is_elastic = isinstance(options.get("across"), Membership)
 
@@ -457,6 +600,7 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
         sync: Synchronizer | None = None
         _training: _Training | None = None
         _saved: StateDict | None = None  # from the loaded checkpoint, until training starts
+        _reshuffled_loader: object = None
 
         def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: StateDict) -> None:
             self._saved = checkpoint.get("tutti")
@@ -488,10 +632,16 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                 scales_loss=getattr(trainer.precision_plugin, "scaler", None) is not None,
             )
             self.sync = self._training.sync
-            self._saved = None
+            self._saved = self._reshuffled_loader = None
             _adapt_lightning(self._training, trainer, is_elastic)
             if is_elastic:
                 _follow_run_in_lightning(self._training, trainer)
+            self.on_train_epoch_start(trainer, module)  # Lightning omits it if it resumes within an epoch
+
+        def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
+            if is_elastic and trainer.train_dataloader is not self._reshuffled_loader:
+                self._reshuffled_loader = trainer.train_dataloader
+                _reshuffle_in_lightning(trainer)
 
         def on_train_batch_start(self, trainer: Any, module: Any, *_: object) -> None:
             if self._training:
@@ -504,6 +654,10 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                 _follow_run_in_lightning(self._training, trainer)
             else:
                 self._training.end_step(trainer.global_step)
+            if self._training.sync.is_stopped:
+                trainer.should_stop = True
+                self._training.replace(trainer.fit_loop, "min_epochs", None)
+                self._training.replace(trainer.fit_loop.epoch_loop, "min_steps", None)
             metrics = {name: float(value) for name, value in self._training.metrics().items()}
             module.log_dict(metrics, batch_size=1)
 
@@ -516,14 +670,25 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                 return
             training = self._training
             self._training = None
-            training.finish()
+            training.end(is_early=trainer.should_stop and trainer.global_step < trainer.max_steps)
             training.close()
             # A later callback may put each rank's own average of weights into the model.
-            _call_after_all_callbacks(trainer, training.keep_replicas_equal())
+            _call_after_all_callbacks(trainer, "on_train_end", training.keep_replicas_equal())
 
         def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
-            if self._training:
-                self._training.close()
+            training = self._training
+            if not training:
+                return
+
+            def end_after_notice() -> None:
+                self._training = None
+                training.end(is_early=trainer.global_step < trainer.max_steps)
+                training.close()
+
+            if is_elastic and isinstance(exception, SIGTERMException):  # ModelCheckpoint has yet to save
+                _call_after_all_callbacks(trainer, "on_exception", end_after_notice)
+            else:
+                training.close()
                 self._training = None
 
     return TuttiCallback()

@@ -116,13 +116,13 @@ class Synchronizer:
             if error_type is None:
                 self.finish()
         finally:
-            self._leave()
+            self._abort()
 
-    def _leave(self) -> None:
+    def _abort(self) -> None:
         """Ends the run on this rank alone. The others get an error, or with a membership go on."""
         if self._steps.phase is not Phase.FINISHED:
             self._close()
-            self._run.leave()
+            self._run.abort()
 
     def _close(self) -> None:
         self._lifecycle.close()
@@ -136,9 +136,10 @@ class Synchronizer:
         It can stall or jump if `steps_differ`, or with a membership. With a membership, reading it joins the
         run if this process has not joined yet. In a site, all ranks must make that first read.
         """
-        self._steps.epoch.note_limit_by_step()
         self._join()
-        return self._state.pending["step"] if self._state.pending else self._run.step()
+        step = self._state.pending["step"] if self._state.pending else self._run.step()
+        self._steps.epoch.note_read_of_step(step)
+        return step
 
     def _join(self) -> None:
         if self._run.membership and self._steps.phase is Phase.NOT_STARTED:
@@ -242,10 +243,47 @@ class Synchronizer:
         self._steps.require_training("restart()")
         self._lifecycle.restart()
 
+    def request_stop(self) -> None:
+        """Asks all replicas to stop at their next exchange. Keep training until `is_stopped` is true.
+
+        Any rank may call it alone, also in a signal handler. Only if a job without a membership has replicas
+        of several ranks, all ranks of one replica must call it between the same two steps.
+        """
+        self._steps.request_stop()
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether `request_stop()` of any rank has taken effect. It becomes true at the same step on all.
+
+        `batches()` then yields nothing more. Save a checkpoint, and call `finish()`.
+        """
+        return self._steps.is_stopped
+
+    def leave(self) -> None:
+        """Leaves an elastic run at once, as after the notice of a spot machine. Save a checkpoint first.
+
+        The other members go on, without this member's steps since the last exchange. If all leave, the run
+        can be resumed. The model stays this replica, and the hooks are removed. In a site, all ranks make the
+        call between the same two steps.
+
+        Raises:
+            RuntimeError: Without a membership.
+        """
+        if not self._run.membership:
+            raise RuntimeError(
+                "synchronize: leave() needs a Membership, since a fixed job cannot go on without a rank; "
+                "call request_stop() instead"
+            )
+        if self._steps.phase is not Phase.FINISHED:
+            self._steps.require_training("leave()")
+            self._run.timed(self._run.engine.leave)
+            self._close()
+
     def finish(self) -> None:
         """Ends training at a synchronization point.
 
-        All ranks get the averaged model, and the hooks are removed.
+        All ranks get the averaged model, and the hooks are removed. An elastic run that ends before its
+        planned `steps`, or without them after `request_stop()`, can be resumed.
         """
         if self._steps.phase is not Phase.FINISHED:
             self._steps.require_training("finish()")
@@ -341,7 +379,8 @@ def synchronize(
             the loop based on `sync.step`.
         steps: The planned number of steps. Required by sync-switch and smooth-switch. Below 500, "auto" and
             `outer-momentum=auto` scale the learning rate of Adam and AdamW inside each local step, so that
-            it is as long as DDP's; see "Short runs" in docs/methods.md.
+            it is as long as DDP's; see "Short runs" in docs/methods.md. An elastic run is complete only
+            after so many steps.
         scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
         scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks
             exchange in the same iteration. Otherwise a loop with its own collectives could deadlock.
@@ -375,7 +414,7 @@ def synchronize(
         steps=steps,
         scheduler=scheduler,
         scaler=scaler,
-        seed=seed,
+        random_seed=seed,
         journal=journal,
         replay=replay,
         batch_size=batch_size,

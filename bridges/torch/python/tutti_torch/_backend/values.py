@@ -4,50 +4,26 @@ The object collectives of torch.distributed would unpickle what a peer has
 sent, and so let it run any code in this process.
 """
 
-import collections
 import hashlib
-import io
 from typing import Any, TypeVar
 
 import torch
 from torch import distributed
 
+from .encoding import pack, unpack
 from .groups import device_for_numbers
 
 _Value = TypeVar("_Value")
-
-
-def _without_numpy(value: Any) -> object:
-    """Replaces the scalars of NumPy, which schedules often produce, by equal Python numbers.
-
-    torch.load(weights_only=True) refuses them.
-    """
-    if type(value) in (dict, collections.OrderedDict):
-        return type(value)((key, _without_numpy(each)) for key, each in value.items())
-    if type(value) in (list, tuple):
-        return type(value)(map(_without_numpy, value))
-    return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0 else value
 
 
 def short_hash(values: object) -> str:
     return hashlib.sha256(repr(values).encode()).hexdigest()[:8]
 
 
-def pack(value: object) -> bytes:
-    packed = io.BytesIO()
-    torch.save(_without_numpy(value), packed)
-    return packed.getvalue()
-
-
-def unpack(packed: bytes | bytearray) -> Any:
-    """Runs no code of the sender. Tensors arrive on the CPU."""
-    return torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
-
-
 def _pack_on_all_ranks(value: object, group: distributed.ProcessGroup) -> tuple[torch.Tensor, list[int]]:
     """Returns this rank's bytes, padded to one length on all ranks, and the unpadded length of each rank."""
     device = device_for_numbers(group)
-    own = torch.frombuffer(bytearray(pack(value)), dtype=torch.uint8)
+    own = torch.frombuffer(pack(value), dtype=torch.uint8)
     sizes = torch.empty(group.size(), dtype=torch.int64, device=device)
     distributed.all_gather_into_tensor(sizes, torch.tensor([own.numel()], device=device), group=group)
     return torch.nn.functional.pad(own, (0, int(sizes.max()) - own.numel())).to(device), sizes.tolist()

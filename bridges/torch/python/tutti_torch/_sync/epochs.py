@@ -75,6 +75,8 @@ class Epoch:
         self._is_first_batch = False
         self._warnings: set[str] = set()
         self._is_step_known = False  # whether the program has ever asked for the step of the run
+        self._last_read: int | None = None  # the step that it got then
+        self._steps_since_read = 0
 
     def begin(self, loader: Iterable, first_step: int, until: int) -> None:
         self._stop_pausing()
@@ -140,8 +142,24 @@ class Epoch:
     def note_pace(self, pace: float) -> None:
         self._has_skipped |= pace < 1
 
-    def note_limit_by_step(self) -> None:
+    def note_limit_by_framework(self) -> None:
         self._is_step_known = True
+        self._has_limit = True
+
+    def note_own_step(self) -> None:
+        self._steps_since_read += 1
+
+    def note_read_of_step(self, step: int) -> None:
+        self._is_step_known = True
+        has_gap = self._steps_since_read == 1 and self._last_read is not None and step > self._last_read + 1
+        if has_gap and self._has_skipped and not self._has_limit:
+            self._warn(
+                "this rank skips steps to keep its pace, so sync.step skips values, and a condition such as "
+                "`sync.step % 100 == 0` may never hold; save and evaluate after each "
+                "`for batch in sync.batches(loader, until=…)`"
+            )
+        self._last_read = step
+        self._steps_since_read = 0
 
     def note_step_outside(self) -> None:
         """Call it for each step that is not in a loop over batches()."""
@@ -149,7 +167,7 @@ class Epoch:
             self._warn(
                 "this rank skips steps to keep its pace, so in a loop over all of its "
                 "batches it will go on alone while the schedule runs out; write "
-                "`for batch in sync.batches(loader)`, or end the loop by sync.step"
+                "`for batch in sync.batches(loader)`"
             )
 
     def wants_batch(self) -> bool:

@@ -170,7 +170,8 @@ class Lifecycle:
 
     def _resume(self) -> None:
         """Goes on after a synchronization point."""
-        if self._steps.phase is Phase.IDLE and not self._is_lazy and not self._state.pending:
+        is_lazy = self._is_lazy or self._steps.is_stopped
+        if self._steps.phase is Phase.IDLE and not is_lazy and not self._state.pending:
             self._steps.advance()
         elif self._steps.phase in (Phase.IDLE, Phase.JOINING, Phase.NOT_STARTED):
             self.watch_forward()
@@ -201,10 +202,13 @@ class Lifecycle:
         steps = self._steps
         epoch = steps.epoch
         end = object()
-        while True:
+        while steps.phase is not Phase.FINISHED:  # the body of the loop may call leave()
             # After the end of an epoch, a request could skip steps. So a batch must come first.
-            if not steps.request and not epoch.is_over:
+            if not steps.request and not epoch.is_over and not steps.is_stopped:
                 steps.advance()
+            if steps.is_stopped:
+                self._wait_at(SyncPoint.BATCHES)
+                return
             if not steps.request and (not epoch.is_over or run.step() >= until):
                 return
             batch = next(iterator, end) if epoch.wants_batch() else end
@@ -215,6 +219,8 @@ class Lifecycle:
                 self._wait_at(SyncPoint.BATCHES)
                 return
             if not steps.request and not steps.advance():
+                if steps.is_stopped:
+                    self._wait_at(SyncPoint.BATCHES)
                 return
             step = run.step()
             epoch.count_batch(batch)

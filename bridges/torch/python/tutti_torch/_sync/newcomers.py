@@ -10,8 +10,9 @@ import torch
 from torch.amp import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 
+from .._backend.encoding import pack, unpack
 from .._backend.groups import assign, is_dtensor, local
-from .._backend.values import pack, short_hash, unpack
+from .._backend.values import short_hash
 from .._model import optimizers
 from .._model.buffers import FLOATS
 from .._model.replica import Replica
@@ -87,6 +88,8 @@ class Newcomers:
 
     def add_schedulers(self, schedulers: Sequence[LRScheduler]) -> None:
         """Includes schedulers that a framework steps."""
+        for each in schedulers:
+            _require_sendable(each, each.state_dict())
         self._schedulers += [each for each in schedulers if each is not self._schedule.scheduler]
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -115,9 +118,9 @@ class Newcomers:
             for each in self._replica.optimizers
         ]
 
-    def pack(self, with_optimizer: bool) -> bytes:
+    def pack(self, with_optimizer: bool) -> bytearray:
         state = {
-            "buffers": self._replica.buffers_outside_engine(),
+            "buffers": [local(each) for each in self._replica.buffers_outside_engine()],
             "settings": self._settings(),
             "optimizers": self.gather_optimizers("cpu") if with_optimizer else [],
             "parts": [part.state_dict() for part in self._other_parts()],
@@ -149,7 +152,7 @@ class Newcomers:
             if is_dtensor(parameter):  # the shard may be a view, which would keep the whole tensor alive
                 entries[key] = entries[key].clone()
         for buffer, values in zip(self._replica.buffers_outside_engine(), state["buffers"]):
-            assign(buffer, local(values))
+            assign(buffer, values)
         for optimizer, saved in zip(self._replica.optimizers, state["optimizers"]):
             optimizers.load_exactly(optimizer, saved)
         self._load_settings(state["settings"])

@@ -38,7 +38,7 @@ class Options:
     steps: int
     scheduler: torch.optim.lr_scheduler.LRScheduler | None
     scaler: torch.amp.GradScaler | None
-    seed: int
+    random_seed: int
     journal: str | os.PathLike | None
     replay: str | os.PathLike | None
     batch_size: int | None
@@ -113,7 +113,7 @@ class Run:
             method=self.method,
             codec=self.codec,
             steps=options.steps,
-            seed=options.seed,
+            seed=options.random_seed,
             totals=total_count,
             uneven_data=True,
             gpu=self.replica.gpu,
@@ -152,6 +152,7 @@ class Run:
             self.membership._engine.add_identity(self.newcomers.identity())
             self.membership._engine.add_identity(f"batch_size= {'set' if batch_size else 'not set'}")
             ranks = distributed.get_world_size() if self.site else 1
+            self.membership._engine.set_site_size(ranks)
             created.set_batch_size(batch_size or ranks, 0)
         elif batch_size:
             created.set_batch_size(batch_size, sum(created.allgather([batch_size])))
@@ -189,7 +190,7 @@ class Run:
         with contextlib.suppress(RuntimeError):  # a closed group has ended the engine
             self.last_step = self.step()
 
-    def leave(self) -> None:
+    def abort(self) -> None:
         """Keeps the other ranks from waiting for this one."""
         if self.membership:
             self.membership.close()

@@ -26,6 +26,7 @@ import torch
 from torch import distributed
 
 from .. import engine
+from .._backend.encoding import unpack
 from .._backend.groups import (
     all_gather_numbers,
     assign,
@@ -35,7 +36,7 @@ from .._backend.groups import (
     ranks_of,
     tutti_backend,
 )
-from .._backend.values import broadcast_value, short_hash, unpack
+from .._backend.values import broadcast_value, short_hash
 from .._model.replica import Replica, flat
 from .._torch_private import call_after_backward, current_backward_pass
 from ..membership import Generation, Membership
@@ -85,6 +86,8 @@ class _Call(enum.IntEnum):
     NEXT = enum.auto()
     NEXT_WITHOUT_DATA = enum.auto()
     FINISH = enum.auto()
+    LEAVE = enum.auto()
+    NOTICE = enum.auto()
     RESTORE = enum.auto()
     BACKWARD = enum.auto()
     BATCHES = enum.auto()
@@ -118,6 +121,7 @@ class _Result:
     """The outcome of a call of the leader's engine."""
 
     has_request: bool = False
+    is_stopped: bool = False
     request: Request = Request()
     step: int = 0
     generation: Generation = Generation()
@@ -190,6 +194,7 @@ class Site:
         self._totals = torch.zeros(total_count, device="cpu")
         self.plan = ""
         self._has_begun = False
+        self._wants_stop = False  # until the next call has told the leader
 
     def attach(self, created: engine.Synchronizer, method: str, codec: str) -> None:
         """Each rank has created an engine, to check the options. Only the leader's engine joins the run."""
@@ -218,6 +223,12 @@ class Site:
 
     def step(self) -> int:
         return self._result.step
+
+    def is_stopped(self) -> bool:
+        return self._result.is_stopped
+
+    def request_stop(self) -> None:
+        self._wants_stop = True
 
     def statistics(self) -> Statistics:
         return self._result.statistics
@@ -250,6 +261,13 @@ class Site:
         self._call(_Call.FINISH, lambda: self._engine.finish())
         self._replica.buffer_kinds.copy_inside_replica()
         self._share(get() for get in self._replica.buffers().values())
+
+    def leave(self) -> None:
+        self._call(_Call.LEAVE, lambda: self._engine.leave())
+
+    def has_notice(self, has_own: bool) -> bool:
+        """Whether any rank has been told that its machine will be taken away."""
+        return any(self.require_same_call(_Call.NOTICE, has_own))
 
     def restore(self, state: engine.State | None, /) -> None:
         """Only the state of the leader counts. It is None for a newcomer."""
@@ -308,7 +326,10 @@ class Site:
 
     def _enter(self, call: _Call) -> None:
         if self._has_begun:
-            self.require_same_call(call)
+            wants_stop = any(self.require_same_call(call, self._wants_stop))
+            self._wants_stop = False
+            if wants_stop and self.is_leader:
+                self._engine.request_stop()
             return
         text = (
             f"synchronize: rank {distributed.get_rank()} is waiting for the other ranks of its site, in "
@@ -344,6 +365,7 @@ class Site:
         statistics = self._engine.statistics()
         result = _Result(
             has_request=request is not None,
+            is_stopped=self._engine.is_stopped(),
             request=Request.copy_of(request) if request else Request(),
             step=self._engine.step(),
             generation=self._membership._current(),
@@ -410,7 +432,7 @@ class Site:
             successor = (number + 1, tensor.dtype) if is_plain else None
         return buckets
 
-    def pack(self, with_optimizer: bool) -> bytes:
+    def pack(self, with_optimizer: bool) -> bytearray:
         self._flush()
         if with_optimizer:
             self._send(_Command(_Action.GATHER_OPTIMIZERS))

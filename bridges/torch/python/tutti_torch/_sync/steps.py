@@ -94,6 +94,8 @@ class Steps:
         self.local_rates = LocalRates(run)
         self.stepped: set[Optimizer] = set()  # the optimizers that have taken the current step
         self.takes_own_step = False  # whether this class is calling the optimizers, instead of the program
+        self.is_stopped = False  # whether the request of any rank to stop has arrived
+        self._wants_stop = False  # until the engine has been told
         self._until = FOREVER  # the step at which the engine stops making requests
         self._is_in_batches = False
         self._joined_at: int | None = None  # the step of an elastic run, until the first step or epoch
@@ -150,7 +152,11 @@ class Steps:
     def skip_no_further_than(self, step: int) -> None:
         """Limits a loop without batches(), whose slow rank would skip steps beyond the schedule."""
         self._until = step
-        self.epoch.note_limit_by_step()
+        self.epoch.note_limit_by_framework()
+
+    def request_stop(self) -> None:
+        """Does not enter the engine, which a signal handler may have interrupted."""
+        self._wants_stop = not self.is_stopped
 
     def begin_epoch(self, loader: Iterable, until: int) -> None:
         self._until = until
@@ -185,6 +191,7 @@ class Steps:
         if not self._is_in_batches and self._has_submitted:  # a loop may read the step at its end
             self.epoch.note_step_outside()
         self._has_submitted = True
+        self.epoch.note_own_step()
         self._joined_at = None
         self._next(has_data=True)
         self._checks.after_exchange_of_gradients()
@@ -286,11 +293,16 @@ class Steps:
         """Of the pauses of an epoch, the program notices only the last; see epochs.py."""
         while True:
             self._call_engine(has_data)
+            if not self.request and not self.is_stopped and self._run.engine.is_stopped():
+                self.is_stopped = True
+                self._wants_stop = False
+                if not has_data and not self._run.membership:
+                    continue  # the other ranks have yet to come to the synchronization point
             if self.request or self._run.step() < self.epoch.pause:
                 return
             self.epoch.pass_pause()
             ends_loop = self.epoch.is_over and self._is_in_batches and has_data
-            if ends_loop or self._run.step() >= self._until:
+            if ends_loop or self._run.step() >= self._until or self._run.engine.is_stopped():
                 return
 
     def _call_engine(self, has_data: bool) -> None:
@@ -298,6 +310,9 @@ class Steps:
         if run.membership:  # if the call raises an error, the process is in no generation
             self.request = None
             self.phase = Phase.JOINING
+        if self._wants_stop:
+            self._wants_stop = False
+            run.engine.request_stop()
         until = min(min(self._until, self.epoch.pause) + run.extra_exchanges, FOREVER)
         self.request = run.change_model(run.engine.next if has_data else run.engine.next_without_data, until)
         self._follow_request()
@@ -370,7 +385,8 @@ class Steps:
 
     def _stop_member_at(self, point: SyncPoint) -> None:
         if point is SyncPoint.FINISH:
-            self._advance_until(FOREVER, has_data=False)
+            if not self._run.engine.is_stopped():  # directly after a stop, not even a newcomer may go on
+                self._advance_until(FOREVER, has_data=False)
         elif self.request:
             self._advance_until(self._run.step(), has_data=False)  # only withdraws the request
         else:

@@ -1,0 +1,45 @@
+import os
+import signal
+import sys
+import threading
+
+import torch
+import tutti_torch
+
+store, checkpoint, steps = sys.argv[1], sys.argv[2], int(sys.argv[3])
+notice = threading.Event()
+signal.signal(signal.SIGTERM, lambda *_: notice.set())
+
+
+def endless_batches():
+    generator = torch.Generator()
+    generator.seed()  # other data on each member, and after each restart
+    while True:
+        yield torch.randn(32, 16, generator=generator)
+
+
+model = torch.nn.Linear(16, 1)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+members = tutti_torch.Membership(store, expected_ranks=2)
+with tutti_torch.synchronize(model, optimizer, "local:pace=auto", across=members, steps=steps) as sync:
+    parts = [model, optimizer, sync]
+    if os.path.exists(checkpoint):  # it is needed only if no member is left
+        for part, state in zip(parts, torch.load(checkpoint)):
+            part.load_state_dict(state)
+    print(f"joined at step {sync.step}", flush=True)
+    batches = endless_batches()
+    while sync.step < steps and not sync.is_stopped:
+        for x in sync.batches(batches, until=min(sync.step + 200, steps)):  # a slow member skips steps
+            optimizer.zero_grad()
+            (model(x) - x[:, :1]).square().mean().backward()
+            optimizer.step()
+            if notice.is_set():
+                break
+        torch.save([part.state_dict() for part in parts], f"{checkpoint}.new")
+        os.replace(f"{checkpoint}.new", checkpoint)  # a kill never leaves half a file
+        if notice.is_set():
+            sync.leave()  # finish() would wait for the end of the run
+            break
+if sync.step < steps or notice.is_set():
+    sys.exit(75)
+print(f"complete: the first weight is {model.weight[0, 0]:.2f}")

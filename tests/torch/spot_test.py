@@ -1,0 +1,336 @@
+"""Elastic runs on machines that are taken away: notices, stops, resumes, and the data of the members."""
+
+import collections
+import itertools
+import json
+import os
+import signal
+import time
+import warnings
+
+import pytest
+import torch
+from membership_test import processes  # noqa: F401 (a fixture)
+from programs import TUTTI, execute
+from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
+from sites_test import start_site
+from torch import distributed
+
+import tutti_torch
+from tutti_torch import Membership, synchronize
+
+# ruff: noqa: F811 (the fixture)
+
+STEPS = 40
+
+
+def status(store):
+    return json.loads(execute(TUTTI, "status", store, "--json").stdout or '{"members": []}')
+
+
+def alone(count, body):
+    """Runs processes that are no job."""
+    return run_ranks(count, body, join=lambda *_: None)
+
+
+class Ramp(torch.nn.Module):
+    """Its gradient is -1, so its weight counts the steps that the model has."""
+
+    def __init__(self, size=4):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(size))
+        self.optimizer = torch.optim.SGD(self.parameters(), lr=1)
+
+    def forward(self, factor=1.0):
+        return -factor * self.weight.sum()
+
+    def take_step(self, factor=1.0):
+        self.optimizer.zero_grad()
+        self(factor).backward()
+        self.optimizer.step()
+
+
+# ---- Loops of the program
+
+
+@pytest.mark.parametrize("method", ["bsp", "local:period=8:delay=2"])
+@pytest.mark.parametrize("ending", ["finish", "leave", "request_stop"])
+def test_a_run_that_ends_early_is_resumed_without_losing_a_step(processes, tmp_path, method, ending):
+    have_saved = PROCESSES.Barrier(3)
+
+    def life(is_first):
+        rank = 1 + distributed.get_rank() if distributed.is_initialized() else 0
+        model = Ramp()
+        members = Membership(tmp_path / "store", min_ranks=2)
+        planned = 0 if ending == "request_stop" else STEPS
+        with synchronize(model, model.optimizer, method, across=members, steps=planned) as sync:
+            for part, state in zip((model, sync), () if is_first else torch.load(tmp_path / f"{rank}.pt")):
+                part.load_state_dict(state)
+            first_step = sync.step
+            for _ in sync.batches(itertools.count(), until=13 if is_first and planned else STEPS):
+                if sync.step == 9 and rank == 2 and ending == "request_stop":
+                    sync.request_stop()
+                model.take_step()
+            torch.save([model.state_dict(), sync.state_dict()], tmp_path / f"{rank}.pt")
+            if is_first and ending == "leave":
+                have_saved.wait(PATIENCE)
+                sync.leave()
+        return first_step, sync.step, round(model.weight[0].item(), 3)
+
+    def run(is_first):
+        for size in (1, 2):
+            start_site(processes, tmp_path, size, lambda: life(is_first))
+        results = processes.results()
+        assert results == results[:1] * 3
+        return *results[0], status(tmp_path / "store")["state"]
+
+    _, step, weight, state = run(is_first=True)
+    assert 9 < step == weight < STEPS and state == "stopped"
+    assert run(is_first=False) == (step, STEPS, STEPS, "complete")
+
+
+@pytest.mark.parametrize("method", ["bsp", "local:period=8"])
+def test_a_site_that_leaves_and_lives_on_holds_up_nobody(processes, tmp_path, method):
+    is_complete = PROCESSES.Event()
+
+    def life():
+        model = Ramp()
+        members = Membership(tmp_path / "store", expected_ranks=2, host_timeout=600)
+        with synchronize(model, model.optimizer, method, across=members, steps=STEPS) as sync:
+            for _ in sync.batches(itertools.count(), until=STEPS):
+                model.take_step()
+                if sync.step == 11 and distributed.is_initialized():
+                    assert sorted(each["ranks"] for each in status(tmp_path / "store")["members"]) == [1, 2]
+                    sync.leave()
+                    assert is_complete.wait(PATIENCE)
+        is_complete.set()
+        return model.weight[0].item()
+
+    for size in (1, 2):
+        start_site(processes, tmp_path, size, life)
+    assert processes.results() == pytest.approx([STEPS, 11, 11])
+
+
+@pytest.mark.parametrize("method", ["bsp", "local:period=4:pace=1,0.5,1", "async"])
+def test_one_rank_stops_a_fixed_job(method):
+    def body(rank, planned_end=None):
+        model = Ramp()
+        with synchronize(model, model.optimizer, method) as sync:
+            with pytest.raises(RuntimeError, match="needs a Membership"):
+                sync.leave()
+            for _ in range(2):
+                for batch in sync.batches(
+                    range(2) if rank == 2 else itertools.count(), until=planned_end or 10**9
+                ):
+                    if rank == 1 and batch == 5 and not planned_end:
+                        sync.request_stop()
+                    model.take_step()
+                assert sync.is_stopped == (not planned_end)
+        return sync.step, model.weight[0].item()
+
+    [(step, weight)] = set(run_ranks(3, body))
+    if method != "async":
+        assert 5 < step <= 16 and set(run_ranks(3, lambda rank: body(rank, step))) == {(step, weight)}
+
+
+@pytest.mark.parametrize("uses_until", [False, True])
+def test_a_loop_whose_step_skips_values_gets_one_warning(tmp_path, uses_until):
+    def body(_):
+        model = Ramp()
+        members = Membership(tmp_path, min_ranks=2)
+        with (
+            warnings.catch_warnings(record=True) as caught,
+            synchronize(model, model.optimizer, "local:pace=1,0.5", across=members) as sync,
+        ):
+            warnings.simplefilter("always")
+            while sync.step < STEPS:
+                for _ in sync.batches(itertools.count(), until=sync.step + 2) if uses_until else [0]:
+                    model.take_step()
+        return sum("sync.step skips values" in str(each.message) for each in caught)
+
+    assert sorted(alone(2, body)) == [0, 0 if uses_until else 1]
+
+
+@pytest.mark.parametrize("method", ["bsp", "local:period=4", "local:period=4:delay=1+int4"])
+def test_only_a_member_with_the_data_of_another_is_warned(tmp_path, capfd, method):
+    def body(number):
+        model = Ramp()
+        torch.manual_seed(min(number, 1))
+        with synchronize(model, model.optimizer, method, across=Membership(tmp_path, min_ranks=3)):
+            for factor in torch.rand(STEPS):
+                model.take_step(factor)
+
+    alone(3, body)
+    assert capfd.readouterr().err.count("seems to train on the same batches") == 1
+
+
+def test_the_status_shows_a_download_a_pause_and_a_slow_member(processes, tmp_path):
+    may_train = PROCESSES.Event()
+    is_seen = PROCESSES.Event()
+
+    def life(seconds):
+        model = Ramp(140_000)
+        with synchronize(model, model.optimizer, "local:period=4", across=Membership(tmp_path)) as sync:
+            for _ in sync.batches(itertools.count()):
+                assert may_train.wait(3 * PATIENCE)
+                time.sleep(seconds)
+                model.take_step()
+                if is_seen.is_set():
+                    sync.request_stop()
+
+    def await_states(*states):
+        wait_until(lambda: tuple(each["state"] for each in status(tmp_path)["members"]) == states)
+
+    processes.start(lambda: life(0))
+    await_states("busy")
+    processes.start(lambda: life(0.2))
+    await_states("busy", "downloading")
+    wait_until(lambda: status(tmp_path)["members"][0]["is_uploading"])
+    may_train.set()
+    await_states("training", "slow")
+    is_seen.set()
+    assert len(processes.results()) == 2
+
+
+# ---- The Trainer and Lightning
+
+Life = collections.namedtuple("Life", "first_step last_step weight samples saves")
+SAMPLES = [{"x": torch.tensor(each)} for each in range(20_000)]
+
+
+def fit_trainer(folder, members, method, has_notice):
+    import transformers
+
+    class Model(Ramp):
+        def forward(self, x):
+            steps.append(trainer.state.global_step)
+            samples.extend(x.tolist())
+            if has_notice(steps[-1]):
+                manager = signal.getsignal(signal.SIGTERM).__self__
+                manager.kill_wait = 0
+                signal.raise_signal(signal.SIGTERM)
+                wait_until(lambda: manager.is_checkpoint_requested)
+            return {"loss": super().forward()}
+
+    steps = []
+    samples = []
+    model = Model()
+    settings = transformers.TrainingArguments(
+        folder,
+        max_steps=STEPS,
+        save_steps=10,
+        max_grad_norm=0,
+        lr_scheduler_type="constant",
+        data_seed=1,
+        enable_jit_checkpoint=True,
+        use_cpu=True,
+        disable_tqdm=True,
+        report_to=[],
+    )
+    callbacks = [tutti_torch.trainer_callback(method, across=members)]
+    trainer = transformers.Trainer(
+        model, settings, train_dataset=SAMPLES, callbacks=callbacks, optimizers=(model.optimizer, None)
+    )
+    trainer.train(tutti_torch.last_checkpoint(folder))
+    return Life(steps[0], trainer.state.global_step, model.weight[0].item(), samples, len(os.listdir(folder)))
+
+
+def fit_lightning(folder, members, method, has_notice):
+    import lightning.pytorch as lightning
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch, _):
+            steps.append(self.global_step)
+            samples.extend(batch["x"].tolist())
+            if has_notice(steps[-1]):
+                signal.raise_signal(signal.SIGTERM)
+            return self.ramp()
+
+        def configure_optimizers(self):
+            return self.ramp.optimizer
+
+    steps = []
+    samples = []
+    lightning.seed_everything(1)
+    is_site = distributed.is_initialized()
+    module = Module()
+    module.ramp = Ramp()
+    checkpoints = lightning.callbacks.ModelCheckpoint(
+        folder, "{step:03}", every_n_train_steps=10, save_top_k=-1, save_on_exception=True
+    )
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=2 if is_site else 1,
+        strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti") if is_site else "auto",
+        max_steps=STEPS,
+        logger=False,
+        enable_progress_bar=False,
+        callbacks=[tutti_torch.lightning_callback(method, across=members), checkpoints],
+    )
+    loader = torch.utils.data.DataLoader(SAMPLES, 8, shuffle=True, num_workers=1)
+    try:
+        trainer.fit(module, loader, ckpt_path=max(folder.glob("*.ckpt"), default=None))
+    except SystemExit:
+        assert trainer.received_sigterm
+    return Life(steps[0], trainer.global_step, module.ramp.weight[0].item(), samples, len(os.listdir(folder)))
+
+
+@pytest.fixture(params=[fit_trainer, fit_lightning])
+def fit(request, processes, tmp_path):
+    """Returns a function that runs two members with one script. has_notice(member, step) sends SIGTERM."""
+    import frameworks_test  # noqa: F401 (imports the frameworks before the fork, or skips the test)
+
+    def life(number, method, has_notice):
+        warnings.filterwarnings("error", "synchronize|tutti: the checkpoint")
+        members = Membership(tmp_path / "store", expected_ranks=2, host_timeout=600)
+        return request.param(tmp_path / str(number), members, method, lambda step: has_notice(number, step))
+
+    def run(method, has_notice=lambda *_: False):
+        for number in range(2):
+            processes.start(lambda number=number: life(number, method, has_notice))
+        return processes.results()
+
+    return run
+
+
+def test_the_script_of_a_framework_resumes_after_notices_with_new_samples(fit, tmp_path):
+    first = fit("local:period=4", lambda number, step: step >= (12, 24)[number])
+    assert [(each.last_step, each.weight) for each in first] == [(13, 13), (25, 25)]
+    assert status(tmp_path / "store")["state"] == "stopped"
+
+    second = fit("local:period=4")
+    assert [(each.first_step, each.last_step) for each in second] == [(25, STEPS)] * 2
+    assert [each.weight for each in second] == pytest.approx([STEPS] * 2)
+    assert status(tmp_path / "store")["state"] == "complete"
+    samples = [sample for each in first + second for sample in each.samples]
+    assert len(set(samples)) > 0.9 * len(samples)
+
+
+def test_a_framework_saves_as_often_on_a_slow_member(fit):
+    slow, fast = sorted(fit("local:period=8:pace=1,0.25"), key=lambda each: len(each.samples))
+    assert 4 * len(slow.samples) == len(fast.samples)
+    assert slow.saves == fast.saves == STEPS // 10
+
+
+@pytest.mark.parametrize("fit_site", [fit_trainer, fit_lightning])
+def test_the_notice_of_one_rank_makes_its_site_save_and_leave(tmp_path, fit_site):
+    from frameworks_test import set_variables
+
+    def body(rank):
+        set_variables(rank)
+        members = Membership(tmp_path / "store")
+        return fit_site(tmp_path / "site", members, "local", lambda step: rank == 1 and step == 6)
+
+    lives = run_ranks(2, body)
+    assert [each.last_step for each in lives] == [7, 7]
+    assert lives[0].saves == 1 and not set(lives[0].samples) & set(lives[1].samples)
+    assert [each["state"] for each in status(tmp_path / "store")["members"]] == ["left"]
+
+
+def test_a_checkpoint_that_a_kill_has_cut_short_is_passed_over(tmp_path):
+    assert tutti_torch.last_checkpoint(tmp_path / "missing") is None
+    for step, state in {9: '{"global_step": 9}', 10: '{"global_step": 10}', 11: '{"glo', 12: None}.items():
+        (tmp_path / f"checkpoint-{step}").mkdir()
+        if state:
+            (tmp_path / f"checkpoint-{step}/trainer_state.json").write_text(state)
+    assert tutti_torch.last_checkpoint(tmp_path) == str(tmp_path / "checkpoint-10")
