@@ -20,6 +20,7 @@ from pathlib import Path
 from measuring.command_line import BUILD
 
 PERIOD = 8
+METHOD = f"local:period={PERIOD}:outer-momentum=auto+int4"
 BATCH = 4
 HELD_OUT = 1000
 # At which fraction of the run which members get which signal. Only after a notice to all do disks survive.
@@ -66,7 +67,7 @@ def train_member(options):
     samples, classes = read_samples(tokenizer)
     model = transformers.AutoModelForSequenceClassification.from_pretrained(options.model, num_labels=classes)
     members = tutti_torch.Membership(options.output / "store", expected_ranks=3)
-    callback = tutti_torch.trainer_callback(f"local:period={PERIOD}", "int4", across=members)
+    callback = tutti_torch.trainer_callback(METHOD, across=members)
     settings = transformers.TrainingArguments(
         options.disk,
         max_steps=options.steps,

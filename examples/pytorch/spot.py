@@ -21,7 +21,7 @@ def endless_batches():
 model = torch.nn.Linear(16, 1)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 members = tutti_torch.Membership(store, expected_ranks=2)
-with tutti_torch.synchronize(model, optimizer, "local:pace=auto", across=members, steps=steps) as sync:
+with tutti_torch.synchronize(model, optimizer, "auto", across=members, steps=steps) as sync:
     parts = [model, optimizer, sync]
     if os.path.exists(checkpoint):  # it is needed only if no member is left
         for part, state in zip(parts, torch.load(checkpoint)):
