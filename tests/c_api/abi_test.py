@@ -30,6 +30,7 @@ WITHOUT_C_FUNCTION = {
     "`tutti info` prints them": "info network find_launcher",
     "it is a loop around tutti_membership_next": "Membership::run",
     "the whole identity is in the config": "Membership::add_identity",
+    "C has no sites": "Membership::set_site_size",
     "a codec is a C++ class": " ".join(codec_interface()),
     "they are for bridges that support any method; a C program knows its own": (
         "Synchronizer::traits list_methods list_codecs split_setting"

@@ -300,7 +300,7 @@ def test_a_member_that_has_left_does_not_end_the_run():
     call("sync_leave", first.train(5).sync)
     with pytest.raises(Failure, match="after leave"):
         first.train(10)
-    second.train(10).finish()
+    second.train(60).finish()
     assert [call("membership_is_complete", each) for each in memberships] == [0, 1]
     call("sync_free", C.c_void_p(first.sync))
     for each in memberships:
