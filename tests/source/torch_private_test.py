@@ -10,7 +10,13 @@ from programs import ROOT
 PACKAGE = ROOT / "bridges/torch/python/tutti_torch"
 GATEWAY = PACKAGE / "_torch_private.py"
 OF_PYTHON = {"_getframe", "_asdict", "_fields", "_replace"}
-OF_LIGHTNING = {"_broadcast_sigterm_tensor"}
+OF_LIGHTNING = {
+    "_broadcast_sigterm_tensor",
+    "_combined_loader",
+    "_data_fetcher",
+    "_every_n_train_steps",
+    "_signal_connector",
+}
 SPECIAL_OF_PYTHON = {*dir(type), *dir(list), *dir(types.MethodType)} | {
     f"__{name}__" for name in ("all", "enter", "exit", "file", "future", "post_init", "version", "weakref")
 }

@@ -405,3 +405,16 @@ def fsdp_parameter_groups(unit: object) -> list[FsdpParameterGroup]:
     else:  # PyTorch 2.10 has at most one
         records = [_attribute(_FSDP, state, "_fsdp_param_group")]
     return [FsdpParameterGroup(each) for each in records if each is not None]
+
+
+def flatten_subclass(tensor: Any) -> tuple[dict[str, torch.Tensor], object] | None:
+    """Returns the inner tensors and the context of a tensor that wraps others, and None for any other."""
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return None
+    names, context = tensor.__tensor_flatten__()
+    return {name: getattr(tensor, name) for name in names}, context
+
+
+def unflatten_subclass(kind: Any, *parts: object) -> torch.Tensor:
+    """`parts` are the results of flatten_subclass(), the shape and the strides."""
+    return kind.__tensor_unflatten__(*parts)

@@ -14,6 +14,8 @@ from typing import Any
 
 import torch
 
+from .._torch_private import flatten_subclass, unflatten_subclass
+
 _LENGTH_BYTES = 8
 _MAX_DIMENSIONS = 64
 _SEQUENCES: dict[str, type] = {
@@ -37,9 +39,8 @@ def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _describe_tensor(tensor: Any, payloads: list[torch.Tensor]) -> list[object]:
-    if hasattr(tensor, "__tensor_flatten__"):  # such as the quantized moments of torchao's optimizers
-        names, context = tensor.__tensor_flatten__()
-        parts = [{name: getattr(tensor, name) for name in names}, context, tensor.shape, tensor.stride()]
+    if flattened := flatten_subclass(tensor):  # such as the quantized moments of torchao's optimizers
+        parts = [*flattened, tensor.shape, tensor.stride()]
         return ["subclass", _name_of(type(tensor)), *[_describe(each, payloads) for each in parts]]
     tensor = tensor.detach()
     if tensor.is_sparse:
@@ -92,8 +93,8 @@ def _subclass_tensor(name: str, *arguments: object) -> torch.Tensor:
     """Accepts only classes that their package has declared safe to construct from untrusted data."""
     safe: list[Any] = torch.serialization.get_safe_globals()
     for kind in safe:
-        if hasattr(kind, "__tensor_unflatten__") and _name_of(kind) == name:
-            return kind.__tensor_unflatten__(*arguments)
+        if isinstance(kind, type) and _name_of(kind) == name:
+            return unflatten_subclass(kind, *arguments)
     raise ValueError(f"{name} is no tensor class of torch.serialization.add_safe_globals()")
 
 
