@@ -214,6 +214,7 @@ const std::map<std::string, Case>& cases() {
 /// Communicator, work and reducer exist longer than their session.
 Rank outlive() {
   std::optional<Communicator> part;
+  std::optional<Communicator> failing;  // a failure also ends the earlier calls of its communicator
   std::optional<Reducer> reducer;
   Work work;
   Work lonely;
@@ -227,9 +228,10 @@ Rank outlive() {
     rank = session.world().rank();
     size = session.world().size();
     part = session.world().split(0);
+    failing = session.world().split(0);
     reducer.emplace(*part, std::vector<Reducer::Parameter>{{.name = "weight", .count = 10}});
     work = part->allreduce_async(data, Op::sum);
-    if (rank == 0) lonely = part->allreduce_async(other, Op::sum);
+    if (rank == 0) lonely = failing->allreduce_async(other, Op::sum);
   }
   work.wait();
   check(data[0] == static_cast<float>(size), "the operation under way did not finish");
