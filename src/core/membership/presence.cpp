@@ -127,6 +127,12 @@ net::Socket Presence::take_group_port(bool loopback) {
 
 // ---- Probes
 
+Liveness liveness_without_proof(bool is_accepted, bool was_refused, bool is_on_this_host) {
+  if (is_accepted) return Liveness::mute;
+  if (!was_refused) return Liveness::unreachable;
+  return is_on_this_host ? Liveness::ended : Liveness::refused;
+}
+
 std::vector<net::Address> presence_addresses(const Entry& process, const net::Contact& from) {
   if (process.contact.stack == from.stack) return {{loopback_host, process.presence.loopback}};
   std::vector<net::Address> addresses;
@@ -222,11 +228,11 @@ void Presence::advance(Target& target, net::Poller& poller) {
   }
   target.dials.clear();
   target.ended = poller.now();
-  if (is_proved || is_accepted) return report(target, is_proved ? Liveness::alive : Liveness::mute);
-  if (target.was_refused)
-    return report(target, target.entry.contact.stack == contact_.stack ? Liveness::ended : Liveness::refused);
-  target.finding.host.clear();
-  report(target, Liveness::unreachable);
+  if (is_proved) return report(target, Liveness::alive);
+  const Liveness liveness =
+      liveness_without_proof(is_accepted, target.was_refused, target.entry.contact.stack == contact_.stack);
+  if (liveness == Liveness::unreachable) target.finding.host.clear();
+  report(target, liveness);
 }
 
 void Presence::report(Target& target, Liveness liveness) {

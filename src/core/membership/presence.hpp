@@ -31,6 +31,10 @@ enum class Liveness : std::uint8_t {
   unreachable,  ///< there was no answer
 };
 
+/// Judges a process that has not proved who it is, by whether any of its addresses has accepted the
+/// connection or refused it.
+Liveness liveness_without_proof(bool is_accepted, bool was_refused, bool is_on_this_host);
+
 /// What the last probe of a process has found.
 struct Finding {
   Liveness liveness = Liveness::unknown;

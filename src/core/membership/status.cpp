@@ -71,12 +71,8 @@ class Inquiry : private base::NonCopyable {
       return true;
     });
     if (stream_) return receive(poller);
-    if (std::ranges::any_of(dials_, &net::Dial::is_acknowledged))
-      member_.liveness = Liveness::mute;
-    else if (was_refused_)
-      member_.liveness = is_local_ ? Liveness::ended : Liveness::refused;
-    else
-      member_.liveness = Liveness::unreachable;
+    const bool is_accepted = std::ranges::any_of(dials_, &net::Dial::is_acknowledged);
+    member_.liveness = liveness_without_proof(is_accepted, was_refused_, is_local_);
     return dials_.empty();
   }
 
