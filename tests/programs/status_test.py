@@ -47,7 +47,7 @@ def test_the_life_of_a_run(tmp_path):
         run.grow_to(2)
         await_status(run, 0, ["training"] * 2)
         run.send(signal.SIGTERM, 2)
-        await_status(run, 3, ["left", "regrouping"])
+        assert len(await_status(run, 3, ["left", "regrouping"])["findings"]) == 1  # too few members
         run.send(signal.SIGKILL, 3)
         await_status(run, 75, ["dead", "left"])
 

@@ -1,6 +1,7 @@
 """Elastic runs on machines that are taken away: notices, stops, resumes, and the data of the members."""
 
 import collections
+import contextlib
 import itertools
 import json
 import os
@@ -162,6 +163,24 @@ def test_only_a_member_with_the_data_of_another_is_warned(tmp_path, capfd, metho
 
     alone(3, body)
     assert capfd.readouterr().err.count("seems to train on the same batches") == 1
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_the_status_tells_a_failed_program_from_one_that_has_left(tmp_path, leaves):
+    def body(_):
+        model = Ramp()
+        with (
+            contextlib.suppress(MemoryError),
+            synchronize(model, model.optimizer, "local", across=Membership(tmp_path)) as sync,
+        ):
+            model.take_step()
+            if leaves:
+                sync.leave()
+            raise MemoryError
+
+    alone(1, body)
+    findings = status(tmp_path)["findings"]
+    assert ["its program has failed" in each for each in findings] == ([] if leaves else [True])
 
 
 def test_the_status_shows_a_download_a_pause_and_a_slow_member(processes, tmp_path):

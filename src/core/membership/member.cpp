@@ -168,7 +168,7 @@ Member::Member(std::shared_ptr<Store> store, const MembershipOptions& options)
 Member::~Member() {
   leave();
   presence_.close();  // the watcher may be waiting for the store
-  announce_departure(keys::orderly_departure);
+  announce_departure("its program has failed, or has ended before the run");
 }
 
 void Member::add_identity(std::string_view lines) {

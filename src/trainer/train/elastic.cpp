@@ -85,6 +85,7 @@ class Process {
       return members_.rank() == 0 ? unfinished("the run was stopped") : ElasticResult{};
     } catch (const Leaving&) {
       save();
+      membership::Member::of(members_).leave_for_good(membership::keys::orderly_departure);
       return unfinished(loop_->step() == 0
                             ? "this process has left the run"
                             : fmt::format("this process has left the run after step {}", loop_->step()));
