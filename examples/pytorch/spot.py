@@ -39,7 +39,7 @@ with tutti_torch.synchronize(model, optimizer, "auto", across=members, steps=ste
         os.replace(f"{checkpoint}.new", checkpoint)  # a kill never leaves half a file
         if notice.is_set():
             sync.leave()  # finish() would wait for the end of the run
-            break
-if sync.step < steps or notice.is_set():
+            sys.exit(75)
+if sync.step < steps:
     sys.exit(75)
 print(f"complete: the first weight is {model.weight[0, 0]:.2f}")
