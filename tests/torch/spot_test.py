@@ -217,19 +217,25 @@ Life = collections.namedtuple("Life", "first_step last_step weight samples saves
 SAMPLES = [{"x": torch.tensor(each)} for each in range(20_000)]
 
 
-def fit_trainer(folder, members, method, has_notice):
+def fit_trainer(folder, members, method, has_notice, stop_step=None, has_own_flow=False):
     import transformers
 
     class Model(Ramp):
         def forward(self, x):
             steps.append(trainer.state.global_step)
             samples.extend(x.tolist())
+            if steps[-1] == stop_step:
+                callbacks[0].sync.request_stop()
             if has_notice(steps[-1]):
                 manager = signal.getsignal(signal.SIGTERM).__self__
                 manager.kill_wait = 0
                 signal.raise_signal(signal.SIGTERM)
                 wait_until(lambda: manager.is_checkpoint_requested)
             return {"loss": super().forward()}
+
+    class OwnFlow(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop = state.global_step >= STEPS
 
     steps = []
     samples = []
@@ -250,17 +256,22 @@ def fit_trainer(folder, members, method, has_notice):
     trainer = transformers.Trainer(
         model, settings, train_dataset=SAMPLES, callbacks=callbacks, optimizers=(model.optimizer, None)
     )
+    if has_own_flow:
+        trainer.remove_callback(transformers.DefaultFlowCallback)
+        trainer.add_callback(OwnFlow)
     trainer.train(tutti_torch.last_checkpoint(folder))
     return Life(steps[0], trainer.state.global_step, model.weight[0].item(), samples, len(os.listdir(folder)))
 
 
-def fit_lightning(folder, members, method, has_notice):
+def fit_lightning(folder, members, method, has_notice, stop_step=None):
     import lightning.pytorch as lightning
 
     class Module(lightning.LightningModule):
         def training_step(self, batch, _):
             steps.append(self.global_step)
             samples.extend(batch["x"].tolist())
+            if steps[-1] == stop_step:
+                trainer.callbacks[0].sync.request_stop()
             if has_notice(steps[-1]):
                 signal.raise_signal(signal.SIGTERM)
             return self.ramp()
@@ -281,6 +292,7 @@ def fit_lightning(folder, members, method, has_notice):
         accelerator="cpu",
         devices=2 if is_site else 1,
         strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti") if is_site else "auto",
+        min_steps=STEPS,  # neither a notice nor a stop may wait for it
         max_steps=STEPS,
         logger=False,
         enable_progress_bar=False,
@@ -299,14 +311,15 @@ def fit(request, processes, tmp_path):
     """Returns a function that runs two members with one script. has_notice(member, step) sends SIGTERM."""
     import frameworks_test  # noqa: F401 (imports the frameworks before the fork, or skips the test)
 
-    def life(number, method, has_notice):
+    def life(number, method, has_notice, options):
         warnings.filterwarnings("error", "synchronize|tutti: the checkpoint")
         members = Membership(tmp_path / "store", expected_ranks=2, host_timeout=600)
-        return request.param(tmp_path / str(number), members, method, lambda step: has_notice(number, step))
+        folder = tmp_path / str(number)
+        return request.param(folder, members, method, lambda step: has_notice(number, step), **options)
 
-    def run(method, has_notice=lambda *_: False):
+    def run(method, has_notice=lambda *_: False, **options):
         for number in range(2):
-            processes.start(lambda number=number: life(number, method, has_notice))
+            processes.start(lambda number=number: life(number, method, has_notice, options))
         return processes.results()
 
     return run
@@ -323,6 +336,19 @@ def test_the_script_of_a_framework_resumes_after_notices_with_new_samples(fit, t
     assert status(tmp_path / "store")["state"] == "complete"
     samples = [sample for each in first + second for sample in each.samples]
     assert len(set(samples)) > 0.9 * len(samples)
+
+
+def test_a_framework_saves_at_a_stop_and_resumes_there(fit, tmp_path):
+    first = fit("local:period=4", stop_step=13)
+    assert [(each.last_step, each.weight) for each in first] == [(16, 16)] * 2
+    assert status(tmp_path / "store")["state"] == "stopped"
+    assert [(each.first_step, each.weight) for each in fit("local:period=4")] == [(16, STEPS)] * 2
+
+
+@pytest.mark.parametrize("fit", [fit_trainer], indirect=True)
+def test_a_trainer_with_its_own_flow_callback_follows_the_run(fit):
+    lives = fit("local:period=8:pace=1,0.25", has_own_flow=True)
+    assert sorted(len(each.samples) for each in lives) == [8 * STEPS // 4, 8 * STEPS]
 
 
 def test_a_framework_saves_as_often_on_a_slow_member(fit):

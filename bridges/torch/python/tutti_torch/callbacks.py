@@ -451,11 +451,13 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
             if self._training:
                 self._training.begin_step()
 
-        def on_step_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
+        def on_step_end(self, args: Any, state: Any, control: Any, **others: object) -> None:
             if not self._training:
                 return
             if not is_elastic:
                 self._training.end_step(state.global_step)
+            elif state.global_step != self._training.sync.step:  # the program has its own flow callback
+                _follow_run_in_trainer(self._training, state, others.get("lr_scheduler"))
             if self._training.sync.is_stopped:
                 control.should_save = control.should_training_stop = True
 
