@@ -14,7 +14,6 @@
 namespace tutti::collectives {
 
 using base::Json;
-using schedule::Collective;
 
 namespace {
 

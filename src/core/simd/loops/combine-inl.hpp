@@ -54,7 +54,6 @@ class Loop {
   using Divide = Divisor<typename Layout::Lane>;
   static constexpr std::size_t step = Layout::elements;
   static constexpr std::size_t source_bytes = sizeof(Stored<source_type>);
-  static constexpr std::size_t second_bytes = sizeof(Stored<second_type>);
   static constexpr std::size_t target_bytes = sizeof(Stored<target_type>);
   static constexpr bool slow_half =
       (source_type == DType::f16 || target_type == DType::f16) && !TUTTI_KERNEL_NATIVE_F16;
