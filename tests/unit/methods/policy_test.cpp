@@ -33,14 +33,14 @@ std::string payloads(std::string_view text, std::uint64_t steps) {
   std::string found;
   for (std::uint64_t step = 0; step < steps; ++step) {
     const auto& lockstep = std::get<LockstepPolicy>(phase_at(phases, step).policy);
-    const bool exchanges = !lockstep.exchanges || lockstep.exchanges({.step = step, .steps = steps});
+    const bool exchanges = !lockstep.exchanges || lockstep.exchanges({.step = step});
     found += exchanges ? "gp"[static_cast<int>(lockstep.payload)] : '-';
   }
   return found;
 }
 
 Rank quorum(std::string_view text, std::uint64_t step, Rank ranks = 4) {
-  return policy<QuorumPolicy>(text, ranks).rule({.step = step, .steps = 100}, {}).quorum;
+  return policy<QuorumPolicy>(text, ranks).rule({.step = step}, {}).quorum;
 }
 
 }  // namespace

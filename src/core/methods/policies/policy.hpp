@@ -49,9 +49,8 @@ inline constexpr std::array replica_scopes{ReplicaScope::rank, ReplicaScope::nod
 
 /// The state of a run on which decisions depend. It is the same on all ranks.
 struct StepInfo {
-  std::uint64_t step = 0;   ///< number of completed steps
-  std::uint64_t steps = 0;  ///< number of steps of the whole run
-  bool vote = false;        ///< whether any rank has voted to combine results in this step
+  std::uint64_t step = 0;  ///< number of completed steps
+  bool vote = false;       ///< whether any rank has voted to combine results in this step
 };
 
 /// The ranks that this one exchanges models with in a round, in ascending order.

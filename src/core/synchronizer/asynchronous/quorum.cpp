@@ -204,12 +204,11 @@ class QuorumStepper final : public Stepper {
     if (compressed_) options.reduce = [this](std::span<float> values) { compressed_->reduce(values); };
     if (run_.world.rank() != 0) return options;
     // The rounds thread calls this, so it captures by value.
-    options.rule_for = [rule = policy_.rule, replay = run_.replay, ranks = ranks_, before = contributions_,
-                        steps = run_.options.steps](std::uint64_t round, std::uint64_t so_far,
-                                                    std::span<const RankReport> reports) {
+    options.rule_for = [rule = policy_.rule, replay = run_.replay, ranks = ranks_, before = contributions_](
+                           std::uint64_t round, std::uint64_t so_far, std::span<const RankReport> reports) {
       RoundRule round_rule;
       if (replay) round_rule.replayed_participants = replay->participants(round);
-      const methods::StepInfo info{.step = (before + so_far) / ranks, .steps = steps};
+      const methods::StepInfo info{.step = (before + so_far) / ranks};
       if (round_rule.replayed_participants.empty()) round_rule.limit = rule(info, progress_of(reports));
       return round_rule;
     };

@@ -77,7 +77,7 @@ void LockstepStepper::await() {
 }
 
 bool LockstepStepper::exchanges_in(std::uint64_t step, bool vote) const {
-  return !policy_.exchanges || policy_.exchanges({.step = step, .steps = run_.options.steps, .vote = vote});
+  return !policy_.exchanges || policy_.exchanges({.step = step, .vote = vote});
 }
 
 void LockstepStepper::mark_replicas_different() {
