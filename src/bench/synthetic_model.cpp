@@ -162,10 +162,6 @@ class SyntheticModel {
     return 1e-3 + 1e-7 * static_cast<double>(sync_.step()) + 3 * codec_error;
   }
 
-  bool exchanges_in(std::uint64_t step) const {
-    return !policy_.exchanges || policy_.exchanges({.step = step});
-  }
-
   /// If time is short, a step during which nothing is sent is not slept through: its duration is known.
   bool may_skip(std::uint64_t step) const {
     constexpr double wanted_periods = 8;
@@ -173,13 +169,13 @@ class SyntheticModel {
     if (policy_.replica != methods::ReplicaScope::rank) return false;
     if (options_.seconds == 0 || wanted_periods * period <= options_.seconds) return false;
     for (std::uint64_t age = 0; age <= std::min(step, schedule().delay); ++age) {
-      if (exchanges_in(step - age)) return false;
+      if (policy_.exchanges_in(step - age)) return false;
     }
     return true;
   }
 
   void compute(const Synchronizer::Request& request) {
-    const bool moves_replica = !request.shares_gradient && exchanges_in(request.step);
+    const bool moves_replica = !request.shares_gradient && policy_.exchanges_in(request.step);
     const auto local_steps = static_cast<float>(request.step + 1 - applied_steps_);
     deadline_ += options_.compute / 3;
     for (std::size_t layer = layers_.size(); layer-- > 0;) {

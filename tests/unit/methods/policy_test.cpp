@@ -33,8 +33,7 @@ std::string payloads(std::string_view text, std::uint64_t steps) {
   std::string found;
   for (std::uint64_t step = 0; step < steps; ++step) {
     const auto& lockstep = std::get<LockstepPolicy>(phase_at(phases, step).policy);
-    const bool exchanges = !lockstep.exchanges || lockstep.exchanges({.step = step});
-    found += exchanges ? "gp"[static_cast<int>(lockstep.payload)] : '-';
+    found += lockstep.exchanges_in(step) ? "gp"[static_cast<int>(lockstep.payload)] : '-';
   }
   return found;
 }

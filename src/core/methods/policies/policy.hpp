@@ -201,6 +201,11 @@ struct LockstepPolicy {
   std::uint64_t second_moment_interval = 0;
   ReplicaScope replica = ReplicaScope::rank;
 
+  /// Whether the step that follows `step` completed ones ends with an exchange.
+  bool exchanges_in(std::uint64_t step, bool any_vote = false) const {
+    return !exchanges || exchanges({.step = step, .vote = any_vote});
+  }
+
   /// Whether ranks send their deltas, instead of their parameters.
   bool sends_deltas(bool has_codec) const {
     return payload == Payload::parameters && !graph &&

@@ -276,7 +276,7 @@ class PlanningStepper final : public Stepper {
   /// True once after each step with an exchange. No rank skips that point, even without data.
   bool follows_exchange() {
     if (std::exchange(last_seen_step_, run_.step) == run_.step) return false;
-    return !lockstep_->exchanges || lockstep_->exchanges({.step = run_.step - 1});
+    return lockstep_->exchanges_in(run_.step - 1);
   }
 
   // ---- After a return to bsp

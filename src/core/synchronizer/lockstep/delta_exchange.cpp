@@ -117,8 +117,7 @@ std::size_t fragment_after(const methods::LockstepPolicy& policy, std::uint64_t 
 std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t fragment,
                              std::uint64_t step) {
   for (; step > 0; --step) {
-    const bool has_exchange = !policy.exchanges || policy.exchanges({.step = step - 1});
-    if (has_exchange && fragment_after(policy, step) == fragment) break;
+    if (policy.exchanges_in(step - 1) && fragment_after(policy, step) == fragment) break;
   }
   return step;
 }

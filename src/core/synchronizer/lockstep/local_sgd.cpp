@@ -120,10 +120,10 @@ class ParameterStepper final : public LockstepStepper {
     const std::uint64_t completed = deltas_ ? deltas_->completed_until() : last_exchange_;
     const std::uint64_t oldest = std::max(completed + 1, run_.step - std::min(run_.step, 2 * delay));
     for (std::uint64_t scheduled = oldest; scheduled <= run_.step; ++scheduled) {
-      if (!exchanges_in(scheduled - 1)) continue;
+      if (!policy_.exchanges_in(scheduled - 1)) continue;
       const std::uint64_t latest = std::min(run_.step, scheduled + delay) + delay;
       std::uint64_t due = std::min(scheduled + 1, latest);
-      while (due < latest && !exchanges_in(due - 1)) ++due;  // only one fragment can be in flight
+      while (due < latest && !policy_.exchanges_in(due - 1)) ++due;  // only one fragment can be in flight
       run_.exchanges.add_due(scheduled);
       has_data_ = has_changed();
       announce();  // stop requests were lost with the exchange

@@ -21,7 +21,7 @@ bool LockstepStepper::open_step(std::uint64_t until, bool has_data) {
   is_announced_ = false;
   if (has_data) {
     // A vote needs the gradient, and only then is it known whether this step has an exchange.
-    has_exchange_ = !policy_.vote && exchanges_in(run_.step, false);
+    has_exchange_ = !policy_.vote && policy_.exchanges_in(run_.step);
     return true;
   }
   const Control all = announce().wait();
@@ -31,7 +31,7 @@ bool LockstepStepper::open_step(std::uint64_t until, bool has_data) {
   }
   require_uneven_data();
   if (!policy_.vote) skip_to(next_announced_step(until));
-  has_exchange_ = exchanges_in(run_.step, all.vote > 0);
+  has_exchange_ = policy_.exchanges_in(run_.step, all.vote > 0);
   return true;
 }
 
@@ -54,7 +54,7 @@ Request LockstepStepper::gradient_request(bool shares) const {
 void LockstepStepper::vote() {
   if (!policy_.vote) return;
   const bool own = policy_.vote(Payload(run_, payload()).gradients());
-  has_exchange_ = exchanges_in(run_.step, announce(own).wait().vote > 0);
+  has_exchange_ = policy_.exchanges_in(run_.step, announce(own).wait().vote > 0);
 }
 
 Request LockstepStepper::local_update(bool blocks, Rank replica_ranks) {
@@ -76,10 +76,6 @@ void LockstepStepper::await() {
   read_announcements(0);
 }
 
-bool LockstepStepper::exchanges_in(std::uint64_t step, bool vote) const {
-  return !policy_.exchanges || policy_.exchanges({.step = step, .vote = vote});
-}
-
 void LockstepStepper::mark_replicas_different() {
   if (run_.world.size() > 1) run_.replicas = Replicas::parameters_differ;
 }
@@ -88,7 +84,7 @@ void LockstepStepper::mark_replicas_different() {
 
 std::uint64_t LockstepStepper::next_announced_step(std::uint64_t until) const {
   std::uint64_t step = run_.step;
-  while (step + 1 < until && !exchanges_in(step, false) && !buffers_.is_first_step(step)) ++step;
+  while (step + 1 < until && !policy_.exchanges_in(step) && !buffers_.is_first_step(step)) ++step;
   return step;
 }
 

@@ -98,9 +98,6 @@ class LockstepStepper : public Stepper {
   /// Reads the announcements that are due after a step. At `until`, that is all of them.
   void close_step(bool is_last);
 
-  /// Whether the step that follows `step` completed ones ends with an exchange.
-  bool exchanges_in(std::uint64_t step, bool vote = false) const;
-
   Control own_control() const;
   Announcement& announce(bool vote = false);
   /// Waits for the latest announcement, and returns its sum.
