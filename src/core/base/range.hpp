@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <concepts>
 #include <cstddef>
 
@@ -12,6 +13,12 @@ struct Range {
 
   constexpr std::size_t size() const { return last - first; }
 };
+
+/// Returns the numbers that are in both ranges. The result may be empty.
+constexpr Range overlap_of(Range a, Range b) {
+  const std::size_t first = std::max(a.first, b.first);
+  return {first, std::max(first, std::min(a.last, b.last))};
+}
 
 /// Divides `count` things into `parts`, in order, and returns one part. Sizes differ by at most 1.
 constexpr Range part_of(std::size_t count, std::integral auto part, std::integral auto parts) {

@@ -155,8 +155,7 @@ void Tensors::for_each_part(base::Range range, const Visit& visit) const {
   auto entry = std::ranges::upper_bound(entries_, range.first, {},
                                         [](const Entry& each) { return each.range().last; });
   for (; entry != entries_.end() && entry->first < range.last; ++entry) {
-    const std::size_t first = std::max(range.first, entry->first);
-    const std::size_t last = std::min(range.last, entry->range().last);
+    const auto [first, last] = base::overlap_of(range, entry->range());
     if (first < last) visit(*entry, first - entry->first, last - first);
   }
 }

@@ -48,11 +48,6 @@ struct OwnedSlice {
 /// Slices that cover the buffer, in ascending order.
 using Slices = std::vector<OwnedSlice>;
 
-base::Range common_elements(base::Range a, base::Range b) {
-  const std::size_t first = std::max(a.first, b.first);
-  return {first, std::max(first, std::min(a.last, b.last))};
-}
-
 std::vector<Rank> ranks_of(std::span<const std::vector<Rank>> units) {
   std::vector<Rank> ranks;
   for (const std::vector<Rank>& unit : units) ranks.insert(ranks.end(), unit.begin(), unit.end());
@@ -382,7 +377,7 @@ class DirectReduction final : public Task {
   void send(const Slices& slices) {
     for (const Held& held : held_) {
       for (const auto& [owner, elements] : slices) {
-        const base::Range part = common_elements(held.elements, elements);
+        const base::Range part = base::overlap_of(held.elements, elements);
         if (owner != rank_ && part.size() > 0) sends_->send(owner, bytes_in(held.data, held.elements, part));
       }
     }
@@ -391,7 +386,7 @@ class DirectReduction final : public Task {
   /// Fills an array with the elements `wanted`, from the owners of these slices.
   void receive(base::Range wanted, std::byte* array, const Slices& slices) {
     for (const auto& [owner, elements] : slices) {
-      const base::Range part = common_elements(wanted, elements);
+      const base::Range part = base::overlap_of(wanted, elements);
       if (part.size() == 0) continue;
       const std::span<std::byte> place = bytes_in(array, wanted, part);
       if (owner != rank_) {

@@ -10,6 +10,7 @@
 #include "base/bits.hpp"
 #include "base/error.hpp"
 #include "base/random.hpp"
+#include "base/range.hpp"
 #include "base/state.hpp"
 #include "codecs/codec.hpp"
 #include "membership/download.hpp"
@@ -26,11 +27,6 @@ constexpr std::uint64_t max_backlog_in_models = 5;
 base::Range elements_of(base::Range parts, std::size_t parameters) {
   return {base::part_of(parameters, parts.first, membership::model_parts).first,
           base::part_of(parameters, parts.last, membership::model_parts).first};
-}
-
-base::Range overlap_of(base::Range a, base::Range b) {
-  const std::size_t first = std::max(a.first, b.first);
-  return {first, std::max(first, std::min(a.last, b.last))};
 }
 
 /// Returns the elements of the model that a message is about.
@@ -99,7 +95,7 @@ std::string compressed_record(const State& merged, base::Range range, Workspace*
   const std::size_t block = codec ? codec->block() : 0;
   const base::Range fragment = range_in(merged);
   const base::Range padded =
-      overlap_of(fragment, {range.first - std::min(range.first, block), range.last + block});
+      base::overlap_of(fragment, {range.first - std::min(range.first, block), range.last + block});
   State record = merged;
   record.set("sum",
              lent_slice(merged.entries().at("sum"), padded.first - fragment.first, padded.size(), gpu));
@@ -114,7 +110,7 @@ std::string compressed_record(const State& merged, base::Range range, Workspace*
     std::vector<std::uint64_t> bounds;
     std::vector<std::uint8_t> encoded;
     for (std::size_t i = 0; i < owned.size(); i += 2) {
-      base::Range piece = overlap_of({owned[i], owned[i + 1]}, range);
+      base::Range piece = base::overlap_of({owned[i], owned[i + 1]}, range);
       if (piece.size() == 0) continue;
       // Only the owner's blocks give the same values again.
       piece.first -= (piece.first - owned[i]) % block;
@@ -141,7 +137,7 @@ std::string compressed_record(const State& merged, base::Range range, Workspace*
 /// Sends each newcomer the record for those elements of a merge that it has from this rank.
 void upload_records(const Run& run, const State& merged) {
   const auto record_of = [&](base::Range parts) {
-    const base::Range range = overlap_of(range_in(merged), elements_of(parts, run.parameters.size()));
+    const base::Range range = base::overlap_of(range_in(merged), elements_of(parts, run.parameters.size()));
     if (range.size() == 0) return std::string();
     if (merged.contains("mean")) return plain_record(merged, "mean", range, run.gpu.get());
     if (run.codec.empty()) return plain_record(merged, "sum", range, run.gpu.get());
@@ -323,7 +319,7 @@ void CatchUp::copy_snapshot(const State& snapshot, base::Range range) {
   copy(methods::velocity_name, memory.velocity);
   copy(methods::automatic_velocity_name, memory.automatic_velocity);
   for (std::size_t part = 0; part < versions_.size(); ++part) {
-    if (overlap_of(range, elements_of({part, part + 1}, parameters_)).size() > 0)
+    if (base::overlap_of(range, elements_of({part, part + 1}, parameters_)).size() > 0)
       versions_[part] = snapshot.integer("version");
   }
 }
@@ -340,7 +336,7 @@ void CatchUp::receive(std::string message) {
   const std::uint64_t version = record.integer("version");
   const Array<float> sum = record.contains("mean") ? Array<float>() : sum_in(record);
   for (std::size_t part = 0; part < versions_.size(); ++part) {
-    const base::Range some = overlap_of(range, elements_of({part, part + 1}, parameters_));
+    const base::Range some = base::overlap_of(range, elements_of({part, part + 1}, parameters_));
     if (some.size() == 0 || version < versions_[part]) continue;
     versions_[part] = version + 1;
     const std::size_t offset = some.first - range.first;
