@@ -8,11 +8,11 @@ interrupt the writing of a result.
 
 After the first signal, or its timeout, a job is stopped in three stages. Each begins when the time of the
 previous one is over, or at once if the user repeats Ctrl-C or SIGTERM:
-1. The launcher gets SIGUSR1 if the job can write a checkpoint, and otherwise SIGTERM.
-2. It gets SIGTERM, on which scripts/run-mpi and srun end all ranks at once.
+1. The launcher gets SIGTERM.
+2. It gets a second SIGTERM, on which scripts/run-mpi and srun end all ranks at once.
 3. It is killed.
 The script is a subreaper: processes that lose their parent become its children, and are ended after the
-job. If the script itself is killed, the kernel sends the signal of the first stage.
+job. If the script itself is killed, the kernel sends SIGTERM to the launcher.
 """
 
 import contextlib
@@ -30,7 +30,6 @@ from typing import NamedTuple
 from .command_line import ROOT, Failure, Stopped
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
-CHECKPOINT_SECONDS = 60
 EXIT_SECONDS = 10
 TICK_SECONDS = 0.5
 PR_SET_PDEATHSIG = 1
@@ -47,7 +46,6 @@ class Result(NamedTuple):
     status: int  # as in a shell: 128 + N after signal N
     output: str  # standard output and standard error
     seconds: float
-    interrupted: bool
     timed_out: bool
 
     def failure(self, problem):
@@ -94,14 +92,6 @@ class Runner:
         self.signals.add(signal.SIGCHLD)
         self.original_mask = signal.pthread_sigmask(signal.SIG_BLOCK, self.signals)
 
-    def run(self, command, **options):
-        """Like `run_to_end`, but raises Stopped if the script has received a signal."""
-        self.raise_if_signaled()
-        result = self.run_to_end(command, **options)
-        if result.interrupted:
-            raise Stopped()
-        return result
-
     def raise_if_signaled(self, seconds=0.0):
         """Raises Stopped if a signal has arrived, or arrives within this time."""
         deadline = time.monotonic() + seconds
@@ -110,18 +100,16 @@ class Runner:
         if self.signals_received:
             raise Stopped()
 
-    def run_to_end(self, command, *, env=None, saves_checkpoint=False, timeout=math.inf):
+    def run(self, command, *, env=None, timeout=math.inf):
         """Runs a command without input, and returns its Result.
 
-        A signal that has arrived before does not stop it. `timeout` is in seconds.
+        Raises Stopped if the script has received a signal. `timeout` is in seconds.
         """
+        self.raise_if_signaled()
         command = [str(word) for word in command]
-        first_stage = (
-            (signal.SIGUSR1, CHECKPOINT_SECONDS) if saves_checkpoint else (signal.SIGTERM, EXIT_SECONDS)
-        )
 
         def prepare_child():
-            self.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(first_stage[0]))
+            self.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM))
             signal.pthread_sigmask(signal.SIG_SETMASK, self.original_mask)
 
         with tempfile.TemporaryFile("w+", errors="replace") as output:
@@ -139,35 +127,25 @@ class Runner:
             except OSError as error:
                 raise Failure(f"cannot start '{command[0]}': {error.strerror}") from None
             try:
-                stages = [first_stage, (signal.SIGTERM, EXIT_SECONDS), (signal.SIGKILL, EXIT_SECONDS)]
-                timed_out = self.wait_for(job, stages, begin + timeout)
+                timed_out = self.wait_for(job, begin + timeout)
                 seconds = time.monotonic() - begin
             finally:
                 self.end_children()
             # A signal that was sent to all processes may have ended the job first.
-            while self.receive_signal(0):
-                pass
+            self.raise_if_signaled()
             output.seek(0)
             status = job.returncode if job.returncode >= 0 else 128 - job.returncode
-            return Result(command, status, output.read(), seconds, self.signals_received > 0, timed_out)
+            return Result(command, status, output.read(), seconds, timed_out)
 
-    def wait_for(self, job, stages, deadline):
-        """Returns whether the job was stopped because it has reached the deadline.
-
-        `stages` contains a signal and a time in seconds for each stage of stopping the job.
-        """
+    def wait_for(self, job, deadline):
+        """Returns whether the job was stopped because it has reached the deadline."""
+        stages = [signal.SIGTERM, signal.SIGTERM, signal.SIGKILL]
         handled, timed_out = self.signals_received, False
         while job.poll() is None:
             if stages and (self.signals_received > handled or time.monotonic() > deadline):
-                number, seconds = stages.pop(0)
                 timed_out = timed_out or not self.signals_received
-                if number == signal.SIGUSR1:
-                    self.progress.print(
-                        "All ranks are asked to save their state and stop. A second Ctrl-C or SIGTERM ends "
-                        "them at once."
-                    )
-                job.send_signal(number)
-                handled, deadline = self.signals_received, time.monotonic() + seconds
+                job.send_signal(stages.pop(0))
+                handled, deadline = self.signals_received, time.monotonic() + EXIT_SECONDS
             self.progress.refresh()
             before = time.monotonic()
             self.receive_signal(TICK_SECONDS, job)
