@@ -18,6 +18,7 @@ import time
 from pathlib import Path
 
 from measuring.command_line import BUILD
+from measuring.datasets import installed
 
 PERIOD = 8
 METHOD = f"local:period={PERIOD}:outer-momentum=auto+int4"
@@ -36,7 +37,7 @@ EVENTS = [
 
 
 def read_samples(tokenizer):
-    files = sorted(each for each in Path("/usr/share/games/fortunes").iterdir() if not each.suffix)
+    files = sorted(each for each in installed("fortunes").iterdir() if not each.suffix)
     samples = [
         {**tokenizer(text, truncation=True, max_length=24), "labels": label}
         for label, file in enumerate(files)

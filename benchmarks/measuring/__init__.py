@@ -1,4 +1,4 @@
-"""Shared code of the scripts that measure: compare, compare-builds and scaling.
+"""Shared code of the benchmarks, scripts/reproduce and scripts/scaling.
 
 It needs only the standard library.
 """
