@@ -226,10 +226,7 @@ void Driver::close() {
     if (auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy))
       lockstep->global_model.release();
   }
-  if (run_.elastic) {
-    run_.elastic->last_merge = {};
-    run_.elastic->last_sum.release();
-  }
+  if (run_.elastic) run_.elastic->release_last_merge();
   staged_payload_.release();
 }
 

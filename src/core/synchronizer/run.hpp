@@ -80,6 +80,11 @@ struct ElasticRun {
   LastMerge last_merge = {};
   Array<float> last_sum = Array<float>();  ///< the memory that `last_merge` has been lent
   SameDataCheck same_data = {};
+
+  void release_last_merge() {
+    last_merge = {};
+    last_sum.release();
+  }
 };
 
 /// The samples in a step; see Synchronizer::set_batch_size().

@@ -482,10 +482,7 @@ class PlanningStepper final : public Stepper {
     run_.replicas = Replicas::identical;
     run_.has_codec_state = false;
     run_.statistics.pace = 1;
-    if (run_.elastic) {
-      run_.elastic->last_merge = {};
-      run_.elastic->last_sum.release();
-    }
+    if (run_.elastic) run_.elastic->release_last_merge();
     return method;
   }
 
