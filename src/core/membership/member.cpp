@@ -514,6 +514,7 @@ bool Member::record_liveness(RollCall& call, Seconds since_last_entry) {
   for (const Entry& process : missing) {
     const Liveness liveness = presence_.finding(process.name).liveness;
     if (liveness == Liveness::ended || liveness == Liveness::refused) call.ended.insert(process.name);
+    if (liveness == Liveness::alive && decision().rank_of(process.name)) call.last_sign_of_life = call.waited;
     if (liveness == Liveness::unreachable || liveness == Liveness::mute)
       call.unreachable.insert(process.name);
     else
@@ -614,7 +615,7 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
       conclude(call, std::move(*next));
       return true;
     }
-    if (is_over && call.waited > rules_.max_wait)
+    if (is_over && call.waited - call.last_sign_of_life > rules_.max_wait)
       base::fail<TimeoutError>("fewer than {} processes have joined within {:g} s", rules_.min_ranks,
                                rules_.max_wait.count());
     if (!is_over && call.waited > network_.host_timeout && !std::exchange(has_warned, true))

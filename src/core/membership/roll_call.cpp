@@ -254,8 +254,9 @@ bool RollCall::is_over(const Rules& rules) const {
   const bool has_rank_answered = larger_side > 0;
   if (has_rank_answered) return awaited.empty() || since_first_rank >= timeout;
 
-  // Only newcomers have answered. A missing rank has the newest state, and may even still be training.
-  if (std::ranges::any_of(awaited, was_rank)) return waited >= rules.max_wait;
+  // Only newcomers have answered. A missing rank has the newest state, and may even still be training:
+  // its next exchange may be far off, or a writer of the store may hide the roll call from that rank.
+  if (std::ranges::any_of(awaited, was_rank)) return waited - last_sign_of_life >= rules.max_wait;
 
   // The run is starting, or all its ranks have exited.
   return living >= rules.expected_ranks || waited >= timeout;

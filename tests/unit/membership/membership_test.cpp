@@ -547,6 +547,23 @@ TEST_CASE("a process that was shown the past of a live run neither ends nor repl
   for (Membership* const each : {&live, &fork}) each->abort("the test is over");
 }
 
+TEST_CASE("a newcomer does not replace a live rank, however late that answers the roll call", "[slow]") {
+  const Folder folder;
+  constexpr double host_timeout = 0.4;
+  Membership live(open_store(folder.path("store")));
+  REQUIRE(live.next(7) != nullptr);
+  const base::SteadyClock clock;
+  Seconds give_up_at = Seconds::max();
+  const auto outlast_the_limit = [&](bool) {
+    if (live.someone_waits()) give_up_at = std::min(give_up_at, clock.now() + Seconds(17 * host_timeout));
+    if (clock.now() > give_up_at) throw Dies{};
+  };
+  Membership newcomer(open_store(folder.path("store")),
+                      {.host_timeout = host_timeout, .on_wait = outlast_the_limit});
+  CHECK_THROWS_AS(newcomer.next(0), Dies);
+  CHECK_FALSE(has_key(folder.path("store"), ".2.decision"));
+}
+
 TEST_CASE("with a secret, a process can be probed from other hosts before it has heard of any") {
   if (!net::PreSharedKey::available()) return;
   const Folder folder;

@@ -138,13 +138,15 @@ TEST_CASE("a majority does not wait for a rank whose host has been silent and is
   CHECK(outcome(call) == "wait");
 }
 
-TEST_CASE("newcomers begin alone only if the last generation has ended, or after five minutes") {
+TEST_CASE("newcomers begin alone only if the last generation has ended, or is silent for five minutes") {
   RollCall call{
       .previous = generation_of("ab"), .entries = {entry("x", 0)}, .ended = {"a"}, .waited = Seconds(299)};
   CHECK(outcome(call) == "wait");
   call.waited = Seconds(300);
   CHECK(outcome(call) == "x");
-  call.waited = Seconds(0);
+  call.last_sign_of_life = Seconds(1);
+  CHECK(outcome(call) == "wait");
+  call.waited = Seconds(1);
   call.ended.insert("b");
   CHECK(outcome(call) == "x");
   CHECK(outcome(call, {.expected_ranks = 2}) == "wait");
