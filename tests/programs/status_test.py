@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import signal
 
 import pytest
@@ -80,13 +81,15 @@ def test_who_cannot_connect_learns_why_and_leaves_the_run_alone(tmp_path):
     with Run(tmp_path, variables=secret) as run:
         run.add()
         await_status(run, 0, ["training"])
+        # In this copy, the member replies to no join request, as if it could not reach the store.
+        shutil.copytree(tmp_path / "run/members", tmp_path / "copy")
         for program, variables, reason in [
             (TUTTI, {}, "this process has TUTTI_SECRET_FILE not set"),
             (TUTTI, {"TUTTI_SECRET_FILE": str(tmp_path / "wrong")}, "use the same secret"),
             (TUTTI, secret | {"TUTTI_ENCRYPT": "off"}, "this process has TUTTI_ENCRYPT off"),
             (other_version, secret, "this process has the protocol version TUTTI/99"),
         ]:
-            for arguments in (["status", "run"], run.command[1:]):
+            for arguments in (["status", "run"], run.command[1:], [*run.command[1:], "--store", "copy"]):
                 result = execute(program, *arguments, cwd=tmp_path, env=variables)
                 assert result.returncode == 2 and reason in result.stderr, result.stderr
         assert await_status(run, 0, ["training"])["generation"] == 1

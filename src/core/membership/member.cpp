@@ -374,15 +374,21 @@ Member::Opening Member::await_admission() {
   const Seconds not_before =
       clock_.now() +
       std::min(host_timeout / 20 * (std::exp2(std::max(0, exclusions_ - 1)) - 1), 3 * host_timeout);
+  const bool can_connect = difference_in_handshake(decision().identity, network_).empty();
+  // If the handshakes differ, a rejection is the only sign of life that no writer of the store can hide.
+  const auto rejects_this_process = [&](const Entry& rank) {
+    return !can_connect && presence_.finding(rank.name).has_other_handshake;
+  };
   Admission admission(ledger_, presence_, position_,
                       {.retry = host_timeout / 20, .refused = host_timeout / 4, .silent = rules_.max_wait},
-                      !has_remote_store_ && difference_in_handshake(decision().identity, network_).empty());
+                      !has_remote_store_ && can_connect);
   Seconds give_up_at = Seconds::max();
   std::set<std::string> warnings;
   for (base::Backoff backoff(poll_backoff);; call_on_wait(false)) {
     const Ledger::View view = with_retries([&] { return admission.poll(); });
     if (!view.is_intact || view.next) return Opening::none;
-    if (admission.is_live()) require_same_run(decision().identity, run_id());
+    if (admission.is_live() || std::ranges::any_of(decision().ranks, rejects_this_process))
+      require_same_run(decision().identity, run_id());
     const Admission::Verdict verdict = admission.verdict();
     if (verdict == Admission::Verdict::vacant) return Opening::without_ranks;
     if (is_spare && admission.has_roll_call()) return Opening::beside_ranks;

@@ -212,6 +212,8 @@ void Presence::advance(Target& target, net::Poller& poller) {
     }
     target.was_refused =
         target.was_refused || (dial.failures() > 0 && dial.failure() != net::Dial::Failure::silent);
+    if (dial.failure() == net::Dial::Failure::foreign || dial.failure() == net::Dial::Failure::credentials)
+      target.finding.has_other_handshake = true;
     return dial.failures() > 0;
   });
   const bool is_late = waited >= patience_;

@@ -38,8 +38,9 @@ Liveness liveness_without_proof(bool is_accepted, bool was_refused, bool is_on_t
 /// What the last probe of a process has found.
 struct Finding {
   Liveness liveness = Liveness::unknown;
-  Seconds duration{0};    ///< from the connection attempt to the proof
-  std::string host = {};  ///< the address that has led to the process; empty if none is known
+  Seconds duration{0};               ///< from the connection attempt to the proof
+  std::string host = {};             ///< the address that has led to the process; empty if none is known
+  bool has_other_handshake = false;  ///< whether the listener on its port has another version or setting
 };
 
 /// Returns the addresses at which the process `from` can try the presence port of another one.
