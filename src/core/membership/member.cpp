@@ -341,7 +341,14 @@ void Member::catch_up() {
   const bool is_sequel = found.follows(position_);
   // A fork of the run that has given way may have more steps, but must not replace the model.
   const bool was_fork = is_rank() && !is_sequel && found.decision.lineage != decision().lineage;
-  if (was_fork && found.decision.run_id == run_id()) run_id_ = last_run_id_ = 0;
+  if (was_fork && found.decision.run_id == run_id()) {
+    run_id_ = last_run_id_ = 0;
+    log_(base::Level::warning,
+         "the store had lost track of older members of this run, which are back. Their model counts, and "
+         "that of this process (step {}) is discarded. To keep it instead, copy its checkpoint now, end all "
+         "members, and start from the copy",
+         step_);
+  }
   adopt(std::move(found));
   // An end that was already in the store at startup belongs to an earlier run. It applies to this process
   // only if that run completed the same work. A later one applies only to the run that it follows.

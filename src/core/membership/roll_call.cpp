@@ -268,9 +268,15 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   std::erase_if(living, [&](const Entry& entry) { return ended.contains(entry.name); });
   if (living.empty()) return std::nullopt;
   const bool is_live = std::ranges::any_of(living, was_rank);
+  // A newcomer that has taken no step may never have met the ranks, if it was shown another decision.
+  const bool keeps_lineage = std::ranges::any_of(living, [&](const Entry& entry) {
+    const std::optional<Rank> rank = previous.rank_of(entry.name);
+    return rank && (!previous.ranks[static_cast<std::size_t>(*rank)].is_newcomer ||
+                    entry.step > previous.ranks.front().step);
+  });
   Decision decision{.kind = Decision::Kind::generation,
                     .identity = is_live ? previous.identity : living.front().identity,
-                    .lineage = is_live ? previous.lineage : 0,
+                    .lineage = keeps_lineage ? previous.lineage : 0,
                     .ancestors = previous.ancestors_of_next()};
   std::erase_if(living, [&](const Entry& entry) { return entry.identity != decision.identity; });
   if (living.empty()) return std::nullopt;

@@ -242,6 +242,15 @@ TEST_CASE("a live run keeps its state, and otherwise the newest state gives the 
   CHECK(steps_and_run(call) == "y80 z0 0");
 }
 
+TEST_CASE("a newcomer hands on the lineage only after a step with the other ranks") {
+  const std::uint64_t step = GENERATE(0U, 1U);
+  RollCall call{.previous = generation_of("ax"), .entries = {entry("x", step)}};
+  call.previous.lineage = 5;
+  CHECK(call.decide({})->lineage == 5);
+  call.previous.ranks[1].is_newcomer = true;
+  CHECK(call.decide({})->lineage == (step > 0 ? 5 : 0));
+}
+
 TEST_CASE("entries and decisions survive their encoding") {
   const Entry first{.name = net::make_token(),
                     .presence = {1, 2},
