@@ -13,8 +13,8 @@
 #include "base/log.hpp"
 #include "base/median.hpp"
 #include "base/options.hpp"
+#include "bootstrap/measured_networks.hpp"
 #include "bootstrap/tcp_job.hpp"
-#include "bootstrap/thin_link.hpp"
 #include "transport/setup_collectives.hpp"
 
 namespace tutti::bootstrap {

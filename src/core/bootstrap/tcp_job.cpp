@@ -10,7 +10,6 @@
 #include <limits>
 #include <map>
 #include <mutex>
-#include <set>
 #include <utility>
 
 #include "base/error.hpp"
@@ -18,6 +17,7 @@
 #include "base/host.hpp"
 #include "base/settings.hpp"
 #include "base/wait.hpp"
+#include "bootstrap/measured_networks.hpp"
 #include "bootstrap/rendezvous.hpp"
 #include "bootstrap/store.hpp"
 #include "transport/setup_collectives.hpp"
@@ -28,37 +28,6 @@ namespace tutti::bootstrap {
 namespace {
 
 constexpr Seconds default_setup_timeout{300};
-
-/// The networks that groups of this process have measured. PyTorch programs form dozens of groups on the same
-/// hosts, and a measurement takes ten round trips.
-class MeasuredNetworks {
- public:
-  /// Addresses of hosts. They identify the network, too.
-  using Hosts = std::set<std::string>;
-
-  static MeasuredNetworks& of_this_process() {
-    static MeasuredNetworks networks;
-    return networks;
-  }
-
-  // The lock is never waited for, since a forked child may have inherited it from a thread that it lacks.
-
-  std::optional<NetworkCost> find(const Hosts& hosts) {
-    const std::unique_lock lock(mutex_, std::try_to_lock);
-    if (!lock) return std::nullopt;
-    const auto found = std::ranges::find_if(
-        all_, [&](const auto& known) { return std::ranges::includes(known.first, hosts); });
-    return found == all_.end() ? std::nullopt : std::optional(found->second);
-  }
-
-  void add(const Hosts& hosts, const NetworkCost& cost) {
-    if (const std::unique_lock lock(mutex_, std::try_to_lock); lock) all_.emplace(hosts, cost);
-  }
-
- private:
-  std::mutex mutex_;
-  std::map<Hosts, NetworkCost> all_;
-};
 
 std::shared_ptr<transport::TcpConnections> connect_group(net::AddressBook book,
                                                          const Participant& participant) {
@@ -131,18 +100,19 @@ class TcpJob final : public Job {
 
  protected:
   NetworkCost measure_between(transport::Transport& world, std::vector<Rank> ranks) const override {
+    static MeasuredNetworks measured;
     MeasuredNetworks::Hosts hosts;
     for (const Rank rank : ranks)
       hosts.insert(fmt::format("{} {}", contact(rank).stack, fmt::join(contact(rank).hosts, " ")));
     // One rank that knows the network is enough. Numbers that are not negative have the order of their bits.
     using Bits = std::array<std::int64_t, 3>;
     constexpr std::int64_t unknown = std::numeric_limits<std::int64_t>::max();
-    const std::optional<NetworkCost> known = MeasuredNetworks::of_this_process().find(hosts);
+    const std::optional<NetworkCost> known = measured.find(hosts, base::SteadyClock().now());
     Bits bits = known ? std::bit_cast<Bits>(*known) : Bits{unknown, unknown, unknown};
     allreduce_min(bits);
-    const NetworkCost cost =
-        bits[0] == unknown ? Job::measure_between(world, std::move(ranks)) : std::bit_cast<NetworkCost>(bits);
-    MeasuredNetworks::of_this_process().add(hosts, cost);
+    if (bits[0] != unknown) return std::bit_cast<NetworkCost>(bits);
+    const NetworkCost cost = Job::measure_between(world, std::move(ranks));
+    measured.note(hosts, cost, base::SteadyClock().now());
     return cost;
   }
 

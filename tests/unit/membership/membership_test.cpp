@@ -8,7 +8,7 @@
 #include <list>
 #include <thread>
 
-#include "bootstrap/thin_link.hpp"
+#include "bootstrap/measured_networks.hpp"
 #include "membership/ledger.hpp"
 #include "membership/member.hpp"
 #include "membership/presence.hpp"
@@ -599,6 +599,14 @@ TEST_CASE("only a process itself can answer for its port") {
   const net::Socket proxy = net::Socket::listen({"127.0.0.1", 0});
   predecessor.presence.loopback = proxy.local().port;
   check(predecessor, membership::Liveness::mute);
+}
+
+TEST_CASE("the measurement of a network holds for the same hosts or fewer, and expires") {
+  bootstrap::MeasuredNetworks networks;
+  networks.note({"a", "b", "c"}, {}, Seconds(100));
+  CHECK(networks.find({"a", "c"}, Seconds(699)));
+  CHECK_FALSE(networks.find({"a", "d"}, Seconds(699)));
+  CHECK_FALSE(networks.find({"a", "c"}, Seconds(700)));
 }
 
 TEST_CASE("the measurement of a thin link holds only for its hosts, and expires") {
