@@ -144,8 +144,8 @@ std::string text_of_run(const RunStatus& run) {
 
 int run_status(const StatusOptions& options) {
   base::require(!options.store.empty(), "name the store of the run, as in: tutti status /shared/run/store");
-  base::require(options.timeout > 0 && options.timeout <= 3600, "--timeout {}: expected 0 to 3600 seconds",
-                options.timeout);
+  base::require(options.timeout > 0 && options.timeout <= 3600,
+                "--timeout {}: expected more than 0 and at most 3600 seconds", options.timeout);
   const std::optional<RunStatus> run = membership::read_status(
       open_existing_store(options.store), base::NetworkOptions::from_environment(), Seconds(options.timeout));
   base::require(run.has_value(), "no elastic run has used the store '{}'; check its path or prefix",
