@@ -696,3 +696,22 @@ def test_saving_takes_at_most_one_copy_of_what_is_saved(tmp_path):
         return [each / (tmp_path / "file").stat().st_size for each in (with_torch, with_dcp)]
 
     assert run_ranks(1, body)[0] == pytest.approx([1, 1], abs=0.05)
+
+
+@pytest.mark.parametrize("before, after", [([1.0, 0.0], [0.0, 1.0]), ([1], [256])])
+def test_a_buffer_whose_bytes_have_only_moved_is_saved(before, after):
+    def life(saved):
+        model = nn.Linear(2, 1)
+        model.register_buffer("mask", torch.tensor(before))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with synchronize(model, optimizer, "local:period=4") as sync:
+            if saved:
+                model.load_state_dict(saved[0] | {"mask": torch.tensor(before)})  # as from another replica
+                sync.load_state_dict(saved[1])
+            model(torch.ones(2)).backward()
+            if not saved:
+                model.mask.copy_(torch.tensor(after))
+            optimizer.step()
+            return model.mask.tolist() if saved else copy.deepcopy([model.state_dict(), sync.state_dict()])
+
+    assert run_ranks(2, lambda _: life(life(None))) == [after] * 2

@@ -14,7 +14,7 @@ from .. import _torch_private, engine
 from .._backend.groups import all_gather_numbers, assign, is_dtensor, local
 from ..settings import Codec, Method, fragments_of, skipped_parameters
 from . import optimizers
-from .buffers import FLOATS, Buffer, Buffers, dense_buffers
+from .buffers import FLOATS, Buffer, Buffers, checksum_of, dense_buffers
 from .parallelism import Parallelism, Sharers
 
 
@@ -482,13 +482,8 @@ class Replica:
 
         The latter may be most of a model, so they are only sampled.
         """
-
-        def fingerprint(values: torch.Tensor) -> int:
-            dense = values.to("cpu", copy=True, memory_format=torch.contiguous_format)
-            return int(dense.view(-1).view(torch.uint8).sum())
-
         return {
-            name: fingerprint(sample_of(each, 1024) if name in self.frozen else local(each).detach())
+            name: checksum_of(sample_of(each, 1024) if name in self.frozen else local(each))
             for name, each in self.weights().items()
             if name not in self.trained
         }
