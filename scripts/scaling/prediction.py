@@ -52,7 +52,7 @@ class Predictor:
         for row in self.explain(
             ranks,
             *("--bytes", f"{4 * max(1, int(first['size']) // LAYERS)}x{LAYERS}"),
-            *("--compute", f"{compute_us:.3f}us"),
+            *("--compute", f"{compute_us:.3f}us", "--device", self.experiment.options.device),
             *(["--local-steps", period[1]] if period else first["note"].split()),
         ):
             times = {"time_us": f"{1000 * row['step_ms']:.6g}", "compute_us": f"{compute_us:.6g}"}
