@@ -9,12 +9,15 @@ from programs import ROOT
 
 PACKAGE = ROOT / "bridges/torch/python/tutti_torch"
 GATEWAY = PACKAGE / "_torch_private.py"
-OF_PYTHON = {"_getframe", "_asdict", "_fields", "_replace"}
-OF_LIGHTNING = {
+OF_PYTHON = {"_exit", "_getframe", "_asdict", "_fields", "_replace"}
+OF_FRAMEWORKS = {
     "_broadcast_sigterm_tensor",
     "_combined_loader",
     "_data_fetcher",
     "_every_n_train_steps",
+    "_sampler",
+    "_save_checkpoint",
+    "_should_accumulate",
     "_signal_connector",
 }
 SPECIAL_OF_PYTHON = {*dir(type), *dir(list), *dir(types.MethodType)} | {
@@ -49,7 +52,7 @@ def private_names(tree):
         elif isinstance(node, ast.Constant) and re.fullmatch(r"(?!_TUTTI)[\w.]+", str(node.value)):
             paths.append(str(node.value))
     names = {name for path in paths for name in path.split(".") if re.match(r"_+[A-Za-z]", name)}
-    return names - OF_PYTHON - OF_LIGHTNING - SPECIAL_OF_PYTHON
+    return names - OF_PYTHON - OF_FRAMEWORKS - SPECIAL_OF_PYTHON
 
 
 @pytest.mark.parametrize(

@@ -418,3 +418,18 @@ def flatten_subclass(tensor: Any) -> tuple[dict[str, torch.Tensor], object] | No
 def unflatten_subclass(kind: Any, *parts: object) -> torch.Tensor:
     """`parts` are the results of flatten_subclass(), the shape and the strides."""
     return kind.__tensor_unflatten__(*parts)
+
+
+# ---- Data loaders
+
+
+def call_in_forked_loader_workers(function: Callable[[], None]) -> None:
+    """Unlike `worker_init_fn`, this reaches the loaders that a framework creates or has already wrapped."""
+    handling = _imported("a Membership", "torch.utils.data._utils", "signal_handling")
+    set_handlers = _attribute("a Membership", handling, "_set_worker_signal_handlers")
+
+    def set_handlers_and_call() -> None:
+        set_handlers()
+        function()
+
+    handling._set_worker_signal_handlers = set_handlers_and_call

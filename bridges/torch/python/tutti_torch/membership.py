@@ -1,14 +1,16 @@
 """Elastic training: processes die, hang or join, and the others go on. docs/elastic.md tells how."""
 
 import dataclasses
+import functools
 import logging
 import os
+import signal
 import threading
 import weakref
 
 from torch import distributed
 
-from . import engine
+from . import _torch_private, engine
 
 _log = logging.getLogger("tutti")
 # The newest Membership of this process for each store.
@@ -54,6 +56,30 @@ class _Waiting:
 
     def close(self) -> None:
         self._is_closed = True
+
+
+def _obey_only_parent() -> None:
+    """Makes a DataLoader worker ignore SIGTERM from all but its parent, and end with the parent.
+
+    torchrun, Slurm and systemd send the notice to all processes of a job. If a worker died of it, its parent
+    would get an exception instead of the time to save.
+    """
+    parent = os.getppid()
+
+    def await_end() -> None:
+        while os.getppid() == parent:
+            sent = signal.sigtimedwait({signal.SIGTERM}, 1)
+            if sent and sent.si_pid == parent:
+                break
+        os._exit(0)
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    threading.Thread(target=await_end, daemon=True).start()
+
+
+@functools.cache
+def _protect_loader_workers() -> None:
+    _torch_private.call_in_forked_loader_workers(_obey_only_parent)
 
 
 def _close(run: engine.Membership, waiting: _Waiting, store: object, process: int) -> None:
@@ -111,6 +137,7 @@ class Membership:
                 "a torch.distributed.Store"
             )
         engine.watch_interrupts()
+        _protect_loader_workers()
         self._waiting = _Waiting(min_ranks)
         self._reported = 0  # the last generation that was logged
         self._of_leader: Generation | None = None  # set on the other ranks of a site
