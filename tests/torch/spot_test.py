@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -16,6 +17,7 @@ from programs import TUTTI, execute
 from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
 from sites_test import start_site
 from torch import distributed
+from torch.utils.data import DataLoader, WeightedRandomSampler
 
 import tutti_torch
 from tutti_torch import Membership, synchronize
@@ -217,7 +219,21 @@ Life = collections.namedtuple("Life", "first_step last_step weight samples saves
 SAMPLES = [{"x": torch.tensor(each)} for each in range(20_000)]
 
 
-def fit_trainer(folder, members, method, has_notice, stop_step=None, has_own_flow=False):
+class Crash(Exception):
+    pass
+
+
+def crash(*_, **__):
+    raise Crash
+
+
+def give_notice():
+    """Sends SIGTERM as launchers do: from outside, and also to the workers of loaders."""
+    workers = [each.pid for each in PROCESSES.active_children()]
+    execute("sh", "-c", 'kill "$@"', "sh", *workers, os.getpid())
+
+
+def fit_trainer(folder, members, method, has_notice, stop_step=None, adapt=lambda _: None):
     import transformers
 
     class Model(Ramp):
@@ -229,13 +245,10 @@ def fit_trainer(folder, members, method, has_notice, stop_step=None, has_own_flo
             if has_notice(steps[-1]):
                 manager = signal.getsignal(signal.SIGTERM).__self__
                 manager.kill_wait = 0
-                signal.raise_signal(signal.SIGTERM)
+                give_notice()
                 wait_until(lambda: manager.is_checkpoint_requested)
-            return {"loss": super().forward()}
-
-    class OwnFlow(transformers.TrainerCallback):
-        def on_step_end(self, args, state, control, **_):
-            control.should_training_stop = state.global_step >= STEPS
+            loss = super().forward()
+            return {"loss": loss - loss.detach() + 1}
 
     steps = []
     samples = []
@@ -244,9 +257,11 @@ def fit_trainer(folder, members, method, has_notice, stop_step=None, has_own_flo
         folder,
         max_steps=STEPS,
         save_steps=10,
+        logging_steps=10,
         max_grad_norm=0,
         lr_scheduler_type="constant",
         data_seed=1,
+        dataloader_num_workers=1,
         enable_jit_checkpoint=True,
         use_cpu=True,
         disable_tqdm=True,
@@ -256,14 +271,20 @@ def fit_trainer(folder, members, method, has_notice, stop_step=None, has_own_flo
     trainer = transformers.Trainer(
         model, settings, train_dataset=SAMPLES, callbacks=callbacks, optimizers=(model.optimizer, None)
     )
-    if has_own_flow:
-        trainer.remove_callback(transformers.DefaultFlowCallback)
-        trainer.add_callback(OwnFlow)
-    trainer.train(tutti_torch.last_checkpoint(folder))
-    return Life(steps[0], trainer.state.global_step, model.weight[0].item(), samples, len(os.listdir(folder)))
+    adapt(trainer)
+    with contextlib.suppress(Crash):
+        trainer.train(tutti_torch.last_checkpoint(folder))
+    assert all(each.get("loss", 1) == pytest.approx(1) for each in trainer.state.log_history)
+    first_step = min(steps, default=None)
+    return Life(
+        first_step, trainer.state.global_step, model.weight[0].item(), samples, len(os.listdir(folder))
+    )
 
 
-def fit_lightning(folder, members, method, has_notice, stop_step=None):
+def fit_lightning(
+    folder, members, method, has_notice, stop_step=None, adapt=lambda _: None, sampler=None, **settings
+):
+    """A validation calls has_notice() with the step and the number of its batch."""
     import lightning.pytorch as lightning
 
     class Module(lightning.LightningModule):
@@ -273,8 +294,12 @@ def fit_lightning(folder, members, method, has_notice, stop_step=None):
             if steps[-1] == stop_step:
                 trainer.callbacks[0].sync.request_stop()
             if has_notice(steps[-1]):
-                signal.raise_signal(signal.SIGTERM)
+                give_notice()
             return self.ramp()
+
+        def validation_step(self, _, number):
+            if has_notice((self.global_step, number)):
+                give_notice()
 
         def configure_optimizers(self):
             return self.ramp.optimizer
@@ -297,13 +322,21 @@ def fit_lightning(folder, members, method, has_notice, stop_step=None):
         logger=False,
         enable_progress_bar=False,
         callbacks=[tutti_torch.lightning_callback(method, across=members), checkpoints],
+        **{"limit_val_batches": 0, **settings},
     )
-    loader = torch.utils.data.DataLoader(SAMPLES, 8, shuffle=True, num_workers=1)
+    adapt(trainer)
+    loader = DataLoader(SAMPLES, 8, shuffle=not sampler, sampler=sampler, num_workers=1)
     try:
-        trainer.fit(module, loader, ckpt_path=max(folder.glob("*.ckpt"), default=None))
+        with contextlib.suppress(Crash):
+            trainer.fit(
+                module, loader, DataLoader(SAMPLES), ckpt_path=max(folder.glob("*.ckpt"), default=None)
+            )
     except SystemExit:
         assert trainer.received_sigterm
-    return Life(steps[0], trainer.global_step, module.ramp.weight[0].item(), samples, len(os.listdir(folder)))
+    first_step = min(steps, default=None)
+    return Life(
+        first_step, trainer.global_step, module.ramp.weight[0].item(), samples, len(os.listdir(folder))
+    )
 
 
 @pytest.fixture(params=[fit_trainer, fit_lightning])
@@ -347,8 +380,56 @@ def test_a_framework_saves_at_a_stop_and_resumes_there(fit, tmp_path):
 
 @pytest.mark.parametrize("fit", [fit_trainer], indirect=True)
 def test_a_trainer_with_its_own_flow_callback_follows_the_run(fit):
-    lives = fit("local:period=8:pace=1,0.25", has_own_flow=True)
+    import transformers
+
+    class OwnFlow(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop = state.global_step >= STEPS
+
+    def replace_flow(trainer):
+        trainer.remove_callback(transformers.DefaultFlowCallback)
+        trainer.add_callback(OwnFlow)
+
+    lives = fit("local:period=8:pace=1,0.25", adapt=replace_flow)
     assert sorted(len(each.samples) for each in lives) == [8 * STEPS // 4, 8 * STEPS]
+
+
+def test_a_crash_leaves_the_last_complete_checkpoint_in_place(fit):
+    fit("local:period=4", lambda _, step: step == 25 and crash())
+    assert [(each.first_step, each.weight) for each in fit("local:period=4")] == [(20, STEPS)] * 2
+
+
+def test_a_run_that_has_crashed_after_its_last_checkpoint_ends_without_a_step(fit, tmp_path):
+    def crash_in_finish(_):
+        tutti_torch.Synchronizer.finish = crash
+
+    fit("local:period=16", adapt=crash_in_finish)
+    assert status(tmp_path / "store")["state"] == "stopped"
+    assert [each[:3] for each in fit("local:period=16")] == [(None, STEPS, STEPS)] * 2
+    assert status(tmp_path / "store")["state"] == "complete"
+
+
+@pytest.mark.parametrize("fit", [fit_trainer], indirect=True)
+def test_a_checkpoint_of_the_trainer_that_looks_complete_has_the_state_of_tutti(fit):
+    fit("local:period=4", adapt=lambda trainer: setattr(trainer.callback_handler, "on_save", crash))
+    assert [each.first_step for each in fit("local:period=4")] == [10, 10]
+
+
+@pytest.mark.parametrize("fit", [fit_trainer], indirect=True)
+def test_a_trainer_saves_if_a_failed_step_has_used_up_its_last_batch(fit, tmp_path):
+    def one_epoch(trainer):
+        trainer.train_dataset = SAMPLES[: 8 * STEPS]
+
+    survivor, _ = fit("bsp", lambda number, step: (number, step) == (1, 5) and crash(), adapt=one_epoch)
+    assert survivor.last_step == STEPS - 1
+    assert tutti_torch.last_checkpoint(tmp_path / "0").endswith(f"checkpoint-{STEPS - 1}")
+
+
+@pytest.mark.parametrize("fit", [fit_lightning], indirect=True)
+def test_a_notice_waits_for_the_rest_of_an_accumulated_gradient(fit):
+    fit("local:period=4", lambda _, step: step == 13, accumulate_grad_batches=2)
+    second = fit("local:period=4", accumulate_grad_batches=2)
+    assert [(each.first_step, each.weight) for each in second] == [(14, STEPS)] * 2
 
 
 def test_a_framework_saves_as_often_on_a_slow_member(fit):
@@ -370,6 +451,53 @@ def test_the_notice_of_one_rank_makes_its_site_save_and_leave(tmp_path, fit_site
     assert [each.last_step for each in lives] == [7, 7]
     assert lives[0].saves == 1 and not set(lives[0].samples) & set(lives[1].samples)
     assert [each["state"] for each in status(tmp_path / "store")["members"]] == ["left"]
+
+
+@pytest.mark.parametrize(
+    "notice, averages_weights, last_call, last_step",
+    [((0, 0), False, 0, 1), ((7, 2), False, (7, 2), 7), ((7, 2), True, (7, 4), 7), (6, True, (7, 4), 7)],
+)
+def test_a_notice_to_one_rank_of_lightning_around_a_validation(
+    tmp_path, notice, averages_weights, last_call, last_step
+):
+    from frameworks_test import set_variables
+    from lightning.pytorch.callbacks import WeightAveraging
+
+    def body(rank):
+        def has_notice(call):
+            calls.append(call)
+            return rank == 1 and call == notice
+
+        calls = []
+        set_variables(rank)
+        life = fit_lightning(
+            tmp_path / "site",
+            Membership(tmp_path / "store"),
+            "local",
+            has_notice,
+            adapt=lambda trainer: averages_weights and trainer.callbacks.insert(1, WeightAveraging()),
+            val_check_interval=7,
+            limit_val_batches=5,
+        )
+        return calls[-1], life.weight, life.saves
+
+    assert run_ranks(2, body) == [(last_call, last_step, 1)] * 2
+    assert status(tmp_path / "store")["findings"] == []
+
+
+def test_sites_of_lightning_draw_other_samples_from_a_custom_sampler(tmp_path):
+    from frameworks_test import set_variables
+
+    def body(rank, folder):
+        set_variables(rank)
+        sampler = WeightedRandomSampler([1] * len(SAMPLES), 160)
+        members = Membership(folder / "store")
+        return fit_lightning(
+            folder / "site", members, "local", lambda step: step == 8, sampler=sampler
+        ).samples
+
+    first, second = (run_ranks(2, functools.partial(body, folder=tmp_path / name)) for name in "ab")
+    assert len({*first[0], *first[1]} & {*second[0], *second[1]}) < 20
 
 
 def test_a_checkpoint_that_a_kill_has_cut_short_is_passed_over(tmp_path):

@@ -24,6 +24,7 @@ import torch
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils.data import DataLoader, IterableDataset
 
 from ._backend.values import all_gather_values
 from ._sync.shuffling import reshuffle
@@ -64,6 +65,7 @@ class _Training:
         self._undo = contextlib.ExitStack()  # undoes the changes to the framework
         self._evaluated: dict[str, torch.Tensor] | None = None  # the averaged model of the current step
         self._last_steps = range(0)  # of an elastic run, by which the last call of follow_run() has advanced
+        self.own_steps = 0  # calls of begin_step(); in an elastic run, the run may advance by more or fewer
         if run.newcomers:
             run.newcomers.add_schedulers(schedulers)
         if sync.steps_differ and not run.membership:
@@ -200,6 +202,7 @@ class _Training:
         return self._run.site.has_notice(has_own) if self._run.site else has_own
 
     def begin_step(self) -> None:
+        self.own_steps += 1
         self._evaluated = None
 
     def end_step(self, step: int) -> None:
@@ -268,6 +271,17 @@ def _state_file(checkpoint: str, rank: int | None = None) -> str:
     if rank is None:
         rank = distributed.get_rank() if distributed.is_initialized() else 0
     return os.path.join(checkpoint, f"tutti_rank_{rank}.pt")
+
+
+@contextlib.contextmanager
+def _saving_state_first(training: _Training, trainer: Any) -> Iterator[None]:
+    """By the time of on_save(), the checkpoint would look complete, and older ones would be deleted."""
+    if trainer.control.should_save and not trainer.args.save_only_model:  # otherwise a step may be under way
+        file = _state_file(os.path.join(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}"))
+        os.makedirs(os.path.dirname(file), exist_ok=True)
+        torch.save(training.sync.state_dict(), file + ".partial")
+        os.replace(file + ".partial", file)
+    yield
 
 
 def _load_state(checkpoint: str) -> StateDict | None:
@@ -352,6 +366,26 @@ def _take_over_notice(training: _Training, jit: Any) -> None:
     training.replace(jit, "on_epoch_end", on_epoch_end)
 
 
+def _take_over_log(training: _Training, trainer: Any, is_elastic: bool) -> None:
+    original = trainer.log
+    logged_step = trainer.state.global_step
+    logged_own_steps = 0
+
+    def log(logs: dict[str, float], *arguments: object, **keywords: object) -> object:
+        nonlocal logged_step, logged_own_steps
+        if "loss" in logs:
+            logs = {**logs, **training.metrics()}
+            own_steps = training.own_steps - logged_own_steps
+            if is_elastic and trainer.control.should_log and own_steps > 0:
+                # The Trainer has divided the sum of this member's losses by the steps of the run.
+                logs["loss"] *= (trainer.state.global_step - logged_step) / own_steps
+                logged_step = trainer.state.global_step
+                logged_own_steps = training.own_steps
+        return original(logs, *arguments, **keywords)
+
+    training.replace(trainer, "log", log)
+
+
 def _adapt_trainer(training: _Training, trainer: Any, args: Any, is_elastic: bool) -> None:
     """Replaces methods and settings of the Trainer until the run ends."""
     from transformers import DefaultFlowCallback
@@ -375,14 +409,8 @@ def _adapt_trainer(training: _Training, trainer: Any, args: Any, is_elastic: boo
     training.wrap(trainer, "evaluate", training.evaluating)
     training.wrap(trainer, "predict", training.evaluating)
     training.wrap(trainer, "save_model", training.saving)
-    original_log = trainer.log
-
-    def log(logs: dict[str, float], *arguments: object, **keywords: object) -> object:
-        if "loss" in logs:
-            logs = {**logs, **training.metrics()}
-        return original_log(logs, *arguments, **keywords)
-
-    training.replace(trainer, "log", log)
+    training.wrap(trainer, "_save_checkpoint", functools.partial(_saving_state_first, training, trainer))
+    _take_over_log(training, trainer, is_elastic)
 
 
 def trainer_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
@@ -446,6 +474,9 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
             if is_elastic:
                 _follow_run_in_trainer(self._training, state, lr_scheduler)
                 reshuffle(train_dataloader)
+                if state.global_step >= state.max_steps:  # the Trainer would look only after one more step
+                    control.should_training_stop = True
+                    self._training.replace(trainer, "get_batch_samples", lambda *_: ([], None))
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if self._training:
@@ -461,12 +492,10 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
             if self._training.sync.is_stopped:
                 control.should_save = control.should_training_stop = True
 
-        def on_save(self, args: Any, state: Any, control: Any, **_: object) -> None:
-            if self._training and not args.save_only_model:
-                file = _state_file(os.path.join(args.output_dir, f"checkpoint-{state.global_step}"))
-                os.makedirs(os.path.dirname(file), exist_ok=True)
-                torch.save(self._training.sync.state_dict(), file + ".partial")
-                os.replace(file + ".partial", file)
+        def on_epoch_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
+            is_out_of_data = state.epoch >= state.num_train_epochs and not control.should_training_stop
+            if is_elastic and is_out_of_data and args.save_strategy != "no":
+                control.should_save = True  # the Trainer's own last save comes only at max_steps
 
         def on_train_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
             if not self._training:
@@ -522,27 +551,69 @@ class _DividesAll(int):
         return 0
 
 
-def _share_notice_in_site(training: _Training, trainer: Any) -> None:
-    """Lightning broadcasts inside its signal handler, which hangs unless all ranks get SIGTERM at once."""
-    handler: Any = signal.getsignal(signal.SIGTERM)
-    if not hasattr(handler, "signal_handlers"):
-        return
-    notice = threading.Event()
-    training.replace(handler, "signal_handlers", [lambda *_: notice.set(), *handler.signal_handlers[1:]])
+class _LightningNotice:
+    """Holds SIGTERM back from Lightning until all ranks of a member can save a checkpoint to resume from.
 
-    @contextlib.contextmanager
-    def after_agreement() -> Iterator[None]:
-        trainer._signal_connector.received_sigterm = training.has_notice(notice.is_set())
-        yield
+    By itself, Lightning broadcasts inside its signal handler, which hangs unless all ranks get the signal at
+    once. It also stops with half of an accumulated gradient, or while an average of weights is swapped in.
+    """
 
-    training.wrap(trainer.fit_loop.epoch_loop, "on_advance_end", after_agreement)
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._has_come = threading.Event()
+        self._interrupts_validation = False
+
+    def catch_signal(self) -> None:
+        """Call it once Lightning has installed its handler, which lasts until the end of fit()."""
+        handler: Any = signal.getsignal(signal.SIGTERM)
+        if hasattr(handler, "signal_handlers"):
+            handler.signal_handlers[0] = lambda *_: self._has_come.set()
+
+    def _pass_on(self, training: _Training) -> None:
+        self._trainer._signal_connector.received_sigterm = training.has_notice(self._has_come.is_set())
+
+    def between_steps(self, training: _Training) -> None:
+        if not self._trainer.fit_loop.epoch_loop._should_accumulate():
+            self._pass_on(training)
+
+    def before_validation(self) -> None:
+        """The ranks can agree after each batch only if they have equally many."""
+        self._interrupts_validation = not _averages_weights(self._trainer)
+        if not self._interrupts_validation:
+            self._trainer._signal_connector.received_sigterm = False
+        elif self._trainer.world_size > 1 and distributed.group.WORLD:
+            # A stream may end before its length, or before limit_val_batches.
+            loaders = self._trainer.fit_loop.epoch_loop.val_loop._combined_loader.flattened
+            is_exact = all(
+                isinstance(each, DataLoader) and not isinstance(each.dataset, IterableDataset)
+                for each in loaders
+            )
+            own = sum(self._trainer.num_val_batches) if is_exact else None
+            counts = set(all_gather_values(own, distributed.group.WORLD))
+            self._interrupts_validation = is_exact and len(counts) == 1
+
+    def after_validation_batch(self, training: _Training) -> None:
+        if self._interrupts_validation:
+            self._pass_on(training)
+
+
+def _averages_weights(trainer: Any) -> bool:
+    from lightning.pytorch import callbacks
+
+    return any(isinstance(each, getattr(callbacks, "WeightAveraging", ())) for each in trainer.callbacks)
 
 
 def _reshuffle_in_lightning(trainer: Any) -> None:
     loaders = trainer.fit_loop._combined_loader.flattened
     reshuffled = [each for each in loaders if reshuffle(each)]
     has_restored_position = trainer.ckpt_path and any(hasattr(each, "load_state_dict") for each in loaders)
-    if reshuffled and not has_restored_position:
+    if reshuffled and has_restored_position and trainer.fit_loop.restarting:
+        warnings.warn(
+            "tutti: the loader continues in the order of its checkpoint, so no other member should start "
+            "from a copy of that checkpoint",
+            stacklevel=1,
+        )
+    elif reshuffled:
         iter(trainer.fit_loop._data_fetcher)  # workers have already begun to load in the old order
 
 
@@ -551,8 +622,7 @@ def _adapt_lightning(training: _Training, trainer: Any, is_elastic: bool) -> Non
     from lightning.pytorch import callbacks
 
     loop = trainer.fit_loop.epoch_loop
-    weight_averaging = getattr(callbacks, "WeightAveraging", ())
-    if any(isinstance(each, weight_averaging) for each in trainer.callbacks):
+    if _averages_weights(trainer):
         # That callback swaps in each rank's own average of weights, whose mean must be evaluated.
         training.evaluate_between(loop.val_loop, "on_run_start", "on_run_end")
     else:
@@ -561,23 +631,24 @@ def _adapt_lightning(training: _Training, trainer: Any, is_elastic: bool) -> Non
     for each in trainer.checkpoint_callbacks:
         if isinstance(each, callbacks.ModelCheckpoint):
             training.wrap(each, "on_train_batch_end", functools.partial(_saving_after_jumps, training, each))
-    if is_elastic and trainer.world_size > 1:
-        _share_notice_in_site(training, trainer)
     if not is_elastic and not training.is_bulk_synchronous and hasattr(loop, "_broadcast_sigterm_tensor"):
         training.only_after_exchanges(loop, "_broadcast_sigterm_tensor")
 
 
-def _call_after_all_callbacks(trainer: Any, event: str, function: Callable[[], None]) -> None:
-    """At the end of training and after an exception, Lightning calls the strategy last."""
-    strategy = trainer.strategy
-    original = getattr(strategy, event)
+def _before_next_call(owner: object, name: str, function: Callable[[], None]) -> None:
+    original = getattr(owner, name)
 
     def call_both(*arguments: object) -> None:
-        delattr(strategy, event)
+        vars(owner).pop(name, None)
         function()
         original(*arguments)
 
-    setattr(strategy, event, call_both)
+    setattr(owner, name, call_both)
+
+
+def _call_after_all_callbacks(trainer: Any, event: str, function: Callable[[], None]) -> None:
+    """At the end of training and after an exception, Lightning calls the strategy last."""
+    _before_next_call(trainer.strategy, event, function)
 
 
 def lightning_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
@@ -591,7 +662,8 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
 
     With a `Membership` as `across=`, give the Trainer `max_steps`. Its `global_step`, and schedulers with the
     interval "step", then follow the run. After SIGTERM, the member leaves the run, and
-    `ModelCheckpoint(save_on_exception=True)` saves a checkpoint from which the run can resume.
+    `ModelCheckpoint(save_on_exception=True)` saves a checkpoint from which the run can resume. After any
+    other exception, the state of tutti cannot be saved, so the last complete checkpoint is kept instead.
     """
     import lightning.pytorch as lightning
     from lightning.pytorch.utilities.exceptions import SIGTERMException
@@ -603,13 +675,36 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
         _training: _Training | None = None
         _saved: StateDict | None = None  # from the loaded checkpoint, until training starts
         _reshuffled_loader: object = None
+        _notice: _LightningNotice | None = None  # only with a membership
 
         def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: StateDict) -> None:
             self._saved = checkpoint.get("tutti")
 
+        def on_fit_start(self, trainer: Any, module: Any) -> None:
+            def finish_without_steps() -> None:
+                """Lightning skips all hooks of training if its checkpoint has the last step."""
+                if trainer.ckpt_path and 0 < trainer.max_steps <= trainer.global_step:
+                    training = self._begin(trainer)
+                    training.end(is_early=False)
+                    training.close()
+                    self._training = None
+
+            if is_elastic:
+                self._notice = _LightningNotice(trainer)
+                _before_next_call(trainer.fit_loop, "run", finish_without_steps)
+
+        def on_sanity_check_start(self, trainer: Any, module: Any) -> None:
+            if self._notice:
+                self._notice.catch_signal()
+
         def on_train_start(self, trainer: Any, module: Any) -> None:
-            if not distributed.is_initialized() and not is_elastic:
-                return
+            if distributed.is_initialized() or is_elastic:
+                self._begin(trainer)
+                self.on_train_epoch_start(trainer, module)  # Lightning omits it if it resumes within an epoch
+
+        def _begin(self, trainer: Any) -> _Training:
+            if self._notice:
+                self._notice.catch_signal()
             if is_elastic and trainer.max_steps < 0:
                 raise ValueError(
                     "lightning_callback: with a membership, sites have different numbers of batches and "
@@ -638,7 +733,7 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
             _adapt_lightning(self._training, trainer, is_elastic)
             if is_elastic:
                 _follow_run_in_lightning(self._training, trainer)
-            self.on_train_epoch_start(trainer, module)  # Lightning omits it if it resumes within an epoch
+            return self._training
 
         def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
             if is_elastic and trainer.train_dataloader is not self._reshuffled_loader:
@@ -662,6 +757,20 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                 self._training.replace(trainer.fit_loop.epoch_loop, "min_steps", None)
             metrics = {name: float(value) for name, value in self._training.metrics().items()}
             module.log_dict(metrics, batch_size=1)
+            if self._notice:
+                self._notice.between_steps(self._training)
+
+        def on_validation_start(self, trainer: Any, module: Any) -> None:
+            if self._training and self._notice:
+                self._notice.before_validation()
+
+        def on_validation_batch_end(self, trainer: Any, module: Any, *_: object) -> None:
+            if self._training and self._notice:
+                self._notice.after_validation_batch(self._training)
+
+        def on_validation_end(self, trainer: Any, module: Any) -> None:
+            if self._training and self._notice:
+                self._notice.between_steps(self._training)
 
         def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: StateDict) -> None:
             if self._training:
@@ -689,8 +798,12 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
 
             if is_elastic and isinstance(exception, SIGTERMException):  # ModelCheckpoint has yet to save
                 _call_after_all_callbacks(trainer, "on_exception", end_after_notice)
-            else:
-                training.close()
-                self._training = None
+                return
+            self._training = None
+            training.close()
+            if is_elastic:  # a checkpoint without the run's ID and outer state must not replace the last one
+                for each in trainer.checkpoint_callbacks:
+                    training.replace(each, "save_on_exception", False)
+                _call_after_all_callbacks(trainer, "on_exception", training.close)
 
     return TuttiCallback()

@@ -23,6 +23,7 @@ def _reseed(sampler: Any, offset: int) -> bool:
         if not sampler.shuffle or sampler.num_replicas != site_size:  # the program divides the data itself
             return False
         sampler.seed += offset
+        _reseed(getattr(sampler.dataset, "_sampler", None), offset)  # Lightning's wrapper of a custom sampler
     elif hasattr(sampler, "initial_seed"):  # Accelerate's SeedableRandomSampler
         sampler.initial_seed = (sampler.initial_seed + offset) % 2**63
     elif hasattr(sampler, "generator"):
