@@ -628,7 +628,7 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
       conclude(call, std::move(*next));
       return true;
     }
-    if (is_over && call.waited - call.last_sign_of_life > rules_.max_wait)
+    if (is_over && call.since_first_rank.value_or(call.waited) > rules_.max_wait)
       base::fail<TimeoutError>("fewer than {} processes have joined within {:g} s", rules_.min_ranks,
                                rules_.max_wait.count());
     if (!is_over && call.waited > network_.host_timeout && !std::exchange(has_warned, true))

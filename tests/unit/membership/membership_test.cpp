@@ -564,6 +564,18 @@ TEST_CASE("a newcomer does not replace a live rank, however late that answers th
   CHECK_FALSE(has_key(folder.path("store"), ".2.decision"));
 }
 
+TEST_CASE("a hung rank does not keep another waiting for min_ranks forever", "[slow]") {
+  const Folder folder;
+  Membership hung(open_store(folder.path("store")), {.min_ranks = 2});
+  Membership waiting(open_store(folder.path("store")), {.min_ranks = 2, .timeout = 2, .host_timeout = 0.5});
+  auto joins = std::async(std::launch::async, [&] { hung.next(0); });
+  REQUIRE(waiting.next(0) != nullptr);
+  joins.get();
+  waiting.abort("the other rank hangs");
+  CHECK_THROWS_WITH(waiting.next(1), ContainsSubstring("fewer than 2 processes"));
+  hung.abort("the test is over");
+}
+
 TEST_CASE("with a secret, a process can be probed from other hosts before it has heard of any") {
   if (!net::PreSharedKey::available()) return;
   const Folder folder;
