@@ -2,8 +2,11 @@
 #include <pybind11/chrono.h>
 #include <pybind11/functional.h>
 #include <pybind11/stl.h>
+#include <sys/prctl.h>
 #include <torch/csrc/utils/pybind.h>
+#include <unistd.h>
 
+#include <csignal>
 #include <fstream>
 #include <torch/csrc/distributed/c10d/Store.hpp>
 #include <variant>
@@ -124,6 +127,22 @@ void define_membership(pybind11::module& module) {
 void raise_pending_signal() {
   const pybind11::gil_scoped_acquire lock;
   if (PyErr_CheckSignals() != 0) throw pybind11::error_already_set();
+}
+
+/// After a SIGTERM from any other process, this one lives on until its parent ends. A handler in Python would
+/// need the GIL and not know the sender, and subprocesses would inherit a blocked signal.
+void accept_sigterm_only_from_parent() {
+  static pid_t parent = 0;
+  parent = getppid();
+
+  struct sigaction action {};
+
+  action.sa_flags = SA_SIGINFO | SA_RESTART;
+  action.sa_sigaction = [](int, siginfo_t* sent, void*) {
+    prctl(PR_SET_PDEATHSIG, SIGKILL);
+    if (sent->si_pid == parent || getppid() != parent) _exit(0);
+  };
+  sigaction(SIGTERM, &action, nullptr);
 }
 
 void define_job(pybind11::module& module) {
@@ -336,6 +355,7 @@ PYBIND11_MODULE(engine, module) {
   define_job(module);
   define_membership(module);
   define_synchronizer(module);
+  module.def("accept_sigterm_only_from_parent", accept_sigterm_only_from_parent);
   module.def("watch_interrupts", &tutti::pytorch::watch_interrupts);
   module.def("drain_groups", &tutti::pytorch::drain_groups, Unlocked());
   module.def("finish_process", &tutti::pytorch::finish_process, Unlocked());

@@ -9,7 +9,7 @@ from programs import ROOT
 
 PACKAGE = ROOT / "bridges/torch/python/tutti_torch"
 GATEWAY = PACKAGE / "_torch_private.py"
-OF_PYTHON = {"_exit", "_getframe", "_asdict", "_fields", "_replace"}
+OF_PYTHON = {"_getframe", "_asdict", "_fields", "_replace"}
 OF_FRAMEWORKS = {
     "_broadcast_sigterm_tensor",
     "_combined_loader",

@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import signal
+import subprocess
 import time
 import warnings
 
@@ -211,6 +212,24 @@ def test_the_status_shows_a_download_a_pause_and_a_slow_member(processes, tmp_pa
     await_states("training", "slow")
     is_seen.set()
     assert len(processes.results()) == 2
+
+
+def test_a_worker_of_a_loader_and_its_subprocess_can_still_be_terminated(tmp_path):
+    def end_subprocess(_):
+        with subprocess.Popen(["sleep", str(PATIENCE)]) as process:
+            process.terminate()
+        return process.returncode
+
+    def body(_):
+        Membership(tmp_path)
+        batches = iter(DataLoader([0], num_workers=1, collate_fn=end_subprocess))
+        status_of_subprocess = next(batches)
+        [worker] = PROCESSES.active_children()
+        worker.terminate()
+        worker.join(PATIENCE)
+        return status_of_subprocess, worker.exitcode
+
+    assert alone(1, body) == [(-signal.SIGTERM, 0)]
 
 
 # ---- The Trainer and Lightning
@@ -427,9 +446,21 @@ def test_a_trainer_saves_if_a_failed_step_has_used_up_its_last_batch(fit, tmp_pa
 
 @pytest.mark.parametrize("fit", [fit_lightning], indirect=True)
 def test_a_notice_waits_for_the_rest_of_an_accumulated_gradient(fit):
-    fit("local:period=4", lambda _, step: step == 13, accumulate_grad_batches=2)
+    fit(
+        "local:period=4",
+        lambda _, step: step == 13,
+        accumulate_grad_batches=2,
+        val_check_interval=27,
+        limit_val_batches=3,
+    )
     second = fit("local:period=4", accumulate_grad_batches=2)
     assert [(each.first_step, each.weight) for each in second] == [(14, STEPS)] * 2
+
+
+@pytest.mark.parametrize("fit", [fit_lightning], indirect=True)
+def test_lightning_returns_from_a_run_that_is_complete(fit):
+    fit("local:period=4")
+    assert [each[:3] for each in fit("local:period=4")] == [(None, STEPS, STEPS)] * 2
 
 
 def test_a_framework_saves_as_often_on_a_slow_member(fit):

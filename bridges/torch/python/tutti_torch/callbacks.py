@@ -493,8 +493,12 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
                 control.should_save = control.should_training_stop = True
 
         def on_epoch_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
+            if not is_elastic or not self._training:
+                return
             is_out_of_data = state.epoch >= state.num_train_epochs and not control.should_training_stop
-            if is_elastic and is_out_of_data and args.save_strategy != "no":
+            if self._training.own_steps == 0:
+                control.should_save = False  # that would write over the checkpoint that was loaded
+            elif is_out_of_data and args.save_strategy != "no":
                 control.should_save = True  # the Trainer's own last save comes only at max_steps
 
         def on_train_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
@@ -568,13 +572,14 @@ class _LightningNotice:
         handler: Any = signal.getsignal(signal.SIGTERM)
         if hasattr(handler, "signal_handlers"):
             handler.signal_handlers[0] = lambda *_: self._has_come.set()
-
-    def _pass_on(self, training: _Training) -> None:
-        self._trainer._signal_connector.received_sigterm = training.has_notice(self._has_come.is_set())
+            if self._trainer.received_sigterm:
+                self._has_come.set()
+                self._trainer._signal_connector.received_sigterm = False
 
     def between_steps(self, training: _Training) -> None:
-        if not self._trainer.fit_loop.epoch_loop._should_accumulate():
-            self._pass_on(training)
+        trainer = self._trainer
+        if trainer.global_step < trainer.max_steps and not trainer.fit_loop.epoch_loop._should_accumulate():
+            trainer._signal_connector.received_sigterm = training.has_notice(self._has_come.is_set())
 
     def before_validation(self) -> None:
         """The ranks can agree after each batch only if they have equally many."""
@@ -594,7 +599,7 @@ class _LightningNotice:
 
     def after_validation_batch(self, training: _Training) -> None:
         if self._interrupts_validation:
-            self._pass_on(training)
+            self.between_steps(training)
 
 
 def _averages_weights(trainer: Any) -> bool:
@@ -681,21 +686,35 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
             self._saved = checkpoint.get("tutti")
 
         def on_fit_start(self, trainer: Any, module: Any) -> None:
-            def finish_without_steps() -> None:
-                """Lightning skips all hooks of training if its checkpoint has the last step."""
-                if trainer.ckpt_path and 0 < trainer.max_steps <= trainer.global_step:
-                    training = self._begin(trainer)
-                    training.end(is_early=False)
-                    training.close()
-                    self._training = None
-
             if is_elastic:
                 self._notice = _LightningNotice(trainer)
-                _before_next_call(trainer.fit_loop, "run", finish_without_steps)
+                _before_next_call(trainer.fit_loop, "run", lambda: self._before_fit_loop(trainer))
 
         def on_sanity_check_start(self, trainer: Any, module: Any) -> None:
             if self._notice:
                 self._notice.catch_signal()
+
+        def _before_fit_loop(self, trainer: Any) -> None:
+            assert self._notice is not None
+            self._notice.catch_signal()
+            if trainer.ckpt_path and 0 < trainer.max_steps <= trainer.global_step:
+                self._finish_without_steps(trainer)
+
+        def _finish_without_steps(self, trainer: Any) -> None:
+            """Lightning skips all hooks of training if its checkpoint has the last step."""
+            try:
+                self._begin(trainer).end(is_early=False)
+            except distributed.DistBackendError as error:
+                if "the run is complete" not in str(error):
+                    raise
+                warnings.warn(
+                    "tutti: the run was complete already, so the model is that of this member's checkpoint, "
+                    "without the final averaging",
+                    stacklevel=1,
+                )
+            if self._training:
+                self._training.close()
+                self._training = None
 
         def on_train_start(self, trainer: Any, module: Any) -> None:
             if distributed.is_initialized() or is_elastic:
@@ -703,8 +722,6 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                 self.on_train_epoch_start(trainer, module)  # Lightning omits it if it resumes within an epoch
 
         def _begin(self, trainer: Any) -> _Training:
-            if self._notice:
-                self._notice.catch_signal()
             if is_elastic and trainer.max_steps < 0:
                 raise ValueError(
                     "lightning_callback: with a membership, sites have different numbers of batches and "
@@ -803,7 +820,9 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
             training.close()
             if is_elastic:  # a checkpoint without the run's ID and outer state must not replace the last one
                 for each in trainer.checkpoint_callbacks:
-                    training.replace(each, "save_on_exception", False)
+                    paths = [getattr(each, name, "") for name in ("best_model_path", "last_model_path")]
+                    if trainer.ckpt_path or any(paths):
+                        training.replace(each, "save_on_exception", False)
                 _call_after_all_callbacks(trainer, "on_exception", training.close)
 
     return TuttiCallback()

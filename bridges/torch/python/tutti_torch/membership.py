@@ -4,7 +4,6 @@ import dataclasses
 import functools
 import logging
 import os
-import signal
 import threading
 import weakref
 
@@ -58,28 +57,13 @@ class _Waiting:
         self._is_closed = True
 
 
-def _obey_only_parent() -> None:
-    """Makes a DataLoader worker ignore SIGTERM from all but its parent, and end with the parent.
-
-    torchrun, Slurm and systemd send the notice to all processes of a job. If a worker died of it, its parent
-    would get an exception instead of the time to save.
-    """
-    parent = os.getppid()
-
-    def await_end() -> None:
-        while os.getppid() == parent:
-            sent = signal.sigtimedwait({signal.SIGTERM}, 1)
-            if sent and sent.si_pid == parent:
-                break
-        os._exit(0)
-
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    threading.Thread(target=await_end, daemon=True).start()
-
-
 @functools.cache
 def _protect_loader_workers() -> None:
-    _torch_private.call_in_forked_loader_workers(_obey_only_parent)
+    """torchrun, Slurm and systemd send the notice to all processes of a job.
+
+    If a worker of a DataLoader died of it, its parent would get an exception instead of the time to save.
+    """
+    _torch_private.call_in_forked_loader_workers(engine.accept_sigterm_only_from_parent)
 
 
 def _close(run: engine.Membership, waiting: _Waiting, store: object, process: int) -> None:
