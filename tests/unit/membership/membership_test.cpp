@@ -638,7 +638,7 @@ TEST_CASE("after an exchange that outlasts the timeout, the roll call still wait
     Communicator* group = members.next(0);
     while (group->size() < 2) group = members.next(0);
     for (int part = 0; part < 8; ++part) {
-      std::this_thread::sleep_for(Seconds(0.5));
+      std::this_thread::sleep_for(Seconds(group->rank() == 0 ? 0.5 : 0));  // so rank 0 never has to wait
       group->barrier();
     }
     if (group->rank() == 1) std::this_thread::sleep_for(Seconds(1.5));  // a roll call takes 1 s

@@ -342,7 +342,8 @@ void CommunicatorState::execute(const Call& call) {
     if (in_shared_memory && unfinished_.empty()) {
       // No other thread can be using the group, so the call needs neither the progress lock nor the heap.
       const bool is_short = shm::is_short_call(call, *group, runtime_->thresholds);
-      if (is_short && shm::try_short_call(*group, call, signature, runtime_->progress->spins())) return;
+      if (is_short && shm::try_short_call(*group, call, signature, runtime_->progress->spins()))
+        return monitor_->note_advance();
       shm::SharedMemoryOperation operation(*group, runtime_->thresholds, call, sequence, signature);
       if (is_short) operation.skip_announcement();
       runtime_->progress->run_without_lock(operation, limit_of(call, timeout()), /*has_spun=*/is_short);
