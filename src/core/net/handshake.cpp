@@ -14,7 +14,7 @@
 namespace tutti::net {
 namespace {
 
-enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption };
+enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption, other_version };
 
 /// A hello or its answer, as it is sent.
 struct HandshakeRecord {
@@ -295,11 +295,12 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
   }
   if (credentials_.key && !unverified.uses_tls)
     return refuse_with(Verdict::needs_secret, "it does not have the secret");
-  if (!record->has_protocol() || !record->has_half(callers_half(credentials_))) {
+  if (!record->has_half(callers_half(credentials_))) {
     refuse(unverified, record->has_protocol() ? "it does not belong to this group"
                                               : "it is another program, or another version of tutti");
     return true;
   }
+  if (!record->has_protocol()) return refuse_with(Verdict::other_version, "it is another version of tutti");
   if ((record->encrypts != 0) != credentials_.encrypts)
     return refuse_with(Verdict::other_encryption, "it has a different value of TUTTI_ENCRYPT");
   callers.push_back(
