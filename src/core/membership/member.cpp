@@ -527,7 +527,7 @@ bool Member::record_liveness(RollCall& call, Seconds since_last_entry) {
   for (const Entry& process : missing) {
     const Liveness liveness = presence_.finding(process.name).liveness;
     if (liveness == Liveness::ended || liveness == Liveness::refused) call.ended.insert(process.name);
-    if (liveness == Liveness::alive && decision().rank_of(process.name)) call.last_sign_of_life = call.waited;
+    if (liveness == Liveness::alive) call.last_sign_of_life[process.name] = call.waited;
     if (liveness == Liveness::unreachable || liveness == Liveness::mute)
       call.unreachable.insert(process.name);
     else

@@ -244,9 +244,15 @@ bool RollCall::is_over(const Rules& rules) const {
   };
   if (has_majority && std::ranges::all_of(awaited, is_lost)) return true;
 
-  // A reachable rank may just be in a long step, so it gets the grace period.
+  const auto silence_of = [&](const Entry& entry) {
+    const auto sign = last_sign_of_life.find(entry.name);
+    return sign == last_sign_of_life.end() ? std::nullopt : std::optional(waited - sign->second);
+  };
+  // A reachable rank may just be in a long step, so it gets the grace period. One lost probe among the
+  // thousands of that period must not end it.
   const auto is_busy = [&](const Entry& entry) {
-    return was_rank(entry) && !unreachable.contains(entry.name);
+    return was_rank(entry) &&
+           (!unreachable.contains(entry.name) || silence_of(entry).value_or(roll_call) < roll_call);
   };
   const Seconds timeout = std::ranges::any_of(awaited, is_busy) ? std::max(roll_call, grace) : roll_call;
 
@@ -256,7 +262,11 @@ bool RollCall::is_over(const Rules& rules) const {
 
   // Only newcomers have answered. A missing rank has the newest state, and may even still be training:
   // its next exchange may be far off, or a writer of the store may hide the roll call from that rank.
-  if (std::ranges::any_of(awaited, was_rank)) return waited - last_sign_of_life >= rules.max_wait;
+  if (std::ranges::any_of(awaited, was_rank)) {
+    return std::ranges::none_of(awaited, [&](const Entry& entry) {
+      return was_rank(entry) && silence_of(entry).value_or(waited) < rules.max_wait;
+    });
+  }
 
   // The run is starting, or all its ranks have exited.
   return living >= rules.expected_ranks || waited >= timeout;

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <optional>
 #include <set>
 #include <string>
@@ -94,7 +95,8 @@ struct RollCall {
   Seconds waited{0};         ///< since this process has answered
   /// Since this process has seen the first answer of a rank of the last generation; empty if there is none.
   std::optional<Seconds> since_first_rank = {};
-  Seconds last_sign_of_life{0};  ///< the value of `waited` when a missing rank last proved to be alive
+  /// By name, the value of `waited` when a missing process last proved to be alive.
+  std::map<std::string, Seconds> last_sign_of_life = {};
 
   /// The ranks and spares of the last generation that have neither answered nor ended.
   std::vector<Entry> missing() const;

@@ -74,6 +74,19 @@ TEST_CASE("a rank that can be reached has the rest of the timeout of collectives
   CHECK(outcome(call) == "a");
 }
 
+TEST_CASE("a busy rank that misses a probe keeps its grace for the time of a roll call") {
+  RollCall call{.previous = generation_of("ab"),
+                .entries = {entry("a", 7)},
+                .unreachable = {"b"},
+                .waited = Seconds(60),
+                .since_first_rank = Seconds(60),
+                .last_sign_of_life = {{"b", Seconds(51)}}};
+  call.entries[0].grace = Seconds(300);
+  CHECK(outcome(call) == "wait");
+  call.last_sign_of_life["b"] = Seconds(50);
+  CHECK(outcome(call) == "a");
+}
+
 TEST_CASE("of two processes that cannot reach each other, one is left out") {
   RollCall call{.previous = generation_of("abcd"),
                 .entries = {entry("a", 6), entry("b", 5), entry("c", 5), entry("d", 5), entry("x", 9)}};
@@ -144,7 +157,7 @@ TEST_CASE("newcomers begin alone only if the last generation has ended, or is si
   CHECK(outcome(call) == "wait");
   call.waited = Seconds(300);
   CHECK(outcome(call) == "x");
-  call.last_sign_of_life = Seconds(1);
+  call.last_sign_of_life["b"] = Seconds(1);
   CHECK(outcome(call) == "wait");
   call.waited = Seconds(1);
   call.ended.insert("b");
