@@ -15,9 +15,11 @@ function(tutti_torch_entry name)
 endfunction()
 tutti_torch_entry(backend backend)
 tutti_torch_entry(guarantees backend_guarantees training_guarantees device reconfigure)
-tutti_torch_entry(synchronize synchronize membership sites frameworks spot)
+tutti_torch_entry(synchronize synchronize membership sites)
+tutti_torch_entry(frameworks frameworks spot)
 tutti_torch_entry(replicas parallelism checkpoint checks settings)
 tutti_torch_entry(cuda cuda)
 tutti_pytest(torch.others ${torch_python} ${CMAKE_CURRENT_SOURCE_DIR} ${ignored})
 set_tests_properties(torch.backend PROPERTIES COST 100)
-set_tests_properties(torch.guarantees torch.synchronize torch.replicas torch.cuda torch.others PROPERTIES COST 200)  # they take longest, so they start first
+set_tests_properties(torch.guarantees torch.synchronize torch.frameworks torch.replicas torch.cuda torch.others
+  PROPERTIES COST 200)  # they take longest, so they start first
