@@ -16,7 +16,7 @@ import network
 import pytest
 
 pytest.register_assert_rewrite("programs")
-from programs import BUILD, CONFIG, ROOT, TUTTI, mpirun, processes_in, run  # noqa: E402
+from programs import BUILD, CONFIG, ROOT, TUTTI, mpirun, processes_in, run, wait_for_no_process  # noqa: E402
 
 pytest_plugins = ["tiers"]
 
@@ -64,11 +64,13 @@ def folder(tmp_path, monkeypatch):
     """Each test works in a folder of its own, and fails if it leaves a process there."""
     monkeypatch.chdir(tmp_path)
     yield tmp_path
-    left = processes_in(tmp_path)
-    for process in left:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(process, signal.SIGKILL)
-    assert not left, left
+    try:
+        wait_for_no_process(tmp_path)
+    except AssertionError:
+        for process in processes_in(tmp_path):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process, signal.SIGKILL)
+        raise
 
 
 @pytest.fixture

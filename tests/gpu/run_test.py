@@ -15,7 +15,6 @@ from programs import (
     SCRIPTS,
     assert_line,
     run,
-    wait_for_no_process,
     write_program,
 )
 
@@ -80,7 +79,6 @@ def test_the_programs_without_a_gpu():
 def test_the_collectives_fail_without_nccl():
     command = [SCRIPTS / "run-mpi", 2, BUILD / "tests/gpu/gpu_collectives_with_fake_devices", "1K", 1]
     assert "NCCL is used: FAILED" in run(*command, env={"TUTTI_TEST_DEVICES": "shared"}, status=ANY_FAILURE)
-    wait_for_no_process()
 
 
 def test_the_script_completes_and_reports_a_failed_step(folder):
@@ -102,7 +100,6 @@ def test_the_script_completes_and_reports_a_failed_step(folder):
     assert sum("FAILED" in line for line in results.splitlines()) == 2 and "None so far" not in results, (
         results
     )
-    wait_for_no_process()
 
 
 def test_training_continues_after_kills():

@@ -2,7 +2,7 @@
 
 import pytest
 from jobs import hash_in, wait_for_compute_lock
-from programs import TUTTI, Background, assert_line, mpirun, processes_in, run, wait_for_no_process
+from programs import TUTTI, Background, assert_line, mpirun, processes_in, run
 
 pytestmark = pytest.mark.mpi
 
@@ -19,4 +19,3 @@ def test_a_job_waits_while_another_computes_and_continues_when_that_is_killed(fo
     output = waiting.finish(0)
     assert hash_in(output) == expected
     assert_line("^use of this time .* % waiting for other jobs", output)
-    wait_for_no_process()

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from jobs import Job, hash_in
 from network import Hosts
-from programs import TUTTI, Background, run, wait_for_no_process
+from programs import TUTTI, Background, run
 from waiting import wait_until
 
 MIB = 1 << 20
@@ -139,7 +139,6 @@ def test_ranks_wait_beyond_their_timeout_for_data_that_keep_arriving_but_not_for
     finally:
         os.killpg(job.pid, signal.SIGKILL)  # the launcher would wait for the rank that hangs
         job.wait()
-        wait_for_no_process()
 
 
 def write_slowly(fifo, text, seconds):

@@ -81,7 +81,6 @@ def test_ctrl_z_pauses_the_ranks_until_fg(folder):
     wait_until(lambda: list(map(state_of, ranks_in(folder).values())) == ["T", "T"], "both ranks pause")
     os.write(terminal.master, b"\n")
     assert_line("steps +400", finish_in_terminal(terminal, 0))
-    wait_for_no_process()
 
 
 @pytest.mark.long("programs")
@@ -123,7 +122,6 @@ def test_a_second_signal_does_not_wait_for_the_step(folder):
     time.sleep(0.5)  # signals within 0.2 s count as one
     job.terminate()
     assert job.wait(20) != 0 and "a second signal" in text_of("log") and not ranks_in(folder)
-    wait_for_no_process()
 
 
 @pytest.mark.parametrize("options, read, left", [([], "", "word\n"), (["-i"], "word\n", "")])
@@ -137,7 +135,6 @@ def test_rank_0_reads_the_standard_input_only_on_request(options, read, left):
             == read
         )
         assert file.read() == left
-    wait_for_no_process()
 
 
 @pytest.fixture

@@ -17,7 +17,6 @@ from programs import (
     run,
     state_of,
     text_of,
-    wait_for_no_process,
 )
 from waiting import wait_until
 
@@ -73,7 +72,6 @@ def test_only_a_second_signal_ends_a_rank_that_waits_for_others(folder):
     os.kill(waiting, signal.SIGTERM)
     wait_until(lambda: 2 not in ranks_in(folder), "the second signal ends the rank", 10)
     assert job.wait(60) != 0
-    wait_for_no_process()
 
 
 @pytest.mark.parametrize("method", ["local", "async", "gossip", "registry"])

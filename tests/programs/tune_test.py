@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
-from programs import ANY_FAILURE, NO_GRACE_PERIOD, TUTTI, assert_line, mpirun, run, wait_for_no_process
+from programs import ANY_FAILURE, NO_GRACE_PERIOD, TUTTI, assert_line, mpirun, run
 
 pytestmark = pytest.mark.mpi
 SHORT_TUNE = "tune -b 4 -e 4 --seconds 0.01"
@@ -23,8 +23,6 @@ def own_cache(folder, monkeypatch):
         **NO_GRACE_PERIOD,
     }.items():
         monkeypatch.setenv(name, str(value))
-    yield
-    wait_for_no_process()
 
 
 def expect(arguments, *patterns, status=0, **variables):

@@ -178,12 +178,12 @@ def processes_in(folder):
     return found
 
 
-def wait_for_no_process():
-    """Waits until no other process works in the current folder.
+def wait_for_no_process(folder="."):
+    """Waits until no other process works in this folder.
 
     Ranks and helpers may end shortly after their launcher.
     """
-    wait_until(lambda: not processes_in("."), lambda: f"processes are left: {processes_in('.')}", 10)
+    wait_until(lambda: not processes_in(folder), lambda: f"processes are left: {processes_in(folder)}", 10)
 
 
 def state_of(process):
