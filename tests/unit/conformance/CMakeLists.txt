@@ -3,4 +3,8 @@ target_include_directories(tutti_conformance PUBLIC ${PROJECT_SOURCE_DIR}/tests)
 target_compile_options(tutti_conformance PRIVATE ${TUTTI_SIMULATION_OPTIONS})
 target_link_libraries(tutti_conformance PUBLIC tutti_collectives PRIVATE tutti_warnings)
 tutti_precompiled(tutti_conformance)
+# Instrumented, the scalar reference takes half of the time of the guarantees, and a race in it would not be one of the engine.
+if(TUTTI_SANITIZE MATCHES thread)
+  set_source_files_properties(reference.cpp PROPERTIES COMPILE_OPTIONS "-O2;-fno-sanitize=thread" SKIP_PRECOMPILE_HEADERS ON)
+endif()
 tutti_test(test_conformance NOT_QUICK SOURCES local_test.cpp mismatch_test.cpp LAYERS collectives LIBRARIES tutti_conformance tutti_test_support LONG TIMEOUT 300)
