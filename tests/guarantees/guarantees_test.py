@@ -272,7 +272,8 @@ def test_a_disagreement_that_nobody_waits_for_fails_the_job(path, call):
     "path", ["shm-symmetric", "tcp-long", "hierarchical-long", "openmpi-collectives", "mpich-long"]
 )
 def test_a_child_that_writes_or_exits_leaves_its_parent_alone(path, monkeypatch):
-    monkeypatch.setenv("ASAN_OPTIONS", "detect_leaks=0")  # a child leaks what it has inherited, on purpose
+    # A child leaks what it has inherited, on purpose.
+    monkeypatch.setitem(ENVIRONMENT, "ASAN_OPTIONS", "detect_leaks=0")
     require_launcher(path)
     statuses, output = run_job(path, "fork", seconds=CELL_SECONDS)
     assert not any(statuses), output
