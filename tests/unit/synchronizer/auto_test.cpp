@@ -239,7 +239,7 @@ TEST_CASE("auto plans again within twenty steps if the link becomes ten times sl
       .options = {.method = "auto"},
       .steps = 200,
       .megabits = [=](std::uint64_t step) { return step < change ? megabits : megabits / 10; },
-      .batches_of_rank_1 = GENERATE(Synchronizer::forever, std::uint64_t{107})};
+      .batches_of_rank_1 = GENERATE(std::uint64_t{Synchronizer::forever}, std::uint64_t{107})};
   const Outcome outcome = simulate(scenario);
   CHECK(outcome.plans[change] == outcome.plans[0]);
   CHECK(outcome.plans[change + 20] != outcome.plans[change]);
@@ -250,15 +250,18 @@ TEST_CASE("auto plans again within twenty steps if the link becomes ten times sl
 
 TEST_CASE("auto follows a link that becomes faster, back to bsp if it knows the optimizer", "[slow]") {
   const std::string method = GENERATE("auto", "auto:back-to-bsp=on");
+  const bool runs_out_of_data = GENERATE(false, true);
   const Scenario scenario{.options = {.method = method},
                           .steps = 120,
                           .megabits = [](std::uint64_t step) { return step < 50 ? 0.2 : 1e4; },
-                          .batches_of_rank_1 = GENERATE(Synchronizer::forever, std::uint64_t{40})};
+                          .batches_of_rank_1 = runs_out_of_data ? 40 : Synchronizer::forever};
   const Outcome outcome = simulate(scenario);
   INFO(outcome.journal);
   CHECK_THAT(outcome.plans[50], ContainsSubstring("blocktopk"));
-  CHECK_THAT(outcome.plans.back(), StartsWith(method == "auto" ? "local:period=1:" : "bsp"));
-  CHECK((method == "auto" || all_equal(outcome.replicas)));
+  // A rank without data could not take part in the comparison of the replicas that follows a return.
+  const bool stays_local = method == "auto" || runs_out_of_data;
+  CHECK_THAT(outcome.plans.back(), StartsWith(stays_local ? "local:period=1:" : "bsp"));
+  CHECK((stays_local || all_equal(outcome.replicas)));
   CHECK(has_converged(outcome));
   require_same_replay(scenario, outcome);
 }
