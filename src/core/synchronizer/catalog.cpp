@@ -8,6 +8,7 @@
 #include "codecs/codec.hpp"
 #include "cuda/open_system.hpp"
 #include "methods/policies/policy.hpp"
+#include "tutti/error.hpp"
 
 namespace tutti {
 

@@ -13,6 +13,7 @@
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
+#include "membership/download.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/lockstep/delta_exchange.hpp"
 #include "synchronizer/saved_state.hpp"

@@ -11,6 +11,7 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "base/range.hpp"
+#include "base/settings.hpp"
 #include "base/state.hpp"
 #include "codecs/codec.hpp"
 #include "membership/download.hpp"
