@@ -1,5 +1,5 @@
 # Defines one precompiled header for nearly all files: fmt, and the headers of the standard library that most files include.
-# Each file still includes what it uses. scripts/lint finds missing includes.
+# Each file still includes what it uses. The preset `lint` finds missing includes.
 set(TUTTI_PRECOMPILED <algorithm> <array> <atomic> <bit> <chrono> <cmath> <condition_variable> <cstddef> <cstdint> <cstring> <deque>
     <exception> <filesystem> <fstream> <functional> <limits> <list> <map> <memory> <mutex> <numeric> <optional> <set> <span> <string>
     <string_view> <thread> <utility> <variant> <vector> <fmt/format.h> <fmt/ranges.h>)

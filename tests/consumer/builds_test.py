@@ -205,7 +205,17 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
 
 
 @pytest.mark.long("builds")
-def test_build_as_a_subfolder(tmp_path):
+def test_build_with_fetchcontent(tmp_path):
+    """Builds tutti as a subfolder with the lines of docs/api.md, and without a unity build, as users do."""
+    repository = tmp_path / "repository"
+    for name in run("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=ROOT).splitlines():
+        if (ROOT / name).exists():
+            (repository / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, repository / name)
+    author = ("-c", "user.name=test", "-c", "user.email=test@localhost")
+    for command in ("init --initial-branch main", "add --all", "commit --message tutti"):
+        run("git", *author, *command.split(), cwd=repository)
+    lines = re.search(r"^include\(FetchContent\)[^`]*", (ROOT / "docs/api.md").read_text(), re.MULTILINE)[0]
     (tmp_path / "asserts.cpp").write_text(
         "#ifdef NDEBUG\n#error the parent has lost its assertions\n#endif\n"
     )
@@ -215,8 +225,7 @@ def test_build_as_a_subfolder(tmp_path):
         set(BUILD_SHARED_LIBS ON)
         set(CMAKE_DEBUG_POSTFIX d)
         set(CMAKE_LIBRARY_OUTPUT_DIRECTORY ${{CMAKE_BINARY_DIR}}/lib)
-        set(TUTTI_PARTS core)
-        {ADD_TUTTI}
+        {lines.replace("ADDRESS", str(repository))}
         add_executable(average "{ROOT}/examples/cpp/allreduce.cpp" asserts.cpp)
         target_link_libraries(average PRIVATE tutti::tutti)""",
     )
@@ -226,7 +235,6 @@ def test_build_as_a_subfolder(tmp_path):
         build,
         "-DCMAKE_BUILD_TYPE=Debug",
         "-DCMAKE_CXX_FLAGS_DEBUG=-O0",
-        "-DCMAKE_UNITY_BUILD=ON",
         "-DTUTTI_SIMD=native",
     )
     run("cmake", "--build", build, "--target", "average", timeout=3000)

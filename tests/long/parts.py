@@ -41,7 +41,7 @@ PARTS = {
     "tsan": "the unit tests with the thread sanitizer",
     "fuzz": "20 seconds of each fuzzer (setup --fuzz)",
     "lint": "every source compiled alone, and clang-tidy (setup --lint)",
-    "builds": "as a subfolder, without MPI, with Eigen 5 and CUDA 12 (nvcc, micromamba)",
+    "builds": "with FetchContent, without MPI, with Eigen 5 and CUDA 12 (nvcc, micromamba)",
     "portable": (
         "with the newest Clang, and with the libraries that CMake downloads (micromamba, the internet)"
     ),
