@@ -85,18 +85,22 @@ function(tutti_for_long_tests)
   add_dependencies(long_tests ${ARGN})
 endfunction()
 
-# tutti_test(name SOURCES … LAYERS … [TIMEOUT seconds]) defines a Catch2 program in one process, with the ctest entry <name>.
+# tutti_catch_entry(name program labels seconds [arguments…]) defines a ctest entry for a Catch2 program. The time limit applies to
+# each test case. It is only a backstop against hangs, so it must be far longer than any test case takes on a busy machine.
+function(tutti_catch_entry name program labels seconds)
+  math(EXPR seconds "${TUTTI_TEST_SLOWDOWN} * ${seconds}")
+  add_test(NAME ${name} COMMAND ${TUTTI_PYTHON} ${PROJECT_SOURCE_DIR}/tests/support/run_cases.py ${seconds} $<TARGET_FILE:${program}> ${ARGN})
+  set_tests_properties(${name} PROPERTIES LABELS "${labels}")
+endfunction()
+
+# tutti_test(name SOURCES … LAYERS …) defines a Catch2 program in one process, with the ctest entry <name>.
 #   LONG       adds the entry <name>.long, which checks more cases in the long tier; see tests/support/amount.hpp
 #   ONLY_LONG  builds and runs it only for the long tier
 #   NOT_QUICK  builds and runs it only for `scripts/test all`
 #   SLOW_CASES moves its cases with the tag [slow] to the entry <name>.slow, which only `scripts/test all` runs
 function(tutti_test name)
-  cmake_parse_arguments(arg "LONG;ONLY_LONG;NOT_QUICK;SLOW_CASES" "TIMEOUT" "" ${ARGN})
+  cmake_parse_arguments(arg "LONG;ONLY_LONG;NOT_QUICK;SLOW_CASES" "" "" ${ARGN})
   tutti_test_program(${name} ${arg_UNPARSED_ARGUMENTS})
-  if(NOT arg_TIMEOUT)
-    set(arg_TIMEOUT 300)
-  endif()
-  math(EXPR arg_TIMEOUT "${TUTTI_TEST_SLOWDOWN} * ${arg_TIMEOUT}")
   set(labels unit)
   if(arg_ONLY_LONG)
     tutti_for_long_tests(${name})
@@ -108,18 +112,15 @@ function(tutti_test name)
       add_dependencies(quick_tests ${name})
     endif()
   endif()
+  set(filter "")
   if(arg_SLOW_CASES)
-    add_test(NAME ${name} COMMAND ${name} "~[slow]")
-    add_test(NAME ${name}.slow COMMAND ${name} "[slow]")
-    set_tests_properties(${name}.slow PROPERTIES TIMEOUT ${arg_TIMEOUT} LABELS unit)
-  else()
-    add_test(NAME ${name} COMMAND ${name})
+    set(filter "~[slow]")
+    tutti_catch_entry(${name}.slow ${name} unit 900 "[slow]")
   endif()
-  set_tests_properties(${name} PROPERTIES TIMEOUT ${arg_TIMEOUT} LABELS "${labels}")
+  tutti_catch_entry(${name} ${name} "${labels}" 900 ${filter})
   if(arg_LONG)
-    add_test(NAME ${name}.long COMMAND ${name})
-    math(EXPR long_timeout "${TUTTI_TEST_SLOWDOWN} * 900")
-    set_tests_properties(${name}.long PROPERTIES TIMEOUT ${long_timeout} LABELS "unit;long" ENVIRONMENT TUTTI_TEST_LONG=1)
+    tutti_catch_entry(${name}.long ${name} "unit;long" 3600)
+    set_tests_properties(${name}.long PROPERTIES ENVIRONMENT TUTTI_TEST_LONG=1)
   endif()
 endfunction()
 
@@ -143,11 +144,11 @@ find_program(TUTTI_PYTHON python3 HINTS /usr/bin VALIDATOR tutti_check_python)
 find_program(TUTTI_PYTHON python3 HINTS /usr/bin)  # if none has them, the tests name the module that is missing
 mark_as_advanced(TUTTI_PYTHON)
 
-# tutti_pytest(name python files and options…) defines a ctest entry for the normal tier of these files. Each test in it also has a
-# time limit of its own.
+# tutti_pytest(name python files and options…) defines a ctest entry for the normal tier of these files. Each test in it has a
+# time limit of its own, so the limit of the entry only ends a pytest that hangs between its tests.
 function(tutti_pytest name python)
   add_test(NAME ${name} COMMAND ${python} -B -m pytest -q ${ARGN})
-  math(EXPR timeout "${TUTTI_TEST_SLOWDOWN} * 1800")
+  math(EXPR timeout "${TUTTI_TEST_SLOWDOWN} * 7200")
   set_tests_properties(${name} PROPERTIES TIMEOUT ${timeout} SKIP_RETURN_CODE 77 ENVIRONMENT TUTTI_BUILD=${PROJECT_BINARY_DIR})
 endfunction()
 

@@ -7,7 +7,7 @@ target_include_directories(tutti_gpu_selftest PUBLIC ${PROJECT_SOURCE_DIR}/tests
 tutti_compile_quickly(tutti_gpu_selftest)
 tutti_precompiled(tutti_gpu_selftest)
 target_link_libraries(tutti_gpu_selftest PUBLIC tutti_model_cuda PRIVATE tutti_warnings)
-tutti_test(test_selftest SOURCES selftest_test.cpp LAYERS model_cuda LIBRARIES tutti_gpu_selftest tutti_fakes ONLY_LONG TIMEOUT 300)
+tutti_test(test_selftest SOURCES selftest_test.cpp LAYERS model_cuda LIBRARIES tutti_gpu_selftest tutti_fakes ONLY_LONG)
 
 add_library(tutti_gpu_selftest_main OBJECT selftest_main.cpp)  # tests/gpu/ptx links it too
 target_link_libraries(tutti_gpu_selftest_main PUBLIC tutti_gpu_selftest PRIVATE tutti_warnings)

@@ -4,7 +4,7 @@ CPU loops, bit by bit."""
 import pytest
 from programs import BUILD, CONFIG, assert_lines, run
 
-LIMIT = 240 * CONFIG.slowdown
+LIMIT = 1800 * CONFIG.slowdown
 
 
 @pytest.mark.timeout(LIMIT + 20)

@@ -74,7 +74,7 @@ def test_the_ranks_stop_if_the_first_process_is_killed(folder):
     job = start_slow_job(2)
     job.kill()
     job.wait()
-    wait_until(lambda: not processes_in(folder), "the ranks end", 10)
+    wait_until(lambda: not processes_in(folder), "the ranks end")
     assert Path("run/checkpoint.tutti").stat().st_size > 0
 
 

@@ -4,3 +4,5 @@ target_include_directories(tutti_test_support PUBLIC ${PROJECT_SOURCE_DIR}/tests
 target_compile_options(tutti_test_support PRIVATE ${TUTTI_SIMULATION_OPTIONS})
 target_link_libraries(tutti_test_support PUBLIC tutti_collectives tutti_bootstrap PRIVATE tutti_warnings)
 tutti_precompiled(tutti_test_support)
+
+tutti_test_program(failing_cases SOURCES failing_cases.cpp)

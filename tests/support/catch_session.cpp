@@ -3,9 +3,56 @@
 #define CATCH_CONFIG_RUNNER
 #include "support/catch_session.hpp"
 
+#include <unistd.h>
+
+#include <cstdio>
+#include <cstdlib>
+#include <iostream>
+#include <string>
+
 #include "support/catch.hpp"
 
+namespace {
+
+/// The time limit of a test case. It is 0 unless run_cases.py has started this program.
+unsigned case_seconds = 0;
+
+/// Limits the time of each test case, and marks its part of the output for run_cases.py. Catch2 runs a test
+/// case once for each of its sections and generated values, and each of these runs counts separately.
+class CaseMarker : public CatchListener {
+ public:
+  using CatchListener::CatchListener;
+
+  void sectionStarting(const Catch::SectionInfo& section) override {
+    if (depth_++ == 0) mark("begin " + section.name);
+  }
+
+  void sectionEnded(const Catch::SectionStats& section) override {
+    if (--depth_ == 0) mark(section.assertions.failed == 0 ? "passed" : "failed");
+  }
+
+ private:
+  /// Also restarts the time limit. After the last test case, that limit applies to the program's exit.
+  static void mark(const std::string& text) {
+    if (case_seconds == 0) return;
+    std::cout << '\x1e' << text << std::endl;
+    alarm(case_seconds);
+  }
+
+  int depth_ = 0;
+};
+
+CATCH_REGISTER_LISTENER(CaseMarker)
+
+}  // namespace
+
 int run_catch_session(int argc, char** argv) {
+  if (const char* const seconds = std::getenv("TUTTI_TEST_CASE_SECONDS")) {
+    case_seconds = static_cast<unsigned>(std::stoul(seconds));
+    unsetenv("TUTTI_TEST_CASE_SECONDS");  // programs that a test starts must not write marks of their own
+    std::setvbuf(stdout, nullptr, _IOLBF, 0);  // keeps the lines of stdout and stderr in order
+    alarm(case_seconds);
+  }
   Catch::Session session;
 #ifdef TUTTI_CATCH3
   // By default, each process shuffles its test cases by a seed of its own. All ranks of a job must do the

@@ -130,15 +130,9 @@ Observed& observed() {
   return instance;
 }
 
-#ifdef TUTTI_CATCH3
-using ListenerBase = Catch::EventListenerBase;
-#else
-using ListenerBase = Catch::TestEventListenerBase;
-#endif
-
-class Listener : public ListenerBase {
+class Listener : public CatchListener {
  public:
-  using ListenerBase::ListenerBase;
+  using CatchListener::CatchListener;
 
   void testCaseStarting(const Catch::TestCaseInfo& info) override {
     if (Watchdog* dog = observed().watchdog.load()) dog->enter("test case '" + info.name + "'");

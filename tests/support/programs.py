@@ -183,7 +183,7 @@ def wait_for_no_process(folder="."):
 
     Ranks and helpers may end shortly after their launcher.
     """
-    wait_until(lambda: not processes_in(folder), lambda: f"processes are left: {processes_in(folder)}", 10)
+    wait_until(lambda: not processes_in(folder), lambda: f"processes are left: {processes_in(folder)}")
 
 
 def state_of(process):

@@ -1,1 +1,1 @@
-tutti_test(bits_test SOURCES codecs_test.cpp methods_test.cpp reductions_test.cpp training_test.cpp LAYERS train LIBRARIES tutti_test_support TIMEOUT 300)
+tutti_test(bits_test SOURCES codecs_test.cpp methods_test.cpp reductions_test.cpp training_test.cpp LAYERS train LIBRARIES tutti_test_support)

@@ -1,3 +1,3 @@
 tutti_test(test_codecs
   SOURCES codec_test.cpp philox_test.cpp block_test.cpp select_test.cpp sparse_test.cpp powersgd_test.cpp
-  LAYERS codecs TIMEOUT 300)
+  LAYERS codecs)

@@ -9,4 +9,3 @@ tutti_test(test_simulated_rounds NOT_QUICK LONG SOURCES simulation/program.cpp s
            LAYERS synchronizer LIBRARIES tutti_test_support)
 tutti_test(test_random_runs NOT_QUICK LONG SOURCES random/elastic_test.cpp random/fixed_test.cpp random/oracle.cpp random/trainee.cpp random/trial.cpp
            ../../gpu/fakes/system.cpp LAYERS synchronizer LIBRARIES tutti_fakes)
-set_tests_properties(test_random_runs.long PROPERTIES TIMEOUT 3600)  # 2,000 runs of up to a second

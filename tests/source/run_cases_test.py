@@ -1,0 +1,48 @@
+"""Tests what ctest shows when a Catch2 program fails. tests/support/failing_cases.cpp has the test cases."""
+
+import shlex
+import sys
+
+import pytest
+from programs import ANY_FAILURE, BUILD, ROOT, assert_line, run
+
+
+def run_cases(*names, status=ANY_FAILURE):
+    program = BUILD / "tests/support/failing_cases"
+    script = ROOT / "tests/support/run_cases.py"
+    return run(sys.executable, script, 900, program, ",".join(["passes", *names]), status=status)
+
+
+def test_a_successful_program_shows_only_its_summary():
+    output = run_cases("has the whole time limit", status=0)
+    assert output.strip("=\n") == "All tests passed (2 assertions in 2 test cases)"
+
+
+def test_a_failure_shows_only_its_own_log_and_a_command_that_repeats_it():
+    output = run_cases("fails*")
+    assert_line(r'^==== Test case "fails, with \[special\] characters" failed', output)
+    assert "the log of value 2" in output and "CHECK( value != 2 )" in output
+    for unwanted in ("value 1", "value 3", "an expected warning", "an unfinished line", "\x1e"):
+        assert unwanted not in output
+    command = output.partition("To run it again: ")[2].splitlines()[0]
+    assert "the log of value 3" in run(*shlex.split(command), status=ANY_FAILURE)
+
+
+@pytest.mark.parametrize(
+    "name, outcome",
+    [
+        ("throws", "failed"),
+        ("aborts", "failed"),
+        ("is killed", "was ended by signal 9"),
+        ("exits", "ended the program with exit status 0"),
+        ("hangs", "did not finish within 900 s"),
+    ],
+)
+def test_every_kind_of_failure_names_its_test_case(name, outcome):
+    output = run_cases(name)
+    assert_line(f'^==== Test case "{name}" {outcome}.*\nits own log$', output)
+    assert "an expected warning" not in output
+
+
+def test_all_logs_are_shown_if_the_program_fails_after_its_test_cases():
+    assert "a data race" in run_cases("leaves a report of a sanitizer", status=66)
