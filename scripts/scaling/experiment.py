@@ -14,7 +14,7 @@ import user_command
 from cluster import NETWORK_VARIABLES, variables_matching
 from measuring.command_line import Failure, Stopped, options_in, words
 from measuring.results import bench_rows, csv_lines, group_by, json_in
-from plan import ALGORITHMS, TRAINING_VARIANTS, counted, is_allreduce, size_text
+from plan import TRAINING_VARIANTS, counted, is_allreduce, size_text
 
 MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
 MIN_STEPS = 5  # that a job should have time for, including its warm-up
@@ -190,9 +190,9 @@ class Experiment:
         if job.variant == "selected":
             variant = self.comparisons(job)
         elif self.options.device == "cuda":
-            prefix, variant = ["env", f"NCCL_ALGO={ALGORITHMS[job.variant][1]}"], ["--algorithm", "nccl"]
+            prefix, variant = ["env", f"NCCL_ALGO={job.variant.capitalize()}"], ["--algorithm", "nccl"]
         else:
-            variant = ["--algorithm", ALGORITHMS[job.variant][0]]
+            variant = ["--algorithm", job.variant]
         # Of an option that is given twice, tutti takes the last value, so the user can replace these sizes.
         arguments = ["-b", "1K", "-e", "auto", "-f", 4, *variant, *words(self.options.bench)]
         has_sizes = options_in(self.options.bench).keys() & {"-b", "--minbytes", "-n", "--iters"}

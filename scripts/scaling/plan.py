@@ -6,8 +6,8 @@ from typing import NamedTuple
 from measuring.command_line import Failure, options_in
 from measuring.progress import duration
 
-# The algorithms that are measured beside tutti's own selection, with their names in tutti and in NCCL.
-ALGORITHMS = {"ring": ("ring", "Ring"), "tree": ("double_tree", "Tree")}
+# The algorithms that are measured beside tutti's own selection. NCCL capitalizes these names.
+ALGORITHMS = ("ring", "tree")
 TRAINING_VARIANTS = {"dense": [], "int8": ["--codec", "int8"], "local": ["--sync", "local"]}
 
 # How long a job of `tutti bench` measures: by default, and the range that a time budget can give it.

@@ -84,6 +84,13 @@ CASES = [
         some=['"limit_us"'],
     ),
     case(3, "bench -b 1K -e auto -f 4 --seconds 0.2 --limit --buffer symmetric", RIGHT, never=["in-place"]),
+    # `tree` is another name for `double_tree`.
+    case(3, "bench -b 4K -e 4K -n 1 --algorithm tree", RIGHT),
+    case(3, "explain --bytes 4K", "^selected +double_tree", env={"TUTTI_ALGORITHM": "tree"}),
+    case(None, "explain --ranks 4 --algorithm tree", "^allreduce double_tree, 4 ranks"),
+    case(None, "explain --predict 16 --bytes 1M --algorithm tree", some=[" double_tree "]),
+    case(None, "verify --ranks 1..4 --algorithm tree", "^allreduce +double_tree ", "^1 algorithms"),
+    case(3, "train --steps 5 --output-dir run --algorithm tree", "bit-identical on 3 ranks"),
     case(3, "bench -b 64 -e 64 -n 1 -d u8 -o bit_xor", RIGHT),
     case(2, "explain --bytes 64 --type u8 --op bit_or", "^selected ", mpi=True),
     refused(2, "bench --parameters 1000000000000 --compute 1ms", "would need .* TiB of memory"),

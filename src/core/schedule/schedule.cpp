@@ -48,7 +48,7 @@ std::string_view name_of(StepKind kind) noexcept {
 
 const Algorithm* find(Collective collective, std::string_view name) {
   for (const Algorithm& algorithm : algorithms()) {
-    if (algorithm.collective == collective && algorithm.name == name) return &algorithm;
+    if (algorithm.collective == collective && algorithm.is_named(name)) return &algorithm;
   }
   return nullptr;
 }

@@ -175,6 +175,11 @@ struct Algorithm {
   /// For the cost model: the longest chain of messages of which each waits for the one before. It is needed
   /// only if this chain is longer than the rounds of a rank, as in a tree.
   std::uint32_t (*depth)(Shape) = [](Shape) { return 0U; };
+  /// A second name that users may write, or empty. Output and error messages always use `name`.
+  std::string_view alias = "";
+
+  /// Whether `text` is the name or the alias of this algorithm.
+  bool is_named(std::string_view text) const { return text == name || (!alias.empty() && text == alias); }
 };
 
 /// Whether this rank has an input for a block of the schedule.
@@ -184,7 +189,7 @@ bool has_output(Collective collective, Rank rank, Rank root, std::uint32_t block
 
 /// All algorithms. A new one is registered only here, in table.cpp.
 std::span<const Algorithm> algorithms();
-/// The algorithm with this name, or null if the collective has none.
+/// The algorithm with this name or alias, or null if the collective has none.
 const Algorithm* find(Collective collective, std::string_view name);
 /// The algorithm with this name. Throws InvalidArgument with the list of known names if there is none.
 const Algorithm& require_algorithm(Collective collective, std::string_view name);

@@ -85,7 +85,7 @@ std::vector<VerifyResult> verify(const VerifyOptions& options) {
   std::vector<Tally> tallies;
   for (const Algorithm& algorithm : algorithms()) {
     if (options.collective && algorithm.collective != *options.collective) continue;
-    if (!options.algorithm.empty() && algorithm.name != options.algorithm) continue;
+    if (!options.algorithm.empty() && !algorithm.is_named(options.algorithm)) continue;
     tallies.push_back({{.algorithm = &algorithm}, {}});
   }
   base::require(!tallies.empty(), "unknown algorithm '{}'{}; `tutti verify` without options lists all",

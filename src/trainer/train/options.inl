@@ -84,7 +84,7 @@ TUTTI_OPTION(std::size_t, bucket_size, 0, "BYTES", "Communication", replay,
 TUTTI_OPTION(std::size_t, first_bucket_size, 1 << 20, "BYTES", "Communication", replay,
              "Make the first bucket of a step smaller, so that communication starts earlier")
 TUTTI_OPTION(std::string, algorithm, "", "NAME", "Communication", replay,
-             "Use this allreduce algorithm, for example ring; tutti verify lists all")
+             "Use this allreduce algorithm, such as ring or tree; tutti verify lists all")
 TUTTI_OPTION(std::string, order, "", "levels|canonical|any", "Communication", replay,
              "Add gradients by nodes and sites, which is the default on CPUs; in canonical order, with the same bits on "
              "any nodes; or in any order, which is the default on GPUs")

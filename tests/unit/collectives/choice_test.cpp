@@ -14,8 +14,9 @@ TEST_CASE("an algorithm choice is parsed and printed as text") {
   CHECK(text_of(parse_choice(Collective::broadcast, "binomial:radix=4")) == "binomial:radix=4");
   CHECK(text_of(parse_choice(Collective::broadcast, "binomial:radix=2")) == "binomial");
   CHECK(text_of(parse_choice(Collective::allreduce, "ring:segment=64K")) == "ring:segment=65536");
+  CHECK(text_of(parse_choice(Collective::allreduce, "tree:in-flight=4")) == "double_tree:in-flight=4");
   CHECK(text_of(AlgorithmChoice{}) == "automatic");
-  for (const char* text : {"rung", "ring:", "ring:x=1", "ring:radix=3", "ring:in-flight=0",
+  for (const char* text : {"", "rung", "ring:", "ring:x=1", "ring:radix=3", "ring:in-flight=0",
                            "ring:in-flight=65", "mpi:in-flight=1", "ring:segment=many", "binomial"})
     CHECK_THROWS_AS(parse_choice(Collective::allreduce, text), InvalidArgument);
 }

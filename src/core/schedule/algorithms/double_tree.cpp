@@ -117,6 +117,7 @@ const Algorithm double_tree_allreduce{
     .emit = emit,
     .blocks = blocks,
     .channels = channels,
-    .depth = depth};
+    .depth = depth,
+    .alias = "tree"};
 
 }  // namespace tutti::schedule::algorithm
