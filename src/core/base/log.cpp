@@ -10,7 +10,7 @@
 namespace tutti::base {
 namespace {
 
-constexpr std::array<std::string_view, 4> names{"error", "warning", "info", "debug"};
+constexpr std::array<std::string_view, 3> names{"error", "warning", "info"};
 
 }  // namespace
 

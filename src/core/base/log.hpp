@@ -14,7 +14,7 @@
 namespace tutti::base {
 
 /// Log levels, most severe first.
-enum class Level : std::uint8_t { error, warning, info, debug };
+enum class Level : std::uint8_t { error, warning, info };
 
 /// Writes messages to standard error, one line each, such as "tutti [rank 3 of 8, node7] warning: …". The
 /// object is passed to the code that needs it; there is no global log. Thread-safe.
@@ -59,7 +59,7 @@ class Log {
   std::shared_ptr<Written> written_ = std::make_shared<Written>();
 };
 
-/// Parses "error", "warning", "info" or "debug". Throws InvalidArgument for any other text.
+/// Parses "error", "warning" or "info". Throws InvalidArgument for any other text.
 Level level_from(std::string_view name);
 
 }  // namespace tutti::base

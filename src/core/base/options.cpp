@@ -169,7 +169,7 @@ CoreOptions CoreOptions::from_environment() {
   options.profile = variables.text("TUTTI_TUNING_FILE", "");
   options.trace = variables.text("TUTTI_TRACE", "");
   if (options.trace == "off") options.trace.clear();
-  options.log_level = variables.choice("TUTTI_LOG_LEVEL", {"warning", "error", "info", "debug"});
+  options.log_level = variables.choice("TUTTI_LOG_LEVEL", {"warning", "error", "info"});
   if (const auto cache = environment("XDG_CACHE_HOME"); cache && !cache->empty())
     options.cache_folder = *cache + "/tutti";
   else if (const auto home = environment("HOME"); home && !home->empty())

@@ -78,7 +78,7 @@ struct CoreOptions {
   std::string profile;
   std::string cache_folder;  ///< $XDG_CACHE_HOME/tutti or $HOME/.cache/tutti; empty if neither is set
   std::string trace;         ///< TUTTI_TRACE: file of the trace, or "off"; empty for none
-  std::string log_level = "warning";  ///< TUTTI_LOG_LEVEL=error|warning|info|debug
+  std::string log_level = "warning";  ///< TUTTI_LOG_LEVEL=error|warning|info
 
   /// Reads the environment. Throws InvalidArgument that names the variable, its value and what is allowed.
   static CoreOptions from_environment();

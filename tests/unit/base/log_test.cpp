@@ -62,7 +62,6 @@ TEST_CASE("level names are parsed, and an unknown name is an error that lists th
   CHECK(level_from("error") == Level::error);
   CHECK(level_from("warning") == Level::warning);
   CHECK(level_from("info") == Level::info);
-  CHECK(level_from("debug") == Level::debug);
   CHECK_THROWS_AS(level_from("loud"), InvalidArgument);
   CHECK_THROWS_WITH(level_from("loud"), ContainsSubstring("'loud'") && ContainsSubstring("warning"));
 }
