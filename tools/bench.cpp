@@ -417,12 +417,12 @@ Subcommand describe_bench() {
         training}});
   a->nccl_only.describe(command.options);
   command.notes =
-      "Columns are those of nccl-tests: algbw is the message size divided by the time, busbw the bandwidth "
-      "that a\n"
-      "link must carry, #wrong the number of wrong elements. The time is the median over all calls, where\n"
-      "each call takes as long as its slowest rank. On one node with more ranks than cores, a call in "
-      "shared\n"
-      "memory is timed from the earliest start on any rank to the latest end.\n"
+      "The columns are those of nccl-tests. algbw is the message size divided by the time. busbw is algbw\n"
+      "times a factor for the collective, which is 2(n-1)/n for an allreduce on n ranks. It equals the\n"
+      "bandwidth of a network link only with one rank per node. #wrong is the number of wrong elements.\n"
+      "The time is the median over all calls, where each call takes as long as its slowest rank. On one\n"
+      "node with more ranks than cores, a call in shared memory is timed from the earliest start on any\n"
+      "rank to the latest end.\n"
       "The exit status is 1 if an element is wrong. Examples:\n"
       "mpirun -n 4 tutti bench -b 4 -e 1M --compare mpi\n"
       "mpirun -n 4 tutti bench --parameters 25000000 --compute 200ms --codec int8 --seconds 10\n"

@@ -174,8 +174,8 @@ struct Row {
   std::uint64_t min_link_bytes = 0;
 };
 
-/// Returns how many bytes each link must carry for each byte of the message. As in nccl-tests
-/// (doc/PERFORMANCE.md), busbw is algbw times this factor.
+/// Returns the factor by which nccl-tests (doc/PERFORMANCE.md) converts algbw to busbw. It counts the bytes
+/// that each rank must transfer per byte of the message, whether they cross the network or stay in a node.
 double bus_factor(schedule::Collective collective, Rank ranks);
 
 /// Collective. Measures all sizes and returns their results. `on_row` is called on every rank after each

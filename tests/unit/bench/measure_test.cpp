@@ -80,7 +80,7 @@ TEST_CASE("the time of a sample is that of rank 0, or the mean, minimum or maxim
   CHECK(found == std::vector{2.0, 4.0, 1.0, 9.0});
 }
 
-TEST_CASE("busbw is computed from the bytes that a link must carry") {
+TEST_CASE("busbw is computed with the factors of nccl-tests") {
   CHECK(bus_factor(Collective::allreduce, 4) == 1.5);
   CHECK(bus_factor(Collective::allgather, 4) == 0.75);
   CHECK(bus_factor(Collective::reduce_scatter, 2) == 0.5);
