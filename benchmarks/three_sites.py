@@ -1,5 +1,6 @@
-"""Trains a language model on three simulated sites with tutti's "auto" and its peers, and compares their time
-to a loss with the limit: DDP on a free network, with the same machines and the same failure.
+"""Trains a language model on three simulated sites with tutti's "auto" and several baselines, and measures
+their time to a target loss. The setting `limit` simulates ideal DDP, which has the same batches and the same
+failure but pays nothing for communication.
 
     python three_sites.py --text shakespeare.txt
     python three_sites.py --text shakespeare.txt --model distilbert/distilgpt2 --ranks 1/1/1 --mbit 200 \\

@@ -56,7 +56,6 @@ def parts_of(values, parameters):
 
 
 class Contender:
-    title: str
     defaults: dict  # of the options of a setting
     # Whether each site is a job of its own. Otherwise all are one job, which a failure ends.
     is_elastic = False
@@ -71,7 +70,7 @@ class Contender:
 class Tutti(Contender):
     """`method` has commas in place of colons, as in `tutti:method=local,period=8+int4`."""
 
-    title, defaults, is_elastic = "tutti", {"method": "auto"}, True
+    defaults, is_elastic = {"method": "auto"}, True
     URL = f"http://{SERVER}:2379"
 
     @classmethod
@@ -99,7 +98,7 @@ class Tutti(Contender):
 class Ddp(Contender):
     """`fp16` is PyTorch's hook that compresses gradients."""
 
-    title, defaults, shares_optimizer = "DDP", {"no-return": False, "fp16": False}, True
+    defaults, shares_optimizer = {"no-return": False, "fp16": False}, True
 
     def __init__(self, model, optimizer, _place, options):
         self.model = DistributedDataParallel(model, init_sync=False)
@@ -115,7 +114,7 @@ class Ddp(Contender):
 class PostLocal(Contender):
     """Averages the gradients of a site in each step, and the parameters of all ranks after each period."""
 
-    title, defaults = "post-local SGD", {"no-return": False, "period": 16}
+    defaults = {"no-return": False, "period": 16}
 
     def __init__(self, model, optimizer, place, options):
         self.model = DistributedDataParallel(model, process_group=place.site_group(), init_sync=False)
@@ -134,7 +133,7 @@ class Torchft(Contender):
     broadcasts the results.
     """
 
-    title, is_elastic = "torchft", True
+    is_elastic = True
     defaults = {"period": 16, "delay": 0, "outer-lr": 1.0, "outer-momentum": 0.0}
     PATIENCE = timedelta(minutes=10)
     LIGHTHOUSE_PORT = 29510
@@ -245,7 +244,7 @@ class CompressedGradients(Contender):
 class PowerSgd(CompressedGradients):
     """PyTorch's hook for PowerSGD (Vogels et al., 2019), with the whole model as one bucket."""
 
-    title, defaults, shares_optimizer = "PowerSGD", {"no-return": False, "rank": 1}, True
+    defaults, shares_optimizer = {"no-return": False, "rank": 1}, True
 
     def __init__(self, model, optimizer, place, options):
         super().__init__(model, optimizer, place, options)
@@ -274,7 +273,7 @@ class Demo(CompressedGradients):
     bits, and removes them from the momentum. The step is the sign of the sum, times `rate` learning rates.
     """
 
-    title, defaults = "DeMo, reconstructed", {"no-return": False, "top": 16, "rate": 1.0}
+    defaults = {"no-return": False, "top": 16, "rate": 1.0}
     SIDE = 64  # of a square tile of consecutive parameters
     DECAY = 0.999
 
@@ -309,9 +308,9 @@ class Demo(CompressedGradients):
 
 
 class Limit(Contender):
-    """DDP on a free network. It has no ranks; see Run.measure_limit()."""
+    """Ideal DDP, which Run.measure_limit() simulates in one process with a calculated clock."""
 
-    title, defaults = "DDP on a free network", {}
+    defaults = {}
 
 
 CONTENDERS = {

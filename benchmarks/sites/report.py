@@ -9,16 +9,16 @@ from statistics import median
 from matplotlib import pyplot
 from measuring.results import group_by
 
-from .contenders import CONTENDERS
-
-COLORS = {
-    "limit": "black",
-    "demo": "tab:brown",
-    "powersgd": "tab:olive",
-    "tutti": "tab:blue",
-    "torchft": "tab:orange",
-    "post-local": "tab:green",
-    "ddp": "tab:purple",
+TUTTI_COLOR = "#0072b2"
+# The name of each contender in the legend, and its color, from the color-blind palette of Okabe and Ito.
+STYLES = {
+    "limit": ("Ideal DDP (simulated)", "black"),
+    "tutti": ("tutti", TUTTI_COLOR),
+    "demo": ("DeMo (our reimplementation)", "#cc79a7"),
+    "torchft": ("torchft DiLoCo", "#d55e00"),
+    "post-local": ("PyTorch post-local SGD", "#009e73"),
+    "powersgd": ("PyTorch PowerSGD", "#e69f00"),
+    "ddp": ("PyTorch DDP", "#777777"),
 }
 # The title and the format of each figure that a result may have.
 COLUMNS = {
@@ -94,8 +94,8 @@ def print_table(groups, scenario):
         print(f"| {' | '.join(cells)} |")
 
 
-def plot(groups, scenario, path):
-    """Draws the run with the median time of each list of results. The legend has the medians."""
+def new_plot():
+    """Returns the figure and the axes of a plot for the README."""
     pyplot.rcParams.update(
         {
             "axes.spines.top": False,
@@ -104,40 +104,46 @@ def plot(groups, scenario, path):
             "svg.hashsalt": "tutti",
         }
     )
-    figure, axes = pyplot.subplots(figsize=(7.5, 3), layout="constrained")
-    for results in groups:
-        result = ranked(results, scenario.target)[len(results) // 2]
+    return pyplot.subplots(figsize=(9, 3.6), layout="constrained")
+
+
+def save_plot(figure, axes, path, legend_title=None):
+    """Puts the legend beside the axes, where it cannot cover a curve, and writes the file."""
+    axes.legend(
+        frameon=False, loc="center left", bbox_to_anchor=(1, 0.5), title=legend_title, alignment="left"
+    )
+    figure.savefig(path, metadata={"Date": None})
+
+
+def plot(groups, scenario, path):
+    """Draws the run with the median time of each list of results. The legend has these times."""
+    figure, axes = new_plot()
+    medians = [ranked(results, scenario.target)[len(results) // 2] for results in groups]
+    for result in ranked(medians, scenario.target):
         name = contender_of(result)
-        seconds, sent = map(median, zip(*(at_target(each, scenario.target) for each in results)))
-        outcome = f"{seconds:.0f} s" if seconds < math.inf else f"not within {scenario.timeout:.0f} s"
-        if 0 < sent < math.inf:
-            outcome += f", {sent:.0f} MB"
+        title, color = STYLES[name]
+        seconds, _ = at_target(result, scenario.target)
         times, losses, _ = zip(*result["curve"])
         axes.plot(
             times,
             losses,
-            color=COLORS[name],
-            linewidth=2.4 if name == "tutti" else 1.3,
+            color=color,
+            linewidth=2.5 if name == "tutti" else 1.2,
             linestyle="--" if name == "limit" else "-",
-            label=f"{CONTENDERS[name].title}: {outcome}",
+            marker="o",
+            markersize=4,
+            markevery=[-1],
+            label=f"{title}: {f'{seconds:.0f} s' if seconds < math.inf else 'not reached'}",
         )
-    axes.axhline(scenario.target, color="gray", linestyle=":", linewidth=1)
-    axes.axvspan(
-        scenario.kill,
-        scenario.restart,
-        color="tab:red",
-        alpha=0.12,
-        linewidth=0,
-        label="a site is down",
-    )
-    axes.legend(frameon=False, title=f"To a loss of {scenario.target:g}", alignment="left")
-    height = 0.4 * (losses[0] - scenario.target)  # the first steps would take most of the plot
-    ranks = "{}, {} and {}".format(*scenario.ranks)
+    axes.axhline(scenario.target, color="gray", linestyle=":", linewidth=1, label="Target loss")
+    restart = scenario.kill + scenario.downtime
+    axes.axvspan(scenario.kill, restart, color="tab:red", alpha=0.12, linewidth=0, label="One site is down")
+    height = 0.7 * (losses[0] - scenario.target)  # the first steps would take most of the plot
     axes.set(
-        title=f"Sites of {ranks} ranks, {scenario.mbit} Mbit/s and 50 ms apart; one is three times slower",
-        xlabel="seconds",
-        ylabel="held-out loss",
+        title=f"Three sites with {scenario.mbit} Mbit/s links (lower is better)",
+        xlabel="time (s)",
+        ylabel="validation loss",
         xlim=0,
-        ylim=(scenario.target - height / 10, scenario.target + height),
+        ylim=(scenario.target - height / 15, scenario.target + height),
     )
-    figure.savefig(path, metadata={"Date": None})
+    save_plot(figure, axes, path, f"Time to target (runs end after {scenario.timeout:.0f} s)")

@@ -54,7 +54,7 @@ def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
     for result in results:
         _, loss, megabytes = result["curve"][-1]
         assert loss <= 3.9 and megabytes > 0 and 0 < result["computing"] < 1, result
-    assert "a site is down" in (tmp_path / "three-sites.svg").read_text()
+    assert "One site is down" in (tmp_path / "three-sites.svg").read_text()
 
     assert benchmark(tmp_path, *options).stdout == first.stdout
     assert "was measured with --mbit 200, not 50" in benchmark(tmp_path, *options, "--mbit=50").stderr
