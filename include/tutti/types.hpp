@@ -43,9 +43,10 @@ inline constexpr std::size_t op_count = 8;  ///< number of Op enumerators
 
 /// Order in which a reduction adds the contributions of the ranks. Floating-point sums depend on it.
 ///
-/// `levels` and `canonical` are fixed: a sum does not depend on the algorithm, the message size or timing.
-/// They give the same bits on one node, with one rank on each node, and, without a codec or half types, on
-/// equal nodes of 2^k consecutive ranks. That holds for jobs without sites; see TUTTI_SITE.
+/// `levels` and `canonical` are deterministic: a sum does not depend on the message size, on timing, or on
+/// the algorithm that tutti selects. An algorithm that you name, such as "ring", may add in another order.
+/// Both orders give the same bits on one node, with one rank on each node, and, without a codec or half
+/// types, on equal nodes of 2^k consecutive ranks. That holds for jobs without sites; see TUTTI_SITE.
 enum class Order : std::uint8_t {
   /// A fixed binary tree within each node, then over the nodes of each site, then over the sites. Each value
   /// crosses the slowest links once, and codecs compress only there. The bits depend on which ranks share a
