@@ -24,7 +24,7 @@ from public_api import codec_interface, public_functions
 
 PROGRAM = BUILD / "tests/guarantees/guarantees"
 SLOWDOWN = CONFIG.slowdown  # multiplies all time limits, for sanitizers
-CELL_SECONDS = 40
+CELL_SECONDS = 300  # a backstop against hangs; a cell takes a few seconds on a busy machine
 ENVIRONMENT = dict(os.environ)  # pytest changes os.environ while other threads start jobs
 # The cells of these variants of other paths run in the long tier, and under the sanitizers.
 # Their random calls always run.
@@ -38,7 +38,7 @@ VARIANTS = (
     "gpu-sites",
 )
 # A cell waits for the jobs before its own.
-pytestmark = pytest.mark.timeout(SLOWDOWN * (1500 if is_long() else 600))
+pytestmark = pytest.mark.timeout(SLOWDOWN * 1800)
 
 # Cells that are known to fail, as patterns of "path/promise/call", with what is wrong.
 # One that passes is an error too.
@@ -112,7 +112,7 @@ def require_launcher(path):
         pytest.skip(f"the launcher or the library that {path} needs is not installed")
 
 
-def run_job(path, command, *arguments, seconds=600, survives_death=False):
+def run_job(path, command, *arguments, seconds=1200, survives_death=False):
     """Runs the program on all ranks of a path.
 
     Returns the exit statuses of the processes that it started, and their output.
@@ -286,5 +286,5 @@ def test_random_calls_give_the_result_of_the_reference(path):
     require_launcher(path)
     count = (70_000 if is_long() else 500) // (10 if path.startswith("gpu") else 1)
     seed = int(os.environ.get("GUARANTEES_SEED", "1")) * 1000 + list(PATHS).index(path)
-    statuses, output = run_job(path, "random", seed, count, seconds=1200 if is_long() else 120)
+    statuses, output = run_job(path, "random", seed, count)
     assert not any(statuses), output

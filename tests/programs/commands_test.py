@@ -86,7 +86,7 @@ CASES = [
     case(3, "bench -b 1K -e auto -f 4 --seconds 0.2 --limit --buffer symmetric", RIGHT, never=["in-place"]),
     # `tree` is another name for `double_tree`.
     case(3, "bench -b 4K -e 4K -n 1 --algorithm tree", RIGHT),
-    case(3, "explain --bytes 4K", "^selected +double_tree", env={"TUTTI_ALGORITHM": "tree"}),
+    case(3, "explain --bytes 4K", "^selected +double_tree", env={"TUTTI_ALGORITHM": "tree"}, mpi=True),
     case(None, "explain --ranks 4 --algorithm tree", "^allreduce double_tree, 4 ranks"),
     case(None, "explain --predict 16 --bytes 1M --algorithm tree", some=[" double_tree "]),
     case(None, "verify --ranks 1..4 --algorithm tree", "^allreduce +double_tree ", "^1 algorithms"),

@@ -15,7 +15,8 @@ def run_cases(*names, status=ANY_FAILURE):
 
 def test_a_successful_program_shows_only_its_summary():
     output = run_cases("has the whole time limit", status=0)
-    assert output.strip("=\n") == "All tests passed (2 assertions in 2 test cases)"
+    assert_line(r"^All tests passed \(2 assertions in 2 test cases\)", output)
+    assert "an expected warning" not in output and "\x1e" not in output
 
 
 def test_a_failure_shows_only_its_own_log_and_a_command_that_repeats_it():
