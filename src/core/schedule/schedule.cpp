@@ -3,6 +3,7 @@
 #include <fmt/ranges.h>
 
 #include <array>
+#include <string>
 #include <utility>
 
 #include "base/error.hpp"
@@ -55,9 +56,11 @@ const Algorithm* find(Collective collective, std::string_view name) {
 
 const Algorithm& require_algorithm(Collective collective, std::string_view name) {
   if (const Algorithm* found = find(collective, name)) return *found;
-  std::vector<std::string_view> names;
+  std::vector<std::string> names;
   for (const Algorithm& algorithm : algorithms()) {
-    if (algorithm.collective == collective) names.push_back(algorithm.name);
+    if (algorithm.collective != collective) continue;
+    names.emplace_back(algorithm.name);
+    if (!algorithm.alias.empty()) names.back() += fmt::format(" (or {})", algorithm.alias);
   }
   base::fail<InvalidArgument>("unknown {} algorithm '{}'; known are {}", name_of(collective), name,
                               fmt::join(names, ", "));
