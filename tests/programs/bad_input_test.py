@@ -125,7 +125,7 @@ def test_invalid_input(launch, inputs, command, message):
         Path(path.name).symlink_to(path)
     words = shlex.split(command)
     variables = dict(word.split("=", 1) for word in words if word.startswith("TUTTI_"))
-    assert_once(message, run(*launch, *words[len(variables) :], env=variables, status=2, timeout=60))
+    assert_once(message, run(*launch, *words[len(variables) :], env=variables, status=2))
 
 
 def test_divergence(launch):

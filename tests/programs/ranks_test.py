@@ -57,9 +57,7 @@ def test_two_launchers():
 def test_the_ranks_leave_the_standard_input_alone():
     Path("input").write_text("1\n2\n4\n")
     with open("input") as file:
-        subprocess.run(
-            [*TRAIN, "--ranks", "2", "--steps", "1", "--output-dir", ""], stdin=file, check=True, timeout=60
-        )
+        subprocess.run([*TRAIN, "--ranks", "2", "--steps", "1", "--output-dir", ""], stdin=file, check=True)
         assert file.read() == "1\n2\n4\n"
 
 

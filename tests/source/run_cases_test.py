@@ -7,10 +7,10 @@ import pytest
 from programs import ANY_FAILURE, BUILD, ROOT, assert_line, run
 
 
-def run_cases(*names, status=ANY_FAILURE):
+def run_cases(name, status=ANY_FAILURE, before="passes"):
     program = BUILD / "tests/support/failing_cases"
     script = ROOT / "tests/support/run_cases.py"
-    return run(sys.executable, script, 900, program, ",".join(["passes", *names]), status=status)
+    return run(sys.executable, script, 900, program, f"{before},{name}", status=status)
 
 
 def test_a_successful_program_shows_only_its_summary():
@@ -20,8 +20,8 @@ def test_a_successful_program_shows_only_its_summary():
 
 
 def test_a_failure_shows_only_its_own_log_and_a_command_that_repeats_it():
-    output = run_cases("fails*")
-    assert_line(r'^==== Test case "fails, with \[special\] characters" failed', output)
+    output = run_cases("*fails*")
+    assert_line(r'^==== Test case "--fails, with \[special\] characters" failed', output)
     assert "the log of value 2" in output and "CHECK( value != 2 )" in output
     for unwanted in ("value 1", "value 3", "an expected warning", "an unfinished line", "\x1e"):
         assert unwanted not in output
@@ -47,3 +47,7 @@ def test_every_kind_of_failure_names_its_test_case(name, outcome):
 
 def test_all_logs_are_shown_if_the_program_fails_after_its_test_cases():
     assert "a data race" in run_cases("leaves a report of a sanitizer", status=66)
+
+
+def test_a_filter_that_matches_nothing_is_a_failure():
+    assert "No test cases matched" in run_cases("nothing", before="none")

@@ -13,7 +13,7 @@ TEST_CASE("passes") {
   std::printf("an unfinished line");
 }
 
-TEST_CASE("fails, with [special] characters") {
+TEST_CASE("--fails, with [special] characters") {
   const int value = GENERATE(1, 2, 3);
   std::fprintf(stderr, "the log of value %d\n", value);
   SECTION("a section") {

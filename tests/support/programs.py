@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 from parts import SKIPPED_STATUS
-from waiting import wait_until
+from waiting import HANG_SECONDS, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "scripts"
@@ -45,7 +45,7 @@ def environment_with(changes):
     return {name: str(value) for name, value in (os.environ | (changes or {})).items() if value is not None}
 
 
-def execute(*command, env=None, cwd=None, input=None, stderr=subprocess.PIPE, timeout=120):
+def execute(*command, env=None, cwd=None, input=None, stderr=subprocess.PIPE, timeout=HANG_SECONDS):
     """Returns the CompletedProcess of a command, whatever its exit status.
 
     `env` has changes of the environment.
@@ -183,7 +183,7 @@ def wait_for_no_process(folder="."):
 
     Ranks and helpers may end shortly after their launcher.
     """
-    wait_until(lambda: not processes_in(folder), lambda: f"processes are left: {processes_in(folder)}")
+    wait_until(lambda: not processes_in(folder), lambda: f"processes are left: {processes_in(folder)}", 60)
 
 
 def state_of(process):
@@ -225,5 +225,5 @@ class Background(subprocess.Popen):
         wait_until(found, lambda: text_of(self.log))
 
     def finish(self, status):
-        assert self.wait(120) == status, text_of(self.log)
+        assert self.wait(HANG_SECONDS) == status, text_of(self.log)
         return text_of(self.log)

@@ -40,7 +40,7 @@ def report(output, program, status, seconds):
         if case["outcome"] == "passed":
             return f'==== Test case "{name}" passed. Its log:\n{log}' if shows_all and log else ""
         what = case["outcome"] or describe_end(status, seconds)
-        command = shlex.join([program, re.sub(r"([\\,\[\]~\"])", r"\\\1", name)])
+        command = shlex.join([program, re.sub(r"(^-|[\\,\[\]~\"])", r"\\\1", name)])
         return f'==== Test case "{name}" {what}. Its log:\n{log}==== To run it again: {command}\n\n'
 
     return CASE.sub(replace, output)
@@ -58,8 +58,8 @@ def main(seconds, program, *arguments):
         log.seek(0)
         output = log.read()
     sys.stdout.buffer.write(report(output, program, status, seconds).encode())
-    if status == 0 and any(case["outcome"] is None for case in CASE.finditer(output)):
-        return 1  # a test case has called exit(0), so the later ones have not run
+    if status == 0 and {case["outcome"] for case in CASE.finditer(output)} != {"passed"}:
+        return 1  # no test case matches the filter, or one has called exit(0) before the later ones could run
     return status if status >= 0 else 128 - status
 
 

@@ -2,8 +2,10 @@
 
 import time
 
+HANG_SECONDS = 600  # a backstop against hangs, far beyond what a command takes on a busy machine
 
-def wait_until(condition, what, seconds=60):
+
+def wait_until(condition, what, seconds=HANG_SECONDS):
     """Returns the first true result of `condition`.
 
     `what` explains a timeout: a string, or a function that returns one.

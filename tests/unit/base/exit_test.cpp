@@ -15,7 +15,7 @@ TEST_CASE("flush_and_exit writes buffered output and ends, even if a thread wait
   std::fflush(stdout);
   const pid_t child = fork();
   if (child == 0) {
-    alarm(60);
+    alarm(600);
     std::promise<void> has_lock;
     std::future<void> locked = has_lock.get_future();
     std::thread([&] {

@@ -42,7 +42,7 @@ inline std::vector<Rank> failed_processes(Rank size, const std::function<bool(Ra
   for (Rank rank = 0; rank < size; ++rank) {
     children.push_back(fork());
     if (children.back() != 0) continue;
-    alarm(60);
+    alarm(600);
     try {
       _exit(body(rank) ? 0 : 1);
     } catch (const std::exception& error) {
