@@ -31,6 +31,9 @@ function(tutti_simd target)
   get_target_property(loops ${target} SOURCES)
   list(FILTER loops INCLUDE REGEX "^loops/")
   set_source_files_properties(${loops} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+  # Without optimization, a precompiled header that contains fmt 9 leaves __OPTIMIZE__ defined, because fmt has an optimize pragma.
+  # GCC's AVX-512 intrinsics then do not compile.
+  set_source_files_properties(${loops} PROPERTIES SKIP_PRECOMPILE_HEADERS ON)
   if(TUTTI_SIMD_ONLY)
     set_source_files_properties(${loops} ${ARGN} PROPERTIES COMPILE_DEFINITIONS TUTTI_SIMD_ONLY=${TUTTI_SIMD_ONLY})
   endif()

@@ -230,13 +230,8 @@ def test_build_with_fetchcontent(tmp_path):
         target_link_libraries(average PRIVATE tutti::tutti)""",
     )
     build = tmp_path / "build"
-    configure(
-        tmp_path,
-        build,
-        "-DCMAKE_BUILD_TYPE=Debug",
-        "-DCMAKE_CXX_FLAGS_DEBUG=-O0",
-        "-DTUTTI_SIMD=native",
-    )
+    # Without a build type, nothing is optimized. The vector loops are compiled for all instruction sets.
+    configure(tmp_path, build)
     run("cmake", "--build", build, "--target", "average", timeout=3000)
     assert "average over 2 ranks: 0.5" in run(ROOT / "scripts/run-mpi", "2", build / "average")
 
