@@ -51,3 +51,7 @@ def test_all_logs_are_shown_if_the_program_fails_after_its_test_cases():
 
 def test_a_filter_that_matches_nothing_is_a_failure():
     assert "No test cases matched" in run_cases("nothing", before="none")
+
+
+def test_marking_the_test_cases_does_not_make_assertions_expensive():
+    run_cases("only counts a successful assertion", status=0)

@@ -17,17 +17,27 @@ namespace {
 /// The time limit of a test case. It is 0 unless run_cases.py has started this program.
 unsigned case_seconds = 0;
 
+// In version 2, any listener makes Catch2 record every successful assertion. That is slow, and it crashes in
+// tests whose ranks are threads. So the marker is a reporter there.
+#ifdef TUTTI_CATCH3
+using MarkerBase = CatchListener;
+#else
+using MarkerBase = Catch::ConsoleReporter;
+#endif
+
 /// Limits the time of each test case, and marks its part of the output for run_cases.py. Catch2 runs a test
 /// case once for each of its sections and generated values, and each of these runs counts separately.
-class CaseMarker : public CatchListener {
+class CaseMarker : public MarkerBase {
  public:
-  using CatchListener::CatchListener;
+  using MarkerBase::MarkerBase;
 
   void sectionStarting(const Catch::SectionInfo& section) override {
     if (depth_++ == 0) mark("begin " + section.name);
+    MarkerBase::sectionStarting(section);
   }
 
   void sectionEnded(const Catch::SectionStats& section) override {
+    MarkerBase::sectionEnded(section);
     if (--depth_ == 0) mark(section.assertions.failed == 0 ? "passed" : "failed");
   }
 
@@ -42,7 +52,11 @@ class CaseMarker : public CatchListener {
   int depth_ = 0;
 };
 
+#ifdef TUTTI_CATCH3
 CATCH_REGISTER_LISTENER(CaseMarker)
+#else
+CATCH_REGISTER_REPORTER("marked", CaseMarker)
+#endif
 
 }  // namespace
 
@@ -59,6 +73,8 @@ int run_catch_session(int argc, char** argv) {
   // same.
   session.configData().runOrder = Catch::TestRunOrder::Declared;
   session.configData().rngSeed = 1;
+#else
+  session.configData().reporterName = "marked";
 #endif
   return session.run(argc, argv);
 }

@@ -52,6 +52,15 @@ TEST_CASE("leaves a report of a sanitizer") {
   std::atexit([] { _exit(66); });
 }
 
+// See MarkerBase in catch_session.cpp.
+TEST_CASE("only counts a successful assertion") {
+#ifndef TUTTI_CATCH3
+  CHECK(true);
+  const Catch::AssertionResult* const recorded = Catch::getResultCapture().getLastResult();
+  CHECK(recorded == nullptr);
+#endif
+}
+
 TEST_CASE("has the whole time limit") {
   GENERATE(1, 2);
   CHECK(alarm(100) > 100);  // and leaves less for the next run

@@ -5,7 +5,7 @@ Usage: run_cases.py SECONDS PROGRAM [ARGUMENT]...
 SECONDS limits each test case, not the whole program. A program that makes progress on a busy machine is
 therefore never stopped. To see the log of every test case, start the program directly.
 
-Many test cases provoke warnings on purpose, and those would bury the report of a failure. The listener in
+Many test cases provoke warnings on purpose, and those would bury the report of a failure. CaseMarker in
 catch_session.cpp marks where each test case begins and ends in the output. The filter is a separate process
 so that the log survives a crash.
 """
