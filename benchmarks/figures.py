@@ -13,15 +13,10 @@ from statistics import median
 from types import SimpleNamespace
 
 from measuring.command_line import ROOT, Failure, Parser, run_script
-from measuring.results import group_by, markdown_table
+from measuring.results import group_by, markdown_table, size_text
 from sites import report
 
 MPI_STYLES = [("#d55e00", "s"), ("#009e73", "^"), ("#cc79a7", "v"), ("#777777", "D")]
-
-
-def size_text(size):
-    unit = (size.bit_length() - 1) // 10
-    return f"{size / 1024**unit:g} {('B', 'KiB', 'MiB', 'GiB')[unit]}"
 
 
 def allreduce(folder):
@@ -66,10 +61,7 @@ def three_sites(folder):
     """Reads the results file of three_sites.py."""
     scenario, *results = map(json.loads, (folder / "three-sites.jsonl").read_text().splitlines())
     scenario = SimpleNamespace(**scenario)
-    first_seed = [result for result in results if result["seed"] == results[0]["seed"]]
-    settings = group_by(results, lambda result: result["setting"])
-    groups = [settings[best["setting"]] for best in report.best_results(first_seed, scenario.target)]
-    report.plot(groups, scenario, folder / "three-sites.svg")
+    report.plot(report.best_settings(results, scenario.target), scenario, folder / "three-sites.svg")
 
 
 def main():

@@ -44,7 +44,6 @@ from convergence import Text
 from measuring.command_line import Failure, Parser, Stopped, list_of, positive, run_script
 from measuring.hosts import is_available
 from measuring.progress import Progress
-from measuring.results import group_by
 from sites import report
 from sites.contenders import parse_setting
 from sites.run import SITES, Run, Scenario, Tokens
@@ -204,10 +203,10 @@ def main():
     report.print_table([[result] for result in tried], scenario)
     best = report.best_results(tried, scenario.target)
     reached = [each["setting"] for each in best if each["curve"][-1][1] <= scenario.target]
-    results = best + measure_missing(
+    results = tried + measure_missing(
         options, scenario, task, [(setting, seed) for seed in options.seeds[1:] for setting in reached]
     )
-    groups = group_by(results, report.contender_of).values()
+    groups = report.best_settings(results, scenario.target)
     if len(options.seeds) > 1:
         report.print_table(groups, scenario)
     report.plot(groups, scenario, options.results.with_suffix(".svg"))

@@ -22,6 +22,12 @@ def bench_rows(output, first_column="bytes"):
     return list(csv.DictReader(csv_lines(output, first_column)))
 
 
+def size_text(count):
+    """Formats a positive number of bytes."""
+    power = min(3, (count.bit_length() - 1) // 10)
+    return f"{count / 1024**power:.4g} {('B', 'KiB', 'MiB', 'GiB')[power]}"
+
+
 def json_in(result):
     """Returns the first object that a job has printed. Launchers may print more lines around it."""
     found = re.search(r"^\{$.*?^\}$", result.output, re.MULTILINE | re.DOTALL)

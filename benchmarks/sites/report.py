@@ -58,6 +58,13 @@ def best_results(results, target):
     return [ranked(tried, target)[0] for tried in group_by(results, contender_of).values()]
 
 
+def best_settings(results, target):
+    """Returns for each contender all results of the setting that was fastest with the first seed."""
+    first_seed = [result for result in results if result["seed"] == results[0]["seed"]]
+    settings = group_by(results, lambda result: result["setting"])
+    return [settings[best["setting"]] for best in best_results(first_seed, target)]
+
+
 def format_seconds(seconds):
     return f"{seconds:.0f}" if seconds < math.inf else "never"
 
@@ -116,13 +123,14 @@ def save_plot(figure, axes, path, legend_title=None):
 
 
 def plot(groups, scenario, path):
-    """Draws the run with the median time of each list of results. The legend has these times."""
+    """Draws the middle run of each list of results. The legend has the median times, like the table."""
     figure, axes = new_plot()
-    medians = [ranked(results, scenario.target)[len(results) // 2] for results in groups]
-    for result in ranked(medians, scenario.target):
+    # With an even number of seeds, the curve is that of the slower one of the two middle runs.
+    middle_runs = [ranked(results, scenario.target)[len(results) // 2] for results in groups]
+    for result in ranked(middle_runs, scenario.target):
         name = contender_of(result)
         title, color = STYLES[name]
-        seconds, _ = at_target(result, scenario.target)
+        seconds = median(at_target(each, scenario.target)[0] for each in groups[middle_runs.index(result)])
         times, losses, _ = zip(*result["curve"])
         axes.plot(
             times,

@@ -13,8 +13,8 @@ from typing import NamedTuple
 import user_command
 from cluster import NETWORK_VARIABLES, variables_matching
 from measuring.command_line import Failure, Stopped, options_in, words
-from measuring.results import bench_rows, csv_lines, group_by, json_in
-from plan import TRAINING_VARIANTS, counted, is_allreduce, size_text
+from measuring.results import bench_rows, csv_lines, group_by, json_in, size_text
+from plan import TRAINING_VARIANTS, counted, is_allreduce
 
 MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
 MIN_STEPS = 5  # that a job should have time for, including its warm-up

@@ -49,11 +49,6 @@ def counted(count, noun):
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def size_text(count):
-    power = min(3, (count.bit_length() - 1) // 10)
-    return f"{count / 1024**power:.4g} {('B', 'KiB', 'MiB', 'GiB')[power]}"
-
-
 def is_allreduce(bench_options):
     """Whether `tutti bench` measures an allreduce with these options."""
     given = options_in(bench_options)

@@ -8,8 +8,7 @@ import subprocess
 from pathlib import Path
 
 from jobs import ranks_in
-from programs import TUTTI, Background, assert_line, processes_in, run
-from waiting import wait_until
+from programs import TUTTI, Background, assert_line, processes_in, run, wait_for_no_process
 
 TRAIN = [TUTTI, "train"]
 
@@ -72,7 +71,7 @@ def test_the_ranks_stop_if_the_first_process_is_killed(folder):
     job = start_slow_job(2)
     job.kill()
     job.wait()
-    wait_until(lambda: not processes_in(folder), "the ranks end")
+    wait_for_no_process(folder)
     assert Path("run/checkpoint.tutti").stat().st_size > 0
 
 
