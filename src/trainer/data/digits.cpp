@@ -36,8 +36,9 @@ constexpr std::size_t digit_pixels = 64;  // with values from 0 to 16
 }  // namespace
 
 Split load_digits(std::uint64_t split_seed) {
-  const std::string text = decompress({tutti_digits_begin, tutti_digits_end}, "the built-in digits");
-  const Table table = parse_table(text, "the built-in digits");
+  // Parsing takes longer than a short training run, and tests and benchmarks make many runs in one process.
+  static const std::string text = decompress({tutti_digits_begin, tutti_digits_end}, "the built-in digits");
+  static const Table table = parse_table(text, "the built-in digits");
   base::require(table.rows() == digit_samples && table.columns.size() == digit_pixels + 1,
                 "the built-in digits are damaged: found {} rows of {} numbers; expected {} rows of {}. Build "
                 "tutti again",
