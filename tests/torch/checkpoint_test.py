@@ -26,7 +26,7 @@ from parallelism_test import (
     train,
     whole,
 )
-from programs import ROOT
+from programs import ROOT, is_long
 from ranks import PATIENCE, PROCESSES, run_ranks
 from torch import distributed, nn
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
@@ -81,6 +81,7 @@ def outer_state(sync, key):
     return total.item() / sync.replicas
 
 
+@pytest.mark.scales("torch")
 def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layouts(tmp_path):
     def save_and_resume(_):
         mesh, found = mesh_of(2, 2), {}
@@ -136,7 +137,7 @@ def test_dcp_resumes_to_the_bit_with_sync_and_sanely_without_it_or_on_other_layo
             require_one_model(program.model)
 
     saved = run_ranks(4, save_and_resume, OVER_TCP)[0]
-    for shape in ((2, 2), (1, 2), (3, 1)):
+    for shape in ((2, 2), (1, 2), (3, 1)) if is_long() else [(1, 2)]:
         run_ranks(shape[0] * shape[1], lambda _, shape=shape: resume_elsewhere(shape, saved))
 
 

@@ -81,15 +81,11 @@ def test_the_state_is_offloaded_on_request_and_where_it_would_undo_sharding():
     output_of(launch(2, "cuda_program.py", "offloading"))
 
 
+@pytest.mark.long("torch")
 @pytest.mark.parametrize(
     "offloading_roles",
-    [
-        pytest.param([], id="no offloading"),
-        *(
-            pytest.param(roles, id=" and ".join(roles), marks=pytest.mark.long("torch"))
-            for roles in (["victim"], ["survivor"], ["victim", "survivor"])
-        ),
-    ],
+    [[], ["victim"], ["survivor"], ["victim", "survivor"]],
+    ids=lambda roles: " and ".join(roles) or "no offloading",
 )
 def test_a_site_survives_a_kill_with_the_bits_of_the_cpu(tmp_path, offloading_roles):
     def models_on(device):

@@ -281,6 +281,7 @@ def test_what_tensor_parallelism_replicates_takes_one_rail_and_keeps_equal_bits(
     run_ranks(4, body, OVER_TCP)
 
 
+@pytest.mark.long("torch")
 def test_hsdp_with_tensor_parallelism_on_eight_ranks():
     def body(rank):
         mesh = mesh_of(2, 2, 2, names=("site", "shard", "tp"))

@@ -143,7 +143,7 @@ def test_skipped_parameters_are_averaged_exactly_through_every_door():
             found, exact = first_step(door, True), first_step(door, False)
             errors = {name: (found[name] - exact[name]).abs().max() for name in exact}
             assert (
-                max(errors[name] for name in ("1.weight", "1.bias", "4.weight"))
+                torch.stack([errors[name] for name in ("1.weight", "1.bias", "4.weight")]).max()
                 < 2e-7
                 < errors["2.weight"] / 10
             ), door

@@ -177,7 +177,7 @@ def replayed(sizes, steps, period):
     ("method", "kinds"),
     [
         (STREAMING.replace("+", ":second-moment=2+"), ("fsdp", "ddp", "plain", "fsdp")),
-        ("bsp", ("ddp", "fsdp", "plain", "fsdp")),
+        pytest.param("bsp", ("ddp", "fsdp", "plain", "fsdp"), marks=pytest.mark.long("torch")),
         ("local:period=3", ("plain", "plain", "plain", "tensor")),
         pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch")),
     ],

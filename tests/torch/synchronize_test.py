@@ -13,7 +13,7 @@ import pytest
 import torch
 import torch.distributed.fsdp
 from jobs import listed, neutral_settings
-from programs import ROOT
+from programs import ROOT, is_long
 from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout
 from torch import distributed, nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -141,11 +141,16 @@ def test_neutral_settings_have_the_bits_of_bsp():
     run_ranks(2, body)
 
 
+# The normal tier has one method for each way to exchange.
+MAIN_METHODS = METHODS if is_long() else ["bsp", "local", "async", "backup", "shadow"]
+
+
+@pytest.mark.scales("torch")
 @pytest.mark.parametrize("wrap", WRAPPERS, ids=["module", "ddp"])
 def test_every_method_learns_from_uneven_data(wrap):
     def body(rank):
         for method, codec in [
-            *((method, None) for method in METHODS),
+            *((method, None) for method in MAIN_METHODS),
             (STREAMING, "int4"),
             ("local:warmup=30", "int8"),
             ("async", "int8"),
@@ -168,9 +173,10 @@ def test_every_method_learns_from_uneven_data(wrap):
     run_ranks(3, body, limit=LIMIT_FOR_ALL_METHODS)
 
 
+@pytest.mark.scales("torch")
 def test_a_rank_without_data_does_not_hold_the_model_back():
     def body(rank):
-        for method in METHODS:
+        for method in MAIN_METHODS:
             model = nn.Linear(1, 1, bias=False)
             nn.init.zeros_(model.weight)
             optimizer = torch.optim.SGD(model.parameters(), 0.05)
