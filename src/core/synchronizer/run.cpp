@@ -138,7 +138,7 @@ void Run::count_exchange(std::optional<double> staleness, std::optional<double> 
         {base::TraceCategory::exchange, "exchange", delayed ? delayed->time : call_began, clock.now(),
          fmt::format(R"("step":{},"method":{},"due":{},"made":{},"dropped":{})", step,
                      base::json_string(options.method), exchanges.due, exchanges.made, exchanges.dropped())});
-  version = std::max(version + 1, delayed ? delayed->step : step);
+  version = version_after_exchange(delayed ? delayed->step : step);
   statistics.staleness = staleness;
   statistics.distance = distance;
 }

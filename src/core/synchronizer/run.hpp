@@ -1,5 +1,7 @@
 #pragma once
 
+#include <algorithm>
+#include <cstddef>
 #include <cstdint>
 #include <functional>
 #include <map>
@@ -44,6 +46,16 @@ struct LastMerge {
   State sum = {};                  ///< what its record is made from; empty if it was not kept
 };
 
+/// A delayed exchange that a rank of an elastic run has started but not yet merged. If the generation ends
+/// and other ranks have merged the exchange, this rank needs it to keep the steps that it has taken since.
+struct PendingMerge {
+  /// Run::version after the merge. It is `forever` if there is no such exchange.
+  std::uint64_t to_version = Synchronizer::forever;
+  std::size_t first = 0;   ///< the element of the parameters at which the fragment begins
+  State::Value sent = {};  ///< a lent array with the delta that this rank has sent, multiplied by `factor`
+  float factor = 1;
+};
+
 /// See SyncStatistics. `due` is counted from the schedule and `made` at the merges, so they check each other.
 struct ExchangeCounts {
   std::uint64_t due = 0;
@@ -79,6 +91,7 @@ struct ElasticRun {
   membership::Uploads* uploads = nullptr;
   LastMerge last_merge = {};
   Array<float> last_sum = Array<float>();  ///< the memory that `last_merge` has been lent
+  PendingMerge pending_merge = {};
   SameDataCheck same_data = {};
 
   void release_last_merge() {
@@ -109,6 +122,9 @@ struct Run : private base::NonCopyable {
 
   /// See ElasticRun::uploads. Null in a fixed job.
   membership::Uploads* uploads() const { return elastic ? elastic->uploads : nullptr; }
+
+  /// Returns the version after the merge of an exchange that has started after this many steps.
+  std::uint64_t version_after_exchange(std::uint64_t sent_at) const { return std::max(version + 1, sent_at); }
 
   /// Passes a line to the journal, on rank 0.
   void journal(std::string_view line) const;

@@ -571,6 +571,37 @@ TEST_CASE("the mean does not overshoot if a straggler has reached the minimum to
   CHECK(largest_difference(run.models().at(1), Values(model_size, 1)) < 0.02F);
 }
 
+TEST_CASE("a change of members loses no steps of a member that is ahead of a delayed exchange") {
+  // The fast member has taken all steps, and waits in finish(). Only then does the slow one start the
+  // exchange. It merges that exchange when it leaves the generation, while the fast one gets an error
+  // instead.
+  const std::string method =
+      GENERATE(as<std::string>(), "local:period=61:delay=20", "local:period=61:delay=20+int8",
+               "local:period=122:fragments=2:delay=20");
+  const std::string event = GENERATE(as<std::string>(), "join", "failure");
+  CAPTURE(method, event);
+  constexpr std::uint64_t steps = 78;
+  ElasticRun run({.method = method});
+  std::atomic<bool> is_finishing = false;
+  std::atomic<bool> is_behind = false;
+  const auto train = [&](Process& process) {
+    process.use_constant_gradient();
+    process.train(steps, [&](std::uint64_t step) {
+      if (process.members.rank() != 1 || step < 60 || step > 61) return;
+      await([&] { return is_finishing.load(); });
+      is_behind = true;
+      if (event == "join" && step == 60) await([&] { return process.members.someone_waits(); });
+      if (event == "failure" && step == 61) process.members.abort("a test");
+    });
+    is_finishing = true;
+  };
+  run.start(2, train, {.min_ranks = 2});
+  await([&] { return is_behind.load(); });
+  if (event == "join") run.start(1, train);
+  for (const Values& model : run.models())
+    CHECK(largest_difference(model, Values(model_size, steps)) < 0.01F);
+}
+
 TEST_CASE("a death in every period costs no exchange, and repeats no step") {
   const auto [method, exchanges] =
       GENERATE(table<std::string, std::uint64_t>({{"local:period=8", 3},

@@ -294,6 +294,7 @@ void Elastic::regroup() {
   State own = driver_->save_portable();
   if (!solo_comm_) own.set_integer(generation_name, *generation_);
   const LastMerge last_merge = driver_->run().elastic->last_merge;
+  const PendingMerge pending_merge = driver_->run().elastic->pending_merge;
   sync_point_.reset();
   try {
     for (bool has_entered = false; !has_entered;) {
@@ -311,7 +312,7 @@ void Elastic::regroup() {
             members_.is_complete() ? "the run is complete, so take the result from another process, or use a "
                                      "new store for a new run"
                                    : "the run was stopped, so start its members again to resume it");
-      has_entered = survives([&] { enter(*group, own, last_merge); });
+      has_entered = survives([&] { enter(*group, own, last_merge, pending_merge); });
     }
   } catch (...) {
     // Keep the state in a solo Driver, so that the program can still save a checkpoint.
@@ -323,7 +324,8 @@ void Elastic::regroup() {
   }
 }
 
-void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge) {
+void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge,
+                    const PendingMerge& pending_merge) {
   member_.activity().begin(membership::Activity::Phase::regrouping);
   member_.complete_download();
   CatchUp downloaded = catch_up_ ? catch_up_->release() : CatchUp(0);
@@ -337,6 +339,7 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
                                             .is_ending = is_ending_,
                                             .downloaded = &downloaded,
                                             .last_merge = last_merge,
+                                            .pending_merge = pending_merge,
                                             .samples = samples,
                                             .exchanges = exchanges_,
                                             .has_data = has_data_});

@@ -83,7 +83,7 @@ class Elastic : private base::NonCopyable {
 
   /// Leaves the generation, if there is one, and continues in the next.
   void regroup();
-  void enter(Communicator& group, State& own, const LastMerge& last_merge);
+  void enter(Communicator& group, State& own, const LastMerge& last_merge, const PendingMerge& pending_merge);
   void warn_of_dropped_exchange(Communicator& group, const Transfer& transfer) const;
   /// Replaces the Driver by one without a state.
   void create_driver(Communicator& group);

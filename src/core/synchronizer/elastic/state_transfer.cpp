@@ -25,6 +25,7 @@ namespace {
 struct Summary {
   std::uint64_t version = 0;
   std::uint64_t version_of_record = Synchronizer::forever;  ///< to which its last record applies
+  std::uint64_t pending_version = Synchronizer::forever;    ///< PendingMerge::to_version
   std::uint64_t step = 0;
   std::uint64_t updates = 0;
   std::uint64_t ranks_differ = 0;
@@ -158,6 +159,41 @@ void rescale_pace(State& own, double highest_pace) {
   rescale(fastest_seconds_name, HUGE_VAL);
 }
 
+/// Completes a delayed exchange that has failed on this rank, as DeltaExchange::merge() would have done: the
+/// replica moves with the global model, and loses the delta that this rank has sent.
+class LateMerge {
+ public:
+  /// `method` must still have this rank's own global model.
+  LateMerge(const Run& run, const PendingMerge& pending, const State& method) : run_(run) {
+    State arrays;
+    arrays.set("sent", pending.sent);
+    const std::vector<float> sent =
+        home_of(pending.sent, run.gpu.get()).download(arrays.array<float>("sent"));
+    range_ = {pending.first, pending.first + sent.size()};
+    replica_at_start_ = fragment_of(method);
+    if (pending.factor > 0) workspace::host().add(replica_at_start_, sent, 1 / pending.factor);
+  }
+
+  /// `method` has the global model of the source.
+  void move_replica(const State& method) const {
+    std::vector<float> move = fragment_of(method);
+    workspace::host().add(move, replica_at_start_, -1);
+    run_.parameters.update(range_, [&](std::size_t first, std::span<float> replica) {
+      workspace::host().add(replica, std::span(move).subspan(first - range_.first, replica.size()));
+    });
+  }
+
+ private:
+  std::vector<float> fragment_of(const State& method) const {
+    return home_of(method, methods::global_model_name, run_.gpu.get())
+        .download(method.array<float>(methods::global_model_name).subspan(range_.first, range_.size()));
+  }
+
+  const Run& run_;
+  base::Range range_;
+  std::vector<float> replica_at_start_;
+};
+
 /// The state of the source, on a rank that has received it.
 struct Received {
   std::vector<TensorValues> tensors;
@@ -185,6 +221,18 @@ Received send_state(Communicator& group, const Run& run, const State& method, bo
   return received;
 }
 
+/// Gives the program the tensors of the source. Unless `method` is empty, the replica begins at its global
+/// model.
+void write_received(const Run& run, const Received& received, const State& method) {
+  if (!method.empty())
+    run.parameters.write(0, method.array<float>(methods::global_model_name),
+                         home_of(method, methods::global_model_name, run.gpu.get()));
+  for (const TensorValues& chunk : received.tensors) chunk.write();
+  const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
+  if (run.options.unpack_state)
+    run.options.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
+}
+
 }  // namespace
 
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
@@ -206,6 +254,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     summary.is_ending = arrival.is_ending ? 1 : 0;
     summary.may_use_gpu = run.workspace().stream() ? 1 : 0;
     if (!arrival.last_merge.sum.empty()) summary.version_of_record = arrival.last_merge.from_version;
+    summary.pending_version = arrival.pending_merge.to_version;
     return summary;
   };
   Summary own_summary = summarize(true);
@@ -247,6 +296,9 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     return &each != &all[static_cast<std::size_t>(source)] &&
            (each.step == 0 || each.fingerprint != newest.fingerprint);
   };
+  const auto merges_late = [&](const Summary& each) {
+    return each.pending_version == newest.version && newest.global_model != 0 && each.step > newest.step;
+  };
   const auto any = [&](const auto& condition) { return std::ranges::any_of(all, condition); };
   const bool receives = needs_state(all[static_cast<std::size_t>(world.rank())]);
   const bool with_replica = newest.global_model == 0 || !is_worth_downloading(run);
@@ -273,7 +325,7 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
     if (!needs_state(all[rank]) && all[rank].has_data != 0)
       highest_pace = std::max(highest_pace, all[rank].pace);
-    if (needs_state(all[rank])) {
+    if (needs_state(all[rank]) && !merges_late(all[rank])) {
       transfer.attendance[rank].absences = absences_of_receivers;
     } else if (all[rank].has_data != 0 && step - all[rank].step > transfer.lag) {
       transfer.straggler = static_cast<Rank>(rank);
@@ -297,10 +349,16 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
     }
   }
 
+  std::optional<LateMerge> late_merge;
+  if (merges_late(own_summary)) late_merge.emplace(run, arrival.pending_merge, own_global_model);
   if (receives) {
     State next;
-    next.set_integer("updates", with_replica ? newest.updates : own.integer("updates"));
+    next.set_integer("updates", with_replica && !late_merge ? newest.updates : own.integer("updates"));
     next.add(method_prefix, received.state.part(method_prefix));
+    if (late_merge) {  // these two entries describe the replica
+      next.erase(std::string(method_prefix) + absences_name);
+      next.set_integer(std::string(method_prefix) + last_own_step_name, method.integer(last_own_step_name));
+    }
     if (!with_global_model) {
       const bool has_caught_up = own_summary.downloaded == newest.global_model;
       if (has_caught_up && missed) missed->commit();
@@ -323,13 +381,10 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   // If a callback of the program throws, the tensors fit no state, and this rank is a newcomer again.
   State complete = std::exchange(own, {});
   for (const char* const name : {"step", "updates", "ranks_differ"}) own.set_integer(name, 0);
-  if (const State arrays = complete.part(method_prefix); !with_replica)
-    run.parameters.write(0, arrays.array<float>(methods::global_model_name),
-                         home_of(arrays, methods::global_model_name, run.gpu.get()));
-  for (const TensorValues& chunk : received.tensors) chunk.write();
-  const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
-  if (run.options.unpack_state)
-    run.options.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
+  if (late_merge)
+    late_merge->move_replica(complete.part(method_prefix));
+  else
+    write_received(run, received, with_replica ? State() : complete.part(method_prefix));
   own = std::move(complete);
   return transfer;
 }

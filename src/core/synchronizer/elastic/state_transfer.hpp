@@ -18,6 +18,7 @@ struct Arrival {
   bool is_ending = false;  ///< whether it is in Synchronizer::finish(), or knows of a rank that is
   CatchUp* downloaded = nullptr;
   LastMerge last_merge = {};
+  PendingMerge pending_merge = {};
   std::uint64_t samples = 1;  ///< see Attendance
   ExchangeCounts exchanges = {};
   bool has_data = true;
@@ -48,9 +49,13 @@ struct Transfer {
 /// the state of the source. The run continues at the highest step of any rank, so the step of a program never
 /// goes back. Steps that a replica lacks after all this are its absences, and it gets no weight for them.
 ///
-/// If the source has a global model and the model is large, they get neither its replica nor its optimizer
-/// state, which are three quarters of the bytes with Adam. They begin at the global model, which they may
-/// have downloaded, or can compute from the record of the one exchange that they lack.
+/// There is one exception. A rank on which a delayed exchange has failed may be ahead of the source, which
+/// has merged that exchange. No other replica has the latest steps of such a rank. It therefore receives the
+/// global model, but keeps its replica and optimizer, and merges the exchange late.
+///
+/// If the source has a global model and the model is large, the receivers get neither its replica nor its
+/// optimizer state, which are three quarters of the bytes with Adam. They begin at the global model, which
+/// they may have downloaded, or can compute from the record of the one exchange that they lack.
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival);
 
 /// Gives all ranks what SyncOptions::pack_state returns for the final model of rank 0. Collective.

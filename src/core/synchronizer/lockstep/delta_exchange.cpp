@@ -237,6 +237,11 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
     workspace_.copy(sent_.resize(delta.size()), delta);
   else
     sent_.resize(0);
+  if (run_.elastic && due > run_.step && policy_.global_model.pull() == 1)
+    run_.elastic->pending_merge = {.to_version = run_.version_after_exchange(run_.step),
+                                   .first = part.range.first,
+                                   .sent = lent(sent_),
+                                   .factor = own_report_.factor};
 
   flight_ = Flight{.fragment = fragment,
                    .scheduled = scheduled,
@@ -291,6 +296,7 @@ void DeltaExchange::merge() {
   if (!flight_) return;
   await();
   const Flight flight = *std::exchange(flight_, std::nullopt);
+  if (run_.elastic) run_.elastic->pending_merge = {};
   if (const std::optional<Timing>& timing = flight.timing) {
     const Seconds end = timing->sum->get();
     run_.exchange_time = {.whole = end - timing->began, .after_reports = end - timing->reports.get()};
