@@ -22,11 +22,24 @@ target_compile_definitions(tutti_test_paths PRIVATE TUTTI_SOURCE_DIR="${PROJECT_
 add_library(tutti_catch STATIC ${PROJECT_SOURCE_DIR}/tests/support/catch_session.cpp)
 target_compile_options(tutti_catch PRIVATE -O0)
 target_include_directories(tutti_catch PUBLIC ${PROJECT_SOURCE_DIR}/tests)
-target_link_libraries(tutti_catch PUBLIC Catch2::Catch2 tutti_test_paths)
+target_link_libraries(tutti_catch PUBLIC Catch2::Catch2 tutti_test_paths PRIVATE tutti_base)
 target_compile_definitions(tutti_catch PUBLIC $<$<VERSION_GREATER_EQUAL:${Catch2_VERSION},3>:TUTTI_CATCH3=1>)
 
+# The main function runs test cases in virtual time. The functions that replace those of libc are not instrumented, because they can be
+# called before a sanitizer has started, and they switch between stacks.
+add_library(tutti_virtual_time STATIC ${PROJECT_SOURCE_DIR}/tests/support/virtual_time.cpp)
+target_include_directories(tutti_virtual_time PUBLIC ${PROJECT_SOURCE_DIR}/tests)
+target_link_libraries(tutti_virtual_time PUBLIC tutti_base ${CMAKE_DL_LIBS} PRIVATE tutti_warnings)
+target_compile_options(tutti_virtual_time PRIVATE -O2 -fno-sanitize=all)
+if(TUTTI_SANITIZE MATCHES thread)
+  target_compile_definitions(tutti_virtual_time PRIVATE "TUTTI_NO_VIRTUAL_TIME=\"the thread sanitizer needs real threads\"")
+elseif(TUTTI_SANITIZE AND CMAKE_CXX_COMPILER_ID MATCHES Clang)
+  target_compile_definitions(tutti_virtual_time PRIVATE "TUTTI_NO_VIRTUAL_TIME=\"the sanitizers of Clang replace the same functions\"")
+endif()
+
 add_library(tutti_catch_main STATIC ${PROJECT_SOURCE_DIR}/tests/support/main.cpp)
-target_link_libraries(tutti_catch_main PUBLIC tutti_catch tutti_base)
+target_link_libraries(tutti_catch_main PUBLIC tutti_catch tutti_virtual_time PRIVATE tutti_warnings)
+target_compile_options(tutti_catch_main PRIVATE ${TUTTI_TEST_OPTIONS})
 
 # This main function is for tests under mpirun. It prints the reports of all failing ranks, and has a watchdog.
 if(TUTTI_MPI_FLAVOUR)
@@ -64,10 +77,13 @@ function(tutti_test_program name)
   target_precompile_headers(${name} REUSE_FROM tutti_test_headers)
 endfunction()
 
-# The programs of the tests with the label `unit`. The sanitizer presets build only these.
+# The programs of the tests with the label `unit`. The preset asan builds only these.
 add_custom_target(unit_tests)
 
-# The programs of the tests with the label `quick`. Without arguments, scripts/test builds only these.
+# The programs of the tests with the label `threads`, whose layers share data between threads. The preset tsan builds only these.
+add_custom_target(thread_tests)
+
+# The programs of the tests with the label `quick` or `quick-per-build`. Without arguments, scripts/test builds only these.
 add_custom_target(quick_tests)
 
 # Timeout multiplier for unit tests, which run several times slower under a sanitizer, and up to 17 times under the thread sanitizer.
@@ -89,38 +105,48 @@ endfunction()
 # each test case. It is only a backstop against hangs, so it must be far longer than any test case takes on a busy machine.
 function(tutti_catch_entry name program labels seconds)
   math(EXPR seconds "${TUTTI_TEST_SLOWDOWN} * ${seconds}")
-  add_test(NAME ${name} COMMAND ${TUTTI_PYTHON} ${PROJECT_SOURCE_DIR}/tests/support/run_cases.py ${seconds} $<TARGET_FILE:${program}> ${ARGN})
-  set_tests_properties(${name} PROPERTIES LABELS "${labels}")
+  add_test(NAME ${name} COMMAND ${program} ${ARGN})
+  set_tests_properties(${name} PROPERTIES LABELS "${labels}" SKIP_RETURN_CODE 77 ENVIRONMENT TUTTI_TEST_CASE_SECONDS=${seconds})
 endfunction()
 
 # tutti_test(name SOURCES … LAYERS …) defines a Catch2 program in one process, with the ctest entry <name>.
 #   LONG       adds the entry <name>.long, which checks more cases in the long tier; see tests/support/amount.hpp
 #   ONLY_LONG  builds and runs it only for the long tier
 #   NOT_QUICK  builds and runs it only for `scripts/test all`
+#   PER_BUILD  marks a quick test that depends on the instruction sets or on CUDA, so that CI runs it in both of its builds
+#   THREADS    also runs it under the thread sanitizer
 #   SLOW_CASES moves its cases with the tag [slow] to the entry <name>.slow, which only `scripts/test all` runs
 function(tutti_test name)
-  cmake_parse_arguments(arg "LONG;ONLY_LONG;NOT_QUICK;SLOW_CASES" "" "" ${ARGN})
+  cmake_parse_arguments(arg "LONG;ONLY_LONG;NOT_QUICK;PER_BUILD;THREADS;SLOW_CASES" "" "" ${ARGN})
   tutti_test_program(${name} ${arg_UNPARSED_ARGUMENTS})
   set(labels unit)
+  if(arg_THREADS)
+    list(APPEND labels threads)
+    add_dependencies(thread_tests ${name})
+  endif()
+  set(per_build "")
+  if(arg_PER_BUILD)
+    set(per_build -per-build)
+  endif()
+  set(filter "")
+  if(arg_SLOW_CASES)
+    set(filter "~[slow]")
+    tutti_catch_entry(${name}.slow ${name} "${labels}" 900 "[slow]")
+  endif()
   if(arg_ONLY_LONG)
     tutti_for_long_tests(${name})
     list(APPEND labels long)
   else()
     add_dependencies(unit_tests ${name})
     if(NOT arg_NOT_QUICK)
-      list(APPEND labels quick)
+      list(APPEND labels quick${per_build})
       add_dependencies(quick_tests ${name})
     endif()
-  endif()
-  set(filter "")
-  if(arg_SLOW_CASES)
-    set(filter "~[slow]")
-    tutti_catch_entry(${name}.slow ${name} unit 900 "[slow]")
   endif()
   tutti_catch_entry(${name} ${name} "${labels}" 900 ${filter})
   if(arg_LONG)
     tutti_catch_entry(${name}.long ${name} "unit;long" 3600)
-    set_tests_properties(${name}.long PROPERTIES ENVIRONMENT TUTTI_TEST_LONG=1)
+    set_property(TEST ${name}.long APPEND PROPERTY ENVIRONMENT TUTTI_TEST_LONG=1)
   endif()
 endfunction()
 

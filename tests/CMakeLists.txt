@@ -33,7 +33,8 @@ if(TARGET tutti_torch)
 endif()
 
 # The quick tests are most programs of Catch2, and these.
-tutti_set_tests(LABELS quick source.layers c_api.abi c_api.calls c_api.misuse programs.commands programs.ranks programs.bad_input programs.predict)
+tutti_set_tests(LABELS quick source.layers c_api.calls c_api.misuse programs.ranks programs.bad_input programs.predict)
+tutti_set_tests(LABELS quick-per-build c_api.abi programs.commands)
 tutti_set_tests(LABELS "unit;quick" gpu.emulator)
 add_dependencies(quick_tests tutti_c)
 if(TARGET tutti_program)

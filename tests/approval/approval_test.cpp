@@ -36,7 +36,7 @@ void check(const std::string& name, const std::string& text) {
 
 }  // namespace
 
-TEST_CASE("the help texts equal their baselines") {
+TEST_CASE("the help texts equal their baselines", "[real-time]") {
   check("help.txt", output_of("--help"));
   for (const std::string command : {"train", "status", "predict", "export", "bench", "tune", "report",
                                     "registry", "feed", "info", "explain"})
@@ -46,7 +46,7 @@ TEST_CASE("the help texts equal their baselines") {
   check("help-verify.txt", std::regex_replace(output_of("verify --help"), threads, "$1[N] "));
 }
 
-TEST_CASE("the help text lists every option of training, and a file can set each of them") {
+TEST_CASE("the help text lists every option of training, and a file can set each of them", "[real-time]") {
   const std::string help = output_of("train --help");
   const Folder folder;
   train::TrainOptions options;
@@ -63,13 +63,13 @@ TEST_CASE("the help text lists every option of training, and a file can set each
   CHECK_THAT(output_of("train --config " + wrong), ContainsSubstring("--steps: expected a whole number"));
 }
 
-TEST_CASE("info prints the same lines on every machine") {
+TEST_CASE("info prints the same lines on every machine", "[real-time]") {
   const std::string text = output_of("info");
   // Only the left column is compared, because the right one depends on the machine.
   check("info.txt", std::regex_replace(text, std::regex("^(.{20}).*", std::regex::multiline), "$1"));
 }
 
-TEST_CASE("explain, its drawing and verify equal their baselines") {
+TEST_CASE("explain, its drawing and verify equal their baselines", "[real-time]") {
   for (const std::string algorithm : {"ring", "direct", "double_tree", "halving_doubling"}) {
     check("explain-" + algorithm + ".txt", output_of("explain --ranks 5 --algorithm " + algorithm));
   }
@@ -82,7 +82,7 @@ TEST_CASE("explain, its drawing and verify equal their baselines") {
   check("ring.svg", draw_svg(ring, "allreduce ring, 3 ranks"));
 }
 
-TEST_CASE("usage errors equal their baseline") {
+TEST_CASE("usage errors equal their baseline", "[real-time]") {
   std::string text;
   for (const std::string arguments : {"", "train --epochs many", "train --epochz 3", "train --optimizer lion",
                                       "train 3", "explain", "trian", "train --batch 32"}) {
@@ -91,7 +91,7 @@ TEST_CASE("usage errors equal their baseline") {
   check("usage.txt", text);
 }
 
-TEST_CASE("error messages equal their baseline") {
+TEST_CASE("error messages equal their baseline", "[real-time]") {
   std::string text;
   for (const std::string arguments :
        {"train --data nothing", "train --model 12,x", "train --resume nothing",
@@ -105,7 +105,7 @@ TEST_CASE("error messages equal their baseline") {
   check("errors.txt", text);
 }
 
-TEST_CASE("the summary of a run equals its baseline") {
+TEST_CASE("the summary of a run equals its baseline", "[real-time]") {
   train::Summary summary{
       .steps = 690, .ranks = 4, .parameters = 9610, .seconds = 1.25, .replica_hash = 0x0123456789abcdef};
   summary.last_epoch = {.epoch = 30,

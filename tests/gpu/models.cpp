@@ -13,6 +13,7 @@
 #include "model/optimizer.hpp"
 #include "model/sequential.hpp"
 #include "model/shape.hpp"
+#include "support/difference.hpp"
 
 namespace tutti::selftest {
 namespace {
@@ -24,14 +25,7 @@ using cuda::Memory;
 constexpr double tolerance = 1e-5;
 
 bool alike(std::span<const float> a, std::span<const float> b) {
-  double worst = 0;
-  double largest = 1e-30;
-  for (std::size_t i = 0; i < a.size(); ++i) {
-    if (!std::isfinite(a[i])) return false;
-    worst = std::max(worst, std::abs(static_cast<double>(a[i]) - static_cast<double>(b[i])));
-    largest = std::max(largest, std::abs(static_cast<double>(b[i])));
-  }
-  return worst <= tolerance * largest;
+  return largest_relative_difference(a, b) <= tolerance;
 }
 
 std::vector<float> normals(std::size_t count, std::uint64_t seed) {

@@ -8,6 +8,7 @@
 #include "gpu/fakes/fake_device.hpp"
 #include "simd/simd.hpp"
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 
 using namespace tutti;
 using namespace tutti::selftest;
@@ -49,8 +50,7 @@ std::map<std::string, Group> groups_of(Implementation& subject) {
 }  // namespace
 
 TEST_CASE("every instruction set has the bits of the scalar loops for every codec") {
-  if (simd::simd_targets().size() == 1)
-    WARN("not compared: this build has only the instruction set " << reference_target());
+  skip_unless(simd::simd_targets().size() > 1, "this build has only one instruction set; use the preset ci");
   for (const std::string_view target : simd::simd_targets()) {
     INFO(target);
     const auto groups = groups_of(*make_host_subject(std::string(target)));

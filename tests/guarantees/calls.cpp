@@ -9,6 +9,7 @@
 #include "collectives/communicator/broadcast_state.hpp"
 #include "cuda/handles.hpp"
 #include "guarantees/c_calls.hpp"
+#include "support/difference.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/synchronizer.hpp"
 #include "unit/conformance/guarded_buffer.hpp"
@@ -401,10 +402,8 @@ class SynchronizerSubject final : public Subject {
   /// The mean of the nodes' means is rounded twice.
   bool is_close_to(std::span<const std::byte> bytes) {
     const std::span expected(reinterpret_cast<const float*>(bytes.data()), test_.count);
-    float largest = 1;
-    for (const float value : expected) largest = std::max(largest, std::abs(value));
-    return std::ranges::equal(model_.as<float>(), expected,
-                              [&](float a, float b) { return std::abs(a - b) <= 1e-6F * largest; });
+    return scaled_difference(static_cast<double>(largest_difference(model_.as<float>(), expected)), 0,
+                             static_cast<double>(std::max(1.0F, largest_magnitude(expected)))) <= 1e-6;
   }
 
   bool is_idle() const { return kind_ == Kind::without_data && group_.rank() == group_.size() - 1; }

@@ -3,78 +3,71 @@
 #define CATCH_CONFIG_RUNNER
 #include "support/catch_session.hpp"
 
-#include <unistd.h>
-
-#include <cstdio>
-#include <cstdlib>
-#include <iostream>
 #include <string>
+#include <string_view>
 
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 
 namespace {
 
-/// The time limit of a test case. It is 0 unless run_cases.py has started this program.
-unsigned case_seconds = 0;
+std::string skip_reason;
 
-// In version 2, any listener makes Catch2 record every successful assertion. That is slow, and it crashes in
-// tests whose ranks are threads. So the marker is a reporter there.
+std::string filter_for(std::string_view name) {
+  std::string filter = name.starts_with('-') ? "\\" : "";
+  for (const char letter : name) {
+    if (std::string_view("\\,[]~\"").find(letter) != std::string_view::npos) filter += '\\';
+    filter += letter;
+  }
+  return filter;
+}
+
+bool only_prints(const Catch::ConfigData& options) {
 #ifdef TUTTI_CATCH3
-using MarkerBase = CatchListener;
+  const bool lists_more = options.listListeners;
 #else
-using MarkerBase = Catch::ConsoleReporter;
+  const bool lists_more = options.listTestNamesOnly;
 #endif
-
-/// Limits the time of each test case, and marks its part of the output for run_cases.py. Catch2 runs a test
-/// case once for each of its sections and generated values, and each of these runs counts separately.
-class CaseMarker : public MarkerBase {
- public:
-  using MarkerBase::MarkerBase;
-
-  void sectionStarting(const Catch::SectionInfo& section) override {
-    if (depth_++ == 0) mark("begin " + section.name);
-    MarkerBase::sectionStarting(section);
-  }
-
-  void sectionEnded(const Catch::SectionStats& section) override {
-    MarkerBase::sectionEnded(section);
-    if (--depth_ == 0) mark(section.assertions.failed == 0 ? "passed" : "failed");
-  }
-
- private:
-  /// Also restarts the time limit. After the last test case, that limit applies to the program's exit.
-  static void mark(const std::string& text) {
-    if (case_seconds == 0) return;
-    std::cout << '\x1e' << text << std::endl;
-    alarm(case_seconds);
-  }
-
-  int depth_ = 0;
-};
-
-#ifdef TUTTI_CATCH3
-CATCH_REGISTER_LISTENER(CaseMarker)
-#else
-CATCH_REGISTER_REPORTER("marked", CaseMarker)
-#endif
+  return options.showHelp || options.libIdentify || options.listTests || options.listTags ||
+         options.listReporters || lists_more;
+}
 
 }  // namespace
 
-int run_catch_session(int argc, char** argv) {
-  if (const char* const seconds = std::getenv("TUTTI_TEST_CASE_SECONDS")) {
-    case_seconds = static_cast<unsigned>(std::stoul(seconds));
-    unsetenv("TUTTI_TEST_CASE_SECONDS");  // programs that a test starts must not write marks of their own
-    std::setvbuf(stdout, nullptr, _IOLBF, 0);  // keeps the lines of stdout and stderr in order
-    alarm(case_seconds);
-  }
+// Version 2 has no SKIP. Both versions take this exception for the end of a test whose result is known.
+void tutti::skip_test(const std::string& reason) {
+  skip_reason = reason;
+  throw Catch::TestFailureException();
+}
+
+const std::string& reason_for_skipping() {
+  return skip_reason;
+}
+
+int run_catch_session(int argc, char** argv, const std::function<int(const TestSelection&)>& runner) {
   Catch::Session session;
 #ifdef TUTTI_CATCH3
   // By default, each process shuffles its test cases by a seed of its own. All ranks of a job must do the
   // same.
   session.configData().runOrder = Catch::TestRunOrder::Declared;
   session.configData().rngSeed = 1;
-#else
-  session.configData().reporterName = "marked";
 #endif
-  return session.run(argc, argv);
+  if (const int status = session.applyCommandLine(argc, argv); status != 0) return status;
+  if (!runner || only_prints(session.configData())) return session.run();
+
+  const Catch::Config& config = session.config();
+  TestSelection selection;
+  for (const auto& test :
+       Catch::filterTests(Catch::getAllTestCasesSorted(config), config.testSpec(), config)) {
+    const Catch::TestCaseInfo& info = test.getTestCaseInfo();
+    selection.cases.push_back({info.name, info.tagsAsString(), filter_for(info.name)});
+  }
+  selection.shows_durations = config.showDurations() == Catch::ShowDurations::Always;
+  selection.run = [&](const TestSelection::Case& test) {
+    Catch::ConfigData options = session.configData();
+    options.testsOrTags = {test.filter};
+    session.useConfigData(options);
+    return session.run() == 0;
+  };
+  return runner(selection);
 }

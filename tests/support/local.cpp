@@ -73,9 +73,8 @@ void run_rank(std::unique_ptr<transport::Transport> endpoint, Rank ranks, const 
   if (options.devices) runtime->devices = options.devices(endpoint->rank());
   const auto limits = base::BackoffLimits::for_load(static_cast<unsigned>(ranks), options.processors);
   runtime->progress = std::make_shared<collectives::ProgressEngine>(
-      std::make_shared<base::Scheduler>(), limits,
-      options.background_thread ? collectives::ProgressMode::background_thread
-                                : collectives::ProgressMode::inside_calls);
+      limits, options.background_thread ? collectives::ProgressMode::background_thread
+                                        : collectives::ProgressMode::inside_calls);
   if (options.faults.fail_at != 0 || options.faults.delay_turns != 0)
     endpoint = make_faulty(std::move(endpoint), options.faults);
   if (options.link)

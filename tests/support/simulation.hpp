@@ -6,14 +6,11 @@
 #include <vector>
 
 #include "base/clock.hpp"
+#include "support/virtual_time.hpp"
 #include "tutti/communicator.hpp"
 
-/// Runs ranks in virtual time. The threads of all ranks, including those that tutti starts, take turns on the
-/// calling thread. Each runs until it blocks in base::Scheduler, and takes no time. When all are blocked, the
-/// clock jumps to the next timeout or message. A seed decides how long a thread needs to wake up, and so the
-/// order of all events; the same seed gives the same run.
-///
-/// Threads are not interrupted between two waits, so this finds faults of protocols, but no data races.
+/// Runs ranks in virtual time, over links with a given latency and bandwidth. Threads are not preempted, so a
+/// thread runs until it blocks. In real time, the functions that run ranks skip the test case.
 namespace tutti {
 
 struct SimulationOptions {
@@ -36,7 +33,7 @@ struct SimulationOptions {
 inline constexpr Seconds simulated_poll_interval{0.008};
 
 /// Runs `body` on each rank, with a background progress thread and the loopback transport. Returns the error
-/// message of each rank, or "". Throws Error if the ranks deadlock, or do not end within 300 virtual seconds.
+/// message of each rank, or "". Virtual time starts anew, and the ranks must end within 300 seconds of it.
 /// Without `links`, a communicator can be split only into a copy of itself.
 std::vector<std::string> simulated_errors(Rank ranks, const SimulationOptions& options,
                                           const std::function<void(Communicator&)>& body);
@@ -45,9 +42,8 @@ std::vector<std::string> simulated_errors(Rank ranks, const SimulationOptions& o
 void run_simulated(Rank ranks, const SimulationOptions& options,
                    const std::function<void(Communicator&)>& body);
 
-// The functions below are for the body of a simulated rank, which must not block in any other way.
+// The functions below are for the body of a simulated rank.
 
-Seconds virtual_time(Communicator& world);
 /// Keeps the caller busy for a while, as if it computed.
 void spend(Communicator& world, Seconds duration);
 /// Keeps the caller busy until `condition` is true.

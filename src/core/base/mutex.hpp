@@ -4,7 +4,6 @@
 #include <mutex>
 
 #include "base/non_copyable.hpp"
-#include "base/scheduler.hpp"
 
 // Attributes for Clang's -Wthread-safety (https://clang.llvm.org/docs/ThreadSafetyAnalysis.html). The mutexes
 // of libstdc++ do not have them, hence the two wrappers below.
@@ -32,9 +31,9 @@ class TUTTI_THREAD_ATTRIBUTE(capability("mutex")) Mutex {
   bool try_lock() TUTTI_THREAD_ATTRIBUTE(try_acquire_capability(true)) { return mutex_.try_lock(); }
 
   /// Releases this mutex until `signal` is notified. Spurious wakeups are possible.
-  void wait(Scheduler& scheduler, std::condition_variable& signal) TUTTI_REQUIRES(this) {
+  void wait(std::condition_variable& signal) TUTTI_REQUIRES(this) {
     std::unique_lock lock(mutex_, std::adopt_lock);
-    scheduler.wait(signal, lock, Scheduler::forever);
+    signal.wait(lock);
     lock.release();
   }
 

@@ -10,8 +10,7 @@ void BackendContext::presume_progress(std::size_t bytes) {
   // An allreduce sends its bytes up to twice, and the link may have slowed to a quarter of its measured rate.
   constexpr double margin = 8;
   const Seconds per_byte(runtime_->slowest_link(topology_.sites).seconds_per_byte);
-  monitor_->presume_progress(margin * static_cast<double>(bytes) * per_byte,
-                             runtime_->progress->scheduler().now());
+  monitor_->presume_progress(margin * static_cast<double>(bytes) * per_byte, base::SteadyClock().now());
 }
 
 std::vector<std::int32_t> BackendContext::allgather_int(std::int32_t value, std::string_view name) {

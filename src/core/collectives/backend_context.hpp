@@ -73,8 +73,8 @@ class BackendContext : private base::NonCopyable {
   CallLog calls_;
   FailureDetector detector_;
   /// Shared with the internal parts of this communicator.
-  std::shared_ptr<ProgressMonitor> monitor_ = std::make_shared<ProgressMonitor>(
-      runtime_->options.timeout, detector_, runtime_->progress->scheduler().now());
+  std::shared_ptr<ProgressMonitor> monitor_ =
+      std::make_shared<ProgressMonitor>(runtime_->options.timeout, detector_, base::SteadyClock().now());
   Topology topology_ = topology_of(std::vector<std::int32_t>(static_cast<std::size_t>(size())));
 };
 

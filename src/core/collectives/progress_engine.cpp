@@ -84,40 +84,35 @@ Status progressed_if(bool progressed) {
 
 }  // namespace
 
-ProgressEngine::ProgressEngine(std::shared_ptr<base::Scheduler> scheduler, base::BackoffLimits limits,
-                               ProgressMode mode)
-    : scheduler_(std::move(scheduler)),
-      limits_(limits),
-      mode_(mode),
-      sleep_([this](Seconds time) { scheduler_->sleep(time); }) {}
+ProgressEngine::ProgressEngine(base::BackoffLimits limits, ProgressMode mode)
+    : limits_(limits), mode_(mode) {}
 
 ProgressEngine::~ProgressEngine() {
   {
     const base::Lock lock(mutex_);
     stop_ = true;
   }
-  scheduler_->notify(work_);
-  if (join_thread_) join_thread_();
+  work_.notify_all();
+  if (thread_.joinable()) thread_.join();
 }
 
 /// Without a timeout, neither this nor has_expired() reads the clock, and the deadline is 0.
 Seconds ProgressEngine::deadline_after(Seconds timeout) const {
-  return timeout == Seconds(0) ? timeout : scheduler_->now() + timeout;
+  return timeout == Seconds(0) ? timeout : clock_.now() + timeout;
 }
 
 bool ProgressEngine::has_expired(Seconds deadline) const {
-  return deadline != Seconds(0) && scheduler_->now() > deadline;
+  return deadline != Seconds(0) && clock_.now() > deadline;
 }
 
 bool ProgressEngine::has_expired(Seconds deadline, const TimeLimit& limit) const {
   if (!has_expired(deadline)) return false;
-  const Seconds now = scheduler_->now();
+  const Seconds now = clock_.now();
   return limit.monitor == nullptr || now > limit.monitor->last_progress(now) + limit.timeout;
 }
 
 void ProgressEngine::begin_call(const Operation& operation, const TimeLimit& limit) {
-  if (limit.is_of_transfer())
-    limit.monitor->begin_call(operation, limit.bytes, limit.name, scheduler_->now());
+  if (limit.is_of_transfer()) limit.monitor->begin_call(operation, limit.bytes, limit.name, clock_.now());
 }
 
 void ProgressEngine::note_status(Status status, const TimeLimit& limit, bool is_awaited) {
@@ -128,13 +123,13 @@ void ProgressEngine::note_status(Status status, const TimeLimit& limit, bool is_
 }
 
 void ProgressEngine::update(ProgressMonitor& monitor) {
-  if (!monitor.is_update_due(scheduler_->now())) return;
+  if (!monitor.is_update_due(clock_.now())) return;
   const base::Lock lock(mutex_);
   update_with_lock(monitor);
 }
 
 void ProgressEngine::update_with_lock(ProgressMonitor& monitor) {
-  const Seconds now = scheduler_->now();
+  const Seconds now = clock_.now();
   if (!monitor.is_update_due(now)) return;
   const std::string report = monitor.update(now);
   if (warn_ && !report.empty()) warn_(report);
@@ -146,7 +141,7 @@ void ProgressEngine::check_if_idle(Operation& operation, Status status, const Ti
   if (status != Status::waiting) {
     idle.passes = 0;
   } else if (++idle.passes % passes_between_checks == 0) {
-    const Seconds now = scheduler_->now();
+    const Seconds now = clock_.now();
     if (idle.passes == passes_between_checks) idle.since = now;
     operation.check_peers(now - idle.since);
     warn_if_late(operation, now - idle.since, limit, idle);
@@ -159,7 +154,7 @@ void ProgressEngine::warn_if_late(const Operation& operation, Seconds waited, co
   std::string_view advice = "set TUTTI_TIMEOUT to a number of seconds to make this an error";
   if (limit.monitor != nullptr) {
     // The operation may be queued behind a transfer, or run beside the training.
-    const Seconds now = scheduler_->now();
+    const Seconds now = clock_.now();
     waited = std::min(waited, now - limit.monitor->last_own_progress(now));
     if (waited < idle.next_warning) return;
     if (now - limit.monitor->last_progress(now) < waited / 2)
@@ -227,7 +222,7 @@ void ProgressEngine::announce(std::atomic<bool>& flag) {
     const std::scoped_lock lock(sleep_mutex_);
     flag.store(true, std::memory_order_release);
   }
-  scheduler_->notify(finished_signal_);
+  finished_signal_.notify_all();
 }
 
 /// Advances all pending operations once. Returns whether any made progress.
@@ -267,8 +262,7 @@ void ProgressEngine::advance_until(const std::function<bool()>& condition) {
     const base::Lock lock(mutex_);
     return condition() ? Status::complete : progressed_if(advance_all());
   };
-  const auto sleep = [this](Seconds time) { scheduler_->sleep(time); };
-  wait_loop(limits_, pass, [&](base::Backoff& backoff) { backoff.wait_once(sleep); });
+  wait_loop(limits_, pass, [](base::Backoff& backoff) { backoff.wait_once(); });
 }
 
 // The operation is destroyed under the progress lock: it cancels messages, and returns memory to its backend.
@@ -312,7 +306,7 @@ void ProgressEngine::run_without_lock(Operation& operation, const TimeLimit& lim
     }
     operation.sleep(longest_sleep);
     const std::uint32_t sleeps = idle.passes - limits_.yields;
-    const Seconds now = scheduler_->now();
+    const Seconds now = clock_.now();
     if (sleeps == 1) idle.since = now;
     if (limit.monitor != nullptr) update(*limit.monitor);
     if (has_expired(*deadline, limit)) throw time_out(operation, limit);
@@ -377,10 +371,10 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
     advance(*pending);
     if (pending->finished()) return pending;
     pending_.push_back(pending);
-    if (mode_ == ProgressMode::background_thread && !join_thread_)
-      join_thread_ = scheduler_->start([this] { run_thread(); });
+    if (mode_ == ProgressMode::background_thread && !thread_.joinable())
+      thread_ = std::thread([this] { run_thread(); });
   }
-  scheduler_->notify(work_);
+  work_.notify_all();
   return pending;
 }
 
@@ -396,7 +390,7 @@ void ProgressEngine::run_thread() {
       const base::Lock lock(mutex_);
       caller_is_polling = !pending_.empty() && passes_ != own_last_pass;
       while (pending_.empty() && !stop_) {
-        mutex_.wait(*scheduler_, work_);
+        mutex_.wait(work_);
         backoff.reset();
       }
       if (stop_) return;
@@ -404,7 +398,7 @@ void ProgressEngine::run_thread() {
       own_last_pass = passes_;
     }
     if (caller_is_polling) {
-      scheduler_->sleep(pause_beside_caller);
+      std::this_thread::sleep_for(pause_beside_caller);
     } else {
       backoff.wait_once(sleep_);
     }
@@ -469,7 +463,7 @@ bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds timeout, Until un
     if (has_thread() && backoff.will_sleep()) {
       // The background thread takes over, and wakes this one when the operation is ready.
       std::unique_lock lock(sleep_mutex_);
-      scheduler_->wait_until(finished_signal_, lock, Seconds(0.01), is_ready);
+      finished_signal_.wait_for(lock, Seconds(0.01), is_ready);
     } else {
       backoff.wait_once(sleep_);
     }

@@ -9,13 +9,13 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <thread>
 #include <vector>
 
 #include "base/clock.hpp"
 #include "base/fork.hpp"
 #include "base/mutex.hpp"
 #include "base/non_copyable.hpp"
-#include "base/scheduler.hpp"
 #include "base/wait.hpp"
 #include "collectives/call.hpp"
 #include "collectives/progress_monitor.hpp"
@@ -119,7 +119,7 @@ enum class ProgressMode : std::uint8_t { background_thread, inside_calls };
 /// - An operation is destroyed before it is marked finished, so whoever sees finished() may free its buffers.
 class ProgressEngine : private base::NonCopyable, public std::enable_shared_from_this<ProgressEngine> {
  public:
-  ProgressEngine(std::shared_ptr<base::Scheduler> scheduler, base::BackoffLimits limits, ProgressMode mode);
+  ProgressEngine(base::BackoffLimits limits, ProgressMode mode);
   ~ProgressEngine();
 
   /// Sets a function that lets MPI complete pending sends. Waits that do not call MPI themselves call it
@@ -147,9 +147,6 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   void finish_all() TUTTI_EXCLUDES(mutex_);
   /// Advances all operations until `condition`, which is called under the progress lock, is true.
   void advance_until(const std::function<bool()>& condition) TUTTI_EXCLUDES(mutex_);
-
-  /// The clock, threads and waits of this engine. Threads that wait for its operations use them, too.
-  base::Scheduler& scheduler() const { return *scheduler_; }
 
   /// Whether a background thread advances operations.
   bool has_thread() const { return mode_ == ProgressMode::background_thread; }
@@ -226,11 +223,11 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// Returns false after `timeout`; if that is 0, it waits without limit.
   bool wait_for(AsyncOperation& pending, Seconds timeout, Until until) TUTTI_EXCLUDES(mutex_);
 
-  std::shared_ptr<base::Scheduler> scheduler_;
+  const base::SteadyClock clock_;
   base::BackoffLimits limits_;
   ProgressMode mode_;
   std::function<void()> poll_library_;
-  std::function<void(Seconds)> sleep_;  ///< see set_sleep()
+  std::function<void(Seconds)> sleep_;  ///< see set_sleep(); may be empty
   bool concurrent_mpi_calls_ = false;
   std::function<void(const std::string&)> warn_;
   std::function<std::string(std::string_view)> find_cause_;
@@ -241,7 +238,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   bool stop_ TUTTI_GUARDED_BY(mutex_) = false;
   std::mutex sleep_mutex_;
   std::condition_variable finished_signal_;  ///< wakes threads in wait_for()
-  base::Scheduler::Join join_thread_;        ///< empty until the background thread has started
+  std::thread thread_;  ///< the background thread, which starts with the first operation that needs it
 };
 
 }  // namespace tutti::collectives

@@ -293,8 +293,7 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
       base::BackoffLimits::for_load(static_cast<unsigned>(job.ranks_on_node()), runtime->processors);
   // Messages between nodes take longer than any spinning.
   if (!job.has_one_node()) limits.spins = std::min(limits.spins, remote_spins);
-  runtime->progress = std::make_shared<collectives::ProgressEngine>(std::make_shared<base::Scheduler>(),
-                                                                    limits, select_progress(job).first);
+  runtime->progress = std::make_shared<collectives::ProgressEngine>(limits, select_progress(job).first);
   const bootstrap::EnclosingJob* const enclosing =
       settings.is_in_one_job && network.uses_mpi ? options.enclosing : nullptr;
   const bootstrap::Job& with_mpi = enclosing != nullptr ? enclosing->job : job;

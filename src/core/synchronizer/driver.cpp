@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <array>
+#include <thread>
 #include <utility>
 #include <variant>
 
@@ -160,7 +161,7 @@ bool Driver::is_late(double wait_seconds) {
   base::require(wait_seconds >= 0 && wait_seconds < 1e9, "is_late() cannot wait for {} s", wait_seconds);
   if (is_given_up_) return true;
   const std::optional<bool> answer = stepper_->is_late(Seconds(wait_seconds));
-  if (!answer.has_value() && wait_seconds > 0) run_.clock.sleep(Seconds(wait_seconds));
+  if (!answer.has_value() && wait_seconds > 0) std::this_thread::sleep_for(Seconds(wait_seconds));
   is_given_up_ = answer.value_or(false);
   return is_given_up_;
 }

@@ -34,7 +34,6 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
       optimizer(tensors, {Tensors::Role::momentum, Tensors::Role::second_moment}, options, world, gpu.get()),
       first_moments(tensors, {Tensors::Role::momentum}, options, world, gpu.get()),
       second_moments(tensors, {Tensors::Role::second_moment}, options, world, gpu.get()),
-      clock(collectives::state_of(communicator).runtime().progress->scheduler()),
       trace(collectives::state_of(communicator).trace()),
       replica_map(world.size()),
       codec(options.reducer.codec),

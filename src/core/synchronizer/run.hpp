@@ -15,7 +15,6 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 #include "base/range.hpp"
-#include "base/scheduler.hpp"
 #include "base/trace.hpp"
 #include "synchronizer/replay.hpp"
 #include "synchronizer/replica_map.hpp"
@@ -192,7 +191,7 @@ struct Run : private base::NonCopyable {
   const Tensors optimizer;         ///< momentum and second moments
   const Tensors first_moments;     ///< Role::momentum
   const Tensors second_moments;
-  base::Scheduler& clock;    ///< that of `world`
+  const base::SteadyClock clock;
   base::Trace* const trace;  ///< null without one
   Seconds call_began{0};     ///< if calls are timed, when the program last called the Synchronizer
   std::shared_ptr<const Replay> replay;  ///< null unless this run is a replay

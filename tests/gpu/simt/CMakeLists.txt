@@ -10,7 +10,7 @@ if(NOT TUTTI_SANITIZE)
   set_target_properties(test_simt PROPERTIES DISABLE_PRECOMPILE_HEADERS ON)  # the precompiled header has no sanitizers
   target_compile_options(test_simt PRIVATE ${TUTTI_SIMULATION_OPTIONS} -fsanitize=address,undefined -fno-sanitize-recover=all)
   set_target_properties(test_simt PROPERTIES LINK_OPTIONS -fsanitize=address,undefined)
-  set_tests_properties(test_simt PROPERTIES ENVIRONMENT "ASAN_OPTIONS=detect_stack_use_after_return=0:allow_user_segv_handler=1:handle_segv=0")
+  set_property(TEST test_simt APPEND PROPERTY ENVIRONMENT "ASAN_OPTIONS=detect_stack_use_after_return=0:allow_user_segv_handler=1:handle_segv=0")
 
   # The thread sanitizer finds data races. The emulator itself is not instrumented; it only reports its
   # switches and barriers.

@@ -9,7 +9,7 @@
 
 #include "support/catch.hpp"
 
-TEST_CASE("flush_and_exit writes buffered output and ends, even if a thread waits for input") {
+TEST_CASE("flush_and_exit writes buffered output and ends, even if a thread waits for input", "[real-time]") {
   std::array<int, 2> ends{};
   REQUIRE(pipe(ends.data()) == 0);
   std::fflush(stdout);

@@ -5,7 +5,7 @@
 #include "base/error.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
-#include "support/ticking_clock.hpp"
+#include "support/skip.hpp"
 
 using namespace tutti;
 using namespace tutti::bench;
@@ -39,26 +39,17 @@ TEST_CASE("links are measured between the ranks that have them, and all ranks ge
   }
 }
 
-// The emulated link guarantees only lower bounds: a busy machine or a sanitizer can add any amount of time.
-TEST_CASE("the measured cost of a slow link is at least that of the link") {
+TEST_CASE("the measured cost of a slow link is that of the link") {
+  skip_in_real_time();
   LocalOptions options{.shared_memory = true, .nodes = {0, 1}};
-  options.link = base::parse_link("4gbit,0.3ms", "link");
+  options.link = base::parse_link("40mbit,10ms", "link");
+  schedule::LinkCost link;
   run_local(2, options, [&](Communicator& world) {
     const collectives::TuningProfile profile = tuned_once(world);
-    const schedule::LinkCost& link = *profile.remote;
-    base::require(link.latency_s > 0.00029, "the latency is {} s", link.latency_s);
-    base::require(link.seconds_per_byte > 1.9e-9, "a byte takes {} s", link.seconds_per_byte);
-  });
-}
-
-TEST_CASE("the cost of a link is half a round trip, and the cost per byte excludes the latency") {
-  schedule::LinkCost link;
-  run_local(2, {.shared_memory = true, .nodes = {0, 1}}, [&](Communicator& world) {
-    collectives::TuningProfile profile;
-    measure_links(world, TickingClock(), profile);
     if (world.rank() == 1) link = profile.remote.value();
   });
-  // On this clock each sample takes one second. A sample is 16 round trips of 8 bytes, or one of 4 MiB.
-  CHECK(link.latency_s == Approx(1.0 / 32));
-  CHECK(link.seconds_per_byte == Approx((1.0 / 2 - 1.0 / 32) / (4 << 20)));
+  // A waiting rank looks for messages once in a millisecond.
+  CHECK(link.latency_s == Approx(0.0105).margin(0.0006));
+  // An Ethernet frame of 1514 bytes carries 1448 bytes of data.
+  CHECK(link.seconds_per_byte == Approx(8 / 40e6 * 1514 / 1448).epsilon(0.005));
 }

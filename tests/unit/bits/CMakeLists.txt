@@ -1,1 +1,1 @@
-tutti_test(bits_test SOURCES codecs_test.cpp methods_test.cpp reductions_test.cpp training_test.cpp LAYERS train LIBRARIES tutti_test_support)
+tutti_test(bits_test PER_BUILD SOURCES codecs_test.cpp methods_test.cpp reductions_test.cpp training_test.cpp LAYERS train LIBRARIES tutti_test_support)

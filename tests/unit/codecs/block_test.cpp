@@ -16,6 +16,7 @@
 #include "simd/simd.hpp"
 #include "support/awkward.hpp"
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -317,9 +318,7 @@ TEST_CASE("stochastic rounding is unbiased, and a block with infinity keeps its 
       codec->decode(slice, out, decoded);
       for (std::size_t i = 0; i < 256; ++i) mean[i] += static_cast<double>(decoded[i]) / steps;
     }
-    double worst = 0;
-    for (std::size_t i = 0; i < 256; ++i)
-      worst = std::max(worst, std::abs(mean[i] - static_cast<double>(in[i])));
+    const double worst = largest_difference(std::span(mean).first(256), std::span(in).first(256));
     // The limit is five standard errors: half a step between codes, divided by the root of the number of
     // steps. The step is about 0.4 for int4 and 16/7 for qsgd:bits=4; that of ternary is the largest.
     INFO(name);

@@ -14,6 +14,7 @@
 #include "simd/simd.hpp"
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
+#include "support/difference.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -178,7 +179,8 @@ TEST_CASE("decoded values and the residual add up to the gradients over many ste
     const auto residual = state.array(residual_name);
     double worst = 0;
     for (std::size_t i = 0; i < count; ++i)
-      worst = std::max(worst, std::abs(balance[i] - static_cast<double>(residual[i])) / (scale[i] + 1e-30));
+      worst =
+          std::max(worst, scaled_difference(balance[i], static_cast<double>(residual[i]), scale[i] + 1e-30));
     INFO(name);
     CHECK(worst < 1e-5);
   }

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
-#include "support/ticking_clock.hpp"
+#include "support/skip.hpp"
 
 using namespace tutti;
 using namespace tutti::collectives;
@@ -40,8 +40,7 @@ class Stuck final : public Operation {
 };
 
 std::shared_ptr<ProgressEngine> make_progress(ProgressMode unattended) {
-  return std::make_shared<ProgressEngine>(std::make_shared<base::Scheduler>(),
-                                          base::BackoffLimits::for_load(4, 1), unattended);
+  return std::make_shared<ProgressEngine>(base::BackoffLimits::for_load(4, 1), unattended);
 }
 
 }  // namespace
@@ -59,12 +58,12 @@ class Delayed final : public Operation {
   const std::vector<std::string>& warnings_;
 };
 
-TEST_CASE("a long wait is reported after a minute, then after twice the time, while it goes on", "[slow]") {
+TEST_CASE("a long wait is reported after a minute, then after twice the time, while it goes on") {
+  skip_in_real_time();
   for (const int way : {0, 1, 2}) {
     std::vector<std::string> warnings;
     const auto progress = std::make_shared<ProgressEngine>(
-        std::make_shared<TickingClock>(), base::BackoffLimits{.yields = 3, .longest_sleep = Seconds(20e-6)},
-        ProgressMode::inside_calls);
+        base::BackoffLimits{.yields = 3, .longest_sleep = Seconds(0.01)}, ProgressMode::inside_calls);
     progress->set_warning([&](const std::string& text) { warnings.push_back(text); });
     if (way == 0) {
       progress->run(std::make_unique<Delayed>(warnings), Seconds(0));
@@ -81,7 +80,7 @@ TEST_CASE("a long wait is reported after a minute, then after twice the time, wh
       seconds.push_back(std::stoi(text.substr(text.find("for ") + 4)));
     }
     CHECK(seconds[0] >= 60);
-    CHECK(seconds[0] < 70);
+    CHECK(seconds[0] <= 61);
     CHECK(seconds[1] >= 2 * seconds[0]);
     CHECK(seconds[2] >= 2 * seconds[1]);
   }

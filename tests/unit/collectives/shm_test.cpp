@@ -19,6 +19,7 @@
 #include "collectives/shm/symmetric_heap.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
+#include "support/skip.hpp"
 #include "tutti/communicator.hpp"
 
 using namespace tutti;
@@ -35,7 +36,8 @@ LocalOptions sharing(double timeout = 60) {
 
 }  // namespace
 
-TEST_CASE("symmetric buffers are zeroed, visible to all ranks, and can be freed in any order") {
+TEST_CASE("symmetric buffers are zeroed, visible to all ranks, and can be freed in any order",
+          "[real-time]") {
   run_local(3, sharing(), [](Communicator& world) {
     std::vector<Buffer<float>> buffers;
     for (std::size_t i = 0; i < 20; ++i) {
@@ -105,6 +107,7 @@ TEST_CASE("chunks cover all elements and fit into a staging buffer") {
 }
 
 TEST_CASE("a rank that does not call the operation is named, with the state of every rank") {
+  skip_in_real_time();
   const auto errors = run_local_catching(3, sharing(0.3), [](Communicator& world) {
     std::vector<float> data(5000, 1.0F);
     world.allreduce(data, Op::sum, {.name = "first"});
@@ -140,7 +143,8 @@ TEST_CASE("a mismatch is an error on every rank, in blocking and asynchronous ca
   }
 }
 
-TEST_CASE("a mismatch leaves inputs and outputs unchanged, at all sizes and in both kinds of memory") {
+TEST_CASE("a mismatch leaves inputs and outputs unchanged, at all sizes and in both kinds of memory",
+          "[real-time]") {
   const Rank ranks = GENERATE(2, 3);
   const std::size_t count = GENERATE(1U, 100U, 3000U, 50'000U);
   const bool symmetric = GENERATE(false, true);
@@ -195,7 +199,7 @@ TEST_CASE("a late rank fails, and does not write to the symmetric buffer of a ra
   CHECK(timed_out == std::array{true, true});
 }
 
-TEST_CASE("many asynchronous calls complete in shared memory, mixed with blocking ones") {
+TEST_CASE("many asynchronous calls complete in shared memory, mixed with blocking ones", "[real-time]") {
   for (const bool thread : {false, true}) {
     LocalOptions options = sharing();
     options.background_thread = thread;
@@ -216,7 +220,7 @@ TEST_CASE("many asynchronous calls complete in shared memory, mixed with blockin
   }
 }
 
-TEST_CASE("allreduce works with small and with large staging buffers") {
+TEST_CASE("allreduce works with small and with large staging buffers", "[real-time]") {
   for (const std::uint64_t cell : {std::uint64_t{4096}, std::uint64_t{1} << 20U}) {
     LocalOptions options = sharing();
     options.core.shm_chunk_bytes = cell;
@@ -228,7 +232,8 @@ TEST_CASE("allreduce works with small and with large staging buffers") {
   }
 }
 
-TEST_CASE("consecutive reductions are correct and keep their inputs, whatever buffers each rank passes") {
+TEST_CASE("consecutive reductions are correct and keep their inputs, whatever buffers each rank passes",
+          "[real-time]") {
   // The counts use slots, whole chunks and slices, whose memory passes from rank to rank between calls.
   constexpr std::array<std::size_t, 6> counts{1, 1000, 1025, 4096, 4097, 33'001};
   LocalOptions options = sharing();
@@ -324,7 +329,7 @@ TEST_CASE("allocate() refuses too many bytes, and sizes that differ between rank
   for (const auto& error : errors) CHECK_THAT(text_of(error), ContainsSubstring("400000 bytes on rank 1"));
 }
 
-TEST_CASE("memory that all ranks have freed can be used by the next allocation") {
+TEST_CASE("memory that all ranks have freed can be used by the next allocation", "[real-time]") {
   run_local(3, sharing(), [](Communicator& world) {
     const std::byte* old = nullptr;
     {
@@ -360,7 +365,7 @@ TEST_CASE("prescale is refused for collectives that do not add") {
   }
 }
 
-TEST_CASE("data read from a rank that has cancelled its operation are never returned", "[slow]") {
+TEST_CASE("data read from a rank that has cancelled its operation are never returned", "[slow][real-time]") {
   for (const bool symmetric : {false, true}) {
     std::atomic<bool> overwritten = false;
     const auto errors = run_local_catching(2, sharing(20), [&](Communicator& world) {

@@ -34,7 +34,7 @@ void run_in_place(Communicator& world, Collective collective, std::span<int> dat
 }  // namespace
 
 TEST_CASE("short calls are right if each rank blocks, starts the call asynchronously or is late, at random",
-          "[slow]") {
+          "[slow][real-time]") {
   // The counts are at both sides of the sizes of the flag's cache line, of the prefetch, and of a slot.
   constexpr std::array<std::size_t, 8> counts{0, 1, 12, 13, 512, 513, 2048, 2049};
   constexpr std::array kinds{Collective::allreduce, Collective::reduce, Collective::broadcast};
@@ -65,7 +65,8 @@ TEST_CASE("short calls are right if each rank blocks, starts the call asynchrono
   }
 }
 
-TEST_CASE("a short allreduce completes without spinning if the other rank has arrived, and only then") {
+TEST_CASE("a short allreduce completes without spinning if the other rank has arrived, and only then",
+          "[real-time]") {
   std::array<int, 2> sums{};
   std::array<bool, 2> completed{};
   std::latch first_has_tried(1);

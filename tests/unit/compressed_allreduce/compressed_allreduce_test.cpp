@@ -14,6 +14,7 @@
 #include "base/random.hpp"
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
+#include "support/difference.hpp"
 #include "support/local.hpp"
 #include "unit/compressed_allreduce/coded_bucket.hpp"
 
@@ -174,8 +175,7 @@ TEST_CASE("with error feedback, applied sums and residuals add up to the gradien
       const std::scoped_lock lock(mutex);
       for (std::size_t i = 0; i < mine.size(); ++i) balance[i] += mine[i];
     });
-    double worst = 0;
-    for (const double x : balance) worst = std::max(worst, std::abs(x));
+    const double worst = largest_magnitude(balance);
     INFO(name << ": " << worst);
     CHECK(worst < 2e-3);  // 800 gradients of size 1 in fp32
   }

@@ -54,7 +54,7 @@ LocalOptions options_of(base::Random& random) {
 
 }  // namespace
 
-TEST_CASE("every collective, algorithm, type and operator gives the bits of the reference") {
+TEST_CASE("every collective, algorithm, type and operator gives the bits of the reference", "[real-time]") {
   for (const Rank ranks : {1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 16}) {
     if (ranks > 8 && !is_long_test()) continue;
     for (const auto protocol : {Protocol::eager, Protocol::rendezvous}) {
@@ -70,7 +70,7 @@ TEST_CASE("every collective, algorithm, type and operator gives the bits of the 
   }
 }
 
-TEST_CASE("collectives over TCP give the bits of the reference") {
+TEST_CASE("collectives over TCP give the bits of the reference", "[real-time]") {
   for (const Rank ranks : {2, 3, 5, 8}) {
     for (const std::vector<std::int32_t>& nodes : {{}, std::vector<std::int32_t>{0, 0, 1, 2, 1, 1, 0, 2}}) {
       LocalOptions options{.tcp = true, .nodes = nodes, .background_thread = ranks % 2 == 0};
@@ -83,7 +83,8 @@ TEST_CASE("collectives over TCP give the bits of the reference") {
   }
 }
 
-TEST_CASE("shared-memory collectives give the bits of the reference, for all buffers and chunk sizes") {
+TEST_CASE("shared-memory collectives give the bits of the reference, for all buffers and chunk sizes",
+          "[real-time]") {
   std::size_t run = 0;
   for (std::uint64_t group = 1; group <= amount(18U, 40U); ++group) {
     base::Random random(group, 12);
@@ -103,7 +104,7 @@ TEST_CASE("shared-memory collectives give the bits of the reference, for all buf
   fmt::print("differential test in shared memory: {} random cases run\n", run);
 }
 
-TEST_CASE("random calls give the bits of the reference") {
+TEST_CASE("random calls give the bits of the reference", "[real-time]") {
   std::size_t run = 0;
   for (std::uint64_t group = 1; group <= amount(20U, 60U); ++group) {
     base::Random random(group, 11);
@@ -119,7 +120,8 @@ TEST_CASE("random calls give the bits of the reference") {
   fmt::print("differential test: {} random cases run\n", run);
 }
 
-TEST_CASE("collectives in every shape give the bits of the reference, with and without shared memory") {
+TEST_CASE("collectives in every shape give the bits of the reference, with and without shared memory",
+          "[real-time]") {
   std::vector<std::string_view> shapes(std::begin(small_shapes), std::end(small_shapes));
   shapes.insert(shapes.end(), {"a1 a2 a3", "a1:4 a2:4 a3:4", "a1:2 a2:2 a3:2 a4:2 a5:2", "a1:5 a2:3"});
   if (is_long_test())
@@ -159,7 +161,7 @@ TEST_CASE("collectives in every shape give the bits of the reference, with and w
   fmt::print("differential test over nodes: {} random cases run\n", run);
 }
 
-TEST_CASE("a subgroup has levels of its own, by its own rank numbers") {
+TEST_CASE("a subgroup has levels of its own, by its own rank numbers", "[real-time]") {
   run_on(Shape("a1:3 a2:3 b1:2 b2:3"), [](Communicator& world) {
     // The first subgroup has the ranks in reverse order, and the second has every other one.
     for (const int stride : {1, 2}) {
@@ -177,7 +179,8 @@ TEST_CASE("a subgroup has levels of its own, by its own rank numbers") {
   });
 }
 
-TEST_CASE("a large reduce_scatterv, whose owners are balanced, has the bits of the reference") {
+TEST_CASE("a large reduce_scatterv, whose owners are balanced, has the bits of the reference",
+          "[real-time]") {
   for (const std::string_view text : {"a1 a2 a3 a4", "a1:2 a2 a3:2", "a1:2 a2:2 a3:2"}) {
     const Shape shape(text);
     std::vector<Case> cases;

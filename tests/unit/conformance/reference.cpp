@@ -15,6 +15,7 @@
 #include "base/canonical.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/state.hpp"
+#include "support/difference.hpp"
 
 namespace tutti::conformance {
 namespace {
@@ -304,8 +305,7 @@ double order_error(const Case& test, Rank ranks, std::size_t first, std::size_t 
       // Close to zero, the spacing of floating-point numbers is constant instead of proportional
       // to their size.
       const double allowed = 2 * (wide * ranks * scale + unit_roundoff<T>() * std::abs(y)) + smallest<T>();
-      worst =
-          std::max(worst, allowed > 0 ? std::abs(x - y) / allowed : std::numeric_limits<double>::infinity());
+      worst = std::max(worst, scaled_difference(x, y, allowed));
     }
     return worst;
   });

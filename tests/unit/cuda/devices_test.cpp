@@ -16,6 +16,7 @@
 #include "gpu/fakes/setup.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
+#include "support/skip.hpp"
 #include "unit/conformance/cases.hpp"
 #include "unit/conformance/mismatch.hpp"
 
@@ -212,6 +213,8 @@ TEST_CASE("ranks use messages if they share a device, lack NCCL or cannot initia
 }
 
 TEST_CASE("if a call of NCCL fails or hangs, the operation ends on every rank with the reason") {
+  skip_in_real_time();
+
   struct Fault {
     fakes::FakeNcclOptions options;
     const char* text;

@@ -10,6 +10,7 @@
 #include "reducer/layout.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 #include "tutti/reducer.hpp"
 #include "unit/cuda/device_array.hpp"
 
@@ -148,6 +149,7 @@ TEST_CASE("a Reducer does not save the residuals of a step that has failed on th
 }
 
 TEST_CASE("no codec writes outside its buffers when it decodes a message that has never arrived") {
+  skip_in_real_time();
   for (const CodecDescriptor& codec : codecs::codec_table()) {
     if (!compressed_allreduce::has_kernels(codec.name)) continue;
     INFO(codec.name);
@@ -188,6 +190,7 @@ TEST_CASE("a Reducer can be destroyed while its step hangs on the GPU, and wait_
 }
 
 TEST_CASE("no call is launched behind one that has failed before its launch") {
+  skip_in_real_time();
   // The second call notices the failure by itself after a few turns, so a single run could miss its launch.
   for (int run = 0; run < 8; ++run) {
     Setup setup(2, true, 1);
@@ -208,9 +211,7 @@ TEST_CASE("no call is launched behind one that has failed before its launch") {
       world.set_timeout(world.rank() == 0 ? 0.1 : 20);
       Work fails = first.allreduce(world);
       world.set_timeout(20);
-      Work next;
-      // On a busy machine, the first call may have timed out already, and this one is refused.
-      throws<TimeoutError>([&] { next = second.allreduce(world); });
+      Work next = second.allreduce(world);
       fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
       nccl.take_traffic();
       if (world.rank() == 0) {
@@ -288,6 +289,7 @@ TEST_CASE("calls through host memory and through NCCL do not wait for each other
 
 TEST_CASE(
     "a call that needs more scratch memory starts although a rank is missing, and keeps the time limit") {
+  skip_in_real_time();
   for (const bool has_thread : {false, true}) {
     Setup setup(2, true, 1);
     setup.options.background_thread = has_thread;
@@ -299,12 +301,8 @@ TEST_CASE(
       if (world.rank() == 1) return wait_for_flag(has_given_up);
       world.set_timeout(0.05);
       Work first = world.allreduce_async(values.span().first(10), Op::sum, canonical);
-      Work second;
-      // On a busy machine, the timeout may already be reported when the second call starts.
-      const bool has_timed_out = throws<TimeoutError>([&] {
-        second = world.allreduce_async(values.span().last(90'000), Op::sum, canonical);
-        first.wait();
-      });
+      const Work second = world.allreduce_async(values.span().last(90'000), Op::sum, canonical);
+      const bool has_timed_out = throws<TimeoutError>([&] { first.wait(); });
       has_given_up = true;
       expect(has_timed_out, "no timeout");
     });

@@ -58,7 +58,7 @@ int copied(FakeDevice& device, bool waits) {
 
 }  // namespace
 
-TEST_CASE("the host cannot access device memory, or the bytes around a buffer") {
+TEST_CASE("the host cannot access device memory, or the bytes around a buffer", "[real-time]") {
   FakeDevice device;
   std::byte* const memory = device.allocate(100);
   CHECK(signal_of([&] { *memory = std::byte{1}; }) == SIGSEGV);
@@ -96,7 +96,7 @@ TEST_CASE("addresses are recognized as device memory, and allocations are limite
   device.release(memory);
 }
 
-TEST_CASE("the simulated NCCL ends the process on what the real one leaves undefined") {
+TEST_CASE("the simulated NCCL ends the process on what the real one leaves undefined", "[real-time]") {
   const auto device = std::make_shared<FakeDevice>();
   fakes::FakeNccl nccl(device);
   cuda::NcclComm comm = nccl.join(nccl.make_id(), 0, 1);

@@ -7,11 +7,12 @@
 #include "cuda/open_system.hpp"
 #include "model/cuda/blas.hpp"
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
 
-TEST_CASE("the CUDA runtime is opened exactly if there are devices") {
+TEST_CASE("the CUDA runtime is opened exactly if there are devices", "[real-time]") {
   const auto runtime = cuda::open_runtime();
   CHECK((runtime != nullptr) == (cuda::query().devices > 0));
   const cuda::CudaSystem system = cuda::open_system();
@@ -19,22 +20,23 @@ TEST_CASE("the CUDA runtime is opened exactly if there are devices") {
   CHECK(system.reason.empty() == (system.api != nullptr));
 }
 
-TEST_CASE("NCCL is loaded with all functions or gives a reason, and needs a device to initialize") {
+TEST_CASE("NCCL is loaded with all functions or gives a reason, and needs a device to initialize",
+          "[real-time]") {
   std::string reason;
   const auto nccl = cuda::open_nccl(reason);
   CHECK((nccl == nullptr) == !reason.empty());
-  if (!nccl) return;
+  skip_unless(nccl != nullptr, reason);
   CHECK(nccl->version().starts_with("2."));
-  if (cuda::query().devices > 0) return;
+  skip_unless(cuda::query().devices == 0, "this machine has a GPU");
   CHECK_THROWS_AS(nccl->join(nccl->make_id(), 0, 1), SystemError);
 }
 
-TEST_CASE("cuBLAS without a device is an error") {
-  if (cuda::query().devices > 0) return;
+TEST_CASE("cuBLAS without a device is an error", "[real-time]") {
+  skip_unless(cuda::query().devices == 0, "this machine has a GPU");
   CHECK_THROWS_AS(model_cuda::Blas(), SystemError);
 }
 
-TEST_CASE("the first available library name is used, and missing names are reported") {
+TEST_CASE("the first available library name is used, and missing names are reported", "[real-time]") {
   const base::SharedLibrary math("libnosuch.so.1", "libm.so.6");
   CHECK(math.find<double(double)>("cos")(0.0) == 1.0);
   CHECK_THROWS_WITH(math.find<void()>("nosuch"), ContainsSubstring("nosuch"));

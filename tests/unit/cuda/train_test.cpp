@@ -16,6 +16,7 @@
 #include "model/shape.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 #include "support/idx.hpp"
 #include "support/normals.hpp"
 #include "support/shapes.hpp"
@@ -28,20 +29,6 @@ using fakes::FakeDevice;
 using fakes::Setup;
 
 namespace {
-
-/// Returns the largest difference, relative to the largest value.
-double difference(std::span<const float> a, std::span<const float> b) {
-  REQUIRE(a.size() == b.size());
-  double worst = 0;
-  double largest = 1e-30;
-  for (std::size_t i = 0; i < a.size(); ++i) {
-    if (std::isnan(a[i]) != std::isnan(b[i])) return INFINITY;
-    if (std::isnan(a[i])) continue;
-    worst = std::max(worst, std::abs(static_cast<double>(a[i]) - static_cast<double>(b[i])));
-    largest = std::max(largest, std::abs(static_cast<double>(b[i])));
-  }
-  return worst / largest;
-}
 
 struct Passes {
   std::vector<float> outputs;
@@ -118,6 +105,13 @@ void ignore_more_nan_in_filters(const model::Sequential<float>& sequential, std:
   }
 }
 
+/// Replaces NaN by 0 where both arrays have it.
+void clear_common_nan(std::span<float> a, std::span<float> b) {
+  for (std::size_t i = 0; i < std::min(a.size(), b.size()); ++i) {
+    if (std::isnan(a[i]) && std::isnan(b[i])) a[i] = b[i] = 0;
+  }
+}
+
 void check_passes(model::Sequential<float>& sequential, std::size_t batch, bool broken = false) {
   std::vector<float> parameters(sequential.parameter_count());
   sequential.initialize(parameters, 5);
@@ -127,12 +121,16 @@ void check_passes(model::Sequential<float>& sequential, std::size_t batch, bool 
   std::vector<float> x = normals(batch * sequential.inputs(), 1);
   if (broken) x[x.size() / 2] = NAN;
   const std::vector<float> slope = normals(batch * sequential.outputs(), 2);
-  const Passes expected = on_host(sequential, parameters, x, slope, batch);
+  Passes expected = on_host(sequential, parameters, x, slope, batch);
   std::vector<std::size_t> spans;
   Passes found = on_device(sequential, parameters, x, slope, batch, spans);
-  if (broken) ignore_more_nan_in_filters(sequential, expected.gradient, found.gradient);
-  CHECK(difference(found.outputs, expected.outputs) < 2e-6);
-  CHECK(difference(found.gradient, expected.gradient) < 5e-6);
+  if (broken) {
+    ignore_more_nan_in_filters(sequential, expected.gradient, found.gradient);
+    clear_common_nan(found.outputs, expected.outputs);
+    clear_common_nan(found.gradient, expected.gradient);
+  }
+  CHECK(largest_relative_difference(found.outputs, expected.outputs) < 2e-6);
+  CHECK(largest_relative_difference(found.gradient, expected.gradient) < 5e-6);
   REQUIRE(spans.size() == sequential.spans().size());
   CHECK(std::is_sorted(spans.rbegin(), spans.rend()));
 }
@@ -200,12 +198,8 @@ Ending run(Rank ranks, Setup* setup, train::TrainOptions options, std::size_t st
 }
 
 void check_alike(const Ending& device, const Ending& host) {
-  REQUIRE(device.losses.size() == host.losses.size());
-  double worst = 0;
-  for (std::size_t i = 0; i < host.losses.size(); ++i)
-    worst = std::max(worst, std::abs(device.losses[i] - host.losses[i]));
-  CHECK(worst < 1e-4);
-  CHECK(difference(device.parameters, host.parameters) < 1e-4);
+  CHECK(largest_difference(device.losses, host.losses) < 1e-4);
+  CHECK(largest_relative_difference(device.parameters, host.parameters) < 1e-4);
   CHECK(std::abs(device.summary.last_epoch.test_loss - host.summary.last_epoch.test_loss) < 1e-4);
   CHECK(std::abs(device.summary.last_epoch.test_accuracy - host.summary.last_epoch.test_accuracy) < 0.004);
 }

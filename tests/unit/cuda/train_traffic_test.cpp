@@ -13,6 +13,7 @@
 #include "support/catch.hpp"
 #include "support/idx.hpp"
 #include "support/shapes.hpp"
+#include "support/skip.hpp"
 #include "train/training_loop.hpp"
 
 using namespace tutti;
@@ -163,7 +164,7 @@ TEST_CASE("in a period of local steps, only samples and encoded deltas cross PCI
 }
 
 TEST_CASE("without NCCL, the GPUs of a node add fp32 through host memory, as docs/gpus.md says") {
-  if (!is_long_test()) return;
+  skip_unless(is_long_test(), "it runs in the long tier");
   const Folder data;
   train::TrainOptions options = four_periods(data, "local");
   options.global_batch_size = 18;

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -59,10 +60,11 @@ TEST_CASE("images are shifted, rotated and deformed within the limits") {
   constexpr std::uint32_t images = 400;
   for (std::uint32_t epoch = 0; epoch < images; ++epoch) {
     const auto [shift_y, shift_x] = centre(changed("affine:shift=1.5", 1, epoch));
-    farthest_shift = std::max({farthest_shift, std::abs(shift_y - 4), std::abs(shift_x - 6)});
+    farthest_shift =
+        std::max({farthest_shift, absolute_difference(shift_y, 4), absolute_difference(shift_x, 6)});
     const auto [turn_y, turn_x] = centre(changed("affine:rotate=90", 1, epoch));
     CHECK(std::hypot(turn_y - 4, turn_x - 4) == Approx(2).margin(0.3));  // the distance from the middle stays
-    farthest_turn = std::max(farthest_turn, std::abs(std::atan2(turn_y - 4, turn_x - 4)));
+    farthest_turn = std::max(farthest_turn, absolute_difference(std::atan2(turn_y - 4, turn_x - 4), 0));
     const auto [elastic_y, elastic_x] = centre(changed("affine:elastic=0.5", 1, epoch));
     squares += (std::pow(elastic_y - 4, 2) + std::pow(elastic_x - 6, 2)) / 2;
   }

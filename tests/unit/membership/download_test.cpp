@@ -11,6 +11,7 @@
 #include "base/random.hpp"
 #include "membership/presence.hpp"
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 
 using namespace tutti;
 
@@ -220,12 +221,9 @@ TEST_CASE("a download does not wait for a thin uplink while a fast source is idl
 }
 
 TEST_CASE("a download over a fast link takes three steps of its source") {
+  skip_in_real_time();
   Provider provider;
-  int steps = 0;
-  // A busy machine can make the link look slow.
-  for (int attempt = 0; attempt < 20 && steps != 3; ++attempt)
-    steps = Follower(provider).catch_up_with(provider);
-  CHECK(steps == 3);
+  CHECK(Follower(provider).catch_up_with(provider) == 3);
 }
 
 TEST_CASE("a source does not get half of the model for one snapshot that may have been a burst") {

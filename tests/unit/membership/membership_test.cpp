@@ -15,6 +15,7 @@
 #include "net/tls.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 #include "support/variable.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/shards.hpp"
@@ -195,11 +196,8 @@ TEST_CASE("a run goes on without rank 0, takes in a newcomer, and ends with the 
   check_death_and_arrival(folder.path("store"));
 }
 
-TEST_CASE("so it does with etcd, even if that is down when the rank dies", "[slow]") {
-  if (!Etcd::is_installed()) {
-    WARN("etcd is not installed");
-    return;
-  }
+TEST_CASE("so it does with etcd, even if that is down when the rank dies", "[slow][real-time]") {
+  skip_unless(Etcd::is_installed(), "etcd is not installed");
   Etcd etcd;
   std::promise<void> is_down;
   auto run = std::async(std::launch::async, [&] {
@@ -252,6 +250,7 @@ TEST_CASE("a process that takes steps each time may be left behind again and aga
 }
 
 TEST_CASE("a roll call waits for a rank that is only busy, until the timeout of collectives") {
+  skip_in_real_time();
   const Folder folder;
   const auto store = open_store(folder.path("store"));
   const Seconds roll_call(0.25);
@@ -262,7 +261,7 @@ TEST_CASE("a roll call waits for a rank that is only busy, until the timeout of 
                                .host_timeout = 2 * roll_call.count(),
                                .on_wait = [&](bool) { ++waits; }});
     std::uint64_t step = 0;
-    while (members.next(step)->size() < 2) ++step;
+    for (; members.next(step)->size() < 2; ++step) spin_until([&] { return members.someone_waits(); });
     if (is_busy) {
       // Polls slow down to ten a second, so the other rank has then waited for much longer than the roll
       // call.
@@ -357,7 +356,7 @@ TEST_CASE("a process with another identity, secret or variable is refused, and t
 }
 
 TEST_CASE("values that a stranger writes, copies or alters change no member") {
-  if (!net::PreSharedKey::available()) return;
+  skip_unless(net::PreSharedKey::available(), "the build has no OpenSSL");
   const Folder folder;
   const Variable secret("TUTTI_SECRET_FILE", folder.write("secret", "0123456789abcdef").c_str());
   const std::string store = folder.path("store");
@@ -577,7 +576,7 @@ TEST_CASE("a hung rank does not keep another waiting for min_ranks forever", "[s
 }
 
 TEST_CASE("with a secret, a process can be probed from other hosts before it has heard of any") {
-  if (!net::PreSharedKey::available()) return;
+  skip_unless(net::PreSharedKey::available(), "the build has no OpenSSL");
   const Folder folder;
   base::NetworkOptions options;
   options.secret_file = folder.write("secret", "0123456789abcdef");
@@ -585,24 +584,22 @@ TEST_CASE("with a secret, a process can be probed from other hosts before it has
 }
 
 TEST_CASE("only a process itself can answer for its port") {
+  skip_in_real_time();
   base::NetworkOptions options;
   options.host_timeout = Seconds(2);
   const base::Log log(base::Level::error, "");
   membership::Presence prober("", options, log);
   membership::Presence other("", options, log);
-  const auto liveness_of = [&](const membership::Entry& entry, membership::Liveness expected) {
+  const auto liveness_of = [&](const membership::Entry& entry) {
     prober.probe_again(entry);
-    // A live process may be late on a busy machine.
     spin_until([&] {
       prober.probe({&entry, 1}, Seconds(0));
-      const membership::Liveness found = prober.finding(entry.name).liveness;
-      return found == expected ||
-             (found != membership::Liveness::unknown && found != membership::Liveness::mute);
+      return prober.finding(entry.name).liveness != membership::Liveness::unknown;
     });
     return prober.finding(entry.name).liveness;
   };
   const auto check = [&](const membership::Entry& entry, membership::Liveness expected) {
-    CHECK(liveness_of(entry, expected) == expected);
+    CHECK(liveness_of(entry) == expected);
   };
   check(other.entry(), membership::Liveness::alive);
   membership::Entry predecessor = other.entry();

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 #include "unit/membership/etcd.hpp"
 
 using namespace tutti;
@@ -72,11 +73,8 @@ TEST_CASE("a writer of a folder store cannot make a process read another file, w
   CHECK_THROWS_WITH(store->find("huge"), ContainsSubstring("has more than 16777216 bytes"));
 }
 
-TEST_CASE("etcd is a store, also after a restart and behind a server that is down", "[slow]") {
-  if (!Etcd::is_installed()) {
-    WARN("etcd is not installed");
-    return;
-  }
+TEST_CASE("etcd is a store, also after a restart and behind a server that is down", "[slow][real-time]") {
+  skip_unless(Etcd::is_installed(), "etcd is not installed");
   Etcd etcd;
   check_store(etcd.location("run/1"));
   CHECK_FALSE(open_store(etcd.location("run/2"))->find("1/entry/0"));

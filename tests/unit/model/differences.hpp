@@ -13,6 +13,7 @@
 #include "model/shape.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 
 namespace tutti::model {
 
@@ -37,7 +38,8 @@ double difference(std::span<double> parameters, std::span<const double> gradient
     parameters[i] = kept - h;
     const double below = loss();
     parameters[i] = kept;
-    worst = std::max(worst, std::abs((above - below) / (2 * h) - gradient[i]) / (1 + std::abs(gradient[i])));
+    worst =
+        std::max(worst, scaled_difference((above - below) / (2 * h), gradient[i], 1 + std::abs(gradient[i])));
   }
   return worst;
 }

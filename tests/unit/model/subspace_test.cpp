@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -34,9 +35,7 @@ float largest_error(const ModelShape& shape, std::size_t blocks, std::span<const
   subspace.encode(sum, coordinates);
   std::vector<float> decoded(sum.size());
   subspace.decode(coordinates, x, decoded);
-  float largest = 0;
-  for (std::size_t i = 0; i < sum.size(); ++i) largest = std::max(largest, std::abs(sum[i] - decoded[i]));
-  return largest;
+  return largest_difference(sum, decoded);
 }
 
 }  // namespace

@@ -12,6 +12,7 @@
 #include "base/range.hpp"
 #include "model/sequential.hpp"
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 #include "support/local.hpp"
 
 using namespace tutti;
@@ -30,13 +31,6 @@ std::vector<double> random_values(std::size_t count, std::uint64_t seed) {
   std::vector<double> values(count);
   for (double& value : values) value = random.normal();
   return values;
-}
-
-double largest_difference(std::span<const double> a, std::span<const double> b) {
-  REQUIRE(a.size() == b.size());
-  double largest = 0;
-  for (std::size_t i = 0; i < a.size(); ++i) largest = std::max(largest, std::abs(a[i] - b[i]));
-  return largest;
 }
 
 /// Returns the slices of a rank from an array of the whole model.

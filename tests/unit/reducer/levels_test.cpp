@@ -11,6 +11,7 @@
 #include "base/random.hpp"
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
+#include "support/difference.hpp"
 #include "support/shapes.hpp"
 #include "tutti/reducer.hpp"
 
@@ -139,9 +140,7 @@ double largest_loss(const Training& training, const std::vector<Rank>& ranks,
     }
     first += parameter.count;
   }
-  double largest = 0;
-  for (const double each : lost) largest = std::max(largest, std::abs(each));
-  return largest;
+  return largest_magnitude(lost);
 }
 
 Shape one_rank_for_each_top_group(const Shape& shape) {

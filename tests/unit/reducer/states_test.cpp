@@ -12,6 +12,7 @@
 #include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
+#include "support/difference.hpp"
 #include "support/local.hpp"
 #include "tutti/reducer.hpp"
 
@@ -112,7 +113,7 @@ double lost(const std::string& codec, Op op, const std::vector<Phase>& phases) {
   double worst = 0;
   for (std::size_t i = 0; i < kept.size(); ++i) {
     for (std::size_t k = 0; k < kept[i].size(); ++k)
-      worst = std::max(worst, std::abs(put_in[i][k] - came_out[i][k] - kept[i][k]));
+      worst = std::max(worst, absolute_difference(put_in[i][k] - came_out[i][k], kept[i][k]));
   }
   return worst;
 }

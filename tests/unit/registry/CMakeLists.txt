@@ -1,4 +1,4 @@
-tutti_test(test_registry SLOW_CASES SOURCES client_test.cpp encryption_test.cpp merge_test.cpp registry_test.cpp server_test.cpp LAYERS registry)
+tutti_test(test_registry THREADS SLOW_CASES SOURCES client_test.cpp encryption_test.cpp merge_test.cpp registry_test.cpp server_test.cpp LAYERS registry)
 if(TUTTI_HAVE_OPENSSL)
   target_link_libraries(test_registry PRIVATE OpenSSL::SSL)
 endif()

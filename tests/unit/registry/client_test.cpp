@@ -12,6 +12,7 @@
 #include "registry/server.hpp"
 #include "support/accept.hpp"
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 #include "unit/registry/world.hpp"
 
 using namespace tutti;
@@ -88,7 +89,7 @@ TEST_CASE("a registry listens on the given address, and needs a secret if other 
   const net::Address server_address{"localhost", 1};
   const std::string missing = secrets.folder.path("missing");
   CHECK_THROWS_AS(Client({.address = server_address, .secret_file = missing}), InvalidArgument);
-  if (!net::PreSharedKey::available()) return;
+  skip_unless(net::PreSharedKey::available(), "the build has no OpenSSL");
   const Server server(registry, at("*", 0, secrets.right));
   Client client({.address = {"127.0.0.1", server.address().port}, .secret_file = secrets.right});
   CHECK(client.join(identity, ones) == 0);

@@ -12,6 +12,7 @@
 #include "registry/client.hpp"
 #include "registry/server.hpp"
 #include "support/catch.hpp"
+#include "support/skip.hpp"
 #include "tutti/error.hpp"
 #include "unit/registry/proxy.hpp"
 #include "unit/registry/world.hpp"
@@ -45,7 +46,7 @@ TEST_CASE("keys are derived by scrypt, and short secrets are refused") {
   const Secrets secrets;
   if (!PreSharedKey::available()) {
     CHECK_THROWS_WITH(PreSharedKey::read(secrets.right), ContainsSubstring("no OpenSSL"));
-    return;
+    skip_test("the build has no OpenSSL");
   }
   std::string hex;
   for (const std::byte byte : PreSharedKey::read(secrets.right).bytes)
@@ -96,7 +97,7 @@ TEST_CASE(
     "messages that were altered, repeated, left out or inserted are refused, and the client repeats its "
     "push",
     "[slow]") {
-  if (!PreSharedKey::available()) return;
+  skip_unless(PreSharedKey::available(), "the build has no OpenSSL");
   const Secrets secrets;
   const std::vector<float> parameters(3, 1);
   // Records of the client: end of the TLS handshake, hello, join, push, its parameters. Of the registry: two
@@ -132,7 +133,7 @@ TEST_CASE(
 }
 
 TEST_CASE("a client whose messages are always altered says so") {
-  if (!PreSharedKey::available()) return;
+  skip_unless(PreSharedKey::available(), "the build has no OpenSSL");
   const Secrets secrets;
   Registry registry({});
   const Server server(registry, {.secret_file = secrets.right});
@@ -148,7 +149,7 @@ TEST_CASE("a client whose messages are always altered says so") {
 }
 
 TEST_CASE("a recorded connection cannot be repeated") {
-  if (!PreSharedKey::available()) return;
+  skip_unless(PreSharedKey::available(), "the build has no OpenSSL");
   const Secrets secrets;
   Log log;
   Registry registry({}, log.writer());
@@ -233,7 +234,7 @@ class Impostor {
 
 }  // namespace
 
-TEST_CASE("a certificate does not replace the secret") {
+TEST_CASE("a certificate does not replace the secret", "[real-time]") {
   const Secrets secrets;
   Impostor impostor;
   Client client({.address = impostor.address(), .secret_file = secrets.right});
@@ -242,7 +243,7 @@ TEST_CASE("a certificate does not replace the secret") {
   CHECK_FALSE(impostor.succeeded());
 }
 
-TEST_CASE("other TLS clients are refused, whatever version they offer") {
+TEST_CASE("other TLS clients are refused, whatever version they offer", "[real-time]") {
   const Secrets secrets;
   Log log;
   Registry registry({}, log.writer());
@@ -258,5 +259,9 @@ TEST_CASE("other TLS clients are refused, whatever version they offer") {
     SSL_CTX_free(context);
     log.wait_for("has not proved that it has the secret", ++refused);
   }
+}
+#else
+TEST_CASE("certificates and other TLS clients are refused") {
+  skip_test("the build has no OpenSSL");
 }
 #endif

@@ -10,6 +10,7 @@
 #include "base/random.hpp"
 #include "registry/state.hpp"
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 #include "support/folder.hpp"
 #include "tutti/error.hpp"
 
@@ -29,14 +30,6 @@ std::vector<float> values(std::uint64_t seed) {
   std::vector<float> result(count);
   for (float& value : result) value = static_cast<float>(random.normal());
   return result;
-}
-
-/// Returns the largest difference between a value in double precision and one in fp32.
-double distance(const std::vector<double>& expected, const std::vector<float>& found) {
-  double most = expected.size() == found.size() ? 0 : 1e9;
-  for (std::size_t i = 0; i < found.size(); ++i)
-    most = std::max(most, std::abs(expected[i] - static_cast<double>(found[i])));
-  return most;
 }
 
 /// A push in the scalar reference.
@@ -76,7 +69,7 @@ TEST_CASE("merges are those of a scalar reference") {
       registry.push(ann, values(push.seed), push.version, push.samples, ++sequence);
     INFO("buffer " << buffer);
     CHECK(registry.version() == pushes.size() / buffer);
-    CHECK(distance(reference(pushes, buffer, 0.6, 0.5), *registry.pull(ann).parameters) < 1e-6);
+    CHECK(largest_difference(reference(pushes, buffer, 0.6, 0.5), *registry.pull(ann).parameters) < 1e-6);
   }
 }
 

@@ -18,7 +18,7 @@
 
 using namespace tutti;
 
-TEST_CASE("processes form a group without MPI, with and without shared memory") {
+TEST_CASE("processes form a group without MPI, with and without shared memory", "[real-time]") {
   for (const char* shared : {"on", "off"}) {
     for (const Rank size : {1, 2, 3, 5}) {
       const Folder folder;
@@ -36,7 +36,7 @@ TEST_CASE("processes form a group without MPI, with and without shared memory") 
   }
 }
 
-TEST_CASE("a process can be in several groups, and others need not take part") {
+TEST_CASE("a process can be in several groups, and others need not take part", "[real-time]") {
   const Folder all;
   const Folder pair;
   CHECK(failed_processes(3, [&](Rank rank) {
@@ -47,7 +47,8 @@ TEST_CASE("a process can be in several groups, and others need not take part") {
         }).empty());
 }
 
-TEST_CASE("the last message of a process arrives, even if the process ends with unread messages") {
+TEST_CASE("the last message of a process arrives, even if the process ends with unread messages",
+          "[real-time]") {
   const Folder folder;
   CHECK(failed_processes(2, [&](Rank rank) {
           setenv("TUTTI_SHM", "off", 1);
@@ -63,7 +64,8 @@ TEST_CASE("the last message of a process arrives, even if the process ends with 
         }).empty());
 }
 
-TEST_CASE("the reason of a failure arrives, even if the process that reports it ends at once") {
+TEST_CASE("the reason of a failure arrives, even if the process that reports it ends at once",
+          "[real-time]") {
   for (int attempt = 0; attempt < 5; ++attempt) {
     const Folder folder;
     CHECK(failed_processes(2, [&](Rank rank) {
@@ -80,7 +82,7 @@ TEST_CASE("the reason of a failure arrives, even if the process that reports it 
   }
 }
 
-TEST_CASE("a process that freezes at any moment of join() makes the others time out") {
+TEST_CASE("a process that freezes at any moment of join() makes the others time out", "[real-time]") {
   // The moments at which the group forms differ from run to run, so later and later ones are tried.
   for (const Rank frozen : {0, 2}) {
     for (const int microseconds : {0, 500, 1500, 4000}) {
@@ -117,7 +119,7 @@ TEST_CASE("a process that freezes at any moment of join() makes the others time 
   }
 }
 
-TEST_CASE("the end of a process is an error for the others") {
+TEST_CASE("the end of a process is an error for the others", "[real-time]") {
   const Folder folder;
   const auto failed = failed_processes(3, [&](Rank rank) {
     Communicator group = join(in_folder(folder, rank, 3), {.timeout = 30});
@@ -134,7 +136,8 @@ TEST_CASE("the end of a process is an error for the others") {
   CHECK(failed == std::vector<Rank>{1});
 }
 
-TEST_CASE("a split names a lost process, whether a lower rank is late, has left or has ended") {
+TEST_CASE("a split names a lost process, whether a lower rank is late, has left or has ended",
+          "[real-time]") {
   for (const std::string lower_rank : {"is late", "has left", "has ended"}) {
     INFO("rank 1 " << lower_rank);
     const Folder folder;
@@ -171,7 +174,7 @@ TEST_CASE("a split names a lost process, whether a lower rank is late, has left 
   }
 }
 
-TEST_CASE("a process that does not come is named, and wrong arguments are refused") {
+TEST_CASE("a process that does not come is named, and wrong arguments are refused", "[real-time]") {
   const Folder folder;
   Rendezvous place = in_folder(folder, 0, 2);
   CHECK_THROWS_WITH(join(place, {.timeout = 0.2}), ContainsSubstring("waiting for rank 1 to join"));

@@ -14,7 +14,7 @@
 
 using namespace tutti;
 
-TEST_CASE("messages reach their ranks, between processes and over an emulated link") {
+TEST_CASE("messages reach their ranks, between processes and over an emulated link", "[real-time]") {
   for (const Rank size : {1, 2, 5}) {
     const Folder folder;
     CHECK(failed_processes(size, [&](Rank rank) {
@@ -32,7 +32,7 @@ TEST_CASE("messages reach their ranks, between processes and over an emulated li
             });
 }
 
-TEST_CASE("a message from a process that has ended or left does not come") {
+TEST_CASE("a message from a process that has ended or left does not come", "[real-time]") {
   const Folder folder;
   const auto failed = failed_processes(3, [&](Rank rank) {
     Communicator group = join(in_folder(folder, rank, 3), {.timeout = 30});
@@ -54,7 +54,8 @@ TEST_CASE("a message from a process that has ended or left does not come") {
   CHECK(failed == std::vector<Rank>{1});
 }
 
-TEST_CASE("a complete send survives the end of its process, also if the receiver is late and answers first") {
+TEST_CASE("a complete send survives the end of its process, also if the receiver is late and answers first",
+          "[real-time]") {
   for (const std::size_t bytes : {8, 1 << 20}) {
     const Folder folder;
     CHECK(failed_processes(2, [&](Rank rank) {
@@ -79,7 +80,7 @@ TEST_CASE("a complete send survives the end of its process, also if the receiver
   }
 }
 
-TEST_CASE("a long send completes while its receiver waits in shared memory") {
+TEST_CASE("a long send completes while its receiver waits in shared memory", "[real-time]") {
   const Folder folder;
   CHECK(failed_processes(2, [&](Rank rank) {
           Communicator group = join(in_folder(folder, rank, 2), {.timeout = 30});

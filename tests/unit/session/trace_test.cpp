@@ -151,7 +151,7 @@ TEST_CASE("a trace stays valid when the disk is full") {
   CHECK(spans_in(path) == "a@0 1+1; ");
 }
 
-TEST_CASE("a process that has joined a group never opens the file of a peer's trace") {
+TEST_CASE("a process that has joined a group never opens the file of a peer's trace", "[real-time]") {
   const Folder folder;
   const Rank asker = GENERATE(0, 1);
   const std::string path = folder.path("notes.txt");

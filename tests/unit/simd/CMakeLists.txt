@@ -1,4 +1,4 @@
-tutti_test(test_simd
+tutti_test(test_simd PER_BUILD
   SOURCES arrays.cpp reference.cpp instruction_sets_test.cpp reduce_test.cpp many_test.cpp long_average_test.cpp stream_test.cpp convert_test.cpp
   LAYERS simd)
 

@@ -107,7 +107,7 @@ Outcome simulate(const Scenario& scenario) {
         if (own == 0) scenario.on_plan(outcome.plans[request.step] = sync.statistics().plan);
         return;
       }
-      if (own == 0) outcome.times[current = request.step] = virtual_time(world).count();
+      if (own == 0) outcome.times[current = request.step] = virtual_time::elapsed().count();
       spend(world, Seconds(scenario.step_seconds(world.rank(), request.step)));
       const float target = sample(world.rank(), request.batch, 0);
       std::ranges::copy(w, g.begin());
@@ -419,10 +419,10 @@ TEST_CASE("a new generation goes on with the plan of auto, and waits for no meas
       Values w(parameters);
       synchronizer::Driver driver(world, {{.name = "w", .values = w}}, {.method = "auto"}, true);
       if (!state.empty()) driver.restore(state);
-      const Seconds began = virtual_time(world);
+      const Seconds began = virtual_time::elapsed();
       Seconds computed{0};
       for (; driver.next(until, true); computed += Seconds(0.1)) spend(world, Seconds(0.1));
-      waited = std::max(waited, virtual_time(world) - began - computed);
+      waited = std::max(waited, virtual_time::elapsed() - began - computed);
       driver.drain();
       if (world.rank() == 0) state = synchronizer::copied_to_host(driver.save_portable(), nullptr);
     });

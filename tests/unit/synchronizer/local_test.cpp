@@ -309,8 +309,8 @@ TEST_CASE("parameters that skip the codec are averaged exactly, in the fragments
       return after;
     });
     const auto error = [&](const Values& w, std::ptrdiff_t first, std::ptrdiff_t last) {
-      return largest_difference({w.begin() + first, w.begin() + last},
-                                {mean.begin() + first, mean.begin() + last});
+      return largest_difference(Values(w.begin() + first, w.begin() + last),
+                                Values(mean.begin() + first, mean.begin() + last));
     };
     for (const std::vector<Values>& after : found) {
       CHECK(error(after[0], 64, 71) < 1e-7F);

@@ -232,15 +232,15 @@ TEST_CASE("shadow costs no time if an average takes less than max-staleness step
     Program program(world, {.method = "shadow"});
     Values offer(model_size);
     world.barrier();
-    const Seconds before = virtual_time(world);
+    const Seconds before = virtual_time::elapsed();
     world.allreduce(offer, Op::sum);
-    double step = (virtual_time(world) - before).count() / 10;
+    double step = (virtual_time::elapsed() - before).count() / 10;
     world.allreduce(step, Op::max);
     Seconds first{0};
     Seconds last{0};
     while (const auto request = program.sync.next(200)) {
       if (request->wants_gradient) {
-        (program.gradients == 0 ? first : last) = virtual_time(world);
+        (program.gradients == 0 ? first : last) = virtual_time::elapsed();
         spend(world, Seconds(step * (world.rank() == ranks - 1 ? slowdown : 1 + 0.01 * world.rank())));
       }
       program.answer(*request);

@@ -6,6 +6,7 @@
 #include <mutex>
 #include <thread>
 
+#include "support/difference.hpp"
 #include "support/folder.hpp"
 #include "support/variable.hpp"
 #include "synchronizer/driver.hpp"
@@ -106,7 +107,7 @@ class Sites {
 float largest_error(const Values& w) {
   float largest = 0;
   for (std::size_t i = 0; i < w.size(); ++i)
-    largest = std::max(largest, std::abs(w[i] - SiteRank::target(i)));
+    largest = std::max(largest, absolute_difference(w[i], SiteRank::target(i)));
   return largest;
 }
 

@@ -58,7 +58,7 @@ void run_on_slow_links(Rank ranks, Seconds per_model, Seconds timeout,
 
 void collect_warnings(Communicator& world, std::vector<std::pair<Seconds, std::string>>& lines) {
   collectives::state_of(world).runtime().progress->set_warning(
-      [&](const std::string& line) { lines.emplace_back(virtual_time(world), line); });
+      [&](const std::string& line) { lines.emplace_back(virtual_time::elapsed(), line); });
 }
 
 }  // namespace
@@ -98,11 +98,11 @@ TEST_CASE("heartbeats do not hide a rank that hangs") {
       climber.train(100, [&] {
         spend(world, Seconds(0.1));
         if (world.rank() != 5 || climber.sync.step() != 7) return;
-        hang_began = virtual_time(world);
+        hang_began = virtual_time::elapsed();
         spend(world, 3 * timeout);
       });
     } catch (const Error&) {
-      if (world.rank() != 5) waits.push_back(virtual_time(world) - hang_began);
+      if (world.rank() != 5) waits.push_back(virtual_time::elapsed() - hang_began);
     }
   });
   REQUIRE(waits.size() == 7);
@@ -135,7 +135,7 @@ TEST_CASE("a long transfer is reported with its name, its size and the time left
     if (world.rank() == 1) collect_warnings(world, lines);
     Climber climber(Values(large_model, broadcasts ? static_cast<float>(world.rank()) : 0), options, world);
     climber.train(broadcasts ? 0 : 1);
-    if (world.rank() == 1) end = virtual_time(world);
+    if (world.rank() == 1) end = virtual_time::elapsed();
   });
   REQUIRE(lines.size() == 1);
   const auto [time, line] = lines.front();

@@ -9,6 +9,7 @@
 #include "base/random.hpp"
 #include "methods/policies/policy.hpp"
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 #include "support/local.hpp"
 #include "support/methods.hpp"
 #include "tutti/synchronizer.hpp"
@@ -33,15 +34,6 @@ inline float sample(Rank rank, std::uint64_t batch, std::size_t element) {
 /// One step of gradient descent without communication.
 inline void descend(Values& w, Rank rank, std::uint64_t batch) {
   for (std::size_t i = 0; i < w.size(); ++i) w[i] -= rate * (w[i] - sample(rank, batch, i));
-}
-
-inline float largest_difference(const Values& a, const Values& b) {
-  float largest = a.size() == b.size() ? 0 : INFINITY;
-  for (std::size_t i = 0; i < a.size() && i < b.size(); ++i)
-    largest = a[i] == b[i]              ? largest
-              : std::isnan(a[i] - b[i]) ? INFINITY
-                                        : std::max(largest, std::abs(a[i] - b[i]));
-  return largest;
 }
 
 /// A matrix, an empty tensor and a vector, trained by SGD.

@@ -75,7 +75,7 @@ std::string read(const std::string& path) {
 
 }  // namespace
 
-TEST_CASE("tutti registry serves until a signal, and continues from the saved model") {
+TEST_CASE("tutti registry serves until a signal, and continues from the saved model", "[real-time]") {
   const Folder folder;
   const std::string output = "--output-dir " + folder.path("run");
   const std::string state = folder.path("run/registry.tutti");
@@ -107,7 +107,7 @@ TEST_CASE("tutti registry serves until a signal, and continues from the saved mo
   CHECK_THAT(log, ContainsSubstring(R"("event":"pull","client":"bob","version":1)"));
 }
 
-TEST_CASE("the model of a registry is kept if its folder cannot be written at the end") {
+TEST_CASE("the model of a registry is kept if its folder cannot be written at the end", "[real-time]") {
   const Folder folder;
   Program program("--output-dir " + folder.path("run"));
   registry::Client client({.address = program.address(), .name = "ann"});
@@ -124,7 +124,7 @@ TEST_CASE("the model of a registry is kept if its folder cannot be written at th
   std::filesystem::remove(saved);
 }
 
-TEST_CASE("tutti registry reports wrong options") {
+TEST_CASE("tutti registry reports wrong options", "[real-time]") {
   const Folder folder;
   for (const auto& [arguments, expected] : {std::pair{"--staleness linear", "staleness 'linear'"},
                                             {"--alpha 2", "alpha is 2"},

@@ -11,7 +11,7 @@
 using namespace tutti;
 using namespace tutti::train;
 
-TEST_CASE("jobs compute one after the other, and none keeps others out") {
+TEST_CASE("jobs compute one after the other, and none keeps others out", "[real-time]") {
   const Folder folder;
   std::atomic<int> computing = 0;  // number of the job
   std::atomic<int> overlaps = 0;
@@ -48,7 +48,7 @@ TEST_CASE("jobs compute one after the other, and none keeps others out") {
   CHECK(overlaps == 0);
 }
 
-TEST_CASE("jobs that compute in turns have the results that they have alone") {
+TEST_CASE("jobs that compute in turns have the results that they have alone", "[real-time]") {
   const Folder folder;
   for (const char* method : {"bsp", "local:period=4", "selsync", "gossip:wait=on"}) {
     INFO(method);
@@ -65,7 +65,7 @@ TEST_CASE("jobs that compute in turns have the results that they have alone") {
   }
 }
 
-TEST_CASE("options with which jobs cannot compute in turns are refused") {
+TEST_CASE("options with which jobs cannot compute in turns are refused", "[real-time]") {
   const auto refused = [](const TrainOptions& options, const std::string& text) {
     CHECK_THROWS_WITH(run(2, options), ContainsSubstring(text));
   };

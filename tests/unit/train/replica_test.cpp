@@ -5,6 +5,7 @@
 
 #include "base/host.hpp"
 #include "support/catch.hpp"
+#include "support/difference.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -23,14 +24,6 @@ TrainOptions plain_options(std::size_t samples = 6) {
   options.weight_decay = 0;
   options.global_batch_size = samples;
   return options;
-}
-
-/// Returns the largest difference between two models. It is infinite if their sizes differ.
-float largest_difference(const std::vector<float>& a, const std::vector<float>& b) {
-  if (a.size() != b.size()) return INFINITY;
-  float largest = 0;
-  for (std::size_t i = 0; i < a.size(); ++i) largest = std::max(largest, std::abs(a[i] - b[i]));
-  return largest;
 }
 
 /// The accepted rounding errors of a few steps. A step changes some parameters by more than 0.01.

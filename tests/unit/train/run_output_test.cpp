@@ -61,27 +61,31 @@ TEST_CASE("a problem with a checkpoint lasts until one is written") {
 }
 
 TEST_CASE("a restart without --resume is refused on all ranks, even if only one knows of it") {
-  run_local(3, {}, [&](Communicator& world) {
+  const std::vector<std::string> errors = local_errors(3, {}, [&](Communicator& world) {
     const base::SteadyClock clock;
     Reporter silent;
     TrainOptions options;
-    CHECK_THROWS_WITH(read_resumed(world, options, {clock, silent, {}, {}, world.rank() == 2}),
-                      ContainsSubstring("would train again from step 0"));
+    read_resumed(world, options, {clock, silent, {}, {}, world.rank() == 2});
   });
+  for (const std::string& error : errors)
+    CHECK_THAT(error, ContainsSubstring("would train again from step 0"));
 }
 
 TEST_CASE("a run that continues takes the options that are not given from the checkpoint") {
   const Folder folder;
   open(folder.path("run")).save(at_step(7));
+  std::mutex checks;  // Catch2 is not thread-safe
   run_local(2, {}, [&](Communicator& world) {
     TrainOptions options;
     const base::SteadyClock clock;
     Reporter silent;
-    CHECK_FALSE(read_resumed(world, options, {clock, silent, {}}));
+    const bool resumes_unasked = read_resumed(world, options, {clock, silent, {}}).has_value();
     options.resume = folder.path("run");
     options.inherited = {"--lr", "--epochs"};
     options.steps = 9;
     const auto resumed = read_resumed(world, options, {clock, silent, {}});
+    const std::scoped_lock lock(checks);
+    CHECK_FALSE(resumes_unasked);
     REQUIRE(resumed);
     CHECK(resumed->checkpoint.integer("step") == 7);
     CHECK(resumed->path == folder.path("run/checkpoint.tutti"));

@@ -21,6 +21,7 @@
 #include "support/folder.hpp"
 #include "support/local.hpp"
 #include "support/methods.hpp"
+#include "support/skip.hpp"
 #include "train/setup.hpp"
 #include "train/trainer.hpp"
 
@@ -29,10 +30,9 @@ using namespace tutti::train;
 
 namespace {
 
-/// The smallest accepted accuracy. Guessing has 0.1. Methods usually reach 0.95, but those that depend on
-/// time learn less on a busy machine.
-/// docs/methods.md has measured accuracies.
-constexpr double learned = 0.5;
+/// The smallest accepted accuracy. With six seeds of virtual time, no method had less than 0.933. In real
+/// time, methods that depend on timing learn less on a busy machine.
+constexpr double learned = 0.9;
 
 const std::string by_gradients = "bsp";
 const std::string by_parameters = "bsp:payload=parameters";
@@ -90,6 +90,7 @@ TEST_CASE("the main methods combine with codecs and elastic runs") {
 }
 
 TEST_CASE("every method learns, and ends with equal replicas") {
+  skip_in_real_time();
   for (const methods::Method& method : methods::all_methods()) {
     INFO(method.name);
     TrainOptions options = options_of(std::string(method.name), 400);
@@ -260,12 +261,12 @@ TEST_CASE("an epoch in which the method changes its phase is reported as one epo
 }
 
 TEST_CASE("every method stops on all ranks if one asks for it, and resumes from its checkpoint") {
+  skip_in_real_time();
   for (const methods::Method& method : methods::all_methods()) {
     INFO(method.name);
     const Folder folder;
     TrainOptions options = options_of(std::string(method.name), 200);
     options.output_dir = folder.path();
-    // On a busy machine, the last rank may take few steps before the others have taken most of them.
     const Summary stopped = run(3, options, 10);
     CHECK(stopped.stopped);
     CHECK(stopped.steps < 200);
@@ -390,16 +391,17 @@ TEST_CASE("Adam continues to count its steps after a restart") {
 }
 
 TEST_CASE("contributions of a rank that is always late are dropped or used later, as configured") {
+  skip_in_real_time();
   const auto accuracy = [](const std::string& late) {
     TrainOptions options = options_of("backup:late=" + late, 300);
     options.data_partition = "by-label:4";  // with three ranks, only the last one has some of its labels
-    options.stragglers =
-        "2ms:persistent=2x30";  // so slow that a busy machine does not make other ranks later
+    options.stragglers = "2ms:persistent=2x30";
     return run(3, options).last_epoch.test_accuracy;
   };
-  CHECK(accuracy("drop") < 0.85);
-  CHECK(accuracy("carry") > 0.85);
-  CHECK(accuracy("stale") > 0.85);
+  // Over six seeds, dropping gave 0.783, and the other two from 0.853 to 0.886.
+  CHECK(accuracy("drop") < 0.8);
+  CHECK(accuracy("carry") > 0.83);
+  CHECK(accuracy("stale") > 0.83);
 }
 
 TEST_CASE("steps.jsonl has the bytes that a rank sends, with every method") {

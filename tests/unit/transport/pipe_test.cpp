@@ -14,7 +14,8 @@
 using namespace tutti;
 using transport::Pipe;
 
-TEST_CASE("a pipe delivers all bytes in order, in both directions and across the end of its rings") {
+TEST_CASE("a pipe delivers all bytes in order, in both directions and across the end of its rings",
+          "[real-time]") {
   const auto first = Pipe::create(Pipe::min_ring_bytes, 0);
   const auto second = Pipe::open(first->offer());
   REQUIRE(second);
@@ -37,7 +38,7 @@ TEST_CASE("a pipe delivers all bytes in order, in both directions and across the
   }
 }
 
-TEST_CASE("a full pipe has room for a header, and its ends wake each other once") {
+TEST_CASE("a full pipe has room for a header, and its ends wake each other once", "[real-time]") {
   const auto writer = Pipe::create(Pipe::min_ring_bytes, 0);
   const auto reader = Pipe::open(writer->offer());
   std::vector<std::byte> bytes(Pipe::min_ring_bytes);
@@ -54,7 +55,7 @@ TEST_CASE("a full pipe has room for a header, and its ends wake each other once"
   CHECK_FALSE(writer->prepare_sleep(true));
 }
 
-TEST_CASE("an offer opens no other file than its pipe") {
+TEST_CASE("an offer opens no other file than its pipe", "[real-time]") {
   const auto pipe = Pipe::create(Pipe::min_ring_bytes, 0);
   const auto other = Pipe::create(Pipe::min_ring_bytes, 0);
   const transport::Descriptor device(open("/dev/zero", O_RDWR | O_CLOEXEC));

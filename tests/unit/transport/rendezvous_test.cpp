@@ -9,6 +9,7 @@
 #include "net/tls.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
+#include "support/skip.hpp"
 #include "unit/transport/group.hpp"
 
 using namespace tutti;
@@ -132,7 +133,7 @@ TEST_CASE("all ranks name a frozen rank that holds up the address book, and none
 }
 
 TEST_CASE("the address book travels down the tree with a secret", "[slow]") {
-  if (!net::PreSharedKey::available()) return;
+  skip_unless(net::PreSharedKey::available(), "the build has no OpenSSL");
   const Folder folder;
   const auto books = transport::form_group(
       4, {.secret_file = folder.write("secret", std::string(32, 's')), .encrypts = GENERATE(false, true)});
@@ -240,7 +241,7 @@ TEST_CASE("a writer of the store cannot make a rank send its own text to another
 }
 
 TEST_CASE("a rank with another secret or none is told so at once, and does not disturb the others") {
-  if (!net::PreSharedKey::available()) return;
+  skip_unless(net::PreSharedKey::available(), "the build has no OpenSSL");
   const Folder folder;
   const base::NetworkOptions right{.secret_file = folder.write("right", std::string(32, 'r'))};
   const base::NetworkOptions wrong{.secret_file = folder.write("wrong", std::string(32, 'w'))};

@@ -21,7 +21,7 @@
 using namespace tutti;
 using namespace tutti::transport;
 
-TEST_CASE("processes share memory that is zeroed and has no name in the file system") {
+TEST_CASE("processes share memory that is zeroed and has no name in the file system", "[real-time]") {
   bool own = false;
   const int failed = run_node(
       4,
@@ -42,7 +42,8 @@ TEST_CASE("processes share memory that is zeroed and has no name in the file sys
   CHECK(failed == 0);
 }
 
-TEST_CASE("if there is too little memory, the error on every rank contains the required bytes") {
+TEST_CASE("if there is too little memory, the error on every rank contains the required bytes",
+          "[real-time]") {
   bool own = false;
   const int failed = run_node(
       3,
@@ -60,7 +61,7 @@ TEST_CASE("if there is too little memory, the error on every rank contains the r
   CHECK(failed == 0);
 }
 
-TEST_CASE("a peer that claims to be rank 0 of the node gets no other file or memory opened") {
+TEST_CASE("a peer that claims to be rank 0 of the node gets no other file or memory opened", "[real-time]") {
   constexpr std::size_t part_bytes = 4096;
   const std::string content(2 * part_bytes, 'x');
   const Folder folder;
@@ -95,7 +96,7 @@ TEST_CASE("a peer that claims to be rank 0 of the node gets no other file or mem
   CHECK(open_memory(getpid(), offered.number(), guessed));
 }
 
-TEST_CASE("the end of another process is detected") {
+TEST_CASE("the end of another process is detected", "[real-time]") {
   bool own = false;
   const int failed = run_node(
       3,
@@ -110,8 +111,8 @@ TEST_CASE("the end of another process is detected") {
   CHECK(failed == 0);
 }
 
-TEST_CASE(
-    "on a large node, the end of any process is detected, whether or not its parent has waited for it") {
+TEST_CASE("on a large node, the end of any process is detected, whether or not its parent has waited for it",
+          "[real-time]") {
   constexpr Rank ranks = 30;
   const pid_t child = fork();
   if (child == 0) _exit(0);
@@ -134,7 +135,7 @@ TEST_CASE(
   }
 }
 
-TEST_CASE("a descriptor is sent only to a process that knows the name of the server") {
+TEST_CASE("a descriptor is sent only to a process that knows the name of the server", "[real-time]") {
   const DescriptorServer server;
   CHECK_FALSE(connect_to(server.name() + "x"));
   const Descriptor connection = connect_to(server.name());

@@ -323,7 +323,7 @@ TimeLimit CommunicatorState::limit_of(const Call& call, Seconds timeout) const {
 }
 
 void CommunicatorState::note_work() {
-  monitor_->note_work(runtime_->progress->scheduler().now());
+  monitor_->note_work(base::SteadyClock().now());
   const bool may_send = !ended_ && is_thread_allowed();
   if (may_send && timeout() > Seconds(0)) runtime_->progress->update(*monitor_);
 }

@@ -10,13 +10,13 @@ namespace {
 
 class EndWatch final : public collectives::Operation {
  public:
-  EndWatch(AsyncCalls calls, const base::Clock& clock, std::shared_ptr<std::atomic<Seconds>> end)
-      : calls_(std::move(calls)), clock_(clock), end_(std::move(end)) {}
+  EndWatch(AsyncCalls calls, std::shared_ptr<std::atomic<Seconds>> end)
+      : calls_(std::move(calls)), end_(std::move(end)) {}
 
   collectives::Status advance() override {
     while (!calls_.empty() && calls_.back()->finished()) calls_.pop_back();
     if (!calls_.empty()) return collectives::Status::waiting;
-    *end_ = clock_.now();
+    *end_ = base::SteadyClock().now();
     return collectives::Status::complete;
   }
 
@@ -31,7 +31,6 @@ class EndWatch final : public collectives::Operation {
 
  private:
   AsyncCalls calls_;
-  const base::Clock& clock_;
   std::shared_ptr<std::atomic<Seconds>> end_;
 };
 
@@ -39,12 +38,11 @@ class EndWatch final : public collectives::Operation {
 
 EndTime::EndTime(Communicator& world, AsyncCalls calls) {
   collectives::ProgressEngine& engine = *collectives::state_of(world).runtime().progress;
-  clock_ = &engine.scheduler();
-  watching_ = Work(engine.add(std::make_unique<EndWatch>(std::move(calls), *clock_, end_), Seconds(0)));
+  watching_ = Work(engine.add(std::make_unique<EndWatch>(std::move(calls), end_), Seconds(0)));
 }
 
 Seconds EndTime::get() const {
-  return std::min(end_->load(), clock_->now());
+  return std::min(end_->load(), base::SteadyClock().now());
 }
 
 }  // namespace tutti::synchronizer

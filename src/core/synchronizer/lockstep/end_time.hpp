@@ -21,7 +21,6 @@ class EndTime {
   Seconds get() const;
 
  private:
-  const base::Clock* clock_;
   std::shared_ptr<std::atomic<Seconds>> end_ = std::make_shared<std::atomic<Seconds>>(Seconds::max());
   Work watching_;
 };

@@ -30,14 +30,13 @@ Communicator own_communicator(Communicator& world) {
 
 QuorumRounds::QuorumRounds(Communicator& world, RoundsOptions options)
     : options_(std::move(options)),
-      scheduler_(collectives::state_of(world).runtime().progress->scheduler()),
       communicator_(own_communicator(world)),
-      slot_(std::make_shared<ContributionSlot>(options_.count, scheduler_)),
+      slot_(std::make_shared<ContributionSlot>(options_.count, clock_)),
       buffer_(communicator_.allocate<float>(options_.count)),
       reports_(static_cast<std::size_t>(world.size())),
       missed_rounds_(reports_.size()),
       last_decided_(options_.first - 1) {
-  join_thread_ = scheduler_.start([this] { serve(); });
+  thread_ = std::thread([this] { serve(); });
 }
 
 QuorumRounds::~QuorumRounds() {
@@ -45,9 +44,9 @@ QuorumRounds::~QuorumRounds() {
     const std::scoped_lock lock(mutex_);
     is_closing_ = true;
   }
-  scheduler_.notify(changed_);
+  changed_.notify_all();
   if (!has_taken_last_) leave();
-  join_thread_();
+  thread_.join();
 }
 
 void QuorumRounds::leave() {
@@ -55,7 +54,7 @@ void QuorumRounds::leave() {
   const Seconds timeout = has_timed_out_ ? Seconds(1) : collectives::state_of(communicator_).timeout();
   if (timeout == Seconds(0)) return;
   std::unique_lock lock(mutex_);
-  if (scheduler_.wait_until(changed_, lock, timeout, [this] { return !is_serving_; })) return;
+  if (changed_.wait_for(lock, timeout, [this] { return !is_serving_; })) return;
   lock.unlock();
   communicator_.abort("it stopped training early, and timed out while notifying its peers");
 }
@@ -69,23 +68,23 @@ bool QuorumRounds::await_participants(std::uint64_t round, Seconds timeout) cons
   if (last_decided() >= round) return true;
   if (timeout == Seconds(0)) return false;
   std::unique_lock lock(mutex_);
-  return scheduler_.wait_until(changed_, lock, timeout, [&] { return last_decided() >= round || error_; });
+  return changed_.wait_for(lock, timeout, [&] { return last_decided() >= round || error_; });
 }
 
 bool QuorumRounds::await_budget(Seconds timeout) const {
   if (is_budget_spent_.load(std::memory_order_acquire)) return true;
   if (timeout == Seconds(0)) return false;
   std::unique_lock lock(mutex_);
-  return scheduler_.wait_until(changed_, lock, timeout, [&] { return is_budget_spent_.load() || error_; });
+  return changed_.wait_for(lock, timeout, [&] { return is_budget_spent_.load() || error_; });
 }
 
 Round QuorumRounds::take() {
   const Seconds timeout = collectives::state_of(communicator_).timeout();
   std::unique_lock lock(mutex_);
   const auto has_result = [this] { return !results_.empty() || error_; };
-  const Seconds begin = scheduler_.now();
+  const Seconds begin = clock_.now();
   const auto time_without_progress = [&] {
-    const Seconds now = scheduler_.now();
+    const Seconds now = clock_.now();
     return now - std::max(begin, collectives::monitor_of(communicator_)->last_progress(now));
   };
   for (Seconds warning = first_warning; !has_result();) {
@@ -93,7 +92,7 @@ Round QuorumRounds::take() {
     const Seconds remaining = (is_last_wait ? timeout : warning) - time_without_progress();
     if (remaining > Seconds(0)) {
       constexpr Seconds shortest_wait{1e-3};  // a rounding error must not keep the clock from advancing
-      scheduler_.wait_until(changed_, lock, std::max(remaining, shortest_wait), has_result);
+      changed_.wait_for(lock, std::max(remaining, shortest_wait), has_result);
       continue;
     }
     if (is_last_wait) {
@@ -113,7 +112,7 @@ Round QuorumRounds::take() {
   results_.pop_front();
   has_taken_last_ = round.last;
   lock.unlock();
-  scheduler_.notify(changed_);
+  changed_.notify_all();
   return round;
 }
 
@@ -133,7 +132,7 @@ void QuorumRounds::serve() {
   }
   const std::scoped_lock lock(mutex_);
   is_serving_ = false;
-  scheduler_.notify(changed_);
+  changed_.notify_all();
 }
 
 std::vector<std::uint64_t> QuorumRounds::computed_per_rank() const {
@@ -175,7 +174,7 @@ std::shared_ptr<RoundParticipants> QuorumRounds::decide_participants(std::uint64
                                          .result = result,
                                          .flags = late_flags_,
                                          .overdue = overdue_ranks(number)};
-  Work(start_participant_decision(collectives::state_of(communicator_), request, scheduler_)).wait();
+  Work(start_participant_decision(collectives::state_of(communicator_), request, clock_)).wait();
   return result;
 }
 
@@ -195,7 +194,7 @@ bool QuorumRounds::serve_round(std::uint64_t number) {
     if ((decision->flags & (flag_budget_spent | flag_stop)) != 0)
       is_budget_spent_.store(true, std::memory_order_release);
   }
-  scheduler_.notify(changed_);
+  changed_.notify_all();
   if (communicator_.rank() == 0) {
     reports_ = round.reports;
     for (std::size_t rank = 0; rank < missed_rounds_.size(); ++rank)
@@ -256,11 +255,10 @@ void QuorumRounds::publish(Round round) {
   const std::uint64_t sent = communicator_.traffic().bytes;
   round.sent_bytes = sent - std::exchange(sent_bytes_, sent);
   std::unique_lock lock(mutex_);
-  scheduler_.wait_until(changed_, lock, base::Scheduler::forever,
-                        [this] { return results_.size() < options_.max_queued || is_closing_; });
+  changed_.wait(lock, [this] { return results_.size() < options_.max_queued || is_closing_; });
   results_.push_back(std::move(round));
   lock.unlock();
-  scheduler_.notify(changed_);
+  changed_.notify_all();
 }
 
 }  // namespace tutti::synchronizer

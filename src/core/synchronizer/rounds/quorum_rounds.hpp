@@ -9,11 +9,11 @@
 #include <memory>
 #include <mutex>
 #include <span>
+#include <thread>
 #include <vector>
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
-#include "base/scheduler.hpp"
 #include "synchronizer/rounds/participants.hpp"
 #include "tutti/communicator.hpp"
 
@@ -152,7 +152,7 @@ class QuorumRounds : private base::NonCopyable {
   void publish(Round round);
 
   RoundsOptions options_;
-  base::Scheduler& scheduler_;
+  const base::SteadyClock clock_;
   Communicator communicator_;
   std::shared_ptr<ContributionSlot> slot_;
 
@@ -177,7 +177,7 @@ class QuorumRounds : private base::NonCopyable {
   std::exception_ptr error_;
   bool is_closing_ = false;
   bool is_serving_ = true;  ///< false once the rounds thread has finished
-  base::Scheduler::Join join_thread_;
+  std::thread thread_;
 };
 
 }  // namespace tutti::synchronizer

@@ -143,8 +143,8 @@ void run_fixed_trial(Trial& trial, Dice& dice) {
 
 }  // namespace
 
-TEST_CASE("random fixed jobs learn what their method says") {
-  for_each_seed(false, run_fixed_trial);
+TEST_CASE("random fixed jobs learn what their method says", "[seeds=48/1000]") {
+  run_trial(false, run_fixed_trial);
 }
 
 }  // namespace tutti::random_runs

@@ -65,6 +65,13 @@ class LocalSgd {
     std::uint64_t completed = 0;  // an exchange that nobody has merged has no effect
     for (const auto& [id, stint] : generation)
       step = std::max(step, replicas_.try_emplace(id, fresh_).first->second.step);
+    for (const auto& [id, stint] : generation) started = std::max(started, replicas_[id].merged);
+    for (const auto& [id, stint] : generation) {
+      Replica& replica = replicas_[id];
+      // A replica that has missed the last merge, and has not received another one, merges late.
+      if (replica.merged + 1 == started && !stint.source) merge(replica);
+      replica.sent.clear();
+    }
     for (const auto& [id, stint] : generation) {
       Replica& replica = replicas_[id];
       if (stint.source) replica = replicas_.at(*stint.source);
@@ -72,7 +79,6 @@ class LocalSgd {
         replica.weights = replica.global_model;
         replica.present.clear();
       }
-      started = replica.merged;
       completed = std::max(completed, stint.exchanges);
     }
     for (; step <= trial_.steps; ++step) {
@@ -89,12 +95,12 @@ class LocalSgd {
     for (const auto& [id, stint] : generation) {
       Replica& replica = replicas_[id];
       if (replica.merged < stint.exchanges) merge(replica);
-      replica.sent.clear();
       replica.step = std::max(replica.step, stint.last_step);
     }
   }
 
   Vector finish(const Generation& last) {
+    for (auto& [id, replica] : replicas_) replica.sent.clear();
     Vector model = replicas_[last.begin()->first].global_model;
     for (std::size_t fragment = 0; fragment < trial_.fragments; ++fragment) {
       start(last, fragment, trial_.steps);
@@ -104,7 +110,8 @@ class LocalSgd {
     return model;
   }
 
-  bool has_lost_steps = false;  ///< whether the only replicas with some step have left before its exchange
+  /// How often the only replicas with some step have left before its exchange, added up over the fragments.
+  std::uint64_t lost_steps = 0;
   bool has_absences = false;
 
  private:
@@ -143,7 +150,7 @@ class LocalSgd {
         fastest = std::max(fastest, stint.pace);
       }
       steps += samples > 0 ? 1 : 0;
-      has_lost_steps = has_lost_steps || samples == 0;
+      lost_steps += samples == 0 ? 1 : 0;
     }
     std::map<std::size_t, double> squares;  // of the norms of the changes
     double largest_square = 1e-300;
@@ -216,10 +223,11 @@ double distance_of(const Trial& trial, const Vector& model) {
   return along / length / path_until(trial, trial.steps);
 }
 
-/// Returns how much of the distance a run may lose with the residuals of its codec, in the two cases in which
-/// those are large; see docs/elastic.md.
+/// Returns how much of the distance a run may lose with the residuals of its codec, in the three cases in
+/// which those are large; see docs/elastic.md.
 double lost_residuals(const Trial& trial, const History& history) {
   double lost = 0;
+  const Generation* previous = nullptr;
   for (const auto& [number, generation] : history) {
     std::uint64_t first = trial.steps;
     double samples = 0;
@@ -233,6 +241,20 @@ double lost_residuals(const Trial& trial, const History& history) {
     // seventh step, so they hold three steps on average.
     if (trial.method == "bsp" && trial.codec.starts_with("blocktopk"))
       lost += path_until(trial, first) - path_until(trial, first - std::min<std::uint64_t>(first, 3));
+    // A sparse codec sends a value in one of 1 / density exchanges. A lost member takes its share of what is
+    // unsent with it.
+    const std::size_t density = trial.codec.find("density=");
+    if (trial.has("local") && density != std::string::npos && previous != nullptr) {
+      const double unsent_periods =
+          (1 / std::stod(trial.codec.substr(trial.codec.find('=', density) + 1)) - 1) / 2;
+      const auto unsent = static_cast<std::uint64_t>(unsent_periods * static_cast<double>(trial.period));
+      const Generation& present = generation;
+      const auto gone =
+          std::ranges::count_if(*previous, [&](const auto& each) { return !present.contains(each.first); });
+      lost += (path_until(trial, first) - path_until(trial, first - std::min(first, unsent))) *
+              static_cast<double>(gone) / static_cast<double>(previous->size());
+    }
+    previous = &generation;
     // A newcomer that begins at the global model lacks what the others have not sent. With onebit that is
     // nearly all, since the gradient of the large model is mostly 0.
     if (trial.codec.starts_with("onebit"))
@@ -242,9 +264,9 @@ double lost_residuals(const Trial& trial, const History& history) {
 }
 
 /// Whether a distance is right. A codec has not sent everything when the run ends, or when a member leaves.
-bool is_near(const Trial& trial, const History& history, double distance, double expected) {
+bool is_near(const Trial& trial, const History& history, double distance, double expected, double lost = 0) {
   const double slack = trial.codec.empty() ? 1e-4 : 0.05;
-  return expected - slack - lost_residuals(trial, history) < distance && distance < expected + slack;
+  return expected - slack - lost - lost_residuals(trial, history) < distance && distance < expected + slack;
 }
 
 }  // namespace
@@ -279,7 +301,8 @@ void check_statistics(const Trial& trial, const SyncStatistics& last) {
                 "{} exchanges were due, and {} made", last.exchanges_due, last.exchanges);
 }
 
-void check_progress(const Trial& trial, const Vector& model, bool has_all_steps, const History& history) {
+void check_progress(const Trial& trial, const Vector& model, bool has_all_steps, const History& history,
+                    std::uint64_t lost_steps) {
   if (trial.task != Trial::Task::constant) {
     double error = 0;
     double at_start = 0;
@@ -296,11 +319,13 @@ void check_progress(const Trial& trial, const Vector& model, bool has_all_steps,
   const bool has_budget = trial.has("shadow") || trial.method == "gossip";
   const double longest = (has_budget ? 5 : 3) * (trial.has("bmuf") ? 2 : 1);  // bmuf has a momentum of 0.5
   const double distance = distance_of(trial, model);
-  base::require(is_plain ? is_near(trial, history, distance, 1) : distance > 0.2 && distance < longest,
+  const double lost = static_cast<double>(lost_steps) / static_cast<double>(trial.steps);
+  base::require(is_plain ? is_near(trial, history, distance, 1, lost) : distance > 0.2 && distance < longest,
                 "a constant gradient has moved the model by {:.5f} of its steps", distance);
 }
 
-void check_against_replay(const Trial& trial, const Vector& model, const History& history) {
+void check_against_replay(const Trial& trial, const Vector& model, const History& history,
+                          std::uint64_t lost_steps) {
   if (!trial.has_schedule() || trial.has("auto") || trial.task == Trial::Task::adam || trial.is_bf16 ||
       trial.bad_step < trial.steps)
     return check_progress(trial, model, false);
@@ -314,7 +339,10 @@ void check_against_replay(const Trial& trial, const Vector& model, const History
   const bool runs_out = trial.method != "bsp" && std::ranges::any_of(last, [&](const auto& each) {
                           return samples_of(each.second.ranks, trial.steps) == 0;
                         });
-  check_progress(trial, model, !reference.has_lost_steps && !has_uneven_steps && !runs_out, history);
+  base::require(!trial.is_elastic || reference.lost_steps <= lost_steps * trial.fragments,
+                "the replay has lost {} steps of fragments; expected at most {} of each",
+                reference.lost_steps, lost_steps);
+  check_progress(trial, model, reference.lost_steps == 0 && !has_uneven_steps && !runs_out, history);
   if (trial.task == Trial::Task::constant)
     base::require(is_near(trial, history, distance_of(trial, model), distance_of(trial, expected)),
                   "the model has moved by {:.5f} of its steps, and the replay by {:.5f}",

@@ -32,9 +32,12 @@ void check_exchanges(const Trial& trial, std::uint64_t step, const SyncStatistic
 /// After finish(), all that were due must have been made, and no healthy replica dropped.
 void check_statistics(const Trial& trial, const SyncStatistics& last);
 /// The model must be near the optimum, or with a constant gradient have moved by the sum of the rates.
-/// `has_all_steps` is false if some steps have rightly counted less, as when a rank has run out of data.
-void check_progress(const Trial& trial, const Vector& model, bool has_all_steps, const History& history = {});
+/// `has_all_steps` is false if some steps have rightly counted less, as when a rank has run out of data. At
+/// most `lost_steps` steps may be missing altogether, because only members that were lost have taken them.
+void check_progress(const Trial& trial, const Vector& model, bool has_all_steps, const History& history = {},
+                    std::uint64_t lost_steps = 0);
 /// Does the same, and compares bsp and local with a plain implementation that replays the steps.
-void check_against_replay(const Trial& trial, const Vector& model, const History& history);
+void check_against_replay(const Trial& trial, const Vector& model, const History& history,
+                          std::uint64_t lost_steps = 0);
 
 }  // namespace tutti::random_runs

@@ -103,19 +103,18 @@ std::string Trial::text() const {
       when(is_large, ", large"), bad_step < steps ? fmt::format(", bad step {}", bad_step) : "");
 }
 
-void for_each_seed(bool is_elastic, const std::function<void(Trial&, Dice&)>& run) {
-  const auto seeds = selected_seeds(48, 1000);
-  const std::uint64_t seed = GENERATE_COPY(range(seeds.first, seeds.second + 1));
-  Dice dice(seed);
+void run_trial(bool is_elastic, const std::function<void(Trial&, Dice&)>& run) {
+  Dice dice(test_seed());
   Trial trial(dice, is_elastic);
-  DYNAMIC_SECTION("TUTTI_TEST_SEEDS=" << seed << ": " << trial.text()) {
-    try {
-      run(trial, dice);
-      SUCCEED();
-    } catch (const std::exception& error) {
-      FAIL(error.what() << trial.notes);
-    }
+  std::string error;
+  try {
+    run(trial, dice);
+  } catch (const std::exception& thrown) {
+    error = thrown.what();
   }
+  fmt::print("{}{}\n", trial.text(), trial.notes);
+  if (!error.empty()) FAIL(error);
+  SUCCEED();
 }
 
 }  // namespace tutti::random_runs

@@ -88,7 +88,7 @@ struct Trial {
   void choose_method(Dice& dice);
 };
 
-/// Runs a trial for each selected seed, and reports those that throw.
-void for_each_seed(bool is_elastic, const std::function<void(Trial&, Dice&)>& run);
+/// Runs the trial that test_seed() selects. The test case fails if `run` throws.
+void run_trial(bool is_elastic, const std::function<void(Trial&, Dice&)>& run);
 
 }  // namespace tutti::random_runs

@@ -134,7 +134,7 @@ class TrainingProgram {
       gradient[ranks_ + i] = model_[ranks_ + i] - static_cast<float>(sample >> i & 1U);
     batch_ = batch;
     ++own_record().gradients;
-    recorder_.offer_times[rank_][batch] = virtual_time(world_);
+    recorder_.offer_times[rank_][batch] = virtual_time::elapsed();
   }
 
   void update(const Synchronizer::Request& request) {
@@ -147,7 +147,7 @@ class TrainingProgram {
     if (request.shares_gradient) {
       own_record().applied_gradients += static_cast<std::uint64_t>(std::lround(sync_->totals()[rank_]));
     } else {
-      recorder_.offer_times[rank_][batch_] = virtual_time(world_);
+      recorder_.offer_times[rank_][batch_] = virtual_time::elapsed();
     }
   }
 
