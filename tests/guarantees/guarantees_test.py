@@ -1,8 +1,9 @@
 """The table of guarantees: each promise of docs/guarantees.md, for each public call, on each path.
 
 The program `guarantees` has the rows (calls.cpp), the columns (paths.cpp) and the promises (promises.cpp).
-This file starts its ranks as processes, and makes a test of each cell. To see one: pytest tests/guarantees -k
-"tcp-long and alltoallv". tests/torch has the table for PyTorch.
+This file starts its ranks as processes, and makes a test of each cell. Only the long tier runs all cells; see
+selected_cells(). To run some of them: pytest tests/guarantees --long=guarantees -k "tcp-long and alltoallv".
+tests/torch has the table for PyTorch.
 """
 
 import os
@@ -12,6 +13,7 @@ import socket
 import subprocess
 import tempfile
 import time
+import zlib
 from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
@@ -26,8 +28,8 @@ PROGRAM = BUILD / "tests/guarantees/guarantees"
 SLOWDOWN = CONFIG.slowdown  # multiplies all time limits, for sanitizers
 CELL_SECONDS = 300  # a backstop against hangs; a cell takes a few seconds on a busy machine
 ENVIRONMENT = dict(os.environ)  # pytest changes os.environ while other threads start jobs
-# The cells of these variants of other paths run in the long tier, and under the sanitizers.
-# Their random calls always run.
+# The cells of these variants of other paths run only in the long tier and under the sanitizers. Their random
+# calls always run.
 VARIANTS = (
     "emulated-link",
     "tcp-tls-parallel",
@@ -210,6 +212,39 @@ def jobs(request):
         pool.shutdown(cancel_futures=True)
 
 
+def cover(cells, combinations_in):
+    """Returns few cells that together have all the combinations that `combinations_in(*cell)` returns."""
+    shuffled = sorted(cells, key=lambda cell: zlib.crc32("/".join(cell).encode()))
+    combinations = {cell: combinations_in(*cell) for cell in shuffled}
+    covered, chosen = set(), set()
+    # Cells that add several combinations come first. Of the others, those with short messages cost a tenth.
+    for least_gain, word in ((3, ""), (2, ""), (1, "short"), (1, "")):
+        for cell, own in combinations.items():
+            if word in cell[0] and len(own - covered) >= least_gain:
+                covered |= own
+                chosen.add(cell)
+    return [cell for cell in cells if cell in chosen]
+
+
+def combinations_for_ci(path, promise, call):
+    """Every call and every promise on every path, and every promise of every call on every backend."""
+    backend = "C" if call.startswith("tutti_") else PATHS[path].backend  # C only forwards to C++
+    return {(path, call), (path, promise), (backend, promise, call)}
+
+
+def combinations_for_sanitizers(path, promise, call):
+    """Every call on every backend, and every promise on every path and for every call."""
+    return {(PATHS[path].backend, call), (path, promise), (promise, call)}
+
+
+def selected_cells():
+    if is_long():
+        return CELLS
+    if SLOWDOWN > 1:
+        return cover([cell for cell in CELLS if can_run(cell[0])], combinations_for_sanitizers)
+    return cover([cell for cell in CELLS if cell[0] not in VARIANTS], combinations_for_ci)
+
+
 def parameters_of(cell):
     name = "/".join(cell)
     marks = [
@@ -217,12 +252,11 @@ def parameters_of(cell):
         for pattern, fault in KNOWN_FAULTS.items()
         if fnmatch(name, pattern)
     ]
-    if cell[0] in VARIANTS and SLOWDOWN == 1:
-        marks.append(pytest.mark.long("guarantees"))
     return pytest.param(*cell, id=name, marks=marks)
 
 
-@pytest.mark.parametrize(("path", "promise", "call"), [parameters_of(cell) for cell in CELLS])
+@pytest.mark.scales("guarantees")
+@pytest.mark.parametrize(("path", "promise", "call"), [parameters_of(cell) for cell in selected_cells()])
 def test_cell(jobs, path, promise, call):
     require_launcher(path)
     problem = jobs[path, f"{promise}/{call}"].result()[f"{promise}/{call}"]
