@@ -204,9 +204,9 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
     )
 
 
-@pytest.mark.long("builds")
-def test_build_with_fetchcontent(tmp_path):
-    """Builds tutti as a subfolder with the lines of docs/api.md, and without a unity build, as users do."""
+@pytest.fixture
+def repository(tmp_path):
+    """A Git repository with the sources as they are now, and nothing built."""
     repository = tmp_path / "repository"
     for name in run("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=ROOT).splitlines():
         if (ROOT / name).exists():
@@ -215,6 +215,20 @@ def test_build_with_fetchcontent(tmp_path):
     author = ("-c", "user.name=test", "-c", "user.email=test@localhost")
     for command in ("init --initial-branch main", "add --all", "commit --message tutti"):
         run("git", *author, *command.split(), cwd=repository)
+    return repository
+
+
+@pytest.mark.long("cmake")
+def test_build_with_plain_cmake(repository):
+    """Runs the commands of docs/install.md without ccache, which misses a header that hides another."""
+    commands = re.search(r"^cmake -S \. [^`]*", (ROOT / "docs/install.md").read_text(), re.MULTILINE)[0]
+    output = run("bash", "-ec", commands, cwd=repository, env={"CCACHE_DISABLE": 1}, timeout=3400)
+    assert "accuracy" in output
+
+
+@pytest.mark.long("cmake")
+def test_build_with_fetchcontent(repository, tmp_path):
+    """Builds tutti as a subfolder with the lines of docs/api.md, and without a unity build, as users do."""
     lines = re.search(r"^include\(FetchContent\)[^`]*", (ROOT / "docs/api.md").read_text(), re.MULTILINE)[0]
     (tmp_path / "asserts.cpp").write_text(
         "#ifdef NDEBUG\n#error the parent has lost its assertions\n#endif\n"
@@ -230,8 +244,8 @@ def test_build_with_fetchcontent(tmp_path):
         target_link_libraries(average PRIVATE tutti::tutti)""",
     )
     build = tmp_path / "build"
-    # Without a build type, nothing is optimized. The vector loops are compiled for all instruction sets.
-    configure(tmp_path, build)
+    # Nothing is optimized, and the vector loops are compiled for all instruction sets.
+    configure(tmp_path, build, "-DCMAKE_BUILD_TYPE=Debug", "-DCMAKE_CXX_FLAGS_DEBUG=-g0")
     run("cmake", "--build", build, "--target", "average", timeout=3000)
     assert "average over 2 ranks: 0.5" in run(ROOT / "scripts/run-mpi", "2", build / "average")
 

@@ -1,7 +1,4 @@
-"""Runs pages_test.sh, which describes the kinds of code blocks.
-
-The slow kinds have a test for each page, so that they can be continued.
-"""
+"""Runs pages_test.sh, which describes the kinds of code blocks."""
 
 import pytest
 from network import Hosts

@@ -1,13 +1,24 @@
-"""The parts of the long tier. A test joins one with the marker `long("PART")` or `scales("PART")`.
+"""The parts of the long tier, and the steps of the release check.
 
-A part has passed only if none of its tests was skipped, so tests with special needs are in parts of their
-own. The parts named torch… are in tests/torch, and run with the Python of PyTorch.
+A test of pytest joins a part with the marker `long("PART")` or `scales("PART")`. Such a part has passed only
+if none of its tests was skipped, so tests with special needs are in parts of their own. The parts named
+torch… are in tests/torch, and run with the Python of PyTorch.
 """
 
+# These must pass before a release. The other parts run when their subject changes.
+RELEASE_STEPS = ["ci", "asan", "tsan", "random", "guarantees", "fuzz", "cmake", "torch-install"]
+
 PARTS = {
-    "unit": "Catch2 programs with more cases and ranks",
+    "ci": ".ci/run in a fresh clone of the last commit (root)",
+    "asan": "the unit tests with the address and undefined-behavior sanitizers",
+    "tsan": "the unit tests of the layers that have threads, with the thread sanitizer",
+    "random": "1,000 seeds each of fixed jobs, elastic runs and crashes, and 10,000 of simulated rounds",
+    "guarantees": "the whole table of guarantees, and a million random calls",
+    "fuzz": "a minute of each fuzzer (setup --fuzz)",
+    "cmake": "the plain CMake build of the installation guide, and FetchContent",
+    "torch-install": "pip install, from a fresh clone to a step of DDP",
+    "unit": "the other Catch2 programs with more cases and ranks",
     "mpi": "Catch2 programs and bad input on more ranks of MPI",
-    "guarantees": "variants of the paths, and a million random calls",
     "programs": "more signals, terminals, failures and comparisons",
     "faults": "a fault at every system call",
     "elastic": "elastic runs, also on hosts with partitions (root)",
@@ -35,13 +46,8 @@ PARTS = {
         "a model hub)"
     ),
     "torch-oldest": "the guide and HSDP on the oldest supported PyTorch, and an upgrade (7 GB, a model hub)",
-    "torch-install": "pip install, from a fresh clone to a step of DDP",
-    "asan": "the unit tests with the address sanitizer",
-    "ubsan": "the unit tests with the undefined-behavior sanitizer",
-    "tsan": "the unit tests with the thread sanitizer",
-    "fuzz": "20 seconds of each fuzzer (setup --fuzz)",
     "lint": "every source compiled alone, and clang-tidy (setup --lint)",
-    "builds": "with FetchContent, without MPI, with Eigen 5 and CUDA 12 (nvcc, micromamba)",
+    "builds": "without MPI, with Eigen 5 and CUDA 12 (nvcc, micromamba)",
     "portable": (
         "with the newest Clang, and with the libraries that CMake downloads (micromamba, the internet)"
     ),
@@ -55,11 +61,16 @@ PARTS = {
     "docs-gpu": "its commands for GPUs (a GPU)",
 }
 
-PROGRESS_VARIABLE = "TUTTI_TEST_PROGRESS"  # the folder in which pytest notes outcomes for the runner
+_CTEST = 'scripts/build "$PRESET" all long_tests; ctest --preset "$PRESET" -j "$(nproc)" -L "^long$"'
+_RANDOM = "'random_runs|simulated_rounds'"
+# These parts are shell commands instead of tests of pytest.
+COMMANDS = {
+    "ci": 'clone=$(mktemp -d); git clone --quiet . "$clone"; "$clone/.ci/run"; rm -rf "$clone"',
+    "asan": "scripts/test asan all",
+    "tsan": "scripts/test tsan all",
+    "random": f"{_CTEST} -R {_RANDOM}",
+    "unit": f"{_CTEST} -E {_RANDOM}",
+    "lint": "scripts/lint --all",
+}
+
 SKIPPED_STATUS = 77  # of a test program that has skipped everything, as in Automake
-
-
-def read_progress(file):
-    """Returns the latest outcome of each test: passed, failed or skipped."""
-    lines = file.read_text().splitlines() if file.exists() else []
-    return {test: outcome for outcome, _, test in (line.partition(" ") for line in lines)}

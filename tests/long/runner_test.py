@@ -4,22 +4,18 @@ into the parts."""
 import json
 import re
 import shutil
-import signal
 import sys
 from pathlib import Path
 
 import pytest
-from parts import PARTS
-from programs import CONFIG, ROOT, Background, assert_line, processes_in, run, text_of
+from parts import COMMANDS, PARTS, RELEASE_STEPS
+from programs import CONFIG, ROOT, assert_line, run, text_of, write_program
 
 HEAD = """
-import pathlib, subprocess, pytest
+import pytest
 def note(word):
     with open("build/ran", "a") as file:
         print(word, file=file)
-def hang():
-    # timeout starts another process group.
-    subprocess.run(["timeout", "600", "sh", "-c", "echo yes > build/hangs; exec sleep 600"])
 """
 PASSES = """
 @pytest.mark.long("one")
@@ -28,11 +24,10 @@ def test_one(): note("one")
 def test_two(): note("two")
 def test_normal(): note("normal")
 """
-HANGS_ONCE = """
-@pytest.mark.long("two")
-def test_hangs_once():
-    pathlib.Path("build/hangs").exists() or hang()
-    note("resumed")
+FAKE_PARTS = """
+PARTS = {"one": "the first", "two": "the second", "shell": "a command", "torch": "the last"}
+COMMANDS = {"shell": "echo shell >> build/ran; test ! -e build/fails"}
+RELEASE_STEPS = ["shell", "one"]
 """
 RUNNER = [sys.executable, "-B", "tests/long/runner.py"]
 
@@ -49,11 +44,12 @@ def create_project(tests):
     shutil.copytree(ROOT / "tests/long", "tests/long", ignore=ignored)
     Path(".ci").mkdir()
     with open("tests/long/parts.py", "a") as file:
-        file.write('PARTS = {"one": "the first", "two": "the second", "torch": "the third"}\n')
+        file.write(FAKE_PARTS)
+    write_program("scripts/build", "test ! -e build/broken")
     Path("tests/conftest.py").write_text('pytest_plugins = ["tiers"]\n')
     Path("tests/fake_test.py").write_text(HEAD + tests)
     Path("pytest.ini").write_text("[pytest]\npythonpath = tests/long\naddopts = -p no:cacheprovider\n")
-    Path(".gitignore").write_text("/build\n/log\n")
+    Path(".gitignore").write_text("/build\n")
     Path("build/tests").mkdir(parents=True)
     Path("build/tests/config.json").write_text(json.dumps({"python": sys.executable, "torch_python": ""}))
     run("git", "init", "-q")
@@ -61,90 +57,47 @@ def create_project(tests):
 
 
 def record_of(part):
-    """Returns the latest result, its commit, and the latest commit that has passed."""
-    words = re.search(rf"^{part} .*", text_of(".ci/record.txt"), re.MULTILINE)[0].split()
-    return words[1], words[2], words[4]
+    """Returns the result, the commit, the date and the minutes."""
+    return re.search(f"^{part} (.*)", text_of(".ci/record.txt"), re.MULTILINE)[1].split()
 
 
-def interrupt(part):
-    job = Background(*RUNNER, part)
-    job.wait_for("build/hangs")
-    job.send_signal(signal.SIGTERM)
-    job.finish(75)
-    assert not processes_in(".")
-
-
-def test_parts_take_turns_and_a_skipped_one_blocks_none():
+def test_the_release_check_runs_all_steps_and_each_can_be_repeated_alone():
     first = create_project(PASSES)
-    for status in (0, 0, 77, 0):
-        run(*RUNNER, status=status)
-    assert text_of("build/ran").split() == ["one", "two", "one"]
-    # The record itself does not make the tree dirty.
-    assert record_of("one") == record_of("two") == ("passed", first, first)
-    assert record_of("torch") == ("skipped", first, "-")
-    assert_line(f"^two +passed +{first} .* the second$", run(*RUNNER, "--list"))
-
-
-def test_a_module_that_is_skipped_as_a_whole_spoils_only_its_own_part():
-    create_project(PASSES)
-    Path("tests/needy_test.py").write_text(
-        'import pytest\npytest.importorskip("absent")\n@pytest.mark.long("one")\ndef test_it(): pass\n'
+    Path("build/fails").touch()
+    assert_line(f"^shell +failed +{first} ", run(*RUNNER, "release", status=1))
+    assert record_of("one")[:2] == ["passed", first] and float(record_of("one")[3]) >= 0
+    Path("build/fails").unlink()
+    Path("fix").touch()
+    run(*RUNNER, "release", "shell")
+    assert text_of("build/ran").split() == ["shell", "one", "shell"]
+    listing = run(*RUNNER, "release", "--list")
+    assert_line(
+        rf"^shell +passed +{first}\+dirty .* a command\none +passed +{first} .* the first\n\Z", listing
     )
-    run(*RUNNER, "one", status=77)
-    run(*RUNNER, "two")
-    assert (record_of("one")[0], record_of("two")[0]) == ("skipped", "passed")
+    assert "expected one of: shell, one" in run(*RUNNER, "release", "two", status=2)
 
 
 @pytest.mark.parametrize(
-    "body, status, result",
+    "text, result",
     [
-        ("assert False", 1, "failed"),
-        ("pytest.skip()", 77, "skipped"),
-        ("(", 1, "failed"),
-        ("import os; os._exit(3)", 1, "failed"),
+        ('@pytest.mark.long("one")\ndef test_bad(): assert False', "failed"),
+        ('@pytest.mark.long("one")\ndef test_bad(): pytest.skip()', "incomplete"),
+        ('pytest.importorskip("missing")\npytestmark = pytest.mark.long("one")', "incomplete"),
     ],
 )
-def test_one_test_spoils_its_part_but_not_the_earlier_pass(body, status, result):
-    first = create_project(PASSES)
-    run(*RUNNER, "one")
-    Path("tests/more_test.py").write_text(
-        f'import pytest\n@pytest.mark.long("one")\ndef test_more(): {body}\n'
-    )
-    run(*RUNNER, "one", status=status, env={"PYTEST_ADDOPTS": "-k test_one"})
-    assert record_of("one") == (result, f"{first}+dirty", first)
+def test_one_test_keeps_only_its_own_part_from_passing(text, result):
+    create_project(PASSES)
+    Path("tests/more_test.py").write_text(f"import pytest\n{text}\n")
+    run(*RUNNER, "long", "one", "two", status=1)
+    assert (record_of("one")[0], record_of("two")[0]) == (result, "passed")
 
 
-def test_a_part_without_tests_fails():
-    create_project("")
-    assert "pytest has ended with status 5" in run(*RUNNER, "one", status=1)
-
-
-@pytest.mark.parametrize("changes_source, expected", [(False, ["two", "resumed"]), (True, ["two", "one"])])
-def test_an_unfinished_part_continues_on_the_same_source(changes_source, expected):
-    first = create_project(PASSES + HANGS_ONCE)
-    interrupt("two")
-    assert record_of("two") == ("unfinished", first, "-")
-    if changes_source:
-        Path("source").touch()
-    commit()
-    run(*RUNNER)
-    assert text_of("build/ran").split() == expected
-    run(*RUNNER, "two")
-    assert text_of("build/ran").split()[2:] == ["two", "resumed"]
-
-
-def test_a_failure_counts_although_the_part_was_interrupted():
-    create_project('@pytest.mark.long("two")\ndef test_fails(): assert False\n' + HANGS_ONCE)
-    job = Background(*RUNNER, "two")
-    job.wait_for("build/hangs")
-    job.send_signal(signal.SIGINT)
-    job.finish(1)
-
-
-def test_a_test_that_never_fits_into_the_limit_fails_in_the_end():
-    create_project('@pytest.mark.long("one")\ndef test_hangs(): hang()\n')
-    outputs = [run(*RUNNER, "--minutes", 0.01, status=status) for status in (75, 75, 1)]
-    assert "no test was completed in 3 runs" in outputs[-1]
+def test_a_part_does_not_pass_without_its_tests_its_build_or_pytorch():
+    create_project('@pytest.mark.long("one")\ndef test_one(): pass\n')
+    run(*RUNNER, "long", "two", "torch", status=1)
+    Path("build/broken").touch()
+    run(*RUNNER, "long", "one", status=1)
+    assert [record_of(part)[0] for part in ("one", "two", "torch")] == ["failed", "failed", "incomplete"]
 
 
 @pytest.mark.parametrize(
@@ -190,4 +143,5 @@ def test_all_long_tests_are_collected_and_every_part_has_some():
                 f"the runner would not find {file}"
             )
     texts = "".join(file.read_text() for file in (ROOT / "tests").rglob("*_test.py"))
-    assert [part for part in PARTS if f'("{part}")' not in texts] == []
+    assert [part for part in PARTS if f'("{part}")' not in texts] == list(COMMANDS)
+    assert set(RELEASE_STEPS) <= set(PARTS)

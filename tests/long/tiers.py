@@ -1,13 +1,11 @@
-"""A plugin of pytest that selects the tests of the normal tier, or of one part of the long tier, and
-continues an interrupted part."""
+"""A plugin of pytest that selects the tests of the normal tier, or of one part of the long tier."""
 
-import hashlib
 import os
-from pathlib import Path
 
 import pytest
-from parts import PARTS, PROGRESS_VARIABLE, SKIPPED_STATUS, read_progress
+from parts import COMMANDS, PARTS, SKIPPED_STATUS
 
+PYTEST_PARTS = [part for part in PARTS if part not in COMMANDS]
 LONG_TEST_SECONDS = 3600
 MARKERS = {
     "long(part)": "runs only in this part of the long tier",
@@ -22,7 +20,7 @@ def pytest_addoption(parser):
     parser.addoption(
         "--long",
         metavar="PART",
-        choices=["all", *PARTS],
+        choices=["all", *PYTEST_PARTS],
         help="run this part of the long tier, or all, instead of the normal tier",
     )
 
@@ -34,7 +32,7 @@ def pytest_configure(config):
     os.environ.pop("TUTTI_TEST_LONG", None)
     if config.option.long:
         os.environ["TUTTI_TEST_LONG"] = "1"
-    config.pluginmanager.register(Outcomes(config))
+    config.pluginmanager.register(Skips(config))
 
 
 def part_of(item):
@@ -45,7 +43,7 @@ def part_of(item):
     markers = [
         (node, marker) for name in ("long", "scales") for node, marker in item.iter_markers_with_node(name)
     ]
-    if any(len(marker.args) != 1 or marker.args[0] not in PARTS for _, marker in markers):
+    if any(len(marker.args) != 1 or marker.args[0] not in PYTEST_PARTS for _, marker in markers):
         raise pytest.UsageError(
             f"{item.nodeid}: the markers long and scales must name a part of tests/long/parts.py"
         )
@@ -74,54 +72,27 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.timeout(LONG_TEST_SECONDS))
 
 
-class Outcomes:
-    """Notes the outcome of each test in the folder of the runner, and leaves out the tests that have passed
-    in an earlier run.
-
-    The variable also reaches the runs of pytest that a test starts for another build, such as that of a
-    sanitizer. So these continue too, each with a file of its own.
-    """
+class Skips:
+    """Makes pytest end with SKIPPED_STATUS if it has skipped all tests, or any test of a long part."""
 
     def __init__(self, config):
         self.config = config
-        self.outcomes = {}
-        self.has_passed_before = self.has_skipped_a_module = False
-        self.file = None
-        if folder := os.environ.get(PROGRESS_VARIABLE):
-            nested = hashlib.sha256(f"{os.environ.get('TUTTI_BUILD')} {config.rootpath}".encode()).hexdigest()
-            self.file = Path(folder, config.option.long or nested)
-
-    @pytest.hookimpl(trylast=True)
-    def pytest_collection_modifyitems(self, config, items):
-        if self.file:
-            before, count = read_progress(self.file), len(items)
-            deselect(config, items, lambda item: before.get(item.nodeid) == "passed")
-            self.has_passed_before = len(items) < count
-
-    def note(self, name, outcome):
-        self.outcomes[name] = outcome
-        if self.file:
-            with open(self.file, "a") as file:
-                file.write(f"{outcome} {name}\n")
+        self.has_skipped = self.has_passed = False
 
     def pytest_collectreport(self, report):
-        self.has_skipped_a_module |= report.skipped
         # The markers of a module that was not imported are unknown, so its text must tell whether it has
         # tests of this part.
         part = self.config.option.long
-        if report.skipped and part and f'("{part}")' in (self.config.rootpath / report.fspath).read_text():
-            self.note(report.nodeid, "skipped")
+        if report.skipped and (
+            not part or f'("{part}")' in (self.config.rootpath / report.fspath).read_text()
+        ):
+            self.has_skipped = True
 
     def pytest_runtest_logreport(self, report):
-        if report.failed or (report.skipped and not hasattr(report, "wasxfail")):
-            self.note(report.nodeid, report.outcome)
-        elif report.when == "teardown" and report.nodeid not in self.outcomes:
-            self.note(report.nodeid, "passed")
+        self.has_skipped |= report.skipped and not hasattr(report, "wasxfail")
+        self.has_passed |= report.when == "call" and report.passed
 
     def pytest_sessionfinish(self, session, exitstatus):
-        if exitstatus not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
-            return
-        if self.has_passed_before:
-            session.exitstatus = pytest.ExitCode.OK
-        elif set(self.outcomes.values()) == {"skipped"} or (self.has_skipped_a_module and not session.items):
+        has_failed = exitstatus not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
+        if not has_failed and self.has_skipped and (self.config.option.long or not self.has_passed):
             session.exitstatus = SKIPPED_STATUS

@@ -76,15 +76,23 @@ def test_an_environment_without_pytorch_is_refused(tmp_path):
 
 
 @pytest.mark.long("torch-install")
-def test_from_a_git_address_to_training(tmp_path):
+def test_from_a_fresh_clone_to_training(tmp_path):
     environment = create_environment(tmp_path / "venv", has_torch=True)
     programs = tmp_path / "venv/bin"
     start = time.monotonic()
+    subprocess.run(["git", "clone", "--quiet", ROOT, tmp_path / "clone"], check=True)
     # The PyTorch of scripts/setup lacks its libraries for GPUs, which pip would add without --no-deps.
     status, output = run(
-        programs / "pip", "install", "--no-deps", "--no-cache-dir", f"git+file://{ROOT}", env=environment
+        programs / "pip",
+        "install",
+        "--no-deps",
+        "--no-cache-dir",
+        ".",
+        env=environment,
+        cwd=tmp_path / "clone",
     )
     assert status == 0, output
+    shutil.rmtree(tmp_path / "clone")
 
     example = Path(shutil.copy(ROOT / "examples/pytorch/ddp.py", tmp_path))
     if (
