@@ -573,11 +573,12 @@ TEST_CASE("the mean does not overshoot if a straggler has reached the minimum to
 
 TEST_CASE("a change of members loses no steps of a member that is ahead of a delayed exchange") {
   // The fast member has taken all steps, and waits in finish(). Only then does the slow one start the
-  // exchange. It merges that exchange when it leaves the generation, while the fast one gets an error
-  // instead.
+  // exchange. At a join, the slow member merges that exchange, while the fast one gets an error instead.
+  // After a failure, nobody has merged it. With topk, most of the progress is still unsent, and must count
+  // only once.
   const std::string method =
       GENERATE(as<std::string>(), "local:period=61:delay=20", "local:period=61:delay=20+int8",
-               "local:period=122:fragments=2:delay=20");
+               "local:period=61:delay=20+topk:density=0.1", "local:period=122:fragments=2:delay=20");
   const std::string event = GENERATE(as<std::string>(), "join", "failure");
   CAPTURE(method, event);
   constexpr std::uint64_t steps = 78;
@@ -598,8 +599,10 @@ TEST_CASE("a change of members loses no steps of a member that is ahead of a del
   run.start(2, train, {.min_ranks = 2});
   await([&] { return is_behind.load(); });
   if (event == "join") run.start(1, train);
+  // The final exchange rounds what topk has not sent to int8, whose step is at most 78 / 127.
+  const float tolerance = method.find("topk") != std::string::npos ? 0.31F : 0.01F;
   for (const Values& model : run.models())
-    CHECK(largest_difference(model, Values(model_size, steps)) < 0.01F);
+    CHECK(largest_difference(model, Values(model_size, steps)) < tolerance);
 }
 
 TEST_CASE("a death in every period costs no exchange, and repeats no step") {

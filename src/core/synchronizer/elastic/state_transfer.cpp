@@ -159,8 +159,8 @@ void rescale_pace(State& own, double highest_pace) {
   rescale(fastest_seconds_name, HUGE_VAL);
 }
 
-/// Completes a delayed exchange that has failed on this rank, as DeltaExchange::merge() would have done: the
-/// replica moves with the global model, and loses the delta that this rank has sent.
+/// Completes a delayed exchange that has failed on this rank: the replica moves with the global model, and
+/// loses the delta that this rank has sent. If the codec had not yet returned its residual, that is lost too.
 class LateMerge {
  public:
   /// `method` must still have this rank's own global model.

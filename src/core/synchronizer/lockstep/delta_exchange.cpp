@@ -466,7 +466,7 @@ void DeltaExchange::finish() {
     if (found.is_unchanged(i) && (!codec_ || is_flushed_)) continue;
     Fragment& part = fragments_[i];
     const std::span<float> delta = read_delta(part, sum_);
-    if (!is_healthy) workspace_.zero(delta);
+    if (!found.counts(i, own)) workspace_.zero(delta);
     apply_factor(delta, found.reports[i][own]);
     part.sum->flush_residuals(delta);
     average(i, found, delta, "int8:feedback=off");
@@ -497,7 +497,7 @@ AveragedModel DeltaExchange::write_mean(const std::function<void()>& before_writ
     if (found.is_unchanged(i)) continue;
     const Fragment& part = fragments_[i];
     const std::span<float> delta = read_delta(part, buffer);
-    if (!found.is_healthy[own]) workspace_.zero(delta);
+    if (!found.counts(i, own)) workspace_.zero(delta);
     apply_factor(delta, found.reports[i][own]);
     average(i, found, delta, "int4:feedback=off");
     workspace_.add(delta, policy_.global_model.values().subspan(part.range.first, delta.size()));
@@ -505,6 +505,12 @@ AveragedModel DeltaExchange::write_mean(const std::function<void()>& before_writ
     run_.parameters.write(part.range.first, delta, workspace_);
   }
   return common;
+}
+
+// A replica that has none of the steps holds only what the codec has not sent. The others send that too, and
+// their factors already stand for all ranks.
+bool DeltaExchange::Survey::counts(std::size_t fragment, std::size_t rank) const {
+  return is_healthy[rank] && reports[fragment][rank].presence > 0;
 }
 
 bool DeltaExchange::Survey::is_unchanged(std::size_t fragment) const {

@@ -146,6 +146,8 @@ class DeltaExchange : private base::NonCopyable {
     std::vector<std::vector<Report>> reports;  ///< for each fragment
     std::vector<bool> is_healthy;              ///< in all fragments
 
+    /// Whether the delta of a rank belongs in the mean of a fragment.
+    bool counts(std::size_t fragment, std::size_t rank) const;
     /// Whether all replicas equal the global model in a fragment.
     bool is_unchanged(std::size_t fragment) const;
     /// Whether all replicas differ from the global model, and by the same distance in each fragment.
