@@ -5,6 +5,8 @@ if none of its tests was skipped, so tests with special needs are in parts of th
 torch… are in tests/torch, and run with the Python of PyTorch.
 """
 
+SKIPPED_STATUS = 77  # of a test program that has skipped everything, as in Automake
+
 # These must pass before a release. The other parts run when their subject changes.
 RELEASE_STEPS = ["ci", "asan", "tsan", "random", "guarantees", "fuzz", "cmake", "torch-install"]
 
@@ -61,16 +63,22 @@ PARTS = {
     "docs-gpu": "its commands for GPUs (a GPU)",
 }
 
-_CTEST = 'scripts/build "$PRESET" all long_tests; ctest --preset "$PRESET" -j "$(nproc)" -L "^long$"'
-_RANDOM = "'random_runs|simulated_rounds'"
+
+def long_catch2_entries(selection):
+    """Returns a command that runs long entries of ctest, and does not pass if a test case is skipped."""
+    return f"""
+        scripts/build "$PRESET" all long_tests
+        ctest --preset "$PRESET" -j "$(nproc)" -L '^long$' {selection} 'random_runs|simulated_rounds'
+        log=$TUTTI_BUILD/Testing/Temporary/LastTest.log
+        if grep -aE '^(SKIPPED|NOTICE)' "$log"; then exit {SKIPPED_STATUS}; fi"""
+
+
 # These parts are shell commands instead of tests of pytest.
 COMMANDS = {
-    "ci": 'clone=$(mktemp -d); git clone --quiet . "$clone"; "$clone/.ci/run"; rm -rf "$clone"',
+    "ci": """clone=$(mktemp -d); trap 'rm -rf "$clone"' EXIT; git clone -q . "$clone"; "$clone/.ci/run" """,
     "asan": "scripts/test asan all",
     "tsan": "scripts/test tsan all",
-    "random": f"{_CTEST} -R {_RANDOM}",
-    "unit": f"{_CTEST} -E {_RANDOM}",
+    "random": long_catch2_entries("-R"),
+    "unit": long_catch2_entries("-E"),
     "lint": "scripts/lint --all",
 }
-
-SKIPPED_STATUS = 77  # of a test program that has skipped everything, as in Automake

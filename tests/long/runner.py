@@ -85,7 +85,7 @@ def main():
     parser = argparse.ArgumentParser(
         prog="scripts/test",
         description="Runs the steps of the release check, or other parts of the long tests.",
-        epilog="A part is incomplete if pytest has skipped one of its tests. The exit status is 0 only if "
+        epilog="A part is incomplete if one of its tests was skipped. The exit status is 0 only if "
         "all selected parts have passed.",
     )
     parser.add_argument("tier", choices=["long", "release"])

@@ -67,6 +67,10 @@ def test_a_report_of_a_sanitizer_fails_its_test_case():
     assert "a data race" in output and "exit status 66" in output
 
 
+def test_a_failure_counts_if_the_caller_ignores_the_end_of_children():
+    assert "1 failed" in run("bash", "-c", 'trap "" CHLD; exec "$0" passes,throws', PROGRAM, status=1)
+
+
 def test_a_filter_that_matches_nothing_is_a_failure():
     assert "No test cases matched" in run_cases("nothing", before="none")
 

@@ -3,6 +3,9 @@
 #include <malloc.h>
 
 #include <cstddef>
+#include <cstdlib>
+
+#include "support/skip.hpp"
 
 namespace tutti {
 
@@ -15,6 +18,15 @@ inline std::size_t heap_bytes() {
   const struct mallinfo info = mallinfo();  // counts in int, which is enough for these tests
   return static_cast<std::size_t>(info.uordblks) + static_cast<std::size_t>(info.hblkhd);
 #endif
+}
+
+/// Skips the rest of a test case if heap_bytes() does not count allocations.
+inline void skip_without_heap_statistics() {
+  const std::size_t before = heap_bytes();
+  void* const volatile memory = std::malloc(1 << 20);
+  const bool is_counted = heap_bytes() > before;
+  std::free(memory);
+  skip_unless(is_counted, "the allocator of a sanitizer keeps no statistics");
 }
 
 }  // namespace tutti

@@ -5,10 +5,8 @@
 // Many test cases provoke warnings on purpose, which would bury the report of a failure. Only the logs of
 // failed test cases are therefore shown. A single test case runs without a child process, and shows its log.
 //
-// TUTTI_TEST_SEEDS=17-99      runs each test case once for each of these seeds
-// TUTTI_TEST_STALL=0.2        makes threads wake up late by up to so many virtual seconds, as on a busy
-// machine TUTTI_TEST_REAL_TIME=1      turns virtual time off TUTTI_TEST_CASE_SECONDS=900 limits the real time
-// of each test case
+// CONTRIBUTING.md describes the variables that select seeds, stalls and real time. ctest also sets
+// TUTTI_TEST_CASE_SECONDS, which limits the real time of each test case.
 #include <fmt/format.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
@@ -154,7 +152,8 @@ class Runner {
         std::signal(SIGINT, SIG_IGN);  // Ctrl-C also reaches the child, whose log is then shown
     int status = 0;
     rusage usage{};
-    wait4(child, &status, 0, &usage);
+    base::require(wait4(child, &status, 0, &usage) == child, "cannot wait for a test case: {}",
+                  base::errno_text(errno));
     std::signal(SIGINT, handler);
     if (selection_.shows_durations) {
       const auto seconds = [](const timeval& time) {
@@ -222,6 +221,7 @@ std::uint64_t test_seed() {
 
 int main(int argc, char* argv[]) {
   std::setvbuf(stdout, nullptr, _IOLBF, 0);  // keeps the lines of stdout and stderr in order
+  std::signal(SIGCHLD, SIG_DFL);             // if the caller ignores it, the exit status of a child is lost
   try {
     return run_catch_session(argc, argv, [&](const TestSelection& selection) {
       return tutti::Runner(argv[0], selection).run_all();

@@ -15,7 +15,7 @@ TEST_CASE("each CUDA error that means that there is no device has its own reason
   CHECK_FALSE(reason_of(2).empty());
 }
 
-TEST_CASE("query() finds devices or the reason why there are none, with or without a driver") {
+TEST_CASE("query() finds devices or the reason why there are none, with or without a driver", "[real-time]") {
   const Query found = query();
   CHECK(found.built == (TUTTI_HAVE_CUDA == 1));
   CHECK((found.devices > 0) == found.reason.empty());
@@ -26,7 +26,7 @@ TEST_CASE("query() finds devices or the reason why there are none, with or witho
   CHECK(again.reason == found.reason);
 }
 
-TEST_CASE("CUDA and NCCL are each described in one line") {
+TEST_CASE("CUDA and NCCL are each described in one line", "[real-time]") {
   const Query found = query();
   for (const std::string& line : {describe_cuda(), describe_nccl()}) {
     CHECK_FALSE(line.empty());

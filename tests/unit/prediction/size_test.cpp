@@ -101,7 +101,7 @@ TEST_CASE("the predicted memory and transfers are those of a real job") {
   CHECK(found.exchange / count == Approx(predicted.exchange / count).epsilon(0.03));
   CHECK(found.finish / count == Approx(predicted.finish / count).epsilon(0.03));
   if (period > 1) CHECK(found.download / count == Approx(predicted.download / count).epsilon(0.01));
-  if (found.memory_bytes < count) return;  // the allocator of a sanitizer keeps no statistics
+  skip_without_heap_statistics();
   CHECK(found.memory_bytes / count + in_flight == Approx(predicted.memory_bytes / count).margin(0.5));
   CHECK(found.peak_bytes / count == Approx(predicted.peak_bytes / count).margin(0.5 + in_flight));
 }

@@ -407,7 +407,7 @@ TEST_CASE("with int4 and four fragments, two ranks need at most 11 bytes for eac
       if (world.rank() == 0) peak = std::max(peak.load(), heap_bytes());
     }
   });
-  if (peak < before + count) return;  // the allocator of a sanitizer keeps no statistics
+  skip_without_heap_statistics();
   const double bytes = static_cast<double>(peak - before) / (2 * count);
   CHECK(bytes > 9);
   CHECK(bytes <= 11);

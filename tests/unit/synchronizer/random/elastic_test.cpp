@@ -26,8 +26,7 @@ enum class Timing : std::uint8_t {
   /// this also works in real time, where the thread sanitizer can watch it.
   settled,
   /// In bursts, at any instant: also inside a collective, a recovery, a download and finish(). A member dies
-  /// as
-  /// if by SIGKILL.
+  /// as if by SIGKILL.
   any_instant
 };
 
