@@ -189,8 +189,7 @@ TEST_CASE("a Reducer can be destroyed while its step hangs on the GPU, and wait_
   }
 }
 
-TEST_CASE("no call is launched behind one that has failed before its launch") {
-  skip_in_real_time();
+TEST_CASE("no call is launched behind one that has failed before its launch", "[real-time]") {
   // The second call notices the failure by itself after a few turns, so a single run could miss its launch.
   for (int run = 0; run < 8; ++run) {
     Setup setup(2, true, 1);
@@ -211,7 +210,9 @@ TEST_CASE("no call is launched behind one that has failed before its launch") {
       world.set_timeout(world.rank() == 0 ? 0.1 : 20);
       Work fails = first.allreduce(world);
       world.set_timeout(20);
-      Work next = second.allreduce(world);
+      Work next;
+      // If the first call has timed out already, this one is refused.
+      throws<TimeoutError>([&] { next = second.allreduce(world); });
       fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
       nccl.take_traffic();
       if (world.rank() == 0) {
@@ -301,8 +302,12 @@ TEST_CASE(
       if (world.rank() == 1) return wait_for_flag(has_given_up);
       world.set_timeout(0.05);
       Work first = world.allreduce_async(values.span().first(10), Op::sum, canonical);
-      const Work second = world.allreduce_async(values.span().last(90'000), Op::sum, canonical);
-      const bool has_timed_out = throws<TimeoutError>([&] { first.wait(); });
+      Work second;
+      // The second call may have to wait for the first, and then reports the timeout itself.
+      const bool has_timed_out = throws<TimeoutError>([&] {
+        second = world.allreduce_async(values.span().last(90'000), Op::sum, canonical);
+        first.wait();
+      });
       has_given_up = true;
       expect(has_timed_out, "no timeout");
     });
