@@ -58,7 +58,7 @@ def test_the_command_repeats_the_seed_and_the_schedule():
 )
 def test_every_kind_of_failure_names_its_test_case_and_the_others_still_run(name, outcome):
     output = run_cases(f"{name},runs in real time")
-    assert_line(f'^==== Test case "{name}" {outcome}.*\nFilters: .*\nits own log$', output)
+    assert_line(f'^==== Test case "{name}" {outcome}.*\n((Filters|Randomness).*\n)*its own log$', output)
     assert "(2 passed, 1 failed, 0 skipped)" in output and "an expected warning" not in output
 
 
