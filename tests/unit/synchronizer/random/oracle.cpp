@@ -100,7 +100,8 @@ class LocalSgd {
   }
 
   Vector finish(const Generation& last) {
-    for (auto& [id, replica] : replicas_) replica.sent.clear();
+    // A member that was killed inside finish() has not reported its last merge.
+    for (const auto& [id, stint] : last) merge(replicas_[id]);
     Vector model = replicas_[last.begin()->first].global_model;
     for (std::size_t fragment = 0; fragment < trial_.fragments; ++fragment) {
       start(last, fragment, trial_.steps);
