@@ -25,7 +25,7 @@ using cuda::Memory;
 constexpr double tolerance = 1e-5;
 
 bool alike(std::span<const float> a, std::span<const float> b) {
-  return largest_relative_difference(a, b) <= tolerance;
+  return std::isfinite(largest_magnitude(a)) && largest_relative_difference(a, b) <= tolerance;
 }
 
 std::vector<float> normals(std::size_t count, std::uint64_t seed) {
