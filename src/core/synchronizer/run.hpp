@@ -51,7 +51,7 @@ struct PendingMerge {
   /// Run::version after the merge. It is `forever` if there is no such exchange.
   std::uint64_t to_version = Synchronizer::forever;
   std::size_t first = 0;   ///< the element of the parameters at which the fragment begins
-  State::Value sent = {};  ///< a lent array with the delta that this rank has sent, multiplied by `factor`
+  State::Array sent = {};  ///< lent; the delta that this rank has sent, in fp32 and multiplied by `factor`
   float factor = 1;
 };
 

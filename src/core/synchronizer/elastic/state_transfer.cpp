@@ -165,10 +165,8 @@ class LateMerge {
  public:
   /// `method` must still have this rank's own global model.
   LateMerge(const Run& run, const PendingMerge& pending, const State& method) : run_(run) {
-    State arrays;
-    arrays.set("sent", pending.sent);
-    const std::vector<float> sent =
-        home_of(pending.sent, run.gpu.get()).download(arrays.array<float>("sent"));
+    const std::span lent_delta(static_cast<const float*>(pending.sent.data.get()), pending.sent.count());
+    const std::vector<float> sent = home_of(pending.sent, run.gpu.get()).download(lent_delta);
     range_ = {pending.first, pending.first + sent.size()};
     replica_at_start_ = fragment_of(method);
     if (pending.factor > 0) workspace::host().add(replica_at_start_, sent, 1 / pending.factor);
