@@ -402,8 +402,8 @@ class SynchronizerSubject final : public Subject {
   /// The mean of the nodes' means is rounded twice.
   bool is_close_to(std::span<const std::byte> bytes) {
     const std::span expected(reinterpret_cast<const float*>(bytes.data()), test_.count);
-    return scaled_difference(static_cast<double>(largest_difference(model_.as<float>(), expected)), 0,
-                             static_cast<double>(std::max(1.0F, largest_magnitude(expected)))) <= 1e-6;
+    const float scale = std::max(1.0F, largest_magnitude(expected));
+    return std::isfinite(scale) && largest_difference(model_.as<float>(), expected) <= 1e-6F * scale;
   }
 
   bool is_idle() const { return kind_ == Kind::without_data && group_.rank() == group_.size() - 1; }

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from jobs import ranks_in, read_checkpoint
+from waiting import HANG_SECONDS
 from programs import TUTTI, Background, assert_line, mpirun, run
 
 TRAIN = [TUTTI, "train", "--log-interval", 1000]
@@ -122,7 +123,7 @@ def test_a_folder_in_use_is_refused():
 def test_after_the_loss_of_a_rank_the_others_save_the_model(folder):
     job = start("killed", "--epochs", 100000, launcher=mpirun(2))
     os.kill(ranks_in(folder)[1], signal.SIGKILL)
-    job.wait(60)
+    job.wait(HANG_SECONDS)
     assert step("killed") >= 23
 
 

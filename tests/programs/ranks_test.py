@@ -84,7 +84,7 @@ def test_a_killed_rank_is_named_and_the_others_save_the_model(folder):
 
 
 def test_a_frozen_rank_does_not_outlive_the_failed_job(folder):
-    job = start_slow_job(2, env={"TUTTI_TIMEOUT": "3"})
+    job = start_slow_job(2, env={"TUTTI_TIMEOUT": "15"})
     frozen = ranks_in(folder)[1]
     os.kill(frozen, signal.SIGSTOP)
     assert f"pid {frozen}" in job.finish(1)

@@ -7,6 +7,7 @@ import signal
 
 import pytest
 from elastic_test import Run
+from waiting import HANG_SECONDS
 from programs import CONFIG, TUTTI, execute
 
 
@@ -56,7 +57,7 @@ def test_the_life_of_a_run(tmp_path):
 def test_a_complete_run_and_no_run(tmp_path):
     with Run(tmp_path, steps=5) as run:
         run.add()
-        assert run.processes[0].wait(60) == 0
+        assert run.processes[0].wait(HANG_SECONDS) == 0
     result = status(tmp_path / "run")
     assert result.returncode == 0 and result.stdout.startswith("complete after step 5 (run ")
 

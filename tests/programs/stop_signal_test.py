@@ -8,6 +8,7 @@ import time
 
 import pytest
 from jobs import accuracy_in, first_steps, ranks_in
+from waiting import HANG_SECONDS
 from programs import (
     NO_GRACE_PERIOD,
     RUN_MPI,
@@ -71,7 +72,7 @@ def test_only_a_second_signal_ends_a_rank_that_waits_for_others(folder):
     assert 2 in ranks_in(folder)
     os.kill(waiting, signal.SIGTERM)
     wait_until(lambda: 2 not in ranks_in(folder), "the second signal ends the rank", 10)
-    assert job.wait(60) != 0
+    assert job.wait(HANG_SECONDS) != 0
 
 
 @pytest.mark.parametrize("method", ["local", "async", "gossip", "registry"])

@@ -15,6 +15,7 @@ import termios
 from pathlib import Path
 
 import pytest
+from waiting import HANG_SECONDS
 from programs import BUILD, ROOT
 from waiting import wait_until
 
@@ -87,7 +88,7 @@ class Terminal:
 
     def finish(self):
         wait_until(self.read, lambda: self.raw)
-        return self.process.wait(60)
+        return self.process.wait(HANG_SECONDS)
 
     def ranks(self):
         """Returns the processes that `--ranks` has started."""

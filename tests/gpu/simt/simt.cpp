@@ -10,8 +10,8 @@
 #include <new>
 
 #include "base/random.hpp"
+#include "gpu/simt/fiber_sanitizers.hpp"
 #include "support/fiber_context.hpp"
-#include "support/fiber_sanitizers.hpp"
 
 namespace tutti::simt {
 namespace {

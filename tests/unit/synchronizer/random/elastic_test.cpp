@@ -405,8 +405,9 @@ void run_elastic_trial(Timing timing) {
   // In shared memory, ranks notice a kill by the process ID, which all members have in common here.
   const Variable shared_memory("TUTTI_SHM", timing == Timing::settled && test_seed() % 2 == 1 ? "on" : "off");
   run_trial(true, [timing](Trial& trial, Dice& dice) {
+    trial.crashes_at_any_instant = timing == Timing::any_instant;
     // Bursts often keep a run from being replayed. This task then still shows every step that is lost.
-    if (timing == Timing::any_instant && dice.one_in(2)) {
+    if (trial.crashes_at_any_instant && dice.one_in(2)) {
       trial.task = Trial::Task::constant;
       trial.rates = Trial::Rates::flat;
       trial.is_bf16 = false;

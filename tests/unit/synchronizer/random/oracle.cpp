@@ -243,9 +243,10 @@ double lost_residuals(const Trial& trial, const History& history) {
     if (trial.method == "bsp" && trial.codec.starts_with("blocktopk"))
       lost += path_until(trial, first) - path_until(trial, first - std::min<std::uint64_t>(first, 3));
     // A sparse codec sends a value in one of 1 / density exchanges. A lost member takes its share of what is
-    // unsent with it.
+    // unsent with it. Only a burst of crashes loses enough to exceed the slack of is_near().
     const std::size_t density = trial.codec.find("density=");
-    if (trial.has("local") && density != std::string::npos && previous != nullptr) {
+    if (trial.crashes_at_any_instant && trial.has("local") && density != std::string::npos &&
+        previous != nullptr) {
       const double unsent_periods =
           (1 / std::stod(trial.codec.substr(trial.codec.find('=', density) + 1)) - 1) / 2;
       const auto unsent = static_cast<std::uint64_t>(unsent_periods * static_cast<double>(trial.period));

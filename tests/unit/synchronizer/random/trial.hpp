@@ -80,6 +80,7 @@ struct Trial {
   bool has_unequal_batches = false;
   bool is_bf16 = false;
   bool is_on_gpu = false;
+  bool crashes_at_any_instant = false;
   bool is_large = false;                           ///< so that newcomers begin at the global model
   std::uint64_t bad_step = Synchronizer::forever;  ///< in which the data with the ID 1 give a broken gradient
   std::string notes;                               ///< later choices, which a failure reports
