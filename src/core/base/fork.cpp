@@ -18,6 +18,9 @@ struct ForkActions {
   std::mutex mutex;  ///< held during fork(), so that the child gets a consistent map
   std::map<std::uint64_t, std::function<void()>> by_number;
   std::uint64_t next = 0;
+  /// Earlier actions belong to an ancestor. They must not run again, since their descriptors may have been
+  /// reused.
+  std::uint64_t first_own = 0;
 };
 
 /// It is never destroyed, because static objects of the program may own actions.
@@ -26,12 +29,16 @@ ForkActions& fork_actions() {
   return *actions;
 }
 
+/// It must not allocate or free memory. Some allocators, such as that of AddressSanitizer, stay locked in the
+/// child if another thread was using them.
 void start_child() {
   ++detail::fork_depth;
-  for (const auto& [number, action] : fork_actions().by_number) action();
-  // A grandchild must not run them again: the descriptor numbers may have been reused by then.
-  fork_actions().by_number.clear();
-  fork_actions().mutex.unlock();
+  ForkActions& actions = fork_actions();
+  for (const auto& [number, action] : actions.by_number) {
+    if (number >= actions.first_own) action();
+  }
+  actions.first_own = actions.next;
+  actions.mutex.unlock();
 }
 
 [[maybe_unused]] const int fork_handlers =
