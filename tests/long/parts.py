@@ -8,12 +8,13 @@ torch… are in tests/torch, and run with the Python of PyTorch.
 SKIPPED_STATUS = 77  # of a test program that has skipped everything, as in Automake
 
 # These must pass before a release. The other parts run when their subject changes.
-RELEASE_STEPS = ["ci", "asan", "tsan", "random", "guarantees", "fuzz", "cmake", "torch-install"]
+RELEASE_STEPS = ["ci", "asan", "asan-rest", "tsan", "random", "guarantees", "fuzz", "cmake", "torch-install"]
 
 PARTS = {
     "ci": ".ci/run in a fresh clone of the last commit (root)",
-    "asan": "the unit tests with the address and undefined-behavior sanitizers",
-    "tsan": "the unit tests of the layers that have threads, with the thread sanitizer",
+    "asan": "the unit tests of the layers that have threads, with ASan and UBSan",
+    "asan-rest": "the other unit tests, in the same build",
+    "tsan": "the unit tests of the layers that have threads, with TSan",
     "random": "1,000 seeds each of fixed jobs, elastic runs and crashes, and 10,000 of simulated rounds",
     "guarantees": "the whole table of guarantees, and a million random calls",
     "fuzz": "a minute of each fuzzer (setup --fuzz)",
@@ -76,7 +77,8 @@ def long_catch2_entries(selection):
 # These parts are shell commands instead of tests of pytest.
 COMMANDS = {
     "ci": """clone=$(mktemp -d); trap 'rm -rf "$clone"' EXIT; git clone -q . "$clone"; "$clone/.ci/run" """,
-    "asan": "scripts/test asan all",
+    "asan": "scripts/build asan thread_tests; ctest --preset asan -L '^threads$' -LE '^long$'",
+    "asan-rest": "scripts/build asan; ctest --preset asan -LE '^(threads|long)$'",
     "tsan": "scripts/test tsan all",
     "random": long_catch2_entries("-R"),
     "unit": long_catch2_entries("-E"),
