@@ -114,6 +114,13 @@ void kill(int /*process*/) {
   }())
 #define REAL(name) REAL_VERSION(name, nullptr)
 
+// LeakSanitizer defines these functions. Without it, their addresses are null.
+// NOLINTBEGIN(bugprone-reserved-identifier, readability-identifier-naming)
+extern "C" [[gnu::weak]] void __lsan_register_root_region(const void* begin, std::size_t bytes);
+extern "C" [[gnu::weak]] void __lsan_unregister_root_region(const void* begin, std::size_t bytes);
+
+// NOLINTEND(bugprone-reserved-identifier, readability-identifier-naming)
+
 namespace tutti::virtual_time {
 namespace {
 
@@ -183,6 +190,8 @@ class Latch {
  private:
   std::atomic<int> is_open_ = 0;
 };
+
+constexpr std::size_t stack_bytes = 1 << 20;  // a stack may grow beyond that, like that of any thread
 
 struct Process {
   Time frozen_until = 0;
@@ -273,7 +282,8 @@ class Simulator {
   }
 
   /// Whether this address is in the program, or in a library that it is linked with. Libraries that are
-  /// loaded later, such as the CUDA driver and the modules for name lookup, wait for the real world.
+  /// loaded later, such as the CUDA driver and the modules for name lookup, wait for the real world. So
+  /// does the runtime of AddressSanitizer.
   bool simulates(const void* code) const {
     const auto address = reinterpret_cast<std::uintptr_t>(code);
     return std::ranges::any_of(
@@ -318,7 +328,6 @@ class Simulator {
         new Thread{.number = ++created_, .process = self->process, .body = body, .value = argument});
     if (const int error = REAL(pthread_create)(handle, attributes, park, thread.get())) return error;
     thread->is_parked.wait();
-    constexpr std::size_t stack_bytes = 1 << 20;  // the stack may grow beyond that, like that of any thread
     thread->context.prepare(thread->stack_top - stack_bytes, stack_bytes, run_body, this, 0);
     thread->due = now + wakeup_time(*thread);
     threads_.push_back(thread.get());
@@ -380,6 +389,8 @@ class Simulator {
 
  private:
   static int note_code_of(dl_phdr_info* object, std::size_t /*size*/, void* simulator) {
+    // The leak check at exit calls sched_yield() until a real thread has finished.
+    if (std::strstr(object->dlpi_name, "/libasan.so") != nullptr) return 0;
     for (const ElfW(Phdr) & segment : std::span(object->dlpi_phdr, object->dlpi_phnum)) {
       const std::uintptr_t first = object->dlpi_addr + segment.p_vaddr;
       if (segment.p_type == PT_LOAD && (segment.p_flags & PF_X) != 0)
@@ -406,7 +417,12 @@ class Simulator {
   static void run_body(void* argument, std::size_t /*number*/) {
     Simulator& simulator = *static_cast<Simulator*>(argument);
     if (simulator.hangs_) simulator.report_hang();
+    // LeakSanitizer searches only the sleeping thread's part of the stack. It would report the variables of
+    // a thread that is still running at exit.
+    const std::byte* const stack = self->stack_top - stack_bytes;
+    if (__lsan_register_root_region != nullptr) __lsan_register_root_region(stack, stack_bytes);
     self->value = self->body(self->value);
+    if (__lsan_unregister_root_region != nullptr) __lsan_unregister_root_region(stack, stack_bytes);
     self->has_ended = true;
     std::erase(simulator.threads_, self);
     simulator.wake(self);
