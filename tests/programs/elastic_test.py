@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 from jobs import Job, first_steps, hash_in, read_checkpoint, saved_step, train, wait_for
 from launchers import free_port
-from waiting import HANG_SECONDS
 from programs import FAKE_TUTTI, TUTTI
+from waiting import HANG_SECONDS
 
 SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed

@@ -16,8 +16,8 @@ import time
 
 import pytest
 from jobs import SAME_COMMAND, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
-from waiting import HANG_SECONDS
 from programs import RUN_MPI, TUTTI
+from waiting import HANG_SECONDS
 
 STEPS = 400
 SLOW = ("--stragglers", "10ms")  # so that a run is far from its end when its first epoch is printed

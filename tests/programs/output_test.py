@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from jobs import ranks_in, read_checkpoint
-from waiting import HANG_SECONDS
 from programs import TUTTI, Background, assert_line, mpirun, run
+from waiting import HANG_SECONDS
 
 TRAIN = [TUTTI, "train", "--log-interval", 1000]
 SLOW = ["--steps", 3000, "--stragglers", "0.5ms"]

@@ -7,8 +7,8 @@ import signal
 
 import pytest
 from elastic_test import Run
-from waiting import HANG_SECONDS
 from programs import CONFIG, TUTTI, execute
+from waiting import HANG_SECONDS
 
 
 def status(store, *options, **variables):

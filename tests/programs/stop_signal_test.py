@@ -8,7 +8,6 @@ import time
 
 import pytest
 from jobs import accuracy_in, first_steps, ranks_in
-from waiting import HANG_SECONDS
 from programs import (
     NO_GRACE_PERIOD,
     RUN_MPI,
@@ -19,7 +18,7 @@ from programs import (
     state_of,
     text_of,
 )
-from waiting import wait_until
+from waiting import HANG_SECONDS, wait_until
 
 pytestmark = pytest.mark.mpi
 TRAIN = [TUTTI, "train", "--model", 512]

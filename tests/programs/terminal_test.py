@@ -15,9 +15,8 @@ import termios
 from pathlib import Path
 
 import pytest
-from waiting import HANG_SECONDS
 from programs import BUILD, ROOT
-from waiting import wait_until
+from waiting import HANG_SECONDS, wait_until
 
 pytestmark = pytest.mark.mpi
 TUTTI = shlex.quote(str(BUILD / "tutti"))

@@ -20,15 +20,14 @@ bool holds_in_forked_child(const std::function<bool()>& condition) {
 }  // namespace
 
 TEST_CASE("an action runs in forked children, but not in their children", "[real-time]") {
-  int parents_calls = 0;
-  const std::shared_ptr<void> parents = tutti::base::in_forked_children([&] { ++parents_calls; });
+  int parent_calls = 0;
+  const std::shared_ptr<void> parent_action = tutti::base::in_forked_children([&] { ++parent_calls; });
   CHECK(holds_in_forked_child([&] {
-    int childs_calls = 0;
-    const std::shared_ptr<void> childs = tutti::base::in_forked_children([&] { ++childs_calls; });
-    return parents_calls == 1 &&
-           holds_in_forked_child([&] { return parents_calls == 1 && childs_calls == 1; });
+    int child_calls = 0;
+    const std::shared_ptr<void> child_action = tutti::base::in_forked_children([&] { ++child_calls; });
+    return parent_calls == 1 && holds_in_forked_child([&] { return parent_calls == 1 && child_calls == 1; });
   }));
-  CHECK(parents_calls == 0);
+  CHECK(parent_calls == 0);
 }
 
 TEST_CASE("a forked child frees no action, since another thread may have locked the allocator",
