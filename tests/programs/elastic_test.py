@@ -18,7 +18,6 @@ import pytest
 from jobs import Job, first_steps, hash_in, read_checkpoint, saved_step, train, wait_for
 from launchers import free_port
 from programs import FAKE_TUTTI, TUTTI
-from waiting import HANG_SECONDS
 
 SHARDS = ("--shards", 16)
 SLOW = ("--stragglers", "5ms")  # so that a run is far from its end when it is disturbed
@@ -150,15 +149,13 @@ class Run(Job):
         """Returns the exit status of the process."""
         with self.change_to(len(self.living()) - 1):
             self.send(sent, number)
-        return self.processes[number].wait(HANG_SECONDS)
+        return self.processes[number].wait(30)
 
     def stop(self):
         """Stops the whole run by a signal to one process. Returns its last step."""
         living = self.living()
         self.send(signal.SIGUSR1, self.rank_0())
-        assert [self.processes[number].wait(HANG_SECONDS) for number in living] == [75] * len(living), (
-            self.log
-        )
+        assert [self.processes[number].wait(30) for number in living] == [75] * len(living), self.log
         return saved_step(self.folder / "run")
 
     def check_against_undisturbed(self, *options, compares_losses=True):
@@ -265,7 +262,7 @@ def test_gpus_hand_on_model_and_optimizer_by_a_join_a_kill_and_a_checkpoint(tmp_
         run.train_an_epoch()
         run.end(0)
         run.send(signal.SIGTERM, 1)
-        assert run.processes[1].wait(HANG_SECONDS) == 75 and saved_step(tmp_path / "run") > 0, run.log
+        assert run.processes[1].wait(30) == 75 and saved_step(tmp_path / "run") > 0, run.log
         run.grow_to(1)
         run.check_against_undisturbed(*options, compares_losses=False)
 
@@ -294,7 +291,7 @@ def test_a_process_that_was_left_behind_prefers_a_newer_checkpoint(tmp_path):
             run.send(signal.SIGSTOP, 0)
         run.train_an_epoch()
         run.send(signal.SIGTERM, 1)
-        assert run.processes[1].wait(HANG_SECONDS) == 75
+        assert run.processes[1].wait(30) == 75
         saved = saved_step(tmp_path / "run")
         with run.change_to(1):
             run.send(signal.SIGCONT, 0)
@@ -406,7 +403,7 @@ def test_another_member_saves_the_final_model_if_rank_0_fails_after_the_end(tmp_
         run.processes[first].send_signal(sent)
         if sent == signal.SIGSTOP:  # without a signal, the other member would wait for the whole timeout
             run.processes[1 - first].terminate()
-        assert run.processes[1 - first].wait(HANG_SECONDS) == 0, run.log
+        assert run.processes[1 - first].wait(60) == 0, run.log
         assert_final_model_is_that_of_a_fixed_job(tmp_path)
 
 
@@ -468,7 +465,7 @@ def test_a_spare_takes_the_place_of_a_rank(tmp_path):
 def test_a_process_with_other_options_is_refused_alone(tmp_path):
     with Run(tmp_path) as run:
         run.grow_to(1)
-        assert run.add("--lr", 0.01).processes[1].wait(HANG_SECONDS) == 2
+        assert run.add("--lr", 0.01).processes[1].wait(30) == 2
         assert "this process has --lr '0.01', but the run has --lr 'auto'" in run.log
         run.train_an_epoch()
         assert len(run.generations()) == 1
@@ -567,9 +564,7 @@ def test_a_checkpoint_of_another_run_is_refused_and_kept(tmp_path):
         stranger = run.start(
             [*run.command, "--store", str(tmp_path / "run/members")], tmp_path / "other"
         ).processes[1]
-        assert stranger.wait(HANG_SECONDS) == 2 and f"this process has step {saved} of the run" in run.log, (
-            run.log
-        )
+        assert stranger.wait(30) == 2 and f"this process has step {saved} of the run" in run.log, run.log
         assert len(run.generations()) == 1 and saved_step(tmp_path / "other/run") == saved
         run.stop()
 

@@ -17,7 +17,6 @@ import time
 import pytest
 from jobs import SAME_COMMAND, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
 from programs import RUN_MPI, TUTTI
-from waiting import HANG_SECONDS
 
 STEPS = 400
 SLOW = ("--stragglers", "10ms")  # so that a run is far from its end when its first epoch is printed
@@ -75,7 +74,7 @@ def attempt(folders, arguments, status=0):
         if status == 0:
             assert job.wait() == [0] * len(folders), job.log
         else:  # the other ranks wait for a launcher to end them
-            assert job.processes[0].wait(HANG_SECONDS) == status, job.log
+            assert job.processes[0].wait(60) == status, job.log
         return job.log
 
 

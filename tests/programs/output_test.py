@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 from jobs import ranks_in, read_checkpoint
 from programs import TUTTI, Background, assert_line, mpirun, run
-from waiting import HANG_SECONDS
 
 TRAIN = [TUTTI, "train", "--log-interval", 1000]
 SLOW = ["--steps", 3000, "--stragglers", "0.5ms"]
@@ -123,7 +122,7 @@ def test_a_folder_in_use_is_refused():
 def test_after_the_loss_of_a_rank_the_others_save_the_model(folder):
     job = start("killed", "--epochs", 100000, launcher=mpirun(2))
     os.kill(ranks_in(folder)[1], signal.SIGKILL)
-    job.wait(HANG_SECONDS)
+    job.wait(60)
     assert step("killed") >= 23
 
 

@@ -18,7 +18,7 @@ from programs import (
     state_of,
     text_of,
 )
-from waiting import HANG_SECONDS, wait_until
+from waiting import wait_until
 
 pytestmark = pytest.mark.mpi
 TRAIN = [TUTTI, "train", "--model", 512]
@@ -71,7 +71,7 @@ def test_only_a_second_signal_ends_a_rank_that_waits_for_others(folder):
     assert 2 in ranks_in(folder)
     os.kill(waiting, signal.SIGTERM)
     wait_until(lambda: 2 not in ranks_in(folder), "the second signal ends the rank", 10)
-    assert job.wait(HANG_SECONDS) != 0
+    assert job.wait(60) != 0
 
 
 @pytest.mark.parametrize("method", ["local", "async", "gossip", "registry"])

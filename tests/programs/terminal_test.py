@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 from programs import BUILD, ROOT
-from waiting import HANG_SECONDS, wait_until
+from waiting import wait_until
 
 pytestmark = pytest.mark.mpi
 TUTTI = shlex.quote(str(BUILD / "tutti"))
@@ -87,7 +87,7 @@ class Terminal:
 
     def finish(self):
         wait_until(self.read, lambda: self.raw)
-        return self.process.wait(HANG_SECONDS)
+        return self.process.wait(60)
 
     def ranks(self):
         """Returns the processes that `--ranks` has started."""
