@@ -74,11 +74,19 @@ def long_catch2_entries(selection):
         if grep -aE '^(SKIPPED|NOTICE)' "$log"; then exit {SKIPPED_STATUS}; fi"""
 
 
+def asan_entries(target, selection):
+    """Returns a command that runs entries of ctest with ASan, and lists the test cases that were skipped."""
+    return f"""
+        scripts/build asan {target}
+        ctest --preset asan {selection}
+        grep -aE '^(SKIPPED|NOTICE)' build-asan/Testing/Temporary/LastTest.log | sort -u"""
+
+
 # These parts are shell commands instead of tests of pytest.
 COMMANDS = {
     "ci": """clone=$(mktemp -d); trap 'rm -rf "$clone"' EXIT; git clone -q . "$clone"; "$clone/.ci/run" """,
-    "asan": "scripts/build asan thread_tests; ctest --preset asan -L '^threads$' -LE '^long$'",
-    "asan-rest": "scripts/build asan; ctest --preset asan -LE '^(threads|long)$'",
+    "asan": asan_entries("thread_tests", "-L '^threads$' -LE '^long$'"),
+    "asan-rest": asan_entries("unit_tests", "-LE '^(threads|long)$'"),
     "tsan": "scripts/test tsan all",
     "random": long_catch2_entries("-R"),
     "unit": long_catch2_entries("-E"),

@@ -150,8 +150,7 @@ cuda::CudaSystem cuda::open_system() {
 }
 
 TEST_CASE("in a period of local steps, only samples and encoded deltas cross PCIe") {
-  const std::string method = GENERATE(as<std::string>(), "local", "diloco");
-  if (method != "local" && !is_long_test()) return;
+  const std::string method = GENERATE(take(amount(1U, 2U), values<std::string>({"local", "diloco"})));
   CAPTURE(method);
   const Folder data;
   const train::TrainOptions options = four_periods(data, method);
@@ -175,8 +174,7 @@ TEST_CASE("without NCCL, the GPUs of a node add fp32 through host memory, as doc
 }
 
 TEST_CASE("members on GPUs continue after a kill as those on the CPU do") {
-  const Rank count = GENERATE(2, 3);
-  if (count > 2 && !is_long_test()) return;
+  const Rank count = GENERATE(range(2, is_long_test() ? 4 : 3));
   CAPTURE(count);
   const Folder data;
   const train::TrainOptions options = four_periods(data, "diloco");
