@@ -8,13 +8,25 @@ torch… are in tests/torch, and run with the Python of PyTorch.
 SKIPPED_STATUS = 77  # of a test program that has skipped everything, as in Automake
 
 # These must pass before a release. The other parts run when their subject changes.
-RELEASE_STEPS = ["ci", "asan", "asan-rest", "tsan", "random", "guarantees", "fuzz", "cmake", "torch-install"]
+RELEASE_STEPS = [
+    "ci",
+    "asan",
+    "asan-rest",
+    "tsan",
+    "tsan-sync",
+    "random",
+    "guarantees",
+    "fuzz",
+    "cmake",
+    "torch-install",
+]
 
 PARTS = {
     "ci": ".ci/run in a fresh clone of the last commit (root)",
     "asan": "the unit tests of the layers that have threads, with ASan and UBSan",
     "asan-rest": "the other unit tests, in the same build",
-    "tsan": "the unit tests of the layers that have threads, with TSan",
+    "tsan": "the unit tests of the layers that have threads, except the synchronizer, with TSan",
+    "tsan-sync": "the unit tests of the synchronizer and its random runs, in the same build",
     "random": "1,000 seeds each of fixed jobs, elastic runs and crashes, and 10,000 of simulated rounds",
     "guarantees": "the whole table of guarantees, and a million random calls",
     "fuzz": "a minute of each fuzzer (setup --fuzz)",
@@ -74,20 +86,21 @@ def long_catch2_entries(selection):
         if grep -aE '^(SKIPPED|NOTICE)' "$log"; then exit {SKIPPED_STATUS}; fi"""
 
 
-def asan_entries(target, selection):
-    """Returns a command that runs entries of ctest with ASan, and lists the test cases that were skipped."""
+def sanitized_entries(preset, target, selection):
+    """Returns a command that runs entries of ctest with a sanitizer, and lists the skipped test cases."""
     return f"""
-        scripts/build asan {target}
-        ctest --preset asan {selection}
-        grep -aE '^(SKIPPED|NOTICE)' build-asan/Testing/Temporary/LastTest.log | sort -u"""
+        scripts/build {preset} {target}
+        ctest --preset {preset} {selection}
+        grep -aE '^(SKIPPED|NOTICE)' build-{preset}/Testing/Temporary/LastTest.log | sort -u"""
 
 
 # These parts are shell commands instead of tests of pytest.
 COMMANDS = {
     "ci": """clone=$(mktemp -d); trap 'rm -rf "$clone"' EXIT; git clone -q . "$clone"; "$clone/.ci/run" """,
-    "asan": asan_entries("thread_tests", "-L '^threads$' -LE '^long$'"),
-    "asan-rest": asan_entries("unit_tests", "-LE '^(threads|long)$'"),
-    "tsan": "scripts/test tsan all",
+    "asan": sanitized_entries("asan", "thread_tests", "-L '^threads$' -LE '^long$'"),
+    "asan-rest": sanitized_entries("asan", "unit_tests", "-LE '^(threads|long)$'"),
+    "tsan": sanitized_entries("tsan", "thread_tests", "-E 'synchronizer|random_runs'"),
+    "tsan-sync": sanitized_entries("tsan", "thread_tests", "-R 'synchronizer|random_runs'"),
     "random": long_catch2_entries("-R"),
     "unit": long_catch2_entries("-E"),
     "lint": "scripts/lint --all",
