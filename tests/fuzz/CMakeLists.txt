@@ -1,10 +1,15 @@
 # Programs that look for inputs that crash a reader. The preset `fuzz` builds them; see CONTRIBUTING.md.
+# Other presets have no libFuzzer, so their target `fuzz` only compiles the sources. CI uses that to notice a changed interface.
 add_custom_target(fuzz)
 # tutti_fuzz_program(name LAYERS …) defines the program fuzz_<name> from <name>.cpp.
 function(tutti_fuzz_program name)
   cmake_parse_arguments(arg "" "" "LAYERS" ${ARGN})
-  add_executable(fuzz_${name} ${name}.cpp)
-  target_link_options(fuzz_${name} PRIVATE -fsanitize=fuzzer)
+  if(TUTTI_SANITIZE MATCHES fuzzer)
+    add_executable(fuzz_${name} ${name}.cpp)
+    target_link_options(fuzz_${name} PRIVATE -fsanitize=fuzzer)
+  else()
+    add_library(fuzz_${name} OBJECT ${name}.cpp)
+  endif()
   target_link_libraries(fuzz_${name} PRIVATE tutti_fuzz_driver tutti_fuzz_network tutti::xxhash)
   target_include_directories(fuzz_${name} PRIVATE ${PROJECT_SOURCE_DIR}/tests)
   foreach(layer IN LISTS arg_LAYERS)

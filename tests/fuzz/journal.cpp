@@ -17,11 +17,11 @@ synchronizer::JournalHeader header(std::size_t step) {
   return {.step = step, .options = {{"--sync", "async"}}};
 }
 
-Step round(std::uint64_t number, const std::vector<std::uint8_t>& members) {
+Step round(std::uint64_t number, const std::vector<std::uint8_t>& participants) {
   synchronizer::Round made;
   made.number = number;
-  made.members = members;
-  made.reports.resize(members.size());
+  made.participants = participants;
+  made.reports.resize(participants.size());
   for (auto& report : made.reports) report.contribution.version = number - 1;
   return {0, synchronizer::journal_line(made)};
 }
@@ -49,8 +49,8 @@ void run(const Input& input) {
     return;
   }
   std::uint64_t rounds = 0;
-  while (!replay->members(replay->last_round() - rounds).empty())
-    check(std::ssize(replay->members(replay->last_round() - rounds++)) == ranks, "a round has all ranks");
+  for (; !replay->participants(replay->last_round() - rounds).empty(); ++rounds)
+    check(std::ssize(replay->participants(replay->last_round() - rounds)) == ranks, "a round has all ranks");
   check(rounds > 0 && replay->count_contributions(0) <= rounds * ranks, "no round is missing");
   for (Rank rank = 0; rank < ranks; ++rank) {
     for (std::uint64_t number = 0; number < 4; ++number) {
