@@ -314,7 +314,7 @@ def test_a_child_that_writes_or_exits_leaves_its_parent_alone(path, monkeypatch)
 
 
 @pytest.mark.parametrize("path", PATHS)
-@pytest.mark.scales("guarantees")
+@pytest.mark.scales("random-calls")
 def test_random_calls_give_the_result_of_the_reference(path):
     """The long test makes more than a million calls. Simulated GPUs are slow, and get few of them."""
     require_launcher(path)
