@@ -67,6 +67,10 @@ build_briefly() {
   done
 }
 
+# print_skipped BUILD_FOLDER: prints the test cases that the latest run of ctest has skipped. ctest itself shows only entries that were
+# skipped as a whole, and nothing of the output of one that has passed.
+print_skipped() { grep -aE '^(SKIPPED|NOTICE)' "$1/Testing/Temporary/LastTest.log" | sort -u || true; }
+
 # show_help_if_asked ARGUMENT…: prints the comment at the top of the script, and exits.
 show_help_if_asked() {
   [[ "${1:-}" = --help || "${1:-}" = -h ]] || return 0

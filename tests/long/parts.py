@@ -84,8 +84,8 @@ def long_catch2_entries(selection):
     return f"""
         scripts/build "$PRESET" all long_tests
         ctest --preset "$PRESET" -j "$(nproc)" -L '^long$' {selection} 'random_runs|simulated_rounds'
-        log=$TUTTI_BUILD/Testing/Temporary/LastTest.log
-        if grep -aE '^(SKIPPED|NOTICE)' "$log"; then exit {SKIPPED_STATUS}; fi"""
+        source scripts/building.sh
+        if print_skipped "$TUTTI_BUILD" | grep .; then exit {SKIPPED_STATUS}; fi"""
 
 
 def sanitized_entries(preset, target, selection):
@@ -93,7 +93,8 @@ def sanitized_entries(preset, target, selection):
     return f"""
         scripts/build {preset} {target}
         ctest --preset {preset} {selection}
-        grep -aE '^(SKIPPED|NOTICE)' build-{preset}/Testing/Temporary/LastTest.log | sort -u"""
+        source scripts/building.sh
+        print_skipped build-{preset}"""
 
 
 # These parts are shell commands instead of tests of pytest.

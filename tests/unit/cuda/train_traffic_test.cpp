@@ -174,7 +174,7 @@ TEST_CASE("without NCCL, the GPUs of a node add fp32 through host memory, as doc
 }
 
 TEST_CASE("members on GPUs continue after a kill as those on the CPU do") {
-  const Rank count = GENERATE(range(2, is_long_test() ? 4 : 3));
+  const Rank count = GENERATE(range(2, amount(3, 4)));
   CAPTURE(count);
   const Folder data;
   const train::TrainOptions options = four_periods(data, "diloco");

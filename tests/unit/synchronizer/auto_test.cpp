@@ -334,7 +334,6 @@ TEST_CASE("auto settles on a shaped link, which seems fast whenever the plan fit
 }
 
 TEST_CASE("after a resume, auto does not take a long link for a thin one") {
-  skip_in_real_time();
   const auto last_plan = [](bool resumes) {
     std::string plan;
     run_simulated(3, {.latencies = std::vector(3, Seconds(0.1))}, [&](Communicator& world) {
@@ -368,7 +367,7 @@ TEST_CASE("auto does not stop to measure a long link") {
 
 TEST_CASE("with 30 % noise on a steady link, auto changes its plan at most twice in 1,000 steps", "[slow]") {
   // 6 Mbit/s are near the border of bsp.
-  const Rank ranks = GENERATE(range(2, is_long_test() ? 4 : 3));
+  const Rank ranks = GENERATE(range(2, amount(3, 4)));
   const double megabits =
       is_long_test() ? GENERATE(0.05, 0.15, 0.5, 1.5, 3.0, 6.0, 12.0, 25.0) : GENERATE(0.1, 6.0);
   CAPTURE(ranks, megabits);
