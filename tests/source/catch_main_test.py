@@ -50,7 +50,6 @@ def test_the_command_repeats_the_seed_and_the_schedule():
     [
         ("throws", "failed"),
         ("skips too late", "failed"),
-        ("fails after a skipped section", "failed"),
         ("aborts", "was ended by signal 6"),
         ("is killed", "was ended by signal 9"),
         ("exits", "ended the program with exit status 0"),
@@ -76,12 +75,11 @@ def test_a_filter_that_matches_nothing_is_a_failure():
     assert "No test cases matched" in run_cases("nothing", before="none")
 
 
-@pytest.mark.parametrize("name", ["lacks a feature", "skips inside assertions"])
-def test_a_missing_feature_is_reported_as_skipped(name):
-    output = run_cases(name, status=0)
-    assert_line(f"^SKIPPED {name}: there is no such device$", output)
+def test_a_missing_feature_is_reported_as_skipped():
+    output = run_cases("lacks a feature", status=0)
+    assert_line("^SKIPPED lacks a feature: there is no such device$", output)
     assert "(1 passed, 0 failed, 1 skipped)" in output
-    run(PROGRAM, name, status=SKIPPED_STATUS)
+    run(PROGRAM, "lacks a feature", status=SKIPPED_STATUS)
 
 
 def test_a_deadlock_in_virtual_time_shows_the_stack_of_each_thread(virtual_time):

@@ -3,10 +3,8 @@
 #define CATCH_CONFIG_RUNNER
 #include "support/catch_session.hpp"
 
-#include <memory>
 #include <string>
 #include <string_view>
-#include <utility>
 
 #include "support/catch.hpp"
 #include "support/skip.hpp"
@@ -14,33 +12,6 @@
 namespace {
 
 std::string skip_reason;
-
-/// The exception of skip_test(). Version 2 has no SKIP, but both versions take the base class for the end of
-/// a test whose result is known.
-struct Skip : Catch::TestFailureException {
-  std::shared_ptr<int> lifetime = std::make_shared<int>();
-};
-
-/// Has not expired while the exception of skip_test() is in flight.
-std::weak_ptr<int> current_skip;
-
-/// If skip_test() is called inside an assertion, as in CHECK(simulate() == 1), Catch2 counts that assertion
-/// as failed. This listener tells such assertions from those that have really failed.
-struct FailedAssertions : CatchListener {
-  using CatchListener::CatchListener;
-  using Result =
-      decltype(std::declval<CatchListener>().assertionEnded(std::declval<Catch::AssertionStats>()));
-
-  Result assertionEnded(const Catch::AssertionStats& stats) override {
-    if (!stats.assertionResult.isOk()) ++(current_skip.expired() ? real : skipped);
-    return Result();
-  }
-
-  static inline int real = 0;
-  static inline int skipped = 0;
-};
-
-CATCH_REGISTER_LISTENER(FailedAssertions)
 
 std::string filter_for(std::string_view name) {
   std::string filter = name.starts_with('-') ? "\\" : "";
@@ -63,11 +34,10 @@ bool only_prints(const Catch::ConfigData& options) {
 
 }  // namespace
 
+// Version 2 has no SKIP. Both versions take this exception for the end of a test whose result is known.
 void tutti::skip_test(const std::string& reason) {
   skip_reason = reason;
-  Skip skip;
-  current_skip = skip.lifetime;
-  throw skip;  // NOLINT(misc-throw-by-value-catch-by-reference)
+  throw Catch::TestFailureException();
 }
 
 const std::string& reason_for_skipping() {
@@ -97,7 +67,7 @@ int run_catch_session(int argc, char** argv, const std::function<int(const TestS
     Catch::ConfigData options = session.configData();
     options.testsOrTags = {test.filter};
     session.useConfigData(options);
-    return session.run() == 0 || (FailedAssertions::skipped > 0 && FailedAssertions::real == 0);
+    return session.run() == 0;
   };
   return runner(selection);
 }

@@ -12,14 +12,6 @@
 #include "support/seeds.hpp"
 #include "support/skip.hpp"
 
-namespace {
-
-int read_missing_device() {
-  tutti::skip_test("there is no such device");
-}
-
-}  // namespace
-
 TEST_CASE("passes") {
   std::fputs("an expected warning\n", stderr);
   std::printf("an unfinished line");
@@ -89,26 +81,7 @@ TEST_CASE("lacks a feature") {
 TEST_CASE("skips too late") {
   std::fputs("its own log\n", stderr);
   CHECK(1 == 2);
-  CHECK(read_missing_device() == 1);
-}
-
-TEST_CASE("skips inside assertions") {
-  SECTION("a comparison") {
-    CHECK(read_missing_device() == 1);
-  }
-  SECTION("an expected error") {
-    CHECK_THROWS_WITH(read_missing_device(), "another error");
-  }
-}
-
-TEST_CASE("fails after a skipped section") {
-  std::fputs("its own log\n", stderr);
-  SECTION("skips") {
-    CHECK(read_missing_device() == 1);
-  }
-  SECTION("fails") {
-    CHECK(1 == 2);
-  }
+  tutti::skip_test("there is no such device");
 }
 
 TEST_CASE("runs in real time", "[real-time]") {

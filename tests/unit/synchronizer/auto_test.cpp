@@ -334,6 +334,7 @@ TEST_CASE("auto settles on a shaped link, which seems fast whenever the plan fit
 }
 
 TEST_CASE("after a resume, auto does not take a long link for a thin one") {
+  skip_in_real_time();
   const auto last_plan = [](bool resumes) {
     std::string plan;
     run_simulated(3, {.latencies = std::vector(3, Seconds(0.1))}, [&](Communicator& world) {

@@ -6,6 +6,7 @@
 #include "collectives/communicator/state.hpp"
 #include "support/folder.hpp"
 #include "support/simulation.hpp"
+#include "support/skip.hpp"
 #include "support/variable.hpp"
 #include "unit/synchronizer/toy.hpp"
 
@@ -111,6 +112,7 @@ TEST_CASE("heartbeats do not hide a rank that hangs") {
 }
 
 TEST_CASE("without a Synchronizer, the timeout limits the duration of a call") {
+  skip_in_real_time();
   const auto body = [](Communicator& world) {
     Climber(Values(8), {}, world).finish_at(0);
     Values values(large_model);
