@@ -200,7 +200,8 @@ class Training:
         end = time.perf_counter() + regime[distributed.get_rank() % len(regime)] / 1e3
         self.optimizer.zero_grad()
         x, y = next(self.loader)
-        self.task.loss(self.model(x), y).backward()
+        with self.model.no_sync():  # otherwise the exchange of bsp would shorten the sleep
+            self.task.loss(self.model(x), y).backward()
         if self.task.clips:
             nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
         time.sleep(max(0, end - time.perf_counter()))

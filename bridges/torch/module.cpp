@@ -302,6 +302,8 @@ void define_synchronizer(pybind11::module& module) {
   define_constructor(&create_synchronizer<std::shared_ptr<ElasticRun>>);
   synchronizer.def("next", forward<std::uint64_t>(&Synchronizer::next), Unlocked())
       .def("next_without_data", forward<std::uint64_t>(&Synchronizer::next_without_data), Unlocked())
+      .def("average_in_replica", forward(&Synchronizer::average_in_replica), Unlocked())
+      .def("enable_pace", forward(&Synchronizer::enable_pace))
       .def("use_averaged_model", forward(&Synchronizer::use_averaged_model), Unlocked())
       .def("use_own_model", forward(&Synchronizer::use_own_model), Unlocked())
       .def("finish", &ModelSynchronizer::finish, Unlocked())

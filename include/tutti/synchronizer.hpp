@@ -40,7 +40,7 @@ struct SyncOptions {
   /// lists them. `subnet` and `codistill` change the model itself, so only `tutti train` offers them.
   ///
   /// "auto" measures the job, chooses a method and a codec, and prints them as METHOD+CODEC. That form is
-  /// accepted here too, for built-in codecs.
+  /// accepted here too, for built-in codecs. "auto:pace=on" also lets slow ranks skip steps.
   std::string method = "bsp";
   /// Total number of training steps, or 0 if unknown. `sync-switch` and `smooth-switch` require it for their
   /// schedules. If it is set, `local` averages the replicas after the last step, and `auto` takes it into
@@ -149,7 +149,7 @@ struct SyncTraits {
   bool is_bulk_synchronous = false;
   /// Whether ranks exchange at agreed steps of the run, and wait for each other there, as in bsp and local.
   bool is_lockstep = false;
-  /// Whether slow ranks of such a method may skip steps, as with local:pace=… and auto.
+  /// Whether slow ranks of such a method may skip steps, as with local:pace=… and auto:pace=on.
   bool skips_steps = false;
   /// Whether the method may keep state that began as the model, such as a global model. Weights that are
   /// loaded after the first next() then need Synchronizer::restore().
@@ -223,6 +223,9 @@ class TUTTI_API Synchronizer {
 
   /// The memory of a tensor: a container or span of fp32, bf16 or fp16 values, {pointer, count}, or {address,
   /// count, DType::bf16}. Methods compute in fp32, and round what they write.
+  ///
+  /// Without a codec, the gradient of a bf16 parameter travels between nodes as bf16, so its mean is rounded.
+  /// It stays in fp32 with `compress = false`, in canonical order, with shards, and with a named algorithm.
   struct Values : View {
     using View::View;
 
@@ -344,6 +347,16 @@ class TUTTI_API Synchronizer {
   /// the order of these calls.
   void ready(std::size_t tensor);
 
+  /// Averages gradient() and sums totals() over the ranks of this node or site, but leaves the request for
+  /// the gradient open. This is for frameworks that need the mean at the end of each backward pass, before
+  /// they know whether an optimizer step or another pass follows. It may be called several times in a step,
+  /// and ranks may differ in how often they call it. If it has been called, next() averages the gradient
+  /// again only if ready() has been called since.
+  ///
+  /// Collective over the replica. Throws InvalidArgument unless a gradient is requested with
+  /// Request::replica_ranks above 1, and ReducerOptions::op is Op::average.
+  void average_in_replica();
+
   /// Sets the local and global batch size, in samples, for this and later gradients. By default, all ranks
   /// have equal batches, so a site counts by its ranks. bsp, local and auto weight each replica by its part
   /// of the samples, and so does a registry. Methods that do not wait for all ranks need Op::sum for that.
@@ -353,6 +366,12 @@ class TUTTI_API Synchronizer {
   void set_batch_size(std::uint64_t own, std::uint64_t global);
   /// Sets the learning rate of this and later optimizer steps. Only registry:proximal=… needs it.
   void set_learning_rate(float rate);
+
+  /// Lets the method "auto" skip steps on slow ranks from now on, as its option pace=on does from the start.
+  /// This is for libraries that learn only during the run that the training loop can handle skipped steps.
+  /// The call has no effect with pace=off, with other methods, or in an elastic run, where this is the
+  /// default. All ranks call it before the first next(), or after the same next() has returned nullopt.
+  void enable_pace();
 
   /// Returns whether the requested gradient is no longer needed, because the other ranks have moved on. The
   /// program may then abandon it and call next(). Waits up to `wait_seconds` for that to happen.

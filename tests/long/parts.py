@@ -51,7 +51,7 @@ PARTS = {
     "devices": "programs on simulated GPUs",
     "ptx": "the PTX of each architecture (nvcc)",
     "torch": "more random calls and kills, torchrun, and PyTorch's own tests (root)",
-    "torch-random": "300 random programs around synchronize(), against a reference",
+    "torch-random": "300 random programs around synchronize() against a reference, and 300 against DDP",
     "torch-mpi": "the table of guarantees and PyTorch's own tests over Open MPI and MPICH (root)",
     "torch-clusters": (
         "C++ and PyTorch under seven real launchers on two hosts, and mpi4py (root, setup "

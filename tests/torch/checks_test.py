@@ -310,10 +310,12 @@ def test_optimizers_that_take_turns():
             with pytest.raises(
                 RuntimeError, match="backward has run again .* once for each optimizer|another rank|exception"
             ):
-                run("bsp", lambda model: model, 1, first_turn)
+                run("local:replica=node", lambda model: model, 1, first_turn)
         with no_warning():
+            run("bsp", lambda model: model, 1)
             run("bsp", DistributedDataParallel, 1)
             assert run("local:period=4", lambda model: model, 5) == 3
+            assert run("local:period=4", DistributedDataParallel, 5) == 3
         with pytest.raises(RuntimeError, match="has taken none in"):
             run("local:period=4", lambda model: model, 50)
 
@@ -336,16 +338,20 @@ def test_a_collective_in_every_step_is_named_once_and_an_occasional_one_is_not()
 
         gloo = distributed.new_group(backend="gloo")
         [message] = run("local:period=100", 1)
-        assert f"allreduce at {__file__}:" in message and not run("local:period=100", 2) and not run("bsp", 1)
+        assert f"allreduce at {__file__}:" in message and not run("local:period=100", 2)
+        assert not run("bsp", 1) and not run("auto:overhead=1e12", 1)
 
     run_ranks(2, body)
 
 
 def test_bsp_replicas_that_drift_apart_are_an_error():
     def body(rank):
-        for wrap in (lambda model: model, DistributedDataParallel):
+        for wrap, method in itertools.product(
+            (lambda model: model, DistributedDataParallel), ("bsp", "auto:overhead=1e12")
+        ):
             model = wrap(create())
-            synchronize(model, optimizer := torch.optim.AdamW(model.parameters(), eps=[1e-8, 1e-2][rank]))
+            optimizer = torch.optim.AdamW(model.parameters(), eps=[1e-8, 1e-2][rank])
+            synchronize(model, optimizer, method)
             with pytest.raises(
                 RuntimeError, match="apply the same gradients, but their weights differ after step 1"
             ):

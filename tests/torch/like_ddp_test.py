@@ -140,7 +140,7 @@ def test_sites_have_the_result_of_ddp(processes, tmp_path, method, wrap):  # noq
 @pytest.mark.filterwarnings("ignore:tutti. each exchange copies")
 def test_a_buffer_from_the_first_batch_is_equal_from_the_second_step_on(environment):
     def body(rank):
-        for method in ("auto:pace=off", "local:period=50:delay=5", "selsync", "gossip:wait=on"):
+        for method in ("auto", "local:period=50:delay=5", "selsync", "gossip:wait=on"):
             model = nn.Linear(4, 1)
             model.register_buffer("first", torch.zeros(3, dtype=torch.int64))
             model.to(tensor_device())
@@ -319,9 +319,7 @@ def test_other_features_of_ddp_are_kept_or_reported():
         with synchronize(model, optimizer := sgd(model)):
             model(torch.ones(4)).backward()
             assert model.table == 5
-            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
-            with pytest.warns(UserWarning, match="as by clipping"):
-                optimizer.step()
+            optimizer.step()
 
     run_ranks(2, body)
 

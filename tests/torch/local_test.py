@@ -257,9 +257,11 @@ def test_bsp_names_the_rank_of_a_gradient_that_is_not_finite(capfd):
         sync = synchronize(model, optimizer)
         for step in range(8):
             optimizer.zero_grad()
-            loss_of(model, step).backward()
             if (rank, step) == (2, 3):
-                model[0].bias.grad[1] = math.nan
+                model[0].bias.register_hook(
+                    lambda gradient: gradient.index_fill(0, torch.tensor(1), math.nan)
+                )
+            loss_of(model, step).backward()
             optimizer.step()
         with pytest.raises(ValueError, match="not finite"):
             sync.finish()

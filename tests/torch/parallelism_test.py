@@ -309,8 +309,8 @@ def test_each_stage_of_a_pipeline_exchanges_along_its_own_rail():
         mesh = mesh_of(2, 2, names=("site", "stage"))
         site, number = mesh.get_coordinate()
         expected, part = create(), create()[[slice(0, 3), slice(3, 6)][number]]
-        with pytest.raises(ValueError, match="use auto:pace=off"):
-            synchronize(part, adam(part), "auto", across=mesh["site"])
+        with pytest.raises(ValueError, match="leave out pace="):
+            synchronize(part, adam(part), "auto:pace=on", across=mesh["site"])
         stage = PipelineStage(part, number, 2, torch.device("cpu"), group=mesh["stage"].get_group())
         schedule = ScheduleGPipe(stage, 2, loss_fn=lambda output, x: (output[:, 0] - x[:, 0]).square().mean())
         with synchronize(

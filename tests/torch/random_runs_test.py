@@ -384,15 +384,16 @@ def replay(trial, jobs):
     return reference.exchanges, values_of(model).tolist(), reference.result().tolist()
 
 
-def seeds():
-    text = os.environ.get("TUTTI_TEST_SEEDS", "1-300" if is_long() else "1-12")
-    first, _, last = text.partition("-")
-    with_past_faults = [97, 198] if text == "1-12" else []
-    return [*range(int(first), int(last or first) + 1), *with_past_faults]
+def seeds(quick, with_past_faults=()):
+    """Returns the seeds of a random test, which has `quick` of them outside the long tier."""
+    if text := os.environ.get("TUTTI_TEST_SEEDS", "1-300" if is_long() else ""):
+        first, _, last = text.partition("-")
+        return range(int(first), int(last or first) + 1)
+    return [*range(1, quick + 1), *with_past_faults]
 
 
 @pytest.mark.scales("torch-random")
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", seeds(quick=12, with_past_faults=[97, 198]))
 def test_random_run(seed, tmp_path, processes):  # noqa: F811
     trial = draw(seed)
     print(f"TUTTI_TEST_SEEDS={seed}: {trial}")

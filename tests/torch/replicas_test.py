@@ -63,21 +63,6 @@ def test_the_ranks_of_a_site_stay_together_through_accumulation_overflows_and_un
     assert torch.equal(first, second) and 1e-4 < (first - alone).abs().max() < 0.1
 
 
-def test_auto_keeps_single_ranks_if_a_scaler_has_several_optimizers():
-    def body(_):
-        model, scaler = create(), torch.amp.GradScaler("cpu")
-        halves = [adam(model[:3]), adam(model[3:])]
-        with pytest.raises(ValueError, match="unscaled for only one"):
-            synchronize(model, halves, "local:replica=site", scaler=scaler)
-        for optimizers in halves, [adam(model)]:
-            with synchronize(model, optimizers, "auto", scaler=scaler) as sync:
-                start_with_plan(sync, f"{LOCAL}:replica=site+int4")
-                model(torch.ones(8))
-                assert ("replica=site" in sync.plan) == (len(optimizers) == 1)
-
-    run_ranks(3, body, join=join_in_pairs)
-
-
 def test_a_member_of_an_elastic_run_is_always_one_replica(tmp_path):
     def body(_):
         with pytest.raises(ValueError, match="each member is a replica"):

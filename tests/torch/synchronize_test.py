@@ -84,8 +84,7 @@ def test_bsp_has_the_bits_of_ddp():
             reference = DistributedDataParallel(create())
             optimizer, scheduler = adam(reference)
             train(reference, optimizer, range(12), scheduler, clips)
-            # In a plain module, clipping sees the gradient of its own rank.
-            for wrap in WRAPPERS[clips:]:
+            for wrap in WRAPPERS:
                 model = wrap(create(seed=distributed.get_rank()))
                 optimizer, scheduler = adam(model)
                 sync = synchronize(model, optimizer)
@@ -320,7 +319,7 @@ def test_accumulation_and_closures_change_nothing():
                 def backward(number, model=model, optimizer=optimizer, way=way):
                     optimizer.zero_grad()
                     if way == "accumulated":
-                        with getattr(model, "no_sync", torch.enable_grad)():
+                        with model.no_sync():
                             (loss_of(model, number) / 2).backward()
                     (loss_of(model, number) / (2 if way == "accumulated" else 1)).backward()
 

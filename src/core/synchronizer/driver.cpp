@@ -48,6 +48,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
     parameter_of_[run_.parameters.entries()[i].index] = i;
   run_.measures_shortfall =
       phases_.back().may_scale_rate && options.adam_betas && options.steps < methods::GlobalModel::ramp_steps;
+  if (is_elastic) enable_pace();  // the loop of an elastic run must handle jumps of the step anyway
   place_steppers(std::nullopt);
   sent_before_ = communicator.traffic().bytes;
   if (!is_elastic && !options.defers_broadcast) broadcast_model();
@@ -90,21 +91,23 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
   const std::optional<Request> previous_request = request_;
   guarded([&] {
     if (request_) collectives::note_work(run_.world);
-    if (times_calls_ && request_ && (has_data || !request_->wants_gradient)) {
-      run_.timer.add_computing(run_.call_began - returned_at_, !request_->wants_gradient);
-      time_gpu();
-    }
+    if (request_ && (has_data || !request_->wants_gradient)) time_work(!request_->wants_gradient);
     const bool has_new_gradient = request_ && request_->wants_gradient && has_data && !is_given_up_;
     if (has_new_gradient && is_staged(*request_)) download_rest();
     downloaded_.clear();
     request_ = advance(has_data);
-    if (request_ && !request_->wants_gradient && is_staged(*request_))
-      run_.gpu->copy_and_wait<float>(staged_payload().data(), stepper_->payload());
+    if (request_ && !request_->wants_gradient && is_staged(*request_)) upload();
   });
   if (run_.stopped) run_.stop_requested = false;
   has_met_ = !request_;
   if (times_calls_) time_call(previous_request);
   return request_;
+}
+
+void Driver::time_work(bool completes_step) {
+  if (!times_calls_) return;
+  run_.timer.add_computing(run_.call_began - returned_at_, completes_step);
+  time_gpu();
 }
 
 void Driver::time_call(const std::optional<Request>& previous_request) {
@@ -145,6 +148,22 @@ void Driver::ready(std::size_t tensor) {
   });
 }
 
+void Driver::average_in_replica() {
+  base::require(request_ && request_->wants_gradient && request_->replica_ranks > 1,
+                "average_in_replica() without a request for a gradient whose replica_ranks is above 1");
+  base::require(run_.options.reducer.op == Op::average,
+                "average_in_replica() needs Op::average, since a further pass would add up the sum again");
+  guarded([&] {
+    collectives::note_work(run_.world);
+    time_work(false);
+    if (is_staged(*request_)) download_rest();
+    downloaded_.clear();
+    stepper_->average_in_replica();
+    if (is_staged(*request_)) upload();
+  });
+  if (times_calls_) time_call(request_);
+}
+
 void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
   const bool sums_members = run_.elastic && global == 0;
   base::require(sums_members || (global > 0 && own <= global),
@@ -154,6 +173,14 @@ void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
   run_.batch_size = {own, global};
   if (!sums_members) return;
   for (const Attendance& member : run_.elastic->attendance) run_.batch_size.global += member.samples;
+}
+
+void Driver::enable_pace() {
+  auto* const planning = std::get_if<methods::PlanningPolicy>(&phases_.front().policy);
+  if (planning == nullptr || planning->may_skip_steps.has_value()) return;
+  base::require(!request_,
+                "enable_pace() while a request is open; call it after next() has returned nothing");
+  planning->may_skip_steps = true;
 }
 
 bool Driver::is_late(double wait_seconds) {
@@ -415,6 +442,10 @@ void Driver::download_rest() {
     download({std::exchange(first, sent.last), sent.first});
   }
   download({first, downloaded_.empty() ? Payload::size_for(run_) : run_.parameters.size()});
+}
+
+void Driver::upload() {
+  run_.gpu->copy_and_wait<float>(staged_payload().data(), stepper_->payload());
 }
 
 // Kernel launches are asynchronous, so the host's clock alone would count compute time as communication time.

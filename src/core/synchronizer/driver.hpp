@@ -52,10 +52,12 @@ class Driver {
   std::span<float> gradient(std::size_t tensor);
   Payload payload();
   void ready(std::size_t tensor);
+  void average_in_replica();
   void set_batch_size(std::uint64_t own, std::uint64_t global);
 
   void set_learning_rate(float rate) { run_.learning_rate = rate; }
 
+  void enable_pace();
   bool is_late(double wait_seconds);
   void request_stop();
 
@@ -123,6 +125,8 @@ class Driver {
     has_failed_ = false;
   }
 
+  /// Counts the time since the last call as the program's work on the open request.
+  void time_work(bool completes_step);
   /// Records the program's work on the previous request, and the call of next() that followed.
   void time_call(const std::optional<Request>& previous_request);
   void trace_call(const std::optional<Request>& previous_request, Seconds now);
@@ -138,6 +142,8 @@ class Driver {
   void download_parameter(std::size_t parameter);
   /// Copies everything that download_parameter() has not, since those gradients may already be in flight.
   void download_rest();
+  /// Copies the stepper's payload to the GPU gradient buffer, and blocks until it has arrived.
+  void upload();
   /// If this call is going to block anyway, synchronizes the stream first, and counts that as compute time.
   void time_gpu();
   std::size_t parameter_of(std::size_t tensor) const;

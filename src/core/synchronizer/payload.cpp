@@ -1,10 +1,32 @@
 #include "synchronizer/payload.hpp"
 
 #include <algorithm>
+#include <cstdint>
 #include <utility>
 #include <vector>
 
+#include "collectives/communicator/state.hpp"
+
 namespace tutti::synchronizer {
+namespace {
+
+/// Returns for each parameter whether its gradient travels as bf16 in a run without a codec. That halves the
+/// traffic between nodes, and rounds the mean to the precision that it has under PyTorch's DDP. Collective.
+std::vector<std::uint8_t> travels_as_bf16(const Run& run, Communicator& ranks) {
+  std::vector<std::uint8_t> as_bf16(run.parameters.entries().size());
+  const collectives::CommunicatorState& state = collectives::state_of(ranks);
+  const ReducerOptions& options = run.options.reducer;
+  if (state.topology().nodes() == 1 || state.order_for(options.order) == Order::canonical ||
+      options.shards > 0)
+    return as_bf16;
+  std::ranges::transform(run.parameters.entries(), as_bf16.begin(), [](const Tensors::Entry& entry) {
+    return entry.type() == DType::bf16 && entry.tensor.compress;
+  });
+  ranks.allreduce(as_bf16, Op::min, {.name = "types of parameters"});  // ranks may differ in their types
+  return as_bf16;
+}
+
+}  // namespace
 
 void Payload::seal(Control control, Rank ranks) const {
   if (!run_.options.reducer.stream) std::ranges::copy(control.values(), values_.last(Control::size).begin());
@@ -42,6 +64,14 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
                           .count = entry.tensor.count,
                           .compress = entry.tensor.compress,
                           .rows = entry.tensor.rows});
+  // A named algorithm is one of the uncompressed allreduce, so the gradients then stay in fp32.
+  if (codec.empty() && algorithm.empty()) {
+    const std::vector<std::uint8_t> as_bf16 = travels_as_bf16(run, communicator);
+    if (std::ranges::count(as_bf16, 1) > 0) {
+      codec = "bf16";
+      for (std::size_t i = 0; i < as_bf16.size(); ++i) parameters[i].compress = as_bf16[i] != 0;
+    }
+  }
   // The last parameter is reduced first, which suits values that are known before backward.
   parameters.push_back({.name = "(totals)", .count = run.options.totals + Control::size, .compress = false});
   ReducerOptions options = run.options.reducer;

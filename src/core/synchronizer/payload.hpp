@@ -14,7 +14,7 @@ struct Control {
   /// How much the rank's gradient or replica counts; 0 if it has nothing new.
   float weight = 0;
   float stop = 0;  ///< 1 if the rank was asked to stop
-  float vote = 0;  ///< 1 if the rank votes for an exchange
+  float vote = 0;  ///< 1 if the rank votes for an exchange, or within a replica for a further pass
 
   static constexpr std::size_t size = 4;
 
@@ -59,7 +59,7 @@ class Payload {
 };
 
 /// Creates a Reducer whose buffer is a Payload: a parameter for each tensor, and a last one for the rest.
-/// Collective.
+/// Without a codec, the gradients of bf16 parameters may cross nodes as bf16. Collective.
 std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator,
                                                std::string_view codec, std::string_view algorithm);
 

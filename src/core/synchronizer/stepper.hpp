@@ -52,6 +52,9 @@ class Stepper : private base::NonCopyable {
   /// `parameter` counts only parameters, not other tensors.
   virtual void ready(std::size_t /*parameter*/) {}
 
+  /// See Synchronizer::average_in_replica(). Only for a request whose `replica_ranks` exceeds 1.
+  virtual void average_in_replica() {}
+
   /// Whether gradients of the open step are being reduced already, so that it cannot be withdrawn.
   virtual bool is_sending() const { return false; }
 

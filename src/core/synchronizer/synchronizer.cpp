@@ -113,6 +113,10 @@ void Synchronizer::ready(std::size_t tensor) {
   impl_->visit([&](auto& self) { self.usable("Synchronizer::ready").ready(tensor); });
 }
 
+void Synchronizer::average_in_replica() {
+  impl_->driver().usable("Synchronizer::average_in_replica").average_in_replica();
+}
+
 void Synchronizer::set_batch_size(std::uint64_t own, std::uint64_t global) {
   const bool is_early = impl_->began_with_batch_size.value_or(true);
   base::require(global > 0 || is_early,
@@ -124,6 +128,10 @@ void Synchronizer::set_batch_size(std::uint64_t own, std::uint64_t global) {
 
 void Synchronizer::set_learning_rate(float rate) {
   impl_->driver().set_learning_rate(rate);
+}
+
+void Synchronizer::enable_pace() {
+  impl_->driver().enable_pace();
 }
 
 bool Synchronizer::is_late(double wait_seconds) {

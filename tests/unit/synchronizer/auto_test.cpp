@@ -42,6 +42,7 @@ struct Scenario {
   std::string_view hosts = {};  ///< a Shape; by default, each rank has a host of its own
   double inner_megabits = 1e5;  ///< within a site, or else a host
   double measured_seconds_per_byte = 0;
+  bool enables_pace = true;  ///< whether the program calls Synchronizer::enable_pace()
 };
 
 struct Outcome {
@@ -98,6 +99,7 @@ Outcome simulate(const Scenario& scenario) {
     Values buffer(scenario.buffer_size);
     Synchronizer sync(
         world, {{.name = "w", .values = w}, {.name = "b", .values = buffer, .role = Role::buffer}}, options);
+    if (scenario.enables_pace) sync.enable_pace();
     std::uint64_t batches = own == 1 ? scenario.batches_of_rank_1 : Synchronizer::forever;
     const auto answer = [&](const Request& request) {
       const std::span<float> g = sync.gradients();
@@ -156,6 +158,10 @@ double noise_at(std::uint64_t step, Rank source) {
   return 0.7 + 0.6 * base::Random(step, static_cast<std::uint64_t>(source)).unit();
 }
 
+double with_straggler(Rank rank, std::uint64_t /*step*/) {
+  return usual_step * (rank == 2 ? 5 : 1);
+}
+
 auto constant_rate(double megabits) {
   return [megabits](std::uint64_t) { return megabits; };
 }
@@ -173,9 +179,7 @@ SyncOptions with_plans(const std::map<std::uint64_t, std::string>& plans) {
 TEST_CASE("with pace=auto, a slow rank costs the others no time, and the run can be replayed") {
   const std::string method =
       GENERATE("local:period=16:pace=auto", "local:period=16:fragments=2:delay=3:pace=auto+int4");
-  const Scenario scenario{.options = {.method = method}, .step_seconds = [](Rank rank, std::uint64_t) {
-                            return usual_step * (rank == 2 ? 5 : 1);
-                          }};
+  const Scenario scenario{.options = {.method = method}, .step_seconds = with_straggler};
   const Outcome outcome = simulate(scenario);
   CHECK(step_time(outcome, 70) < 1.05 * usual_step);
   CHECK(outcome.updates[1] == scenario.steps);
@@ -533,19 +537,29 @@ TEST_CASE("auto corrects the plan of a slow first step") {
   CHECK_THAT(outcome.plans[20], StartsWith("local"));
 }
 
-TEST_CASE("auto lets a slow rank go at its own pace, unless that is turned off", "[slow]") {
-  Scenario scenario{.options = {.method = "auto"}, .step_seconds = [](Rank rank, std::uint64_t) {
-                      return usual_step * (rank == 2 ? 5 : 1);
-                    }};
+TEST_CASE("auto lets a slow rank go at its own pace if the program has asked for that", "[slow]") {
+  const bool asks_by_call = GENERATE(false, true);
+  const Scenario scenario{.options = {.method = asks_by_call ? "auto" : "auto:pace=on"},
+                          .step_seconds = with_straggler,
+                          .enables_pace = asks_by_call};
   const Outcome paced = simulate(scenario);
   CHECK_THAT(paced.plans.back(), ContainsSubstring("pace=auto"));
   CHECK(step_time(paced, 140) < 1.1 * usual_step);
   CHECK(paced.paces[2] > 0.15);
   require_same_replay(scenario, paced);
-  scenario.options.method = "auto:pace=off";
-  scenario.steps = 60;
-  const Outcome waiting = simulate(scenario);
-  CHECK(waiting.plans.back() == "bsp");
+}
+
+TEST_CASE("under auto, a straggler takes every step unless the program has asked for a pace") {
+  const auto [method, enables_pace] =
+      GENERATE(table<std::string, bool>({{"auto", false}, {"auto:pace=off", true}}));
+  const double megabits = GENERATE(4.0, 1e4);
+  CAPTURE(method, megabits);
+  const Outcome waiting = simulate({.options = {.method = method},
+                                    .steps = 60,
+                                    .step_seconds = with_straggler,
+                                    .megabits = constant_rate(megabits),
+                                    .enables_pace = enables_pace});
+  CHECK((waiting.plans.back() == "bsp") == (megabits > 4));
   CHECK(waiting.updates == std::vector<std::uint64_t>(3, 60));
 }
 
@@ -682,7 +696,7 @@ TEST_CASE("the shards of a model get the same plans and paces, whatever each has
     Communicator shards = world.split(world.rank() / 2, world.rank());
     Values w(shards.rank() == 0 ? 3 : parameters);
     Synchronizer sync(rail, {{.name = "w", .values = w}},
-                      {.method = "auto", .max_over_shards = [&](std::span<double> values) {
+                      {.method = "auto:pace=on", .max_over_shards = [&](std::span<double> values) {
                          shards.allreduce(values, Op::max);
                        }});
     while (const auto request = sync.next(80)) {
@@ -728,4 +742,20 @@ TEST_CASE("the option replica of auto limits the size of replicas") {
                                     .megabits = constant_rate(1),
                                     .hosts = "a1:2 a2 b1:2"});
   CHECK_THAT(outcome.plans.back(), ContainsSubstring(scope == "rank" ? "=auto+" : "replica=node+"));
+}
+
+TEST_CASE("auto does not join ranks into a node if their optimizers cannot be merged") {
+  const std::string method = GENERATE("auto", "auto:back-to-bsp=off");
+  const auto step_seconds = [](Rank rank, std::uint64_t step) {
+    return usual_step * (step < 20 && rank % 2 == 1 ? 4 : 1);
+  };
+  const Outcome outcome = simulate({.options = {.method = method},
+                                    .ranks = 4,
+                                    .steps = 120,
+                                    .step_seconds = step_seconds,
+                                    .megabits = constant_rate(1),
+                                    .hosts = "a1:2 a2:2"});
+  INFO(outcome.journal);
+  CHECK_THAT(outcome.plans[19], StartsWith("local") && !ContainsSubstring("replica=node"));
+  CHECK((outcome.plans.back().find("replica=node") != std::string::npos) == (method == "auto"));
 }

@@ -93,6 +93,87 @@ TEST_CASE("a node takes whole steps as long as any of its ranks has data") {
   }
 }
 
+TEST_CASE("a step of a node may average several gradients, and ranks may differ in their number") {
+  // Rank r adds r + 1 to the gradient in each of its passes. The last rank runs out of data.
+  using Passes = std::array<int, 3>;
+  const auto [passes, last_rank_steps, expected] = GENERATE(table<Passes, bool, float>({
+      {{1, 1, 1}, true, 2},
+      {{3, 3, 3}, true, 2 + 2 + 2},
+      {{1, 1, 0}, true, 2},  // a rank that has not called average_in_replica() contributes in next()
+      {{2, 2, 1}, true, 2 + 1.5F},
+      {{2, 2, 1}, false, 2 + 1.5F},
+      {{3, 1, 0}, false, 1.5F + 1 + 1},
+  }));
+  CAPTURE(passes, last_rank_steps);
+  const auto results = on_hosts("a1:3", [&, counts = passes, steps = last_rank_steps](Communicator& world) {
+    Values w(8);
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = "local:period=2:replica=node"});
+    const auto own = static_cast<float>(world.rank() + 1);
+    sync.next();
+    std::ranges::fill(sync.gradients(), own);
+    for (int pass = 0; pass < counts[static_cast<std::size_t>(world.rank())]; ++pass) {
+      for (float& value : sync.gradients()) value += pass > 0 ? own : 0;
+      sync.average_in_replica();
+    }
+    const Request update = (world.rank() < 2 || steps ? sync.next() : sync.next_without_data()).value();
+    const std::tuple result(update.wants_gradient, update.step, sync.gradients()[0]);
+    sync.finish();
+    return result;
+  });
+  for (const auto& [wants_gradient, step, gradient] : results) {
+    CHECK_FALSE(wants_gradient);
+    CHECK(step == 0);
+    CHECK(std::abs(gradient - expected) < 1e-5F);
+  }
+}
+
+TEST_CASE("average_in_replica() is refused where a step has no such passes") {
+  const auto [method, op, reason] =
+      GENERATE(table<const char*, Op, const char*>({{"bsp", Op::average, "replica_ranks is above 1"},
+                                                    {"local:replica=node", Op::sum, "needs Op::average"}}));
+  const auto average = [options = SyncOptions{.method = method, .reducer = {.op = op}}](Communicator& world) {
+    Program program(world, options);
+    program.sync.next();
+    program.sync.average_in_replica();
+    return 0;
+  };
+  CHECK_THROWS_WITH(on_hosts("a1:2", average), ContainsSubstring(reason));
+}
+
+TEST_CASE("gradients of bf16 parameters cross nodes as bf16, unless their bits are promised") {
+  constexpr std::size_t count = 1 << 16;
+  static constexpr float exact = 1 + 0x1p-12F;
+  const auto [hosts, order, has_fp32_rank, is_rounded] =
+      GENERATE(table<const char*, Order, bool, bool>({{"a1 a2", Order::levels, false, true},
+                                                      {"a1:2 a2:2", Order::levels, false, true},
+                                                      {"a1 a2", Order::canonical, false, false},
+                                                      {"a1 a2", Order::levels, true, false},
+                                                      {"a1:2", Order::levels, false, false}}));
+  CAPTURE(hosts, order, has_fp32_rank);
+  const auto results = on_hosts(hosts, [sum_order = order, is_mixed = has_fp32_rank](Communicator& world) {
+    std::vector<bfloat16> halves(count);
+    Values floats(count);
+    Values norm(8);
+    const auto values =
+        is_mixed && world.rank() == 1 ? Synchronizer::Values(floats) : Synchronizer::Values(halves);
+    Synchronizer sync(world, {{.name = "w", .values = values}, {.name = "norm", .values = norm}},
+                      {.reducer = {.order = sum_order}});
+    sync.next(1);
+    const std::uint64_t before = sync.statistics().sent_bytes;
+    std::ranges::fill(sync.gradients(), exact);
+    sync.next(1);
+    const std::tuple result(sync.gradient(0)[0], sync.gradient(1)[0], sync.statistics().sent_bytes - before);
+    sync.next(1);
+    sync.finish();
+    return result;
+  });
+  for (const auto& [of_bf16, of_fp32, bytes] : results) {
+    CHECK(of_bf16 == (is_rounded ? 1 : exact));
+    CHECK(of_fp32 == exact);
+    if (std::string_view(hosts) == "a1 a2") CHECK(bytes / count == (is_rounded ? 2 : 4));
+  }
+}
+
 TEST_CASE("a node that diverges is dropped as a whole, although it has most of the ranks") {
   const std::string method =
       GENERATE("local:period=4:replica=node", "local:period=4:fragments=2:delay=1:replica=node+int4");
@@ -128,10 +209,11 @@ TEST_CASE("auto resumes a plan for nodes in a job of any shape") {
     state.set_integer("step", 8);
     state.set_integer("ranks_differ", 0);
     state.set(fmt::format("{}{}", synchronizer::method_prefix, synchronizer::plan_name),
-              "local:period=4:fragments=1:delay=1:outer-momentum=auto:replica=node+int4");
+              "local:period=4:fragments=1:delay=1:outer-momentum=auto:pace=auto:replica=node+int4");
     Program program(world, {.method = "auto"});
     program.sync.restore(state);
     const Request first = program.sync.next(40).value();
+    CHECK_THAT(program.sync.statistics().plan, !ContainsSubstring("pace"));  // this program has not asked
     program.answer(first);
     program.train(40);
     program.sync.finish();

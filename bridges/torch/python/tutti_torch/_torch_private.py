@@ -9,7 +9,7 @@ import dataclasses
 import importlib
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from types import FrameType
 from typing import Any, TypeVar
@@ -25,6 +25,7 @@ _Value = TypeVar("_Value")
 
 # The features that several lookups name in their errors.
 _BACKEND = "the backend"
+_BACKWARD = "averaging gradients in backward"
 _DDP = "training with DistributedDataParallel"
 _FSDP = "training with fully_shard()"
 _SYNCHRONIZE = "synchronize()"
@@ -92,14 +93,36 @@ def shard_offsets(dtensor: torch.Tensor) -> list[int]:
 
 def current_backward_pass() -> int:
     """Returns a number that identifies the running backward pass, or -1 outside of backward."""
-    return _imported("averaging gradients in backward", "torch._C", "_current_graph_task_id")()
+    return _imported(_BACKWARD, "torch._C", "_current_graph_task_id")()
 
 
 def call_after_backward(callback: Callable[[], object]) -> None:
     """Queues a callback for the end of the running backward pass."""
-    feature = "averaging gradients in backward"
-    engine = _attribute(feature, torch.autograd.Variable, "_execution_engine")
-    _attribute(feature, engine, "queue_callback")(callback)
+    engine = _attribute(_BACKWARD, torch.autograd.Variable, "_execution_engine")
+    _attribute(_BACKWARD, engine, "queue_callback")(callback)
+
+
+def call_after_outermost_backward(callback: Callable[[], object]) -> None:
+    """Does the same, but waits for the enclosing pass if reentrant checkpointing has nested this one."""
+
+    def after_pass() -> None:
+        enclosing_node = _imported(_BACKWARD, "torch._C", "_current_autograd_node")()
+        if enclosing_node is None:
+            callback()
+            return
+
+        def after_node(*_: object) -> None:
+            handle.remove()
+            call_after_outermost_backward(callback)
+
+        handle = enclosing_node.register_hook(after_node)
+
+    call_after_backward(after_pass)
+
+
+def will_backward_execute(nodes: Iterable[object]) -> list[bool]:
+    """Returns for each node of autograd whether the running backward pass executes it, or has done so."""
+    return list(map(_imported(_BACKWARD, "torch._C", "_will_engine_execute_node"), nodes))
 
 
 # ---- Modules
@@ -279,6 +302,16 @@ def has_comm_hook(ddp: DistributedDataParallel) -> bool:
     return bool(built_in_hook or _attribute(_DDP, ddp, "_comm_hooks"))
 
 
+def replace_ddp_reducer(
+    ddp: DistributedDataParallel, parameters: Sequence[nn.Parameter], is_sparse: Sequence[bool]
+) -> None:
+    """Gives DDP a new reducer for these parameters, and frees the old one. It does not communicate."""
+    _attribute(_DDP, ddp, "_ddp_init_helper")(list(parameters), list(is_sparse), {}, ddp.static_graph)
+    if ddp.static_graph:
+        vars(ddp)["static_graph"] = False  # otherwise the following call does nothing
+        _attribute(_DDP, ddp, "_set_static_graph")()
+
+
 class BypassableDdp:
     """A mixin for DDP that can skip all that DDP does around the forward pass of its module.
 
@@ -309,7 +342,7 @@ class BypassableDdp:
     def _post_forward(self, output: object) -> object:
         if not self.is_bypassed():
             return super()._post_forward(output)  # type: ignore[misc]
-        self.after_bypassed_forward(output)
+        self.after_bypassed_forward()
         return output
 
 

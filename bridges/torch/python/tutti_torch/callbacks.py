@@ -31,7 +31,7 @@ from ._sync.shuffling import reshuffle
 from ._sync.state import StateDict
 from ._torch_private import sync_ddp_buffers
 from .membership import Membership
-from .settings import Codec, Method, with_return, with_single_ranks
+from .settings import Codec, Method, with_return
 from .synchronizer import Synchronizer, synchronize
 
 
@@ -51,12 +51,9 @@ class _Training:
         scales_loss: bool,
     ) -> None:
         """`saved` is what state_dict() or state_of_first_replica() has returned at `first_step`."""
-        # During local steps, each replica gets a loss scale of its own. And a rank that skips a step
-        # may reach a collective of the framework while the others of its node wait for its gradient.
+        # During local steps, each replica gets a loss scale of its own.
         if scales_loss and str(arguments["method"]).startswith("auto"):
-            arguments = arguments | {
-                "method": with_single_ranks(with_return(str(arguments["method"]), False))
-            }
+            arguments = arguments | {"method": with_return(str(arguments["method"]), False)}
         sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
         self.sync = sync
         run = sync._run
@@ -72,7 +69,7 @@ class _Training:
             sync._abort()
             raise ValueError(
                 f"{framework} has collectives of its own between steps, so it needs a method whose ranks "
-                "take the same steps: bsp, local without pace, auto:pace=off, selsync, easgd or "
+                "take the same steps: bsp, local or auto without pace=, selsync, easgd or "
                 f"gossip:wait=on, but not {run.method!r}"
             )
         if sync.steps_differ:

@@ -216,11 +216,7 @@ class _Buckets(_Averager):
             raise ValueError(
                 "compress: DDP cannot hold DTensors; use fully_shard() for data parallelism, or synchronize()"
             )
-        sparse = {
-            module.weight
-            for module in model.modules()
-            if isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse
-        }
+        sparse = parallelism.sparse_parameters()
         dense = {name: each for name, each in parallelism.trained().items() if each not in sparse}
         if not dense:
             raise ValueError("compress: the model has no dense gradients, and sparse ones are not compressed")

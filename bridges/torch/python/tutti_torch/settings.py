@@ -201,11 +201,6 @@ def parse_method(text: str) -> tuple[str, dict[str, str]]:
     return name, dict(option.partition("=")[::2] for option in options)
 
 
-def with_single_ranks(method: str) -> str:
-    """Makes each rank a replica under "auto", unless the method has the option replica= already."""
-    return method if "replica" in parse_method(method)[1] else f"{method}:replica=rank"
-
-
 def with_return(method: str, may_return: bool) -> str:
     """Tells "auto" whether it may return to bsp, unless the program has. Other methods stay as they are."""
     name, options = parse_method(method)

@@ -19,7 +19,7 @@ from ._model import optimizers
 from ._model.parallelism import Parallelism
 from ._model.replica import Replica
 from ._sync import distributed_checkpoint
-from ._sync.checks import Checks
+from ._sync.checks import Checks, explain_timeout
 from ._sync.gradients import Gradients, count_totals
 from ._sync.hooks import Hooks
 from ._sync.lifecycle import Lifecycle
@@ -29,7 +29,7 @@ from ._sync.state import State
 from ._sync.statistics import Statistics
 from ._sync.steps import Phase, Steps
 from .membership import Membership
-from .settings import Codec, Method, parse_method, strings_of, with_return, with_single_ranks
+from .settings import Codec, Method, parse_method, strings_of, with_return
 
 _Batch = TypeVar("_Batch")
 
@@ -55,16 +55,6 @@ def _prepare_return_to_bsp(method: str, replica: Replica, scaler: torch.amp.Grad
     replica.let_engine_merge_optimizers()
     has_state = any(optimizers.state_keys(each).momentum for each in replica.optimizers)
     return method if has_state else with_return(method, True)
-
-
-def _scaler_prevents_sharing(
-    optimizer: object, replica: Replica, scaler: torch.amp.GradScaler | None
-) -> bool:
-    """Whether loss scaling keeps the ranks of a node from averaging their gradients in optimizer.step()."""
-    if scaler:  # it unscales the gradients of one optimizer at a time
-        return scaler.is_enabled() and len(replica.optimizers) > 1
-    # Accelerate's would skip a step unnoticed, while the other ranks wait in theirs.
-    return getattr(optimizer, "scaler", None) is not None
 
 
 class Synchronizer:
@@ -111,10 +101,12 @@ class Synchronizer:
     def __enter__(self) -> "Synchronizer":
         return self
 
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         try:
-            if error_type is None:
+            if error is None:
                 self.finish()
+            else:
+                explain_timeout(error)
         finally:
             self._abort()
 
@@ -169,7 +161,8 @@ class Synchronizer:
     def steps_differ(self) -> bool:
         """Whether ranks may take different steps.
 
-        If so, call collectives only after `batches()` and inside `averaged_model()`.
+        If so, call collectives only after `batches()` and inside `averaged_model()`. Under "auto", this
+        becomes true with the first loop over `batches()`.
         """
         return self._run.steps_differ
 
@@ -199,7 +192,8 @@ class Synchronizer:
     def batches(self, loader: Iterable[_Batch], until: int | None = None) -> Iterator[_Batch]:
         """Yields the batches of one epoch, at most until the run has completed `until` steps.
 
-        The end of the loop is a synchronization point.
+        The end of the loop is a synchronization point. Under "auto", slow ranks may skip steps from the first
+        such loop on, unless the method has the option `pace=off`.
 
         An epoch has as many steps as with DDP: those of the longest loader, or with a membership
         of this member's loader. A rank that skips steps gets fewer batches. If a loader has no
@@ -350,7 +344,9 @@ def synchronize(
 ) -> Synchronizer:
     """Trains a model across ranks with a synchronization method.
 
-    From now on, `optimizer.step()` exchanges what the method needs.
+    From now on, backward and `optimizer.step()` exchange what the method needs. If a step averages gradients,
+    they are averaged when backward returns, as under DistributedDataParallel. A plain module gets the
+    `no_sync()` of that wrapper, for the passes that only accumulate gradients.
 
     Collective. It changes no weight: the run starts at the first forward pass in training, or else at the
     first step. Ranks wait for each other there, and all replicas receive the model of replica 0. So a
@@ -364,7 +360,8 @@ def synchronize(
             replica unless the method has the option `optimizer-state=` or `second-moment=`.
         method: Such as `Local(period=16, fragments=model.layers)`, `DiLoCo(period=100)`, or the string
             "local:period=16"; see docs/methods.md. "auto" chooses a method and a codec from the speed of
-            steps and link. With it, and with `pace=`, slow ranks skip steps, so end the loop by
+            steps and link. It lets slow ranks skip steps only once the program loops over `sync.batches()`,
+            with `pace=on`, or in an elastic run. If ranks may skip steps, end the loop by
             `sync.batches(loader, until=…)` or by `sync.step`, and pass the scheduler.
         codec: Compresses the gradients or deltas that the method sends, such as "int4" or
             `Int4(skip=[model.norm])`.
@@ -404,9 +401,10 @@ def synchronize(
     parallelism = Parallelism("synchronize", model, across)
     replica = Replica(parallelism, optimizer, method, codec, offload)
     if parse_method(method_spec)[0] == "auto":
-        method_spec = _prepare_return_to_bsp(method_spec, replica, scaler)
-        if parallelism.across and _scaler_prevents_sharing(optimizer, replica, scaler):
-            method_spec = with_single_ranks(method_spec)
+        # The optimizer of Accelerate has a scaler of its own.
+        method_spec = _prepare_return_to_bsp(
+            method_spec, replica, scaler or getattr(optimizer, "scaler", None)
+        )
     options = Options(
         method=method_spec,
         codec=codec_spec,

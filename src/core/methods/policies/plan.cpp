@@ -156,7 +156,7 @@ struct PlanSearch {
 
   void consider_local_plans(ReplicaScope scope) {
     const StepTimes& steps = job.with(scope).steps;
-    const bool may_pace = policy.may_skip_steps && steps.slowest > 1.25 * steps.fastest;
+    const bool may_pace = policy.may_skip_steps.value_or(false) && steps.has_straggler();
     constexpr double min_slice = 512;  // parameters for each sender; in fewer, headers outweigh the values
     const auto slices = static_cast<std::uint64_t>(job.parameters / min_slice / job.senders);
     const std::uint64_t fewest = fewest_fragments(job);

@@ -36,6 +36,9 @@ struct StepTimes {
   /// `seconds` has the usual time for at least one rank: that of its replica.
   static StepTimes of(std::span<const double> seconds);
 
+  /// Whether the step times differ by more than their usual noise.
+  bool has_straggler() const { return slowest > 1.25 * fastest; }
+
   double fastest = 0;
   double slowest = 0;
   double mean = 0;  ///< the time for the samples of a step, if no replica waits for another

@@ -152,7 +152,8 @@ bool Phase::is_lockstep() const {
 }
 
 bool Phase::skips_steps() const {
-  if (const auto* const planning = std::get_if<PlanningPolicy>(&policy)) return planning->may_skip_steps;
+  if (const auto* const planning = std::get_if<PlanningPolicy>(&policy))
+    return planning->may_skip_steps.value_or(false);
   const auto* const lockstep = std::get_if<LockstepPolicy>(&policy);
   return lockstep != nullptr && lockstep->pace.is_uneven;
 }

@@ -219,7 +219,9 @@ struct PlanningPolicy {
   /// Scales the time that bsp may lose to communication, as a fraction of a step, before it gets a codec or
   /// gives way to local steps.
   double overhead = 0.1;
-  bool may_skip_steps = true;  ///< whether slow ranks may get a pace below 1
+  /// Whether slow ranks may get a pace below 1. It is empty until the program has chosen, and no rank skips
+  /// steps in the meantime; see Synchronizer::enable_pace().
+  std::optional<bool> may_skip_steps = {};
   /// Whether the run may go from local steps back to bsp, for which tutti must know all state of the
   /// optimizer. By default it may if the program lists any such state.
   std::optional<bool> may_return = {};

@@ -206,6 +206,8 @@ class PlanningStepper final : public Stepper {
     stepper_->ready(parameter);
   }
 
+  void average_in_replica() override { stepper_->average_in_replica(); }
+
   bool is_sending() const override { return stepper_ && stepper_->is_sending(); }
 
   AveragedModel write_averaged_parameters(const std::function<void()>& before_writing) override {
@@ -265,11 +267,15 @@ class PlanningStepper final : public Stepper {
     if (comparison_) common.set_integer("compares_replicas", 1);
   }
 
-  /// A saved plan may be of a job with other nodes or sites.
+  /// A saved plan may be of a job with other nodes or sites, or of a program that let ranks skip steps.
   std::string fitted_to_job(const std::string& saved) const {
     Plan plan = methods::plan_of(policy_of(saved), split_setting(saved).second);
-    if (meter_.job().with(plan.replica).count > 0 && plan.replica <= policy_.largest_replica) return saved;
-    plan.replica = ReplicaScope::rank;
+    const bool replica_fits =
+        meter_.job().with(plan.replica).count > 0 && plan.replica <= policy_.largest_replica;
+    const bool pace_fits = !plan.is_paced || policy_.may_skip_steps.value_or(false);
+    if (replica_fits && pace_fits) return saved;
+    if (!replica_fits) plan.replica = ReplicaScope::rank;
+    if (!pace_fits) plan.is_paced = false;
     return methods::text_of(plan, meter_.job());
   }
 
@@ -322,6 +328,10 @@ class PlanningStepper final : public Stepper {
     const double newcomer = newcomer_reserve * meter_.newcomer_seconds_per_byte();
     job.seconds_per_byte = std::max(job.seconds_per_byte, newcomer);
     if (!plan_.is_local) return job;
+    // Ranks that begin to share their gradients need the same loss scale, just as for a return to bsp.
+    for (const ReplicaScope scope : methods::replica_scopes) {
+      if (scope > plan_.replica && !policy_.may_return.value_or(true)) job.with(scope).count = 0;
+    }
     // Both bsp and a shorter period would void a download. A lone member keeps its plan for those who return.
     const bool expects_newcomer = meter_.has_newcomer() || (run_.elastic && run_.world.size() == 1);
     if (expects_newcomer) job.min_period = plan_.schedule.period;
@@ -382,6 +392,7 @@ class PlanningStepper final : public Stepper {
     reviews_with_bursts_ = may_see_bursts() ? reviews_with_bursts_ + 1 : 0;
     const methods::Job job = current_job();
     const Plan best = methods::plan_for(job, policy_);
+    report_straggler(best, job);
     if (!is_worth_a_change(best, job)) {
       agreeing_reviews_ = 0;
       admit_newcomers_up_to(job.seconds_per_byte);
@@ -397,6 +408,29 @@ class PlanningStepper final : public Stepper {
     if (planned_seconds_per_byte_ > 0 && meter_.job().seconds_per_byte > 2 * planned_seconds_per_byte_)
       reviews_to_trust_bursts_ = std::min<std::uint64_t>(32 * reviews_to_trust_bursts_, 512);
     change_plan(has_data, returns || !plan_.is_local);
+  }
+
+  /// Tells the user once if several reviews in a row find that a pace would pay, but the program has not
+  /// chosen whether ranks may skip steps.
+  void report_straggler(const Plan& best, const methods::Job& job) {
+    constexpr std::uint64_t reviews_to_report = 4;
+    constexpr double least_speedup = 1.2;
+    if (policy_.may_skip_steps.has_value() || reviews_with_straggler_ == reviews_to_report) return;
+    methods::PlanningPolicy with_pace = policy_;
+    with_pace.may_skip_steps = true;
+    const methods::StepTimes& steps = job.with(ReplicaScope::rank).steps;
+    const bool would_pay = steps.has_straggler() &&
+                           least_speedup * methods::cost_of(methods::plan_for(job, with_pace), job, policy_) <
+                               methods::cost_of(best, job, policy_);
+    reviews_with_straggler_ = would_pay ? reviews_with_straggler_ + 1 : 0;
+    if (reviews_with_straggler_ < reviews_to_report) return;
+    run_.inform_user(
+        "auto",
+        fmt::format("rank {} is a straggler: its steps take {:.1f} times as long as those of the fastest "
+                    "rank, and the other ranks wait for it. To let it skip steps, use the method "
+                    "auto:pace=on, or in PyTorch loop over sync.batches(). The training loop must then "
+                    "have no collectives of its own between steps",
+                    meter_.slowest_rank(), steps.slowest / steps.fastest));
   }
 
   void admit_newcomers_up_to(double seconds_per_byte) {
@@ -424,13 +458,12 @@ class PlanningStepper final : public Stepper {
     // Until now, an allreduce within a replica has counted as free. So a job that keeps to bsp needs no
     // further communicators, which cost memory on a GPU.
     if (methods::plan_for(job, policy_).is_local) meter_.measure_replicas(policy_.largest_replica);
-    job.replicas = meter_.job().replicas;
+    job.replicas = current_job().replicas;
     planned_seconds_per_byte_ = trusted_seconds_per_byte();
     const methods::StepTimes& steps = job.with(ReplicaScope::rank).steps;
     const std::string reason = fmt::format(
         "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
-        1e3 * steps.fastest,
-        steps.slowest > 1.25 * steps.fastest ? fmt::format(" to {:.3g}", 1e3 * steps.slowest) : "",
+        1e3 * steps.fastest, steps.has_straggler() ? fmt::format(" to {:.3g}", 1e3 * steps.slowest) : "",
         1e3 * (job.latency + job.seconds_per_byte * sizeof(float) * job.parameters), 1e3 * job.latency);
     adopt(methods::text_of(methods::plan_for(job, policy_), job), has_data, reason);
     admit_newcomers_up_to(job.seconds_per_byte);
@@ -526,6 +559,7 @@ class PlanningStepper final : public Stepper {
   std::uint64_t reviews_to_trust_bursts_ = 2;  ///< grows with each plan that has overloaded the link
   std::uint64_t hopeful_reviews_ = 0;          ///< of this plan, by which a denser codec might be better
   std::uint64_t reviews_to_try_ = 4;           ///< grows with each trial that fails
+  std::uint64_t reviews_with_straggler_ = 0;   ///< in a row; see report_straggler()
   bool is_trial_ = false;
   bool has_data_ = true;  ///< in the current step
   std::optional<Comparison> comparison_;

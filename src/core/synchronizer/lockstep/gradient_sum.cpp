@@ -79,39 +79,48 @@ ReplicaGradient::ReplicaGradient(Run& run, Communicator& ranks)
       sum_(run, ranks, make_gradient_reducer(run, ranks, "", run.sum_of({}, run.workspace()).algorithm)),
       counted_bytes_(ranks.traffic().bytes) {}
 
-Control ReplicaGradient::own_control() const {
-  return has_data_ ? Control{.has_data = 1, .weight = run_.relative_batch()} : Control{};
+Control ReplicaGradient::own_control(bool has_gradient) const {
+  if (has_gradient) return {.has_data = 1, .weight = run_.relative_batch(), .vote = 1};
+  return {.has_data = has_data_ ? 1.0F : 0.0F};
 }
 
-Announcement& ReplicaGradient::announce() {
-  return announcement_ ? *announcement_ : announcement_.emplace(ranks_, own_control());
+Announcement& ReplicaGradient::announce(bool has_gradient) {
+  return announcement_ ? *announcement_ : announcement_.emplace(ranks_, own_control(has_gradient));
 }
 
 bool ReplicaGradient::open_step(bool has_data, bool computes) {
   has_data_ = has_data;
   announcement_.reset();
-  return computes || announce().wait().has_data > 0;
+  // A rank that runs out of data between two passes stays in the step.
+  if (has_data) mean_batch_.reset();
+  return computes || announce(false).wait().has_data > 0;
 }
 
 void ReplicaGradient::ready(std::size_t parameter) {
-  announce();
-  sum_.send(parameter, own_control());
+  announce(true);
+  sum_.send(parameter, own_control(true));
 }
 
-float ReplicaGradient::reduce() {
+void ReplicaGradient::make_pass(bool has_gradient) {
   const Payload gradient(run_, payload());
-  if (!has_data_) gradient.clear();
-  announce();
-  sum_.finish(own_control());
+  if (!has_gradient) gradient.clear();
+  announce(has_gradient);
+  sum_.finish(own_control(has_gradient));
   const Control all = announcement_->wait();
-  const float mean_batch = all.weight / static_cast<float>(ranks_.size());
+  announcement_.reset();
+  mean_batch_ = all.weight / static_cast<float>(ranks_.size());
   // With Op::sum, the step is the mean of those that Payload::scale_for_own_step() would give.
   const float fraction =
-      sum_.has_batch_means() ? mean_batch : all.has_data / static_cast<float>(run_.world.size());
+      sum_.has_batch_means() ? *mean_batch_ : all.vote / static_cast<float>(run_.world.size());
   if (fraction != 1) gradient.scale_for_fraction(fraction);
+}
+
+float ReplicaGradient::complete_step() {
+  if (has_data_ && (!mean_batch_ || is_sending())) make_pass(true);
+  while (announce(false).wait().vote > 0) make_pass(false);
   const std::uint64_t sent = ranks_.traffic().bytes;
   if (&ranks_ != &run_.world) run_.statistics.sent_bytes += sent - std::exchange(counted_bytes_, sent);
-  return mean_batch;
+  return mean_batch_.value_or(0);
 }
 
 void ReplicaGradient::agree_on_pace() {

@@ -54,9 +54,15 @@ class GradientSum : private base::NonCopyable {
 
 /// Makes the ranks of a node or site one replica of local SGD, by averaging their gradients in each step.
 ///
-/// Each step has an Announcement within the replica. A rank that computes a gradient makes it with its first
-/// send, since the program may still withdraw the request. Any other rank waits for the sum at once. While
-/// the replica has data, its ranks without data add zeros and take the optimizer steps with the others.
+/// A step consists of *passes*, each of which averages one gradient. It has several if the program calls
+/// Synchronizer::average_in_replica() more than once.
+///
+/// 1. Each pass has an Announcement within the replica, whose `vote` counts the ranks that bring a gradient.
+///    These ranks make it with their first send, since the program may still withdraw the request.
+/// 2. A rank without data, or one that has completed its own passes, waits for the announcement and adds
+///    zeros.
+/// 3. An announcement without a vote ends the step. All ranks then take the optimizer step with the result of
+///    the last pass, as long as any of them has data.
 ///
 /// Invariant: the ranks of a replica have the same pace, and so skip the same steps.
 ///
@@ -77,21 +83,28 @@ class ReplicaGradient : private base::NonCopyable {
   /// gradient.
   bool open_step(bool has_data, bool computes);
   void ready(std::size_t parameter);
-  /// Leaves the gradient of the replica's step in payload(). Returns the mean Run::relative_batch() of its
-  /// ranks.
-  float reduce();
+
+  /// Makes a pass with the gradient in payload(), and leaves the mean there.
+  void average() { make_pass(true); }
+
+  /// Makes the remaining passes of the step, and leaves its gradient in payload(). Returns the mean
+  /// Run::relative_batch() of the replica's ranks.
+  float complete_step();
   /// Gives all ranks the lowest pace that any of them has.
   void agree_on_pace();
 
  private:
-  Control own_control() const;
-  Announcement& announce();
+  Control own_control(bool has_gradient) const;
+  /// Returns the announcement of the next pass, and starts it if necessary.
+  Announcement& announce(bool has_gradient);
+  void make_pass(bool has_gradient);
 
   Run& run_;
   Communicator& ranks_;
   GradientSum sum_;
   bool has_data_ = true;                      ///< this rank, in the current step
-  std::optional<Announcement> announcement_;  ///< of the current step
+  std::optional<Announcement> announcement_;  ///< of the next pass
+  std::optional<float> mean_batch_;           ///< of the last pass; empty before the first pass of a step
   std::uint64_t counted_bytes_;               ///< the traffic of `ranks_` that the statistics include
 };
 

@@ -83,6 +83,10 @@ class JobMeter : private base::NonCopyable {
   /// Whether any rank was out of data.
   bool has_idle_rank() const { return std::ranges::min(step_seconds_) == 0; }
 
+  Rank slowest_rank() const {
+    return static_cast<Rank>(std::ranges::max_element(step_seconds_) - step_seconds_.begin());
+  }
+
   /// Whether a newcomer downloads from any rank.
   bool has_newcomer() const { return shared_.has_newcomer > 0; }
 

@@ -61,6 +61,12 @@ class ParameterStepper final : public LockstepStepper {
     if (shared_) shared_->ready(parameter);
   }
 
+  void average_in_replica() override {
+    const Seconds began = run_.clock.now();
+    shared_->average();
+    own_steps_.sharing.add_computing(run_.clock.now() - began, false);
+  }
+
   bool is_sending() const override { return shared_ && shared_->is_sending(); }
 
   std::optional<Request> after_gradient(std::uint64_t until, bool /*is_computed*/) override {
@@ -232,10 +238,10 @@ class ParameterStepper final : public LockstepStepper {
     });
   }
 
-  /// Returns the result of ReplicaGradient::reduce().
+  /// Returns the result of ReplicaGradient::complete_step().
   float share_gradient() {
     const Seconds began = run_.clock.now();
-    const float batch = shared_->reduce();
+    const float batch = shared_->complete_step();
     own_steps_.sharing.add_computing(run_.clock.now() - began, true);
     return batch;
   }

@@ -181,7 +181,11 @@ class SynchronizedStepper final : public TrainingStepper {
 
  private:
   Synchronizer make_synchronizer(SyncOptions options) {
-    if (!elastic_) return {context_.world, tensors_of(context_.replica), options};
+    if (!elastic_) {
+      Synchronizer sync(context_.world, tensors_of(context_.replica), options);
+      sync.enable_pace();
+      return sync;
+    }
     options.uneven_data = true;  // a newcomer may find that no step is left
     options.pack_state = [this](bool with_optimizer) { return pack_state(with_optimizer); };
     options.unpack_state = [this](std::string_view bytes) { unpack_state(bytes); };

@@ -43,7 +43,8 @@ Trial::Trial(Dice& dice, bool elastic)
 
 void Trial::choose_method(Dice& dice) {
   if (dice.one_in(4)) {
-    method = dice.any_of({"bsp", "bsp", "bsp", "bsp:payload=parameters", "auto", "auto:overhead=0.001"});
+    method =
+        dice.any_of({"bsp", "bsp", "bsp", "bsp:payload=parameters", "auto", "auto:overhead=0.001:pace=on"});
     period = has("bsp") ? 1 : 0;
     warmup = method == "bsp" ? steps : 0;
     return;

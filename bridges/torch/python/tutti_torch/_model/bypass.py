@@ -1,16 +1,13 @@
 """Keeps DistributedDataParallel and HSDP from averaging gradients between replicas, which is tutti's task.
 
 Their users expect the average to be there when backward returns, for example to clip it. So if a method
-shares the gradient of a step, the exchange also takes place in backward. Each class here has remove(), which
-undoes what it has changed.
+shares the gradient of a step, the exchange also takes place in backward; see backward.py. Each class here has
+remove(), which undoes what it has changed.
 """
 
-import dataclasses
-import enum
-import functools
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -18,6 +15,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import _torch_private
+from .backward import BackwardHooks, BackwardWatch, NoSync
 from .hsdp import NarrowedGroup, replicate_group_of
 from .parallelism import Parallelism
 
@@ -27,18 +25,6 @@ _bypasses: "weakref.WeakKeyDictionary[object, weakref.ref[_Bypass]]" = weakref.W
 
 class Removable(Protocol):
     def remove(self) -> None: ...
-
-
-class BackwardHooks(Protocol):
-    """What this file calls in the class Hooks of _sync/hooks.py, which documents the methods."""
-
-    @property
-    def steps_of_program(self) -> int: ...
-    def wants_backward(self) -> bool: ...
-    def begin_backward(self, overlaps: bool) -> bool: ...
-    def write_gradient(self, number: int) -> None: ...
-    def end_backward(self) -> None: ...
-    def after_evaluation(self) -> None: ...
 
 
 def refuse_lost_features(parallelism: Parallelism) -> None:
@@ -86,8 +72,8 @@ class _BypassedForward(_torch_private.BypassableDdp):
     def is_bypassed(self) -> bool:
         return _bypass_of(self) is not None
 
-    def after_bypassed_forward(self, output: object) -> None:
-        _bypass_of(self).after_forward(output)
+    def after_bypassed_forward(self) -> None:
+        _bypass_of(self).after_forward()
 
     def register_comm_hook(self, state: object, hook: Callable[..., object]) -> None:
         if self.is_bypassed():
@@ -116,20 +102,6 @@ def _bypass_of(model: object) -> "_Bypass | None":
     return reference() if reference else None
 
 
-def _tensors_in(output: object) -> Iterator[torch.Tensor]:
-    for leaf in _torch_private.tree_leaves(output):
-        if torch.is_tensor(leaf):
-            yield leaf
-        elif dataclasses.is_dataclass(leaf):
-            yield from _tensors_in([getattr(leaf, field.name, None) for field in dataclasses.fields(leaf)])
-
-
-class _Backward(enum.Enum):
-    IDLE = enum.auto()  # no exchange has begun
-    SENDING = enum.auto()  # each gradient goes to the engine when it is complete
-    COLLECTING = enum.auto()  # all go at the end
-
-
 class _Bypass:
     """Takes the place of DDP's communication, if each of its ranks is a replica.
 
@@ -139,80 +111,49 @@ class _Bypass:
     backward pass is the last one of its step.
     """
 
-    def __init__(
-        self, model: DistributedDataParallel, parameters: Sequence[nn.Parameter], hooks: BackwardHooks
-    ) -> None:
+    def __init__(self, parallelism: Parallelism, hooks: BackwardHooks) -> None:
+        model = parallelism.ddp
+        assert model
+        self._parallelism = parallelism
         self._model = model
         self._type = type(model)
-        self._reducer = model.reducer
         self._hooks = hooks
-        self._state = _Backward.IDLE
-        self._expected_in: int | None = None  # the step in which each further gradient begins an exchange
-        self._is_end_queued = False
+        self._expected_in: int | None = None  # the step in which each further pass averages the gradients
         _warn_of_hooks(model)
         _BypassedForward.require_support()
-        idle = _torch_private.IdleReducer(model.reducer, functools.partial(self._expect_backward, True))
-        model.reducer = idle
+        # DDP's buckets are as large as the gradients. A new reducer would lack the program's hook, though.
+        self._frees_buckets = not _torch_private.has_comm_hook(model)
+        if self._frees_buckets:
+            _torch_private.replace_ddp_reducer(model, [nn.Parameter(torch.zeros(1))], [False])
+        self._reducer = model.reducer
+        model.reducer = _torch_private.IdleReducer(model.reducer, lambda _: self._expect_backward(True))
         if self._type is DistributedDataParallel:
             model.__class__ = BypassedDataParallel
         else:
             model.__class__ = type(self._type.__name__, (_BypassedForward, self._type), {})
         _bypasses[model] = weakref.ref(self)
-        self._handles = [
-            parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
-            for number, parameter in enumerate(parameters)
-        ]
 
     def remove(self) -> None:
-        for hook in self._handles:
-            hook.remove()
         self._model.__class__ = self._type
         self._model.reducer = self._reducer
         del _bypasses[self._model]
+        trained = list(self._parallelism.trained().values())
+        if self._frees_buckets and trained:
+            sparse = self._parallelism.sparse_parameters()
+            _torch_private.replace_ddp_reducer(self._model, trained, [each in sparse for each in trained])
 
-    def _expect_backward(self, is_last: bool, outputs: Iterable[torch.Tensor]) -> None:
-        self._expected_in = self._hooks.steps_of_program if is_last and self._hooks.wants_backward() else None
-        self._state = _Backward.IDLE
-        self._is_end_queued = False
-        # Reentrant checkpointing computes gradients in nested passes. An output gets its gradient in the
-        # outermost one.
-        for tensor in outputs if self._expected_in is not None else ():
-            if tensor.requires_grad:
-                tensor.register_hook(self._queue_end)
+    def synchronizes(self) -> bool:
+        return self._expected_in == self._hooks.steps_of_program
+
+    def _expect_backward(self, is_last: bool) -> None:
+        self._expected_in = self._hooks.steps_of_program if is_last else None
 
     @torch.compiler.disable
-    def after_forward(self, output: object) -> None:
+    def after_forward(self) -> None:
         if torch.is_grad_enabled():
-            self._expect_backward(self._model.require_backward_grad_sync, _tensors_in(output))
+            self._expect_backward(self._model.require_backward_grad_sync)
         elif not self._model.module.training:
             self._hooks.after_evaluation()
-
-    def _queue_end(self, _: torch.Tensor | None = None) -> None:
-        if not self._is_end_queued:
-            self._is_end_queued = True
-            _torch_private.call_after_backward(self._end)
-
-    @torch.compiler.disable
-    def _after_gradient(self, number: int, _: torch.Tensor) -> None:
-        if (
-            self._state is _Backward.IDLE
-            and self._expected_in == self._hooks.steps_of_program
-            and self._hooks.wants_backward()
-        ):
-            # These two options say that a gradient may be missing, or be added to several times.
-            overlaps = not self._model.find_unused_parameters and not self._model.static_graph
-            if self._hooks.begin_backward(overlaps):
-                self._state = _Backward.SENDING if overlaps else _Backward.COLLECTING
-                self._queue_end()
-        if self._state is _Backward.SENDING:
-            self._hooks.write_gradient(number)
-
-    def _end(self) -> None:
-        """A pass that has changed no parameter's gradient, as in torch.autograd.grad(), does not count."""
-        self._is_end_queued = False
-        if self._state in (_Backward.SENDING, _Backward.COLLECTING):
-            self._state = _Backward.IDLE
-            self._hooks.end_backward()
 
 
 class _EndOfBackward:
@@ -226,15 +167,15 @@ class _EndOfBackward:
         """Call it at least once during the last backward pass of a step."""
         # A pipeline schedule reduces its gradients outside of backward, where the number is -1.
         task = _torch_private.current_backward_pass()
-        if task not in (-1, self._task) and self._hooks.wants_backward():
+        if task not in (-1, self._task):
             self._task = task
             # A callback that a callback queues runs after those of DDP and FSDP2.
             queue = _torch_private.call_after_backward
             queue(lambda: queue(self._exchange))
 
     def _exchange(self) -> None:
-        if self._hooks.begin_backward(overlaps=False):
-            self._hooks.end_backward()
+        self._hooks.begin_backward()
+        self._hooks.end_backward()
 
 
 class NarrowedDdp:
@@ -293,16 +234,24 @@ class NarrowedHsdp:
             parameters.set_replicate_group(group)
 
 
-def keep_gradients_in_replica(
+def take_over_backward(
     parallelism: Parallelism, parameters: Sequence[nn.Parameter], hooks: BackwardHooks
 ) -> list[Removable]:
-    """Confines DDP or HSDP to this replica. Returns handles whose remove() undoes that."""
+    """Confines DDP or HSDP to this replica, and makes backward call the hooks.
+
+    Returns handles whose remove() undoes that.
+    """
     ddp = parallelism.ddp
     end = _EndOfBackward(hooks)
+    # The schedule of a pipeline has a backward pass for each microbatch, and may compute gradients by hand.
+    if parallelism.is_plain() and not parallelism.may_have_stages():
+        no_sync = NoSync(parallelism.module)
+        return [no_sync, BackwardWatch(parameters, hooks, no_sync.synchronizes)]
     if not parallelism.across:  # the whole job is this replica
         return []
     if not ddp:
         return [NarrowedHsdp(parallelism, end)]
     if not parallelism.part_inside(ddp.process_group):
-        return [_Bypass(ddp, parameters, hooks)]
+        bypass = _Bypass(parallelism, hooks)
+        return [BackwardWatch(parameters, hooks, bypass.synchronizes), bypass]
     return [NarrowedDdp(parallelism, parameters, end)] if parallelism.crosses(ddp.process_group) else []

@@ -226,6 +226,11 @@ class Parallelism:
             if each.requires_grad and name not in self.ignored
         }
 
+    def sparse_parameters(self) -> set[torch.Tensor]:
+        """Returns the parameters for which DDP expects sparse gradients."""
+        embeddings = (nn.Embedding, nn.EmbeddingBag)
+        return {each.weight for each in self.module.modules() if isinstance(each, embeddings) and each.sparse}
+
     def crosses(self, group: distributed.ProcessGroup) -> bool:
         """Whether a process group has a rank of another replica."""
         return bool(ranks_of(group) & self._others)

@@ -300,6 +300,18 @@ class Replica:
         for parameter in self.parameters:
             parameter.grad = None
 
+    @contextlib.contextmanager
+    def keeping_gradients(self) -> Iterator[list[torch.Tensor | None]]:
+        """A context for steps with the gradients of other ranks, which must not touch this rank's own.
+
+        It yields the gradients that the parameters get back at its end.
+        """
+        gradients = [parameter.grad for parameter in self.parameters]
+        self.clear_gradients()
+        yield gradients
+        for parameter, gradient in zip(self.parameters, gradients):
+            parameter.grad = gradient
+
     # ---- Access by the engine
 
     def tensor(self, number: int) -> torch.Tensor | None:

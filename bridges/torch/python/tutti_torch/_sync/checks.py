@@ -4,6 +4,7 @@ Checks that read weights would make the host wait for a GPU, so they run only in
 """
 
 import collections
+import contextlib
 import dataclasses
 import functools
 import math
@@ -11,7 +12,7 @@ import os
 import sys
 import warnings
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NoReturn
 
 import torch
@@ -24,7 +25,7 @@ from .._backend.values import short_hash
 from .._model import optimizers
 from .._model.bypass import refuse_lost_features
 from .._model.replica import sample_of
-from .._torch_private import all_process_groups, version_counter
+from .._torch_private import all_process_groups
 from ..settings import parse_method
 from .run import Run
 
@@ -47,6 +48,33 @@ def _memory_format_of(parameter: torch.Tensor) -> list[tuple[int, int]]:
 # ---- Collectives of the program
 
 
+_DEADLOCK_ADVICE = (
+    "If some ranks wait in an exchange and others in a collective of the program, they have taken different "
+    "paths through the training loop. Call optimizer.step() on all ranks or on none, pass a GradScaler to "
+    "synchronize() as scaler=, and run any backward pass that not all ranks make under model.no_sync(). If "
+    "slow ranks may skip steps, make collectives only after the loop over sync.batches()"
+)
+
+
+def explain_timeout(error: BaseException) -> None:
+    """If the error is a timeout, adds the usual causes of a deadlock in a training loop to its message."""
+    text = str(error)
+    is_timeout = (
+        isinstance(error, distributed.DistBackendError) and "the timeout of the process group" in text
+    )
+    if is_timeout and _DEADLOCK_ADVICE not in text:
+        error.args = (f"{text}. {_DEADLOCK_ADVICE}",)
+
+
+@contextlib.contextmanager
+def explaining_timeouts() -> Iterator[None]:
+    try:
+        yield
+    except distributed.DistBackendError as error:
+        explain_timeout(error)
+        raise
+
+
 def _calling_line() -> str:
     """Returns the place in the program or its framework that has led to the current collective."""
     libraries = ["contextlib.py"]
@@ -67,11 +95,13 @@ class _Collective:
 class _CrossingWatch:
     """Finds collectives that make the replicas wait for each other in every step.
 
-    It finds none if PyTorch lacks ProcessGroup.register_pre_hook().
+    It watches the steps after the first one in which they would not wait otherwise. It finds none if
+    PyTorch lacks ProcessGroup.register_pre_hook().
     """
 
     def __init__(self, run: Run) -> None:
         self._method = run.method
+        self._steps = 0
         self._calls: set[_Collective] = set()  # in the current step
         self._streaks: dict[_Collective, int] = {}  # consecutive steps with each call
         groups = [
@@ -97,6 +127,9 @@ class _CrossingWatch:
     def after_step(self) -> None:
         self._streaks = {call: self._streaks.get(call, 0) + 1 for call in self._calls}
         self._calls.clear()
+        self._steps += 1
+        if self._steps == _CHECKED_STEPS:
+            self.remove()
         if regular := sorted(call for call, steps in self._streaks.items() if steps >= _REPEATS):
             self.remove()
             self._streaks = {}
@@ -135,7 +168,6 @@ class Checks:
         # By parameter, since the last step that a hook has seen: a sample, and how often it has changed.
         self._last_values: dict[torch.Tensor, torch.Tensor] = {}
         self._unseen_steps: collections.Counter[torch.Tensor] = collections.Counter()
-        self._gradient_versions: dict[torch.Tensor, int | None] = {}  # by parameter, at the end of backward
         # The optimizers whose gradients backward has changed since they were exchanged.
         self._has_new_gradient: set[Optimizer] = set()
 
@@ -154,17 +186,11 @@ class Checks:
         if run.depends_on_time and traits.skips_steps and run.parallelism.may_have_stages():
             raise ValueError(
                 f"synchronize: with the method {run.method!r}, the stages of a pipeline would skip different "
-                "steps; use auto:pace=off, or local with a fixed pace"
+                "steps; leave out pace=, or use local with a fixed pace"
             )
         refuse_lost_features(run.parallelism)
         self._require_same_memory_formats()
         _, options = parse_method(run.method)  # the engine has validated them
-        scales_loss = run.scaler and run.scaler.is_enabled()
-        if scales_loss and len(self._replica.optimizers) > 1 and options.get("replica", "rank") != "rank":
-            raise ValueError(
-                f"synchronize: {run.method!r} would average gradients that GradScaler has unscaled for only "
-                "one of the optimizers; leave out replica=, and describe the replicas with DDP and a mesh"
-            )
         averages_second_moments = int(options.get("second-moment", 0)) > 0
         for optimizer in self._replica.optimizers:
             if traits.changes_momentum and not any(optimizers.state_keys(optimizer)):
@@ -221,13 +247,10 @@ class Checks:
             hook.remove()
         self._hooks = []
 
-    def _stop_watching_crossings(self) -> None:
-        if self._crossings:
-            self._crossings.remove()
-
     def remove(self) -> None:
         self._stop_watching_backward()
-        self._stop_watching_crossings()
+        if self._crossings:
+            self._crossings.remove()
 
     def before_start(self) -> None:
         self._require_equal_copies({**self._replica.trained, **self._replica.frozen})
@@ -236,10 +259,9 @@ class Checks:
         run = self._run
         if self._steps > 0 or not run.parallelism.across:
             return
-        if run.traits.is_bulk_synchronous:
+        are_identical = run.traits.is_lockstep and run.own_engine.are_replicas_identical()
+        if run.traits.is_bulk_synchronous or are_identical:
             self._first_sample = self._replica.sample().cpu()
-        elif not self._crossings:
-            self._crossings = _CrossingWatch(run)
 
     @torch.compiler.disable
     def _after_gradient(self, parameter: torch.nn.Parameter) -> None:
@@ -247,8 +269,6 @@ class Checks:
         self._has_new_gradient.add(optimizer)
         if self._steps >= _CHECKED_STEPS:
             return
-        gradient = parameter.grad
-        self._gradient_versions[parameter] = None if gradient is None else version_counter(gradient)
         # A version counter of the weights would miss fused optimizers. A single change of the weights may be
         # the perturbation of sharpness-aware minimization.
         values = sample_of(parameter, 32).cpu().float().nan_to_num()
@@ -261,26 +281,6 @@ class Checks:
                 f"synchronize: the weights keep changing, but {type(optimizer).__name__}.step() has not run "
                 "its hooks, so nothing is exchanged; pass the optimizer that updates the weights, and call "
                 "its step(). If it wraps another one, pass the inner one"
-            )
-
-    def before_exchange_in_step(self, optimizer: Optimizer) -> None:
-        """DDP would have averaged the gradients in backward, and so before any clipping."""
-        run = self._run
-        replaces_ddp = run.traits.is_bulk_synchronous and run.parallelism.is_plain()
-        is_unscaled = run.scaler or hasattr(optimizer, "found_inf")
-        if self._steps > 0 or not replaces_ddp or run.membership or is_unscaled:
-            return
-        is_changed = any(
-            each.grad is not None and version_counter(each.grad) != version
-            for each, version in self._gradient_versions.items()
-        )
-        if is_changed and run.rail.size() > 1:
-            warnings.warn(
-                "synchronize: the program changes the gradients after backward, as by "
-                "clipping, but they are averaged only in optimizer.step(); to work on "
-                "their mean, wrap the model in DistributedDataParallel, and pass a "
-                "GradScaler as scaler=",
-                stacklevel=1,
             )
 
     def after_exchange_of_gradients(self) -> None:
@@ -333,9 +333,16 @@ class Checks:
                 )
                 return
 
-    def after_step(self) -> None:
+    def after_step(self, is_synchronous: bool) -> None:
+        """`is_synchronous` says whether all ranks have applied the same gradient, as under bsp."""
         self._steps += 1
         self._lone_steps = 0
+        if not is_synchronous:
+            self._first_sample = None
+        if self._crossings:
+            self._crossings.after_step()
+        elif not is_synchronous and self._run.parallelism.across:
+            self._crossings = _CrossingWatch(self._run)
         if self._steps.bit_count() == 1:
             self._replica.buffer_kinds.warn_of_new_shapes()
         if self._steps == 2:
@@ -347,11 +354,8 @@ class Checks:
         if self._steps == 1 and self._run.traits.changes_momentum:
             for optimizer in self._replica.optimizers:
                 self._require_momentum_in_state(optimizer)
-        if self._crossings:
-            self._crossings.after_step()
         if self._steps == _CHECKED_STEPS:
             self._first_sample = None
-            self._stop_watching_crossings()
             if len(self._replica.optimizers) == 1:  # several optimizers need _has_new_gradient in every step
                 self._stop_watching_backward()
 

@@ -1,5 +1,6 @@
 """Gradients, and the numbers that travel with them, for the steps in which a method shares gradients."""
 
+import contextlib
 import dataclasses
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 # A setting travels as a fixed-point number with one byte in each total, since sums of bytes are exact.
 _SETTING_BYTES = 14
 _FRACTION_BITS = 96
+_EXTRA_EXCHANGES_MODULUS = 256  # keeps their sum exact
 
 
 @dataclasses.dataclass
@@ -30,21 +32,31 @@ class _Totals:
     settings: list[int]  # in fixed point, so that replicas with the same gradient can take the same step
     drift: float = 0  # see Checks.measure_drift()
     ranks_with_drift: int = 0  # 1 for each rank that still measures its drift
+    extra_exchanges: int = 0  # see Run; equal unless ranks have made different numbers of backward passes
 
     def to_numbers(self) -> list[float]:
         digits = b"".join(each.to_bytes(_SETTING_BYTES, "little") for each in self.settings)
-        return [self.ranks, *self.has_gradient, *digits, self.drift, self.ranks_with_drift]
+        return [
+            self.ranks,
+            *self.has_gradient,
+            *digits,
+            self.drift,
+            self.ranks_with_drift,
+            self.extra_exchanges,
+        ]
 
     @classmethod
     def from_numbers(cls, numbers: list[float], parameter_count: int) -> "_Totals":
-        ranks, *lists, drift, ranks_with_drift = numbers
+        ranks, *lists, drift, ranks_with_drift, extra_exchanges = numbers
         has_gradient = lists[:parameter_count]
         digits = lists[parameter_count:]
         settings = [
             sum(round(digit) << 8 * place for place, digit in enumerate(digits[at : at + _SETTING_BYTES]))
             for at in range(0, len(digits), _SETTING_BYTES)
         ]
-        return cls(round(ranks), has_gradient, settings, drift, round(ranks_with_drift))
+        return cls(
+            round(ranks), has_gradient, settings, drift, round(ranks_with_drift), round(extra_exchanges)
+        )
 
 
 @dataclasses.dataclass
@@ -97,7 +109,13 @@ class Gradients:
         self._sent_settings: list[float] = []  # the settings that went with this rank's last gradient
         self._totals: _Totals | None = None  # of the last averaged gradient
         self._own_settings: list[_Setting] | None = None  # set while the optimizers have the mean settings
-        self._unsent: set[int] | None = None  # during backward with DDP: the gradients that the engine lacks
+        self._unsent: set[int] | None = None  # during backward: the gradients that the engine lacks
+
+    @property
+    def contributors(self) -> int:
+        """The number of ranks that have contributed to the last averaged gradient."""
+        assert self._totals is not None
+        return self._totals.ranks
 
     # ---- To the engine
 
@@ -115,6 +133,7 @@ class Gradients:
             settings=[int(each * 2**_FRACTION_BITS) for each in self._sent_settings],
             drift=drift or 0,
             ranks_with_drift=drift is not None,
+            extra_exchanges=self._run.extra_exchanges % _EXTRA_EXCHANGES_MODULUS,
         )
         self._run.engine.write_totals(totals.to_numbers())
 
@@ -139,28 +158,49 @@ class Gradients:
         self._unsent = None
         self._write(sorted(numbers, reverse=True), is_zero)
 
-    def begin_backward(self) -> None:
-        """Prepares for write_early(), which lets the exchange overlap with backward."""
-        self._write_totals([True] * len(self._parameters))
-        self._unsent = set(range(len(self._parameters)))
+    def begin_sending(self, is_expected: list[bool]) -> None:
+        """Prepares for write_early(), which lets the exchange overlap with backward.
+
+        `is_expected` says for each parameter whether the running pass adds to its gradient. The other
+        gradients are written now.
+        """
+        has_gradient = [each.grad is not None for each in self._parameters]
+        self._write_totals([expected or has for expected, has in zip(is_expected, has_gradient)])
+        self._unsent = {number for number, expected in enumerate(is_expected) if expected}
+        if complete := [number for number, expected in enumerate(is_expected) if not expected]:
+            self._write(complete[::-1])
+
+    def require_no_exchange(self) -> None:
+        if self._unsent is not None:
+            raise RuntimeError(
+                "synchronize: an earlier backward pass has ended with an exception after it had begun to "
+                "send its gradients, so the other ranks are still in that exchange; restart the job"
+            )
 
     def write_early(self, number: int) -> None:
         assert self._unsent is not None
         if number not in self._unsent:
+            name = list(self._run.replica.trained)[number]
             raise RuntimeError(
-                "synchronize: backward has completed a gradient twice, as reentrant checkpointing does; use "
-                "use_reentrant=False, or static_graph=True for DDP"
+                f"synchronize: backward has added to the gradient of {name} after it was sent. That happens "
+                "if reentrant checkpointing uses a parameter more often than in earlier steps; pass "
+                "use_reentrant=False to checkpoint()"
             )
         self._unsent.remove(number)
         self._write([number])
 
     def unscale(self, optimizer: Optimizer) -> None:
-        """Unscales the gradients, or zeroes them after an overflow.
+        """Unscales all gradients for an exchange in optimizer.step(), since ranks may differ in their scales.
 
-        GradScaler leaves that to a fused optimizer, but each rank has a scale and overflows of its own.
+        GradScaler has unscaled only those of `optimizer`. If that is fused, it has left this task to the
+        optimizer, and the gradients are zeroed after an overflow.
         """
         overflow = getattr(optimizer, "found_inf", None)
         if overflow is None:
+            for other in self._run.replica.optimizers:
+                if self._run.scaler and other is not optimizer:
+                    with contextlib.suppress(RuntimeError):  # the program has unscaled them already
+                        self._run.scaler.unscale_(other)
             return
         if len(self._run.replica.optimizers) > 1:
             raise ValueError(
@@ -176,11 +216,27 @@ class Gradients:
 
     # ---- From the engine
 
+    def read_totals(self) -> None:
+        self._totals = _Totals.from_numbers(self._run.engine.read_totals(), len(self._parameters))
+
+    def require_same_passes(self) -> None:
+        """Call it on a rank that has contributed to the last averaged gradient."""
+        assert self._totals is not None
+        own = self._run.extra_exchanges % _EXTRA_EXCHANGES_MODULUS
+        if self._totals.extra_exchanges != self._totals.ranks * own:
+            raise RuntimeError(
+                f"synchronize: by step {self._run.step() + 1}, the ranks have made different numbers of "
+                "backward passes without an optimizer step, so they no longer average the gradients of the "
+                "same step. As with DDP, run any pass that not all ranks make under model.no_sync(), and "
+                "skip optimizer.step() on all ranks or on none"
+            )
+
     def read(self) -> None:
         """Gives the parameters the averaged gradient."""
         run = self._run
-        totals = _Totals.from_numbers(run.engine.read_totals(), len(self._parameters))
-        self._totals = totals
+        self.read_totals()
+        totals = self._totals
+        assert totals is not None
         gradients: dict[int, torch.Tensor] = {}
         for number, parameter in enumerate(self._parameters):
             if totals.has_gradient[number] > 0.5:
@@ -204,7 +260,7 @@ class Gradients:
     def use_mean_settings(self, rate_factor: float, has_contributed: bool) -> None:
         """Sets the mean learning rate, momentum and weight decay of the ranks that have contributed.
 
-        With DDP, the settings were sent in backward. One that the program has changed since stays as it is.
+        The settings are usually sent in backward. One that the program has changed since stays as it is.
         """
         if self._own_settings is not None:  # an earlier optimizer of this step has done it
             return

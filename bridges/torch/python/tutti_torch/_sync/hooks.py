@@ -1,8 +1,10 @@
 """The hooks through which backward(), optimizer.step() and scaler.update() answer the engine's requests.
 
-To follow optimizer.step(), begin at Hooks._before_step() and Hooks._after_step().
+To follow a step, begin at Hooks.begin_backward(), Hooks.end_backward(), Hooks._before_step() and
+Hooks._after_step().
 """
 
+import dataclasses
 import functools
 import warnings
 from collections.abc import Callable
@@ -13,15 +15,31 @@ from torch import distributed
 from torch.optim import Optimizer
 
 from .._model import optimizers
-from .._model.bypass import keep_gradients_in_replica
+from .._model.bypass import take_over_backward
 from .._torch_private import running_optimizer_steps
 from .checks import Checks
 from .gradients import Gradients
 from .lifecycle import Lifecycle
 from .loads import LoadWatch
 from .run import Run
-from .site import GradientAveraging
 from .steps import Phase, Steps
+
+
+@dataclasses.dataclass(frozen=True)
+class _CompletedPass:
+    """The gradients at the end of a backward pass, and the request that was open then."""
+
+    request: object
+    parameters: list[torch.nn.Parameter]
+    gradients: list[torch.Tensor | None]
+
+    def is_discarded(self) -> bool:
+        """Whether zero_grad() has removed the gradients since."""
+        pairs = zip(self.parameters, self.gradients)
+        return any(gradient is not None and parameter.grad is not gradient for parameter, gradient in pairs)
+
+    def is_finite(self) -> bool:
+        return all(each is None or each.sum(dtype=torch.float32).isfinite() for each in self.gradients)
 
 
 class Hooks:
@@ -53,9 +71,12 @@ class Hooks:
         self._request_of_step: object = None  # the request that the outermost call answers
         self._is_empty_step = False  # whether the outermost call only creates the optimizer's state
 
-        self._handles = keep_gradients_in_replica(run.parallelism, run.replica.parameters, self)
-        if run.site and run.parallelism.is_plain():
-            self._handles.append(GradientAveraging(run.site, run.replica.parameters))
+        # Backward passes that no optimizer step has followed
+        self._last_pass: _CompletedPass | None = None
+        self._skipped_steps = 0  # that the engine has yet to count
+        self._warnings: set[str] = set()
+
+        self._handles = take_over_backward(run.parallelism, run.replica.parameters, self)
         for optimizer in run.replica.optimizers:
             self._handles.append(optimizer.register_step_pre_hook(self._before_step))
             self._handles.append(optimizer.register_step_post_hook(self._after_step))
@@ -64,6 +85,7 @@ class Hooks:
             run.scaler.update = update  # type: ignore[method-assign]  # GradScaler has no hooks
 
     def remove(self) -> None:
+        self._last_pass = None
         self._steps.local_rates.restore()
         for handle in self._handles:
             handle.remove()
@@ -112,22 +134,32 @@ class Hooks:
                 f"synchronize: other processes have ended the run after step {self._run.step()}; call "
                 "finish(), and end the loop by sync.step instead of by the data"
             )
-        if joins:  # no hook has seen the forward pass, so the gradient belongs to the model from before
+        self._count_skipped_steps()
+        # No hook has seen the forward pass of a newcomer, so its gradient belongs to the model from before.
+        if joins or not steps.request:
             steps.drop_step()
         elif steps.phase is Phase.COMPUTING:
-            if steps.shares_gradient:
-                self._checks.before_exchange_in_step(optimizer)
+            if steps.shares_gradient and not steps.is_averaged_in_replica:
                 self._gradients.unscale(optimizer)
-                self._gradients.write_all()
-            if steps.submit_gradient():
-                self._gradients.read()
-        elif steps.shares_gradient:
+            steps.exchange_gradient()
+        elif steps.shares_between_replicas or (steps.shares_gradient and steps.stepped):
             self._checks.before_step_with_averaged_gradient(optimizer)
         if steps.phase is not Phase.DROPPED:
             steps.prepare_update(has_contributed=True)
         if steps.is_local_update:
             steps.local_rates.scale(optimizer)
         self._request_of_step = steps.request
+
+    def _count_skipped_steps(self) -> None:
+        """Keeps this rank in the same step as the others, which the program's own collectives rely on."""
+        self._last_pass = None
+        if self._skipped_steps == 0:
+            return
+        with self._replica.keeping_gradients():
+            while self._skipped_steps > 0 and self._steps.request:
+                self._skipped_steps -= 1
+                self._steps.skip_step()
+        self._skipped_steps = 0
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         """The post-hook of step(). A step ends when all optimizers have taken it."""
@@ -147,7 +179,7 @@ class Hooks:
         self.steps_of_program += 1
         if not self._run.parallelism.ddp:  # DDP does this in its next forward pass
             self._run.timed(self._replica.buffer_kinds.copy_inside_replica)
-        self._checks.after_step()
+        self._checks.after_step(self._steps.is_synchronous)
         self._steps.end_step()
 
     def _has_failed_step(self) -> bool:
@@ -175,11 +207,17 @@ class Hooks:
 
     def _update_scaler(self, update: Callable[..., None], *arguments: object, **keywords: object) -> None:
         update(*arguments, **keywords)
+        self._last_pass = None
         if self._steps_at_scaler == self.steps_of_program:  # the scaler has skipped the step
             self._steps.skip_step()
         self._steps_at_scaler = self.steps_of_program
 
-    # ---- Called by _model/bypass.py, where DDP or HSDP would have communicated
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            warnings.warn(f"synchronize: {text}", stacklevel=1)
+
+    # ---- Called by _model/backward.py and _model/bypass.py, where DDP or HSDP would have communicated
 
     def after_evaluation(self) -> None:
         """Warns once if DDP would have given all ranks the statistics of rank 0."""
@@ -200,37 +238,84 @@ class Hooks:
                 stacklevel=1,
             )
 
-    def wants_backward(self) -> bool:
-        """Whether the gradients may have to be exchanged in backward.
+    def begin_accumulation(self) -> None:
+        """A backward pass under no_sync() has begun."""
+        self._steps.note_new_gradient()
 
-        Methods that run in rounds keep backward local, so clipping sees one gradient, as in a plain module.
-        So do the local steps of a node or site: if a backward pass without an optimizer step completed a
-        request, the replicas would count different steps.
-        """
-        if not self._run.traits.is_lockstep or self._steps.phase is Phase.AVERAGED:
-            return False
-        return self._steps.phase is not Phase.COMPUTING or self._steps.shares_between_replicas
+    def begin_backward(self) -> bool:
+        """A backward pass outside no_sync() has begun. Returns whether begin_sending() may follow."""
+        self._gradients.require_no_exchange()
+        self._steps.note_new_gradient()
+        last, self._last_pass = self._last_pass, None
+        if last and last.request is self._steps.request:
+            self._after_pass_without_step(last)
+        else:
+            self._skipped_steps = 0  # a synchronization point has given all ranks the same step
+        # Opening a request may change the weights, which the rest of this pass needs.
+        return bool(self._steps.request) and not self._lifecycle.is_start_due() and self._open_exchange()
 
-    def begin_backward(self, overlaps: bool) -> bool:
-        """Returns whether end_backward() must follow. With `overlaps`, so must each write_gradient()."""
-        has_exchanged = self._steps.phase is Phase.UPDATING and not self._steps.stepped
-        if has_exchanged and not self._run.scaler and self.steps_of_program < 2:
-            warnings.warn(
-                "synchronize: each backward pass exchanges the gradients, and this step has several; run all "
-                "but the last under DDP's no_sync(), or with set_requires_gradient_sync(False) of FSDP2",
-                stacklevel=1,
-            )
-        with self._replica.keeping_buffers():
-            self._steps.complete_update(counts_as_step=self._has_failed_step())
-        self._lifecycle.open_request(has_computed=True)
-        if self._steps.shares_between_replicas and overlaps:
-            self._gradients.begin_backward()
-        return self._steps.shares_between_replicas
+    def begin_sending(self, is_expected: list[bool]) -> None:
+        """Lets the exchange overlap with backward. write_gradient() follows for the expected parameters."""
+        self._gradients.begin_sending(is_expected)
 
     def write_gradient(self, number: int) -> None:
         self._gradients.write_early(number)
 
     def end_backward(self) -> None:
-        self._gradients.write_all()
-        if self._steps.submit_gradient():
-            self._gradients.read()
+        run = self._run
+        if run.site:
+            run.site.average_gradients()
+        elif self._open_exchange():
+            if self._steps.replica_ranks > 1:
+                self._steps.average_in_replica()
+            else:
+                self._steps.exchange_gradient()
+        if self._averages_in_backward() and not self._steps.stepped:
+            parameters = self._replica.parameters
+            gradients = [each.grad for each in parameters]
+            self._last_pass = _CompletedPass(self._steps.request, parameters, gradients)
+
+    def _averages_in_backward(self) -> bool:
+        """Other runs average gradients in optimizer.step().
+
+        In an elastic run, an exchange may fail and replace the model. And in a method that runs in rounds,
+        the result of an exchange need not belong to this rank's step.
+        """
+        is_training = self._steps.phase is not Phase.AVERAGED
+        return is_training and self._run.traits.is_lockstep and not self._run.membership
+
+    def _open_exchange(self) -> bool:
+        """Returns whether the running pass averages the gradients. If so, a request for them is open."""
+        steps = self._steps
+        if not self._averages_in_backward():
+            return False
+        if steps.phase is Phase.UPDATING:
+            if not steps.shares_between_replicas:  # the local step goes on until all optimizers have taken it
+                return False
+            with self._replica.keeping_buffers():
+                steps.complete_update(counts_as_step=self._has_failed_step())
+        if steps.phase is not Phase.COMPUTING or steps.shares_gradient:
+            self._lifecycle.open_request(has_computed=True)
+        return steps.shares_gradient
+
+    def _after_pass_without_step(self, last: _CompletedPass) -> None:
+        """The program accumulates gradients, has skipped a step, or has only inspected the gradients."""
+        steps = self._steps
+        if not last.is_discarded():
+            if steps.shares_gradient:
+                self._warn_once(
+                    "each backward pass exchanges the gradients, and this step has several; run all but the "
+                    "last under model.no_sync(), or with set_requires_gradient_sync(False) of FSDP2"
+                )
+            return
+        # If all ranks have had the same gradient, all have skipped the step. The shards of a replica might
+        # disagree on whether the gradient was finite.
+        may_fall_behind = not steps.shares_between_replicas and not self._run.steps_differ
+        if may_fall_behind and not self._run.parallelism.inside and not last.is_finite():
+            self._skipped_steps += 1
+            self._warn_once(
+                f"this rank has skipped optimizer.step() after step {self._run.step()}, where its own "
+                "gradient was not finite. The step still counts, but only at the next optimizer.step(), and "
+                "until then a collective of the program can deadlock with an exchange. If you use a "
+                "GradScaler, pass it as scaler="
+            )

@@ -109,35 +109,32 @@ class Lifecycle:
             self._require_no_load()
         if self._steps.request and not self._state.pending:
             return
-        # Steps with the gradients of other ranks must not touch what backward has added up.
-        gradients = [parameter.grad for parameter in self._replica.parameters]
-        self._replica.clear_gradients()
-        starts_late = has_computed and self._is_start_due() and not self._run.membership
+        starts_late = has_computed and self.is_start_due() and not self._run.membership
         before = self._replica.sample() if starts_late else None
-        self._start_if_due(has_computed)
-        if before is not None and not self._replica.has_weights(before):
-            warnings.warn(
-                "synchronize: no hook has seen the first forward pass, so its gradient belongs to weights "
-                "that the start of the run has replaced, and is left out; call model.train(), and "
-                "torch.compile() before synchronize(), or else use the same seed on all ranks, and load the "
-                "state of tutti last",
-                stacklevel=1,
-            )
-            gradients = [each if each is None else torch.zeros_like(each) for each in gradients]
-        self._steps.open_request()
-        for parameter, gradient in zip(self._replica.parameters, gradients):
-            parameter.grad = gradient
+        with self._replica.keeping_gradients() as gradients:
+            self._start_if_due(has_computed)
+            if before is not None and not self._replica.has_weights(before):
+                warnings.warn(
+                    "synchronize: no hook has seen the first forward pass, so its gradient belongs to "
+                    "weights that the start of the run has replaced, and is left out; call model.train(), "
+                    "and torch.compile() before synchronize(), or else use the same seed on all ranks, and "
+                    "load the state of tutti last",
+                    stacklevel=1,
+                )
+                gradients[:] = [each if each is None else torch.zeros_like(each) for each in gradients]
+            self._steps.open_request()
 
     def _require_no_load(self) -> None:
         if not self._state.pending:
             self._loads.require_no_load()
 
-    def _is_start_due(self) -> bool:
+    def is_start_due(self) -> bool:
+        """Whether the next request begins the run, which may replace the weights."""
         return self._steps.phase is Phase.NOT_STARTED or bool(self._state.pending)
 
     def _start_if_due(self, has_computed: bool = False) -> None:
         """Begins the run, or begins it again from a loaded state."""
-        if not self._is_start_due():
+        if not self.is_start_due():
             return
         if self._steps.phase is not Phase.NOT_STARTED:
             with self._replica.keeping_weights():  # waiting may merge steps of other ranks
@@ -182,9 +179,12 @@ class Lifecycle:
         self._require_no_load()  # a slow rank may reach the next exchange without a step
         run = self._run
         steps = self._steps
-        must_wait = steps.request and (run.steps_differ or run.step() >= until)
+        enables_pace = run.may_enable_pace()  # this loop ends by the run, so a slow rank can skip steps in it
+        must_wait = steps.request and (enables_pace or run.steps_differ or run.step() >= until)
         if must_wait or self._has_left_loop:
             self._wait_at(SyncPoint.BATCHES)
+        if enables_pace:
+            run.enable_pace()
         self._start_if_due()
         iterator = self._state.positions.one_pass(loader) if run.steps_differ else iter(loader)
         steps.begin_epoch(loader, until)
@@ -210,6 +210,8 @@ class Lifecycle:
                 self._wait_at(SyncPoint.BATCHES)
                 return
             if not steps.request and (not epoch.is_over or run.step() >= until):
+                if steps.has_seen_idle_rank:  # its replica needs a repair
+                    self._wait_at(SyncPoint.BATCHES)
                 return
             batch = next(iterator, end) if epoch.wants_batch() else end
             has_batch = batch is not end

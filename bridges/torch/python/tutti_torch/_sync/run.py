@@ -19,6 +19,7 @@ from .._model.buffers import FLOATS, checksum_of
 from .._model.replica import Replica, sample_of
 from ..engine import Synchronizer as Engine
 from ..membership import Membership
+from ..settings import parse_method
 from .newcomers import Newcomers
 from .site import Site
 
@@ -65,7 +66,8 @@ class Run:
         newcomers: Set in any elastic run.
         seconds: The time spent in timed().
         extra_exchanges: How far the engine's step is ahead of the program's. The engine counts each exchange
-            of gradients as a step, but with DDP, a step of the program may have several.
+            of gradients as a step, but a step of the program has one for each backward pass outside
+            no_sync().
         last_step: Set when the run has ended.
     """
 
@@ -95,7 +97,6 @@ class Run:
         self._introduce_replica(created, options.batch_size)
         self.traits = created.traits()
         self.depends_on_time = created.depends_on_time()
-        self.steps_differ = not self.traits.is_lockstep or self.traits.skips_steps
         if self.site:
             self.site.attach(created, self.method, self.codec)
         self.engine: Engine | Site = self.site or created
@@ -156,6 +157,22 @@ class Run:
             created.set_batch_size(batch_size or ranks, 0)
         elif batch_size:
             created.set_batch_size(batch_size, sum(created.allgather([batch_size])))
+
+    @property
+    def steps_differ(self) -> bool:
+        """Whether ranks may take different steps."""
+        return not self.traits.is_lockstep or self.traits.skips_steps
+
+    def may_enable_pace(self) -> bool:
+        """Whether the method is "auto", and the program has yet to choose whether ranks may skip steps."""
+        name, options = parse_method(self.method)
+        is_open = name == "auto" and options.get("pace", "default") == "default" and not self.steps_differ
+        return is_open and not self.parallelism.may_have_stages()  # stages would skip different steps
+
+    def enable_pace(self) -> None:
+        """All ranks call it at the same step, while no request is open."""
+        self.own_engine.enable_pace()
+        self.traits = self.own_engine.traits()
 
     @property
     def rail(self) -> distributed.ProcessGroup:

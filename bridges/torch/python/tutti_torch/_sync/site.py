@@ -38,7 +38,6 @@ from .._backend.groups import (
 )
 from .._backend.values import broadcast_value, short_hash
 from .._model.replica import Replica, flat
-from .._torch_private import call_after_backward, current_backward_pass
 from ..membership import Generation, Membership
 from .statistics import Statistics
 
@@ -166,6 +165,20 @@ class _Gathered:
     values: torch.Tensor
 
 
+class _GradientKind(enum.IntEnum):
+    """If ranks have different kinds, the mean has the highest."""
+
+    ABSENT = 0
+    DENSE = 1
+    SPARSE = 2
+
+    @classmethod
+    def of(cls, parameter: torch.Tensor) -> "_GradientKind":
+        if parameter.grad is None:
+            return cls.ABSENT
+        return cls.SPARSE if parameter.grad.is_sparse else cls.DENSE
+
+
 class Site:
     """Stands in for the engine on all ranks of the job. The constructor and attach() are collective."""
 
@@ -287,6 +300,22 @@ class Site:
             if self.is_leader:
                 self._engine.read_gradients([number], [values])
             assign(gradient, local(placed_like(parameter, self._broadcast(values))))
+
+    @torch.no_grad()
+    def average_gradients(self) -> None:
+        """Averages the gradients of a plain module over the site, as DDP would do after a backward pass."""
+        parameters = self._replica.parameters
+        self.require_same_call(_Call.BACKWARD)
+        own = [_GradientKind.of(each) for each in parameters]
+        kinds = torch.tensor(own, dtype=torch.uint8, device=parameters[0].device)
+        distributed.all_reduce(kinds, distributed.ReduceOp.MAX)
+        used = {each: kind for each, kind in zip(parameters, kinds.tolist()) if kind != _GradientKind.ABSENT}
+        gradients = [torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in used]
+        ranks = distributed.get_world_size()
+        works = [distributed.all_reduce(flat(each.div_(ranks)), async_op=True) for each in gradients]
+        for (parameter, kind), gradient, work in zip(used.items(), gradients, works):
+            work.wait()
+            parameter.grad = gradient.to_sparse(1) if kind == _GradientKind.SPARSE else gradient
 
     def has_batch(self, has_own: bool) -> bool:
         """Whether all ranks have a batch. DDP and FSDP2 need them all, so the shortest loader decides."""
@@ -548,56 +577,3 @@ class Site:
             if self.is_leader:
                 self._totals.copy_(torch.tensor(self._engine.read_totals(), device="cpu"))
             self._broadcast(self._totals)
-
-
-class _GradientKind(enum.IntEnum):
-    """If ranks have different kinds, the mean has the highest."""
-
-    ABSENT = 0
-    DENSE = 1
-    SPARSE = 2
-
-    @classmethod
-    def of(cls, parameter: torch.Tensor) -> "_GradientKind":
-        if parameter.grad is None:
-            return cls.ABSENT
-        return cls.SPARSE if parameter.grad.is_sparse else cls.DENSE
-
-
-class GradientAveraging:
-    """Averages the gradients of a plain module over the site after each backward pass, as DDP would."""
-
-    def __init__(self, site: Site, parameters: Sequence[torch.Tensor]) -> None:
-        self._site = site
-        self._parameters = parameters
-        self._last_pass: int | None = None
-        self._hooks = [each.register_post_accumulate_grad_hook(self._after_gradient) for each in parameters]
-
-    def remove(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
-
-    @torch.compiler.disable
-    def _after_gradient(self, parameter: torch.Tensor) -> None:
-        current = current_backward_pass()
-        if current != self._last_pass:
-            self._last_pass = current
-            call_after_backward(self._average)
-
-    def _agree_on_kinds(self) -> dict[torch.Tensor, int]:
-        own = [_GradientKind.of(each) for each in self._parameters]
-        kinds = torch.tensor(own, dtype=torch.uint8, device=self._parameters[0].device)
-        distributed.all_reduce(kinds, distributed.ReduceOp.MAX)
-        return dict(zip(self._parameters, kinds.tolist()))
-
-    @torch.no_grad()
-    def _average(self) -> None:
-        self._site.require_same_call(_Call.BACKWARD)
-        kinds = self._agree_on_kinds()
-        used = [each for each, kind in kinds.items() if kind != _GradientKind.ABSENT]
-        gradients = [torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in used]
-        ranks = distributed.get_world_size()
-        works = [distributed.all_reduce(flat(each.div_(ranks)), async_op=True) for each in gradients]
-        for parameter, gradient, work in zip(used, gradients, works):
-            work.wait()
-            parameter.grad = gradient.to_sparse(1) if kinds[parameter] == _GradientKind.SPARSE else gradient

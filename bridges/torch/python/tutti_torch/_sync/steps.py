@@ -4,8 +4,8 @@ The engine asks for a gradient or for an optimizer step. Its next() completes th
 the following one. A normal step goes like this:
 
 1. A request for a gradient is open while the program runs forward and backward.
-2. The optimizer's pre-hook calls submit_gradient(), which gets the request for the optimizer step. With bsp,
-   the engine averages the gradients in that call.
+2. submit_gradient() gets the request for the optimizer step. With bsp, the engine averages the gradients in
+   that call, which is made at the end of backward. In a local step, the optimizer's pre-hook makes the call.
 3. The optimizer's post-hook calls end_step(), which gets the next request for a gradient. With local SGD, the
    engine merges and starts its exchanges in that call, also delayed ones.
 
@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from .. import engine
 from .._model import optimizers
 from . import site
-from .checks import Checks
+from .checks import Checks, explaining_timeouts
 from .epochs import Epoch
 from .gradients import Gradients
 from .loads import LoadWatch
@@ -95,6 +95,9 @@ class Steps:
         self.stepped: set[Optimizer] = set()  # the optimizers that have taken the current step
         self.takes_own_step = False  # whether this class is calling the optimizers, instead of the program
         self.is_stopped = False  # whether the request of any rank to stop has arrived
+        # Whether backward has averaged the current gradient over all ranks of this node or site
+        self.is_averaged_in_replica = False
+        self.has_seen_idle_rank = False  # in an exchange of gradients since the last synchronization point
         self._wants_stop = False  # until the engine has been told
         self._until = FOREVER  # the step at which the engine stops making requests
         self._is_in_batches = False
@@ -110,10 +113,19 @@ class Steps:
         return self.request is not None and self.request.shares_gradient
 
     @property
+    def replica_ranks(self) -> int:
+        """Above 1 in a local step that the ranks of a node or site take together."""
+        return self.request.replica_ranks if isinstance(self.request, engine.Request) else 1
+
+    @property
     def shares_between_replicas(self) -> bool:
         """Like `shares_gradient`, but false in a local step that a node or site takes together."""
-        is_local = isinstance(self.request, engine.Request) and self.request.replica_ranks > 1
-        return self.shares_gradient and not is_local
+        return self.shares_gradient and self.replica_ranks == 1
+
+    @property
+    def is_synchronous(self) -> bool:
+        """Whether all ranks of a fixed job take the current step together, with the same gradient."""
+        return self.shares_between_replicas and self._run.traits.is_lockstep and not self._run.membership
 
     @property
     def is_local_update(self) -> bool:
@@ -199,6 +211,37 @@ class Steps:
             self.drop_step()
         return self.phase is Phase.UPDATING and self.shares_gradient
 
+    def exchange_gradient(self) -> None:
+        """Completes the request for a gradient. If the step shares it, the parameters get the average."""
+        if not self.is_averaged_in_replica:
+            if self.shares_gradient:
+                self._gradients.write_all()
+            if self.submit_gradient():
+                self._gradients.read()
+                if self.is_synchronous:
+                    self._gradients.require_same_passes()
+            return
+        self.submit_gradient()
+        self._gradients.read_totals()
+        if self._gradients.contributors < self.replica_ranks:  # other ranks have made further passes
+            self._gradients.read()
+
+    def average_in_replica(self) -> None:
+        """Gives the parameters the mean gradient of this node or site, and leaves the request open.
+
+        If a rank is without data, the gradient is sent again in optimizer.step(). That rank needs the
+        gradient after the program has unscaled and clipped it.
+        """
+        self._gradients.write_all()
+        with explaining_timeouts():
+            self._run.timed(self._run.own_engine.average_in_replica)
+        self._checks.after_exchange_of_gradients()
+        self._gradients.read()
+        self.is_averaged_in_replica = self._gradients.contributors == self.replica_ranks
+
+    def note_new_gradient(self) -> None:
+        self.is_averaged_in_replica = False
+
     def prepare_update(self, has_contributed: bool) -> None:
         """Call it just before an optimizer step."""
         if self.request and self.request.shares_gradient:
@@ -247,7 +290,9 @@ class Steps:
             if self.shares_gradient:
                 self._gradients.write_all(is_zero=True)
             if self.submit_gradient():
+                self._gradients.read()
                 self._step_with_averaged_gradient()
+                self._replica.clear_gradients()
             self._follow_request()
         self.complete_update(counts_as_step=True)
 
@@ -269,6 +314,8 @@ class Steps:
         self._until = before
 
     def _advance(self, has_data: bool) -> None:
+        if self.phase is Phase.UPDATING:
+            self._agree_on_update(has_stepped=bool(self.stepped))
         self.stepped.clear()
         while True:
             self._next(has_data)
@@ -277,9 +324,26 @@ class Steps:
                 self._until = FOREVER
             if self.phase is not Phase.UPDATING:
                 return
-            self._step_with_averaged_gradient()
+            self._gradients.read()
+            if self._agree_on_update(has_stepped=False):
+                self._step_with_averaged_gradient()
+            self._replica.clear_gradients()  # the program may have called zero_grad() already
             if not has_data:
                 self._steps_without_data += 1
+
+    def _agree_on_update(self, has_stepped: bool) -> bool:
+        """Returns whether a rank without data should apply the averaged gradient.
+
+        The other ranks may have gone on to another backward pass instead, or skipped the step. They tell
+        it so, which costs a collective only in exchanges that a rank has had no data for.
+        """
+        run = self._run
+        if not self.is_synchronous or self._gradients.contributors == run.rail.size():
+            return True
+        self.has_seen_idle_rank = True
+        steps, extra_exchanges = zip(*run.gather_from_rail([has_stepped, run.extra_exchanges]))
+        run.adopt_extra_exchanges(max(extra_exchanges))
+        return any(steps)
 
     def _next(self, has_data: bool) -> None:
         """Gets the next request. A new generation of an elastic run may then be several steps ahead."""
@@ -314,7 +378,10 @@ class Steps:
             self._wants_stop = False
             run.engine.request_stop()
         until = min(min(self._until, self.epoch.pause) + run.extra_exchanges, FOREVER)
-        self.request = run.change_model(run.engine.next if has_data else run.engine.next_without_data, until)
+        self.is_averaged_in_replica = False
+        get_request = run.engine.next if has_data else run.engine.next_without_data
+        with explaining_timeouts():
+            self.request = run.change_model(get_request, until)
         self._follow_request()
         if run.traits.scales_rate and self.request and self.is_local_update:
             run.timed(self.local_rates.agree_on, self.request.rate_factor)
@@ -348,7 +415,6 @@ class Steps:
         self._run.schedule.follow(step)
 
     def _step_with_averaged_gradient(self) -> None:
-        self._gradients.read()
         self.prepare_update(has_contributed=False)
         self.takes_own_step = True
         try:
@@ -360,7 +426,6 @@ class Steps:
             self.local_rates.restore()
             self.takes_own_step = False
             self._gradients.use_own_settings()
-        self._replica.clear_gradients()  # the program may have called zero_grad() already
 
     # ---- Synchronization points
 
@@ -379,9 +444,12 @@ class Steps:
             self._until = until
             return
         self.advance(has_data=False)
-        # At `until`, the other ranks need not be here, and this one has taken the same steps as they.
-        if self._run.step() < until:
-            self._compare_arrivals(point)
+        if self._run.step() >= until:
+            # The other ranks need not be here. But they come if a replica needs a repair.
+            if not self.has_seen_idle_rank:
+                return
+            self._advance_until(FOREVER, has_data=False)
+        self._compare_arrivals(point)
 
     def _stop_member_at(self, point: SyncPoint) -> None:
         if point is SyncPoint.FINISH:
@@ -407,12 +475,16 @@ class Steps:
                     "example after each `for batch in sync.batches(…)`"
                 )
         self._steps_without_data = 0
+        self.has_seen_idle_rank = False
         run.adopt_extra_exchanges(max(each.extra_exchanges for each in arrivals))
         idle_steps = [each.steps_without_data for each in arrivals]
         if max(idle_steps) > 0:
             self._checks.stop_comparing_drift()
-            if run.traits.is_lockstep and run.own_engine.are_replicas_identical():
-                self._repair_idle_replicas(source=idle_steps.index(min(idle_steps)))
+            source = idle_steps.index(min(idle_steps))
+            if run.traits.is_lockstep:
+                self._copy_scaler(source)
+                if run.own_engine.are_replicas_identical():
+                    self._repair_idle_replicas(source)
 
     def _repair_idle_replicas(self, source: int) -> None:
         """A program may clip gradients or clamp weights, which a rank without data has not done."""
@@ -423,6 +495,9 @@ class Steps:
             for values in replica.optimizer_of[each].state.get(each, {}).values()
         ]
         self._run.copy_from(source, [*replica.parameters, *filter(torch.is_tensor, states)])
+
+    def _copy_scaler(self, source: int) -> None:
+        """A rank without data has not updated its loss scale, but needs the same one as the others."""
         scaler = self._run.scaler
         if scaler and scaler.is_enabled():
             own = scaler.state_dict()

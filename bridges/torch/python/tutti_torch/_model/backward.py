@@ -1,0 +1,140 @@
+"""Follows the backward passes of a model, so that its gradients can be averaged while backward runs.
+
+One class serves plain modules and modules in DistributedDataParallel. They differ only in how the program
+marks the passes that merely accumulate gradients.
+"""
+
+import collections
+import contextlib
+import dataclasses
+import functools
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Protocol
+
+import torch
+from torch import nn
+from torch.autograd.graph import get_gradient_edge
+
+from .. import _torch_private
+
+
+class BackwardHooks(Protocol):
+    """What this folder calls in the class Hooks of _sync/hooks.py, which documents the methods."""
+
+    @property
+    def steps_of_program(self) -> int: ...
+    def begin_accumulation(self) -> None: ...
+    def begin_backward(self) -> bool: ...
+    def begin_sending(self, is_expected: list[bool]) -> None: ...
+    def write_gradient(self, number: int) -> None: ...
+    def end_backward(self) -> None: ...
+    def after_evaluation(self) -> None: ...
+
+
+@dataclasses.dataclass
+class _Pass:
+    """One call of backward(), together with the nested passes of reentrant checkpointing."""
+
+    synchronizes: bool  # false under no_sync()
+    # By parameter: whether it is in the graph of the pass. Empty if no gradient can be sent early.
+    is_in_graph: list[bool] = dataclasses.field(default_factory=list)
+    # By parameter: how often backward is expected to add to its gradient. Empty if that is not known yet.
+    expected: list[int] = dataclasses.field(default_factory=list)
+    additions: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
+
+
+class BackwardWatch:
+    """Tells the hooks when a backward pass begins, when each gradient is complete, and when the pass ends.
+
+    The graph of a pass shows which parameters will get a gradient, so unused parameters delay no bucket. But
+    reentrant checkpointing hides parts of the graph, and may add to a gradient several times. The watch
+    therefore remembers how many additions it has seen for each parameter, both when the parameter was in the
+    graph and when it was not. A pass with a combination that is new, such as the first pass, sends all
+    gradients at its end.
+
+    A pass that changes no parameter's gradient, such as that of torch.autograd.grad(), does not count.
+
+    Args:
+        parameters: The trained parameters, in the order of the engine.
+        hooks: Receives the events.
+        synchronizes: Returns whether the pass that is now beginning should average the gradients.
+    """
+
+    def __init__(
+        self, parameters: Sequence[nn.Parameter], hooks: BackwardHooks, synchronizes: Callable[[], bool]
+    ) -> None:
+        self._hooks = hooks
+        self._synchronizes = synchronizes
+        self._accumulators = [get_gradient_edge(each).node for each in parameters]
+        self._additions_seen: dict[tuple[int, bool], int] = {}
+        # Only the callback at the end of a pass keeps it alive, so a pass that fails leaves nothing behind.
+        self._running: weakref.ref[_Pass] | None = None
+        self._handles = [
+            parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
+            for number, parameter in enumerate(parameters)
+        ]
+
+    def remove(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+        self._accumulators.clear()
+
+    @torch.compiler.disable
+    def _after_gradient(self, number: int, _: torch.Tensor) -> None:
+        current = (self._running and self._running()) or self._begin()
+        current.additions[number] += 1
+        if current.expected and current.additions[number] >= current.expected[number]:
+            self._hooks.write_gradient(number)
+
+    def _begin(self) -> _Pass:
+        current = _Pass(self._synchronizes())
+        self._running = weakref.ref(current)
+        _torch_private.call_after_outermost_backward(functools.partial(self._end, current))
+        if not current.synchronizes:
+            self._hooks.begin_accumulation()
+        elif self._hooks.begin_backward():
+            current.is_in_graph = _torch_private.will_backward_execute(self._accumulators)
+            keys = list(enumerate(current.is_in_graph))
+            if all(key in self._additions_seen for key in keys):
+                current.expected = [self._additions_seen[key] for key in keys]
+                self._hooks.begin_sending([count > 0 for count in current.expected])
+        return current
+
+    def _end(self, current: _Pass) -> None:
+        self._running = None
+        for number, is_in_graph in enumerate(current.is_in_graph):
+            count = max(current.additions[number], self._additions_seen.get((number, is_in_graph), 0))
+            if count > 0 or not is_in_graph:  # a custom function may return None as a gradient
+                self._additions_seen[number, is_in_graph] = count
+        if current.synchronizes:
+            self._hooks.end_backward()
+
+
+@contextlib.contextmanager
+def _no_sync(module: nn.Module) -> Iterator[None]:
+    attributes = vars(module)
+    before = attributes["require_backward_grad_sync"]
+    attributes["require_backward_grad_sync"] = False
+    try:
+        yield
+    finally:
+        attributes["require_backward_grad_sync"] = before
+
+
+class NoSync:
+    """Gives a plain module the no_sync() and the require_backward_grad_sync of DistributedDataParallel."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._attributes = vars(module)
+        # Unlike a closure, a partial function can be copied and pickled together with the module.
+        added = {"require_backward_grad_sync": True, "no_sync": functools.partial(_no_sync, module)}
+        self._added = {name: value for name, value in added.items() if not hasattr(module, name)}
+        self._attributes.update(self._added)
+
+    def synchronizes(self) -> bool:
+        return bool(self._attributes.get("require_backward_grad_sync", True))
+
+    def remove(self) -> None:
+        for name in self._added:
+            self._attributes.pop(name, None)

@@ -1,0 +1,298 @@
+"""The exchange of gradients in backward, with and without DDP. random_loops_test.py compares its results."""
+
+import contextlib
+import ctypes
+import gc
+import itertools
+import os
+import time
+
+import pytest
+import torch
+from checks_test import no_warning
+from ranks import join, run_ranks, set_timeout, wait_until
+from replicas_test import join_in_pairs
+from synchronize_test import WRAPPERS, adam, create, loss_of, require_equal_replicas, train, values
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+
+from tutti_torch import synchronize
+
+ON_HOSTS = {"TUTTI_EMULATE_LINK": "100gbit"}  # makes each rank a host
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), 0.1)
+
+
+class Wide(nn.Sequential):
+    """Each layer fills a bucket. Only the first `used` ones take part in the forward pass."""
+
+    WIDTH = 1024
+
+    def __init__(self, used=4, is_reentrant=False):
+        torch.manual_seed(0)
+        super().__init__(*(nn.Linear(self.WIDTH, self.WIDTH, bias=False) for _ in range(4)))
+        self.used = used
+        self.is_reentrant = is_reentrant
+
+    def forward(self, x):
+        x = self[0](x)
+        for layer in list(self)[1 : self.used]:
+            x = checkpoint(layer, x, use_reentrant=True) if self.is_reentrant else layer(x)
+        return x.square().mean()
+
+    def sample(self):
+        generator = torch.Generator().manual_seed(distributed.get_rank())
+        return torch.randn(1, self.WIDTH, generator=generator).to(self[0].weight.dtype)
+
+
+@pytest.mark.parametrize("method", ["bsp", "local:replica=site"])
+def test_gradients_travel_while_backward_runs(method):
+    def body(_):
+        for wrap, options in itertools.product(WRAPPERS, [{}, {"used": 3}, {"is_reentrant": True}]):
+            module = Wide(**options)
+            model = wrap(module)
+            with synchronize(model, optimizer := sgd(model), method) as sync:
+                model(module.sample()).backward()
+                optimizer.step()
+                # The last gradient is not computed until the others have left this rank.
+                expected = sync.statistics()["sent_bytes"] + 2.5 * module[0].weight.nbytes
+                module[0].weight.register_hook(
+                    lambda _, sync=sync, expected=expected: wait_until(
+                        lambda: sync.statistics()["sent_bytes"] > expected
+                    )
+                )
+                model(module.sample()).backward()
+                optimizer.step()
+                assert (module[3].weight.grad is None) == ("used" in options)
+
+    run_ranks(2, body, join=join_in_pairs)
+
+
+def test_bf16_gradients_cross_nodes_as_bf16():
+    def trained(wrap, synchronizes):
+        module = Wide().bfloat16()
+        model = wrap(module)
+        sync = synchronizes and synchronize(model, optimizer := sgd(model))
+        model(module.sample()).backward()
+        gradients = torch.cat([each.grad.flatten() for each in model.parameters()])
+        if sync:
+            optimizer.step()
+            assert sync.statistics()["sent_bytes"] == pytest.approx(gradients.nbytes, rel=0.05)
+            sync.finish()
+        return gradients
+
+    def body(_):
+        gloo = distributed.new_group(backend="gloo")
+        expected = trained(lambda module: DistributedDataParallel(module, process_group=gloo), False)
+        for wrap in WRAPPERS:
+            assert torch.equal(trained(wrap, True), expected)
+
+    run_ranks(2, body, ON_HOSTS)
+
+
+def allocated_bytes():
+    class Mallinfo2(ctypes.Structure):
+        _fields_ = [("counts", ctypes.c_size_t * 10)]
+
+    gc.collect()
+    mallinfo2 = ctypes.CDLL(None).mallinfo2
+    mallinfo2.restype = Mallinfo2
+    counts = mallinfo2().counts
+    return counts[4] + counts[7]  # hblkhd and uordblks: the bytes in use, in mappings and on the heap
+
+
+@pytest.mark.parametrize("options", [{}, {"static_graph": True}], ids=str)
+def test_the_buckets_of_ddp_are_freed_and_rebuilt(options):
+    def growth_with(wrap):
+        before = allocated_bytes()
+        model = wrap(Wide())
+        with synchronize(model, optimizer := sgd(model)):
+            model(torch.ones(1, Wide.WIDTH)).backward()
+            optimizer.step()
+            return allocated_bytes() - before, model
+
+    def body(_):
+        growth_with(WRAPPERS[0])  # starts threads
+        plain, _ = growth_with(WRAPPERS[0])
+        wrapped, model = growth_with(lambda module: DistributedDataParallel(module, **options))
+        assert wrapped - plain < 0.25 * sum(each.nbytes for each in model.parameters())
+        optimizer = sgd(model)
+        for _ in range(2):
+            optimizer.zero_grad()
+            model(model.module.sample()).backward()
+            optimizer.step()
+        require_equal_replicas(model)
+
+    run_ranks(2, body)
+
+
+@pytest.mark.parametrize("method", ["bsp", "auto:overhead=1e12", "local:period=4:replica=node"])
+def test_uneven_batches_with_accumulation_and_clipping(method):
+    def run_epochs(is_marked, batches, until):
+        model = create()
+        optimizer, scheduler = adam(model)
+        with synchronize(model, optimizer, method, scheduler=scheduler) as sync:
+            for epoch in range(2):
+                for number in sync.batches(iter(range(batches)), until and until * (epoch + 1)):
+                    is_last = number % 2 == 1 or number == batches - 1
+                    with model.no_sync() if is_marked and not is_last else contextlib.nullcontext():
+                        loss_of(model, number).backward()
+                    if is_last:
+                        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                        optimizer.step()
+                        optimizer.zero_grad()
+                require_equal_replicas(model, f"after epoch {epoch}")
+                assert sync.step == scheduler.last_epoch == (until or 5) * (epoch + 1)
+        return values(model)
+
+    def body(rank):
+        for until in (None, 4):
+            with no_warning():
+                expected = run_epochs(True, [4, 10][rank], until)
+            with pytest.warns(UserWarning, match="each backward pass exchanges") as seen:
+                torch.testing.assert_close(
+                    run_epochs(False, [4, 10][rank], until), expected, atol=1e-4, rtol=0
+                )
+            assert len(seen) == 1
+        # The last step of rank 0 has one batch, while rank 1 goes on to a second pass.
+        with pytest.warns(UserWarning, match="each backward pass exchanges"):
+            run_epochs(False, [5, 10][rank], None)
+
+    run_ranks(2, body)
+
+
+def test_a_backward_pass_of_one_rank_needs_no_sync():
+    def run(context):
+        model = create()
+        with synchronize(model, optimizer := sgd(model)):
+            for step in range(12):
+                train(model, optimizer, [step])
+                if step == 9 and distributed.get_rank() == 0:
+                    with context(model):
+                        loss_of(model, 0).backward()
+        assert not hasattr(model, "no_sync")
+        return values(model)
+
+    def body(_):
+        train(expected := DistributedDataParallel(create()), sgd(expected), range(12))
+        assert torch.equal(run(lambda model: model.no_sync()), values(expected))
+        with pytest.raises(RuntimeError, match=r"different numbers of backward passes .* model\.no_sync\(\)"):
+            run(lambda _: contextlib.nullcontext())
+
+    run_ranks(2, body)
+
+
+def test_a_backward_pass_that_fails():
+    def fail_once(model):
+        def hook(_):
+            handle.remove()
+            raise MemoryError
+
+        handle = model[0].weight.register_hook(hook)
+
+    def body(_):
+        for method in ("local:period=2", "bsp"):
+            model = create()
+            sync = synchronize(model, optimizer := sgd(model), method)
+            train(model, optimizer, range(2))
+            fail_once(model)
+            with pytest.raises(MemoryError):
+                train(model, optimizer, [2])
+            is_lost = method == "bsp"  # as under DDP
+            with pytest.raises(RuntimeError, match="still in that exchange") if is_lost else no_warning():
+                train(model, optimizer, range(2, 4))
+            assert sync.step == (2 if is_lost else 4)
+
+    run_ranks(1, body)
+
+
+def test_reentrant_checkpointing_that_changes_during_the_run():
+    def body(_):
+        model = create()
+        synchronize(model, optimizer := sgd(model))
+        for segments in (0, 0, 1, 1, 0, 2):
+            hidden = model[:3](torch.ones(8))
+            outputs = [checkpoint(model[3], hidden, use_reentrant=True) for _ in range(segments)]
+            with pytest.raises(RuntimeError, match="use_reentrant=False") if segments == 2 else no_warning():
+                sum(outputs or [model[3](hidden)]).backward()
+                optimizer.step()
+
+    run_ranks(1, body)
+
+
+def guarded_steps(model, optimizer, bad_step, group):
+    """Rank 1 skips a step whose gradient is not finite, and all ranks log their loss after each step."""
+    for step in range(10):
+        optimizer.zero_grad()
+        loss = loss_of(model, step) * (torch.inf if (distributed.get_rank(), step) == (1, bad_step) else 1)
+        loss.backward()
+        if nn.utils.clip_grad_norm_(model.parameters(), 1).isfinite():
+            optimizer.step()
+        distributed.all_reduce(loss.detach(), group=group)
+
+
+def test_a_local_step_that_one_rank_skips_is_counted():
+    def body(rank):
+        for wrap in WRAPPERS:
+            model = wrap(create())
+            with (
+                synchronize(model, optimizer := sgd(model), "local:period=4") as sync,
+                pytest.warns(UserWarning, match="has skipped optimizer.step")
+                if rank
+                else contextlib.nullcontext(),
+            ):
+                guarded_steps(model, optimizer, bad_step=1, group=None)
+                assert sync.step == 10 and sync.statistics()["exchanges"] == 2
+
+    run_ranks(2, body)
+
+
+@pytest.mark.parametrize("waits_in_exchange", [False, True])
+def test_the_timeout_of_a_deadlock_names_its_causes(waits_in_exchange):
+    def body(rank):
+        logging = distributed.new_group()
+        model = create()
+        with pytest.raises(distributed.DistBackendError) as raised:
+            with synchronize(model, optimizer := sgd(model), "local:period=4"):
+                train(model, optimizer, range(4))
+                set_timeout(distributed.group.WORLD if waits_in_exchange else logging, 1)
+                guarded_steps(model, optimizer, bad_step=3, group=logging)
+        return str(raised.value)
+
+    assert any("Call optimizer.step() on all ranks or on none" in each for each in run_ranks(2, body))
+
+
+def test_auto_skips_no_step_until_the_program_loops_over_batches(tmp_path):
+    def join_with_log(folder, rank, size):
+        os.dup2(os.open(tmp_path / f"log{rank}", os.O_WRONLY | os.O_CREAT), 2)
+        join(folder, rank, size)
+
+    def reports():
+        return (tmp_path / "log0").read_text().count("rank 1 is a straggler")
+
+    def body(rank):
+        model = create()
+        optimizer, _ = adam(model)
+        with synchronize(model, optimizer, "auto") as sync:
+            # Rank 1 becomes slower and slower, until that shows however busy the machine is.
+            turn = 0
+            is_reported = torch.zeros(1)
+            while not is_reported:
+                turn += 1
+                for step in range(16):
+                    time.sleep(0.02 * turn * rank)
+                    train(model, optimizer, [step])
+                distributed.broadcast(is_reported.fill_(reports()), 0)
+                assert sync.step == 16 * turn and not sync.steps_differ and "pace" not in sync.plan
+            while "pace=auto" not in sync.plan:
+                turn += 1
+                for batch in sync.batches(itertools.count(), until=sync.step + 16):
+                    time.sleep(0.02 * turn * rank)
+                    train(model, optimizer, [batch])
+                assert sync.steps_differ
+
+    run_ranks(2, body, join=join_with_log)
+    assert reports() == 1
