@@ -1,7 +1,7 @@
 // Compares the methods in which all ranks take the same steps with formulas.
 #include <fmt/format.h>
 
-#include <atomic>
+#include <future>
 
 #include "simd/arithmetic/half.hpp"
 #include "tutti/shards.hpp"
@@ -288,15 +288,17 @@ TEST_CASE("the rounding of the model's type does not count as a change") {
 }
 
 TEST_CASE("a delayed exchange does not wait for the other ranks before it is due", "[slow]") {
-  std::atomic<bool> is_ahead = false;
+  std::promise<void> gets_ahead;
+  const std::future<void> is_ahead = gets_ahead.get_future();
   run_local(2, local_options(), [&](Communicator& world) {
+    // If rank 0 fails, its promise is broken, so that rank 1 goes on and the error is reported.
+    std::promise<void> own = world.rank() == 0 ? std::move(gets_ahead) : std::promise<void>();
     Values w(std::size_t{70} << 18U);  // more chunks of the usual size than operations may be in flight
     Synchronizer sync(world, {{.name = "w", .values = w}},
                       {.method = "local:period=4:delay=3", .reducer = {.codec = "bf16"}});
     while (const auto request = sync.next(8)) {
-      if (world.rank() == 0 && request->step == 6) is_ahead = true;
-      is_ahead.notify_all();
-      if (world.rank() == 1) is_ahead.wait(false);
+      if (request->step == 6 && request->wants_gradient) own.set_value();
+      if (world.rank() == 1) is_ahead.wait();
     }
   });
 }
