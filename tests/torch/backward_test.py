@@ -164,23 +164,43 @@ def test_uneven_batches_with_accumulation_and_clipping(method):
     run_ranks(2, body)
 
 
-def test_a_backward_pass_of_one_rank_needs_no_sync():
+def test_a_backward_pass_of_one_rank_needs_no_sync_or_evaluation_mode():
+    @contextlib.contextmanager
+    def evaluating(model):
+        model.eval()
+        yield
+        model.train()
+
     def run(context):
         model = create()
         with synchronize(model, optimizer := sgd(model)):
-            for step in range(12):
+            for step in range(6):
                 train(model, optimizer, [step])
-                if step == 9 and distributed.get_rank() == 0:
+                if step == 2 and distributed.get_rank() == 0:
                     with context(model):
                         loss_of(model, 0).backward()
         assert not hasattr(model, "no_sync")
         return values(model)
 
     def body(_):
-        train(expected := DistributedDataParallel(create()), sgd(expected), range(12))
-        assert torch.equal(run(lambda model: model.no_sync()), values(expected))
+        train(expected := DistributedDataParallel(create()), sgd(expected), range(6))
+        for context in (lambda model: model.no_sync(), evaluating):
+            assert torch.equal(run(context), values(expected))
         with pytest.raises(RuntimeError, match=r"different numbers of backward passes .* model\.no_sync\(\)"):
             run(lambda _: contextlib.nullcontext())
+
+    run_ranks(2, body)
+
+
+def test_a_step_without_a_backward_pass_on_one_rank_gets_a_warning():
+    def body(rank):
+        model = create()
+        with synchronize(model, optimizer := sgd(model)):
+            train(model, optimizer, range(2))
+            optimizer.zero_grad()
+            with pytest.warns(UserWarning, match="without a backward pass") if rank else no_warning():
+                optimizer.step() if rank else train(model, optimizer, [2])
+            require_equal_replicas(model)
 
     run_ranks(2, body)
 
@@ -194,17 +214,32 @@ def test_a_backward_pass_that_fails():
         handle = model[0].weight.register_hook(hook)
 
     def body(_):
-        for method in ("local:period=2", "bsp"):
-            model = create()
-            sync = synchronize(model, optimizer := sgd(model), method)
-            train(model, optimizer, range(2))
-            fail_once(model)
-            with pytest.raises(MemoryError):
-                train(model, optimizer, [2])
-            is_lost = method == "bsp"  # as under DDP
-            with pytest.raises(RuntimeError, match="still in that exchange") if is_lost else no_warning():
-                train(model, optimizer, range(2, 4))
-            assert sync.step == (2 if is_lost else 4)
+        for method in ("bsp", "local:period=2", "local:period=2:replica=node"):
+            results = []
+            for fails in (False, True):
+                model = create()
+                with no_warning(), synchronize(model, optimizer := sgd(model), method) as sync:
+                    train(model, optimizer, range(2))
+                    if fails:
+                        fail_once(model)
+                        with pytest.raises(MemoryError):
+                            train(model, optimizer, [9])
+                    train(model, optimizer, range(2, 4))
+                    assert sync.step == 4
+                results.append(values(model))
+            assert torch.equal(*results), method
+
+    run_ranks(2, body)
+
+
+def test_a_checkpointed_layer_that_the_first_steps_leave_out():
+    def body(_):
+        with synchronize(model := Wide(used=2, is_reentrant=True), optimizer := sgd(model)):
+            for model.used in (2, 2, 3, 2):
+                optimizer.zero_grad()
+                model(model.sample()).backward()
+                optimizer.step()
+                assert (model[2].weight.grad is None) == (model.used == 2)
 
     run_ranks(1, body)
 

@@ -295,7 +295,7 @@ def test_optimizers_that_take_turns():
             model = create()
             parts = [adam(model[:3]), adam(model[3:])]
             with synchronize(wrapped := wrap(model), parts, method) as sync:
-                for turn in range(12):
+                for turn in range(20 if method == "bsp" else 12):
                     if turn < first_turn:
                         train(wrapped, parts[0], [turn])
                         parts[1].step()

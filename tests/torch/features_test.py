@@ -198,8 +198,7 @@ def step_with_synchronize():
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     tutti_torch.synchronize(model, optimizer)
-    model(torch.ones(2)).sum().backward()
-    return optimizer.step
+    return model(torch.ones(2)).sum().backward
 
 
 def step_of_ddp():

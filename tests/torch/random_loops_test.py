@@ -39,12 +39,12 @@ class Loop:
     optimizer: str  # "sgd", "adam", "fused" or "two"
     unused: str  # when a branch of the model has no gradient: "", "always", "by rank" or "by step"
     checkpointing: str  # "", "non-reentrant", "reentrant" or "shared", which runs a layer in two segments
-    loss: str  # "plain", "two forwards" or "penalty"
+    loss: str  # "plain", "two forwards", "penalty", or "perturbed", which moves the weights as SAM does
     passes: int  # in a step
     accumulation: str  # "no_sync", "attribute" as in nanoGPT, or "unmarked"
     zero_grad: str  # "before forward", "before backward" or "after step"
     sets_to_none: bool
-    clipping: str  # "", "norm" or "value"
+    clipping: str  # "", "norm", "value", or "hook", which scales a gradient before it is averaged
     scaler: str  # "", "passed" to synchronize(), or "hidden" from it
     guard: str  # skips steps whose gradient norm is "not finite" or a "spike"; or ""
     bad_steps: dict  # by step, the rank whose loss is infinite or has a spike
@@ -74,12 +74,12 @@ def draw(seed):
         optimizer=pick(["sgd", "adam", "fused", "two"]),
         unused="" if is_reentrant else pick(["", "always", "by rank", "by step"]),
         checkpointing=checkpointing,
-        loss="plain" if is_reentrant else pick(["plain", "plain", "two forwards", "penalty"]),
+        loss="plain" if is_reentrant else pick(["plain", "two forwards", "penalty", "perturbed"]),
         passes=1 if checkpointing == "shared" else pick([1, 2, 3]),
         accumulation=pick(["no_sync", "attribute", "unmarked"]),
         zero_grad=pick(["before forward", "before backward", "after step"]),
         sets_to_none=pick([True, True, False]),
-        clipping=pick(["", "norm", "norm", "value"]),
+        clipping=pick(["", "norm", "norm", "value", "hook"]),
         scaler=scaler,
         guard=guard,
         bad_steps={step: pick(range(ranks)) for step in bad_steps},
@@ -152,6 +152,10 @@ class Program:
         self.first_weights = parameters_to_vector(self.module.parameters()).detach()
         self.log = []
 
+    @staticmethod
+    def halve_gradient(parameter):
+        parameter.grad /= 2
+
     def zero_grad(self, moment):
         if self.loop.zero_grad == moment:
             self.model.zero_grad(set_to_none=self.loop.sets_to_none)
@@ -216,11 +220,23 @@ class Program:
         elif self.loop.work_on_rank_0 == "save":
             torch.save([copy.deepcopy(self.module), self.optimizers[0].state_dict()], io.BytesIO())
 
+    @contextlib.contextmanager
+    def perturbing_weights(self, step):
+        """The first forward pass gives all ranks the same weights. SAM, too, perturbs them only later."""
+        bias = self.module.first.bias.data
+        before = bias.clone()
+        bias += 0.1 * self.rank * (self.loop.loss == "perturbed" and step > 0)
+        yield
+        bias.copy_(before)
+
     def train(self):
+        if self.loop.clipping == "hook":
+            self.module.first.bias.register_post_accumulate_grad_hook(self.halve_gradient)
         for step in range(STEPS // 2 if self.rank == self.loop.short_rank else STEPS):
             for optimizer in self.optimizers:
                 optimizer.param_groups[0]["lr"] *= 0.95
-            loss = self.backward(step)
+            with self.perturbing_weights(step):
+                loss = self.backward(step)
             self.log_loss("before step", step, loss)
             self.update()
             self.log_loss("after step", step, loss)

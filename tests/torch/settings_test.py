@@ -36,6 +36,7 @@ def test_a_value_is_its_string():
         str(Local(period=32, fragments=4, outer_momentum="auto", pace=[1, 0.5]))
         == "local:period=32:outer-momentum=auto:fragments=4:pace=1,0.5"
     )
+    assert str(tutti_torch.Auto(pace=False)) == str(tutti_torch.Auto(pace="off")) == "auto:pace=off"
     assert str(DiLoCo(period=100)) == "diloco:period=100"
     assert str(DiLoCo(nesterov=False)) == "diloco:nesterov=off"
     assert str(dataclasses.replace(Int4(feedback=False), block=128)) == "int4:block=128:feedback=off"

@@ -59,12 +59,30 @@ def synchronize(group, width, method, codec=None, call=None):
     model = create(width)
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
     sync = tutti_torch.synchronize(model, optimizer, method, codec, across=group)
-    backward(model, width)
+    with model.no_sync():  # so any exchange takes place in optimizer.step()
+        backward(model, width)
     if call:
         optimizer.step()  # a local one
     yield
     call(sync) if call else optimizer.step()
     yield
+    sync.finish()
+    require_mean(-model.weight.detach(), width)
+
+
+def exchange_in_backward(group, width, method, earlier_steps):
+    """Only a backward pass after the first one overlaps with its exchange."""
+    model = create(width)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    sync = tutti_torch.synchronize(model, optimizer, method, across=group)
+    for _ in range(earlier_steps):
+        (0 * loss_of(model, width)).backward()
+        optimizer.step()
+    loss = loss_of(model, width)
+    yield
+    loss.backward()
+    yield
+    optimizer.step()
     sync.finish()
     require_mean(-model.weight.detach(), width)
 
@@ -75,7 +93,8 @@ def return_to_bsp(group, width):
     optimizer = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
     with journal_of({0: "local:period=1", 1: "bsp"}, group) as journal:
         sync = tutti_torch.synchronize(model, optimizer, "auto", across=group, replay=journal)
-    backward(model, width)
+    with model.no_sync():
+        backward(model, width)
     yield
     optimizer.step()
     yield
@@ -248,6 +267,15 @@ def symmetric_zeros(group, width):
 
 
 ROWS = {
+    "backward that averages gradients": functools.partial(
+        exchange_in_backward, method="bsp", earlier_steps=1
+    ),
+    "backward of a site": functools.partial(
+        exchange_in_backward, method="local:replica=site", earlier_steps=1
+    ),
+    "backward that chooses a plan": functools.partial(
+        exchange_in_backward, method="auto:overhead=1e12", earlier_steps=0
+    ),
     "step that averages gradients": functools.partial(synchronize, method="bsp"),
     "step that averages replicas": functools.partial(synchronize, method="local:period=1"),
     "step that sends compressed changes": functools.partial(

@@ -37,10 +37,15 @@ def _default_of(option: engine.Option) -> bool | int | float | str | None:
         return text
 
 
+def _choices_of(option: engine.Option) -> list[str | bool]:
+    words = [option.fallback, *option.alternatives]
+    return [*words, *(value for value in (True, False) if _spelled(value) in words)]
+
+
 def _type_of(option: engine.Option) -> str:
     """Returns the annotation of an option as source code."""
     if option.kind == _Kind.choice:
-        return f"Literal{[option.fallback, *option.alternatives]}"
+        return f"Literal{_choices_of(option)}"
     if option.name == "fragments":
         return "int | Iterable[nn.Module | Iterable[nn.Module]]"
     return {
@@ -53,7 +58,7 @@ def _type_of(option: engine.Option) -> str:
 
 def _has_type(option: engine.Option, value: object) -> bool:
     if option.kind == _Kind.choice:
-        return value in (option.fallback, *option.alternatives)
+        return value in _choices_of(option)
     if isinstance(value, bool) or option.kind == _Kind.flag:
         return isinstance(value, bool) and option.kind == _Kind.flag
     if option.kind == _Kind.text:

@@ -18,12 +18,15 @@ from torch.autograd.graph import get_gradient_edge
 
 from .. import _torch_private
 
+_FLAG = "require_backward_grad_sync"  # false under no_sync()
+
 
 class BackwardHooks(Protocol):
     """What this folder calls in the class Hooks of _sync/hooks.py, which documents the methods."""
 
     @property
     def steps_of_program(self) -> int: ...
+    def is_evaluating(self) -> bool: ...
     def begin_accumulation(self) -> None: ...
     def begin_backward(self) -> bool: ...
     def begin_sending(self, is_expected: list[bool]) -> None: ...
@@ -68,11 +71,13 @@ class BackwardWatch:
         self._synchronizes = synchronizes
         self._accumulators = [get_gradient_edge(each).node for each in parameters]
         self._additions_seen: dict[tuple[int, bool], int] = {}
+        self._has_nested_passes = False
         # Only the callback at the end of a pass keeps it alive, so a pass that fails leaves nothing behind.
         self._running: weakref.ref[_Pass] | None = None
+        # Unlike hooks on the parameters, these run after all hooks of the program, as those of DDP do.
         self._handles = [
-            parameter.register_post_accumulate_grad_hook(functools.partial(self._after_gradient, number))
-            for number, parameter in enumerate(parameters)
+            node.register_hook(functools.partial(self._after_gradient, number))
+            for number, node in enumerate(self._accumulators)
         ]
 
     def remove(self) -> None:
@@ -81,7 +86,9 @@ class BackwardWatch:
         self._accumulators.clear()
 
     @torch.compiler.disable
-    def _after_gradient(self, number: int, _: torch.Tensor) -> None:
+    def _after_gradient(self, number: int, _: object, added: tuple[torch.Tensor | None]) -> None:
+        if added[0] is None:  # a custom function may return None as a gradient
+            return
         current = (self._running and self._running()) or self._begin()
         current.additions[number] += 1
         if current.expected and current.additions[number] >= current.expected[number]:
@@ -95,45 +102,60 @@ class BackwardWatch:
             self._hooks.begin_accumulation()
         elif self._hooks.begin_backward():
             current.is_in_graph = _torch_private.will_backward_execute(self._accumulators)
-            keys = list(enumerate(current.is_in_graph))
-            if all(key in self._additions_seen for key in keys):
-                current.expected = [self._additions_seen[key] for key in keys]
+            current.expected = self._expected_additions(current.is_in_graph)
+            if current.expected:
                 self._hooks.begin_sending([count > 0 for count in current.expected])
         return current
+
+    def _expected_additions(self, is_in_graph: list[bool]) -> list[int]:
+        keys = list(enumerate(is_in_graph))
+        if not all(key in self._additions_seen for key in keys):
+            return []
+        expected = [self._additions_seen[key] for key in keys]
+        # A parameter that seems unused may be in a nested pass that earlier steps have left out.
+        return [] if self._has_nested_passes and 0 in expected else expected
 
     def _end(self, current: _Pass) -> None:
         self._running = None
         for number, is_in_graph in enumerate(current.is_in_graph):
             count = max(current.additions[number], self._additions_seen.get((number, is_in_graph), 0))
-            if count > 0 or not is_in_graph:  # a custom function may return None as a gradient
+            self._has_nested_passes |= count > is_in_graph
+            if count > 0 or not is_in_graph:
                 self._additions_seen[number, is_in_graph] = count
         if current.synchronizes:
             self._hooks.end_backward()
 
 
-@contextlib.contextmanager
-def _no_sync(module: nn.Module) -> Iterator[None]:
-    attributes = vars(module)
-    before = attributes["require_backward_grad_sync"]
-    attributes["require_backward_grad_sync"] = False
-    try:
-        yield
-    finally:
-        attributes["require_backward_grad_sync"] = before
-
-
 class NoSync:
-    """Gives a plain module the no_sync() and the require_backward_grad_sync of DistributedDataParallel."""
+    """Gives a plain module the no_sync() and the require_backward_grad_sync of DistributedDataParallel.
 
-    def __init__(self, module: nn.Module) -> None:
+    DDP reads that flag in the forward pass. A program need not call the forward() of a plain module, so here
+    the flag counts when backward begins.
+    """
+
+    def __init__(self, module: nn.Module, hooks: BackwardHooks) -> None:
         self._attributes = vars(module)
-        # Unlike a closure, a partial function can be copied and pickled together with the module.
-        added = {"require_backward_grad_sync": True, "no_sync": functools.partial(_no_sync, module)}
+        self._hooks = hooks
+        added = {_FLAG: True, "no_sync": self}
         self._added = {name: value for name, value in added.items() if not hasattr(module, name)}
         self._attributes.update(self._added)
 
+    @contextlib.contextmanager
+    def __call__(self) -> Iterator[None]:
+        before = self._attributes[_FLAG]
+        self._attributes[_FLAG] = False
+        try:
+            yield
+        finally:
+            self._attributes[_FLAG] = before
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """A copy or a pickle of the module gets a no_sync() that does nothing, and that needs no tutti."""
+        return functools.partial, (contextlib.nullcontext,)
+
     def synchronizes(self) -> bool:
-        return bool(self._attributes.get("require_backward_grad_sync", True))
+        """A program evaluates the module inside DDP, often on one rank, and DDP ignores those passes."""
+        return bool(self._attributes.get(_FLAG, True)) and not self._hooks.is_evaluating()
 
     def remove(self) -> None:
         for name in self._added:

@@ -245,7 +245,7 @@ def take_over_backward(
     end = _EndOfBackward(hooks)
     # The schedule of a pipeline has a backward pass for each microbatch, and may compute gradients by hand.
     if parallelism.is_plain() and not parallelism.may_have_stages():
-        no_sync = NoSync(parallelism.module)
+        no_sync = NoSync(parallelism.module, hooks)
         return [no_sync, BackwardWatch(parameters, hooks, no_sync.synchronizes)]
     if not parallelism.across:  # the whole job is this replica
         return []

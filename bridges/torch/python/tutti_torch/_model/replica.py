@@ -296,6 +296,9 @@ class Replica:
                 self.tensors.append(describe(name, values, role))
                 self._sources.append(_Source(get))
 
+    def has_gradient(self) -> bool:
+        return any(parameter.grad is not None for parameter in self.parameters)
+
     def clear_gradients(self) -> None:
         for parameter in self.parameters:
             parameter.grad = None

@@ -160,9 +160,10 @@ class Checks:
         self._run = run
         self._replica = run.replica
         self._steps = 0  # since the start
-        self._lone_steps = 0  # of single optimizers, since all have taken a step
+        self._lone_steps = 0  # of single optimizers, since the last request for a gradient
         self._first_sample: torch.Tensor | None = None  # set while the drift is measured
-        self._drift: _Drift | None = None
+        self._drift: _Drift | None = None  # after the last step, until it is sent
+        self._sent_drift: _Drift | None = None  # with the current gradient
         self._crossings: _CrossingWatch | None = None
         self._hooks: list[RemovableHandle] = []
         # By parameter, since the last step that a hook has seen: a sample, and how often it has changed.
@@ -285,6 +286,7 @@ class Checks:
 
     def after_exchange_of_gradients(self) -> None:
         self._has_new_gradient.clear()
+        self._lone_steps = 0
 
     def before_step(self) -> None:
         self._last_values.clear()
@@ -336,9 +338,9 @@ class Checks:
     def after_step(self, is_synchronous: bool) -> None:
         """`is_synchronous` says whether all ranks have applied the same gradient, as under bsp."""
         self._steps += 1
-        self._lone_steps = 0
         if not is_synchronous:
             self._first_sample = None
+        self._measure_drift()
         if self._crossings:
             self._crossings.after_step()
         elif not is_synchronous and self._run.parallelism.across:
@@ -388,23 +390,27 @@ class Checks:
 
     # ---- Replicas of bsp must stay equal. The drift travels with the gradient, so it needs no collective.
 
-    def measure_drift(self) -> float | None:
-        """Returns a random projection of the weights' movement so far, or None after the first steps."""
+    def _measure_drift(self) -> None:
+        """Call it after a step. Until the next one, the program may perturb the weights, as SAM does."""
         self._drift = None
         if self._first_sample is None:
-            return None
+            return
         movement = self._replica.sample().cpu() - self._first_sample
         direction = torch.randn(len(movement), generator=torch.Generator().manual_seed(0), device="cpu")
         self._drift = _Drift(projection=float(movement @ direction), norm=float(movement.norm()))
-        return self._drift.projection
+
+    def drift_to_send(self) -> float | None:
+        """Returns a random projection of the weights' movement so far, or None after the first steps."""
+        self._sent_drift, self._drift = self._drift, None
+        return self._sent_drift.projection if self._sent_drift else None
 
     def stop_comparing_drift(self) -> None:
         """Call it after ranks have been without data, and so missed what the program does between steps."""
         self._first_sample = None
+        self._drift = None
 
     def require_equal_drift(self, mean: float) -> None:
-        drift = self._drift
-        self._drift = None
+        drift, self._sent_drift = self._sent_drift, None
         if drift and abs(drift.projection - mean) > 0.01 * drift.norm:
             raise RuntimeError(
                 "synchronize: the replicas apply the same gradients, but their weights differ after step "

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 # A setting travels as a fixed-point number with one byte in each total, since sums of bytes are exact.
 _SETTING_BYTES = 14
 _FRACTION_BITS = 96
+_BATCH_VALUES = 1 << 18  # small gradients are written together, up to the size of the engine's first bucket
 _EXTRA_EXCHANGES_MODULUS = 256  # keeps their sum exact
 
 
@@ -30,7 +31,7 @@ class _Totals:
     ranks: int  # 1 for each rank that has contributed
     has_gradient: Sequence[float]  # by parameter, so that one that no rank has used keeps no gradient
     settings: list[int]  # in fixed point, so that replicas with the same gradient can take the same step
-    drift: float = 0  # see Checks.measure_drift()
+    drift: float = 0  # see Checks.drift_to_send()
     ranks_with_drift: int = 0  # 1 for each rank that still measures its drift
     extra_exchanges: int = 0  # see Run; equal unless ranks have made different numbers of backward passes
 
@@ -109,7 +110,15 @@ class Gradients:
         self._sent_settings: list[float] = []  # the settings that went with this rank's last gradient
         self._totals: _Totals | None = None  # of the last averaged gradient
         self._own_settings: list[_Setting] | None = None  # set while the optimizers have the mean settings
-        self._unsent: set[int] | None = None  # during backward: the gradients that the engine lacks
+        # While backward overlaps with the exchange
+        self._incomplete: set[int] | None = None  # the gradients that backward has yet to compute
+        self._batch: list[int] = []  # the complete gradients that the engine lacks
+        self._batch_size = 0  # their number of values
+
+    @property
+    def is_sending(self) -> bool:
+        """True from begin_sending() until write_all()."""
+        return self._incomplete is not None
 
     @property
     def contributors(self) -> int:
@@ -126,7 +135,7 @@ class Gradients:
                 "synchronize: the optimizer's parameter groups have changed; call finish(), and "
                 "synchronize() again"
             )
-        drift = self._checks.measure_drift()
+        drift = self._checks.drift_to_send()
         totals = _Totals(
             ranks=1,
             has_gradient=has_gradient,
@@ -152,42 +161,42 @@ class Gradients:
 
     def write_all(self, is_zero: bool = False) -> None:
         """Writes the gradients that the engine does not have yet, last first."""
-        if self._unsent is None:
+        if self._incomplete is None:
             self._write_totals([not is_zero and parameter.grad is not None for parameter in self._parameters])
-        numbers = range(len(self._parameters)) if self._unsent is None else self._unsent
-        self._unsent = None
+        numbers = (
+            range(len(self._parameters)) if self._incomplete is None else [*self._incomplete, *self._batch]
+        )
+        self._incomplete = None
         self._write(sorted(numbers, reverse=True), is_zero)
 
     def begin_sending(self, is_expected: list[bool]) -> None:
         """Prepares for write_early(), which lets the exchange overlap with backward.
 
         `is_expected` says for each parameter whether the running pass adds to its gradient. The other
-        gradients are written now.
+        gradients are complete already.
         """
         has_gradient = [each.grad is not None for each in self._parameters]
         self._write_totals([expected or has for expected, has in zip(is_expected, has_gradient)])
-        self._unsent = {number for number, expected in enumerate(is_expected) if expected}
-        if complete := [number for number, expected in enumerate(is_expected) if not expected]:
-            self._write(complete[::-1])
-
-    def require_no_exchange(self) -> None:
-        if self._unsent is not None:
-            raise RuntimeError(
-                "synchronize: an earlier backward pass has ended with an exception after it had begun to "
-                "send its gradients, so the other ranks are still in that exchange; restart the job"
-            )
+        self._incomplete = {number for number, expected in enumerate(is_expected) if expected}
+        self._batch = [number for number, expected in enumerate(is_expected) if not expected][::-1]
+        self._batch_size = sum(self._parameters[number].numel() for number in self._batch)
 
     def write_early(self, number: int) -> None:
-        assert self._unsent is not None
-        if number not in self._unsent:
+        assert self._incomplete is not None
+        if number not in self._incomplete:
             name = list(self._run.replica.trained)[number]
             raise RuntimeError(
                 f"synchronize: backward has added to the gradient of {name} after it was sent. That happens "
                 "if reentrant checkpointing uses a parameter more often than in earlier steps; pass "
                 "use_reentrant=False to checkpoint()"
             )
-        self._unsent.remove(number)
-        self._write([number])
+        self._incomplete.remove(number)
+        self._batch.append(number)
+        self._batch_size += self._parameters[number].numel()
+        if self._batch_size >= _BATCH_VALUES:
+            self._write(self._batch)
+            self._batch = []
+            self._batch_size = 0
 
     def unscale(self, optimizer: Optimizer) -> None:
         """Unscales all gradients for an exchange in optimizer.step(), since ranks may differ in their scales.
@@ -232,9 +241,8 @@ class Gradients:
             )
 
     def read(self) -> None:
-        """Gives the parameters the averaged gradient."""
+        """Gives the parameters the averaged gradient. Call it after read_totals()."""
         run = self._run
-        self.read_totals()
         totals = self._totals
         assert totals is not None
         gradients: dict[int, torch.Tensor] = {}

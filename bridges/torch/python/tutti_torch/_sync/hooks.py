@@ -14,6 +14,7 @@ import torch
 from torch import distributed
 from torch.optim import Optimizer
 
+from .._backend.groups import local
 from .._model import optimizers
 from .._model.bypass import take_over_backward
 from .._torch_private import running_optimizer_steps
@@ -23,6 +24,12 @@ from .lifecycle import Lifecycle
 from .loads import LoadWatch
 from .run import Run
 from .steps import Phase, Steps
+
+_ACCUMULATION_WARNING = (
+    "each backward pass exchanges the gradients, and this step has several, which also count as steps for "
+    "warmup= and for the plans of auto; run all but the last under model.no_sync(), or with "
+    "set_requires_gradient_sync(False) of FSDP2"
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,6 +44,9 @@ class _CompletedPass:
         """Whether zero_grad() has removed the gradients since."""
         pairs = zip(self.parameters, self.gradients)
         return any(gradient is not None and parameter.grad is not gradient for parameter, gradient in pairs)
+
+    def is_zero(self) -> bool:
+        return not any(each is not None and local(each).any() for each in self.gradients)
 
     def is_finite(self) -> bool:
         return all(each is None or each.sum(dtype=torch.float32).isfinite() for each in self.gradients)
@@ -64,6 +74,7 @@ class Hooks:
         self.steps_of_program = 0  # completed by all of the program's optimizers
         self._steps_at_scaler = 0  # steps_of_program at the last scaler.update()
         self._has_evaluated = False
+        self._was_training = False  # the mode of the module in the last step
 
         # A subclass of an optimizer may nest calls of step(). Only the outermost call counts.
         self._depth = 0
@@ -116,12 +127,12 @@ class Hooks:
         self._steps.require_training("optimizer.step()")
         self._checks.before_step()
         if closure is None:
-            self._submit_gradient(optimizer)
+            self._begin_update(optimizer)
             return None
         self._lifecycle.open_request()
         return arguments[:1], {**keywords, "closure": self._wrap_closure(optimizer, closure)}
 
-    def _submit_gradient(self, optimizer: Optimizer) -> None:
+    def _begin_update(self, optimizer: Optimizer) -> None:
         """Submits the gradient unless backward has done so, and prepares the optimizer's step."""
         steps = self._steps
         if steps.phase is Phase.DROPPED:  # by an earlier optimizer of this step
@@ -141,7 +152,14 @@ class Hooks:
         elif steps.phase is Phase.COMPUTING:
             if steps.shares_gradient and not steps.is_averaged_in_replica:
                 self._gradients.unscale(optimizer)
+            lacks_backward = steps.is_synchronous and not self._replica.has_gradient()
             steps.exchange_gradient()
+            if lacks_backward and self._replica.has_gradient():
+                self._warn_once(
+                    "this rank has called optimizer.step() without a backward pass, so it gets the gradient "
+                    "of the other ranks only now. If the program clips gradients, the replicas drift apart; "
+                    "run backward on all ranks, if need be with a loss that is multiplied by 0"
+                )
         elif steps.shares_between_replicas or (steps.shares_gradient and steps.stepped):
             self._checks.before_step_with_averaged_gradient(optimizer)
         if steps.phase is not Phase.DROPPED:
@@ -177,6 +195,7 @@ class Hooks:
             # Steps with the gradients of other ranks may follow, to which GradScaler's values do not apply.
             vars(optimizer).update(grad_scale=None, found_inf=None)
         self.steps_of_program += 1
+        self._was_training = self._run.parallelism.module.training
         if not self._run.parallelism.ddp:  # DDP does this in its next forward pass
             self._run.timed(self._replica.buffer_kinds.copy_inside_replica)
         self._checks.after_step(self._steps.is_synchronous)
@@ -200,7 +219,7 @@ class Hooks:
             has_run = True
             self._checks.before_step()
             loss = closure()
-            self._submit_gradient(optimizer)
+            self._begin_update(optimizer)
             return loss
 
         return compute_and_submit
@@ -238,13 +257,18 @@ class Hooks:
                 stacklevel=1,
             )
 
+    def is_evaluating(self) -> bool:
+        """Whether the program has called eval() since its last step. Some programs train in that mode."""
+        return self._was_training and not self._run.parallelism.module.training
+
     def begin_accumulation(self) -> None:
         """A backward pass under no_sync() has begun."""
         self._steps.note_new_gradient()
 
     def begin_backward(self) -> bool:
         """A backward pass outside no_sync() has begun. Returns whether begin_sending() may follow."""
-        self._gradients.require_no_exchange()
+        if self._gradients.is_sending:  # the last pass has ended with an exception
+            self._steps.abandon_exchange()
         self._steps.note_new_gradient()
         last, self._last_pass = self._last_pass, None
         if last and last.request is self._steps.request:
@@ -302,11 +326,8 @@ class Hooks:
         """The program accumulates gradients, has skipped a step, or has only inspected the gradients."""
         steps = self._steps
         if not last.is_discarded():
-            if steps.shares_gradient:
-                self._warn_once(
-                    "each backward pass exchanges the gradients, and this step has several; run all but the "
-                    "last under model.no_sync(), or with set_requires_gradient_sync(False) of FSDP2"
-                )
+            if steps.shares_gradient and _ACCUMULATION_WARNING not in self._warnings and not last.is_zero():
+                self._warn_once(_ACCUMULATION_WARNING)
             return
         # If all ranks have had the same gradient, all have skipped the step. The shards of a replica might
         # disagree on whether the gradient was finite.

@@ -4,8 +4,8 @@ The engine asks for a gradient or for an optimizer step. Its next() completes th
 the following one. A normal step goes like this:
 
 1. A request for a gradient is open while the program runs forward and backward.
-2. submit_gradient() gets the request for the optimizer step. With bsp, the engine averages the gradients in
-   that call, which is made at the end of backward. In a local step, the optimizer's pre-hook makes the call.
+2. exchange_gradient() gets the request for the optimizer step. With bsp, the engine averages the gradients
+   in that call, at the end of backward. In a local step, the optimizer's pre-hook makes the call.
 3. The optimizer's post-hook calls end_step(), which gets the next request for a gradient. With local SGD, the
    engine merges and starts its exchanges in that call, also delayed ones.
 
@@ -38,7 +38,8 @@ class Phase(enum.Enum):
         from                  method                        to
         NOT_STARTED, IDLE     start()                       IDLE
         IDLE                  advance(), open_request()     COMPUTING
-        COMPUTING             submit_gradient()             UPDATING or DROPPED
+        COMPUTING             exchange_gradient()           UPDATING or DROPPED
+        COMPUTING             abandon_exchange()            UPDATING, unless the replica is a node or site
         COMPUTING             drop_step()                   DROPPED
         UPDATING, DROPPED     end_step()                    COMPUTING, or IDLE at the end of batches()
         UPDATING              complete_update()             likewise
@@ -198,7 +199,7 @@ class Steps:
 
     # ---- A step of the program
 
-    def submit_gradient(self) -> bool:
+    def _submit_gradient(self) -> bool:
         """Completes the request for a gradient. Returns whether a step with an averaged gradient follows."""
         if not self._is_in_batches and self._has_submitted:  # a loop may read the step at its end
             self.epoch.note_step_outside()
@@ -209,22 +210,31 @@ class Steps:
         self._checks.after_exchange_of_gradients()
         if self._run.membership and self.phase is not Phase.UPDATING:
             self.drop_step()
-        return self.phase is Phase.UPDATING and self.shares_gradient
+        is_shared = self.phase is Phase.UPDATING and self.shares_gradient
+        if is_shared:
+            self._gradients.read_totals()
+        return is_shared
 
     def exchange_gradient(self) -> None:
         """Completes the request for a gradient. If the step shares it, the parameters get the average."""
-        if not self.is_averaged_in_replica:
-            if self.shares_gradient:
-                self._gradients.write_all()
-            if self.submit_gradient():
-                self._gradients.read()
-                if self.is_synchronous:
-                    self._gradients.require_same_passes()
+        is_averaged = self.is_averaged_in_replica
+        if self.shares_gradient and not is_averaged:
+            self._gradients.write_all()
+        if not self._submit_gradient():
             return
-        self.submit_gradient()
-        self._gradients.read_totals()
-        if self._gradients.contributors < self.replica_ranks:  # other ranks have made further passes
+        if self.is_synchronous:
+            self._gradients.require_same_passes()
+        # Other ranks of the node may have made further passes.
+        if not is_averaged or self._gradients.contributors < self.replica_ranks:
             self._gradients.read()
+
+    def abandon_exchange(self) -> None:
+        """Completes the exchange of a backward pass that has failed, and ignores the result."""
+        self._gradients.write_all(is_zero=True)
+        if self.replica_ranks > 1:
+            self._run.timed(self._run.own_engine.average_in_replica)
+        else:
+            self._submit_gradient()
 
     def average_in_replica(self) -> None:
         """Gives the parameters the mean gradient of this node or site, and leaves the request open.
@@ -236,6 +246,7 @@ class Steps:
         with explaining_timeouts():
             self._run.timed(self._run.own_engine.average_in_replica)
         self._checks.after_exchange_of_gradients()
+        self._gradients.read_totals()
         self._gradients.read()
         self.is_averaged_in_replica = self._gradients.contributors == self.replica_ranks
 
@@ -289,10 +300,8 @@ class Steps:
         if self.phase is Phase.COMPUTING:
             if self.shares_gradient:
                 self._gradients.write_all(is_zero=True)
-            if self.submit_gradient():
-                self._gradients.read()
+            if self._submit_gradient():
                 self._step_with_averaged_gradient()
-                self._replica.clear_gradients()
             self._follow_request()
         self.complete_update(counts_as_step=True)
 
@@ -324,10 +333,9 @@ class Steps:
                 self._until = FOREVER
             if self.phase is not Phase.UPDATING:
                 return
-            self._gradients.read()
+            self._gradients.read_totals()
             if self._agree_on_update(has_stepped=False):
                 self._step_with_averaged_gradient()
-            self._replica.clear_gradients()  # the program may have called zero_grad() already
             if not has_data:
                 self._steps_without_data += 1
 
@@ -415,6 +423,7 @@ class Steps:
         self._run.schedule.follow(step)
 
     def _step_with_averaged_gradient(self) -> None:
+        self._gradients.read()
         self.prepare_update(has_contributed=False)
         self.takes_own_step = True
         try:
@@ -426,6 +435,7 @@ class Steps:
             self.local_rates.restore()
             self.takes_own_step = False
             self._gradients.use_own_settings()
+        self._replica.clear_gradients()  # the program may have called zero_grad() already
 
     # ---- Synchronization points
 
