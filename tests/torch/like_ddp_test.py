@@ -136,6 +136,18 @@ def test_sites_have_the_result_of_ddp(processes, tmp_path, method, wrap):  # noq
     assert processes.results() == [result_of_ddp()] * 4
 
 
+def test_a_site_averages_in_the_step_what_no_sync_has_left(processes, tmp_path):  # noqa: F811
+    def body():
+        model = Remembering()
+        optimizer = sgd(model)
+        with synchronize(model, optimizer, across=Membership(tmp_path / "store")), model.no_sync():
+            train(model, optimizer, distributed.get_rank())
+        return weights_of(model), buffers_of(model)
+
+    start_site(processes, tmp_path, 4, body)
+    assert processes.results() == [result_of_ddp()] * 4
+
+
 @pytest.mark.parametrize("environment", [{}, ON_FAKE_DEVICE], ids=["cpu", "device"])
 @pytest.mark.filterwarnings("ignore:tutti. each exchange copies")
 def test_a_buffer_from_the_first_batch_is_equal_from_the_second_step_on(environment):

@@ -68,7 +68,7 @@ def draw(seed):
     # A rank without data can make no collective, and cannot update a scaler that tutti does not know.
     may_be_uneven = not collective and scaler != "hidden" and checkpointing != "shared"
     bad_steps = generator.sample(range(STEPS), pick([1, 2])) if scaler or guard else []
-    return Loop(
+    loop = Loop(
         ranks=ranks,
         has_sites=pick([False, True]),
         optimizer=pick(["sgd", "adam", "fused", "two"]),
@@ -89,6 +89,11 @@ def draw(seed):
         short_rank=pick([None, 0, 1]) if may_be_uneven else None,
         local_method=pick(["local:period=4:fragments=2:delay=1+int4", "local:period=3:delay=2:replica=site"]),
     )
+    # DDP's join() fails with two forward passes. And it treats a parameter that has once been used as used in
+    # all later steps, so that weight decay acts on it.
+    if loop.loss == "two forwards" or loop.unused in ("by rank", "by step"):
+        return dataclasses.replace(loop, short_rank=None)
+    return loop
 
 
 class Model(nn.Module):

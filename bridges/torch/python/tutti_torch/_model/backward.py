@@ -6,7 +6,6 @@ marks the passes that merely accumulate gradients.
 
 import collections
 import contextlib
-import dataclasses
 import functools
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -35,16 +34,28 @@ class BackwardHooks(Protocol):
     def after_evaluation(self) -> None: ...
 
 
-@dataclasses.dataclass
 class _Pass:
-    """One call of backward(), together with the nested passes of reentrant checkpointing."""
+    """One call of backward(), together with the nested passes of reentrant checkpointing.
 
-    synchronizes: bool  # false under no_sync()
-    # By parameter: whether it is in the graph of the pass. Empty if no gradient can be sent early.
-    is_in_graph: list[bool] = dataclasses.field(default_factory=list)
-    # By parameter: how often backward is expected to add to its gradient. Empty if that is not known yet.
-    expected: list[int] = dataclasses.field(default_factory=list)
-    additions: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
+    Attributes:
+        is_in_graph: For each parameter, whether it is in the graph. Empty if no gradient can be sent early.
+        additions: For each parameter, how often the pass has added to its gradient.
+    """
+
+    def __init__(self) -> None:
+        self.is_in_graph: list[bool] = []
+        self.additions: collections.Counter[int] = collections.Counter()
+        self._expected: list[int] = []
+
+    def expect(self, is_in_graph: list[bool], additions: list[int]) -> None:
+        """`additions` is empty if they cannot be predicted."""
+        self.is_in_graph = is_in_graph
+        self._expected = additions
+
+    def count_addition(self, number: int) -> bool:
+        """Returns whether the gradient of the parameter is known to be complete."""
+        self.additions[number] += 1
+        return bool(self._expected) and self.additions[number] >= self._expected[number]
 
 
 class BackwardWatch:
@@ -90,21 +101,22 @@ class BackwardWatch:
         if added[0] is None:  # a custom function may return None as a gradient
             return
         current = (self._running and self._running()) or self._begin()
-        current.additions[number] += 1
-        if current.expected and current.additions[number] >= current.expected[number]:
+        if current.count_addition(number):
             self._hooks.write_gradient(number)
 
     def _begin(self) -> _Pass:
-        current = _Pass(self._synchronizes())
+        current = _Pass()
+        synchronizes = self._synchronizes()
         self._running = weakref.ref(current)
-        _torch_private.call_after_outermost_backward(functools.partial(self._end, current))
-        if not current.synchronizes:
+        _torch_private.call_after_outermost_backward(functools.partial(self._end, current, synchronizes))
+        if not synchronizes:
             self._hooks.begin_accumulation()
         elif self._hooks.begin_backward():
-            current.is_in_graph = _torch_private.will_backward_execute(self._accumulators)
-            current.expected = self._expected_additions(current.is_in_graph)
-            if current.expected:
-                self._hooks.begin_sending([count > 0 for count in current.expected])
+            is_in_graph = _torch_private.will_backward_execute(self._accumulators)
+            expected = self._expected_additions(is_in_graph)
+            current.expect(is_in_graph, expected)
+            if expected:
+                self._hooks.begin_sending([count > 0 for count in expected])
         return current
 
     def _expected_additions(self, is_in_graph: list[bool]) -> list[int]:
@@ -115,14 +127,14 @@ class BackwardWatch:
         # A parameter that seems unused may be in a nested pass that earlier steps have left out.
         return [] if self._has_nested_passes and 0 in expected else expected
 
-    def _end(self, current: _Pass) -> None:
+    def _end(self, current: _Pass, synchronizes: bool) -> None:
         self._running = None
         for number, is_in_graph in enumerate(current.is_in_graph):
             count = max(current.additions[number], self._additions_seen.get((number, is_in_graph), 0))
             self._has_nested_passes |= count > is_in_graph
             if count > 0 or not is_in_graph:
                 self._additions_seen[number, is_in_graph] = count
-        if current.synchronizes:
+        if synchronizes:
             self._hooks.end_backward()
 
 

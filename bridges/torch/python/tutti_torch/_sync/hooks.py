@@ -84,6 +84,7 @@ class Hooks:
 
         # Backward passes that no optimizer step has followed
         self._last_pass: _CompletedPass | None = None
+        self._is_accumulating = False  # whether the last pass has left the gradients on this rank
         self._skipped_steps = 0  # that the engine has yet to count
         self._warnings: set[str] = set()
 
@@ -137,6 +138,8 @@ class Hooks:
         steps = self._steps
         if steps.phase is Phase.DROPPED:  # by an earlier optimizer of this step
             return
+        if self._run.site and self._is_accumulating:
+            self.end_backward()
         joins = self._run.membership and steps.phase in (Phase.NOT_STARTED, Phase.JOINING)
         self._lifecycle.open_request(has_computed=True)
         self._loads.before_step()
@@ -263,6 +266,7 @@ class Hooks:
 
     def begin_accumulation(self) -> None:
         """A backward pass under no_sync() has begun."""
+        self._is_accumulating = True
         self._steps.note_new_gradient()
 
     def begin_backward(self) -> bool:
@@ -286,9 +290,9 @@ class Hooks:
         self._gradients.write_early(number)
 
     def end_backward(self) -> None:
-        run = self._run
-        if run.site:
-            run.site.average_gradients()
+        self._is_accumulating = False
+        if site := self._run.site:
+            site.average_gradients()
         elif self._open_exchange():
             if self._steps.replica_ranks > 1:
                 self._steps.average_in_replica()
