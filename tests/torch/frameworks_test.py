@@ -139,6 +139,7 @@ def test_trainer(tmp_path):
         fit_trainer(tmp_path / "weights", save_strategy="steps", save_steps=7, save_only_model=True)
         assert not list(tmp_path.glob("weights/*/tutti*"))
         fit_trainer(tmp_path, "local:warmup=3", max_steps=6)
+        fit_trainer(tmp_path, "auto", max_steps=6)
         with pytest.raises(ValueError, match="same steps"):
             fit_trainer(tmp_path, "async")
 

@@ -429,7 +429,7 @@ class PlanningStepper final : public Stepper {
         fmt::format("rank {} is a straggler: its steps take {:.1f} times as long as those of the fastest "
                     "rank, and the other ranks wait for it. To let it skip steps, use the method "
                     "auto:pace=on, or in PyTorch loop over sync.batches(). The training loop must then "
-                    "have no collectives of its own between steps, as those of Trainer and Lightning do",
+                    "have no collectives of its own between steps, which rules out Trainer and Lightning",
                     meter_.slowest_rank(), steps.slowest / steps.fastest));
   }
 
