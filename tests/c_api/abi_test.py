@@ -35,6 +35,9 @@ WITHOUT_C_FUNCTION = {
     "they are for bridges that support any method; a C program knows its own": (
         "Synchronizer::traits list_methods list_codecs split_setting"
     ),
+    "they are for bridges that do not own the training loop; a C program does, and can write pace=on": (
+        "Synchronizer::average_in_replica Synchronizer::enable_pace"
+    ),
     "C has the two built-in stores": (
         "Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
     ),
