@@ -58,7 +58,7 @@ WITHOUT_ROW = {
     + "".join(
         f" Synchronizer::{name}"
         for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
-        "depends_on_time traits replicas statistics use_own_model".split()
+        "depends_on_time traits replicas statistics use_own_model enable_pace".split()
     ),
     "they describe or implement codecs in one process; tests/unit/synchronizer/own_codec_test.cpp checks "
     "those on several ranks": " ".join(
@@ -66,6 +66,9 @@ WITHOUT_ROW = {
     ),
     "they only prepare what Synchronizer::next does": (
         "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop"
+    ),
+    "Synchronizer::next makes the same pass for a node, and PyTorch's table has a row for backward": (
+        "Synchronizer::average_in_replica"
     ),
     "the rows of send and receive call them": "send_async receive_async",
     "each asynchronous call uses them": "wait test",
