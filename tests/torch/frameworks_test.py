@@ -66,7 +66,9 @@ def gpt():
     )
 
 
-def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, across=None, **arguments):
+def fit_trainer(
+    folder, method=METHOD, resume=None, evaluates_at=None, across=None, codec="int4", **arguments
+):
     """Returns the model, and the number of collectives of the program before each step's end."""
     counts, samples = [], [{"input_ids": row, "labels": row} for row in ROWS]
 
@@ -92,7 +94,7 @@ def fit_trainer(folder, method=METHOD, resume=None, evaluates_at=None, across=No
         transformers.TrainingArguments(folder, use_cpu=True, disable_tqdm=True, report_to=[], **settings),
         train_dataset=samples,
         eval_dataset=samples[:4],
-        callbacks=[tutti_torch.trainer_callback(method, "int4", across=across), Watch()],
+        callbacks=[tutti_torch.trainer_callback(method, codec, across=across), Watch()],
     )
     trainer.train(resume)
     require_equal_replicas(trainer.model)
@@ -139,7 +141,7 @@ def test_trainer(tmp_path):
         fit_trainer(tmp_path / "weights", save_strategy="steps", save_steps=7, save_only_model=True)
         assert not list(tmp_path.glob("weights/*/tutti*"))
         fit_trainer(tmp_path, "local:warmup=3", max_steps=6)
-        fit_trainer(tmp_path, "auto", max_steps=6)
+        fit_trainer(tmp_path, "auto", codec=None, max_steps=6)
         with pytest.raises(ValueError, match="same steps"):
             fit_trainer(tmp_path, "async")
 

@@ -594,18 +594,24 @@ def test_close_ends_the_wait_of_another_thread_and_returns_after_it(processes, t
 def test_ctrl_c_ends_a_wait(processes, tmp_path, waits_for):
     was_interrupted = PROCESSES.Event()
 
+    def interrupt_soon():
+        threading.Timer(0.1, os.kill, [os.getpid(), signal.SIGINT]).start()
+
     def hook(program):
         if program.members.rank == 1:
             assert was_interrupted.wait(PATIENCE)
             die()
-        threading.Timer(0.1, os.kill, [os.getpid(), signal.SIGINT]).start()
+        # On a busy machine, the step itself may take longer than the timer.
+        steps = program.sync._steps
+        submit = steps._submit_gradient
+        steps._submit_gradient = lambda: (interrupt_soon(), submit())[1]
 
     def body():
         signal.signal(signal.SIGINT, signal.default_int_handler)
         program = Program().join(tmp_path, min_ranks=2)
         with pytest.raises(KeyboardInterrupt):
             if waits_for == "a generation":
-                hook(program)
+                interrupt_soon()
             program.train(hook)
         was_interrupted.set()
         return program.sync.state_dict()["step"]
