@@ -2,13 +2,13 @@
 and the bytes.
 
     python convergence.py --data text:book.txt --ranks 8 --steps 2000 --seeds "1 2 3" bsp local:period=16+int4
-    python convergence.py --task cnn alone bsp local:period=4:outer-momentum=auto+int4
+    python convergence.py --task cnn alone bsp local:period=4+int4
 
 A setting is a method with an optional +CODEC. `alone` is one rank without the others. With it and `bsp`,
 which equals DDP, a second table says how much of DDP's gain each setting keeps. That is
 log(alone / setting) / log(alone / bsp), of the geometric means of the losses: 1 for DDP, and 0 for one rank.
 
-The models of --data have AdamW, and each rank clips its own gradient. Each --task has a recipe of its own.
+The models of --data have AdamW, and clip the gradient after backward. Each --task has a recipe of its own.
 The program forks its ranks. A step computes a real gradient, and then sleeps until its pace has passed, so
 that ranks need not have a core each. The table shows the batches of each rank, which fall behind the pace on
 a busy machine.
@@ -200,8 +200,9 @@ class Training:
         end = time.perf_counter() + regime[distributed.get_rank() % len(regime)] / 1e3
         self.optimizer.zero_grad()
         x, y = next(self.loader)
-        with self.model.no_sync():  # otherwise the exchange of bsp would shorten the sleep
-            self.task.loss(self.model(x), y).backward()
+        waited = self.sync.statistics()["seconds"]
+        self.task.loss(self.model(x), y).backward()
+        end += self.sync.statistics()["seconds"] - waited  # an exchange must not shorten the sleep
         if self.task.clips:
             nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
         time.sleep(max(0, end - time.perf_counter()))

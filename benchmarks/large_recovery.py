@@ -145,7 +145,7 @@ def with_tutti(method, model, optimizer, _host, folder, _options):
 CONTENDERS = {
     "torchft": with_torchft,
     "tutti": functools.partial(with_tutti, f"diloco:{SCHEDULE}:outer-lr=0.7:outer-momentum=0.9"),
-    "tutti-int4": functools.partial(with_tutti, f"local:{SCHEDULE}:outer-momentum=auto+int4"),
+    "tutti-int4": functools.partial(with_tutti, f"local:{SCHEDULE}+int4"),
 }
 
 

@@ -39,7 +39,7 @@ from measuring.results import markdown_table
 PROGRAM = BUILD / "benchmarks/bench_life"
 PERIOD = 8
 FRAGMENTS = 4  # so an exchange starts after each even step, and is merged after the next step
-METHOD = f"local:period={PERIOD}:fragments={FRAGMENTS}:delay=1:outer-momentum=auto+int4"
+METHOD = f"local:period={PERIOD}:fragments={FRAGMENTS}:delay=1+int4"
 # The distances by which a step moves each parameter, on the measured member and on its partners.
 OWN_SPEED = 3
 PARTNER_SPEED = 1

@@ -138,7 +138,7 @@ def train_torchft(limits, model, optimizer, method, host):
 
 
 def specification(method):
-    return "bsp" if method == "bsp" else f"local:period={PERIODS[method]}"
+    return "bsp" if method == "bsp" else f"local:period={PERIODS[method]}:outer-momentum=0"
 
 
 def train_elastic(store, model, optimizer, method, _host):

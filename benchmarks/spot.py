@@ -21,7 +21,7 @@ from measuring.command_line import BUILD
 from measuring.datasets import installed
 
 PERIOD = 8
-METHOD = f"local:period={PERIOD}:outer-momentum=auto+int4"
+METHOD = f"local:period={PERIOD}+int4"
 BATCH = 4
 HELD_OUT = 1000
 # At which fraction of the run which members get which signal. Only after a notice to all do disks survive.

@@ -606,7 +606,7 @@ typedef struct {
   const char* plan;     ///< what the method "auto" now runs, or ""; valid until the next call for statistics
   uint64_t exchanges_due;      ///< how many exchanges the method has called for
   uint64_t exchanges_dropped;  ///< how often one was broken off or spoiled
-  double shortfall;            ///< how many times shorter Adam's unscaled local steps are than those of bsp
+  double shortfall;            ///< the mean factor by which a short run scales Adam's learning rate
 } tutti_sync_statistics_t;
 
 #define TUTTI_SYNC_STATISTICS_INIT \

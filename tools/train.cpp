@@ -74,10 +74,9 @@ void print_method(const methods::Method& method) {
   const auto phases = [](std::string_view spec) {
     return methods::make_phases(spec, 0, methods::listed_ranks, 1, 0);
   };
-  const bool adds_gradients =
-      phases(methods::neutral_spec(method, methods::listed_ranks)).front().adds_gradients();
-  print_note(
-      fmt::format("Equals {} with {}", adds_gradients ? "bsp" : "bsp:payload=parameters", method.neutral));
+  const methods::Phase neutral = phases(methods::neutral_spec(method, methods::listed_ranks)).front();
+  print_note(fmt::format("Equals {}{} with {}", neutral.adds_gradients() ? "bsp" : "bsp:payload=parameters",
+                         neutral.sends_deltas(false) ? " up to rounding" : "", method.neutral));
   if (!methods::why_only_built_in(phases(method.name)).empty()) print_note("Only in tutti train");
   print_note(fmt::format("Source: {}", method.source));
 }

@@ -86,6 +86,7 @@ STRAGGLER = (
 SKEWED = (
     'Runs marked "by label" train a CNN on Fashion-MNIST for 250 steps, and each rank has only three classes.'
 )
+PLAIN_LOCAL = "local:outer-momentum=0"  # the periodic averaging with which the papers compare
 METHODS = (
     "bsp",
     "async",
@@ -93,7 +94,7 @@ METHODS = (
     "cutoff",
     "easgd",
     "gossip",
-    "local",
+    PLAIN_LOCAL,
     "param-exchange",
     "registry",
     "selsync",
@@ -102,10 +103,10 @@ METHODS = (
     "sync-switch",
 )
 BY_LABEL, EQUAL_SAMPLES = ", by label", ", equal samples"
-STREAMING = "local:fragments=4:delay=2"
+STREAMING = f"{PLAIN_LOCAL}:fragments=4:delay=2"
 FIXED_NUMBERS = tuple(f"backup:backup={number}" for number in range(4))
 # The other methods keep the learning rate of these short runs too.
-RECOMMENDED = "local:period=4:delay=1:outer-momentum=auto:scale-rate=off"
+RECOMMENDED = "local:period=4:delay=1:scale-rate=off"
 
 
 def references(make):
@@ -188,11 +189,13 @@ EXPERIMENTS = [
         task=f"{STRAGGLER} {SKEWED}",
         axis="seconds",
         references=references(straggler),
-        runs=runs(straggler, "bsp", "async:quorum=1", "backup", "backup:late=carry", "local:pace=auto"),
+        runs=runs(
+            straggler, "bsp", "async:quorum=1", "backup", "backup:late=carry", f"{PLAIN_LOCAL}:pace=auto"
+        ),
         more=runs(skewed, "bsp", suffix=BY_LABEL)
         | {
             method + BY_LABEL + ", one rank half as fast": skewed(method, pace="8,8,8,16")
-            for method in ("backup", "backup:late=carry", "local:pace=auto:second-moment=1")
+            for method in ("backup", "backup:late=carry", f"{PLAIN_LOCAL}:pace=auto:second-moment=1")
         },
         checks=[
             Check("loss below `bsp`", "loss", "bsp", "-", "backup", ">=", 0.2),
@@ -209,7 +212,9 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="The default, `late=drop`, never learns from the slow rank's classes; `late=carry` does.",
+        remark="The default, `late=drop`, never learns from the slow rank's classes; `late=carry` does. "
+        "The rows with `pace=auto` were measured before slow replicas counted by the square of their pace. "
+        "On a slower machine, that change altered neither their loss nor their accuracy.",
     ),
     Experiment(
         "dynamic-cutoff",
@@ -370,7 +375,11 @@ EXPERIMENTS = [
         axis="seconds",
         references=references(images),
         runs=runs(
-            slow_link, "local:period=20", "local:period=20:delay=20", "shadow", "shadow:max-staleness=64"
+            slow_link,
+            f"{PLAIN_LOCAL}:period=20",
+            f"{PLAIN_LOCAL}:period=20:delay=20",
+            "shadow",
+            "shadow:max-staleness=64",
         ),
         checks=[
             Check(
@@ -383,11 +392,11 @@ EXPERIMENTS = [
                 3.6,
             ),
             Check(
-                "loss above `local:period=20:delay=20`",
+                "loss above plain local SGD with a delay of 20 steps",
                 "loss",
                 "shadow:max-staleness=64",
                 "-",
-                "local:period=20:delay=20",
+                f"{PLAIN_LOCAL}:period=20:delay=20",
                 "<=",
                 0.02,
                 is_claim=False,
@@ -397,7 +406,7 @@ EXPERIMENTS = [
                 "loss",
                 "shadow:max-staleness=64",
                 "-",
-                "local:period=20",
+                f"{PLAIN_LOCAL}:period=20",
                 "<=",
                 0.02,
             ),
@@ -421,7 +430,7 @@ EXPERIMENTS = [
         task=TEXT,
         axis="sent_bytes",
         references=references(text),
-        runs=runs(text, "bsp", "selsync", "local:period=17:warmup=25"),
+        runs=runs(text, "bsp", "selsync", f"{PLAIN_LOCAL}:period=17:warmup=25"),
         checks=[
             Check("times fewer bytes than `bsp`", "sent_bytes", "bsp", "/", "selsync", ">=", 4),
             Check("loss above `bsp`", "loss", "selsync", "-", "bsp", "<=", 0.03),
@@ -430,7 +439,7 @@ EXPERIMENTS = [
                 "loss",
                 "selsync",
                 "-",
-                "local:period=17:warmup=25",
+                f"{PLAIN_LOCAL}:period=17:warmup=25",
                 "<=",
                 0.03,
                 is_claim=False,
@@ -489,8 +498,8 @@ EXPERIMENTS = [
             skewed,
             *METHODS,
             "bsp:payload=parameters",
-            "local:second-moment=1",
-            "local:second-moment=4",
+            f"{PLAIN_LOCAL}:second-moment=1",
+            f"{PLAIN_LOCAL}:second-moment=4",
             STREAMING,
             f"{STREAMING}:second-moment=1",
             f"{STREAMING}+int4",

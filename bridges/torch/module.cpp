@@ -224,6 +224,9 @@ void define_catalog(pybind11::module& module) {
   module.def("codec_advice", [](const std::string& codec) {
     return tutti::pytorch::with_errors_for_pytorch([&] { return tutti::codec_advice(codec); });
   });
+  module.def("method_advice", [](const std::string& method) {
+    return tutti::pytorch::with_errors_for_pytorch([&] { return tutti::method_advice(method); });
+  });
 }
 
 /// Returns a function that calls a member of the Synchronizer behind a ModelSynchronizer.
@@ -248,7 +251,6 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("is_bulk_synchronous", &tutti::SyncTraits::is_bulk_synchronous)
       .def_readonly("averages_parameters", &tutti::SyncTraits::averages_parameters)
       .def_readonly("has_outer_momentum", &tutti::SyncTraits::has_outer_momentum)
-      .def_readonly("scales_rate", &tutti::SyncTraits::scales_rate)
       .def_readonly("has_phases", &tutti::SyncTraits::has_phases)
       .def_readonly("is_lockstep", &tutti::SyncTraits::is_lockstep)
       .def_readonly("skips_steps", &tutti::SyncTraits::skips_steps)

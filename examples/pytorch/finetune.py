@@ -25,9 +25,7 @@ import tutti_torch
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("text", help="a text file in UTF-8")
 parser.add_argument("--model", default="distilbert/distilgpt2")
-parser.add_argument(
-    "--method", default="local:period=16:fragments=4:delay=4:outer-momentum=auto", help="see docs/methods.md"
-)
+parser.add_argument("--method", default="local:period=16:fragments=4:delay=4", help="see docs/methods.md")
 parser.add_argument("--codec", default="int4")
 parser.add_argument("--steps", type=int, default=64)
 parser.add_argument("--length", type=int, default=128, help="tokens of a sequence")

@@ -29,7 +29,7 @@ def state():
     return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer)), sync=sync)  # "sync" is new
 
 
-method = tutti_torch.Local(period=6, fragments=layers, delay=1, outer_momentum="auto")  # new
+method = tutti_torch.Local(period=6, fragments=layers, delay=1)  # new
 codec = tutti_torch.Int4(skip=[norm])  # new
 with tutti_torch.synchronize(model, optimizer, method, codec, across=mesh["site"]) as sync:  # new
     if os.path.exists(folder):

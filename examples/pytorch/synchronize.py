@@ -7,7 +7,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 loader = torch.randn(100, 32, 16)  # each rank has its own data, as with DDP
 epochs = 4
 
-method = "local:period=4:outer-momentum=auto"
+method = "local:period=4"
 with tutti_torch.synchronize(model, optimizer, method, codec="int4", steps=epochs * len(loader)):
     for _ in range(epochs):
         for x in loader:

@@ -103,9 +103,9 @@ struct SyncOptions {
   /// Whether this rank computes SyncStatistics::distance, which takes a pass over the model in each exchange.
   bool measures_distance = false;
   /// β₁ and β₂, if the optimizer is Adam or AdamW. List its moments with Role::momentum and
-  /// Role::second_moment, both in the same order, and take its step count from Request::update. The moments
-  /// then tell how much shorter local steps are than those of bsp, and in a short run Request::rate_factor
-  /// makes up for it; see "Short runs" in docs/methods.md.
+  /// Role::second_moment, both in the same order, and take its step count from Request::update. Adam's local
+  /// steps are shorter than those of bsp, and in a short run Request::rate_factor then makes up for that; see
+  /// "Short runs" in docs/methods.md. `auto` also corrects the moments when it returns to bsp.
   std::optional<std::pair<double, double>> adam_betas = {};
   /// For a model that is sharded over the ranks of a replica, with a Synchronizer for each shard: replaces
   /// each value by its maximum over those ranks. `auto` and `pace=auto` need this function to choose the same
@@ -118,7 +118,7 @@ struct SyncOptions {
 /// a newcomer inherits them. No count is part of a saved state.
 struct SyncStatistics {
   /// How often gradients or parameters of other ranks were merged. The averaging in finish() counts only if
-  /// it sends deltas or weights the replicas.
+  /// it sends deltas, as `local` does.
   std::uint64_t exchanges = 0;
   /// How many exchanges the method has called for. After finish(), it exceeds `exchanges` only by those that
   /// a diverged replica has spoiled, whose deltas went with a later exchange.
@@ -137,9 +137,9 @@ struct SyncStatistics {
   double pace = 1;          ///< the fraction of the run's steps that this rank now takes
   std::uint64_t drops = 0;  ///< how often this rank's replica diverged and was reset to the global model
   std::string plan = {};    ///< what the method "auto" now runs, as METHOD+CODEC; empty before the first step
-  /// How many times shorter Adam's local steps are than those of bsp, after the outer momentum and before
-  /// Request::rate_factor. It is a mean over the first 500 steps, and 1 where it is not measured; see "Short
-  /// runs" in docs/methods.md.
+  /// The factor by which a short run scales Adam's learning rate, or would scale it if SyncOptions::steps
+  /// were set. It is a mean over the first 500 steps, and 1 for other runs; see "Short runs" in
+  /// docs/methods.md.
   double shortfall = 1;
 };
 
@@ -160,7 +160,6 @@ struct SyncTraits {
   bool has_phases = false;            ///< whether it changes at a planned step, as after a warm-up
   bool depends_on_gradients = false;  ///< whether their values decide in which steps ranks exchange
   bool changes_momentum = false;      ///< whether it writes to tensors with Role::momentum
-  bool scales_rate = false;           ///< whether local steps may have a Request::rate_factor above 1
 };
 
 /// Decides when a rank computes, when it updates its model, and when and how ranks combine their results.

@@ -39,7 +39,7 @@ SETTINGS = {
     "redsync": "redsync:small=0:density=0.01",
     "registry": "registry:client=job:period=5",
 }
-VARIANTS = ["gossip:wait=on", "local:period=4:fragments=2:delay=1:outer-momentum=auto+int4"]
+VARIANTS = ["gossip:wait=on", "local:period=4:fragments=2:delay=1+int4"]
 DEPEND_ON_TIME = "async auto backup cutoff gossip param-exchange shadow smooth-switch sync-switch".split()
 
 pytestmark = [

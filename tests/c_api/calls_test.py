@@ -173,12 +173,11 @@ def test_a_request_says_how_many_ranks_share_a_local_step():
 def test_the_betas_of_adam_give_a_short_run_a_higher_rate():
     def body(comm, _rank):
         arrays = np.zeros((3, SIZE), np.float32)
-        arrays[2] = 1  # with a first moment of 0, the gradients are pure noise
         tensors = [
             struct("tensor", count=SIZE, values=values.ctypes.data, role=role)
             for values, role in zip(arrays, (K.PARAMETER, K.MOMENTUM, K.SECOND_MOMENT))
         ]
-        method = b"local:period=2:outer-momentum=auto"
+        method = b"local:period=2"
         config = struct("sync_config", method=method, steps=4, adam_beta1=0.9, adam_beta2=0.999)
         sync = call("sync_create", comm, (type(tensors[0]) * 3)(*tensors), 3, config)
         request = struct("request")
@@ -188,7 +187,7 @@ def test_the_betas_of_adam_give_a_short_run_a_higher_rate():
                 factors.append(request.rate_factor)
         call("sync_finish", sync)
         call("sync_statistics", sync, statistics := struct("sync_statistics"))
-        assert factors == pytest.approx([1, 1, 2**0.5, 2**0.5], rel=0.01)
+        assert factors == pytest.approx([2**0.5] * 4, rel=0.01)
         assert statistics.shortfall == pytest.approx(np.mean(factors))
 
     on_ranks(2, body)

@@ -192,7 +192,7 @@ class Checks {
     const auto run = [&](std::span<float> model, std::optional<void*> stream) {
       copy(model.data(), std::vector(model.size(), 1.0F));
       Synchronizer sync(world_, {{.name = "w", .values = model}},
-                        {.method = "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4",
+                        {.method = "local:period=2:fragments=2:delay=1+int4",
                          .reducer = {.order = Order::levels, .stream = stream}});
       while (const auto request = sync.next(5))
         copy(model.data(), reducer_runs::values_of(1, world_.rank(), request->step, 0, model.size()));
@@ -209,9 +209,8 @@ class Checks {
     say("\nExchanges of {} parameters in milliseconds, medians of {} runs:\n\n", capacity(), repetitions_);
     say("| setting | time |\n|---|---|\n");
     for (const auto& [name, method] :
-         {std::pair("a period of local with int4", "local:period=1:outer-momentum=auto+int4"),
-          {"a period of local with blocktopk",
-           "local:period=1:outer-momentum=auto+blocktopk:values=2bit:density=0.15"},
+         {std::pair("a period of local with int4", "local:period=1+int4"),
+          {"a period of local with blocktopk", "local:period=1+blocktopk:values=2bit:density=0.15"},
           {"a step of bsp with int4, as in compress()", "bsp+int4"}}) {
       Synchronizer sync(world_, {{.name = "w", .values = values(capacity())}},
                         {.method = method, .reducer = {.stream = stream_.get()}});

@@ -159,24 +159,28 @@ class CProgram final : public Subject {
   }
 
   /// Three steps of local SGD. The second ends with an exchange, and the third is left to tutti_sync_finish.
+  /// The global model stays 0, so that the last deltas are the contributions, without a rounding error.
   Steps with_synchronizer() {
     const tutti_tensor_t tensor{.struct_size = sizeof tensor, .values = values(), .count = test_.count};
     const tutti_sync_config_t config{.struct_size = sizeof config, .method = "local:period=2"};
+    const auto create = [=, this] {
+      std::fill_n(values(), test_.count, 0.0F);
+      return tutti_sync_create(comm_.get(), &tensor, 1, &config, &sync_);
+    };
     const auto train = [this](std::uint64_t until) -> tutti_result_t {
       for (tutti_request_t request = TUTTI_REQUEST_INIT;;) {
         const tutti_result_t result = tutti_sync_next(sync_, until, &request);
         if (request.kind == TUTTI_DONE) return result;
-        if (request.kind == TUTTI_UPDATE) contribute(values());
+        if (request.kind == TUTTI_UPDATE && request.step == 2) contribute(values());
       }
     };
-    return {
-        {"sync_create", [=, this] { return tutti_sync_create(comm_.get(), &tensor, 1, &config, &sync_); }},
-        {"sync_next", [=] { return train(3); }},
-        {"", [this] { return tutti_sync_save(sync_, 0, &state_, &state_bytes_); }},
-        {"sync_restore", [this] { return tutti_sync_restore(sync_, state_, state_bytes_); }},
-        {"sync_use_averaged_model", [this] { return tutti_sync_use_averaged_model(sync_); }},
-        {"", [this] { return tutti_sync_use_own_model(sync_); }},
-        {"sync_finish", [this] { return tutti_sync_finish(sync_); }}};
+    return {{"sync_create", create},
+            {"sync_next", [=] { return train(3); }},
+            {"", [this] { return tutti_sync_save(sync_, 0, &state_, &state_bytes_); }},
+            {"sync_restore", [this] { return tutti_sync_restore(sync_, state_, state_bytes_); }},
+            {"sync_use_averaged_model", [this] { return tutti_sync_use_averaged_model(sync_); }},
+            {"", [this] { return tutti_sync_use_own_model(sync_); }},
+            {"sync_finish", [this] { return tutti_sync_finish(sync_); }}};
   }
 
   conformance::Case test_;

@@ -412,11 +412,11 @@ class SynchronizerSubject final : public Subject {
     SyncOptions options;
     if (device_) options.reducer.stream = nullptr;
     if (!test_.exact) options.reducer.order = test_.canonical_order ? Order::canonical : Order::levels;
-    if (!shares_gradients()) options.method = "local:period=1";
+    if (!shares_gradients()) options.method = "local:outer-momentum=0:period=1";
     if (kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore)
       options.method = "local:period=9";
-    if (kind_ == Kind::nodes) options.method = "local:period=1:replica=node";
-    if (kind_ == Kind::delayed) options.method = "local:period=1:delay=1";
+    if (kind_ == Kind::nodes) options.method = "local:outer-momentum=0:period=1:replica=node";
+    if (kind_ == Kind::delayed) options.method = "local:outer-momentum=0:period=1:delay=1";
     if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
     if (kind_ == Kind::construct)
       options.steps = static_cast<std::uint64_t>(test_.op) + 2;  // for a disagreement

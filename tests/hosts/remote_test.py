@@ -245,7 +245,7 @@ def test_etcd_with_certificates_and_a_password(hosts):
 
 
 @long
-@pytest.mark.parametrize("method", ["local:period=16:fragments=4:delay=4:outer-momentum=auto+int4", "auto"])
+@pytest.mark.parametrize("method", ["local:period=16:fragments=4:delay=4+int4", "auto"])
 def test_a_newcomer_on_a_slow_link_downloads_while_the_others_train(hosts, method):
     run = Run(
         hosts,

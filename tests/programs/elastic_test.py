@@ -529,7 +529,7 @@ def accuracy_in(log):
     "options",
     [
         ("--codec", "topk"),
-        ("--sync", "local:period=4:fragments=2:delay=1:outer-momentum=auto:pace=auto", "--codec", "int4"),
+        ("--sync", "local:period=4:fragments=2:delay=1:pace=auto", "--codec", "int4"),
         pytest.param(("--sync", "auto"), marks=long),
         pytest.param(("--sync", "local:period=3:warmup=30", "--optimizer", "adam"), marks=long),
         pytest.param(("--codec", "powersgd"), marks=long),

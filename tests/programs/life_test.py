@@ -19,8 +19,8 @@ def test_the_model_moves_the_right_distance_through_all_phases(options):
 @pytest.mark.parametrize(
     ("right", "wrong"),
     [
-        ("outer-momentum=auto", "outer-lr=0.98"),
-        (":outer-momentum=auto", ""),
+        ("delay=1", "delay=1:outer-lr=0.98"),
+        ("delay=1", "delay=1:outer-momentum=0"),
         ("period=8", "period=800"),  # the replicas never exchange
     ],
 )

@@ -53,7 +53,7 @@ def test_between_sites_their_link_determines_the_time():
     assert json.loads(explain(job).stdout)["rows"][0]["time_us"] == pytest.approx(minimum_us, rel=0.02)
     step = json.loads(explain(f"{job} --compute 1ms --codec int8").stdout)["rows"][0]
     assert step["step_ms"] * 1e3 == pytest.approx(minimum_us / 4, rel=0.1)
-    [row] = json.loads(explain(f"{job} --sync local:outer-momentum=auto+int4").stdout)["rows"]
+    [row] = json.loads(explain(f"{job} --sync local+int4").stdout)["rows"]
     assert [row[key] * 1e6 for key in ("exchange_s", "finish_s", "download_s")] == pytest.approx(
         [minimum_us * 4.5 / 32, minimum_us / 4, 1.5 * 16 * 2**20], rel=0.03
     )

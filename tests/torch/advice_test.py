@@ -162,3 +162,16 @@ def test_compress_warns_at_the_first_step_of_the_optimizer_of_its_model():
                 )
 
     run_ranks(2, body)
+
+
+def test_a_method_warns_if_its_outer_momentum_would_overshoot_with_that_of_sgd():
+    def body(_):
+        for method, warns in {"diloco": 1, "local:outer-momentum=0.9": 1, "local": 0, "auto": 0}.items():
+            model = create()
+            with momentum_warnings() as found:
+                synchronize(
+                    model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), method
+                ).finish()
+            assert [f"the method {method!r}" in each for each in found] == [True] * warns
+
+    run_ranks(2, body)

@@ -377,7 +377,7 @@ def test_states_that_do_not_fit():
                 else contextlib.nullcontext()
             ):
                 assert resumed([good, other][rank]) == SAVED + 1
-        assert resumed(good, "bsp") == resumed(good, "local:outer-momentum=auto") == SAVED + 1
+        assert resumed(good, "bsp") == resumed(good, "local") == SAVED + 1
         good["outer optimizer"]["global model"]["0.bias"][0] += rank
         with pytest.raises(ValueError, match="rank 1 .* incomplete"):
             resumed(good)

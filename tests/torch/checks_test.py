@@ -463,7 +463,7 @@ def test_second_moments_of_a_parameter_that_only_some_ranks_train_get_a_warning(
 
 def test_values_that_no_rank_changes_stay_or_the_codec_says_so():
     def body(_):
-        for method in ("bsp", "local:period=2:delay=1:outer-momentum=auto"):
+        for method in ("bsp", "local:period=2:delay=1"):
             for codec in ("int4", "blocktopk:values=2bit:density=0.5", "onebit", "powersgd"):
                 model = create(64)
                 mask, first = torch.rand(16, 64) < 0.2, model[2].weight.detach().clone()

@@ -80,7 +80,7 @@ def check_buffers():
 def check_counts():
     for setup, most_waits in [
         (
-            Setup("module", method="local:period=4:outer-momentum=auto", codec="int4", dtype=torch.bfloat16),
+            Setup("module", method="local:period=4", codec="int4", dtype=torch.bfloat16),
             [0, 0, 2, 0],
         ),
         (Setup("module", method="local:period=4:fragments=2:delay=1", codec="int4"), [1, 1, 1, 1]),
@@ -104,7 +104,7 @@ def check_short_run():
         torch.manual_seed(distributed.get_rank())
         model = nn.Linear(40, 20).to(device)
         optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
-        with tutti_torch.synchronize(model, optimizer, "local:period=6:outer-momentum=auto", steps=8) as sync:
+        with tutti_torch.synchronize(model, optimizer, "local:period=6", steps=8) as sync:
             for x in torch.randn(8, 2, 40):
                 optimizer.zero_grad()
                 model(x.to(device)).square().mean().backward()

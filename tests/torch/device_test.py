@@ -470,9 +470,9 @@ def check_averages_of_sites():
     periods = {
         Setup("DDP", codec=LOSSLESS, has_sites=True): 1,
         Setup("DDP", method="bsp", has_sites=True): 1,
-        Setup("DDP", method="local:period=1:optimizer-state=average", has_sites=True): 1,
-        Setup("DDP", method="local:period=2", has_sites=True): 2,
-        Setup("DDP", method="local:period=2", codec=LOSSLESS, has_sites=True): 2,
+        Setup("DDP", method="local:period=1:outer-momentum=0:optimizer-state=average", has_sites=True): 1,
+        Setup("DDP", method="local:period=2:outer-momentum=0", has_sites=True): 2,
+        Setup("DDP", method="local:period=2:outer-momentum=0", codec=LOSSLESS, has_sites=True): 2,
     }
     periods[Setup("FSDP2", codec=LOSSLESS, has_sites=True)] = 1
     for setup, period in periods.items():

@@ -19,7 +19,7 @@ import tutti_torch
 from tutti_torch import Membership, synchronize
 
 STEPS = 10
-STREAMING = "local:period=4:fragments=4:delay=1:outer-momentum=auto+int4"
+STREAMING = "local:period=4:fragments=4:delay=1+int4"
 
 
 class Remembering(nn.Module):
@@ -105,7 +105,7 @@ def test_buffers_of_every_kind_give_the_result_of_ddp_in_every_shape():
             "hsdp": (functools.partial(fully_shard, mesh=mesh), None),
         }
         for shape, (wrap, across) in shapes.items():
-            for method in ("bsp", "local:period=1"):
+            for method in ("bsp", "local:period=1:outer-momentum=0"):
                 model = wrap(Remembering())
                 optimizer = sgd(model)
                 with no_warning(), synchronize(model, optimizer, method, across=across) as sync:
@@ -120,7 +120,7 @@ def test_buffers_of_every_kind_give_the_result_of_ddp_in_every_shape():
 
 
 @pytest.mark.parametrize(
-    ("method", "wrap"), [("bsp", fully_shard), ("local:period=1", DistributedDataParallel)]
+    ("method", "wrap"), [("bsp", fully_shard), ("local:period=1:outer-momentum=0", DistributedDataParallel)]
 )
 def test_sites_have_the_result_of_ddp(processes, tmp_path, method, wrap):  # noqa: F811
     def body(wrap):

@@ -17,7 +17,7 @@ from torch.distributed.fsdp import fully_shard
 
 from tutti_torch import Membership, synchronize
 
-PACED = "local:period=8:fragments=2:delay=2:outer-momentum=auto:pace=1,1,0.2+int4"
+PACED = "local:period=8:fragments=2:delay=2:pace=1,1,0.2+int4"
 
 
 def test_a_slow_rank_skips_steps_follows_the_schedule_and_resumes_to_the_bit():
@@ -132,7 +132,7 @@ def test_auto_returns_to_bsp_if_it_can_merge_the_optimizers():
             scaler = torch.amp.GradScaler("cpu") if has_scaler else None
             # With this overhead, every review prefers bsp, however busy the machine is.
             with synchronize(model, optimizer, "auto:overhead=1e12", scaler=scaler) as sync:
-                start_with_plan(sync, "local:period=2:delay=1:outer-momentum=auto:pace=1,0.5+int4")
+                start_with_plan(sync, "local:period=2:delay=1:pace=1,0.5+int4")
                 for batch in sync.batches(itertools.count(), until=30):
                     optimizer.zero_grad()
                     (loss_of(model, batch) + (model.rare.sum() if rank == 0 else 0)).backward()
@@ -229,9 +229,7 @@ def test_a_member_that_stays_bad_gets_an_error_and_the_others_finish(tmp_path):
         model = create()
         optimizer, _ = adam(model)
         members = Membership(str(tmp_path), expected_ranks=3)
-        sync = synchronize(
-            model, optimizer, "local:period=4:delay=1:outer-momentum=auto+int4", across=members
-        )
+        sync = synchronize(model, optimizer, "local:period=4:delay=1+int4", across=members)
         try:
             while sync.step < 60:
                 x = torch.randn(16, 8)

@@ -191,14 +191,20 @@ def death_and_arrival(processes, store, method, codec=None, own_data=False, **ar
     [
         ("bsp", {}),
         ("bsp", {"dtype": torch.bfloat16, "optimizer": torch.optim.NAdam}),
-        ("local:period=4", {"optimizer": with_numpy}),
-        ("local:period=4:warmup=12", {"optimizer": torch.optim.Adagrad}),
+        ("local:period=4:outer-momentum=0", {"optimizer": with_numpy}),
+        ("local:period=4:warmup=12:outer-momentum=0", {"optimizer": torch.optim.Adagrad}),
     ],
 )
-def test_a_death_and_an_arrival_change_no_bit(processes, tmp_path, method, arguments):
-    assert death_and_arrival(processes, lambda: tmp_path, method, **arguments)[
-        "parameters"
-    ] == plain_parameters(**arguments)
+def test_a_death_and_an_arrival_do_not_change_the_model(processes, tmp_path, method, arguments):
+    found = death_and_arrival(processes, lambda: tmp_path, method, **arguments)["parameters"]
+    expected = plain_parameters(**arguments)
+    if method == "bsp":
+        assert found == expected
+        return
+    # local adds the mean delta to the global model, which rounds even if the replicas are equal. The gradient
+    # of the bias before the normalization consists only of rounding errors, which these optimizers amplify.
+    del found[1], expected[1]
+    torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)
 
 
 @pytest.mark.parametrize(("method", "codec"), [STREAMING, ("bsp", "topk:density=0.25")])
@@ -618,6 +624,20 @@ def test_ctrl_c_ends_a_wait(processes, tmp_path, waits_for):
 
     for _ in range(1 if waits_for == "a generation" else 2):
         processes.start(body)
+    assert processes.results() == [0]
+
+
+def test_a_member_can_save_after_ctrl_c_just_before_an_exchange(processes, tmp_path):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    def body():
+        program = Program().join(tmp_path)
+        with pytest.raises(KeyboardInterrupt):
+            program.train(lambda _: setattr(program.sync._steps, "_submit_gradient", interrupt))
+        return program.sync.state_dict()["step"]
+
+    processes.start(body)
     assert processes.results() == [0]
 
 

@@ -63,12 +63,22 @@ def test_convergence_counts_samples_and_bytes(tmp_path):
 
 @pytest.mark.long("torch")
 @needs_fashion_mnist
-@pytest.mark.parametrize("task", ["cnn", "recommender", "bf16", "sites", "regression", "vqvae", "short"])
-def test_the_recommended_setting_keeps_most_of_the_gain_of_ddp(tmp_path, task):
-    recommended = "local:period=4:fragments=4:delay=1:outer-momentum=auto+int4"
-    results = converge(tmp_path, "--task", task, "alone", "bsp", recommended)
+@pytest.mark.parametrize(
+    ("task", "options", "least"),
+    [
+        *(
+            (task, "", 0.6)
+            for task in ("cnn", "recommender", "bf16", "sites", "regression", "vqvae", "short")
+        ),
+        ("short --lr 0.03", "", 0.5),  # scaling a learning rate that is high already does little harm
+        ("short --steps 600", ":pace=1" + ",0.1" * 7, 0),  # slow ranks do not hold a fast one back
+    ],
+)
+def test_local_sgd_keeps_the_gain_of_ddp_without_tuning(tmp_path, task, options, least):
+    results = converge(tmp_path, "--task", *task.split(), "alone", "bsp", f"local:period=4{options}+int4")
     alone, bsp, local = (math.log(float(row["loss"])) for row in results.values())
-    assert alone - local > 0.5 * (alone - bsp) > 0
+    assert alone > bsp
+    assert alone - local > least * (alone - bsp)
 
 
 @pytest.mark.long("torch")

@@ -368,9 +368,7 @@ def replay(trial, jobs):
 
     model = Model(trial)
     records = jobs[0][:: trial.ranks_per_replica]
-    reference = Reference(
-        trial.settings, model, optimizer_for(trial, model), len(records), shards=trial.ranks_per_replica
-    )
+    reference = Reference(trial.settings, model, optimizer_for(trial, model), len(records))
     for step in range(trial.steps):
         if trial.events.get(step) == "restart":
             scale(reference.replicas[0][0], 0.9)
@@ -416,7 +414,9 @@ def test_random_run(seed, tmp_path, processes):  # noqa: F811
     assert trial.is_elastic or all(len({each.evaluated for each in job}) == 1 for job in jobs)
     assert sum(records[0].exchanges for records in jobs) == due
     if trial.is_elastic or trial.codec in LOSSY:
-        assert distance == pytest.approx(1, abs=0.05)
+        # If a fast replica runs out of data, what its codec has not sent outweighs a period of a slow one.
+        has_diluted_period = min(trial.settings.pace) < 1 and trial.end_of_data < trial.steps
+        assert distance == pytest.approx(1, abs=0.1 if has_diluted_period else 0.05)
     else:
         assert error < 1e-4
     if trial.codec in LOSSY and not trial.is_elastic:  # the distance would hide a lost residual

@@ -19,7 +19,7 @@ class Settings:
     outer_lr: float = 1
     outer_momentum: float = 0
     nesterov: bool = False
-    pace: tuple = (1,)  # each at least 0.2
+    pace: tuple = (1,)
 
     def pace_of(self, replica):
         return self.pace[replica] if replica < len(self.pace) else 1
@@ -36,9 +36,8 @@ class Settings:
 class Reference:
     """Replays the steps that the replicas of a run have taken."""
 
-    def __init__(self, settings, model, optimizer, replicas, shards=1):
+    def __init__(self, settings, model, optimizer, replicas):
         self.settings = settings
-        self.shards = shards  # each rank of a replica exchanges a part of the rows
         self.step = self.exchanges = 0
         self.replicas = [copy.deepcopy((model, optimizer)) for _ in range(replicas)]
         self.restart()
@@ -92,23 +91,9 @@ class Reference:
         everyone = range(len(self.replicas))
         changes = [self._read(replica, fragment) - self.centers[fragment] for replica in everyone]
         present = sorted(self.present[fragment]) or everyone
-        paces = torch.tensor([float(self.settings.pace_of(replica)) for replica in present])
-        roots = (paces / paces.max()).sqrt()
-        mean = sum(changes)
-        for shard in self._shards(fragment):
-            squares = torch.stack([changes[replica][shard].square().sum() for replica in present])
-            lengths = (squares / squares.max()).nan_to_num()
-            divisor = torch.maximum(roots, lengths / roots).clamp(max=1).sum()
-            mean[shard] /= divisor.clamp(min=0.75 * len(present))
-        return changes, mean
-
-    def _shards(self, fragment):
-        """Returns a mask of the fragment's elements for each shard."""
-        owners = []
-        for parameter in self._parameters(0, fragment):
-            for shard, rows in enumerate(parameter.chunk(self.shards)):
-                owners += [shard] * rows.numel()
-        return [torch.tensor(owners) == shard for shard in range(self.shards)]
+        weights = [self.settings.pace_of(replica) ** 2 for replica in everyone]
+        weighted = sum(weight * change for weight, change in zip(weights, changes))
+        return changes, weighted / sum(weights[replica] for replica in present)
 
     def merge(self, step=math.inf):
         if not self.in_flight or self.in_flight[0] > step:

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tutti_torch import Membership, synchronize
 
-LOCAL = "local:period=4:delay=1:outer-momentum=auto"
+LOCAL = "local:period=4:delay=1"
 
 
 def join_in_pairs(folder, rank, size):
@@ -89,7 +89,7 @@ def test_auto_takes_a_mesh_from_local_steps_through_a_checkpoint_back_to_bsp(kin
     def body(_):
         mesh = mesh_of(2, 2)
         with started(mesh) as (model, optimizer, sync):
-            start_with_plan(sync, "local:period=2:delay=1:outer-momentum=auto:pace=auto+int4")
+            start_with_plan(sync, "local:period=2:delay=1:pace=auto+int4")
             train(model, optimizer, range(3))
             dcp.save(sync.state_dict(), checkpoint_id=tmp_path)
         with started(mesh) as (model, optimizer, sync):
@@ -119,7 +119,7 @@ def test_copies_within_a_replica_stay_equal_if_only_one_rail_drops_it_or_gets_ne
         )
         optimizer = kind(model.parameters(), 0.001)
         with synchronize(model, optimizer, "auto:overhead=1e12", across=mesh["site"]) as sync:
-            start_with_plan(sync, "local:period=4:outer-momentum=auto+int4")
+            start_with_plan(sync, "local:period=4+int4")
             for step in range(40):
                 if step == 5 and rank >= 2:
                     module.rare.data.fill_(1e6)

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 from programs import ROOT, TUTTI, Background, run, text_of
 from safetensors import safe_open
 
@@ -19,8 +20,14 @@ def folder(tmp_path, monkeypatch):
 
 
 def entries_in(path):
-    with safe_open(path, "numpy") as file:
-        return {name: file.get_tensor(name) for name in file.keys()} | file.metadata()  # it is not a dict
+    with safe_open(path, "pt") as file:
+        tensors = {name: file.get_tensor(name) for name in file.keys()}  # it is not a dict
+        # The outer momentum is stored in bf16, which NumPy lacks.
+        arrays = {
+            name: (each.float() if each.dtype == torch.bfloat16 else each).numpy()
+            for name, each in tensors.items()
+        }
+        return arrays | file.metadata()
 
 
 def test_a_checkpoint_and_its_export():

@@ -33,8 +33,8 @@ def test_each_method_and_codec_has_a_class_with_its_defaults_and_a_stub():
 
 def test_a_value_is_its_string():
     assert (
-        str(Local(period=32, fragments=4, outer_momentum="auto", pace=[1, 0.5]))
-        == "local:period=32:outer-momentum=auto:fragments=4:pace=1,0.5"
+        str(Local(period=32, fragments=4, outer_momentum=0, pace=[1, 0.5]))
+        == "local:period=32:outer-momentum=0:fragments=4:pace=1,0.5"
     )
     assert str(tutti_torch.Auto(pace=False)) == str(tutti_torch.Auto(pace="off")) == "auto:pace=off"
     assert str(DiLoCo(period=100)) == "diloco:period=100"

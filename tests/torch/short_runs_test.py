@@ -159,24 +159,4 @@ def test_the_ranks_of_an_elastic_site_have_the_same_rates(processes, tmp_path): 
     start_site(processes, tmp_path, 2, lambda: body(fully_shard))
     start_site(processes, tmp_path, 2, lambda: body(DistributedDataParallel))
     found = processes.results()
-    assert found[0] == found[1] != found[2] == found[3]
-
-
-def test_an_adam_that_has_trained_before_is_not_taken_for_pure_noise():
-    def body(_):
-        model = create()
-        optimizer = torch.optim.Adam(model.parameters(), RATE)
-
-        def step():
-            model.zero_grad()
-            model(torch.ones(16)).sum().backward()
-            optimizer.step()
-
-        for _ in range(300):
-            step()
-        with synchronize(model, optimizer, STREAMING, steps=24) as sync:
-            for _ in range(24):
-                step()
-        assert sync.statistics()["shortfall"] == pytest.approx(1, abs=0.01)
-
-    run_ranks(2, body)
+    assert found[0] == found[1] == found[2] == found[3]

@@ -31,6 +31,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from tutti_torch import Membership, synchronize
 
+PLAIN = "local:period=3:outer-momentum=0"
 STREAMING = "local:period=4:fragments=2:delay=1:outer-momentum=0.2+int4"
 
 
@@ -178,7 +179,7 @@ def replayed(sizes, steps, period):
     [
         (STREAMING.replace("+", ":second-moment=2+"), ("fsdp", "ddp", "plain", "fsdp")),
         pytest.param("bsp", ("ddp", "fsdp", "plain", "fsdp"), marks=pytest.mark.long("torch")),
-        ("local:period=3", ("plain", "plain", "plain", "tensor")),
+        (PLAIN, ("plain", "plain", "plain", "tensor")),
         pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch")),
     ],
 )
@@ -189,7 +190,7 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
     """
     has_died, last_step = PROCESSES.Event(), PROCESSES.RawValue("q", 2**62)
     # For the replay, both changes find the site of 2 ranks behind that of 1, at these steps.
-    at_death, at_arrival = ({2: 6, 1: 8}, {2: 12, 1: 13}) if method == "local:period=3" else ({}, {})
+    at_death, at_arrival = ({2: 6, 1: 8}, {2: 12, 1: 13}) if method == PLAIN else ({}, {})
     positions = PROCESSES.RawArray("q", 4)  # by the size of the site
 
     def wait_for_sites(steps):
@@ -270,7 +271,7 @@ def test_replicas_count_by_their_samples(processes, tmp_path):  # noqa: F811
     def train():
         is_site = distributed.is_initialized()
         rank = distributed.get_rank() if is_site else 3
-        for number, method in enumerate(["bsp", "local:period=3", "local:period=2:delay=1+bf16"]):
+        for number, method in enumerate(["bsp", PLAIN, "local:period=2:delay=1:outer-momentum=0+bf16"]):
             settings = [
                 (1.5, {"across": Membership(tmp_path / f"ranks{number}", min_ranks=2)}),
                 (
@@ -297,7 +298,9 @@ def test_replicas_count_by_their_samples(processes, tmp_path):  # noqa: F811
     assert processes.results() == [True] * 4
 
 
-@pytest.mark.parametrize("method", ["local:period=10", "local:period=8:delay=2"])
+@pytest.mark.parametrize(
+    "method", ["local:period=10:outer-momentum=0", "local:period=8:delay=2:outer-momentum=0"]
+)
 def test_sites_resume_with_the_steps_of_their_period(processes, tmp_path, method):  # noqa: F811
     """Two sites save after 9 steps, and resume together with a newcomer."""
     have_saved = PROCESSES.Barrier(4)
@@ -653,7 +656,7 @@ def test_kills_of_any_rank_of_three_sites(processes, tmp_path):  # noqa: F811
 def test_auto_merges_the_sharded_optimizer_of_a_site_and_returns_to_bsp(processes, tmp_path):  # noqa: F811
     def body(kind):
         job = Job(kind).join(tmp_path / "store", "auto:overhead=1e12", min_ranks=2)
-        start_with_plan(job.sync, "local:period=1:outer-momentum=auto+int4", step=1)
+        start_with_plan(job.sync, "local:period=1+int4", step=1)
         plans = set()
         while job.sync.step < 16:
             plans.add(job.sync.plan.partition(":")[0])

@@ -57,7 +57,7 @@ class Ramp(torch.nn.Module):
 # ---- Loops of the program
 
 
-@pytest.mark.parametrize("method", ["bsp", "local:period=8:delay=2"])
+@pytest.mark.parametrize("method", ["bsp", "local:period=8:delay=2:outer-momentum=0"])
 @pytest.mark.parametrize("ending", ["finish", "leave", "request_stop"])
 def test_a_run_that_ends_early_is_resumed_without_losing_a_step(processes, tmp_path, method, ending):
     have_saved = PROCESSES.Barrier(3)
@@ -93,7 +93,7 @@ def test_a_run_that_ends_early_is_resumed_without_losing_a_step(processes, tmp_p
     assert run(is_first=False) == (step, STEPS, STEPS, "complete")
 
 
-@pytest.mark.parametrize("method", ["bsp", "local:period=8"])
+@pytest.mark.parametrize("method", ["bsp", "local:period=8:outer-momentum=0"])
 def test_a_site_that_leaves_and_lives_on_holds_up_nobody(processes, tmp_path, method):
     is_complete = PROCESSES.Event()
 
@@ -367,6 +367,7 @@ def fit(request, processes, tmp_path):
         warnings.filterwarnings("error", "synchronize|tutti: the checkpoint")
         members = Membership(tmp_path / "store", expected_ranks=2, host_timeout=600)
         folder = tmp_path / str(number)
+        method = method.replace("local", "local:outer-momentum=0")  # so that the weight counts the steps
         return request.param(folder, members, method, lambda step: has_notice(number, step), **options)
 
     def run(method, has_notice=lambda *_: False, **options):

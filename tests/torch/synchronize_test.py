@@ -27,10 +27,11 @@ NEUTRAL_GRADIENTS, NEUTRAL_PARAMETERS = (
     neutral_settings("bsp", 2),
     neutral_settings("bsp:payload=parameters", 2),
 )
+NEUTRAL_DELTAS = neutral_settings("bsp:payload=parameters up to rounding", 2)
 # Each method with its defaults. auto keeps its neutral setting, since its plan would depend on the load.
 METHODS = [
     setting if setting.startswith("auto") else setting.partition(":")[0]
-    for setting in NEUTRAL_GRADIENTS + NEUTRAL_PARAMETERS
+    for setting in NEUTRAL_GRADIENTS + NEUTRAL_PARAMETERS + NEUTRAL_DELTAS
 ]
 LIMIT_FOR_ALL_METHODS = 20 * len(METHODS)  # seconds; each method takes 2 or more beside other tests
 STREAMING = "local:period=6:fragments=2:delay=2"
@@ -109,7 +110,7 @@ def test_local_equals_post_local_sgd():
         for wrap in WRAPPERS:
             model = wrap(create())
             optimizer = torch.optim.SGD(model.parameters(), 0.05)
-            sync = synchronize(model, optimizer, "local:period=8")
+            sync = synchronize(model, optimizer, "local:period=8:outer-momentum=0")
             train(model, optimizer, range(64))
             sync.finish()
             assert (values(model) - values(reference)).abs().max() < 1e-6
@@ -136,6 +137,8 @@ def test_neutral_settings_have_the_bits_of_bsp():
         ):
             expected = trained(reference)
             assert [method for method in settings if not torch.equal(trained(method), expected)] == []
+        for method in NEUTRAL_DELTAS:
+            torch.testing.assert_close(trained(method), expected, atol=1e-6, rtol=0)
 
     run_ranks(2, body)
 
@@ -690,7 +693,7 @@ def test_an_exchange_may_take_longer_than_the_time_limit():
         model = torch.nn.Linear(1024, 1024, bias=False)
         torch.nn.init.zeros_(model.weight)
         optimizer = torch.optim.SGD(model.parameters(), 1)
-        sync = synchronize(model, optimizer, "local:period=2")
+        sync = synchronize(model, optimizer, "local:period=2:outer-momentum=0")
         for _ in range(2):
             optimizer.zero_grad()
             model(torch.full([1024], rank + 1.0)).sum().backward()

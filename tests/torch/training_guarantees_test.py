@@ -26,6 +26,7 @@ import tutti_torch
 
 torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports much, which each rank would repeat
 LOSSLESS = "topk:density=1"
+EVERY_STEP = "local:period=1:outer-momentum=0"  # its result is the mean of the replicas
 
 
 def create(width):
@@ -91,7 +92,7 @@ def return_to_bsp(group, width):
     """The journal makes the first step a local one. Its end then averages the replicas and their momenta."""
     model = create(width)
     optimizer = torch.optim.SGD(model.parameters(), lr=1, momentum=0.5)
-    with journal_of({0: "local:period=1", 1: "bsp"}, group) as journal:
+    with journal_of({0: EVERY_STEP, 1: "bsp"}, group) as journal:
         sync = tutti_torch.synchronize(model, optimizer, "auto", across=group, replay=journal)
     with model.no_sync():
         backward(model, width)
@@ -201,7 +202,7 @@ def skip_codec(group, width):
     model = nn.ModuleList([create(width), create(width)])
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
     sync = tutti_torch.synchronize(
-        model, optimizer, "local:period=1", tutti_torch.Int4(skip=model[0]), across=group
+        model, optimizer, EVERY_STEP, tutti_torch.Int4(skip=model[0]), across=group
     )
     (loss_of(model[0], width) + loss_of(model[1], width)).backward()
     yield
@@ -277,10 +278,8 @@ ROWS = {
         exchange_in_backward, method="auto:overhead=1e12", earlier_steps=0
     ),
     "step that averages gradients": functools.partial(synchronize, method="bsp"),
-    "step that averages replicas": functools.partial(synchronize, method="local:period=1"),
-    "step that sends compressed changes": functools.partial(
-        synchronize, method="local:period=1", codec=LOSSLESS
-    ),
+    "step that averages replicas": functools.partial(synchronize, method=EVERY_STEP),
+    "step that sends compressed changes": functools.partial(synchronize, method=EVERY_STEP, codec=LOSSLESS),
     "step that a site takes together": functools.partial(synchronize, method="local:period=9:replica=site"),
     "step that returns to bsp": return_to_bsp,
     "step that sends some changes exactly": skip_codec,
@@ -393,8 +392,8 @@ def test_column(promise, path):
 # With a membership, a failure is no error: the other ranks complete the call.
 ELASTIC_ROWS = {
     "step that averages gradients": ("bsp", None),
-    "step that averages replicas": ("local:period=1", None),
-    "step that sends compressed changes": ("local:period=1", LOSSLESS),
+    "step that averages replicas": (EVERY_STEP, None),
+    "step that sends compressed changes": (EVERY_STEP, LOSSLESS),
     "finish": ("local:period=9", None),
     "step that chooses a plan": ("auto:overhead=1e12", None),
 }

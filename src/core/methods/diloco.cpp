@@ -12,7 +12,7 @@ std::vector<Phase> make_diloco(Setup& setup) {
 
 Method describe_diloco() {
   return {.name = "diloco",
-          .summary = "The method local, with Nesterov momentum as its outer optimizer",
+          .summary = "The method local with the outer optimizer of the DiLoCo paper, whose rates need tuning",
           .source = "Douillard et al., DiLoCo, 2023",
           .make = make_diloco,
           .neutral = "period=1:outer-lr=1:outer-momentum=0:nesterov=off",

@@ -11,8 +11,11 @@ namespace {
 GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t period,
                                           const OuterDefaults& defaults) {
   const auto rate = static_cast<float>(options.real("outer-lr", defaults.rate, 0, 100));
-  const std::string momentum = options.text("outer-momentum", defaults.momentum);
   const bool nesterov = options.flag("nesterov", defaults.nesterov);
+  // The automatic momentum is a whole outer optimizer, so it is not the default beside a part of another one.
+  const bool has_own_rate = OptionParser(options).real("outer-lr", -1, 0, 100) >= 0;
+  const std::string momentum = options.text(
+      "outer-momentum", defaults.momentum == "auto" && (has_own_rate || nesterov) ? "0" : defaults.momentum);
   if (momentum == "auto") {
     base::require(rate == 1 && !nesterov,
                   "outer-momentum=auto is a whole outer optimizer; use the method local, and omit outer-lr "
@@ -30,18 +33,19 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
 /// Local SGD: each rank takes `period` local steps, and then the replicas are averaged. The first
 /// `warmup` steps are those of bsp (post-local SGD).
 ///
-/// With outer-lr != 1 or outer-momentum > 0, the mean of the replicas defines the direction of an outer step
-/// from the global model x: u = outer-momentum · u + (mean - x), x += outer-lr · u. This is
-/// SlowMo, and with nesterov=on the outer step of DiLoCo. period=1 gives exactly the results of bsp with
-/// payload=parameters.
+/// By default, the global model moves with the automatic outer momentum that GlobalModel describes.
+/// outer-momentum=0 is textbook periodic averaging. With numbers for outer-lr and outer-momentum, the mean of
+/// the replicas defines the direction of an outer step from the global model x:
+/// u = outer-momentum · u + (mean - x), x += outer-lr · u. This is SlowMo, and with nesterov=on the outer
+/// step of DiLoCo.
 ///
 /// With `fragments`, the model is cut into that many parts. Each is exchanged once in a period, and they take
 /// turns at even intervals, which lowers the peak bandwidth. With `delay`, an exchange runs behind that many
 /// further steps. Both are from Streaming DiLoCo, and results still do not depend on time.
 ///
-/// outer-momentum=auto is the rule that GlobalModel describes. With `pace`, slow ranks skip steps; see
-/// pace.hpp. second-moment=N also averages Adam's second moments, in one of N periods; see MomentExchange.
-/// scale-rate=off keeps outer-momentum=auto from scaling Adam's rate in a short run; see RateScaling.
+/// With `pace`, slow ranks skip steps; see pace.hpp. second-moment=N also averages Adam's second moments, in
+/// one of N periods; see MomentExchange. scale-rate=off keeps the automatic momentum from scaling Adam's
+/// learning rate in a short run; see RateScaling.
 /// With replica=node or replica=site, those ranks take their local steps together; see ReplicaGradient.
 std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
@@ -79,13 +83,13 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
 
 Method describe_local() {
   return {.name = "local",
-          .summary = "Average the replicas after several steps (local SGD, SlowMo)",
+          .summary = "Local SGD with outer momentum; outer-momentum=0 is plain periodic averaging",
           .source =
               "Stich, Local SGD, ICLR 2019; Lin et al., post-local SGD, ICLR 2020; Wang et al., SlowMo, ICLR "
               "2020; Douillard et al., Streaming DiLoCo, 2025",
           .make = [](Setup& setup) { return make_local_sgd(setup, {}); },
-          .neutral = "period=1",
-          .variants = {"warmup=5", "period=6:fragments=3:delay=2:outer-momentum=auto"},
+          .neutral = "period=1:outer-momentum=0",
+          .variants = {"warmup=5:outer-momentum=0", "period=6:fragments=3:delay=2"},
           .supports_membership = true};
 }
 

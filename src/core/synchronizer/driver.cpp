@@ -28,8 +28,8 @@ void warn_of_short_steps(const Run& run) {
   if (!is_affected || run.statistics.shortfall <= tolerated || run.world.rank() != 0) return;
   collectives::log_of(run.world)(
       base::Level::warning,
-      "in this run of only {} steps, Adam's local steps were {:.1f} times shorter than DDP's; pass steps= "
-      "(SyncOptions::steps) so that tutti makes up for it, or raise the learning rate by that much",
+      "in this run of only {} steps, Adam's local steps may have been {:.1f} times shorter than DDP's; pass "
+      "steps= (SyncOptions::steps) so that tutti makes up for it, or raise the learning rate by that much",
       run.step, run.statistics.shortfall);
 }
 
@@ -46,7 +46,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       times_calls_(run_.trace != nullptr || (is_lockstep() && depends_on_time())) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
-  run_.measures_shortfall =
+  run_.has_rate_scaling =
       phases_.back().may_scale_rate && options.adam_betas && options.steps < methods::GlobalModel::ramp_steps;
   if (is_elastic) enable_pace();  // the loop of an elastic run must handle jumps of the step anyway
   place_steppers(std::nullopt);

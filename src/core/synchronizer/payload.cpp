@@ -10,20 +10,17 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Returns for each parameter whether its gradient travels as bf16 in a run without a codec. That halves the
-/// traffic between nodes, and rounds the mean to the precision that it has under PyTorch's DDP. Collective.
-std::vector<std::uint8_t> travels_as_bf16(const Run& run, Communicator& ranks) {
-  std::vector<std::uint8_t> as_bf16(run.parameters.entries().size());
+/// Whether the gradients of bf16 parameters travel as bf16 in a run without a codec. That halves the traffic
+/// between nodes, and rounds the mean to the precision that it has under PyTorch's DDP.
+bool may_send_bf16(const Run& run, Communicator& ranks) {
   const collectives::CommunicatorState& state = collectives::state_of(ranks);
   const ReducerOptions& options = run.options.reducer;
-  if (state.topology().nodes() == 1 || state.order_for(options.order) == Order::canonical ||
-      options.shards > 0)
-    return as_bf16;
-  std::ranges::transform(run.parameters.entries(), as_bf16.begin(), [](const Tensors::Entry& entry) {
-    return entry.type() == DType::bf16 && entry.tensor.compress;
-  });
-  ranks.allreduce(as_bf16, Op::min, {.name = "types of parameters"});  // ranks may differ in their types
-  return as_bf16;
+  return state.topology().nodes() > 1 && state.order_for(options.order) != Order::canonical &&
+         options.shards == 0;
+}
+
+bool is_compressible_bf16(const Tensors::Entry& entry) {
+  return entry.type() == DType::bf16 && entry.tensor.compress;
 }
 
 }  // namespace
@@ -56,6 +53,14 @@ void Payload::scale_for_fraction(float fraction) const {
   if (fraction > 0) run_.workspace().divide(gradients(), static_cast<double>(fraction));
 }
 
+float bits_of_gradients(const Run& run, Communicator& communicator) {
+  if (!run.algorithm().empty() || !may_send_bf16(run, communicator) || run.parameters.size() == 0) return 32;
+  std::size_t as_bf16 = 0;
+  for (const Tensors::Entry& entry : run.parameters.entries())
+    as_bf16 += is_compressible_bf16(entry) ? entry.tensor.count : 0;
+  return 32 - 16 * static_cast<float>(as_bf16) / static_cast<float>(run.parameters.size());
+}
+
 std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator,
                                                std::string_view codec, std::string_view algorithm) {
   std::vector<Reducer::Parameter> parameters;
@@ -65,8 +70,10 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
                           .compress = entry.tensor.compress,
                           .rows = entry.tensor.rows});
   // A named algorithm is one of the uncompressed allreduce, so the gradients then stay in fp32.
-  if (codec.empty() && algorithm.empty()) {
-    const std::vector<std::uint8_t> as_bf16 = travels_as_bf16(run, communicator);
+  if (codec.empty() && algorithm.empty() && may_send_bf16(run, communicator)) {
+    std::vector<std::uint8_t> as_bf16(parameters.size());
+    std::ranges::transform(run.parameters.entries(), as_bf16.begin(), is_compressible_bf16);
+    communicator.allreduce(as_bf16, Op::min, {.name = "types of parameters"});  // ranks may differ in them
     if (std::ranges::count(as_bf16, 1) > 0) {
       codec = "bf16";
       for (std::size_t i = 0; i < as_bf16.size(); ++i) parameters[i].compress = as_bf16[i] != 0;

@@ -63,4 +63,8 @@ class Payload {
 std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& communicator,
                                                std::string_view codec, std::string_view algorithm);
 
+/// Returns the mean number of bits that such a Reducer sends for a parameter without a codec, provided that
+/// all ranks have this rank's types. Not collective.
+float bits_of_gradients(const Run& run, Communicator& communicator);
+
 }  // namespace tutti::synchronizer

@@ -223,7 +223,7 @@ struct Run : private base::NonCopyable {
 
   BatchSize batch_size;
   std::optional<float> learning_rate;
-  bool measures_shortfall = false;  ///< whether local steps with automatic momentum have a RateScaling
+  bool has_rate_scaling = false;  ///< whether local steps with automatic momentum have a RateScaling
   ExchangeCounts exchanges;
   SyncStatistics statistics;  ///< without the counts of `exchanges`, and without the traffic on `world`
 };

@@ -161,8 +161,7 @@ SyncTraits Synchronizer::traits() const {
   SyncTraits traits{.is_bulk_synchronous = methods::is_bsp(driver.phases()),
                     .is_lockstep = driver.is_lockstep(),
                     .skips_steps = std::ranges::any_of(driver.phases(), &methods::Phase::skips_steps),
-                    .has_phases = driver.phases().size() > 1,
-                    .scales_rate = driver.run().measures_shortfall && driver.run().options.steps > 0};
+                    .has_phases = driver.phases().size() > 1};
   const bool has_codec = !driver.run().options.reducer.codec.empty();
   for (const methods::Phase& phase : driver.phases()) {
     const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);

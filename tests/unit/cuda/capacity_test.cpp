@@ -74,12 +74,13 @@ std::vector<std::string> train_site(const std::string& method, std::span<Limited
 
 TEST_CASE("a site is refused without the GPU memory for its arrays, and never with as much as it has used") {
   const Variable devices("TUTTI_TEST_DEVICES", "open");
-  const auto [method, bytes_per_parameter] = GENERATE(
-      table<std::string, std::size_t>({{"bsp", 4},
-                                       {"bsp+int4", 8},
-                                       {"local:period=2", 8},
-                                       {"diloco:period=2", 12},
-                                       {"local:period=4:fragments=4:delay=1:outer-momentum=auto+int4", 9}}));
+  const auto [method, bytes_per_parameter] =
+      GENERATE(table<std::string, std::size_t>({{"bsp", 4},
+                                                {"bsp+int4", 8},
+                                                {"local:period=2:outer-momentum=0", 8},
+                                                {"local:period=2", 10},
+                                                {"diloco:period=2", 12},
+                                                {"local:period=4:fragments=4:delay=1+int4", 9}}));
   INFO("method " << method);
   // Each rank of a site has a gradient besides the method's state.
   std::array lacking{LimitedRank{gradient_bytes + bytes_per_parameter * parameters - 1}, LimitedRank{}};
@@ -127,9 +128,9 @@ TEST_CASE("a member needs host memory for its smallest plan with local steps") {
   // The global model, the outer momentum, and two buffers of a sixteenth.
   CHECK(error_with("auto", 7).empty());
   CHECK_FALSE(error_with("auto", 6).empty());
-  // The global model and the sum of the replicas.
-  CHECK(error_with("local", 8).empty());
-  CHECK_THAT(error_with("local", 4), ContainsSubstring("128.0 KiB of host memory") &&
+  // The global model, the outer momentum, and the sum of the deltas.
+  CHECK(error_with("local", 10).empty());
+  CHECK_THAT(error_with("local", 4), ContainsSubstring("160.0 KiB of host memory") &&
                                          ContainsSubstring("64.0 KiB available in the control group /job"));
 }
 

@@ -188,7 +188,7 @@ SyncOptions setting(const char* method, Op op = Op::average) {
   return {.method = method, .reducer = {.op = op, .order = Order::levels}};
 }
 
-constexpr const char* streaming = "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4";
+constexpr const char* streaming = "local:period=2:fragments=2:delay=1+int4";
 constexpr const char* sparse = "local:period=2:delay=1+blocktopk:values=2bit:density=0.15:block=256";
 
 }  // namespace
@@ -303,10 +303,10 @@ TEST_CASE("ranks with and without a GPU train together") {
 
 TEST_CASE("only encoded bytes leave a GPU, and the host waits twice in an exchange") {
   constexpr std::size_t size = 60'000;
-  const char* const method = GENERATE(
-      as<const char*>(), "bsp+int4", "local:period=4:outer-momentum=auto+int4",
-      "local:period=4:fragments=2:delay=1:outer-momentum=auto+int4", "bsp+blocktopk:values=2bit:density=0.15",
-      "local:period=4:fragments=2:delay=1+blocktopk:values=2bit:density=0.15:sum=everywhere");
+  const char* const method =
+      GENERATE(as<const char*>(), "bsp+int4", "local:period=4+int4",
+               "local:period=4:fragments=2:delay=1+int4", "bsp+blocktopk:values=2bit:density=0.15",
+               "local:period=4:fragments=2:delay=1+blocktopk:values=2bit:density=0.15:sum=everywhere");
   const auto bounds =
       std::string_view(method).ends_with("int4") ? std::pair(1.0, 1.2) : std::pair(0.25, 0.27);
   CAPTURE(method);
@@ -465,8 +465,7 @@ TEST_CASE("the method auto has the bits of the host through all its plans") {
   const auto plans = GENERATE(values<std::vector<const char*>>(
       {{"bsp+blocktopk", "bsp+int8", "local:period=2+blocktopk", "local:period=1+int4"},
        {"local:period=2+blocktopk"},
-       {"local:period=1+int4", "bsp", "local:period=2:outer-momentum=auto+int4",
-        "local:period=1:outer-momentum=auto+int4"}}));
+       {"local:period=1+int4", "bsp", "local:period=2+int4", "local:period=1+int4"}}));
   Job("a1:2").run([&](Communicator& world, const auto& gpu) {
     SyncOptions options = setting("auto");
     options.on_journal = [&](std::string_view line) {

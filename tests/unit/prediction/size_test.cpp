@@ -90,7 +90,7 @@ TEST_CASE("the predicted memory and transfers are those of a real job") {
        {"local:period=2", 3, 2, 0},
        {"diloco:period=4:fragments=2:delay=1", 2, 4, 0},
        {"local:period=2:delay=1+bf16", 2, 2, 6},
-       {"local:period=8:fragments=4:delay=1:outer-momentum=auto+int4", 3, 8, 0.42},
+       {"local:period=8:fragments=4:delay=1+int4", 3, 8, 0.42},
        {"diloco:period=4:fragments=2+blocktopk:values=2bit:density=0.15:sum=everywhere", 2, 4, 0.19}}));
   CAPTURE(setting, ranks);
   AllreducePredictor a_byte_in_a_second({.link = {.seconds_per_byte = 1}}, ranks);

@@ -6,12 +6,12 @@
 
 #include "base/random.hpp"
 #include "collectives/communicator/state.hpp"
+#include "methods/policies/plan.hpp"
 #include "support/amount.hpp"
 #include "support/shapes.hpp"
 #include "support/simulation.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/lent_arrays.hpp"
-#include "synchronizer/lockstep/shortfall.hpp"
 #include "unit/synchronizer/toy.hpp"
 
 using namespace tutti;
@@ -442,8 +442,7 @@ TEST_CASE("a new generation goes on with the plan of auto, and waits for no meas
 }
 
 TEST_CASE("a shorter period does not multiply the outer momentum") {
-  const SyncOptions options =
-      with_plans({{0, "local:period=32:outer-momentum=auto"}, {640, "local:period=1:outer-momentum=auto"}});
+  const SyncOptions options = with_plans({{0, "local:period=32"}, {640, "local:period=1"}});
   run_simulated(2, {}, [&](Communicator& world) {
     Values w(4);
     Synchronizer sync(world, {{.name = "w", .values = w}}, options);
@@ -522,9 +521,20 @@ TEST_CASE("wherever auto's merge of optimizers may break off, no first moment la
   });
 }
 
-TEST_CASE("the shortfall that auto corrects is bounded for any number of replicas") {
-  CHECK(synchronizer::shortfall(0, 16) == 4);
-  CHECK(synchronizer::shortfall(0, 4096) < 6);
+TEST_CASE("auto knows that the gradients of a bf16 model cross nodes as bf16") {
+  // In fp32, the exchange would take too long for plain bsp.
+  const auto [type, plan] =
+      GENERATE(table<DType, const char*>({{DType::bf16, "bsp"}, {DType::f32, "bsp+int8"}}));
+  methods::Job job{.parameters = 1e6, .senders = 2, .seconds_per_byte = 1e-9};
+  run_simulated(2, {}, [&, stored = type](Communicator& world) {
+    collectives::state_of(world).lay_out(nullptr, world.rank());
+    Values w(8);
+    const std::vector<Synchronizer::Tensor> tensors{{.name = "w", .values = {w.data(), w.size(), stored}}};
+    const float bits = synchronizer::bits_of_gradients(synchronizer::Run(world, tensors, {}, false), world);
+    if (world.rank() == 0) job.gradient_bits = static_cast<double>(bits);
+  });
+  job.with(methods::ReplicaScope::rank) = {.count = 2, .steps = methods::StepTimes::of(std::array{0.05})};
+  CHECK(methods::text_of(methods::plan_for(job, {}), job) == plan);
 }
 
 TEST_CASE("auto corrects the plan of a slow first step") {
@@ -641,7 +651,7 @@ TEST_CASE("a hopelessly slow rank makes auto choose neither a long period nor a 
       simulate({.options = {.method = "auto", .steps = 200},
                 .steps = 100,
                 .step_seconds = [](Rank rank, std::uint64_t) { return usual_step * (rank == 2 ? 35 : 1); }});
-  CHECK(outcome.plans.back() == "local:period=1:fragments=1:delay=1:outer-momentum=auto:pace=auto+int4");
+  CHECK(outcome.plans.back() == "local:period=1:fragments=1:delay=1:pace=auto+int4");
 }
 
 TEST_CASE("under auto, a replica is a site or else a node, if an allreduce within it costs little") {
@@ -658,7 +668,7 @@ TEST_CASE("under auto, a replica is a site or else a node, if an allreduce withi
                           .hosts = hosts,
                           .inner_megabits = inner_megabits};
   const Outcome outcome = simulate(scenario);
-  CHECK_THAT(outcome.plans.back(), ContainsSubstring("outer-momentum=auto" + replica + "+"));
+  CHECK_THAT(outcome.plans.back(), Catch::Matchers::Matches(".*delay=[0-9]+" + replica + "\\+.*"));
   CHECK(has_converged(outcome));
   if (replica.empty()) return;
   CHECK(step_time(outcome, 20) < 1.3 * usual_step);
@@ -741,7 +751,8 @@ TEST_CASE("the option replica of auto limits the size of replicas") {
                                     .steps = 3,
                                     .megabits = constant_rate(1),
                                     .hosts = "a1:2 a2 b1:2"});
-  CHECK_THAT(outcome.plans.back(), ContainsSubstring(scope == "rank" ? "=auto+" : "replica=node+"));
+  CHECK_THAT(outcome.plans.back(),
+             Catch::Matchers::Matches(scope == "rank" ? ".*delay=[0-9]+\\+.*" : ".*replica=node\\+.*"));
 }
 
 TEST_CASE("auto does not join ranks into a node if their optimizers cannot be merged") {

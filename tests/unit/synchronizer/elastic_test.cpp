@@ -240,7 +240,7 @@ TEST_CASE("when a process joins, no residual is lost or gains weight") {
       return batch < 8 ? -target(i++ % model_size) : 0.0F;
     };
   };
-  ElasticRun run({.method = method, .reducer = {.codec = codec}});
+  ElasticRun run({.method = without_outer_momentum(method), .reducer = {.codec = codec}});
   Arrival arrival{.step = 8};
   run.start(2, [&](Process& process) {
     prepare(process);
@@ -330,7 +330,9 @@ TEST_CASE("a stopped elastic run continues from the state of any process, on ano
 }
 
 TEST_CASE("a member that leaves holds up nobody, and can still save") {
-  ElasticRun run({.method = GENERATE(as<std::string>(), "bsp", "local:period=4:delay=2"), .steps = 30});
+  ElasticRun run(
+      {.method = without_outer_momentum(GENERATE(as<std::string>(), "bsp", "local:period=4:delay=2")),
+       .steps = 30});
   std::atomic<bool> is_complete = false;
   std::uint64_t saved_step = 0;
   std::string refusal;
@@ -552,7 +554,8 @@ TEST_CASE("when the fastest member has died, a slow one takes every step") {
 }
 
 TEST_CASE("the mean does not overshoot if a straggler has reached the minimum too") {
-  ElasticRun run({.method = GENERATE(as<std::string>(), "local:period=400", "local:period=400+int8")});
+  ElasticRun run({.method = GENERATE(as<std::string>(), "local:period=400:outer-momentum=0",
+                                     "local:period=400:outer-momentum=0+int8")});
   std::atomic<bool> is_ahead = false;
   run.start(2, [&](Process& process) {
     process.gradient = [](float w, float, std::uint64_t) { return w - 1; };
@@ -582,7 +585,7 @@ TEST_CASE("a change of members loses no steps of a member that is ahead of a del
   const std::string event = GENERATE(as<std::string>(), "join", "failure");
   CAPTURE(method, event);
   constexpr std::uint64_t steps = 78;
-  ElasticRun run({.method = method});
+  ElasticRun run({.method = without_outer_momentum(method)});
   std::atomic<bool> is_finishing = false;
   std::atomic<bool> is_behind = false;
   const auto train = [&](Process& process) {
@@ -611,7 +614,7 @@ TEST_CASE("a death in every period costs no exchange, and repeats no step") {
                                                   {"local:period=8:delay=2", 3},
                                                   {"local:period=8:fragments=2:delay=1+bf16", 7}}));
   CAPTURE(method);
-  ElasticRun run({.method = method});
+  ElasticRun run({.method = without_outer_momentum(method)});
   std::atomic<std::uint64_t> started = 0;
   SyncStatistics counts;
   run.start(4, [&](Process& process) {
@@ -628,7 +631,7 @@ TEST_CASE("a death in every period costs no exchange, and repeats no step") {
 }
 
 TEST_CASE("members whose exchanges always time out still average, and hear a request to stop", "[slow]") {
-  ElasticRun run({.method = "local:period=8"});
+  ElasticRun run({.method = "local:period=8:outer-momentum=0"});
   std::atomic<bool> has_fast = false;
   SyncStatistics counts;
   run.start(2,

@@ -154,7 +154,7 @@ TEST_CASE("tensors are broadcast in the types that the root has") {
 TEST_CASE("the state of local SGD stays where it is when members change") {
   constexpr std::size_t size = 20'000;
   const char* const method =
-      GENERATE(as<const char*>(), "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4",
+      GENERATE(as<const char*>(), "local:period=2:fragments=2:delay=1+int4",
                "local:period=2:outer-momentum=0.5+dgc", "local:period=2:outer-momentum=0.5");
   CAPTURE(method);
   fakes::Setup setup(3, false, 1, {}, {.open = true});
@@ -222,7 +222,7 @@ TEST_CASE("a rank on a GPU that has missed a merge moves only that fragment") {
   fakes::Setup setup(3, false, 1, {}, {.open = true});
   run_local(3, setup.options, [&](Communicator& world) {
     Walker walker(setup, world, true, size);
-    const SyncOptions options = walker.options("local:period=8:fragments=8:delay=1:outer-momentum=auto+int4");
+    const SyncOptions options = walker.options("local:period=8:fragments=8:delay=1+int4");
     std::optional<Driver> driver(std::in_place, world, walker.tensors(), options, true);
     walker.walk(*driver, 2);
     if (world.rank() != 0) driver->drain();
@@ -275,7 +275,7 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
                              Case{"+blocktopk:values=2bit:density=0.15", 1},
                              Case{"+blocktopk:values=2bit:density=0.15:sum=everywhere", 2},
                              Case{"+topk:density=0.9", 32}, Case{"", 32});
-  const std::string method = "local:period=6:fragments=3:delay=1:outer-momentum=auto" + test.codec;
+  const std::string method = "local:period=6:fragments=3:delay=1" + test.codec;
   CAPTURE(method);
   const base::Log log(base::Level::error, "");
   const base::NetworkOptions network{.host_timeout = Seconds(600)};
@@ -368,7 +368,7 @@ TEST_CASE("survivors of one generation read no array, while others are compared"
     Floats model = noise(size, history);
     std::size_t values_read = 0;
     const SyncOptions options{
-        .method = "local:period=2:outer-momentum=auto",
+        .method = "local:period=2",
         .read =
             [&](std::size_t, std::size_t at, std::span<float> to) {
               values_read += to.size();
@@ -417,7 +417,7 @@ TEST_CASE("a rank whose program cannot take the state receives it again") {
 
 TEST_CASE("auto holds no more than its plan, and changes that in place") {
   constexpr std::size_t size = 20'000;
-  constexpr const char* plan = "local:period=2:outer-momentum=auto+int4";
+  constexpr const char* plan = "local:period=2+int4";
   fakes::Setup setup(2, false, 1, {}, {.open = true});
   run_local(2, setup.options, [&](Communicator& world) {
     const fakes::FakeDevice& gpu = setup.device(world.rank());
@@ -430,7 +430,7 @@ TEST_CASE("auto holds no more than its plan, and changes that in place") {
     auto header = journal_header(0, "auto", "");
     header.order = describe_order(world, options.reducer.order, true);
     options.replay = fmt::format("{}\n{}\n{}\n", journal_line(header), plan_journal_line(0, plan),
-                                 plan_journal_line(2, "local:period=4:fragments=2:outer-momentum=auto+int8"));
+                                 plan_journal_line(2, "local:period=4:fragments=2+int8"));
     walker.walk(driver.emplace(world, walker.tensors(), options, false), 2);
     expect(gpu.allocated() <= memory_of_plan, "{} bytes instead of {}", gpu.allocated(), memory_of_plan);
     const State before = driver->save_portable();

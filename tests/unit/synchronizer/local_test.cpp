@@ -26,35 +26,22 @@ auto on_shape(std::string_view text, const Body& body) {
   return results;
 }
 
+/// The weight of a replica at a pace of 1 / `every`.
 double factor_of(std::uint64_t every) {
-  return std::min(1.0, 5.0 / static_cast<double>(every));
+  return 1 / static_cast<double>(every * every);
 }
 
-/// The denominator of the mean change, for replicas at paces of 1 / `every`.
-double divisor_of(const std::vector<Values>& replicas, const Values& global_model,
-                  const std::vector<std::uint64_t>& every) {
-  std::vector<double> squares(replicas.size());
-  for (std::size_t r = 0; r < replicas.size(); ++r) {
-    for (std::size_t i = 0; i < model_size; ++i)
-      squares[r] += std::pow(static_cast<double>(replicas[r][i] - global_model[i]), 2);
-  }
-  double divisor = 0;
-  double factors = 0;
-  for (std::size_t r = 0; r < replicas.size(); ++r) {
-    const double root = std::sqrt(1.0 / static_cast<double>(every[r]));
-    factors += factor_of(every[r]);
-    divisor += factor_of(every[r]) * std::clamp(squares[r] / std::ranges::max(squares) / root, root, 1.0);
-  }
-  return std::max(divisor, 0.75 * factors);
-}
-
-/// Computes the replicas of local:period=10:delay=D:outer-momentum=auto, at paces of 1 / `every`.
+/// Computes the replicas of local:period=10:delay=D, at paces of 1 / `every`.
 std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, std::uint64_t delay,
                                       std::uint64_t steps) {
   constexpr std::uint64_t period = 10;
   constexpr double h = period / (period + 32.0);
   double replicas = 0;
-  for (const std::uint64_t each : every) replicas += 1.0 / static_cast<double>(each);
+  double divisor = 0;
+  for (const std::uint64_t each : every) {
+    replicas += 1.0 / static_cast<double>(each);
+    divisor += factor_of(each);
+  }
   std::vector<Values> w(every.size(), Values(model_size));
   std::vector<Values> sent = w;
   Values global_model(model_size);
@@ -65,7 +52,6 @@ std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, s
     }
     if (step % period == 0) sent = w;
     if (step < period + delay || (step - delay) % period != 0) continue;
-    const double divisor = divisor_of(sent, global_model, every);
     for (std::size_t i = 0; i < model_size; ++i) {
       double mean = 0;
       for (std::size_t r = 0; r < w.size(); ++r)
@@ -96,6 +82,26 @@ void take_only_first_step(Program& program, std::uint64_t until) {
   }
 }
 
+/// Returns the heap memory that a method takes between the steps of two ranks.
+double peak_bytes_per_parameter(const std::string& method) {
+  constexpr std::size_t count = std::size_t{8} << 20U;
+  std::vector<Values> models(2, Values(count, 1));
+  std::atomic<std::size_t> before = 0;
+  std::atomic<std::size_t> peak = 0;
+  run_local(2, local_options(), [&](Communicator& world) {
+    Values& w = models[static_cast<std::size_t>(world.rank())];
+    if (world.rank() == 0) before = heap_bytes();
+    world.barrier();
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = method});
+    while (const auto request = sync.next(17)) {
+      w[request->step] += 1;
+      if (world.rank() == 0) peak = std::max(peak.load(), heap_bytes());
+    }
+  });
+  skip_without_heap_statistics();
+  return static_cast<double>(peak - before) / (2 * count);
+}
+
 /// A fault in one gradient value of a rank.
 struct Fault {
   float value;
@@ -114,10 +120,10 @@ struct Fault {
 };
 
 const std::vector<std::string> kinds_of_exchange{
-    "local:period=4",
+    "local:period=4:outer-momentum=0",
     "local:period=4:outer-momentum=0.3",
     "local:period=4+int4",
-    "local:period=4:fragments=2:delay=2:outer-momentum=auto",
+    "local:period=4:fragments=2:delay=2",
     "local:period=4:fragments=2:delay=1:pace=1,0.5+blocktopk:values=2bit:density=0.5:block=64",
     "local:period=4:fragments=4:delay=1:pace=0.125+int4",
     "local:period=4:delay=1+powersgd:rank=2"};
@@ -130,8 +136,7 @@ TEST_CASE("automatic outer momentum and own pace follow their formulas") {
   const std::uint64_t delay = GENERATE(0U, 3U);
   std::vector<double> paces;
   for (const std::uint64_t each : every) paces.push_back(1.0 / static_cast<double>(each));
-  const std::string method =
-      fmt::format("local:period=10:delay={}:outer-momentum=auto:pace={}", delay, fmt::join(paces, ","));
+  const std::string method = fmt::format("local:period=10:delay={}:pace={}", delay, fmt::join(paces, ","));
   for (const std::uint64_t steps : {47, 565}) {
     CAPTURE(method, steps);
     const auto found = on_ranks(static_cast<Rank>(every.size()), [&](Communicator& world) {
@@ -148,8 +153,39 @@ TEST_CASE("automatic outer momentum and own pace follow their formulas") {
   }
 }
 
+TEST_CASE("the outer momentum is automatic unless the options describe another outer optimizer") {
+  const auto model_of = [](const std::string& options) {
+    return trained(3, {.method = "local:period=2" + options}, 40).front();
+  };
+  CHECK(model_of("") == model_of(":outer-momentum=auto"));
+  CHECK(model_of("") != model_of(":outer-momentum=0"));
+  CHECK(model_of(":outer-lr=0.5") == model_of(":outer-lr=0.5:outer-momentum=0"));
+  CHECK(model_of(":outer-lr=1") == model_of(":outer-momentum=0"));  // a sweep must not change the optimizer
+  CHECK(model_of(":nesterov=on") == model_of(":outer-momentum=0"));
+}
+
+TEST_CASE("deltas below the precision of a bf16 model add up in the global model, with any options") {
+  const std::string method =
+      GENERATE("local:period=4:outer-momentum=0", "local:period=4:fragments=2:outer-momentum=0",
+               "diloco:period=4:outer-lr=1:outer-momentum=0");
+  CAPTURE(method);
+  constexpr float unit = 0x1p-7F;  // of the last place, between 1 and 2
+  const auto distances = on_ranks(4, [&](Communicator& world) {
+    std::vector<std::uint16_t> w(8, simd::to_bfloat16(1));
+    Synchronizer sync(world, {{.name = "w", .values = {w.data(), w.size(), DType::bf16}}},
+                      {.method = method});
+    while (const auto request = sync.next(160)) {
+      if (request->wants_gradient || request->step % 4 != 0 || world.rank() != 0) continue;
+      for (std::uint16_t& value : w) value = simd::to_bfloat16(simd::from_bfloat16(value) + unit);
+    }
+    sync.finish();
+    return (simd::from_bfloat16(w[0]) - 1) / unit;
+  });
+  CHECK(distances == Values(4, 40.0F / 4));
+}
+
 TEST_CASE("the mean does not overshoot if slow ranks reach the minimum too") {
-  const std::string options = GENERATE("", ":outer-momentum=auto", ":fragments=2:delay=9+int8");
+  const std::string options = GENERATE("", ":outer-momentum=0", ":fragments=2:delay=9+int8");
   const std::uint64_t steps =
       GENERATE(399U, 2000U);  // the only whole exchange of the first is that of finish()
   CAPTURE(options, steps);
@@ -158,7 +194,7 @@ TEST_CASE("the mean does not overshoot if slow ranks reach the minimum too") {
 
 TEST_CASE("with many slow ranks, a steep direction converges and a flat one advances") {
   const std::string options =
-      GENERATE("", ":outer-momentum=auto", ":outer-lr=0.7:outer-momentum=0.9:nesterov=on");
+      GENERATE("", ":outer-momentum=0", ":outer-lr=0.7:outer-momentum=0.9:nesterov=on");
   const double pace = GENERATE(0.02, 0.1, 0.3);
   const std::string method =
       fmt::format("local:period=100{}:pace=1,{}", options, fmt::join(std::vector(7, pace), ","));
@@ -253,7 +289,7 @@ TEST_CASE("the averaged model is the mean of the replicas, and changes no later 
   const std::string_view shape = GENERATE("a1:3", "a1:2 a2:3");
   const std::string method =
       GENERATE("local:period=8:fragments=2:delay=3", "local:period=8:fragments=2:delay=3+int4",
-               "local:period=8:delay=3:outer-momentum=auto+topk:density=0.1");
+               "local:period=8:delay=3+topk:density=0.1");
   CAPTURE(shape, method);
   const auto found = on_shape(shape, [&](Communicator& world) {
     Program plain(world, {.method = method});
@@ -290,13 +326,14 @@ TEST_CASE("parameters that skip the codec are averaged exactly, in the fragments
       const auto part = [&](std::size_t first, std::size_t count) {
         return std::span(w).subspan(first, count);
       };
-      Synchronizer sync(world,
-                        {{.name = "a", .values = part(0, 64), .rows = 8},
-                         {.name = "b", .values = part(64, 7), .compress = false},
-                         {.name = "c", .values = part(71, 128), .rows = 8},
-                         {.name = "d", .values = part(199, 10), .compress = false, .fragment = 1},
-                         {.name = "e", .values = part(209, 20), .fragment = 1}},
-                        {.method = "local:period=2:fragments=2", .reducer = {.codec = codec}});
+      Synchronizer sync(
+          world,
+          {{.name = "a", .values = part(0, 64), .rows = 8},
+           {.name = "b", .values = part(64, 7), .compress = false},
+           {.name = "c", .values = part(71, 128), .rows = 8},
+           {.name = "d", .values = part(199, 10), .compress = false, .fragment = 1},
+           {.name = "e", .values = part(209, 20), .fragment = 1}},
+          {.method = "local:period=2:fragments=2:outer-momentum=0", .reducer = {.codec = codec}});
       std::vector<Values> after;
       for (std::uint64_t until = 1; until <= 2; ++until) {
         while (const auto request = sync.next(until)) {
@@ -392,25 +429,19 @@ TEST_CASE("a deferred broadcast takes place in restore(), and equal replicas are
 }
 
 TEST_CASE("with int4 and four fragments, two ranks need at most 11 bytes for each parameter", "[slow]") {
-  constexpr std::size_t count = std::size_t{8} << 20U;
-  std::vector<Values> models(2, Values(count, 1));
-  std::atomic<std::size_t> before = 0;
-  std::atomic<std::size_t> peak = 0;
-  run_local(2, local_options(), [&](Communicator& world) {
-    Values& w = models[static_cast<std::size_t>(world.rank())];
-    if (world.rank() == 0) before = heap_bytes();
-    world.barrier();
-    Synchronizer sync(world, {{.name = "w", .values = w}},
-                      {.method = "local:period=8:fragments=4:delay=2:outer-momentum=auto+int4"});
-    while (const auto request = sync.next(17)) {
-      w[request->step] += 1;
-      if (world.rank() == 0) peak = std::max(peak.load(), heap_bytes());
-    }
-  });
-  skip_without_heap_statistics();
-  const double bytes = static_cast<double>(peak - before) / (2 * count);
+  const double bytes = peak_bytes_per_parameter("local:period=8:fragments=4:delay=2+int4");
   CHECK(bytes > 9);
   CHECK(bytes <= 11);
+}
+
+TEST_CASE("without a codec or a delay, local needs 10 bytes for each parameter, or 8 without momentum",
+          "[slow]") {
+  const auto [method, expected] =
+      GENERATE(table<const char*, double>({{"local", 10}, {"local:outer-momentum=0", 8}}));
+  CAPTURE(method);
+  const double bytes = peak_bytes_per_parameter(method);
+  CHECK(bytes >= expected);
+  CHECK(bytes < expected + 1);  // for messages
 }
 
 TEST_CASE("one bad value costs one drop, whenever it occurs", "[slow]") {
@@ -447,7 +478,7 @@ TEST_CASE("one bad value costs one drop, whenever it occurs", "[slow]") {
 
 TEST_CASE("an exchange without the diverged replica is the mean of the others") {
   const float value = GENERATE(INFINITY, -1e6F);
-  const std::string method = GENERATE("local:period=2", "local:period=2:outer-momentum=auto");
+  const std::string method = GENERATE("local:period=2", "local:period=2:outer-momentum=0");
   const auto found = on_ranks(3, [&](Communicator& world) {
     Program program(world, {.method = method}, 0.5F);
     program.train(2);
@@ -471,6 +502,20 @@ TEST_CASE("an exchange without the diverged replica is the mean of the others") 
     CHECK(largest_difference(std::get<1>(found[rank]), mean) < 2e-4F);  // the outer momentum has barely begun
     CHECK(std::get<2>(found[rank]) == (rank == 1));
   }
+}
+
+TEST_CASE("what a codec has left over is not amplified when all fast replicas diverge at once") {
+  const std::string method = fmt::format("local:period=20:pace=1,1,{}+{}", GENERATE(0.25, 0.05),
+                                         GENERATE("int4", "blocktopk:values=2bit:density=0.15:block=64"));
+  CAPTURE(method);
+  const auto models = on_ranks(3, [&](Communicator& world) {
+    Program program(world, {.method = method});
+    Fault{NAN, 30, std::min(world.rank(), 1)}.train(program, 40);
+    program.sync.use_averaged_model();
+    return program.w;
+  });
+  // The model moves from 0 to about 1, and sparse deltas have not arrived completely yet.
+  CHECK(largest_difference(models[0], Values(model_size, 1)) < 1.5F);
 }
 
 TEST_CASE("a run that is saved and resumed around a bad value has the same bits") {
@@ -552,7 +597,7 @@ TEST_CASE("no healthy replica is dropped, however its changes differ from others
   constexpr std::uint64_t steps = 41;
   const auto found = on_ranks(3, [&](Communicator& world) {
     Values w(8, 1);
-    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = method});
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = without_outer_momentum(method)});
     while (const auto request = sync.next(steps)) {
       for (float& value : w) value += request->wants_gradient ? 0 : size(world.rank(), request->step);
     }
@@ -603,7 +648,7 @@ TEST_CASE("what ranks without data have not sent keeps its weight") {
   const auto slope = [](std::size_t i) { return 1 + static_cast<float>(i % 13) / 13; };
   const auto models = on_ranks(6, [&](Communicator& world) {
     Values w(1024);
-    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = method});
+    Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = without_outer_momentum(method)});
     for (std::uint64_t step = 0; step < 64 + (world.rank() == 0 ? extra : 0); ++step) {
       sync.next();
       sync.next();

@@ -148,7 +148,8 @@ TEST_CASE("finish() sends the steps since the last exchanges") {
     for (std::uint64_t step = 0; step < 3; ++step) descend(own, rank, step);
     for (std::size_t i = 0; i < model_size; ++i) mean[i] += own[i] / 2;
   }
-  for (const char* method : {"local:period=8", "local:period=8:fragments=2", "local:period=3:delay=2"}) {
+  for (const char* method : {"local:period=8", "local:period=8:fragments=2:outer-momentum=0",
+                             "local:period=3:delay=2:outer-momentum=0"}) {
     INFO(method);
     const auto models = trained(2, {.method = method}, 3);
     CHECK(all_equal(models));
@@ -176,7 +177,8 @@ TEST_CASE("error feedback sends all of a change in the end, with few bytes") {
                             "blocktopk:density=0.1:values=2bit:sum=everywhere", "powersgd:rank=1"}) {
     INFO(codec);
     const auto models = on_ranks(2, [&](Communicator& world) {
-      Program program(world, {.method = "local:period=2:fragments=2", .reducer = {.codec = codec}});
+      Program program(world,
+                      {.method = "local:period=2:fragments=2:outer-momentum=0", .reducer = {.codec = codec}});
       // Only the first step changes the model.
       while (const auto request = program.sync.next(600)) {
         if (request->step == 0) program.answer(*request);

@@ -25,8 +25,11 @@ TEST_CASE("in its neutral setting, every method has the bits of bsp") {
       for (const methods::Method& method : offered_methods()) {
         const std::string text = methods::neutral_spec(method, ranks);
         INFO(text << " on " << ranks << " ranks, " << name_of(op));
-        const bool adds_gradients = methods::make_phases(text, 0, ranks, 12, 0).front().adds_gradients();
-        CHECK(model_of(text) == (adds_gradients ? by_gradients : by_parameters));
+        const methods::Phase phase = methods::make_phases(text, 0, ranks, 12, 0).front();
+        if (phase.sends_deltas(false))  // g + mean(x - g) rounds differently from mean(x)
+          CHECK(largest_difference(model_of(text), by_parameters) < 1e-6F);
+        else
+          CHECK(model_of(text) == (phase.adds_gradients() ? by_gradients : by_parameters));
       }
     }
   }

@@ -48,8 +48,7 @@ Values clipped_descent(Communicator& world, const std::string& method, const std
 }  // namespace
 
 TEST_CASE("a node or site learns as one rank with all of its samples would") {
-  const std::string method =
-      GENERATE("local:period=4", "local:period=6:fragments=3:delay=2:outer-momentum=auto");
+  const std::string method = GENERATE("local:period=4", "local:period=6:fragments=3:delay=2");
   const Values expected =
       on_ranks(2, [&](Communicator& world) {
         return clipped_descent(world, method, world.rank() == 0 ? std::vector{0, 2, 4} : std::vector{1, 3});
@@ -68,8 +67,9 @@ TEST_CASE("a node takes whole steps as long as any of its ranks has data") {
   const Op op = GENERATE(Op::average, Op::sum);
   const auto results = on_hosts("a1:3 a2:2 a3", [&](Communicator& world) {
     Values w(8);
-    Synchronizer sync(world, {{.name = "w", .values = w}},
-                      {.method = "local:period=4:replica=node", .reducer = {.op = op}, .totals = 1});
+    Synchronizer sync(
+        world, {{.name = "w", .values = w}},
+        {.method = "local:period=4:replica=node:outer-momentum=0", .reducer = {.op = op}, .totals = 1});
     const std::uint64_t batches =
         std::array{0U, 20U, 7U, 12U, 5U, 16U}[static_cast<std::size_t>(world.rank())];
     float shared_batches = 0;
@@ -209,7 +209,7 @@ TEST_CASE("auto resumes a plan for nodes in a job of any shape") {
     state.set_integer("step", 8);
     state.set_integer("ranks_differ", 0);
     state.set(fmt::format("{}{}", synchronizer::method_prefix, synchronizer::plan_name),
-              "local:period=4:fragments=1:delay=1:outer-momentum=auto:pace=auto:replica=node+int4");
+              "local:period=4:fragments=1:delay=1:pace=auto:replica=node+int4");
     Program program(world, {.method = "auto"});
     program.sync.restore(state);
     const Request first = program.sync.next(40).value();

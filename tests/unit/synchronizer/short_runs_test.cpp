@@ -11,7 +11,7 @@ using namespace tutti::toy;
 
 namespace {
 
-constexpr const char* with_outer_momentum = "local:period=4:fragments=2:delay=1:outer-momentum=auto";
+constexpr const char* with_outer_momentum = "local:period=4:fragments=2:delay=1";
 
 SyncOptions for_adam(const std::string& method, std::uint64_t steps = 60) {
   return {.method = method, .steps = steps, .adam_betas = std::pair(0.9, 0.99)};
@@ -65,14 +65,47 @@ float distance_on_slope(const SyncOptions& options, float slope = 0.1F) {
 
 }  // namespace
 
-TEST_CASE("a short run of Adam gets as far as with bsp, however noisy its gradients are") {
-  const char* const method =
-      GENERATE(as<const char*>(), with_outer_momentum, "local:period=40:outer-momentum=auto");
-  const float slope = GENERATE(0.1F, 0.5F, 10.0F);
-  CAPTURE(method, slope);
-  const float ratio = distance_on_slope(for_adam(method), slope) / distance_on_slope(for_adam("bsp"), slope);
+TEST_CASE("a short run of Adam with noisy gradients gets as far as with bsp") {
+  const char* const method = GENERATE(as<const char*>(), with_outer_momentum, "local:period=40");
+  CAPTURE(method);
+  const float ratio = distance_on_slope(for_adam(method)) / distance_on_slope(for_adam("bsp"));
   CHECK(ratio > 0.85F);
   CHECK(ratio < 1.1F);
+}
+
+// Their local steps are as long as those of bsp already, which the formula does not know.
+TEST_CASE("a short run of Adam with exact gradients gets at most twice as far as with bsp") {
+  const float ratio = distance_on_slope(for_adam("local"), 10) / distance_on_slope(for_adam("bsp"), 10);
+  CHECK(ratio > 1);
+  CHECK(ratio < 2);
+}
+
+TEST_CASE("the factor of the learning rate follows its formula") {
+  const Rank ranks = GENERATE(2, 3, 9);
+  const auto errors = on_ranks(ranks, [](Communicator& world) {
+    AdamOnSlope program(world, for_adam("local", 499));
+    const double n = world.size();
+    double error = 0;
+    while (const auto request = program.sync.next(499)) {
+      const double gain = 1 + std::sqrt(n) * (1 - 1 / n) * static_cast<double>(request->step) / 500;
+      const double expected = request->wants_gradient ? 1 : std::clamp(std::sqrt(n) / gain, 1.0, 2.0);
+      error += std::abs(static_cast<double>(request->rate_factor) - expected);
+    }
+    return error;
+  });
+  for (const double error : errors) CHECK(error < 1e-4);
+}
+
+// Only one shard of a replica may see it diverge, and all must apply the same learning rate.
+TEST_CASE("a diverged replica does not change the factor of the learning rate") {
+  const auto factors_with = [](float fault) {
+    return on_ranks(3, [&](Communicator& world) {
+      AdamOnSlope program(world, for_adam("local:period=4"));
+      program.train(9).w[0] += world.rank() == 1 ? fault : 0;
+      return program.train(20).sync.statistics().shortfall;
+    });
+  };
+  CHECK(factors_with(NAN) == factors_with(0));
 }
 
 TEST_CASE("a run of unknown length reports how much shorter its steps were") {
@@ -94,12 +127,16 @@ TEST_CASE("only a short run of Adam with automatic momentum has its rate scaled"
   CHECK(largest_factor(for_adam(with_outer_momentum, 500)) == 1);
   CHECK(largest_factor(for_adam(with_outer_momentum, 0)) == 1);
   CHECK(largest_factor(for_adam(with_outer_momentum), 1) == 1);
-  CHECK(largest_factor(for_adam("local:outer-momentum=auto:scale-rate=off")) == 1);
-  CHECK(largest_factor(for_adam("local:outer-momentum=auto:warmup=12")) == 1);
+  CHECK(largest_factor(for_adam("local:scale-rate=off")) == 1);
+  CHECK(largest_factor(for_adam("local:warmup=12")) == 1);
+  CHECK(largest_factor(for_adam("local:outer-momentum=0")) == 1);
   CHECK(largest_factor(for_adam("diloco")) == 1);
   CHECK(largest_factor({.method = with_outer_momentum, .steps = 60}) == 1);
-  // Slow ranks take little noise out of the mean.
-  CHECK(largest_factor(for_adam("local:period=2:outer-momentum=auto:pace=1,0.1")) < 1.05F);
+  // Slow ranks take little noise out of the mean, as the first exchange shows.
+  const auto shortfalls = on_ranks(2, [](Communicator& world) {
+    return AdamOnSlope(world, for_adam("local:period=2:pace=1,0.1")).train(60).sync.statistics().shortfall;
+  });
+  CHECK(shortfalls[0] < 1.06);
 }
 
 TEST_CASE("auto scales the rate as its plan does") {
@@ -117,9 +154,8 @@ TEST_CASE("auto scales the rate as its plan does") {
 }
 
 TEST_CASE("a run with a scaled rate resumes to the bit") {
-  const SyncOptions options = for_adam(
-      GENERATE(as<const char*>(), with_outer_momentum, "local:period=6:outer-momentum=auto:pace=1,0.5+int4"),
-      20);
+  const SyncOptions options =
+      for_adam(GENERATE(as<const char*>(), with_outer_momentum, "local:period=6:pace=1,0.5+int4"), 20);
   const std::uint64_t saved_step = GENERATE(1U, 4U, 8U, 11U);
   CAPTURE(options.method, saved_step);
   const auto differences = on_ranks(2, [&](Communicator& world) {

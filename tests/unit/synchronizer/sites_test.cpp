@@ -152,9 +152,9 @@ TEST_CASE("sites of unequal size end with one model, although any of their ranks
 }
 
 TEST_CASE("a newcomer gets the global model while the others train, and no tensor when it joins", "[slow]") {
-  const std::string method = GENERATE(
-      "local:period=2:fragments=2:delay=1:outer-momentum=auto+int4", "local:period=2:outer-momentum=0.3+int8",
-      "local:period=2:outer-momentum=0.3", "local:period=2+topk:density=0.25");
+  const std::string method =
+      GENERATE("local:period=2:fragments=2:delay=1+int4", "local:period=2:outer-momentum=0.3+int8",
+               "local:period=2:outer-momentum=0.3", "local:period=2+topk:density=0.25");
   CAPTURE(method);
   std::atomic<int> full_transfers = 0;
   Sites sites(large_model, {.method = method,
@@ -398,7 +398,8 @@ TEST_CASE("after a failure in ready(), the program can complete its backward pas
 }
 
 TEST_CASE("a large site that joins late in a period neither takes steps back nor overshoots", "[slow]") {
-  const std::string method = GENERATE("local:period=100", "local:period=100+bf16", "local:period=200");
+  const std::string method = GENERATE("local:period=100:outer-momentum=0",
+                                      "local:period=100:outer-momentum=0+bf16", "local:period=200");
   CAPTURE(method);
   Sites sites(large_model, {.method = method});
   std::atomic<bool> is_late = false;

@@ -77,7 +77,8 @@ TEST_CASE("the first broadcast, exchanges and finish() may take longer than the 
 }
 
 TEST_CASE("ranks wait for a slow rank for as long as it takes steps") {
-  const std::string method = GENERATE("local:period=8", "local:period=8:delay=6");
+  const std::string method =
+      GENERATE("local:period=8:outer-momentum=0", "local:period=8:delay=6:outer-momentum=0");
   INFO(method);
   // With eight ranks, heartbeats must be relayed twice.
   run_simulated(8, {.timeout = Seconds(1)}, [&](Communicator& world) {

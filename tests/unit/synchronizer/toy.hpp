@@ -31,6 +31,12 @@ inline float sample(Rank rank, std::uint64_t batch, std::size_t element) {
   return 0.75F + static_cast<float>(bits % 1024) / 2048;
 }
 
+/// Turns a setting of local into plain periodic averaging, for tests that count how far the model has moved.
+/// Other methods stay as they are.
+inline std::string without_outer_momentum(std::string method) {
+  return method.starts_with("local") ? method.replace(0, 5, "local:outer-momentum=0") : method;
+}
+
 /// One step of gradient descent without communication.
 inline void descend(Values& w, Rank rank, std::uint64_t batch) {
   for (std::size_t i = 0; i < w.size(); ++i) w[i] -= rate * (w[i] - sample(rank, batch, i));

@@ -1,21 +1,22 @@
-"""Warns if a codec must not be combined with an optimizer's momentum, or if it moves untrained values.
+"""Warns if a codec or method does not suit an optimizer's momentum, or if a codec moves untrained values.
 
 compress() never sees an optimizer, and a scheduler may turn momentum on after synchronize(). So a hook that
 PyTorch calls for all optimizers checks each whenever another of its groups has momentum. It is installed only
-once such a codec is in use.
+once such a codec or method is in use.
 """
 
 import functools
 import warnings
 import weakref
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from torch import nn
+from torch.optim import SGD
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from . import engine
 
-# For each module that has such a codec.
+# For each module that has such a codec or method.
 _warning_of: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
 # For each optimizer, the numbers of the groups that had momentum at its last check.
 _checked: weakref.WeakKeyDictionary[Optimizer, list[int]] = weakref.WeakKeyDictionary()
@@ -25,10 +26,11 @@ def watch(
     caller: str,
     codec: str,
     module: nn.Module,
-    optimizers: Iterable[Optimizer] = (),
+    optimizers: Sequence[Optimizer] = (),
+    method: str = "bsp",
     compresses_gradients: bool = True,
 ) -> None:
-    """Notes a module's new codec, which may be empty, and checks the optimizers that are already known."""
+    """Notes a module's new method and codec, which may be empty, and checks the optimizers that are known."""
     forget(module)
     if any(each.name == codec.partition(":")[0] and not each.keeps_zeros for each in engine.list_codecs()):
         warnings.warn(
@@ -37,14 +39,18 @@ def watch(
             "codec, or use int4",
             stacklevel=1,
         )
-    advice = engine.codec_advice(codec)
+    culprit, advice = f"the codec {codec!r}", engine.codec_advice(codec)
     # What a codec leaves out of a delta never passes through the optimizer. But dgc adds a second momentum.
     if not advice.without_momentum or not (compresses_gradients or codec.partition(":")[0] == "dgc"):
+        if not any(isinstance(each, SGD) for each in optimizers):  # the advice of methods is only for SGD
+            return
+        culprit, advice = f"the method {method!r}", engine.method_advice(method)
+    if not advice.without_momentum:
         return
     rate = "" if advice.rate_factor == 1 else f" and about {advice.rate_factor:g} times the learning rate"
     warning = (
-        f"{caller}: the codec {codec!r} can slow training down or make it diverge if the optimizer has "
-        f"momentum, because {advice.reason}; use momentum=0{rate}"
+        f"{caller}: {culprit} can slow training down or make it diverge if the optimizer has momentum, "
+        f"because {advice.reason}; use momentum=0{rate}"
     )
     _warning_of[module] = warning
     _checked.clear()

@@ -87,6 +87,7 @@ class Synchronizer:
             run.codec,
             run.parallelism.module,
             replica.optimizers,
+            run.method,
             compresses_gradients=not is_local_sgd,
         )
 
@@ -180,8 +181,8 @@ class Synchronizer:
         - `sent_bytes`: the payload of this rank's messages.
         - `drops`: how often this rank's replica has diverged, and was reset to the global model.
         - `pace`: the fraction of the run's steps that this rank now takes.
-        - `shortfall`: how many times shorter than DDP's the local steps of a short run of Adam are, unless
-          their rate is scaled; see `steps` of `synchronize()`.
+        - `shortfall`: the mean factor by which a short run scales the learning rate of Adam, or would scale
+          it with `steps` of `synchronize()`.
         - `seconds`: the time spent in tutti instead of computing.
 
         With a membership, all counts of exchanges are those of the whole run.
@@ -374,10 +375,10 @@ def synchronize(
             receives the model, learning rate, scheduler, scaler and step, and unless it begins at the global
             model of local SGD, the optimizer's state. A step interrupted by a failure changes nothing, so end
             the loop based on `sync.step`.
-        steps: The planned number of steps. Required by sync-switch and smooth-switch. Below 500, "auto" and
-            `outer-momentum=auto` scale the learning rate of Adam and AdamW inside each local step, so that
-            it is as long as DDP's; see "Short runs" in docs/methods.md. An elastic run is complete only
-            after so many steps.
+        steps: The planned number of steps. Required by sync-switch and smooth-switch. Below 500, "local" and
+            "auto" scale the learning rate of Adam and AdamW inside each local step, so that the step is about
+            as long as DDP's; see "Short runs" in docs/methods.md. An elastic run is complete only after so
+            many steps.
         scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
         scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks
             exchange in the same iteration. Otherwise a loop with its own collectives could deadlock.

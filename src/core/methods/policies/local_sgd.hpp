@@ -1,5 +1,6 @@
 #pragma once
 
+#include <string_view>
 #include <vector>
 
 #include "methods/policies/policy.hpp"
@@ -10,7 +11,7 @@ namespace tutti::methods {
 /// `local`.
 struct OuterDefaults {
   double rate = 1;
-  const char* momentum = "0";
+  std::string_view momentum = "auto";
   bool nesterov = false;
 };
 

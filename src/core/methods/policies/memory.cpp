@@ -36,7 +36,7 @@ EngineMemory memory_for_gradients(const Codec* codec, Rank replicas) {
 
 EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replicas, double weight_bytes) {
   if (has<PlanningPolicy>(phase)) {
-    const std::vector<Phase> largest = make_phases("local:delay=1:outer-momentum=auto", 0, replicas, 0, 0);
+    const std::vector<Phase> largest = make_phases("local:delay=1", 0, replicas, 0, 0);
     return memory_of_phase(largest.front(), codecs::make_codec("int4").get(), replicas, weight_bytes);
   }
   const Footprint footprint = phase.footprint(1, codec != nullptr);
@@ -55,8 +55,10 @@ EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replic
   const auto fragments = static_cast<double>(policy->schedule.fragments);
   const double residual = has_owner_residuals(codec) ? fp32_bytes / replicas : 0;
   const double messages = message_memory(codec, replicas) / fragments;
-  // An evaluation keeps the own replica, and averages one fragment at a time.
-  const double evaluation = weight_bytes + fp32_bytes / fragments + messages;
+  // An evaluation keeps the own replica, and averages one fragment at a time. That needs a further buffer
+  // only beside a fragment in flight.
+  const double evaluation =
+      weight_bytes + (policy->schedule.delay > 0 ? fp32_bytes / fragments : 0) + messages;
   // With a delay, a saved state also has the buffers of the fragment in flight.
   const double checkpoint = residual + (policy->schedule.delay > 0 ? arrays : snapshot);
   // Three or more members of an elastic run keep the last sum, for a member that misses it.

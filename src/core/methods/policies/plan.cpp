@@ -30,7 +30,8 @@ struct ExchangeNeeds {
   ExchangeNeeds(const Plan& plan, const Job& job) {
     constexpr double header_bytes = 48;  // for each sender, including its report
     const double values = job.parameters / static_cast<double>(plan.schedule.fragments);
-    const std::array bits{32.0, 8.125, 4.5, 1 + 48 / static_cast<double>(sparse_block(plan, job))};
+    const std::array bits{plan.is_local ? 32 : job.gradient_bits, 8.125, 4.5,
+                          1 + 48 / static_cast<double>(sparse_block(plan, job))};
     bytes = values * bits[plan.codec] / 8 + header_bytes * job.senders;
     const double rails = std::clamp(std::floor(bytes / job.bytes_per_rail), 1.0, job.rails);
     work = values * job.codec_seconds[plan.codec] / rails;
@@ -218,7 +219,7 @@ double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Jo
 std::string text_of(const Plan& plan, const Job& job) {
   std::string text = "bsp";
   if (plan.is_local)
-    text = fmt::format("local:period={}:fragments={}:delay={}:outer-momentum=auto{}", plan.schedule.period,
+    text = fmt::format("local:period={}:fragments={}:delay={}{}", plan.schedule.period,
                        plan.schedule.fragments, plan.schedule.delay, plan.is_paced ? ":pace=auto" : "");
   if (plan.replica != ReplicaScope::rank)
     text += plan.replica == ReplicaScope::node ? ":replica=node" : ":replica=site";

@@ -20,7 +20,7 @@ inline constexpr std::uint64_t max_planned_fragments = 16;
 inline constexpr std::array<std::string_view, 4> planned_codecs{"", "int8", "int4",
                                                                 "blocktopk:values=2bit:density=0.15"};
 
-/// A setting of bsp, or of local with outer-momentum=auto.
+/// A setting of bsp, or of local with its automatic outer momentum.
 struct Plan {
   enum Codec : std::uint8_t { dense, int8, int4, sparse };  ///< each loses more than the previous one
 
@@ -67,8 +67,9 @@ struct Job {
   double rails = 1;  ///< the ranks of a sender that can share the work of a codec
   /// The encoded bytes that an exchange needs for each rail that it takes; see reducer::Chunker.
   double bytes_per_rail = 1;
-  double buffer_bytes = 0;  ///< of the buffers that change; they are sent once in a period
-  double overlap = 0;       ///< the seconds of backward in which bsp sends gradients already
+  double buffer_bytes = 0;    ///< of the buffers that change; they are sent once in a period
+  double overlap = 0;         ///< the seconds of backward in which bsp sends gradients already
+  double gradient_bits = 32;  ///< for each parameter, if bsp has no codec
 
   bool may_use_bsp = true;
   bool may_delay = true;

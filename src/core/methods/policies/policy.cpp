@@ -21,11 +21,12 @@ double ramp_at(std::uint64_t step) {
 
 Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
-  const bool keeps_global_model = policy.sends_deltas(has_codec) || policy.drops_diverged_replicas;
+  const bool sends_deltas = policy.sends_deltas(has_codec);
   const double global_models =
-      static_cast<double>(std::max<std::size_t>(policy.global_model.arrays(), keeps_global_model ? 1 : 0)) +
+      static_cast<double>(std::max<std::size_t>(policy.global_model.arrays(), sends_deltas ? 1 : 0)) +
       (policy.global_model.is_automatic() ? 0.5 : 0);
-  const double buffers = policy.second_moment_interval > 0 ? 2.5 : 2;
+  const double buffers = (sends_deltas && !policy.keeps_sent_delta(has_codec) ? 1 : 2) +
+                         (policy.second_moment_interval > 0 ? 0.5 : 0);
   return {.models = global_models + buffers / static_cast<double>(policy.schedule.fragments),
           .global_models = global_models,
           .replicas = static_cast<double>(ranks)};
@@ -147,6 +148,11 @@ bool Phase::adds_gradients() const {
   return !has<BackgroundPolicy>(*this);
 }
 
+bool Phase::sends_deltas(bool has_codec) const {
+  const auto* const lockstep = std::get_if<LockstepPolicy>(&policy);
+  return lockstep != nullptr && lockstep->sends_deltas(has_codec);
+}
+
 bool Phase::is_lockstep() const {
   return has<LockstepPolicy>(*this) || has<PlanningPolicy>(*this);
 }
@@ -198,8 +204,7 @@ void require_pace_of_known_ranks(std::span<const Phase> phases, Rank ranks) {
 std::string_view why_no_codec(std::span<const Phase> phases) {
   if (std::ranges::any_of(phases, has<PlanningPolicy>)) return "it chooses the codec itself";
   const auto is_compressed = [](const Phase& phase) {
-    const auto* const lockstep = std::get_if<LockstepPolicy>(&phase.policy);
-    return phase.adds_gradients() || (lockstep != nullptr && lockstep->sends_deltas(true));
+    return phase.adds_gradients() || phase.sends_deltas(true);
   };
   if (std::ranges::all_of(phases, is_compressed)) return {};
   return "it sends whole replicas, and codecs compress only gradients and deltas, whose errors later steps "

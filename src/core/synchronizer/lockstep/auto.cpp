@@ -16,7 +16,6 @@
 #include "compressed_allreduce/device.hpp"
 #include "membership/download.hpp"
 #include "synchronizer/lockstep/job_meter.hpp"
-#include "synchronizer/lockstep/shortfall.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "synchronizer/stepper.hpp"
@@ -34,16 +33,14 @@ constexpr double newcomer_reserve = 3;
 constexpr std::uint64_t steps_before_comparison = 4;
 
 /// Returns how many times larger this rank's second moments are than they would be if the last `local_steps`
-/// had been steps of bsp. Only those steps have added the noise of a single replica; see shortfall.hpp.
+/// had been steps of bsp. Only those steps have added the noise of a single replica; see RateScaling.
 double excess_of_second_moments(const Run& run, std::uint64_t local_steps) {
-  Array<float> scratch(run.workspace());
-  const std::optional<double> share = signal_share(run, scratch);
-  if (!share) return 1;
+  if (!run.options.adam_betas || run.updates == 0) return 1;
   const auto weight_of = [beta2 = run.options.adam_betas->second](std::uint64_t steps) {
     return 1 - std::pow(beta2, static_cast<double>(steps));
   };
   const double local_weight = weight_of(std::min(local_steps, run.updates)) / weight_of(run.updates);
-  return 1 + local_weight * (std::pow(shortfall(*share, run.replica_map.count()), 2) - 1);
+  return 1 + local_weight * (run.replica_map.count() - 1);
 }
 
 /// Divides Adam's second moments, but not below the squares of the first ones. The divisor is a mean over the

@@ -147,7 +147,7 @@ DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, ReplicaC
     largest = std::max(largest, range.size());
   }
   sum_ = Array<float>(workspace_, largest);
-  sent_ = Array<float>(workspace_, largest);
+  sent_ = Array<float>(workspace_, policy.keeps_sent_delta(codec_ != nullptr) ? largest : 0);
   for (const Tensors::Entry& entry : run.parameters.entries()) {
     if (entry.tensor.count == 0) continue;
     const DType type = stored_type(run.parameters, entry);
@@ -305,6 +305,8 @@ void DeltaExchange::merge() {
   const std::vector<bool> has_sent = senders_in(flight.reports);
   const std::vector<bool> is_healthy = judge(flight.reports, run_.replica_map);
   const auto own = static_cast<std::size_t>(run_.world.rank());
+  const std::vector<bool> everyone(has_sent.size(), true);
+  replicas_ = std::max(1.0, weights_of(flight.reports, everyone, run_.replica_map).replicas);
   if (is_spoiled(has_sent, is_healthy)) {
     ++run_.exchanges.spoiled;
     if (own == 0)
@@ -317,7 +319,6 @@ void DeltaExchange::merge() {
     if (weights.ranks > 0) part.divisor = weights.divisor;
     const methods::GlobalModel::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
                                                   .step = flight.sent_at};
-    replicas_ = exchange.replicas;
     const std::span<float> sum = sum_.span();
     upload_deltas(run_, policy_.global_model, *part.sum, sum, part.divisor, exchange);
     workspace_.divide(sum, part.divisor);
@@ -484,14 +485,18 @@ void DeltaExchange::finish() {
 
 AveragedModel DeltaExchange::write_mean(const std::function<void()>& before_writing) {
   await();
-  Array<float> buffer(workspace_);  // `sum_` may hold a fragment that is not due yet
+  Array<float> scratch(workspace_);
+  Array<float>& buffer = flight_ ? scratch : sum_;  // a fragment that is not due yet occupies `sum_`
   const Survey found = survey(buffer);
   // Bad buffers are left out, since a repair at this step would change the run.
-  const AveragedModel common = averaged_model_of(run_, check_.with_healthy_buffers(found.is_healthy), true);
+  const std::vector<bool> is_included = check_.with_healthy_buffers(found.is_healthy);
+  const auto own = static_cast<std::size_t>(run_.world.rank());
+  const AveragedModel common{.has_parameters = true,
+                             .includes_this_rank = is_included[own],
+                             .left_out = static_cast<Rank>(std::ranges::count(is_included, false))};
   // Identical replicas, as after loading a checkpoint, need no allreduce. It would only add quantization
   // error.
   if (found.are_equally_changed() && differing_ranges(run_.world, run_.parameters).empty()) return common;
-  const auto own = static_cast<std::size_t>(run_.world.rank());
   bool has_written = false;
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (found.is_unchanged(i)) continue;
@@ -554,7 +559,7 @@ void DeltaExchange::save(State& own) {
   State codecs;
   for (const Fragment& part : fragments_) part.sum->save(codecs);
   save_progress(own, codecs);
-  if (run_.measures_shortfall) own.set_real("effective_replicas", replicas_);
+  if (run_.has_rate_scaling) own.set_real("effective_replicas", replicas_);
   if (!flight_) return;
   const std::size_t i = flight_->fragment;
   std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());

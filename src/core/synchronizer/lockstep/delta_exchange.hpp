@@ -70,7 +70,8 @@ class DeltaExchange : private base::NonCopyable {
   /// All exchanges that the schedule has up to this step are complete.
   std::uint64_t completed_until() const { return completed_until_; }
 
-  /// Weights::replicas of the last merge, or before that the number of replicas.
+  /// Weights::replicas of the last exchange, or before that the number of replicas. It includes diverged
+  /// replicas, on which the shards of a model may disagree.
   double replicas() const { return replicas_; }
 
   /// The global model has all steps up to this one, in every fragment.

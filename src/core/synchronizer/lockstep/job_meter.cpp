@@ -12,6 +12,7 @@
 #include "reducer/buckets.hpp"
 #include "reducer/cost.hpp"
 #include "synchronizer/lockstep/fragment_sum.hpp"
+#include "synchronizer/payload.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -134,6 +135,7 @@ JobMeter::JobMeter(Run& run)
                   reducer::compresses_in_levels(run.world, run.options.reducer.order),
                   static_cast<double>(run.parameters.size()))),
       step_seconds_(static_cast<std::size_t>(run.world.size())) {
+  own_.gradient_bits = bits_of_gradients(run, run.world);
   for (const ReplicaScope scope : {ReplicaScope::node, ReplicaScope::site}) {
     Rank& count = job_.with(scope).count;
     const bool is_refused = run.replicas_with(scope).count() != count;
@@ -232,6 +234,7 @@ bool JobMeter::read_review(const methods::Plan& plan) {
   job_.latency = knows_latency() ? static_cast<double>(-shared_.negated_latency) : 0;
   std::ranges::copy(shared_.codec_seconds, job_.codec_seconds.begin());
   job_.buffer_bytes = static_cast<double>(shared_.buffer_bytes);
+  job_.gradient_bits = static_cast<double>(shared_.gradient_bits);
   job_.may_delay = shared_.lacks_progress_thread == 0;
   read_steps(plan);
   read_exchanges(plan);
@@ -295,7 +298,8 @@ void JobMeter::agree_with_shards() {
   double senders = job_.senders;
   double may_delay = job_.may_delay ? 1 : 0;
   std::vector largest{&job_.parameters,     &senders,           &job_.latency, &job_.seconds_per_byte,
-                      &job_.bytes_per_rail, &job_.buffer_bytes, &job_.overlap, &least_seconds_per_byte_};
+                      &job_.bytes_per_rail, &job_.buffer_bytes, &job_.overlap, &least_seconds_per_byte_,
+                      &job_.gradient_bits};
   std::vector smallest{&job_.jitter, &job_.rails, &may_delay};
   for (double& seconds : job_.codec_seconds) largest.push_back(&seconds);
   for (auto& [count, steps, allreduce_seconds] : job_.replicas) {

@@ -116,6 +116,7 @@ class JobMeter : private base::NonCopyable {
     float negated_probe_seconds = absent;
     float negated_latency = absent;
     std::array<float, methods::planned_codecs.size()> codec_seconds = {};
+    float gradient_bits = 0;
     float buffer_bytes = 0;
     float has_newcomer = 0;
     float newcomer_seconds_per_byte = 0;

@@ -1,57 +1,40 @@
 #pragma once
 
-#include <cstddef>
-#include <cstdint>
-#include <memory>
-#include <optional>
-
 #include "synchronizer/run.hpp"
 
 namespace tutti::synchronizer {
 
-/// Gives Adam's local steps in a short run the length that they would have with bsp.
+/// Gives Adam's local steps in a short run about the length that they would have with bsp.
 ///
-/// Automatic outer momentum makes up for the shortfall (shortfall.hpp), but only once it has risen. Until
-/// then, the learning rate is multiplied by what is missing:
+/// Adam divides each step by the root of the gradient's mean square, which is mostly noise. The gradient of
+/// one of n replicas has n times the noise of their mean, so its steps are up to √n times shorter than those
+/// of bsp. The automatic outer momentum makes up for that *shortfall*, but only once it has risen. Until
+/// then, the learning rate is multiplied by
 ///
-///     max(1, shortfall / GlobalModel::automatic_gain())
+///     clamp(√n / GlobalModel::automatic_gain(), 1, 2)
 ///
-/// That harms a run whose rate is already high, so it is done only if the run is planned to end before the
-/// momentum has risen. If the length is unknown, the factor is only measured, for a warning at the end.
+/// The upper bound limits the harm to a run whose learning rate is already high, or whose gradients have
+/// little noise. For the same reason, the factor is applied only if the run is planned to end before the
+/// momentum has risen. If the length of the run is unknown, the factor only serves for a warning at the end.
 ///
-/// Each replica follows its own moments, so nothing is sent. They are sampled at exchanges, where the host
-/// waits for a GPU anyway. The last estimate is saved, since the moments of its step are gone.
+/// The factor does not depend on any tensor, so all shards of a replica get the same one without a message.
 class RateScaling {
  public:
-  explicit RateScaling(Run& run);
+  explicit RateScaling(Run& run) : run_(run) {}
 
-  /// Returns Request::rate_factor for the step that Run::updates has just counted. `replicas` is the
-  /// effective number in the last exchange, and `relative_batch` this replica's batch relative to the mean.
+  /// Returns Request::rate_factor for the current step. `replicas` is the effective number of replicas in the
+  /// last exchange, and `relative_batch` is this replica's batch size divided by the mean over the replicas.
   float next_factor(double replicas, double relative_batch);
 
-  /// Starts to copy a sample of the moments to the host, if one is due. `previous` is the step of the
-  /// previous exchange.
-  void before_exchange(std::uint64_t previous);
-  /// Evaluates that sample. The host must have waited for Run::workspace() in between.
-  void after_exchange();
-  /// Call it after an optimizer step that no exchange follows. If the first exchange is far, it takes one
-  /// sample before that, and waits for it.
-  void after_step_without_exchange();
-
+  /// Save and restore the sums behind SyncStatistics::shortfall.
   void save(State& own) const;
   void restore(const State& state);
 
  private:
-  bool is_applied() const { return run_.options.steps > 0; }
-
   void update_statistics();
 
   Run& run_;
-  Array<float> sample_;
-  std::shared_ptr<float> on_host_;
-  std::size_t sampled_ = 0;  ///< values on their way to `on_host_`
-  std::optional<double> signal_share_;
-  double steps_ = 0;   ///< local ones, while the outer momentum rises
+  double steps_ = 0;   ///< the local steps that this rank has taken while the outer momentum was rising
   double excess_ = 0;  ///< the sum of factor - 1 over those steps
 };
 

@@ -96,12 +96,6 @@ std::vector<bool> judge(std::span<const Report> reports, const ReplicaMap& repli
   return is_healthy;
 }
 
-AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_healthy, bool has_parameters) {
-  return {.has_parameters = has_parameters,
-          .includes_this_rank = is_healthy[static_cast<std::size_t>(run.world.rank())],
-          .left_out = static_cast<Rank>(std::ranges::count(is_healthy, false))};
-}
-
 ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
     : run_(run),
       drops_(drops),

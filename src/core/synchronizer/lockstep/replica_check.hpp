@@ -37,9 +37,6 @@ struct Report {
 /// Returns for each rank whether its delta is healthy; see ReplicaCheck.
 std::vector<bool> judge(std::span<const Report> reports, const ReplicaMap& replicas);
 
-/// Describes an averaged model of the healthy replicas.
-AveragedModel averaged_model_of(const Run& run, const std::vector<bool>& is_healthy, bool has_parameters);
-
 /// The entry of a saved state that counts a replica's drops. A newcomer does not inherit it.
 inline constexpr const char* drops_name = "drops";
 

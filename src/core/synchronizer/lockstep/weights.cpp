@@ -1,14 +1,10 @@
 #include "synchronizer/lockstep/weights.hpp"
 
 #include <algorithm>
-#include <cmath>
 #include <set>
 
 namespace tutti::synchronizer {
 namespace {
-
-constexpr double max_gain = 4.0 / 3;
-constexpr double lowest_full_pace = 0.2;  ///< below it, the factor falls with the pace
 
 bool has_step(const Attendance& replica, std::size_t step) {
   return std::ranges::none_of(
@@ -18,8 +14,7 @@ bool has_step(const Attendance& replica, std::size_t step) {
 }  // namespace
 
 void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since) {
-  report.factor =
-      own_steps.weight(run) * static_cast<float>(std::min(1.0, run.statistics.pace / lowest_full_pace));
+  report.factor = own_steps.weight(run) * report.pace * report.pace;
   if (!run.elastic || since >= run.step) return;
   const std::vector<Attendance>& all = run.elastic->attendance;
   const Attendance& own = all[static_cast<std::size_t>(run.world.rank())];
@@ -57,6 +52,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
                    const ReplicaMap& replicas) {
   std::vector<float> norms;
   float highest_pace = 0;
+  float highest_pace_left_out = 0;
   float longest_presence = 0;
   float most_own_steps = 0;
   bool lacks_steps = false;
@@ -65,6 +61,7 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
     if (report.presence == 0) continue;
     if (!counts[rank] || !report.has_data) {
       lacks_steps = true;
+      if (report.has_data) highest_pace_left_out = std::max(highest_pace_left_out, report.pace);
       continue;
     }
     norms.push_back(report.norm);
@@ -79,8 +76,6 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
   std::ranges::sort(norms);
   const auto full_norm = static_cast<double>(norms[norms.size() / 2]);
   const auto longest_norm = static_cast<double>(norms.back());
-  const auto most_steps = static_cast<double>(most_own_steps / highest_pace / full_presence);
-  double at_full_pace = 0;
   Weights weights{.ranks = static_cast<Rank>(norms.size())};
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
     const Report& report = reports[rank];
@@ -88,18 +83,22 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
     const double pace = std::min(1.0, static_cast<double>(report.pace) / static_cast<double>(highest_pace));
     const auto presence = static_cast<double>(std::min(1.0F, report.presence / full_presence));
     const auto norm = static_cast<double>(report.norm);
-    double progress = presence * std::sqrt(pace);
+    double progress = presence;
     if (report.has_data) {
       weights.replicas += presence * pace / replicas.size_around(rank);
-      at_full_pace += static_cast<double>(report.factor) * presence;
       const double length = presence > 0 && longest_norm > 0 ? norm / longest_norm : 0;
-      progress = std::clamp(most_steps * length * length / std::sqrt(pace), progress, 1.0);
+      const double implied =
+          length * length * static_cast<double>(most_own_steps / full_presence / report.pace);
+      progress = std::clamp(implied, presence, 1.0);
     } else if (norm < full_norm) {
       progress *= norm / full_norm;
     }
     weights.divisor += static_cast<double>(report.factor) * progress;
   }
-  weights.divisor = std::max(weights.divisor, at_full_pace / max_gain);
+  // The sum also has what the owners of a codec have left over from the deltas of faster replicas that are
+  // now left out. The small factors of slow replicas alone would multiply that by 1 / pace².
+  const auto slowness = static_cast<double>(std::max(1.0F, highest_pace_left_out / highest_pace));
+  weights.divisor *= slowness * slowness;
   return weights;
 }
 

@@ -8,33 +8,32 @@
 
 /// How much a replica counts in an exchange. The mean of the deltas is
 ///
-///     Σ factor · delta  /  Σ factor · presence · √pace
+///     Σ factor · delta  /  Σ factor · presence
 ///
 /// - The *factor* is the replica's part of the samples in the steps that it was present for, times the number
-///   of ranks. So it is 1 in a fixed job with equal batches. A rank multiplies its delta by it before
-///   sending.
+///   of ranks, times the square of its pace. So it is 1 in a fixed job with equal batches and paces. A rank
+///   multiplies its delta by it before sending.
 /// - The *presence* is the fraction of the steps since the last exchange that the replica was there for. A
 ///   newcomer that begins at the global model lacks the earlier steps, and a straggler those that a new
 ///   generation has jumped over.
-/// - The *pace* is relative to the fastest rank. Without it, slow ranks would dilute the steps of the others.
-///   Without the root, the noise of many short deltas would be amplified.
 ///
 /// So each step of the run counts once, and the replicas that were present share it by their samples, as in
 /// bsp. Dividing by the presences alone would give the same distance. But it would multiply the first few
 /// steps of n newcomers by up to n, and those steps are the longest.
 ///
-/// The denominator assumes that fewer steps make a shorter delta. That is false along directions of high
-/// curvature, where every replica reaches the minimum within a few steps, and the mean overshoots. Two lower
-/// bounds on the denominator prevent that:
-/// 1. Paces lengthen the mean by at most 4/3, the largest gain that is stable with any Nesterov momentum.
-///    Many slow ranks would then dilute a fast one, so below a pace of 0.2, the factor falls in proportion.
-/// 2. The squared norm of a random walk grows with its steps, so a delta counts as at least the steps that
-///    its norm implies. The presence is raised, up to 1 / √pace, until
+/// With equal weights, the short deltas of slow replicas would dilute the steps of fast ones. Stretching them
+/// instead would overshoot along directions of high curvature, where every replica reaches the minimum within
+/// a few steps. The square of the pace avoids both, but gives little weight to data that only a slow replica
+/// has.
 ///
-///        presence · pace  ≥  (norm / largest norm)² · the largest presence · pace of any replica
+/// A replica that lacks steps may have reached such a minimum too. The squared norm of a random walk grows
+/// with its steps, so a delta counts as at least the steps that its norm implies. Its presence is raised, up
+/// to 1, until
 ///
-///    Equally long deltas thus get their plain weighted mean. That matters in the last exchange of a run,
-///    whose overshoot nothing corrects.
+///     presence · pace  ≥  (norm / largest norm)² · the largest presence · pace of any replica
+///
+/// Equally long deltas thus get their plain weighted mean. That matters in the last exchange of a run, whose
+/// overshoot nothing corrects.
 namespace tutti::synchronizer {
 
 /// What a rank knows about its own recent steps.
@@ -52,8 +51,8 @@ struct OwnSteps {
   }
 };
 
-/// Sets the factor and the presence in this rank's report on the steps after `since`. Steps that no replica
-/// has, since their members have left, do not count.
+/// Sets the factor and the presence in this rank's report, which must already have its pace. They describe
+/// the steps after `since`. Steps that no replica has, since their members have left, do not count.
 void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since);
 
 /// The weight of some ranks in an exchange.

@@ -6,6 +6,7 @@
 #include <set>
 
 #include "base/error.hpp"
+#include "simd/arithmetic/half.hpp"
 
 namespace tutti::random_runs {
 namespace {
@@ -48,7 +49,7 @@ Vector replay_bsp(const Trial& trial, const History& history) {
   return weights;
 }
 
-/// Local SGD with fragments, delay, paces from 0.2 and Nesterov momentum, as docs/methods.md describes it.
+/// Local SGD with fragments, delay, paces and outer momentum, as docs/methods.md describes it.
 class LocalSgd {
  public:
   LocalSgd(const Trial& trial, const Vector& start)
@@ -164,31 +165,42 @@ class LocalSgd {
       }
       if (!shares.contains(id)) continue;
       largest_square = std::max(largest_square, squares[id]);
-      most_steps =
-          std::max(most_steps, static_cast<double>(shares[id].size()) / steps * stint.pace / fastest);
+      most_steps = std::max(most_steps, static_cast<double>(shares[id].size()) / steps * stint.pace);
     }
     double divisor = 0;
-    double least_divisor = 0;
+    effective_replicas_ = 0;
     mean_.assign(trained_weights, 0);
     for (const auto& [id, own] : shares) {
       const auto present = static_cast<double>(own.size());
-      const double factor = std::accumulate(own.begin(), own.end(), 0.0) / present;
-      least_divisor += 0.75 * factor * present / steps;
-      const double root = std::sqrt(generation.at(id).pace / fastest);
-      divisor +=
-          factor * std::clamp(squares[id] / largest_square * most_steps / root, present / steps * root, 1.0);
+      const double pace = generation.at(id).pace;
+      const double factor = std::accumulate(own.begin(), own.end(), 0.0) / present * pace * pace;
+      divisor += factor * std::clamp(squares[id] / largest_square * most_steps / pace, present / steps, 1.0);
+      effective_replicas_ += present / steps * pace / fastest;
       for (std::size_t i = 0; i < trained_weights; ++i) mean_[i] += factor * replicas_[id].sent[i];
     }
-    for (double& value : mean_) value /= divisor > 0 ? std::max(divisor, least_divisor) : 1;
+    for (double& value : mean_) value /= divisor > 0 ? divisor : 1;
+  }
+
+  /// Returns how far the outer optimizer moves a weight of the global model.
+  double outer_step(double mean, double& velocity) const {
+    if (trial_.outer == Trial::Outer::none) return mean;
+    if (trial_.outer == Trial::Outer::nesterov) {
+      velocity = 0.3 * velocity + mean;
+      return 0.7 * (0.3 * velocity + mean);
+    }
+    const double n = std::max(1.0, effective_replicas_);
+    const double h = static_cast<double>(trial_.period) / static_cast<double>(trial_.period + 32);
+    const double ramp = std::min(1.0, static_cast<double>(started_at_) / 500);
+    const double exact = (1 - h / std::sqrt(n)) * velocity + h * (1 - 1 / n) * ramp * mean;
+    velocity = static_cast<double>(simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(exact))));
+    return mean + exact;
   }
 
   void merge(Replica& replica) const {
     if (replica.sent.empty()) return;
-    const auto [rate, momentum] = trial_.has("nesterov") ? std::pair(0.7, 0.3) : std::pair(1.0, 0.0);
     for (std::size_t i = 0; i < trained_weights; ++i) {
       if (!is_in_flight(i)) continue;
-      replica.velocity[i] = momentum * replica.velocity[i] + mean_[i];
-      const double move = rate * (momentum * replica.velocity[i] + mean_[i]);
+      const double move = outer_step(mean_[i], replica.velocity[i]);
       replica.global_model[i] += move;
       replica.weights[i] += move - replica.sent[i];
     }
@@ -203,6 +215,7 @@ class LocalSgd {
   // The latest exchange.
   std::size_t fragment_ = 0;
   std::uint64_t started_at_ = 0;
+  double effective_replicas_ = 0;
   Vector mean_;
 };
 
@@ -316,7 +329,8 @@ void check_progress(const Trial& trial, const Vector& model, bool has_all_steps,
                          error / at_start);
   }
   // Outer optimizers, paces and stale gradients change the distance on purpose.
-  const bool is_plain = has_all_steps && trial.has_schedule() && !trial.has("outer") && !trial.has("pace");
+  const bool is_plain =
+      has_all_steps && trial.has_schedule() && trial.outer == Trial::Outer::none && !trial.has("pace");
   // With background rounds, a rank may take the steps of all five ranks before it hears that they are taken.
   const bool has_budget = trial.has("shadow") || trial.method == "gossip";
   const double longest = (has_budget ? 5 : 3) * (trial.has("bmuf") ? 2 : 1);  // bmuf has a momentum of 0.5
@@ -349,9 +363,11 @@ void check_against_replay(const Trial& trial, const Vector& model, const History
     base::require(is_near(trial, history, distance_of(trial, model), distance_of(trial, expected)),
                   "the model has moved by {:.5f} of its steps, and the replay by {:.5f}",
                   distance_of(trial, model), distance_of(trial, expected));
+  // The velocity of the automatic momentum is stored in bf16, and may round the other way.
+  const double tolerance = trial.outer == Trial::Outer::automatic ? 1e-4 : 2e-5;
   for (std::size_t i = 0; i < trained_weights && trial.codec.empty(); ++i)
-    base::require(std::abs(model[i] - expected[i]) < 2e-5, "weight {} is {:.6f}, and {:.6f} in the replay", i,
-                  model[i], expected[i]);
+    base::require(std::abs(model[i] - expected[i]) < tolerance,
+                  "weight {} is {:.6f}, and {:.6f} in the replay", i, model[i], expected[i]);
 }
 
 }  // namespace tutti::random_runs

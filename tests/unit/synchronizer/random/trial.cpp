@@ -61,8 +61,10 @@ void Trial::choose_method(Dice& dice) {
   delay = dice.one_in(2) ? 0 : 1 + dice.below(period / fragments);
   warmup = dice.one_in(5) ? 1 + dice.below(30) : 0;
   method = fmt::format("local:period={}:fragments={}:delay={}:warmup={}", period, fragments, delay, warmup);
-  method +=
-      dice.any_of({"", "", "", "", ":outer-momentum=auto", ":outer-lr=0.7:outer-momentum=0.3:nesterov=on"});
+  outer = dice.any_of(
+      {Outer::none, Outer::none, Outer::none, Outer::automatic, Outer::automatic, Outer::nesterov});
+  if (outer == Outer::none) method += ":outer-momentum=0";
+  if (outer == Outer::nesterov) method += ":outer-lr=0.7:outer-momentum=0.3:nesterov=on";
   method += dice.any_of({"", "", "", "", "", ":pace=1,0.5", ":pace=0.25,1", ":pace=auto"});
   if (fragments == 1 && delay == 0 && dice.one_in(4))
     method += dice.any_of({":optimizer-state=average", ":optimizer-state=reset"});

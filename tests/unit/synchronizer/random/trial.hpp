@@ -52,6 +52,7 @@ struct Trial {
     adam
   };
   enum class Rates : std::uint8_t { flat, warmup, restarts };
+  enum class Outer : std::uint8_t { none, automatic, nesterov };  ///< the outer optimizer of local
 
   bool has(std::string_view word) const { return method.find(word) != std::string::npos; }
 
@@ -70,6 +71,7 @@ struct Trial {
   std::string codec;
   std::uint64_t steps;
   std::uint64_t warmup = 0;  ///< steps of bsp before the local ones
+  Outer outer = Outer::none;
   std::uint64_t period = 0;
   std::uint64_t fragments = 1;
   std::uint64_t delay = 0;

@@ -18,7 +18,6 @@ import collections
 import copy
 import dataclasses
 import itertools
-import warnings
 from collections.abc import Iterable, Iterator, Sized
 from typing import NamedTuple
 
@@ -73,7 +72,6 @@ class Epoch:
         self._has_limit = False
         self._first_batch: list[int] = []  # checksums, from the last loader without a length
         self._is_first_batch = False
-        self._warnings: set[str] = set()
         self._is_step_known = False  # whether the program has ever asked for the step of the run
         self._last_read: int | None = None  # the step that it got then
         self._steps_since_read = 0
@@ -97,7 +95,7 @@ class Epoch:
         steps = self._run.step() - self._first_step
         has_no_end = not self._run.traits.is_lockstep and not self._has_limit
         if has_no_end and self._run.schedule.scheduler and 0 < self._length < 0.8 * steps:
-            self._warn(
+            self._run.warn_once(
                 f"under {self._run.method!r}, an epoch has advanced the scheduler by more "
                 "steps than this rank has batches, as happens with a slow rank; pass the "
                 "last step of each epoch to batches() as until="
@@ -107,11 +105,6 @@ class Epoch:
         self.pause = FOREVER
         self.is_over = False
 
-    def _warn(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
-            warnings.warn(f"synchronize: {text}", stacklevel=1)
-
     def count_batch(self, batch: object) -> None:
         self._batches += 1
         self._batches_left -= 1
@@ -119,7 +112,7 @@ class Epoch:
             tensors = [each for each in tree_leaves(batch) if type(each) is torch.Tensor]
             checksums = [checksum_of(each) for each in tensors if each.layout == torch.strided]
             if checksums and checksums == self._first_batch and self._has_limit:
-                self._warn(
+                self._run.warn_once(
                     "this rank skips steps, and each call of batches() begins with the "
                     "same batch, so the rank never reaches the end of its data; pass the "
                     "loader itself, as in enumerate(sync.batches(loader)), or shuffle it"
@@ -153,7 +146,7 @@ class Epoch:
         self._is_step_known = True
         has_gap = self._steps_since_read == 1 and self._last_read is not None and step > self._last_read + 1
         if has_gap and self._has_skipped and not self._has_limit:
-            self._warn(
+            self._run.warn_once(
                 "this rank skips steps to keep its pace, so sync.step skips values, and a condition such as "
                 "`sync.step % 100 == 0` may never hold; save and evaluate after each "
                 "`for batch in sync.batches(loader, until=…)`"
@@ -164,7 +157,7 @@ class Epoch:
     def note_step_outside(self) -> None:
         """Call it for each step that is not in a loop over batches()."""
         if self._has_skipped and not self._is_step_known:
-            self._warn(
+            self._run.warn_once(
                 "this rank skips steps to keep its pace, so in a loop over all of its "
                 "batches it will go on alone while the schedule runs out; write "
                 "`for batch in sync.batches(loader)`"
@@ -172,7 +165,7 @@ class Epoch:
 
     def wants_batch(self) -> bool:
         if self._has_skipped and self._length == _NO_LENGTH and not self._has_limit:
-            self._warn(
+            self._run.warn_once(
                 "this rank skips steps to keep its pace, and the loader of batches() has "
                 "no length, so the rank will finish its data alone while the schedule "
                 "runs on; pass until=, or the loader itself, as in "

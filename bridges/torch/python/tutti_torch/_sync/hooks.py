@@ -86,7 +86,6 @@ class Hooks:
         self._last_pass: _CompletedPass | None = None
         self._is_accumulating = False  # whether the last pass has left the gradients on this rank
         self._skipped_steps = 0  # that the engine has yet to count
-        self._warnings: set[str] = set()
 
         self._handles = take_over_backward(run.parallelism, run.replica.parameters, self)
         for optimizer in run.replica.optimizers:
@@ -158,7 +157,7 @@ class Hooks:
             lacks_backward = steps.is_synchronous and not self._replica.has_gradient()
             steps.exchange_gradient()
             if lacks_backward and self._replica.has_gradient():
-                self._warn_once(
+                self._run.warn_once(
                     "this rank has called optimizer.step() without a backward pass, so it gets the gradient "
                     "of the other ranks only now. If the program clips gradients, the replicas drift apart; "
                     "run backward on all ranks, if need be with a loss that is multiplied by 0"
@@ -167,8 +166,7 @@ class Hooks:
             self._checks.before_step_with_averaged_gradient(optimizer)
         if steps.phase is not Phase.DROPPED:
             steps.prepare_update(has_contributed=True)
-        if steps.is_local_update:
-            steps.local_rates.scale(optimizer)
+        steps.scale_local_rate(optimizer)
         self._request_of_step = steps.request
 
     def _count_skipped_steps(self) -> None:
@@ -181,6 +179,9 @@ class Hooks:
                 self._skipped_steps -= 1
                 self._steps.skip_step()
         self._skipped_steps = 0
+        # Those steps may have changed the weights, so the program's step begins only now.
+        self._loads.remember()
+        self._loads.before_step()
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         """The post-hook of step(). A step ends when all optimizers have taken it."""
@@ -233,11 +234,6 @@ class Hooks:
         if self._steps_at_scaler == self.steps_of_program:  # the scaler has skipped the step
             self._steps.skip_step()
         self._steps_at_scaler = self.steps_of_program
-
-    def _warn_once(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
-            warnings.warn(f"synchronize: {text}", stacklevel=1)
 
     # ---- Called by _model/backward.py and _model/bypass.py, where DDP or HSDP would have communicated
 
@@ -330,15 +326,20 @@ class Hooks:
         """The program accumulates gradients, has skipped a step, or has only inspected the gradients."""
         steps = self._steps
         if not last.is_discarded():
-            if steps.shares_gradient and _ACCUMULATION_WARNING not in self._warnings and not last.is_zero():
-                self._warn_once(_ACCUMULATION_WARNING)
+            # is_zero() reads all gradients, so it comes last.
+            if (
+                steps.shares_gradient
+                and not self._run.has_warned(_ACCUMULATION_WARNING)
+                and not last.is_zero()
+            ):
+                self._run.warn_once(_ACCUMULATION_WARNING)
             return
         # If all ranks have had the same gradient, all have skipped the step. The shards of a replica might
         # disagree on whether the gradient was finite.
         may_fall_behind = not steps.shares_between_replicas and not self._run.steps_differ
         if may_fall_behind and not self._run.parallelism.inside and not last.is_finite():
             self._skipped_steps += 1
-            self._warn_once(
+            self._run.warn_once(
                 f"this rank has skipped optimizer.step() after step {self._run.step()}, where its own "
                 "gradient was not finite. The step still counts, but only at the next optimizer.step(), and "
                 "until then a collective of the program can deadlock with an exchange. If you use a "

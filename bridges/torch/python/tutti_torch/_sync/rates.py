@@ -6,8 +6,6 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from .run import Run
-
 
 @dataclasses.dataclass(frozen=True)
 class _ScaledGroup:
@@ -23,26 +21,16 @@ class _ScaledGroup:
 class LocalRates:
     """Scales a rate only inside its optimizer's step(), so that no scheduler or checkpoint sees it."""
 
-    def __init__(self, run: Run) -> None:
-        self._run = run
-        self._factor = 1.0
+    def __init__(self) -> None:
         self._scaled: list[_ScaledGroup] = []
 
-    def agree_on(self, factor: float) -> None:
-        """Sets the factor of the next local step. Collective within the replica.
-
-        The engine of each rank sees other rows of the moments, but copies of a parameter must stay equal.
-        """
-        factors = [each for (each,) in self._run.gather_from_shards([factor])]
-        self._factor = sum(factors) / len(factors)
-
-    def scale(self, optimizer: Optimizer) -> None:
+    def scale(self, optimizer: Optimizer, factor: float) -> None:
         self.restore()  # a closure may run twice, and a step that raises an exception has no post-hook
-        if self._factor == 1:
+        if factor == 1:
             return
         for group in optimizer.param_groups:
             own_rate = group["lr"]
-            group["lr"] = own_rate * self._factor  # not in place, since the rate may be a tensor
+            group["lr"] = own_rate * factor  # not in place, since the rate may be a tensor
             self._scaled.append(_ScaledGroup(group, own_rate, group["lr"]))
 
     def restore(self) -> None:

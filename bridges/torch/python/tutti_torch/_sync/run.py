@@ -6,6 +6,7 @@ import functools
 import os
 import pathlib
 import time
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import ParamSpec, TypeVar
@@ -83,6 +84,7 @@ class Run:
         self.seconds = 0.0
         self.extra_exchanges = 0
         self.last_step: int | None = None
+        self._warnings: set[str] = set()
 
         self.newcomers: Newcomers | None = None
         self.site: Site | None = None
@@ -133,12 +135,8 @@ class Run:
         """The ranks of this replica, in a group for the CPU, so that none waits for its GPU."""
         return group_of_tutti(self.parallelism.inside) if self.parallelism.inside else None
 
-    def gather_from_shards(self, numbers: Sequence[float]) -> list[list[float]]:
-        """Returns the numbers of each rank of this replica."""
-        return all_gather_numbers(numbers, self._shards, torch.float64)
-
     def _max_over_shards(self, numbers: list[float]) -> list[float]:
-        return [max(column) for column in zip(*self.gather_from_shards(numbers))]
+        return [max(column) for column in zip(*all_gather_numbers(numbers, self._shards, torch.float64))]
 
     def _adam_betas(self) -> tuple[float, float] | None:
         """The stages of a pipeline may have different optimizers, but their engines must act alike."""
@@ -201,6 +199,14 @@ class Run:
     def adopt_extra_exchanges(self, count: int) -> None:
         """Takes over the count of a checkpoint, or of the ranks that have had data."""
         self.extra_exchanges = count
+
+    def has_warned(self, text: str) -> bool:
+        return text in self._warnings
+
+    def warn_once(self, text: str) -> None:
+        if not self.has_warned(text):
+            self._warnings.add(text)
+            warnings.warn(f"synchronize: {text}", stacklevel=1)
 
     def end(self) -> None:
         """Keeps the step, for which the program may still ask."""

@@ -92,7 +92,7 @@ class Steps:
         self.phase = Phase.NOT_STARTED
         self.request: engine.Request | site.Request | None = None
         self.epoch = Epoch(run)
-        self.local_rates = LocalRates(run)
+        self.local_rates = LocalRates()
         self.stepped: set[Optimizer] = set()  # the optimizers that have taken the current step
         self.takes_own_step = False  # whether this class is calling the optimizers, instead of the program
         self.is_stopped = False  # whether the request of any rank to stop has arrived
@@ -262,6 +262,11 @@ class Steps:
             first_group = self._replica.optimizers[0].param_groups[0]
             self._run.own_engine.set_learning_rate(float(first_group.get("lr") or 0))
 
+    def scale_local_rate(self, optimizer: Optimizer) -> None:
+        """Call it just before the step of each optimizer."""
+        if self.request and self.is_local_update:
+            self.local_rates.scale(optimizer, self.request.rate_factor)
+
     def note_stepped(self, optimizer: Optimizer) -> list[Optimizer]:
         """Returns the optimizers that have yet to take the current step."""
         self.stepped.add(optimizer)
@@ -391,8 +396,6 @@ class Steps:
         with explaining_timeouts():
             self.request = run.change_model(get_request, until)
         self._follow_request()
-        if run.traits.scales_rate and self.request and self.is_local_update:
-            run.timed(self.local_rates.agree_on, self.request.rate_factor)
         if run.membership:
             run.membership._report_change()
         if run.traits.remembers_model:
@@ -428,8 +431,7 @@ class Steps:
         self.takes_own_step = True
         try:
             for optimizer in self._replica.optimizers:
-                if self.is_local_update:
-                    self.local_rates.scale(optimizer)
+                self.scale_local_rate(optimizer)
                 optimizer.step()
         finally:
             self.local_rates.restore()
