@@ -94,6 +94,7 @@ class CProgram final : public Subject {
  public:
   CProgram(Communicator& group, conformance::Case test, const std::string& function)
       : test_(std::move(test)),
+        rank_(group.rank()),
         ranks_(group.size()),
         vector_(test_.count * sizeof(float), conformance::GuardedBuffer::Side::end),
         comm_(group) {
@@ -159,7 +160,7 @@ class CProgram final : public Subject {
   }
 
   /// Three steps of local SGD. The second ends with an exchange, and the third is left to tutti_sync_finish.
-  /// The global model stays 0, so that the last deltas are the contributions, without a rounding error.
+  /// The first deltas cancel, so that the last ones are the contributions, without a rounding error.
   Steps with_synchronizer() {
     const tutti_tensor_t tensor{.struct_size = sizeof tensor, .values = values(), .count = test_.count};
     const tutti_sync_config_t config{.struct_size = sizeof config, .method = "local:period=2"};
@@ -171,7 +172,11 @@ class CProgram final : public Subject {
       for (tutti_request_t request = TUTTI_REQUEST_INIT;;) {
         const tutti_result_t result = tutti_sync_next(sync_, until, &request);
         if (request.kind == TUTTI_DONE) return result;
-        if (request.kind == TUTTI_UPDATE && request.step == 2) contribute(values());
+        if (request.kind != TUTTI_UPDATE) continue;
+        const auto offset = static_cast<float>(2 * rank_ - (ranks_ - 1));
+        std::vector<float> update(test_.count, offset);
+        if (request.step == 2) contribute(update.data());
+        std::ranges::transform(update, vector_.as<float>(), values(), std::plus());
       }
     };
     return {{"sync_create", create},
@@ -184,6 +189,7 @@ class CProgram final : public Subject {
   }
 
   conformance::Case test_;
+  Rank rank_;
   Rank ranks_;
   conformance::GuardedBuffer vector_;
   std::vector<std::byte> own_;

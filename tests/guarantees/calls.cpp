@@ -326,6 +326,7 @@ class SynchronizerSubject final : public Subject {
     changes,
     delayed,
     nodes,
+    pass,
     buffers,
     without_data,
     common,
@@ -361,6 +362,10 @@ class SynchronizerSubject final : public Subject {
   Work start() override {
     switch (kind_) {
       case Kind::construct: construct(); break;
+      case Kind::pass:
+        if (has_replica_) sync_->average_in_replica();
+        end_step();
+        break;
       case Kind::common: sync_->use_averaged_model(); break;
       case Kind::finish: sync_->finish(); break;
       case Kind::save: state_ = sync_->save(true); break;
@@ -384,8 +389,7 @@ class SynchronizerSubject final : public Subject {
     mean.op = Op::average;
     const Rank contributors = group_.size() - (kind_ == Kind::without_data ? 1 : 0);
     const std::vector<std::byte> expected = reduced_over(group_, mean, contributors);
-    const bool is_right =
-        kind_ == Kind::nodes ? is_close_to(expected) : std::ranges::equal(model_.bytes(), expected);
+    const bool is_right = has_nodes() ? is_close_to(expected) : std::ranges::equal(model_.bytes(), expected);
     return is_right && sync_->step() == 1 ? "" : "the model is not that of the reference";
   }
 
@@ -394,9 +398,10 @@ class SynchronizerSubject final : public Subject {
   }
 
  private:
+  bool has_nodes() const { return kind_ == Kind::nodes || kind_ == Kind::pass; }
+
   bool shares_gradients() const {
-    return kind_ == Kind::construct || kind_ == Kind::gradients || kind_ == Kind::save ||
-           kind_ == Kind::nodes;
+    return kind_ == Kind::construct || kind_ == Kind::gradients || kind_ == Kind::save || has_nodes();
   }
 
   /// The mean of the nodes' means is rounded twice.
@@ -415,7 +420,7 @@ class SynchronizerSubject final : public Subject {
     if (!shares_gradients()) options.method = "local:outer-momentum=0:period=1";
     if (kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore)
       options.method = "local:period=9";
-    if (kind_ == Kind::nodes) options.method = "local:outer-momentum=0:period=1:replica=node";
+    if (has_nodes()) options.method = "local:outer-momentum=0:period=1:replica=node";
     if (kind_ == Kind::delayed) options.method = "local:outer-momentum=0:period=1:delay=1";
     if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
     if (kind_ == Kind::construct)
@@ -427,7 +432,7 @@ class SynchronizerSubject final : public Subject {
   }
 
   void begin_step() {
-    sync_->next(1);
+    has_replica_ = sync_->next(1).value().replica_ranks > 1;
     if (is_idle()) return;
     code_[0] = static_cast<float>(group_.rank() + 1);
     Case mean = test_;
@@ -455,6 +460,7 @@ class SynchronizerSubject final : public Subject {
   std::shared_ptr<cuda::DeviceApi> device_;  ///< null if the path has no GPU
   cuda::Memory on_gpu_;
   std::vector<float> code_{0};
+  bool has_replica_ = false;  ///< whether this rank shares its gradient with others of its node
   State state_;
   std::optional<Synchronizer> sync_;
 };
@@ -554,6 +560,7 @@ std::vector<Call> list_calls() {
   add_step("next+changes", Step::changes, false);
   add_step("next+delay", Step::delayed, true);
   add_step("next+nodes", Step::nodes, false);
+  add_step("average_in_replica", Step::pass, false);
   add_step("next+buffers", Step::buffers, true);
   add_step("next_without_data", Step::without_data, false);
   add_step("use_averaged_model", Step::common, true);

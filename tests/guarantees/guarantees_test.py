@@ -67,9 +67,6 @@ WITHOUT_ROW = {
     "they only prepare what Synchronizer::next does": (
         "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop"
     ),
-    "Synchronizer::next makes the same pass for a node, and PyTorch's table has a row for backward": (
-        "Synchronizer::average_in_replica"
-    ),
     "the rows of send and receive call them": "send_async receive_async",
     "each asynchronous call uses them": "wait test",
     "Reducer::finish uses them": (

@@ -233,7 +233,7 @@ def test_accelerate_saves_without_sending_and_resumes_on_any_number_of_ranks(tmp
         set_variables(rank, size)
         accelerator, model = accelerate.Accelerator(cpu=True), gpt()
         model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
-        with tutti_torch.synchronize(model, optimizer, f"{METHOD}", "int4") as sync:
+        with tutti_torch.synchronize(model, optimizer, METHOD, "int4") as sync:
             accelerator.register_for_checkpointing(sync)
             if resumes:
                 accelerator.load_state(tmp_path)

@@ -34,9 +34,9 @@ class Program:
 
     def __init__(self, seed=0, dtype=torch.float32, optimizer=torch.optim.AdamW):
         torch.manual_seed(seed)
-        self.model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 2)).to(
-            dtype
-        )
+        # A bias before the normalization would have a gradient of rounding errors, which Adam amplifies.
+        layers = nn.Linear(8, 16, bias=False), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 2)
+        self.model = nn.Sequential(*layers).to(dtype)
         self.optimizer = optimizer(self.model.parameters(), lr=0.03)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.98)
         self.sync = self.members = None
@@ -201,9 +201,7 @@ def test_a_death_and_an_arrival_do_not_change_the_model(processes, tmp_path, met
     if method == "bsp":
         assert found == expected
         return
-    # local adds the mean delta to the global model, which rounds even if the replicas are equal. The gradient
-    # of the bias before the normalization consists only of rounding errors, which these optimizers amplify.
-    del found[1], expected[1]
+    # local adds the mean delta to the global model, which rounds even if the replicas are equal.
     torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)
 
 

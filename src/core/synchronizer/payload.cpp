@@ -11,12 +11,13 @@ namespace tutti::synchronizer {
 namespace {
 
 /// Whether the gradients of bf16 parameters travel as bf16 in a run without a codec. That halves the traffic
-/// between nodes, and rounds the mean to the precision that it has under PyTorch's DDP.
-bool may_send_bf16(const Run& run, Communicator& ranks) {
+/// between nodes, and rounds the mean to the precision that it has under PyTorch's DDP. A named algorithm
+/// is one of the uncompressed allreduce, so the gradients then stay in fp32.
+bool may_send_bf16(const Run& run, Communicator& ranks, std::string_view algorithm) {
   const collectives::CommunicatorState& state = collectives::state_of(ranks);
   const ReducerOptions& options = run.options.reducer;
   return state.topology().nodes() > 1 && state.order_for(options.order) != Order::canonical &&
-         options.shards == 0;
+         options.shards == 0 && algorithm.empty();
 }
 
 bool is_compressible_bf16(const Tensors::Entry& entry) {
@@ -54,7 +55,7 @@ void Payload::scale_for_fraction(float fraction) const {
 }
 
 float bits_of_gradients(const Run& run, Communicator& communicator) {
-  if (!run.algorithm().empty() || !may_send_bf16(run, communicator) || run.parameters.size() == 0) return 32;
+  if (!may_send_bf16(run, communicator, run.algorithm()) || run.parameters.size() == 0) return 32;
   std::size_t as_bf16 = 0;
   for (const Tensors::Entry& entry : run.parameters.entries())
     as_bf16 += is_compressible_bf16(entry) ? entry.tensor.count : 0;
@@ -69,8 +70,7 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
                           .count = entry.tensor.count,
                           .compress = entry.tensor.compress,
                           .rows = entry.tensor.rows});
-  // A named algorithm is one of the uncompressed allreduce, so the gradients then stay in fp32.
-  if (codec.empty() && algorithm.empty() && may_send_bf16(run, communicator)) {
+  if (codec.empty() && may_send_bf16(run, communicator, algorithm)) {
     std::vector<std::uint8_t> as_bf16(parameters.size());
     std::ranges::transform(run.parameters.entries(), as_bf16.begin(), is_compressible_bf16);
     communicator.allreduce(as_bf16, Op::min, {.name = "types of parameters"});  // ranks may differ in them

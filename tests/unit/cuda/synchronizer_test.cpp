@@ -69,7 +69,9 @@ class Program {
       if (request.step == step_with_nan) values[5] = NAN;
       write(sync->gradients(), values);
       write(sync->totals(), {1});
-      return sync->ready(2);
+      sync->ready(2);
+      for (int pass = 0; pass < passes && request.replica_ranks > 1; ++pass) sync->average_in_replica();
+      return;
     }
     if (request.shares_gradient) totals += read(sync->totals())[0];
     const Floats gradient = read(sync->gradients());
@@ -106,6 +108,7 @@ class Program {
 
   Rank source = 0;  ///< selects the data
   std::uint64_t step_with_nan = Synchronizer::forever;
+  int passes = 0;  ///< calls of average_in_replica() for each gradient
   float totals = 0;
 
  private:
@@ -262,6 +265,22 @@ TEST_CASE("GPUs treat ranks without data and diverged replicas as the host does"
     const Floats found = trace_of_run(world, gpu, setting(method), DType::f32, disturb);
     expect(found == trace_of_run(world, nullptr, setting(method), DType::f32, disturb), "other bits");
     expect((found.back() == 1) == (has_nan && world.rank() == 1), "{} drops", found.back());
+  });
+}
+
+TEST_CASE("average_in_replica() has the bits of the host, also if the gradients pass through host memory") {
+  // The second codec has no kernels.
+  const char* const method =
+      GENERATE("local:period=2:replica=node+int4", "local:period=2:replica=node+redsync");
+  CAPTURE(method);
+  Job("a1:2 a2:2").run([&](Communicator& world, const auto& gpu) {
+    const auto prepare = [&](Program& program) {
+      program.passes = world.rank() % 3;
+      return Synchronizer::forever;
+    };
+    expect(trace_of_run(world, gpu, setting(method), DType::f32, prepare) ==
+               trace_of_run(world, nullptr, setting(method), DType::f32, prepare),
+           "other bits");
   });
 }
 
@@ -465,7 +484,7 @@ TEST_CASE("the method auto has the bits of the host through all its plans") {
   const auto plans = GENERATE(values<std::vector<const char*>>(
       {{"bsp+blocktopk", "bsp+int8", "local:period=2+blocktopk", "local:period=1+int4"},
        {"local:period=2+blocktopk"},
-       {"local:period=1+int4", "bsp", "local:period=2+int4", "local:period=1+int4"}}));
+       {"local:period=1:outer-momentum=0+int4", "bsp", "local:period=2+int4", "local:period=1+int4"}}));
   Job("a1:2").run([&](Communicator& world, const auto& gpu) {
     SyncOptions options = setting("auto");
     options.on_journal = [&](std::string_view line) {

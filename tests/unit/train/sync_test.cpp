@@ -71,12 +71,13 @@ TEST_CASE("in its neutral setting, every method has the bits of bsp after 100 st
     for (const std::string& text : anchors(ranks)) {
       INFO(text << " on " << ranks << " ranks");
       const methods::Phase phase = methods::make_phases(text, 0, ranks, 100, 1).front();
+      train::TrainOptions options = options_of(text, 100);
       // A codec adds in the order of the ranks, which is that of the canonical tree only for up to three.
-      if (phase.sends_deltas(false) && ranks > 3) continue;
+      if (phase.sends_deltas(false) && ranks > 3) options.codec = lossless.codec;
       const std::uint64_t expected = phase.adds_gradients()      ? gradients
                                      : phase.sends_deltas(false) ? deltas
                                                                  : parameters;
-      CHECK(run(ranks, options_of(text, 100)).replica_hash == expected);
+      CHECK(run(ranks, options).replica_hash == expected);
     }
   }
 }

@@ -305,8 +305,11 @@ void DeltaExchange::merge() {
   const std::vector<bool> has_sent = senders_in(flight.reports);
   const std::vector<bool> is_healthy = judge(flight.reports, run_.replica_map);
   const auto own = static_cast<std::size_t>(run_.world.rank());
-  const std::vector<bool> everyone(has_sent.size(), true);
-  replicas_ = std::max(1.0, weights_of(flight.reports, everyone, run_.replica_map).replicas);
+  if (run_.has_rate_scaling) {
+    // A diverged replica counts here, since it is back in the next period.
+    const std::vector<bool> everyone(has_sent.size(), true);
+    replicas_ = std::max(1.0, weights_of(flight.reports, everyone, run_.replica_map).replicas);
+  }
   if (is_spoiled(has_sent, is_healthy)) {
     ++run_.exchanges.spoiled;
     if (own == 0)
