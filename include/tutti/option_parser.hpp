@@ -60,6 +60,9 @@ class TUTTI_API OptionParser {
   /// Reads any string.
   std::string text(std::string_view name, std::string_view fallback);
 
+  /// Returns whether an option was given. This does not count as asking for the option.
+  bool is_given(std::string_view name) const { return given_.contains(name); }
+
   /// The options that have been asked for so far, in that order.
   const std::vector<Option>& asked() const { return asked_; }
 

@@ -13,7 +13,7 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
   const auto rate = static_cast<float>(options.real("outer-lr", defaults.rate, 0, 100));
   const bool nesterov = options.flag("nesterov", defaults.nesterov);
   // The automatic momentum is a whole outer optimizer, so it is not the default beside a part of another one.
-  const bool has_own_rate = OptionParser(options).real("outer-lr", -1, 0, 100) >= 0;
+  const bool has_own_rate = options.is_given("outer-lr");
   const std::string momentum = options.text(
       "outer-momentum", defaults.momentum == "auto" && (has_own_rate || nesterov) ? "0" : defaults.momentum);
   if (momentum == "auto") {
