@@ -87,6 +87,11 @@ def plain_parameters(steps=STEPS, **arguments):
     return run_ranks(1, body)[0]
 
 
+def require_undisturbed(found, expected, method):
+    """local adds the mean delta to the global model, which rounds even if the replicas are equal."""
+    torch.testing.assert_close(found, expected, atol=0 if method == "bsp" else 1e-5, rtol=0)
+
+
 class Processes:
     """Processes that start and end on their own."""
 
@@ -197,12 +202,7 @@ def death_and_arrival(processes, store, method, codec=None, own_data=False, **ar
 )
 def test_a_death_and_an_arrival_do_not_change_the_model(processes, tmp_path, method, arguments):
     found = death_and_arrival(processes, lambda: tmp_path, method, **arguments)["parameters"]
-    expected = plain_parameters(**arguments)
-    if method == "bsp":
-        assert found == expected
-        return
-    # local adds the mean delta to the global model, which rounds even if the replicas are equal.
-    torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)
+    require_undisturbed(found, plain_parameters(**arguments), method)
 
 
 @pytest.mark.parametrize(("method", "codec"), [STREAMING, ("bsp", "topk:density=0.25")])
@@ -640,7 +640,8 @@ def test_a_member_can_save_after_ctrl_c_just_before_an_exchange(processes, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("method", "codec"), [("bsp", None), ("local:period=3", None), STREAMING] if is_long() else [STREAMING]
+    ("method", "codec"),
+    [("bsp", None), ("local:period=3:outer-momentum=0", None), STREAMING] if is_long() else [STREAMING],
 )
 @pytest.mark.scales("torch")
 def test_kills_at_random_moments(processes, tmp_path, method, codec):
@@ -679,4 +680,5 @@ def test_kills_at_random_moments(processes, tmp_path, method, codec):
     last_step.value = alive[1][2].value + 200
     first, second = processes.results()
     assert first == second and first["loss"] < 0.1
-    assert codec or first["parameters"] == plain_parameters(first["step"])
+    if not codec:
+        require_undisturbed(first["parameters"], plain_parameters(first["step"]), method)
