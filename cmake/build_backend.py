@@ -31,24 +31,27 @@ def _output_of(*command):
         return ""
 
 
-def _cuda_of_pytorch():
-    """Returns the major and the minor version, or None.
+def _folder_of_pytorch():
+    """Returns the folder of the package, or None.
 
     It looks where cmake/FindLibtorch.cmake does, which explains why.
     """
-    code = (
-        "import importlib.util as u; print(open(u.find_spec('torch').submodule_search_locations[0] + "
-        "'/version.py').read())"
-    )
+    code = "import importlib.util as u; print(u.find_spec('torch').submodule_search_locations[0])"
     for python in (
         [sys.executable],
         [sys.executable, "-E"],
         [f"{os.environ.get('VIRTUAL_ENV')}/bin/python", "-E"],
     ):
-        if text := _output_of(*python, "-c", code):
-            found = re.search(r"^cuda\b.*'(\d+)\.(\d+)", text, re.MULTILINE)
-            return found and (int(found[1]), int(found[2]))
+        if text := _output_of(*python, "-c", code).strip():
+            return Path(text)
     return None
+
+
+def _cuda_of_pytorch():
+    """Returns the major and the minor version, or None."""
+    folder = _folder_of_pytorch()
+    found = folder and re.search(r"^cuda\b.*'(\d+)\.(\d+)", (folder / "version.py").read_text(), re.MULTILINE)
+    return found and (int(found[1]), int(found[2]))
 
 
 def _find_nvcc(major):
@@ -98,5 +101,8 @@ def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
         # with its version.
         if nvcc and (runtime := nvcc.parent.parent / f"lib/libcudart.so.{cuda[0]}").exists():
             definitions["CUDA_CUDART"] = runtime
+    # PyTorch's wheels for CUDA come with the NCCL that tutti will use, and with its header.
+    if cuda and (nccl := _folder_of_pytorch().parent / "nvidia/nccl").exists():
+        definitions["NCCL_ROOT"] = nccl
     settings = {f"cmake.define.{name}": str(value) for name, value in definitions.items()}
     return build.build_wheel(wheel_directory, settings | (config_settings or {}), metadata_directory)

@@ -55,6 +55,35 @@ std::string_view why_only_on_host(const Call& call) {
   return {};
 }
 
+/// Returns why NCCL must not connect the ranks of a communicator, or an empty string. All ranks know this
+/// without communicating. The communicator of a node or site within it may still use NCCL.
+std::string_view why_nccl_is_ruled_out(const BackendContext& communicator) {
+  const collectives::Topology& topology = communicator.topology();
+  // NCCL needs seconds to start, which every change of members would repeat.
+  if (communicator.runtime().is_generation)
+    return "NCCL does not connect the members of an elastic run; make each node or site one member";
+  const bool is_encrypted = communicator.runtime().is_encrypted;
+  if (topology.sites > 1 && topology.nodes() > topology.sites && is_encrypted)
+    return "NCCL neither connects sites nor encrypts between the nodes of a site; to use it inside "
+           "each node, make each node a site, and use a codec";
+  if (topology.sites > 1)
+    return "NCCL does not connect sites; with a codec, only the compressed sums of the sites take this path";
+  if (topology.nodes() > 1 && is_encrypted)
+    return "NCCL does not encrypt; set TUTTI_ENCRYPT=off to use it between nodes";
+  return {};
+}
+
+/// Nodes may be far apart although the job declares no sites. Returns an empty string if they are not.
+std::string why_nodes_are_too_distant(const BackendContext& communicator) {
+  constexpr double longest_latency = 1e-3;
+  const double latency = communicator.runtime().link_between_nodes().latency_s;
+  if (communicator.topology().nodes() == 1 || latency <= longest_latency ||
+      communicator.runtime().options.nccl.has_value())
+    return {};
+  return fmt::format("the latency between nodes is {:.1f} ms; set TUTTI_NCCL=on to use NCCL anyway",
+                     1e3 * latency);
+}
+
 /// Collectives of one communicator on GPU memory. The first call decides, for all ranks together, whether
 /// they use NCCL or messages.
 class CommunicatorDevices final : public collectives::DeviceBackend,
@@ -102,6 +131,8 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
 
   void set_up() override;
 
+  bool has_nccl() const override { return group_ != nullptr; }
+
   void launch() override {
     if (!group_) return;
     communicator_.runtime().progress->advance_until(
@@ -130,22 +161,19 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
   std::unique_ptr<collectives::Task> make_coded_task(
       const Call& call, std::uint32_t sequence,
       const compressed_allreduce::CompressedAllreduce& request) override {
+    Route route = route_of(call);
+    route.after = request.sum_of_top_group;
+    // With one GPU on each node, or after the sum of a node or site, only compressed values take the slow
+    // path.
+    if (!route.after && (request.is_in_levels() || communicator_.topology().largest() > 1))
+      warn_if_large(call);
     return make_device_task(
-        *gpu_, communicator_, numbered(call, sequence), route_of(call), [&](CommandList& commands) {
-          if (request.nccl == compressed_allreduce::UseOfNccl::allreduce && group_ &&
-              communicator_.topology().sites <= 1 && is_plain_bf16(*request.codec))
+        *gpu_, communicator_, numbered(call, sequence), route, [&](CommandList& commands) {
+          if (group_ && route.kind == Route::Kind::nccl && call.order == Order::any &&
+              is_plain_bf16(*request.codec))
             return record_nccl_bf16(commands, request, communicator_.size());
           record_compressed_allreduce(commands, request, communicator_.topology(), communicator_.rank());
         });
-  }
-
-  std::unique_ptr<collectives::Task> make_gathering_task(const Call& call, std::uint32_t sequence,
-                                                         const compressed_allreduce::Chunk& chunk) override {
-    return make_device_task(*gpu_, communicator_, numbered(call, sequence), route_of(call),
-                            [&](CommandList& commands) {
-                              record_gathering_of_shares(commands, static_cast<float*>(call.output), chunk,
-                                                         communicator_.topology(), communicator_.rank());
-                            });
   }
 
   std::unique_ptr<workspace::Workspace> make_workspace(void* stream,
@@ -186,6 +214,21 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
       communicator_.runtime().log.once(base::Level::warning, format, std::forward<Args>(args)...);
   }
 
+  void warn_of_host_memory() const {
+    warn_once("without NCCL, GPU buffers are copied to host memory and sent as messages: {}", no_nccl_);
+  }
+
+  /// Where tutti avoids NCCL on purpose, only calls that send many uncompressed values deserve the warning.
+  void warn_if_large(const Call& call) const {
+    if (route_of(call).kind != Route::Kind::host_messages || call.bytes() < collectives::large_call_bytes)
+      return;
+    if (!group_) return warn_of_host_memory();
+    warn_once(
+        "GPU buffers are copied to host memory and sent as messages, because a delayed exchange and the "
+        "algorithm 'mpi' avoid NCCL, which would wait for a late rank. With a codec on several nodes, each "
+        "node still adds with NCCL; on one node, omit the delay");
+  }
+
   std::unique_ptr<collectives::Task> make_dense_task(const NumberedCall& numbered);
   std::string why_nccl_cannot_work(const Gpu& gpu);
   void choose_route(Gpu& gpu);
@@ -218,12 +261,12 @@ void CommunicatorDevices::set_up() {
   } catch (const SystemError& error) {
     problem = error.what();
   }
-  if (process_.transfers == Transfers::only_host_messages) {
+  if (const std::string_view reason = why_nccl_is_ruled_out(communicator_); !reason.empty()) {
     // There is nothing to agree on, and a round trip between sites is long.
     if (!problem.empty())
       base::fail<SystemError>("cannot use the GPU of {}: {}",
                               communicator_.transport().describe(communicator_.rank()), problem);
-    no_nccl_ = process_.system.no_nccl;
+    if (communicator_.size() > 1) no_nccl_ = reason;
   } else {
     problem = communicator_.first_problem(problem);
     if (!problem.empty()) base::fail<SystemError>("cannot use the GPU of {}", problem);
@@ -237,8 +280,9 @@ void CommunicatorDevices::set_up() {
 /// Collective. Returns the same on every rank.
 std::string CommunicatorDevices::why_nccl_cannot_work(const Gpu& gpu) {
   const CudaSystem& system = process_.system;
-  const std::string missing =
-      communicator_.first_problem(system.nccl ? "" : fmt::format("no NCCL ({})", system.no_nccl));
+  std::string missing = system.nccl ? "" : fmt::format("no NCCL ({})", system.no_nccl);
+  if (!communicator_.runtime().options.nccl.value_or(true)) missing = "TUTTI_NCCL=off";
+  missing = communicator_.first_problem(missing);
   if (!missing.empty()) return missing;
   // NCCL refuses ranks that use the same device of one host. It identifies a host by this variable if it is
   // set.
@@ -266,6 +310,8 @@ void CommunicatorDevices::choose_route(Gpu& gpu) {
           .first_problem(process_.transfers == Transfers::also_cuda_aware_mpi ? "" : "not CUDA-aware")
           .empty())
     messages_ = Route::Kind::gpu_messages;
+  no_nccl_ = communicator_.first_problem(why_nodes_are_too_distant(communicator_));
+  if (!no_nccl_.empty()) return;
   no_nccl_ = why_nccl_cannot_work(gpu);
   if (no_nccl_.empty()) {
     auto group = std::make_unique<NcclGroup>(gpu, process_.system.nccl, communicator_);
@@ -274,7 +320,7 @@ void CommunicatorDevices::choose_route(Gpu& gpu) {
   }
   if (group_) return;
   if (messages_ == Route::Kind::host_messages)
-    warn_once("without NCCL, GPU buffers are copied to host memory and sent as messages: {}", no_nccl_);
+    warn_of_host_memory();
   else if (communicator_.rank() == 0)
     communicator_.runtime().log(base::Level::info, "without NCCL, GPU buffers are sent as MPI messages: {}",
                                 no_nccl_);
@@ -288,14 +334,12 @@ std::unique_ptr<collectives::Task> CommunicatorDevices::make_dense_task(const Nu
               name_of(call.type), reason);
     return make_host_task(*gpu_, communicator_, numbered);
   }
+  warn_if_large(call);
   const Route route = route_of(call);
   const Rank rank = communicator_.rank();
   const Rank ranks = communicator_.size();
   return make_device_task(*gpu_, communicator_, numbered, route, [&](CommandList& commands) {
-    // NCCL knows nothing of sites, so its rings and trees may cross their links any number of times.
-    const bool crosses_sites =
-        communicator_.topology().sites > 1 && call.collective == schedule::Collective::allreduce;
-    if (ranks > 1 && !crosses_sites && route.kind == Route::Kind::nccl && nccl_meets_guarantees(call))
+    if (ranks > 1 && route.kind == Route::Kind::nccl && nccl_meets_guarantees(call))
       return record_nccl_collective(commands, call, rank, ranks);
     const bool may_reorder =
         call.order != Order::canonical || collectives::any_order_gives_equal_bits(call, ranks);

@@ -12,9 +12,8 @@ namespace tutti::cuda {
 
 /// How buffers may travel if NCCL does not carry them.
 enum class Transfers : std::uint8_t {
-  host_messages,        ///< as messages from pinned host memory
-  also_cuda_aware_mpi,  ///< the transport can send and receive GPU memory directly
-  only_host_messages    ///< no rank has NCCL, by design; so ranks neither try it, nor warn of its absence
+  host_messages,       ///< as messages from pinned host memory
+  also_cuda_aware_mpi  ///< the transport can send and receive GPU memory directly
 };
 
 /// Creates the collectives for buffers in GPU memory. `nccl` may be null; `no_nccl` is then the reason shown

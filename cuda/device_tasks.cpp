@@ -337,9 +337,10 @@ class DeviceTask final : public Task {
  public:
   using Maker = std::function<std::unique_ptr<Task>(const std::shared_ptr<Events>& events)>;
 
-  /// `make` creates the task for the steps after the barrier.
-  DeviceTask(Gpu& gpu, BackendContext& communicator, const NumberedCall& numbered, const Maker& make)
-      : gpu_(gpu), caller_stream_(numbered.call.stream) {
+  /// `make` creates the task for the steps after the barrier. For `after`, see Route::after.
+  DeviceTask(Gpu& gpu, BackendContext& communicator, const NumberedCall& numbered, const Maker& make,
+             std::shared_ptr<const collectives::AsyncOperation> after = {})
+      : gpu_(gpu), caller_stream_(numbered.call.stream), after_(std::move(after)) {
     const Call nothing{.type = DType::u8, .op = Op::max};
     arrival_ = communicator.arrival_barrier(
         {.call = nothing, .sequence = numbered.sequence, .signature = numbered.signature});
@@ -365,13 +366,16 @@ class DeviceTask final : public Task {
       if (status != Status::complete) return status;
       arrival_.reset();
     }
-    const Status status = work_->advance();
+    const Status status = is_held_back() ? Status::waiting : work_->advance();
     return was_in_barrier && status == Status::waiting ? Status::progressed : status;
   }
 
   double fraction_done() const override { return arrival_ ? 0 : work_->fraction_done(); }
 
-  std::string waiting_for() const override { return work_ ? work_->waiting_for() : "has failed"; }
+  std::string waiting_for() const override {
+    if (after_ && !after_->finished()) return "waits for the sum of its node or site";
+    return work_ ? work_->waiting_for() : "has failed";
+  }
 
   std::vector<Operation*> children() const override {
     return arrival_ ? std::vector{arrival_.get()} : work_->children();
@@ -397,8 +401,17 @@ class DeviceTask final : public Task {
   }
 
  private:
+  /// Whether the call in Route::after is still running. Throws the error of that call.
+  bool is_held_back() const {
+    if (!after_) return false;
+    if (!after_->finished()) return true;
+    if (after_->failed()) std::rethrow_exception(after_->error());
+    return false;
+  }
+
   Gpu& gpu_;
   std::optional<void*> caller_stream_;  ///< the stream of the call
+  std::shared_ptr<const collectives::AsyncOperation> after_;
   std::unique_ptr<Operation> arrival_;  ///< null when all ranks have made the call
   std::shared_ptr<Events> events_;
   std::unique_ptr<Task> work_;
@@ -408,7 +421,7 @@ class DeviceTask final : public Task {
 }  // namespace
 
 std::unique_ptr<Task> make_device_task(Gpu& gpu, BackendContext& communicator, const NumberedCall& call,
-                                       Route route, const Recorder& record) {
+                                       const Route& route, const Recorder& record) {
   const auto make = [&](const std::shared_ptr<Events>& events) -> std::unique_ptr<Task> {
     CommandList commands(route.kind == Route::Kind::nccl ? gpu.nccl_scratch : gpu.message_scratch,
                          call.call.stream ? gpu.allocators.of(*call.call.stream) : Allocator());
@@ -421,7 +434,7 @@ std::unique_ptr<Task> make_device_task(Gpu& gpu, BackendContext& communicator, c
         std::make_unique<NcclTask>(gpu, communicator, route.group, call.call, std::move(commands), events),
         communicator.detector(), call.sequence);
   };
-  return std::make_unique<DeviceTask>(gpu, communicator, call, make);
+  return std::make_unique<DeviceTask>(gpu, communicator, call, make, route.after);
 }
 
 std::unique_ptr<Task> make_host_task(Gpu& gpu, BackendContext& communicator, const NumberedCall& numbered) {

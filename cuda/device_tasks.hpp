@@ -33,6 +33,10 @@ struct Route {
 
   Kind kind = Kind::nccl;
   NcclGroup* group = nullptr;  ///< for Kind::nccl with more than one rank
+  /// If set, the commands begin only after this call has succeeded on all of its ranks. The order of a stream
+  /// would not be enough, because an NCCL kernel can end normally with wrong sums; see step 5. Only for
+  /// messages.
+  std::shared_ptr<const collectives::AsyncOperation> after = {};
 };
 
 /// Records the commands of a call. The GPU is the current device meanwhile.
@@ -41,7 +45,7 @@ using Recorder = std::function<void(CommandList& commands)>;
 /// Creates the task that executes what `record` records. CUDA errors are thrown by Task::advance(), so
 /// that all ranks get them. `gpu`, `communicator` and the group must outlive the task.
 std::unique_ptr<collectives::Task> make_device_task(Gpu& gpu, collectives::BackendContext& communicator,
-                                                    const collectives::NumberedCall& call, Route route,
+                                                    const collectives::NumberedCall& call, const Route& route,
                                                     const Recorder& record);
 
 /// Does the same for a call that the kernels do not support. It copies the buffers to pinned memory, runs the

@@ -8,6 +8,7 @@
 #include "tutti_config.hpp"
 
 #if TUTTI_HAVE_NCCL
+#include <dlfcn.h>
 #include <nccl.h>
 #endif
 
@@ -53,6 +54,16 @@ ncclComm_t comm_of(NcclComm comm) {
 
 cudaStream_t nccl_stream(Stream stream) {
   return static_cast<cudaStream_t>(stream);
+}
+
+/// A process should have only one NCCL, so tutti takes the one that the program has loaded, as PyTorch does
+/// with its own. dlopen() finds such a library by its usual name, but not one that has another name.
+base::SharedLibrary load_library() {
+  constexpr const char* usual_name = "libnccl.so.2";
+  const void* const symbol = dlsym(RTLD_DEFAULT, "ncclGetVersion");
+  Dl_info loaded{};
+  if (symbol == nullptr || dladdr(symbol, &loaded) == 0) return base::SharedLibrary(usual_name);
+  return base::SharedLibrary(loaded.dli_fname, usual_name);
 }
 
 class RuntimeNccl final : public NcclApi {
@@ -146,7 +157,7 @@ class RuntimeNccl final : public NcclApi {
     return library_.find<Function>(name);
   }
 
-  base::SharedLibrary library_{"libnccl.so.2"};
+  base::SharedLibrary library_ = load_library();
   decltype(&ncclGetVersion) version_ = find<decltype(ncclGetVersion)>("ncclGetVersion");
   decltype(&ncclGetUniqueId) unique_id_ = find<decltype(ncclGetUniqueId)>("ncclGetUniqueId");
   decltype(&ncclCommInitRankConfig) init_ = find<decltype(ncclCommInitRankConfig)>("ncclCommInitRankConfig");

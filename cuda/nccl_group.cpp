@@ -20,6 +20,8 @@ constexpr Seconds first_warning{60};
 /// Time for the kernel of the trial allreduce, once all ranks have launched it. If peer-to-peer access over
 /// PCIe is broken, it never ends, and NCCL reports no error.
 constexpr Seconds kernel_timeout{30};
+/// Time for each of the earlier stages between nodes, where a firewall may drop NCCL's connections silently.
+constexpr Seconds network_timeout{120};
 
 bool is_over(const std::future<void>& call) {
   return call.wait_for(Seconds(0)) == std::future_status::ready;
@@ -143,7 +145,17 @@ std::string NcclGroup::await_on_all_ranks(const char* what, const std::function<
   const base::SteadyClock clock;
   const Seconds begin = clock.now();
   Seconds timeout = communicator_.timeout();
-  if (awaits_kernel && (timeout == Seconds(0) || timeout > kernel_timeout)) timeout = kernel_timeout;
+  std::string_view advice = "if this is normal here, increase TUTTI_TIMEOUT";
+  const auto is_shorter = [&](Seconds limit) { return timeout == Seconds(0) || limit < timeout; };
+  if (awaits_kernel) {
+    if (is_shorter(kernel_timeout)) timeout = kernel_timeout;
+    advice =
+        "peer-to-peer access between the GPUs may be broken: try NCCL_P2P_DISABLE=1, or turn off PCIe ACS";
+  } else if (communicator_.topology().nodes() > 1 && !communicator_.runtime().options.nccl.has_value() &&
+             is_shorter(network_timeout)) {
+    timeout = network_timeout;
+    advice = "a firewall may block NCCL. If such a time is normal here, set TUTTI_NCCL=on";
+  }
   Seconds next_warning = first_warning;
   base::Backoff backoff({.longest_sleep = Seconds(20e-3)});
   for (bool is_first = true;; is_first = false) {
@@ -158,10 +170,7 @@ std::string NcclGroup::await_on_all_ranks(const char* what, const std::function<
     const Seconds waited = clock.now() - begin;
     if (progress == Progress::busy && timeout > Seconds(0) && waited > timeout) {
       progress = Progress::failed;
-      problem = fmt::format("it did not complete within {} s; {}", timeout.count(),
-                            awaits_kernel ? "peer-to-peer access between the GPUs may be broken: try "
-                                            "NCCL_P2P_DISABLE=1, or turn off PCIe ACS"
-                                          : "if this is normal here, increase TUTTI_TIMEOUT");
+      problem = fmt::format("it did not complete within {} s; {}", timeout.count(), advice);
     }
     if (progress == Progress::busy && waited > next_warning) {
       communicator_.runtime().log(base::Level::warning,

@@ -235,9 +235,26 @@ class RecorderInLevels {
     commands_.end_round();
   }
 
+  /// Records only the exchange along the rail, for a bucket that has the sum of the top-level group already.
+  /// The shares of the other ranks become zeros.
+  void record_rail() {
+    float* const values = request_.bucket.data();
+    base::Range own{bounds_.front(), bounds_.front()};
+    if (topology_.has_share(rank_)) {
+      own = {bounds_[own_share()], bounds_[own_share() + 1]};
+      if (scaling_.before != 0 && own.size() > 0)
+        record_divide(commands_, DType::f32, values + own.first, own.size(), scaling_.before);
+      exchange_share();
+    }
+    commands_.zero(values + bounds_.front(), (own.first - bounds_.front()) * sizeof(float));
+    commands_.zero(values + own.last, (bounds_.back() - own.last) * sizeof(float));
+  }
+
  private:
+  std::size_t own_share() const { return topology_.first_share(rank_, topology_.inner.size()); }
+
   void exchange_share() {
-    const std::size_t share = topology_.first_share(rank_, topology_.inner.size());
+    const std::size_t share = own_share();
     record_exchange(commands_, {.request = request_,
                                 .runs = request_.chunk->shares[share],
                                 .slices = request_.chunk->slices_of_share(share),
@@ -287,35 +304,20 @@ void record_taking_residuals(CommandList& commands, const CompressedExchange& ex
   commands.zero(residuals, bytes);
 }
 
-void record_gathering_of_shares(CommandList& commands, float* values,
-                                const compressed_allreduce::Chunk& chunk,
-                                const collectives::Topology& topology, Rank rank) {
-  std::vector<std::size_t> bounds = chunk.bounds();
-  for (const std::size_t first = bounds.front(); std::size_t & bound : bounds) bound -= first;
-  const Levels levels = collectives::levels_of(topology, rank);
-  // A rank that owns nothing on a level has no part in the levels above it.
-  std::size_t count = 0;
-  while (count < topology.inner.size() && (count == 0 || levels[count - 1].is_owner())) ++count;
-  for (std::size_t level = count; level-- > 0;) {
-    gather_from_owners(commands, levels[level], reinterpret_cast<std::byte*>(values),
-                       slices_on(level, bounds, topology, rank));
-    commands.end_round();
-  }
-}
-
 bool is_plain_bf16(const Codec& codec) {
   const DType* const type = codecs::device_settings<DType>(codec);
   return type != nullptr && *type == DType::bf16 && !codec.has_feedback();
 }
 
 void record_nccl_bf16(CommandList& commands, const CompressedAllreduce& request, Rank ranks) {
-  const std::size_t count = request.bucket.size();
+  const auto [first, last] = request.chunk->range();
+  const std::size_t count = last - first;
+  const Segment all{.values = request.bucket.data() + first, .count = count};
   std::byte* const halves = commands.allocate(padded(count * sizeof(bfloat16)));
   const auto convert = [&](const HalfSum& sum, const Messages& messages) {
-    commands.add(
-        [=, all = Segment{.values = request.bucket.data(), .count = count}](DeviceApi& api, Stream stream) {
-          api.kernels().sum_halves(sum, messages, {&all, 1}, stream);
-        });
+    commands.add([=](DeviceApi& api, Stream stream) {
+      api.kernels().sum_halves(sum, messages, {&all, 1}, stream);
+    });
   };
   convert({.type = DType::bf16, .add = true, .out = halves}, {});
   commands.add([=](NcclApi& nccl, NcclComm comm, Stream stream) {
@@ -327,6 +329,7 @@ void record_nccl_bf16(CommandList& commands, const CompressedAllreduce& request,
 
 void record_compressed_allreduce(CommandList& commands, const CompressedAllreduce& request,
                                  const collectives::Topology& topology, Rank rank) {
+  if (request.sum_of_top_group) return RecorderInLevels(commands, request, topology, rank).record_rail();
   if (request.is_in_levels()) return RecorderInLevels(commands, request, topology, rank).record();
   const Rank ranks = topology.ranks();
   record_exchange(commands, {.request = request,

@@ -17,11 +17,6 @@ void record_compressed_allreduce(CommandList& commands,
                                  const compressed_allreduce::CompressedAllreduce& request,
                                  const collectives::Topology& topology, Rank rank);
 
-/// See compressed_allreduce::start_gathering_shares().
-void record_gathering_of_shares(CommandList& commands, float* values,
-                                const compressed_allreduce::Chunk& chunk,
-                                const collectives::Topology& topology, Rank rank);
-
 /// Whether a codec only rounds to bf16, so that NCCL can add its encodings.
 bool is_plain_bf16(const Codec& codec);
 /// Records the allreduce of a bucket with such a codec as one ncclAllReduce.

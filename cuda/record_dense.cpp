@@ -432,12 +432,13 @@ class DenseCall {
 
 // NCCL computes in the element type (reduce_kernel.h). So it rounds half types after every addition, and the
 // sum for an integer average wraps. Its minimum and maximum drop NaN, and do not order the two zeros.
+// The rounding is accepted for bf16, as in PyTorch's DDP. A sum of fp16 could overflow before its division.
 bool nccl_meets_guarantees(const Call& call) {
   if (!schedule::is_reduction(call.collective)) return call.collective != Collective::alltoall;
   if (is_bitwise(call.op) || !call.counts.empty()) return false;  // NCCL has no such reductions
   if (!is_floating(call.type)) return call.op != Op::average;
   const bool may_round_often =
-      !is_half(call.type) || (call.has_named_algorithm && call.algorithm.backend == "nccl");
+      call.type != DType::f16 || (call.has_named_algorithm && call.algorithm.backend == "nccl");
   return call.order == Order::any && may_round_often && call.op != Op::min && call.op != Op::max;
 }
 

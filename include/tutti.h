@@ -149,7 +149,7 @@ typedef struct {
 #define TUTTI_RENDEZVOUS_INIT \
   { sizeof(tutti_rendezvous_t), 0, 0, 0, 0, 0, 0, 0, 0 }
 
-/// Creates a group, which never uses NCCL. Collective over its processes. Needs no tutti_init().
+/// Creates a group. Collective over its processes. Needs no tutti_init().
 tutti_result_t tutti_join(const tutti_rendezvous_t* rendezvous, tutti_comm_t* comm);
 
 // ---- Communicators

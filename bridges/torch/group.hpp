@@ -70,12 +70,13 @@ using SideStreams = std::map<std::string, std::int64_t>;
 class Connection : public Communicator {
  public:
   struct Synchronized {
-    Synchronized(Communicator own, std::vector<Synchronizer::Tensor> tensors, const SyncOptions& options)
+    Synchronized(std::shared_ptr<Communicator> own, std::vector<Synchronizer::Tensor> tensors,
+                 const SyncOptions& options)
         : communicator(std::move(own)),
-          synchronizer(communicator, std::move(tensors), options),
+          synchronizer(*communicator, std::move(tensors), options),
           exchanges_in_background(!synchronizer.traits().is_bulk_synchronous) {}
 
-    Communicator communicator;
+    std::shared_ptr<Communicator> communicator;  ///< the units of FSDP2 share one
     Synchronizer synchronizer;
     /// True if the method may communicate in the background between steps; reset by finish().
     std::atomic<bool> exchanges_in_background;

@@ -40,7 +40,7 @@ c10::intrusive_ptr<Backend> create(const c10::intrusive_ptr<c10d::Store>& store,
                                                      .waits_for_reconfigure = waits_for_reconfigure});
 }
 
-/// `ranks` is a Backend or an ElasticRun.
+/// `ranks` is a Backend, a ModelSynchronizer or an ElasticRun.
 template <class Ranks>
 c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     Ranks ranks, const std::vector<ModelSynchronizer::Tensor>& tensors, const std::string& method,
@@ -301,6 +301,7 @@ void define_synchronizer(pybind11::module& module) {
                      arg("adam_betas") = pybind11::none(), arg("max_over_shards") = nullptr);
   };
   define_constructor(&create_synchronizer<c10::intrusive_ptr<Backend>>);
+  define_constructor(&create_synchronizer<c10::intrusive_ptr<ModelSynchronizer>>);
   define_constructor(&create_synchronizer<std::shared_ptr<ElasticRun>>);
   synchronizer.def("next", forward<std::uint64_t>(&Synchronizer::next), Unlocked())
       .def("next_without_data", forward<std::uint64_t>(&Synchronizer::next_without_data), Unlocked())

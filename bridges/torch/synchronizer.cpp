@@ -77,12 +77,26 @@ ModelSynchronizer::ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const 
                .is_async = false},
               [split](Communicator& group, const Operands&) { split->emplace(group.split(0, group.rank())); })
       ->wait();
+  start(std::make_shared<Communicator>(std::move(**split)), std::move(all), options);
+}
+
+ModelSynchronizer::ModelSynchronizer(const c10::intrusive_ptr<ModelSynchronizer>& other,
+                                     const std::vector<Tensor>& tensors, SyncOptions options, Access access,
+                                     std::optional<c10::Device> gpu)
+    : backend_(other->backend_), group_(other->group_), access_(std::move(access)), stream_(gpu) {
+  TORCH_CHECK_VALUE(backend_, "synchronize: the communicator of an elastic run cannot be shared");
+  std::vector<Synchronizer::Tensor> all = connect(tensors, options);
+  other->call([&](Synchronizer&) { start(other->owned_->communicator, std::move(all), options); });
+}
+
+void ModelSynchronizer::start(const std::shared_ptr<Communicator>& communicator,
+                              std::vector<Synchronizer::Tensor> tensors, const SyncOptions& options) {
   with_errors_for_pytorch([&] {
     const std::shared_ptr<Connection> connection = group_->connection("synchronize");
     const Group::Busy busy(*group_);
     const EngineStream::Scope on_stream(stream_);
     owned_ = connection->add(
-        std::make_unique<Connection::Synchronized>(std::move(**split), std::move(all), options));
+        std::make_unique<Connection::Synchronized>(communicator, std::move(tensors), options));
   });
 }
 
@@ -220,8 +234,8 @@ std::vector<float> ModelSynchronizer::read_totals() {
 
 std::vector<std::int64_t> ModelSynchronizer::allgather(const std::vector<std::int64_t>& own) {
   return call([&](Synchronizer&) {
-    std::vector<std::int64_t> all(own.size() * static_cast<std::size_t>(owned_->communicator.size()));
-    owned_->communicator.allgather(own, all, {.name = "meeting of replicas"});
+    std::vector<std::int64_t> all(own.size() * static_cast<std::size_t>(owned_->communicator->size()));
+    owned_->communicator->allgather(own, all, {.name = "meeting of replicas"});
     return all;
   });
 }
@@ -230,8 +244,8 @@ void ModelSynchronizer::broadcast(const at::Tensor& values, Rank root) {
   TORCH_CHECK_VALUE(values.is_cpu() && values.is_contiguous(),
                     "synchronize: expected a contiguous tensor on the CPU");
   call([&](Synchronizer&) {
-    owned_->communicator.broadcast(std::span(static_cast<std::uint8_t*>(values.data_ptr()), values.nbytes()),
-                                   root, {.name = "tensor of a replica"});
+    owned_->communicator->broadcast(std::span(static_cast<std::uint8_t*>(values.data_ptr()), values.nbytes()),
+                                    root, {.name = "tensor of a replica"});
   });
 }
 
@@ -245,7 +259,7 @@ void ModelSynchronizer::finish() {
 void ModelSynchronizer::abort() {
   try {
     const std::shared_ptr<Connection> keeps_open = group_->connection("synchronize");
-    owned_->communicator.abort("its training loop has ended with an exception");
+    owned_->communicator->abort("its training loop has ended with an exception");
   } catch (const Error&) {  // NOLINT(bugprone-empty-catch)
     // The group is closed, which the other ranks notice too, or it belongs to the parent process.
   }

@@ -51,6 +51,10 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
   /// the engine has its gradients and its state there.
   ModelSynchronizer(c10::intrusive_ptr<Backend> backend, const std::vector<Tensor>& tensors,
                     SyncOptions options, Access access, std::optional<c10::Device> gpu);
+  /// Does the same on the communicator of `other`, which must not be elastic. All ranks must make their calls
+  /// of the two synchronizers in the same order.
+  ModelSynchronizer(const c10::intrusive_ptr<ModelSynchronizer>& other, const std::vector<Tensor>& tensors,
+                    SyncOptions options, Access access, std::optional<c10::Device> gpu);
   /// Does not wait. `options` may also have pack_state and unpack_state.
   ModelSynchronizer(std::shared_ptr<ElasticRun> run, const std::vector<Tensor>& tensors, SyncOptions options,
                     Access access, std::optional<c10::Device> gpu);
@@ -74,7 +78,7 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
       }
       const std::shared_ptr<Connection> keeps_open = group_->connection("synchronize");
       const Group::Busy busy(*group_);
-      owned_->communicator.set_timeout(timeout());
+      owned_->communicator->set_timeout(timeout());
       return body(owned_->synchronizer);
     });
   }
@@ -111,6 +115,9 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
 
   /// Returns the tensors for the Synchronizer, and adds the functions that access them to `options`.
   std::vector<Synchronizer::Tensor> connect(const std::vector<Tensor>& tensors, SyncOptions& options);
+  /// Creates the Synchronizer of a job that is not elastic.
+  void start(const std::shared_ptr<Communicator>& communicator, std::vector<Synchronizer::Tensor> tensors,
+             const SyncOptions& options);
   /// Returns a tensor for values of the engine, or for a gradient in the shape of `like`.
   at::Tensor view_of(std::span<const float> values) const;
   at::Tensor gradient_like(Synchronizer& synchronizer, std::size_t tensor, const at::Tensor& like) const;

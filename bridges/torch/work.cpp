@@ -131,12 +131,28 @@ void abort_on_failure(Connection& connection, const char* title, c10::Device dev
   }
 }
 
+/// Between nodes, NCCL may be the wrong advice: they may be in different sites, or need encryption.
+void warn_if_nccl_would_be_faster(const Connection& connection, const char* title, const Tensors& tensors) {
+  constexpr std::size_t large_bytes = 1 << 20;
+  const auto is_large = [](const at::Tensor& tensor) {
+    return tensor.is_cuda() && tensor.nbytes() >= large_bytes;
+  };
+  if (connection.rank() != 0 || connection.size() == 1 || connection.node_count() > 1 ||
+      std::ranges::none_of(tensors, is_large))
+    return;
+  TORCH_WARN_ONCE(
+      "tutti: ", title,
+      " copies a large CUDA tensor through host memory, although all GPUs of the group are on one "
+      "node. NCCL is much faster there; give this group the backend \"cpu:tutti,cuda:nccl\"");
+}
+
 /// Returns a body that executes `body` on copies of the tensors in host memory, and starts to copy the
 /// results back.
 Body with_staging(const Operation& operation, Body body, Group& group, Staging& staging) {
   return [&group, &staging, body = std::move(body), title = operation.title, writes = operation.writes,
           extents = Extents({operation.inputs, operation.outputs}),
           deadline = deadline_after(operation.timeout)](Connection& connection, const Operands& on_device) {
+    warn_if_nccl_would_be_faster(connection, title, on_device.inputs);
     std::exception_ptr collective_error;  // libtutti has told the other ranks, so it needs no abort
     abort_on_failure(connection, title, staging.device(), [&] {
       staging.switch_to_side_stream(connection.collective_streams, group, deadline);

@@ -10,8 +10,13 @@ device = torch.device("cpu")
 if torch.cuda.is_available():
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.cuda.set_device(device)
-distributed.init_process_group("cpu:tutti,cuda:nccl" if device.type == "cuda" else "tutti")
-mesh = init_device_mesh(device.type, (2, distributed.get_world_size() // 2), mesh_dim_names=("site", "gpu"))
+distributed.init_process_group("tutti")
+mesh = init_device_mesh(
+    device.type,
+    (2, distributed.get_world_size() // 2),
+    mesh_dim_names=("site", "gpu"),
+    backend_override={"gpu": "cpu:tutti,cuda:nccl"} if device.type == "cuda" else None,
+)
 
 model = DistributedDataParallel(torch.nn.Linear(16, 8).to(device), process_group=mesh["gpu"].get_group())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)

@@ -41,7 +41,7 @@ struct CallOptions {
   std::optional<Order> order = {};
   /// Algorithm to use, such as "ring" or "mpi". If empty, tutti selects one. A named algorithm is used even
   /// if it adds in another order. `tutti verify` lists the names. On GPUs, "nccl" with Order::any lets NCCL
-  /// add fp16 and bf16, which it rounds after every addition. The string need not outlive the call.
+  /// add fp16 too, whose sum may then overflow. The string need not outlive the call.
   std::string_view algorithm = {};
   /// CUDA stream (a cudaStream_t) for a call on GPU buffers. The operation is ordered after the work already
   /// on the stream. Work enqueued after the call, or after wait(), sees the result without synchronizing. The

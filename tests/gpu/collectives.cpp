@@ -68,7 +68,8 @@ class Checks {
     world_.allreduce(values(1), Op::max);
     const std::string connection = collectives::state_of(world_).devices()->connection();
     say("{} ranks on {} nodes; rank 0: {}\n\n", world_.size(), world_.node_count(), connection);
-    if (connection.find(", NCCL ") != std::string::npos) plain_.emplace(world_, cuda::open_system().nccl);
+    if (world_.size() > 1 && collectives::state_of(world_).devices()->has_nccl())
+      plain_.emplace(world_, cuda::open_system().nccl);
     if (world_.size() > 1)
       check(expects_nccl ? "NCCL is used" : "messages are used",
             [&] { return plain_.has_value() == expects_nccl ? "" : connection; });
@@ -76,6 +77,7 @@ class Checks {
     check("canonical order has the bits of the host", [&] { return long_sum(Way::canonical); });
     check("the default order is within rounding of the host", [&] { return long_sum(Way::standard); });
     if (plain_) check("so is ncclAllReduce", [&] { return long_sum(Way::plain); });
+    if (plain_) check("two NCCL communicators take turns on one GPU", [&] { return two_communicators(); });
     for (const char* const codec :
          {"bf16", "int8", "topk:density=0.1", "blocktopk:values=2bit:density=0.15", "powersgd:rank=1"})
       check(fmt::format("codec {}", codec), [&] { return compress(codec); });
@@ -85,6 +87,7 @@ class Checks {
       check("abort() ends calls in flight, and other communicators go on", [&] { return abort_in_flight(); });
     }
     measure();
+    if (plain_) measure_barriers();
     measure_training();
     return has_passed_;
   }
@@ -151,6 +154,54 @@ class Checks {
         return fmt::format("element {} is {}, expected {}", i, found[i], expected[i]);
     }
     return {};
+  }
+
+  /// The program's communicator and tutti's have kernels in flight on two streams, as with FSDP2.
+  std::string two_communicators() {
+    constexpr int rounds = 3;
+    const cuda::StreamHandle other(api_);
+    const std::size_t half = capacity() / 2;
+    copy(values(0).data(), std::vector(2 * half, 1.0F));
+    for (int round = 0; round < rounds; ++round) {
+      plain_->sum(values(half), other.get());
+      sum(Way::standard, values(2 * half).last(half));
+    }
+    world_.wait_all();
+    api_->synchronize(other.get());
+    std::vector<float> found(2 * half);
+    copy(found.data(), values(2 * half));
+    const double expected = std::pow(world_.size(), rounds);
+    const auto is_right = [&](float sum) { return std::abs(static_cast<double>(sum) / expected - 1) < 1e-4; };
+    return std::ranges::all_of(found, is_right) ? "" : "wrong sums";
+  }
+
+  /// tutti's hosts meet before NCCL is launched and after it has ended. With one value, the differences from
+  /// a plain ncclAllReduce are the times of those barriers.
+  void measure_barriers() {
+    const base::SteadyClock clock;
+    std::array<std::vector<double>, 2> launches;
+    std::array<std::vector<double>, 2> ends;
+    for (int run = 0; run < 10 * repetitions_; ++run) {
+      for (const Way way : {Way::plain, Way::standard}) {
+        world_.barrier();
+        const Seconds begin = clock.now();
+        sum(way, values(1));
+        const Seconds launched = clock.now();
+        world_.wait_all();
+        api_->synchronize(stream_.get());
+        launches[static_cast<std::size_t>(way)].push_back(1e6 * (launched - begin).count());
+        ends[static_cast<std::size_t>(way)].push_back(1e6 * (clock.now() - launched).count());
+      }
+    }
+    say("\nHost time for a sum of one value in microseconds, medians of {} runs in turns:\n\n",
+        10 * repetitions_);
+    say("| phase | ncclAllReduce | tutti | barrier |\n|---|---|---|---|\n");
+    for (const auto& [phase, times] :
+         {std::pair("until the launch", launches), {"from then to the end", ends}}) {
+      const double plain = base::median(times[0]);
+      say("| {} | {:.1f} | {:.1f} | {:.1f} |\n", phase, plain, base::median(times[1]),
+          base::median(times[1]) - plain);
+    }
   }
 
   /// In canonical order a codec has the bits of the host. By default it works in two levels if there are

@@ -48,6 +48,8 @@ RESULT_LINES = [
     "^2 ranks on 1 nodes; rank 0: device 0, NCCL 2.99.0$",
     "^3 ranks .* messages from pinned host memory",
     "^- so is ncclAllReduce: passed$",
+    "^- two NCCL communicators take turns on one GPU: passed$",
+    r"^\| until the launch( \| -?\d+\.\d+){3} \|$",
     r"^\| 65536( \| \d+\.\d+){5} \|$",
     *(rf"^\| {step} \| .* passed" for step in PASSING_STEPS),
 ]

@@ -154,6 +154,8 @@ def check_without_kernels():
 
 
 def pair():
+    """Without NCCL in tutti, all encoded bytes cross PCIe, where the test can count them."""
+    os.environ.update(TUTTI_NCCL="off", TUTTI_ORDER="levels")
     distributed.init_process_group("cpu:tutti,cuda:nccl")
     check_counts()
     check_buffers()
@@ -161,6 +163,116 @@ def pair():
     for offload in (False, True):
         check_resume(offload)
     check_without_kernels()
+    distributed.destroy_process_group()
+
+
+def check_unused_parameters(add_collective_to_backward):
+    """Ranks that leave out different parameters still launch NCCL in the same order, or they would hang."""
+
+    def train(is_synchronized, first_step_without_branch):
+        torch.manual_seed(0)
+        branch = nn.Linear(304, 608, bias=False)
+        layers = nn.Sequential(*(nn.Linear(304, 304, bias=False) for _ in range(5)))
+        for layer in layers[1:4]:
+            layer.register_forward_hook(add_collective_to_backward)
+        model = nn.ModuleList([branch, layers]).to(GPU)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.5, foreach=False)
+        sync = tutti_torch.synchronize(model, optimizer, "bsp") if is_synchronized else None
+        torch.manual_seed(distributed.get_rank())
+        for step, inputs in enumerate(torch.randn(4, 2, 304).to(GPU)):
+            has_branch = distributed.get_rank() == 0 or step < first_step_without_branch
+            optimizer.zero_grad()
+            (layers(branch(inputs)[:, :304] if has_branch else inputs) - 1).square().mean().backward()
+            for parameter in () if sync else model.parameters():
+                parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad / 2
+                distributed.all_reduce(parameter.grad)
+            optimizer.step()
+        if sync:
+            sync.finish()
+        return flat_parameters(model)
+
+    for step in (0, 2):
+        torch.testing.assert_close(train(True, step), train(False, step))
+
+
+def check_mixed_types():
+    """fp32 norms between small bf16 layers do not make a bucket of every tensor."""
+    import on_cuda
+
+    layers = [each for _ in range(6) for each in (nn.Linear(8, 8).bfloat16(), nn.LayerNorm(8))]
+    model = nn.ModuleList(layers).to(GPU)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, foreach=False)
+    with tutti_torch.synchronize(model, optimizer, "bsp"):
+        for _ in range(3):
+            before = on_cuda.counts()
+            sum(each.float().sum() for each in model.parameters()).backward()
+            optimizer.step()
+        assert on_cuda.counts().nccl_calls - before.nccl_calls == 1
+
+
+def check_units_share_a_communicator():
+    import on_cuda
+
+    model = on_gpu.create_model().to(GPU)
+    mesh = distributed.init_device_mesh("cuda", (2, 1), mesh_dim_names=("replica", "shard"))
+    for module in (model[0], model[2], model):
+        fully_shard(module, mesh=mesh)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.125, foreach=False)
+    take_steps(model, optimizer, GPU, range(1))
+    gc.collect()
+    before = on_cuda.counts().nccl_communicators
+    tutti_torch.compress(model, "int8")
+    take_steps(model, optimizer, GPU, range(2))
+    assert on_cuda.counts().nccl_communicators - before == 1
+
+
+def beside_nccl():
+    """With default settings, tutti uses NCCL as DDP does, between the NCCL calls of the program itself."""
+    import on_cuda
+
+    def train(wrapper, method, dtype):
+        """Returns the parameters, and the last step's bytes per parameter over PCIe and NCCL."""
+        torch.manual_seed(0)
+        model = module = nn.Sequential(nn.Linear(128, 129), nn.Tanh(), nn.Linear(129, 128)).to(GPU, dtype)
+        if wrapper:
+            model = nn.parallel.DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.5, foreach=False)
+        sync = method and tutti_torch.synchronize(model, optimizer, method)
+        torch.manual_seed(distributed.get_rank())
+        for inputs in torch.randn(7, 4, 128).to(GPU, dtype):
+            before = on_cuda.counts()
+            optimizer.zero_grad()
+            hidden = module[1].register_forward_hook(add_collective_to_backward)
+            loss = (model(inputs) - inputs).square().mean()
+            hidden.remove()
+            loss.backward()
+            distributed.all_reduce(loss.detach(), async_op=True)
+            optimizer.step()
+        after = on_cuda.counts()
+        if sync:
+            sync.finish()
+        count = sum(each.numel() for each in module.parameters())
+        pcie, nccl = after.pcie_bytes - before.pcie_bytes, after.nccl_bytes - before.nccl_bytes
+        return flat_parameters(module).float(), pcie / count, nccl / count
+
+    def add_collective_to_backward(_module, _inputs, output):
+        """SyncBatchNorm has such a collective."""
+        output.register_hook(lambda gradient: distributed.all_reduce(gradient.sum()))
+
+    distributed.init_process_group("cpu:tutti,cuda:nccl")
+    for dtype, rounding in ((torch.float32, 1e-7), (torch.bfloat16, 2e-3)):
+        expected, _, _ = train(True, None, dtype)
+        for wrapper in (False, True):
+            found, pcie, nccl = train(wrapper, "bsp", dtype)
+            report(f"bsp in {dtype}: {pcie:.3f} bytes over PCIe, {nccl:.3f} through NCCL")
+            # About 1 KiB of totals and samples crosses PCIe, whatever the size of the model.
+            assert pcie < 0.05 and abs(nccl - dtype.itemsize) < 0.05, (wrapper, dtype, pcie, nccl)
+            torch.testing.assert_close(found, expected, atol=rounding, rtol=0)
+    check_unused_parameters(add_collective_to_backward)
+    check_mixed_types()
+    staged = distributed.new_group(backend="tutti")
+    for _ in range(2):
+        distributed.all_reduce(torch.ones(1 << 18).to(GPU), group=staged)
     distributed.destroy_process_group()
 
 
@@ -190,6 +302,7 @@ def offloading():
         return extra >= 4 * sum(each.numel() for each in model.parameters())
 
     distributed.init_process_group("tutti")
+    check_units_share_a_communicator()
     for offload in (False, True):
         assert (
             is_on_gpu(
@@ -267,4 +380,6 @@ def site(device, folder, role, *offloading_roles):
 
 
 if __name__ == "__main__":
-    {"pair": pair, "offloading": offloading, "site": site}[sys.argv[1]](*sys.argv[2:])
+    {"pair": pair, "beside_nccl": beside_nccl, "offloading": offloading, "site": site}[sys.argv[1]](
+        *sys.argv[2:]
+    )

@@ -77,8 +77,27 @@ def test_only_encoded_bytes_cross_pcie_and_a_state_resumes_anywhere():
     assert result.stderr.count("through host memory, which is slow: the codec 'redsync' has no kernels") == 1
 
 
+def test_bsp_uses_nccl_beside_the_program_and_gives_the_model_of_ddp():
+    result = launch(2, "cuda_program.py", "beside_nccl")
+    print(output_of(result))
+    assert "without NCCL" not in result.stderr
+    assert result.stderr.count("copies a large CUDA tensor through host memory") == 1
+
+
+@pytest.mark.long("torch")
+def test_the_step_times_of_tests_gpu_run_are_measured():
+    output = output_of(
+        launch(2, "../gpu/step_times.py", "--width=16", "--layers=2", "--steps=2", "--turns=1")
+    )
+    assert (
+        len(re.findall(r"^\| (DDP|bsp|auto) \| torch\.\w+ \| [\d.]+ \| [\d.]+ \|", output, re.MULTILINE)) == 6
+    )
+
+
 def test_the_state_is_offloaded_on_request_and_where_it_would_undo_sharding():
-    output_of(launch(2, "cuda_program.py", "offloading"))
+    result = launch(2, "cuda_program.py", "offloading")
+    output_of(result)
+    assert "through host memory instead of NCCL" in result.stderr
 
 
 @pytest.mark.long("torch")

@@ -33,7 +33,9 @@ _WITHOUT_KERNEL = {
     "is_same_size",
     "is_set_to",
 }
-Counts = collections.namedtuple("Counts", "pcie_bytes pageable_bytes waits allocated_bytes")
+Counts = collections.namedtuple(
+    "Counts", "pcie_bytes pageable_bytes waits allocated_bytes nccl_bytes nccl_calls nccl_communicators"
+)
 
 
 def counts():

@@ -365,6 +365,7 @@ def main():
         int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count(),
     )
     torch.accelerator.set_device_index(device.index)
+    os.environ.setdefault("TUTTI_ORDER", "levels")  # the order of additions that the CPU has by default
     distributed.init_process_group("tutti", timeout=seconds(120))
     say = functools.partial(print, flush=True) if distributed.get_rank() == 0 else lambda _: None
     say(

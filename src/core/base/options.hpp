@@ -72,6 +72,9 @@ struct CoreOptions {
   /// TUTTI_CUDA_AWARE=on|off|auto: whether MPI can send messages from GPU memory. Empty for auto, which asks
   /// the MPI library.
   std::optional<bool> cuda_aware = {};
+  /// TUTTI_NCCL=on|off|auto: whether tutti uses NCCL. Empty for auto, which avoids NCCL between distant
+  /// nodes.
+  std::optional<bool> nccl = {};
   std::uint64_t shm_chunk_bytes = 0;  ///< TUTTI_TUNE=chunk=…: size of a staging buffer; 0 is automatic
   /// TUTTI_TUNING_FILE: tuning profile that `tutti tune` has written, or "off". If empty, the one in the
   /// cache folder is used if it exists.

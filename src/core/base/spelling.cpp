@@ -16,11 +16,11 @@ namespace {
 
 /// Everything that tutti reads from the environment: TUTTI_DATA_DIR in the trainer, all others in libtutti.
 /// Without the prefix.
-constexpr std::array<std::string_view, 22> variables{
+constexpr std::array<std::string_view, 23> variables{
     "ORDER",      "SITE",      "ALGORITHM",   "EMULATE_LINK", "TUNE",         "TIMEOUT",
     "SHM",        "SHM_LIMIT", "TRACE",       "TCP",          "MPI",          "INTERFACE",
     "PORTS",      "ADDRESS",   "SECRET_FILE", "ENCRYPT",      "HOST_TIMEOUT", "CONNECTIONS",
-    "CUDA_AWARE", "LOG_LEVEL", "TUNING_FILE", "DATA_DIR"};
+    "CUDA_AWARE", "NCCL",      "LOG_LEVEL",   "TUNING_FILE",  "DATA_DIR"};
 constexpr std::string_view prefix = "TUTTI_";
 
 /// The number of letters to insert, delete or replace to turn one word into the other (Levenshtein).

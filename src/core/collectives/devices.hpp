@@ -24,6 +24,8 @@ class DeviceBackend : public Backend {
   /// blocks. It must precede a call for which is_device_call() is true, since it runs collectives itself.
   /// Errors are thrown on every rank.
   virtual void set_up() = 0;
+  /// Whether set_up() has connected the ranks with NCCL. The answer is the same on all ranks.
+  virtual bool has_nccl() const = 0;
   /// Must follow the start of each such call, on the same thread. If the call goes through NCCL, it waits
   /// until that is on its stream, or has failed.
   virtual void launch() = 0;

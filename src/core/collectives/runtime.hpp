@@ -59,6 +59,8 @@ struct Runtime {
   NetworkInfo network = {};                         ///< of the communicator of all ranks
   bool uses_mpi = false;                            ///< whether any of its messages go by MPI
   bool uses_tcp = false;                            ///< whether any go by tutti's own TCP connections
+  bool is_encrypted = false;                        ///< whether its messages between nodes use TLS
+  bool is_generation = false;                       ///< whether its ranks are the members of an elastic run
   unsigned processors = base::usable_processors();  ///< number that the ranks of this node may use together
   SizeThresholds thresholds = SizeThresholds::for_this_processor();
   std::shared_ptr<Devices> devices = {};           ///< null if there is no GPU

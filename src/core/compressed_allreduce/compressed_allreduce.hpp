@@ -89,11 +89,12 @@ struct Chunk {
 /// Returns a chunk in which each of `ranks` ranks encodes its own gradients.
 Chunk chunk_of(std::vector<ParameterSlice> runs, const Codec& codec, Rank ranks);
 
-/// How a compressed allreduce on GPUs uses NCCL.
+/// Where a compressed allreduce on GPUs may use NCCL. A launch of NCCL waits until all of its ranks have
+/// arrived.
 enum class UseOfNccl : std::uint8_t {
-  none,       ///< point-to-point messages instead of NCCL, so that the launch never blocks on a peer
-  transport,  ///< NCCL sends the compressed data, and tutti's kernels reduce it
-  allreduce   ///< ncclAllReduce if the codec is plain bf16; otherwise like `transport`
+  none,       ///< only point-to-point messages, so that the start never waits for a peer
+  inside,     ///< within each node or site, so that the start waits only for the ranks there
+  everywhere  ///< also between nodes, if the communicator uses NCCL there
 };
 
 /// The arguments of start_coded_allreduce(), which reduces one chunk of a bucket.
@@ -106,7 +107,13 @@ struct CompressedAllreduce {
   std::uint64_t step = 0;
   std::uint64_t seed = 0;
   std::optional<void*> stream = {};  ///< the CUDA stream of the bucket, if it is in GPU memory
-  UseOfNccl nccl = UseOfNccl::transport;
+  UseOfNccl nccl = UseOfNccl::everywhere;
+  /// Only for GPUs. With their default, Order::any, NCCL adds the gradients of a node or site, and also the
+  /// encodings of the codec bf16.
+  std::optional<Order> order = {};
+  /// Set by start_chunks(): the call that adds up the chunk within this rank's top-level group. The allreduce
+  /// then consists only of the exchange along the rails.
+  std::shared_ptr<collectives::AsyncOperation> sum_of_top_group = {};
   /// If set, it is called when this rank has encoded its own values of a run, possibly on the progress
   /// thread. Not for Aggregation::allreduce, or on a GPU.
   const std::function<void(const ParameterSlice& run)>* after_encoding = nullptr;
@@ -159,5 +166,27 @@ TensorSlice tensor_slice_of(const CompressedAllreduce& request, const ParameterS
 /// Everything that the request refers to must outlive the operation. Throws the errors of the communicator.
 std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
     collectives::CommunicatorState& communicator, const CompressedAllreduce& request);
+
+/// Starts the allreduce of `request` for each of the chunks, and passes all calls to `keep`. The caller must
+/// wait for those calls. If the result is true, it must then call gather_shares() on the top-level group.
+///
+/// That is the case on GPUs if NCCL can add within each node or site, but the rails need messages. The
+/// allreduce then has three steps:
+///
+/// 1. Each top-level group makes an ordinary allreduce on its own communicator.
+/// 2. The rails exchange their encoded shares. Each rank is left with its share of the result, and with
+/// zeros.
+/// 3. gather_shares() gives all shares to all ranks of the top-level group.
+///
+/// NCCL is thus launched only by the caller's thread, and its kernels never wait for a slow link. Collective.
+bool start_chunks(collectives::CommunicatorState& communicator, CompressedAllreduce request,
+                  std::span<const Chunk> chunks,
+                  const std::function<void(const std::shared_ptr<collectives::AsyncOperation>&)>& keep);
+
+/// Completes an array of which every rank has some elements, and zeros in the place of the others. Several
+/// ranks may have the same element. The result has exactly the bits of those elements. Collective. On a GPU,
+/// it does not wait for the stream.
+void gather_shares(Communicator& ranks, std::span<float> values, std::optional<void*> stream,
+                   UseOfNccl nccl = UseOfNccl::everywhere);
 
 }  // namespace tutti::compressed_allreduce

@@ -47,20 +47,4 @@ std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::Commun
   });
 }
 
-std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
-    collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream,
-    UseOfNccl nccl) {
-  const collectives::Call call{.input = values.data(),
-                               .output = values.data(),
-                               .count = values.size(),
-                               .algorithm = {.backend = nccl == UseOfNccl::none ? "mpi" : ""},
-                               .name = "shares of a top-level group",
-                               .parent_signature = 1,
-                               .stream = stream};
-  DeviceCodecs& device = codecs_of(communicator, call.operation());
-  return communicator.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
-    return device.make_gathering_task(call, sequence, chunk);
-  });
-}
-
 }  // namespace tutti::compressed_allreduce

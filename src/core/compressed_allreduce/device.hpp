@@ -24,9 +24,6 @@ class DeviceCodecs : private base::NonCopyable {
   virtual std::unique_ptr<collectives::Task> make_coded_task(const collectives::Call& call,
                                                              std::uint32_t sequence,
                                                              const CompressedAllreduce& request) = 0;
-  virtual std::unique_ptr<collectives::Task> make_gathering_task(const collectives::Call& call,
-                                                                 std::uint32_t sequence,
-                                                                 const Chunk& chunk) = 0;
   virtual std::unique_ptr<workspace::Workspace> make_workspace(void* stream, GpuAllocator allocate) = 0;
 };
 
@@ -45,11 +42,5 @@ void require_kernels(std::string_view codec);
 std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::CommunicatorState& communicator,
                                                              const collectives::Call& call,
                                                              const CompressedAllreduce& request);
-
-/// Starts an allgather of a chunk's shares within each node or site. `values` is on a GPU, and has the
-/// elements of the chunk. Nothing crosses the slowest links.
-std::shared_ptr<collectives::AsyncOperation> start_gathering_shares(
-    collectives::CommunicatorState& communicator, std::span<float> values, const Chunk& chunk, void* stream,
-    UseOfNccl nccl);
 
 }  // namespace tutti::compressed_allreduce

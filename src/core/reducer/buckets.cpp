@@ -38,30 +38,28 @@ void DenseBucket::average_over(Rank active) {
 
 void CompressedBucket::start() {
   const ReducerOptions& options = settings_.options;
-  const std::optional<Order> order =
-      options.order ? options.order : collectives::state_of(settings_.communicator).runtime().options.order;
   using compressed_allreduce::UseOfNccl;
-  UseOfNccl nccl = UseOfNccl::transport;
-  if (options.stream && options.algorithm == "mpi") nccl = UseOfNccl::none;
-  if (options.stream && options.algorithm == "nccl" && order.value_or(Order::any) == Order::any)
-    nccl = UseOfNccl::allreduce;
-  for (const compressed_allreduce::Chunk& chunk : chunks_)
-    works_.emplace_back(compressed_allreduce::start_coded_allreduce(
-        collectives::state_of(settings_.communicator), {.bucket = values_,
-                                                        .chunk = &chunk,
-                                                        .states = states_.all(),
-                                                        .codec = &codec_,
-                                                        .op = options.op,
-                                                        .step = step_,
-                                                        .seed = options.seed,
-                                                        .stream = options.stream,
-                                                        .nccl = nccl}));
+  needs_gathering_ = compressed_allreduce::start_chunks(
+      collectives::state_of(settings_.communicator),
+      {.bucket = values_,
+       .states = states_.all(),
+       .codec = &codec_,
+       .op = options.op,
+       .step = step_,
+       .seed = options.seed,
+       .stream = options.stream,
+       .nccl = options.algorithm == "mpi" ? UseOfNccl::none : UseOfNccl::everywhere,
+       .order = options.order},
+      chunks_, [this](const auto& call) { works_.emplace_back(call); });
 }
 
 void CompressedBucket::finish() {
   if (works_.empty()) start();
   for (Work& work : works_) work.wait();
   works_.clear();
+  if (needs_gathering_)
+    compressed_allreduce::gather_shares(collectives::state_of(settings_.communicator).top_group(), values_,
+                                        settings_.options.stream);
 }
 
 /// Corrects the divisor. The codec has divided the sum by the number of all ranks, also of those without
@@ -128,6 +126,9 @@ void BucketQueue::trace_bucket(std::size_t bucket, std::uint64_t step, Seconds w
 }
 
 void BucketQueue::finish(std::uint64_t step) {
+  // A compressed bucket may make a further call in its finish(). Those calls must follow the starts of all
+  // buckets on every rank, whether or not the rank has called start_all().
+  if (!buckets_.back()->chunks().empty()) start_all();
   times_.resize(buckets_.size());
   for (std::size_t i = 0; i < buckets_.size(); ++i) {
     const Seconds begin = clock_.now();

@@ -98,7 +98,8 @@ class CompressedBucket final : public GradientBucket {
   const CodecStates& states_;
   const std::uint64_t& step_;
   std::vector<compressed_allreduce::Chunk> chunks_;
-  std::vector<Work> works_;  ///< one for each chunk
+  std::vector<Work> works_;
+  bool needs_gathering_ = false;  ///< see compressed_allreduce::start_chunks()
 };
 
 /// The changed rows of one sparse parameter.

@@ -8,6 +8,7 @@
 #include <map>
 #include <sstream>
 #include <thread>
+#include <tuple>
 #include <utility>
 
 #include "base/error.hpp"
@@ -265,16 +266,11 @@ std::string find_root_cause(const transport::ProcessWatch& watch, std::string_vi
   return watch.describe_loss(lost, fmt::format("global rank {} {}", lost, location));
 }
 
-/// The GPUs of a group from join() or of a generation. Such a group may span sites, where NCCL cannot
-/// connect, and needs the encryption and the timeouts of messages. It also launches nothing that could
-/// deadlock with the program's own NCCL. Opening CUDA would break it in forked children, so that waits for
-/// the first stream.
-std::pair<std::shared_ptr<collectives::Devices>, std::string> open_devices_of_group() {
+/// Returns the GPUs of this process, or null and the reason why there are none.
+std::pair<std::shared_ptr<collectives::Devices>, std::string> open_devices(cuda::Transfers transfers) {
   const cuda::CudaSystem system = cuda::open_system();
   if (!system.api) return {nullptr, system.reason};
-  return {cuda::make_devices(system.api, nullptr, "only the communicators of a Session use NCCL",
-                             cuda::Transfers::only_host_messages),
-          ""};
+  return {cuda::make_devices(system.api, system.nccl, system.no_nccl, transfers), ""};
 }
 
 /// Creates the objects and settings that all communicators share. Collective.
@@ -301,6 +297,8 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   runtime->network.hosts = job.host_names();
   runtime->uses_mpi = network.uses_mpi;
   runtime->uses_tcp = network.connections != nullptr;
+  runtime->is_encrypted = network.is_encrypted();
+  runtime->is_generation = options.is_generation;
   const std::function<void()> poll_mpi = with_mpi.uses_mpi() ? with_mpi.poll() : advance_mpi_of_session;
   runtime->progress->set_poll_library(poll_mpi);
   if (network.connections) use_connections(*runtime->progress, network.connections, poll_mpi);
@@ -324,24 +322,16 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   }
   if (network.connections && !job.has_one_node() && !runtime->options.link)
     network.connections->set_latency(Seconds(runtime->slowest_link(has_sites ? 2 : 1).latency_s));
-  if (!options.is_session) {
-    runtime->open_devices = [devices = std::async(std::launch::deferred, open_devices_of_group).share()] {
-      return devices.get();
-    };
-    return runtime;
-  }
-  cuda::CudaSystem system = cuda::open_system();
-  runtime->no_devices = system.reason;
-  if (network.is_encrypted() && !job.has_one_node()) {
-    system.nccl = nullptr;
-    system.no_nccl = "NCCL does not encrypt; set TUTTI_ENCRYPT=off to use it";
-  }
   // Only MPI can send GPU memory.
   const bool sends_gpu_memory = runtime->options.cuda_aware.value_or(false) && !network.connections;
-  if (system.api)
-    runtime->devices = cuda::make_devices(
-        system.api, system.nccl, system.no_nccl,
-        sends_gpu_memory ? cuda::Transfers::also_cuda_aware_mpi : cuda::Transfers::host_messages);
+  const auto transfers =
+      sends_gpu_memory ? cuda::Transfers::also_cuda_aware_mpi : cuda::Transfers::host_messages;
+  const auto devices = std::async(std::launch::deferred, open_devices, transfers).share();
+  // CUDA does not work in a child that is forked after it was opened, so a group waits for its first stream.
+  if (options.is_session)
+    std::tie(runtime->devices, runtime->no_devices) = devices.get();
+  else
+    runtime->open_devices = [devices] { return devices.get(); };
   return runtime;
 }
 

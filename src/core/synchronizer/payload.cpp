@@ -16,12 +16,29 @@ namespace {
 bool may_send_bf16(const Run& run, Communicator& ranks, std::string_view algorithm) {
   const collectives::CommunicatorState& state = collectives::state_of(ranks);
   const ReducerOptions& options = run.options.reducer;
-  return state.topology().nodes() > 1 && state.order_for(options.order) != Order::canonical &&
-         options.shards == 0 && algorithm.empty();
+  // NCCL adds bf16 within a node too. A fixed order of additions promises the bits of the host instead.
+  const bool is_for_nccl =
+      options.stream && ranks.size() > 1 && state.order_on_gpus(options.order) == Order::any;
+  return (state.topology().nodes() > 1 || is_for_nccl) &&
+         state.order_for(options.order) != Order::canonical && options.shards == 0 && algorithm.empty();
 }
 
 bool is_compressible_bf16(const Tensors::Entry& entry) {
   return entry.type() == DType::bf16 && entry.tensor.compress;
+}
+
+/// Each change of type ends a bucket. Within a node, the further calls take longer than the saved bytes,
+/// unless the stretches of bf16 parameters are long, or few. `as_bf16` has an entry for each parameter.
+bool is_worth_separate_buckets(const Run& run, Communicator& ranks, std::span<const std::uint8_t> as_bf16) {
+  constexpr std::size_t long_stretch = 4 << 20;  // values
+  std::size_t values = 0;
+  std::size_t stretches = 0;
+  for (std::size_t i = 0; i < as_bf16.size(); ++i) {
+    if (as_bf16[i] == 0) continue;
+    values += run.parameters.entries()[i].tensor.count;
+    if (i == 0 || as_bf16[i - 1] == 0) ++stretches;
+  }
+  return stretches > 0 && (ranks.node_count() > 1 || stretches <= 2 || values / stretches >= long_stretch);
 }
 
 }  // namespace
@@ -74,7 +91,7 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
     std::vector<std::uint8_t> as_bf16(parameters.size());
     std::ranges::transform(run.parameters.entries(), as_bf16.begin(), is_compressible_bf16);
     communicator.allreduce(as_bf16, Op::min, {.name = "types of parameters"});  // ranks may differ in them
-    if (std::ranges::count(as_bf16, 1) > 0) {
+    if (is_worth_separate_buckets(run, communicator, as_bf16)) {
       codec = "bf16";
       for (std::size_t i = 0; i < as_bf16.size(); ++i) parameters[i].compress = as_bf16[i] != 0;
     }

@@ -79,12 +79,10 @@ Communicator& Run::ranks_of_replica(methods::ReplicaScope scope) {
   collectives::CommunicatorState& whole = collectives::state_of(world);
   const ReplicaMap map(whole.topology(), scope);
   if (map.count() == 1) return world;
+  // The exchanges on GPUs have this communicator already, and each one that uses NCCL costs GPU memory.
+  if (workspace().stream() && map.count() == whole.topology().top_groups()) return whole.top_group();
   const Rank replica = map.replica_of(static_cast<std::size_t>(world.rank()));
-  Communicator& part =
-      replica_communicators.emplace(scope, collectives::split_internally(world, replica)).first->second;
-  const std::scoped_lock lock(whole.runtime().progress->lock());
-  whole.detector().link(collectives::state_of(part).detector());
-  return part;
+  return replica_communicators.emplace(scope, whole.split_linked(replica)).first->second;
 }
 
 double Run::max_over_shards(double own) const {

@@ -34,6 +34,10 @@ struct Connection {
   std::atomic<bool> has_receiver;
   std::atomic<std::uint64_t> written;
   std::atomic<std::uint64_t> read;
+  /// The sender's kernels that involve the receiver: their number, and the positions of the latest ones among
+  /// all launches of the sender.
+  std::atomic<std::uint64_t> kernels;
+  std::array<std::atomic<std::uint64_t>, 16> positions;
   std::array<std::byte, 16 << 10> data;
 
   /// Writes or reads as many of the bytes as it can, and returns their number.
@@ -113,8 +117,6 @@ struct FakeNccl::Comm {
   std::atomic<std::thread::id> user;
   std::atomic<bool> aborted{false};
   std::string failure;
-  std::uint64_t launched = 0;
-  std::uint64_t ended = 0;  ///< kernels; guarded by the device
   std::atomic<bool> is_connecting{false};
 
   ~Comm() { munmap(connections.data(), connections.size_bytes()); }
@@ -124,6 +126,21 @@ struct FakeNccl::Comm {
   Connection& connection(Rank from, Rank to) const {
     const Rank pair = from * ranks + to;
     return connections[static_cast<std::size_t>(pair)];
+  }
+
+  std::atomic<std::uint64_t>& identity_of(Rank member) const { return connection(member, member).read; }
+
+  /// Returns when this rank and a peer have launched the latest kernel that both have launched, if that is
+  /// known.
+  std::optional<std::pair<std::uint64_t, std::uint64_t>> latest_common_launch(Rank peer) const {
+    const Connection& own = connection(rank, peer);
+    const Connection& theirs = connection(peer, rank);
+    const std::uint64_t kernel = std::min(own.kernels.load(), theirs.kernels.load());
+    const std::size_t slot = kernel % own.positions.size();
+    const std::pair positions(own.positions[slot].load(), theirs.positions[slot].load());
+    const bool is_overwritten =
+        std::max(own.kernels.load(), theirs.kernels.load()) + 1 >= kernel + own.positions.size();
+    return kernel == 0 || is_overwritten ? std::nullopt : std::optional(positions);
   }
 };
 
@@ -149,8 +166,9 @@ class FakeNccl::Kernel {
   Kernel(std::shared_ptr<Comm> comm, cuda::Stream on) : stream(on), comm_(std::move(comm)) {}
 
   const cuda::Stream stream;
+  std::set<Rank> peers;
   bool hangs = false;
-  std::uint64_t number = 0;  ///< the kernels of a communicator run in this order, whatever their streams
+  std::uint64_t number = 0;  ///< the kernels of a device run in this order, whatever their streams
 
   /// Adds a transfer to the last phase, unless that has a computation.
   void transfer(bool sends, Rank peer, const void* data, std::size_t bytes) {
@@ -158,6 +176,7 @@ class FakeNccl::Kernel {
     Connection& connection =
         sends ? comm_->connection(comm_->rank, peer) : comm_->connection(peer, comm_->rank);
     if (phases_.empty() || phases_.back().then) phases_.emplace_back();
+    peers.insert(peer);
     phases_.back().transfers.push_back(
         {&connection, sends, static_cast<std::byte*>(const_cast<void*>(data)), bytes});
   }
@@ -221,14 +240,14 @@ class FakeNccl::Kernel {
     return is_connected;
   }
 
-  /// Runs on the device. `running` is the kernel that occupies it. Returns whether this one has ended.
-  bool run(const Kernel*& running) {
-    if ((running != nullptr && running != this) || comm_->ended != number) return false;
+  /// Runs on the device, where `ended` kernels have ended so far. Returns whether this one has ended.
+  bool run(std::uint64_t& ended) {
+    if (ended != number) return false;
     const bool is_aborted = comm_->aborted;
-    if (is_aborted && running == this && !hangs) send_without_waiting();
+    if (is_aborted && has_begun_ && !hangs) send_without_waiting();
+    has_begun_ = true;
     const bool has_ended = is_aborted || (!hangs && advance());
-    running = has_ended ? nullptr : this;
-    if (has_ended) ++comm_->ended;
+    if (has_ended) ++ended;
     return has_ended;
   }
 
@@ -265,12 +284,15 @@ class FakeNccl::Kernel {
   }
 
   std::shared_ptr<Comm> comm_;
+  bool has_begun_ = false;
   std::deque<Phase> phases_;
   std::deque<std::vector<std::byte>> scratch_;
 };
 
 FakeNccl::FakeNccl(std::shared_ptr<FakeDevice> device, const FakeNcclOptions& options)
-    : device_(std::move(device)), options_(options) {}
+    : device_(std::move(device)),
+      options_(options),
+      identity_(std::uint64_t{std::random_device()()} << 32U | std::random_device()()) {}
 
 FakeNccl::~FakeNccl() = default;
 
@@ -296,6 +318,7 @@ cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks) {
   comm->rank = rank;
   comm->ranks = ranks;
   comm->connections = {static_cast<Connection*>(memory), pairs};
+  comm->identity_of(rank) = identity_;
   std::atomic<bool>& has_failed = comm->connections.front().has_sender;
   if (options_.fail_join) has_failed = true;
   if (++comm->joined() == static_cast<std::uint64_t>(ranks)) shm_unlink(name.c_str());
@@ -303,6 +326,7 @@ cuda::NcclComm FakeNccl::join(const cuda::NcclId& id, Rank rank, Rank ranks) {
   while (comm->joined() < static_cast<std::uint64_t>(ranks) || has_failed)
     std::this_thread::sleep_for(has_failed ? Seconds(1) : Seconds(100e-6));
   const std::scoped_lock lock(mutex_);
+  traffic_.most_ranks = std::max(traffic_.most_ranks, ranks);
   return comms_.emplace_back(comm).get();
 }
 
@@ -357,6 +381,24 @@ void FakeNccl::group_start() {
   if (open_[std::this_thread::get_id()].depth++ == 0) ++groups_;
 }
 
+bool FakeNccl::keeps_launch_order(Comm& comm, const Kernel& kernel) {
+  ++launches_;
+  for (const Rank peer : kernel.peers) {
+    Connection& to_peer = comm.connection(comm.rank, peer);
+    to_peer.positions[(to_peer.kernels + 1) % to_peer.positions.size()] = launches_;
+    ++to_peer.kernels;
+    const auto here = comm.latest_common_launch(peer);
+    for (const std::shared_ptr<Comm>& other : comms_) {
+      for (Rank same = 0; here && other.get() != &comm && same < other->ranks; ++same) {
+        if (same == other->rank || other->identity_of(same) != comm.identity_of(peer)) continue;
+        const auto there = other->latest_common_launch(same);
+        if (there && (here->first < there->first) != (here->second < there->second)) return false;
+      }
+    }
+  }
+  return true;
+}
+
 void FakeNccl::group_end() {
   std::unique_lock lock(mutex_);
   const auto open = open_.find(std::this_thread::get_id());
@@ -364,6 +406,8 @@ void FakeNccl::group_end() {
   if (--open->second.depth > 0) return;
   OpenGroup group = std::move(open_.extract(open).mapped());
   if (!group.kernel) return;
+  if (!keeps_launch_order(*group.use->comm, *group.kernel))
+    throw SystemError("ncclGroupEnd: two ranks have launched two communicators in different orders");
   const bool fails = options_.fail_at != 0 && groups_ >= options_.fail_at;
   if (fails) group.use->comm->failure = "remote process exited or there was a network error (injected)";
   group.kernel->hangs = fails || groups_ == options_.hang_at;
@@ -377,9 +421,9 @@ void FakeNccl::group_end() {
     if (comm.aborted) throw SystemError("ncclGroupEnd: the communicator was aborted");
     std::this_thread::sleep_for(Seconds(50e-6));
   }
-  group.kernel->number = comm.launched++;
+  group.kernel->number = enqueued_++;
   device_->enqueue(group.kernel->stream,
-                   [kernel = group.kernel, running = running_] { return kernel->run(*running); });
+                   [kernel = group.kernel, ended = ended_] { return kernel->run(*ended); });
   group.use.reset();
   comm.is_connecting = false;
 }
@@ -433,6 +477,8 @@ void FakeNccl::reduce(const void* in, void* out, std::size_t count, DType type, 
   if (is_root) require_aligned(out, type);
   in_group(comm, stream, [&](Kernel& kernel, const Comm&) {
     ++traffic_.collectives;
+    traffic_.reduced_bytes += count * size_of(type);
+    if (reinterpret_cast<std::uintptr_t>(in) % 16 != 0) traffic_.unaligned_bytes += count * size_of(type);
     const std::byte* const result = kernel.reduce_in_ring(in, count, type, op, true);
     if (is_root) kernel.then([=] { std::memcpy(out, result, count * size_of(type)); });
   });

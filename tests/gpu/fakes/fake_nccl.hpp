@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <map>
 #include <memory>
@@ -33,7 +34,9 @@ struct FakeNcclOptions {
 /// - join() waits for all ranks, and the first use of a connection until the peer uses it too. If one rank
 /// fails
 ///   to join, the others wait forever.
-/// - The GPU runs one NCCL kernel at a time, so communicators that are launched in different orders deadlock.
+/// - The GPU runs one NCCL kernel at a time, in the order of the launches. Ranks that launch two
+/// communicators
+///   in different orders would thus deadlock, so the launch that reveals such a difference throws.
 /// - Collectives run in a ring and compute in the element type. An average of floating-point numbers
 ///   multiplies each contribution first, and minimum and maximum drop NaN.
 /// - abort() waits for the whole device. An aborted kernel stops waiting, and sends what it has.
@@ -46,6 +49,10 @@ class FakeNccl final : public cuda::NcclApi {
   struct Traffic {
     std::map<Rank, std::uint64_t> sent;  ///< bytes of send(), by peer
     std::uint64_t collectives = 0;
+    std::uint64_t reduced_bytes = 0;  ///< of the buffers of all_reduce() and reduce()
+    std::uint64_t unaligned_bytes =
+        0;                ///< the part of those in buffers that begin at no multiple of 16 bytes
+    Rank most_ranks = 0;  ///< of a communicator that it has joined
     std::vector<std::thread::id> launchers;  ///< the thread of each group
   };
 
@@ -97,17 +104,24 @@ class FakeNccl final : public cuda::NcclApi {
   };
 
   std::shared_ptr<Comm> find(cuda::NcclComm handle) const;
+  /// Notes a launch. Returns false if a peer has launched this communicator and another in the opposite
+  /// order.
+  bool keeps_launch_order(Comm& comm, const Kernel& kernel);
   /// Calls add(kernel) with the kernel of the open group, or of one for this call alone.
   template <class Add>
   void in_group(cuda::NcclComm handle, cuda::Stream stream, const Add& add);
 
   std::shared_ptr<FakeDevice> device_;
   FakeNcclOptions options_;
-  std::shared_ptr<const Kernel*> running_ = std::make_shared<const Kernel*>();  ///< guarded by the device
+  std::shared_ptr<std::uint64_t> ended_ =
+      std::make_shared<std::uint64_t>();  ///< kernels; guarded by the device
+  std::atomic<std::uint64_t> enqueued_ = 0;
   mutable std::mutex mutex_;
   std::vector<std::shared_ptr<Comm>> comms_;
   std::map<std::thread::id, OpenGroup> open_;
   std::uint64_t groups_ = 0;
+  std::uint64_t launches_ = 0;
+  const std::uint64_t identity_;  ///< by which peers recognize this process in several communicators
   Traffic traffic_;
 };
 

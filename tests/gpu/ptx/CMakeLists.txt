@@ -40,6 +40,10 @@ tutti_program_with_ptx(tutti_with_ptx tutti_tools)
 tutti_program_with_ptx(gpu_selftest_with_ptx tutti_gpu_selftest_main)
 tutti_program_with_ptx(gpu_collectives_with_ptx tutti_gpu_collectives)
 tutti_for_long_tests(gpu_collectives_with_ptx)
+add_library(tutti_gpu_example_objects OBJECT ${PROJECT_SOURCE_DIR}/examples/cpp/gpu.cpp)
+target_include_directories(tutti_gpu_example_objects SYSTEM PRIVATE ${CUDAToolkit_INCLUDE_DIRS})
+target_link_libraries(tutti_gpu_example_objects PUBLIC tutti_session tutti_reducer)
+tutti_program_with_ptx(gpu_example_with_ptx tutti_gpu_example_objects)
 
 # libtutti with the stand-ins, which tests/torch/cuda_test.py preloads under PyTorch. It has the name of the real one, and so replaces it.
 if(TARGET tutti_torch AND TUTTI_HAVE_NCCL AND CUDAToolkit_VERSION_MAJOR EQUAL 13)

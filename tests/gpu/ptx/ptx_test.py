@@ -110,6 +110,16 @@ def test_collectives_on_three_ranks(collective, order):
     assert "# Out of bounds values : 0 OK" in output
 
 
+@pytest.mark.mpi
+@pytest.mark.parametrize("switch", ["auto", "off"])
+def test_the_example_of_the_guide(switch):
+    # Like PyTorch, the example calls CUDA itself, and need not allow for a graph capture in another thread.
+    variables = {"TUTTI_NCCL": switch, "TUTTI_TEST_DEVICES": "pytorch"}
+    output = run(RUN_MPI, 2, BUILD / "tests/gpu/ptx/gpu_example_with_ptx", env=variables)
+    assert "average: 0.50\n" in output and "gradient: 0.50\n" in output
+    assert output.count("without NCCL") == int(switch == "off" or not CONFIG.has_nccl), output
+
+
 @pytest.mark.long("ptx")
 def test_the_checks_of_tests_gpu_run_pass():
     output = run(RUN_MPI, 3, BUILD / "tests/gpu/ptx/gpu_collectives_with_ptx", "64K", 1, timeout=600)

@@ -51,13 +51,19 @@ void tutti_test_begin_operator(void* stream) {
   device().synchronize(stream);
 }
 
-/// Writes four numbers: the bytes over PCIe, those of them in pageable memory, the waits of the host for a
-/// stream, and the allocated bytes of device and pinned memory.
+/// Writes these numbers: the bytes over PCIe, those of them in pageable memory, the waits of the host for a
+/// stream, the allocated bytes of device and pinned memory, and for NCCL, the bytes of its allreduces,
+/// its collectives, and its open communicators.
 void tutti_test_counts(std::uint64_t* counts) {
   counts[0] = device().pcie_bytes();
   counts[1] = device().pageable_bytes();
   counts[2] = device().synchronizations() - operators;
   counts[3] = device().allocated();
+  static fakes::FakeNccl::Traffic total;
+  const fakes::FakeNccl::Traffic latest = fakes::process_devices().nccl->take_traffic();
+  counts[4] = total.reduced_bytes += latest.reduced_bytes;
+  counts[5] = total.collectives += latest.collectives;
+  counts[6] = fakes::process_devices().nccl->joined();
 }
 
 // ---- The runtime

@@ -51,6 +51,7 @@ TEST_CASE("core options are read from the environment, and errors name the varia
   rejects("TUTTI_TCP", "yes");
   rejects("TUTTI_MPI", "no");
   rejects("TUTTI_CUDA_AWARE", "yes");
+  rejects("TUTTI_NCCL", "no");
   rejects("TUTTI_SHM_LIMIT", "much");
   rejects("TUTTI_TIMEOUT", "-1");
   rejects("TUTTI_TIMEOUT", "soon");

@@ -262,7 +262,11 @@ void Trial::fetch_copies() {
 
 std::string Trial::wrong_values() {
   fetch_copies();
-  return compare(test_, world_.rank(), world_.size(), bytes_of(*output_, out_), expected_);
+  Case judged = test_;
+  // In any order, GPUs round bf16 as if NCCL had been named.
+  if (other_memory_ != nullptr && test_.type == DType::bf16 && test_.any_order && test_.algorithm.empty())
+    judged.algorithm = "nccl";
+  return compare(judged, world_.rank(), world_.size(), bytes_of(*output_, out_), expected_);
 }
 
 std::string Trial::wrong_writes() {

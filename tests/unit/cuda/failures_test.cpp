@@ -387,7 +387,7 @@ TEST_CASE("by default, no model has so many buckets that ready() waits for the G
   }
 }
 
-TEST_CASE("naming NCCL selects its own allreduce for bf16, also in a Reducer") {
+TEST_CASE("in any order, bf16 uses the allreduce of NCCL, also in a Reducer") {
   Setup setup(3, true, 1);
   run_local(3, setup.options, [&](Communicator& world) {
     fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
@@ -408,15 +408,14 @@ TEST_CASE("naming NCCL selects its own allreduce for bf16, also in a Reducer") {
     }
     for (const Order order : {Order::any, Order::levels}) {
       const std::uint64_t expected = order == Order::any ? 1 : 0;
-      expect(collectives_of([&] {
-               halves.allreduce(world, Op::average, {.order = order, .algorithm = "nccl"}).wait();
-             }) == expected,
-             "of a call");
+      expect(
+          collectives_of([&] { halves.allreduce(world, Op::average, {.order = order}).wait(); }) == expected,
+          "of a call");
       expect(halves.get() == std::vector(99, bfloat16{0x3F80}), "wrong averages");
 
       DeviceArray<float> values(setup, world, std::vector(99, static_cast<float>(world.rank() + 1)));
       Reducer reducer(world, {{.name = "a", .count = 33}, {.name = "b", .count = 66}},
-                      {.order = order, .algorithm = "nccl", .stream = values.stream(), .codec = "bf16"});
+                      {.order = order, .stream = values.stream(), .codec = "bf16"});
       values.copy(reducer.buffer().data(), values.span());
       expect(collectives_of([&] { reducer.ready(1), reducer.ready(0), reducer.finish(); }) == expected,
              "of a Reducer");
@@ -448,10 +447,10 @@ TEST_CASE("in any order, results on GPUs are still those that types.hpp promises
     expect(
         reduced(Op::average, std::array<std::int8_t, 3>{100, 100, 100}) == std::vector<std::int8_t>(3, 100),
         "an average of integers has wrapped");
-    // 256 + 1 is 256 in bfloat16, but 256 + 1 + 1 is 258.
-    expect(reduced(Op::sum, std::array<bfloat16, 3>{{{0x4380}, {0x3F80}, {0x3F80}}}) ==
-               std::vector(3, bfloat16{0x4381}),
-           "half types were rounded more than once");
+    // 2048 + 1 is 2048 in fp16, but 2048 + 1 + 1 is 2050.
+    expect(reduced(Op::sum, std::array<float16, 3>{{{0x6800}, {0x3C00}, {0x3C00}}}) ==
+               std::vector(3, float16{0x6801}),
+           "fp16 was rounded more than once");
     for (const float largest : reduced(Op::max, std::array{1.0F, std::nanf(""), 2.0F}))
       expect(std::isnan(largest), "a maximum has dropped NaN");
     constexpr float tiny = std::numeric_limits<float>::denorm_min();
@@ -488,6 +487,35 @@ TEST_CASE("calls of several communicators on one GPU are launched in the order o
       expect(a.get() == std::vector(50, 59049) && b.get() == std::vector(50, 2 * 59049), "wrong sums");
     });
   }
+}
+
+TEST_CASE("the simulated NCCL fails if ranks order the program's calls and tutti's differently") {
+  const bool is_same_order = GENERATE(true, false);
+  Setup setup(2, true, 1);
+  setup.options.core.timeout = Seconds(2);
+  const auto errors = local_errors(2, setup.options, [&](Communicator& world) {
+    fakes::FakeNccl& nccl = *setup.nccls[static_cast<std::size_t>(world.rank())];
+    cuda::NcclId id = nccl.make_id();
+    world.broadcast({id.data(), id.size(), DType::u8}, 0);
+    const std::shared_ptr<void> comm(nccl.join(id, world.rank(), 2), [&](void* own) { nccl.abort(own); });
+    DeviceArray<float> of_program(setup, world, {1});
+    DeviceArray<float> of_tutti(setup, world, {1});
+    const auto add_in_program = [&] {
+      float* const value = of_program.span().data();
+      nccl.all_reduce(value, value, 1, DType::f32, Op::sum, comm.get(), of_program.stream());
+    };
+    for (int round = 0; round < 2; ++round) {  // the first one makes the connections
+      const bool is_first = round == 0 || is_same_order || world.rank() == 0;
+      if (is_first) add_in_program();
+      const Work work = of_tutti.allreduce(world);
+      if (!is_first) add_in_program();
+      world.wait_all();
+      expect(of_program.get() == of_tutti.get(), "wrong sums");
+    }
+  });
+  const std::string both = errors[0] + errors[1];
+  CHECK_THAT(both, ContainsSubstring(is_same_order ? "" : "in different orders"));
+  CHECK(both.empty() == is_same_order);
 }
 
 TEST_CASE("a communicator can fail and be destroyed while another one hangs on the same GPU") {

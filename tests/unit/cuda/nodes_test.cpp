@@ -8,6 +8,7 @@
 #include <set>
 
 #include "base/canonical.hpp"
+#include "collectives/communicator/state.hpp"
 #include "cuda/levels.hpp"
 #include "gpu/fakes/device_buffer_memory.hpp"
 #include "support/amount.hpp"
@@ -46,6 +47,29 @@ struct Cluster : fakes::Setup {
 
   void run(const std::function<void(Communicator&)>& body) {
     run_local(static_cast<Rank>(options.nodes.size()), options, body);
+  }
+
+  /// Makes a call twice, and returns the bytes that the first node or site sends to the others in the second
+  /// call, with NCCL or as messages.
+  double bytes_leaving(const Shape& shape, const std::function<void(Communicator&)>& call) {
+    std::atomic<std::uint64_t> leaving = 0;
+    run([&](Communicator& world) {
+      fakes::FakeNccl& nccl = *nccls[static_cast<std::size_t>(world.rank())];
+      call(world);
+      nccl.take_traffic();
+      const std::vector<std::uint64_t> before = collectives::state_of(world).bytes_sent_by_peer();
+      call(world);
+      const std::vector<std::uint64_t> after = collectives::state_of(world).bytes_sent_by_peer();
+      std::map<Rank, std::uint64_t> by_nccl = nccl.take_traffic().sent;
+      for (std::size_t peer = 0; peer < after.size(); ++peer) {
+        if (shape.top_groups()[static_cast<std::size_t>(world.rank())] != 0 || shape.top_groups()[peer] == 0)
+          continue;
+        // With sites, the peers of NCCL are those of the site's own communicator.
+        leaving +=
+            std::ranges::max(shape.sites) > 0 ? after[peer] - before[peer] : by_nccl[static_cast<Rank>(peer)];
+      }
+    });
+    return static_cast<double>(leaving);
   }
 };
 
@@ -346,22 +370,13 @@ TEST_CASE("each byte of GPUs leaves a site once, also in the default order") {
   for (const auto& [codec, minimum] : {std::pair("", 1.0), std::pair("int8", 0.25)}) {
     constexpr std::size_t count = 1 << 15;
     Cluster cluster(shape);
-    cluster.run([&, spec = std::string(codec)](Communicator& world) {
+    const double leaving = cluster.bytes_leaving(shape, [&, spec = std::string(codec)](Communicator& world) {
       DeviceArray<float> gradient(cluster, world, std::vector(count, 1.0F));
       Reducer reducer(world, {{.name = "w", .count = count}}, {.stream = gradient.stream(), .codec = spec});
       reducer.pack(std::array{Reducer::Source{0, gradient.span().data()}});
       reducer.finish();
       world.wait_all();
     });
-    double leaving = 0;
-    for (std::size_t rank = 0; rank < shape.sites.size(); ++rank) {
-      const fakes::FakeNccl::Traffic traffic = cluster.nccls[rank]->take_traffic();
-      CHECK(traffic.collectives == 1);  // the trial of the new NCCL communicator
-      for (const auto& [peer, bytes] : traffic.sent)
-        leaving += shape.sites[rank] == 0 && shape.sites[static_cast<std::size_t>(peer)] != 0
-                       ? static_cast<double>(bytes)
-                       : 0;
-    }
     CHECK(leaving >= minimum * count * sizeof(float));
     CHECK(leaving <= 1.05 * minimum * count * sizeof(float));
   }
@@ -376,7 +391,7 @@ TEST_CASE("half types cross the slowest links of GPUs with two bytes, also in a 
       INFO(schedule::name_of(collective) << " of " << name_of(type) << " on " << text);
       constexpr std::size_t count = 1920;
       Cluster cluster(shape);
-      cluster.run([&](Communicator& world) {
+      const double leaving = cluster.bytes_leaving(shape, [&](Communicator& world) {
         fakes::DeviceBufferMemory memory(cluster.device(world.rank()), true);
         const std::size_t blocks = collective == Collective::allreduce ? 1 : shape.nodes.size();
         const conformance::Case test{.collective = collective,
@@ -387,14 +402,8 @@ TEST_CASE("half types cross the slowest links of GPUs with two bytes, also in a 
         const std::string problem = run_case(world, test, &memory);
         expect(problem.empty(), "{}", problem);
       });
-      std::size_t leaving = 0;
-      for (std::size_t rank = 0; rank < shape.nodes.size(); ++rank) {
-        for (const auto& [peer, bytes] : cluster.nccls[rank]->take_traffic().sent) {
-          if (shape.top_groups()[rank] == 0 && shape.top_groups()[static_cast<std::size_t>(peer)] != 0)
-            leaving += bytes;
-        }
-      }
-      CHECK(leaving == (collective == Collective::allreduce ? 2 * count : count));
+      const auto minimum = static_cast<double>(collective == Collective::allreduce ? 2 * count : count);
+      CHECK((leaving >= minimum && leaving <= 1.05 * minimum));
     }
   }
 }

@@ -87,8 +87,7 @@ TEST_CASE("a bucket of many parameters needs few kernel launches") {
         ReducerScenario scenario{.codec = codec};
         for (std::size_t i = 0; i < 40; ++i) scenario.counts.push_back(i % 2 == 0 ? 7 : 100 + i);
         const cuda::StreamHandle stream(setup.devices[static_cast<std::size_t>(world.rank())]);
-        ReducerOptions options{.codec = codec};
-        options.stream = stream.get();
+        const ReducerOptions options{.order = Order::levels, .stream = stream.get(), .codec = codec};
         Reducer reducer(world, parameters_of(scenario), options);
         reducer.finish();
         const std::uint64_t before = setup.device(world.rank()).launches();

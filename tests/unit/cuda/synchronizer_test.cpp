@@ -104,7 +104,9 @@ class Program {
     write(memory().first(size_), values);
   }
 
-  void copy_tensors_of(const Program& other) { write(memory(), other.read(other.memory())); }
+  Floats tensors() const { return read(memory()); }
+
+  void set_tensors(const Floats& values) { write(memory(), values); }
 
   Rank source = 0;  ///< selects the data
   std::uint64_t step_with_nan = Synchronizer::forever;
@@ -228,7 +230,7 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
   const SyncOptions options = setting(method, op);
   const bool exchanges_on_host = std::regex_search(options.method, std::regex("redsync|selsync|gossip"));
   Job(shape, nccl).run([&, type = type](Communicator& world, const auto& gpu) {
-    // Delayed exchanges use NCCL only on request, and the host must ignore that.
+    // Delayed exchanges use NCCL between nodes only on request, and the host must ignore that.
     SyncOptions on_gpu = options;
     if (world.size() > 2 && (type != DType::f32 || options.method == "bsp+redsync"))
       on_gpu.reducer.algorithm = "nccl";
@@ -237,6 +239,58 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
     const bool has_used_gpu = !collectives::state_of(world).devices()->connection().empty();
     expect(has_used_gpu != exchanges_on_host, "it has exchanged in the wrong place");
   });
+}
+
+TEST_CASE("with NCCL inside and messages between, nodes and sites have the bits of the host") {
+  const char* const method =
+      GENERATE(as<const char*>(), "bsp+int8", "bsp+fp16", "local:period=2+topk:density=0.1", streaming,
+               sparse, "local:period=2:delay=1:replica=site+powersgd:rank=2");
+  // In the second shape, some ranks have no share, and one site has no use for NCCL.
+  const char* const shape = GENERATE(as<const char*>(), "a1:2 b1:2", "a1:2 a2 b1 c1:2");
+  CAPTURE(method, shape);
+  Job job(shape);
+  job.run([&](Communicator& world, const auto& gpu) {
+    expect(trace_of_run(world, gpu, setting(method), DType::f32) ==
+               trace_of_run(world, nullptr, setting(method), DType::f32),
+           "other bits");
+  });
+  const std::vector<std::int32_t>& sites = job.options.sites;
+  for (std::size_t rank = 0; rank < sites.size(); ++rank) {
+    const auto in_site = std::ranges::count(sites, sites[rank]);
+    CHECK(job.nccls[rank]->take_traffic().most_ranks == (in_site > 1 ? in_site : 0));
+  }
+}
+
+TEST_CASE("a sum that was saved in shares is complete after a resume, also if the ranks have moved") {
+  // Without feedback, no other state depends on the nodes. The run ends before the next exchange.
+  const SyncOptions options = setting("local:period=2:delay=1+int8:feedback=off");
+  std::array<State, 4> states;
+  std::array<Floats, 4> tensors;
+  const auto run = [&](const char* shape, bool resumes) {
+    std::array<Floats, 4> models;
+    Job(shape).run([&](Communicator& world, const auto& gpu) {
+      const auto own = static_cast<std::size_t>(world.rank());
+      Program program(gpu, DType::f32, 66'001);
+      program.source = world.rank();
+      program.start(options, world);
+      if (resumes) {
+        program.set_tensors(tensors[own]);
+        program.sync->restore(states[own]);
+      } else {
+        program.train(2);
+        states[own] = program.sync->save();
+        tensors[own] = program.tensors();
+      }
+      program.train(3);
+      models[own] = program.model();
+    });
+    return models;
+  };
+  const std::array<Floats, 4> expected = run("a1:2 a2:2", false);
+  for (const char* const shape : {"a1:2 a2:2", "a1 a2 a1 a2", "a1 a2 a3 a4"}) {
+    CAPTURE(shape);
+    CHECK((run(shape, true) == expected));
+  }
 }
 
 TEST_CASE("deltas that fill only some of the rails have the bits of the host") {
@@ -299,7 +353,7 @@ TEST_CASE("a state that was saved on GPUs resumes on the host to the bit, and th
       const State saved = first.sync->save();
       Communicator other = world.split(0);
       second.start(setting(method), other);
-      second.copy_tensors_of(first);
+      second.set_tensors(first.tensors());
       second.sync->restore(saved);
       for (Program* const each : {&first, &second}) {
         each->train(8);
@@ -365,7 +419,7 @@ TEST_CASE("only encoded bytes leave a GPU, and the host waits twice in an exchan
   });
 }
 
-TEST_CASE("a delay hides a late rank, and the algorithm mpi never waits for one") {
+TEST_CASE("a delay hides a late node, and the algorithm mpi never waits for one") {
   const auto [method, algorithm] =
       GENERATE(table<const char*, const char*>({{"local:period=4:delay=2", ""},
                                                 {"local:period=4:delay=2+int4", ""},
@@ -377,13 +431,15 @@ TEST_CASE("a delay hides a late rank, and the algorithm mpi never waits for one"
   options.reducer.algorithm = algorithm;
   options.reducer.bucket_bytes = options.reducer.first_bucket_bytes = 1024;
   std::promise<void> is_ahead;
-  Job(shape).run([&](Communicator& world, const auto& gpu) {
+  Job(shape).run([&, algorithm = algorithm](Communicator& world, const auto& gpu) {
     Program program(gpu);
     program.start(options, world);
     // The second exchange of `local` starts after step 7. bsp starts a bucket in answer().
     const std::uint64_t ahead = program.sync->traits().is_bulk_synchronous ? 7 : 8;
     while (const auto request = program.sync->next(12)) {
-      if (world.rank() == 1 && request->wants_gradient && request->step == 7)
+      // With a codec and without "mpi", the ranks of a node add with NCCL, and wait for each other.
+      const Rank late = algorithm == std::string_view("mpi") ? 1 : world.size() - 1;
+      if (world.rank() == late && request->wants_gradient && request->step == 7)
         expect(is_ahead.get_future().wait_for(Seconds(30)) == std::future_status::ready, "rank 0 waits");
       program.answer(*request);
       if (world.rank() == 0 && request->wants_gradient && request->step == ahead) is_ahead.set_value();

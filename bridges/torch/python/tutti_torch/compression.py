@@ -36,6 +36,9 @@ class _Options:
     codec: str
     skipped: set[nn.Parameter]
     offload: bool | None
+    # The first averager of each set of ranks. Later ones use its communicator, since they never run at the
+    # same time, and each communicator of NCCL costs seconds and GPU memory.
+    first_averagers: dict[tuple[int, ...], "_Averager"] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -83,7 +86,7 @@ class _Averager:
         self,
         group: distributed.ProcessGroup,
         gradients: list[_Gradient],
-        codec: str,
+        options: _Options,
         gpu: torch.device | None,
     ) -> None:
         """For `gpu`, see gpu_for()."""
@@ -94,7 +97,7 @@ class _Averager:
                     "torch.float32"
                 )
         self.group = group
-        self._codec = codec
+        self._codec = options.codec
         self._wants_gradient = False
         backend = tutti_backend(group)
         assert backend
@@ -102,11 +105,12 @@ class _Averager:
         tensors = [
             describe(each.name, each.like, engine.Role.parameter, each.is_compressed) for each in gradients
         ]
-        self.engine = engine.Synchronizer(
-            backend,
+        first = options.first_averagers.setdefault(tuple(ranks_of(group)), self)
+        self.engine: engine.Synchronizer = engine.Synchronizer(
+            backend if first is self else first.engine,
             tensors,
             method="bsp",
-            codec=codec,
+            codec=options.codec,
             steps=0,
             seed=0,
             totals=0,
@@ -234,7 +238,7 @@ class _Buckets(_Averager):
             for name, each in dense.items()
         ]
         gpu = gpu_for(dense.values(), options.offload)
-        super().__init__(parallelism.across, gradients, options.codec, gpu)
+        super().__init__(parallelism.across, gradients, options, gpu)
         if has_own_rail:
             _copy_first_replica(parallelism)
         if self._sharers and parallelism.crosses(model.process_group):
@@ -323,9 +327,16 @@ class _Unit(_Averager):
         offload = options.offload
         if offload is None:  # the state would undo what sharding or CPU offloading saves
             offload = shards > 1 or any(each.is_offloaded for each in self._trained)
+            if offload and unit.device.type == "cuda":
+                warnings.warn(
+                    "compress: the gradients pass through host memory instead of NCCL, because the state of "
+                    "the codec would undo what FSDP2 saves on the GPU. Pass offload=False if the GPU has "
+                    "room for that state, or offload=True to silence this warning",
+                    stacklevel=1,
+                )
         # With CPU offloading, the gradients are reduced on another device than that of the shards.
         gpu = gpu_for([torch.empty(0, device=unit.device)], offload)
-        super().__init__(group, gradients, options.codec, gpu)
+        super().__init__(group, gradients, options, gpu)
 
     def _row_size(self) -> int:
         return sum(shape.numel() for shape in self._shapes)

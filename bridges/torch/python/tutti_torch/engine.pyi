@@ -182,7 +182,7 @@ class Request:
 class Synchronizer:
     def __init__(
         self,
-        ranks: Backend | Membership,
+        ranks: Backend | Synchronizer | Membership,
         tensors: Sequence[Tensor],
         method: str,
         codec: str,

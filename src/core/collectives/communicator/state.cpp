@@ -43,6 +43,7 @@ std::vector<Backend*> CommunicatorState::all_backends() {
 
 void CommunicatorState::end() {
   if (ended_.exchange(true)) return;
+  if (top_group_) of(*top_group_).end();
   // Flush pending sends first: a receiver stops waiting once it learns that this rank has closed.
   for (const std::string& title : mailbox_->finish_deliveries(is_unwinding() ? unwind_timeout : timeout()))
     runtime_->log(base::Level::warning,
@@ -200,7 +201,7 @@ void CommunicatorState::check_alive(std::string_view call) {
 void CommunicatorState::wait_all() {
   process_.require_owner("wait_all");
   if (!detector_.is_aborted()) check_open("wait_all");  // after an abort, the buffers are still to be freed
-  for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, Seconds(0));
+  await_unfinished();
   const bool had_failed = !failure_.empty();
   forget_finished();
   if (!had_failed && first_error_) {
@@ -208,6 +209,12 @@ void CommunicatorState::wait_all() {
     std::rethrow_exception(first_error_);
   }
   check_alive("wait_all");
+  if (top_group_) top_group_->wait_all();
+}
+
+void CommunicatorState::await_unfinished() {
+  for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, Seconds(0));
+  if (top_group_) of(*top_group_).await_unfinished();
 }
 
 /// Throws the same exception type as the original failure. If that operation was asynchronous, as in a
@@ -235,6 +242,7 @@ CommunicatorState::~CommunicatorState() {
   end();
   for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, grace_period);
   mailbox_->wait_for_all(grace_period);
+  top_group_.reset();
   const std::scoped_lock lock(runtime_->progress->lock());
   monitor_->remove(detector_);
   detector_.unlink();
@@ -295,6 +303,21 @@ bool CommunicatorState::is_on_device(const Call& call) const {
 
 bool CommunicatorState::is_device_memory(std::span<const std::byte> buffer) const {
   return is_on_device({.input = buffer.data(), .count = buffer.size(), .type = DType::u8});
+}
+
+bool CommunicatorState::uses_nccl(std::span<const float> on_gpu) {
+  DeviceBackend& devices = require_devices("connecting GPUs");
+  if (is_device_memory(std::as_bytes(on_gpu))) devices.set_up();
+  return devices.has_nccl();
+}
+
+bool CommunicatorState::top_groups_use_nccl(std::span<const float> on_gpu) {
+  if (!top_groups_use_nccl_) {
+    CommunicatorState& group = of(top_group());
+    const bool has_nccl = group.size() == 1 || group.uses_nccl(on_gpu);
+    top_groups_use_nccl_ = std::ranges::min(allgather_int(has_nccl ? 1 : 0, "connecting GPUs")) == 1;
+  }
+  return *top_groups_use_nccl_;
 }
 
 void CommunicatorState::run_traced(const Call& call) {
@@ -504,6 +527,21 @@ std::shared_ptr<CommunicatorState> CommunicatorState::split_internally(int color
   auto part = create_internal_part(ranks, *this);
   if (laid_out_) part->lay_out(memory_factory_, node_index_, site_index_);
   return part;
+}
+
+Communicator CommunicatorState::split_linked(int color) {
+  Communicator part(split_internally(color, 0));
+  const std::scoped_lock lock(runtime_->progress->lock());
+  detector_.link(of(part).detector_);
+  return part;
+}
+
+Communicator& CommunicatorState::top_group() {
+  if (!top_group_) {
+    top_group_ = split_linked(topology_.top_group_of(rank()));
+    of(*top_group_).unseen_ = unseen_;
+  }
+  return *top_group_;
 }
 
 }  // namespace tutti::collectives

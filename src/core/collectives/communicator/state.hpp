@@ -103,6 +103,12 @@ class CommunicatorState final : public BackendContext {
   std::shared_ptr<CommunicatorState> split(int color, int key);
   /// See collectives::split_internally().
   std::shared_ptr<CommunicatorState> split_internally(int color, Rank first);
+  /// Like split_internally(), for a part whose calls alternate with those of this communicator. A failure of
+  /// either communicator is then a failure of both.
+  Communicator split_linked(int color);
+  /// Returns the linked communicator of this rank's top-level group: its site, or else its node. wait_all()
+  /// covers its calls too. The first call creates it, and is collective.
+  Communicator& top_group();
 
   /// Sets the node and the site that this rank is on. Each is identified by one of its ranks in the job.
   /// Collective, and must be the first call.
@@ -120,6 +126,11 @@ class CommunicatorState final : public BackendContext {
   /// Resolves the reduction order for host buffers: `requested`, else TUTTI_ORDER, else Order::levels.
   Order order_for(std::optional<Order> requested) const {
     return requested.value_or(runtime_->options.order.value_or(Order::levels));
+  }
+
+  /// Does the same for GPU buffers, whose default is Order::any.
+  Order order_on_gpus(std::optional<Order> requested) const {
+    return requested.value_or(runtime_->options.order.value_or(Order::any));
   }
 
   const Selector& selector() const override { return selector_; }
@@ -147,6 +158,12 @@ class CommunicatorState final : public BackendContext {
   bool is_on_device(const Call& call) const;
   /// Whether a buffer is on a GPU. False if it is empty.
   bool is_device_memory(std::span<const std::byte> buffer) const;
+
+  /// Whether calls use NCCL for buffers such as `on_gpu`, which must not be empty. The first call connects
+  /// the GPUs, and is collective.
+  bool uses_nccl(std::span<const float> on_gpu);
+  /// Whether that is true of every top_group(). The first call is collective too.
+  bool top_groups_use_nccl(std::span<const float> on_gpu);
 
   /// The shared memory of the ranks. Null unless all of them share memory.
   shm::Group* shm_group() const { return backends_.get<shm::SharedMemoryBackend>().group().get(); }
@@ -187,6 +204,7 @@ class CommunicatorState final : public BackendContext {
     }
   }
 
+  void await_unfinished();
   void forget_finished();
   [[noreturn]] void throw_failed_before();
 
@@ -226,6 +244,8 @@ class CommunicatorState final : public BackendContext {
   std::shared_ptr<UnseenFailure> unseen_ = std::make_shared<UnseenFailure>(runtime_->log);
   std::atomic<bool> ended_ = false;                      ///< messages read it in any thread
   std::vector<std::weak_ptr<CommunicatorState>> parts_;  ///< for abort(); the progress lock guards it
+  std::optional<Communicator> top_group_;
+  std::optional<bool> top_groups_use_nccl_;
   base::OwningProcess process_;
   const int exceptions_ = std::uncaught_exceptions();
 };

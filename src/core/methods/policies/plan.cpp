@@ -82,7 +82,9 @@ class LocalTimes {
     step_ = plan.is_paced ? steps.fastest : steps.slowest;
     constexpr double link_utilization = 0.8;  // the rest is headroom
     const ExchangeNeeds needs(plan, job);
-    exchange_ = needs.fixed + needs.bytes * job.seconds_per_byte / link_utilization;
+    const double transfer = needs.bytes * job.seconds_per_byte / link_utilization;
+    exchange_ = needs.fixed + transfer;
+    added_by_delay_ = transfer * (job.slowdown_of_delay - 1);
     // Taking deltas and merging them costs about as many passes over the model as int8 does.
     work_ = fragments_ * needs.work + job.parameters * job.codec_seconds[Plan::int8];
     if (!plan.is_paced) return;
@@ -93,11 +95,11 @@ class LocalTimes {
     taken_ = step_ / steps.mean;
   }
 
-  double steps_of_exchange() const { return exchange_ / step_; }
+  double steps_of_exchange() const { return (exchange_ + added_by_delay_) / step_; }
 
   /// The seconds for the samples of one step of all replicas.
   double seconds_of_step(std::uint64_t delay) const {
-    const double excess = exchange_ - static_cast<double>(delay) * step_;
+    const double excess = exchange_ + (delay > 0 ? added_by_delay_ : 0) - static_cast<double>(delay) * step_;
     const double waiting = (fragments_ - 1) * std::max(0.0, excess) +
                            std::max(0.0, excess + job_.buffer_bytes * job_.seconds_per_byte);
     const double jitter = jitter_ / std::sqrt(period_ / fragments_ + static_cast<double>(delay));
@@ -108,11 +110,12 @@ class LocalTimes {
   const Job& job_;
   double period_;
   double fragments_;
-  double jitter_;     ///< between replicas
-  double step_;       ///< seconds of computing in a step of the run
-  double exchange_;   ///< seconds
-  double work_;       ///< seconds in a period
-  double taken_ = 1;  ///< the mean pace
+  double jitter_;          ///< between replicas
+  double step_;            ///< seconds of computing in a step of the run
+  double exchange_;        ///< seconds
+  double added_by_delay_;  ///< the further seconds of a delayed exchange
+  double work_;            ///< seconds in a period
+  double taken_ = 1;       ///< the mean pace
 };
 
 /// An exchange needs several copies of its fragment, for which a large model leaves little memory.
@@ -213,7 +216,8 @@ double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Jo
   // If latency and codec explain nearly all of the time, the rest is noise, and must not make bytes free.
   const double transfer = std::max(exchange_seconds - needs.fixed, 0.1 * exchange_seconds);
   if (!plan.is_local) return (transfer + job.overlap) / needs.bytes;
-  return transfer / (needs.bytes + (plan.schedule.fragments == 1 ? job.buffer_bytes : 0));
+  const double slowdown = plan.schedule.delay > 0 ? job.slowdown_of_delay : 1;
+  return transfer / slowdown / (needs.bytes + (plan.schedule.fragments == 1 ? job.buffer_bytes : 0));
 }
 
 std::string text_of(const Plan& plan, const Job& job) {

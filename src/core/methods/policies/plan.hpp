@@ -62,6 +62,9 @@ struct Job {
   double jitter = 0;   ///< how much later than StepTimes::slowest the last rank ends a step, by chance
   double latency = 0;  ///< seconds of an allreduce of one value
   double seconds_per_byte = 0;  ///< of an allreduce, for each further byte of its buffer
+  /// How many times longer a byte takes in a delayed exchange. On GPUs, such an exchange uses the network of
+  /// the hosts, which may be much slower than that of NCCL.
+  double slowdown_of_delay = 1;
   /// For each Plan::Codec, the seconds to encode and decode a parameter, if one rank of a sender does it all.
   std::array<double, planned_codecs.size()> codec_seconds = {};
   double rails = 1;  ///< the ranks of a sender that can share the work of a codec

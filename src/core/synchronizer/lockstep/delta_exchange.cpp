@@ -107,6 +107,15 @@ std::string completed_name() {
   return fmt::format("{}completed_until", fragments_prefix);
 }
 
+/// Identifies how the ranks are divided into top-level groups.
+std::uint64_t hash_of_top_groups(const Run& run) {
+  const collectives::Topology& topology = collectives::state_of(run.world).topology();
+  std::uint64_t hash = 1;
+  for (Rank rank = 0; rank < topology.ranks(); ++rank)
+    hash = base::mix(hash + static_cast<std::uint64_t>(topology.top_group_of(rank)));
+  return hash;
+}
+
 /// The fragment of the exchange that a policy has after so many steps.
 std::size_t fragment_after(const methods::LockstepPolicy& policy, std::uint64_t steps) {
   return policy.fragment ? policy.fragment(steps - 1) : 0;
@@ -282,6 +291,7 @@ void DeltaExchange::await() {
   std::vector<float> factors;
   for (std::size_t rank = 0; rank < has_sent.size(); ++rank)
     factors.push_back(has_sent[rank] ? flight_->reports[rank].factor : 0);
+  sum.gather(sum_.span());
   sum.share_unsent(factors);
   const std::vector<bool> is_healthy = judge(flight_->reports, run_.replica_map);
   check_.require_recoverable(flight_->reports, is_healthy);
@@ -452,6 +462,7 @@ void DeltaExchange::average(std::size_t fragment, const Survey& survey, std::spa
   FragmentSum sum(run_, part.range, rounding.get(), 0, residuals_);
   sum.start(delta, {}, 0);
   sum.wait();
+  sum.gather(delta);
   // If no rank has had data since the last exchange, only its compression error is left, so reuse its
   // divisor.
   const Weights weights = weights_of(survey.reports[fragment], survey.is_healthy, run_.replica_map);
@@ -572,6 +583,8 @@ void DeltaExchange::save(State& own) {
   own.set_integer(name_in(i, "is_checked"), flight_->stage == Flight::Stage::checked ? 1 : 0);
   own.set_array(name_in(i, "reports"), std::move(reports));
   own.set(name_in(i, "sum_of_deltas"), lent(sum_));
+  if (fragments_[i].sum->needs_gathering())
+    own.set_integer(name_in(i, "shared_among"), hash_of_top_groups(run_));
   own.set(name_in(i, "sent"), lent(sent_));
   if (moments_) moments_->save(own, name_in(i, "second_moments"));
 }
@@ -610,6 +623,13 @@ void DeltaExchange::restore(const State& state) {
     load_array<std::uint8_t>(state, name_in(i, "reports"), reports);
     std::memcpy(flight_->reports.data(), reports.data(), reports.size());
     load_array(state, name_in(i, "sum_of_deltas"), sum_.resize(part.range.size()), workspace_);
+    if (const std::optional<std::uint64_t> groups = state.find_integer(name_in(i, "shared_among"))) {
+      // Each rank has saved only its share. If the ranks have moved, the others may be on any node now.
+      Communicator& ranks =
+          *groups == hash_of_top_groups(run_) ? collectives::state_of(run_.world).top_group() : run_.world;
+      compressed_allreduce::gather_shares(ranks, sum_.span(), workspace_.stream());
+      await_gpu_collectives(run_.world, workspace_);
+    }
     load_array(state, name_in(i, "sent"), sent_.resize(part.range.size()), workspace_);
     if (moments_) moments_->restore(state, name_in(i, "second_moments"), i);
     if (flight_->stage == Flight::Stage::received) part.sum->resume(sent_.span(), part.exchanges);

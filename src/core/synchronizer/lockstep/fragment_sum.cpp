@@ -58,12 +58,16 @@ FragmentSum::FragmentSum(const Run& run, base::Range range, Codec* codec, std::u
       codec_(codec),
       seed_(seed),
       is_in_levels_(reducer::compresses_in_levels(run.world, run.options.reducer.order)),
-      nccl_(run.sum_of({}, workspace_, is_delayed).algorithm == "mpi" ? UseOfNccl::none
-                                                                      : UseOfNccl::transport),
+      is_delayed_(is_delayed),
       after_encoding_([this](const ParameterSlice& piece) { return_unsent(pieces_[piece.parameter]); }) {
   if (codec != nullptr) cut_into_pieces();
   for (Piece& piece : pieces_) states_.push_back(&piece.state);
   upload_states();
+}
+
+UseOfNccl FragmentSum::use_of_nccl() const {
+  if (run_.algorithm() == "mpi") return UseOfNccl::none;
+  return is_delayed_ && run_.algorithm().empty() ? UseOfNccl::inside : UseOfNccl::everywhere;
 }
 
 void FragmentSum::upload_states() {
@@ -193,8 +197,8 @@ AsyncCalls FragmentSum::start(std::span<float> values, std::span<float> sent, st
   AsyncCalls calls;
   if (values.empty()) return calls;  // the fragment is then empty on all ranks
   add_leftovers(values);
-  CallOptions options = run_.sum_of("deltas", workspace_);
-  options.algorithm = nccl_ == UseOfNccl::none ? "mpi" : run_.algorithm();
+  CallOptions options = run_.sum_of("deltas", workspace_, is_delayed_);
+  if (!is_on_gpu()) options.algorithm = run_.algorithm();
   collectives::CommunicatorState& state = collectives::state_of(run_.world);
   const auto keep = [&](const AsyncCalls::value_type& call) {
     works_.emplace_back(calls.emplace_back(call));
@@ -214,19 +218,20 @@ AsyncCalls FragmentSum::start(std::span<float> values, std::span<float> sent, st
   // memory.
   const bool is_early = !sent_.empty() && returns_early();
   if (is_on_gpu() && codec_->has_feedback()) lend_residuals();
-  for (const compressed_allreduce::Chunk& chunk : chunks_)
-    keep(compressed_allreduce::start_coded_allreduce(
-        state, {.bucket = values,
-                .chunk = &chunk,
-                .states = states_,
-                .codec = codec_,
-                .op = Op::sum,
-                .step = number,
-                .seed = seed_,
-                .stream = workspace_.stream(),
-                .nccl = nccl_,
-                .after_encoding = is_early ? &after_encoding_ : nullptr,
-                .takes_residuals = is_early ? sent_ : std::span<float>()}));
+  needs_gathering_ =
+      compressed_allreduce::start_chunks(state,
+                                         {.bucket = values,
+                                          .states = states_,
+                                          .codec = codec_,
+                                          .op = Op::sum,
+                                          .step = number,
+                                          .seed = seed_,
+                                          .stream = workspace_.stream(),
+                                          .nccl = use_of_nccl(),
+                                          .order = options.order,
+                                          .after_encoding = is_early ? &after_encoding_ : nullptr,
+                                          .takes_residuals = is_early ? sent_ : std::span<float>()},
+                                         chunks_, keep);
   collectives::monitor_of(run_.world)->expect(0);
   return calls;
 }
@@ -236,6 +241,13 @@ void FragmentSum::wait() {
   if (sent_.empty() || is_in_levels_) return;
   if (!returns_early()) std::ranges::for_each(pieces_, [this](Piece& piece) { return_unsent(piece); });
   sent_ = {};
+}
+
+void FragmentSum::gather(std::span<float> values) {
+  if (!std::exchange(needs_gathering_, false)) return;
+  compressed_allreduce::gather_shares(collectives::state_of(run_.world).top_group(), values,
+                                      workspace_.stream());
+  await_gpu_collectives(run_.world, workspace_);
 }
 
 void FragmentSum::resume(std::span<float> sent, std::uint64_t number) {
@@ -270,9 +282,8 @@ std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Ch
     piece->state.local = without_residual(piece->state.local);
   }
   if (is_on_gpu())
-    Work(compressed_allreduce::start_gathering_shares(collectives::state_of(run_.world), unsent, chunk,
-                                                      *workspace_.stream(), nccl_))
-        .wait();
+    compressed_allreduce::gather_shares(collectives::state_of(run_.world).top_group(), unsent,
+                                        workspace_.stream(), use_of_nccl());
   else
     compressed_allreduce::add_within_top_group(run_.world, unsent);
   return unsent;

@@ -40,6 +40,12 @@ class FragmentSum : private base::NonCopyable {
   /// The result is only for an EndTime.
   AsyncCalls start(std::span<float> values, std::span<float> sent, std::uint64_t number);
   void wait();
+
+  /// Whether `values` has only this rank's share of the sum so far; see compressed_allreduce::start_chunks().
+  bool needs_gathering() const { return needs_gathering_; }
+
+  /// Completes the sum in that case. Collective, after wait(), which a rank may call alone.
+  void gather(std::span<float> values);
   /// Takes the place of start() and wait() for a sum that was saved after wait(). Call it after restore().
   void resume(std::span<float> sent, std::uint64_t number);
 
@@ -100,6 +106,7 @@ class FragmentSum : private base::NonCopyable {
   /// Whether a chunk's residual is returned to the caller right after encoding, instead of after the sum.
   bool returns_early() const { return !is_in_levels_ && codec_->aggregation() != Aggregation::allreduce; }
 
+  compressed_allreduce::UseOfNccl use_of_nccl() const;
   /// Moves the states of the pieces to the GPU, if this runs on one.
   void upload_states();
   /// Assigns a zeroed slice of the shared GPU residual buffer to each piece that this rank encodes.
@@ -116,7 +123,8 @@ class FragmentSum : private base::NonCopyable {
   Codec* codec_;
   std::uint64_t seed_;
   bool is_in_levels_;
-  compressed_allreduce::UseOfNccl nccl_;  ///< delayed exchanges avoid NCCL by default; see Run::sum_of()
+  bool is_delayed_;
+  bool needs_gathering_ = false;
   std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
   /// Shared with the entries that lend their residuals in host memory.

@@ -55,6 +55,7 @@ void GradientSum::finish(const Control& own) {
   }
   report_if_not_finite();
   reducer_->finish();
+  await_gpu_collectives(ranks_, run_.workspace());  // a node or site may have gathered its shares
   collectives::monitor_of(ranks_)->expect(0);
 }
 

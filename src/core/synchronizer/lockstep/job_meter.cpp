@@ -104,8 +104,14 @@ void set_step_times(methods::Job& job, const collectives::Topology& topology,
 }
 
 void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock) {
+  // This estimate for an H100 comes from counted bytes. It has the kernels, and the fp32 sums of a node.
+  // Every GPU of the node makes those for the whole model, so the rails do not share this time.
+  constexpr double seconds_on_gpu = 50e-12;
   job.codec_seconds = {};
-  for (std::size_t i = methods::Plan::int8; i < job.codec_seconds.size() && !on_gpu; ++i) {
+  if (on_gpu) job.rails = 1;
+  for (std::size_t i = methods::Plan::int8; i < job.codec_seconds.size(); ++i) {
+    job.codec_seconds[i] = seconds_on_gpu;
+    if (on_gpu) continue;
     const std::string spec(methods::planned_codecs[i]);
     reducer::CodecCandidate codec{.spec = spec, .codec = codecs::make_codec(spec)};
     reducer::measure_codec(codec, false, clock);
@@ -287,7 +293,7 @@ void JobMeter::read_exchanges(const methods::Plan& plan) {
 // slightly before the true rate shows again.
 void JobMeter::discount_bursts() {
   constexpr double kept_by_review = 0.995;
-  const double at_start = seconds_per_byte_at_start(run_, job_);
+  const double at_start = seconds_per_byte_at_start(run_, job_) / job_.slowdown_of_delay;
   if (at_start == 0) return;
   job_.seconds_per_byte = std::max(job_.seconds_per_byte, weight_of_start_ * at_start);
   weight_of_start_ = kept_by_review * std::min(1.0, job_.seconds_per_byte / at_start);
@@ -297,9 +303,11 @@ void JobMeter::agree_with_shards() {
   if (!run_.options.max_over_shards) return;
   double senders = job_.senders;
   double may_delay = job_.may_delay ? 1 : 0;
-  std::vector largest{&job_.parameters,     &senders,           &job_.latency, &job_.seconds_per_byte,
-                      &job_.bytes_per_rail, &job_.buffer_bytes, &job_.overlap, &least_seconds_per_byte_,
-                      &job_.gradient_bits};
+  std::vector largest{&job_.parameters,     &senders,
+                      &job_.latency,        &job_.seconds_per_byte,
+                      &job_.bytes_per_rail, &job_.buffer_bytes,
+                      &job_.overlap,        &least_seconds_per_byte_,
+                      &job_.gradient_bits,  &job_.slowdown_of_delay};
   std::vector smallest{&job_.jitter, &job_.rails, &may_delay};
   for (double& seconds : job_.codec_seconds) largest.push_back(&seconds);
   for (auto& [count, steps, allreduce_seconds] : job_.replicas) {
@@ -323,6 +331,7 @@ bool JobMeter::meet(const methods::Plan& plan, bool has_data) {
   if (!std::exchange(has_measured_codecs_, true)) {
     methods::Job own = job_;
     measure_codecs(own, run_.workspace().stream().has_value(), run_.clock);
+    job_.rails = own.rails;
     std::ranges::transform(own.codec_seconds, own_.codec_seconds.begin(),
                            [](double seconds) { return static_cast<float>(seconds); });
   }
@@ -339,6 +348,7 @@ bool JobMeter::meet(const methods::Plan& plan, bool has_data) {
   start_review(has_data);
   read_review(plan);
   if (probe_) read_probe();
+  if (!std::exchange(has_measured_nccl_, true)) measure_nccl();
   return true;
 }
 
@@ -361,6 +371,25 @@ void JobMeter::read_probe() {
     job_.seconds_per_byte = std::max(dense - job_.latency, 0.1 * dense) / (4 * bytes);
   }
   job_.seconds_per_byte = std::max(job_.seconds_per_byte, least);
+  agree_with_shards();
+}
+
+void JobMeter::measure_nccl() {
+  Array<float> value(run_.workspace());
+  if (run_.workspace().stream() && run_.algorithm() != "mpi" &&
+      collectives::state_of(run_.world).uses_nccl(value.assign_zeros(1))) {
+    // A resumed run has made no probe.
+    const double of_hosts = std::max(job_.seconds_per_byte, seconds_per_byte_at_start(run_, job_));
+    const double seconds = time_of_gradients(run_, run_.world);
+    job_.seconds_per_byte =
+        std::max(seconds - job_.latency, 0.1 * seconds) /
+        static_cast<double>(sizeof(float) * std::max<std::size_t>(run_.parameters.size(), 1));
+    // The first plan cannot know how much of an exchange backward hides. It should not give up NCCL's exact
+    // sums for a time that DDP would hide too, so it assumes half a step until a review has measured it.
+    if (plan_.timed == 0) job_.overlap = job_.with(ReplicaScope::rank).steps.slowest / 2;
+    if (run_.algorithm().empty() && job_.seconds_per_byte > 0)
+      job_.slowdown_of_delay = std::max(1.0, of_hosts / job_.seconds_per_byte);
+  }
   agree_with_shards();
 }
 

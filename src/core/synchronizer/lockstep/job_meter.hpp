@@ -19,8 +19,7 @@ methods::Job job_on(const collectives::Topology& topology, bool in_levels, doubl
 /// is out of data.
 void set_step_times(methods::Job& job, const collectives::Topology& topology,
                     std::span<const double> seconds);
-/// Sets Job::codec_seconds, which takes some hundredths of a second. On a GPU, codecs count as free; see
-/// reducer::measure_codec().
+/// Sets Job::codec_seconds, which takes some hundredths of a second. For GPUs it sets an estimate instead.
 void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock);
 
 /// Measures a job for the method `auto` while it trains. Each rank times its own steps and exchanges. A
@@ -36,6 +35,9 @@ void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock);
 ///   The longest time since then counts too.
 /// - With bsp, ranks that leave an exchange early wait that much longer in the next one. So the shortest wait
 ///   is averaged with the excess of the longest step over the longest computation.
+///
+/// **With NCCL**, the rate is that of NCCL. The probe has timed the network of the hosts, which a delayed
+/// exchange uses. Their ratio is kept, so that the time of any exchange updates both rates.
 ///
 /// **The latency** can be told from the rate only on an idle link, so meet() measures it.
 ///
@@ -148,6 +150,7 @@ class JobMeter : private base::NonCopyable {
   void read_exchanges(const methods::Plan& plan);
   void discount_bursts();
   void read_probe();
+  void measure_nccl();
   void agree_with_shards();
 
   Run& run_;
@@ -157,6 +160,7 @@ class JobMeter : private base::NonCopyable {
   OfPlan plan_;
   std::unique_ptr<Probe> probe_;
   bool has_measured_codecs_ = false;
+  bool has_measured_nccl_ = false;
   std::optional<Seconds> first_ready_;  ///< in the current step
   Average own_step_;
   Average longest_step_;

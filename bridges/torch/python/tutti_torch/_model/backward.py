@@ -67,6 +67,10 @@ class BackwardWatch:
     graph and when it was not. A pass with a combination that is new, such as the first pass, sends all
     gradients at its end.
 
+    On CUDA, only the first pass does so, unless there are nested passes. A combination can be new on just one
+    rank, which would then launch tutti's NCCL calls after those that the program makes in backward, such as
+    those of SyncBatchNorm, while the other ranks launch them before.
+
     A pass that changes no parameter's gradient, such as that of torch.autograd.grad(), does not count.
 
     Args:
@@ -83,6 +87,7 @@ class BackwardWatch:
         self._accumulators = [get_gradient_edge(each).node for each in parameters]
         self._additions_seen: dict[tuple[int, bool], int] = {}
         self._has_nested_passes = False
+        self._is_on_cuda = any(each.is_cuda for each in parameters)
         # Only the callback at the end of a pass keeps it alive, so a pass that fails leaves nothing behind.
         self._running: weakref.ref[_Pass] | None = None
         # Unlike hooks on the parameters, these run after all hooks of the program, as those of DDP do.
@@ -121,9 +126,10 @@ class BackwardWatch:
 
     def _expected_additions(self, is_in_graph: list[bool]) -> list[int]:
         keys = list(enumerate(is_in_graph))
-        if not all(key in self._additions_seen for key in keys):
+        trusts_graph = self._is_on_cuda and self._additions_seen and not self._has_nested_passes
+        if not trusts_graph and not all(key in self._additions_seen for key in keys):
             return []
-        expected = [self._additions_seen[key] for key in keys]
+        expected = [self._additions_seen.get(key, int(key[1])) for key in keys]
         # A parameter that seems unused may be in a nested pass that earlier steps have left out.
         return [] if self._has_nested_passes and 0 in expected else expected
 

@@ -193,7 +193,8 @@ class Gradients:
         self._incomplete.remove(number)
         self._batch.append(number)
         self._batch_size += self._parameters[number].numel()
-        if self._batch_size >= _BATCH_VALUES:
+        # The end of a batch depends on this rank's unused parameters, but the launches of NCCL must not.
+        if self._batch_size >= _BATCH_VALUES or self._run.replica.gpu:
             self._write(self._batch)
             self._batch = []
             self._batch_size = 0
