@@ -457,6 +457,26 @@ TEST_CASE("a shorter period does not multiply the outer momentum") {
   });
 }
 
+TEST_CASE("a slow replica does not amplify the residuals of slices that it no longer owns") {
+  // The second plan cuts the model elsewhere, as a change of members does.
+  const std::string codec = GENERATE("int4", "ternary", "blocktopk:values=2bit:density=0.15:block=64");
+  CAPTURE(codec);
+  const SyncOptions options = with_plans({{0, "local:period=50:pace=1,1,0.02+" + codec},
+                                          {100, "local:period=50:fragments=2:pace=1,1,0.02+" + codec}});
+  std::array<float, 3> largest{};
+  run_simulated(3, {}, [&](Communicator& world) {
+    Values w(3072);
+    Synchronizer sync(world, {{.name = "w", .values = w}}, options);
+    while (const auto request = sync.next(151)) {
+      for (std::size_t i = 0; i < w.size() && !request->wants_gradient; ++i)
+        w[i] += std::sin(static_cast<float>(i) * static_cast<float>(world.rank() + 1));
+    }
+    largest[static_cast<std::size_t>(world.rank())] = largest_magnitude(w);
+  });
+  // A fast replica has taken 151 steps, each of which moves a weight by at most 1.
+  CHECK(largest[2] < 2 * 151);
+}
+
 TEST_CASE("after a return to bsp, Adam has about the second moments of a run that never left it") {
   const std::uint64_t leaves_at = GENERATE(10U, 300U);
   const auto mean_moment = [&](SyncOptions options) {

@@ -196,7 +196,10 @@ void FragmentSum::cut_into_pieces() {
 AsyncCalls FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
   AsyncCalls calls;
   if (values.empty()) return calls;  // the fragment is then empty on all ranks
-  add_leftovers(values);
+  // What the codec does not send of a leftover goes to the replica, divided by the square of its pace; see
+  // weights.hpp. A slow replica would thus get a multiple of the error, so it gives up most of a leftover.
+  const auto pace = static_cast<float>(run_.statistics.pace);
+  add_leftovers(values, is_compressed(number) && codec_->has_feedback() ? pace * pace : 1);
   CallOptions options = run_.sum_of("deltas", workspace_, is_delayed_);
   if (!is_on_gpu()) options.algorithm = run_.algorithm();
   collectives::CommunicatorState& state = collectives::state_of(run_.world);
@@ -318,13 +321,13 @@ std::vector<base::Range> FragmentSum::owned_pieces() const {
   return ranges;
 }
 
-void FragmentSum::add_leftovers(std::span<float> values) {
+void FragmentSum::add_leftovers(std::span<float> values, float factor) {
   for (const Leftover& leftover : std::exchange(leftovers_, {}))
-    workspace_.add(values.subspan(leftover.first), leftover.values.span(), leftover.weight);
+    workspace_.add(values.subspan(leftover.first), leftover.values.span(), factor * leftover.weight);
 }
 
 void FragmentSum::flush_residuals(std::span<float> values) {
-  add_leftovers(values);
+  add_leftovers(values, 1);
   for (Piece& piece : pieces_) {
     for (CodecState* const state : {&piece.state.local, &piece.state.owner}) {
       if (residual_of(*state).empty()) continue;

@@ -94,7 +94,7 @@ class FragmentSum : private base::NonCopyable {
   }
 
   void cut_into_pieces();
-  void add_leftovers(std::span<float> values);
+  void add_leftovers(std::span<float> values, float factor);
   void save_leftovers(State& codecs);
   /// Returns the name of a saved entry that begins at an element of this fragment.
   std::string entry_name(std::string_view place, std::size_t first, std::string_view key) const;
