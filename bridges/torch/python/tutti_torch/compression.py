@@ -36,9 +36,15 @@ class _Options:
     codec: str
     skipped: set[nn.Parameter]
     offload: bool | None
-    # The first averager of each set of ranks. Later ones use its communicator, since they never run at the
-    # same time, and each communicator of NCCL costs seconds and GPU memory.
-    first_averagers: dict[tuple[int, ...], "_Averager"] = dataclasses.field(default_factory=dict)
+    _first_averagers: dict[tuple[int, ...], "_Averager"] = dataclasses.field(default_factory=dict)
+
+    def first_with_ranks_of(self, averager: "_Averager") -> "_Averager":
+        """Returns the first averager that has asked for these ranks.
+
+        Later ones use its communicator, since they never run at the same time, and each communicator of NCCL
+        costs seconds and GPU memory.
+        """
+        return self._first_averagers.setdefault(tuple(ranks_of(averager.group)), averager)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -105,7 +111,7 @@ class _Averager:
         tensors = [
             describe(each.name, each.like, engine.Role.parameter, each.is_compressed) for each in gradients
         ]
-        first = options.first_averagers.setdefault(tuple(ranks_of(group)), self)
+        first = options.first_with_ranks_of(self)
         self.engine: engine.Synchronizer = engine.Synchronizer(
             backend if first is self else first.engine,
             tensors,
