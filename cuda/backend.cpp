@@ -62,13 +62,9 @@ std::string_view why_nccl_is_ruled_out(const BackendContext& communicator) {
   // NCCL needs seconds to start, which every change of members would repeat.
   if (communicator.runtime().is_generation)
     return "NCCL does not connect the members of an elastic run; make each node or site one member";
-  const bool is_encrypted = communicator.runtime().is_encrypted;
-  if (topology.sites > 1 && topology.nodes() > topology.sites && is_encrypted)
-    return "NCCL neither connects sites nor encrypts between the nodes of a site; to use it inside "
-           "each node, make each node a site, and use a codec";
   if (topology.sites > 1)
     return "NCCL does not connect sites; with a codec, only the compressed sums of the sites take this path";
-  if (topology.nodes() > 1 && is_encrypted)
+  if (topology.nodes() > 1 && communicator.runtime().is_encrypted)
     return "NCCL does not encrypt; set TUTTI_ENCRYPT=off to use it between nodes";
   return {};
 }
@@ -162,7 +158,7 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
       const Call& call, std::uint32_t sequence,
       const compressed_allreduce::CompressedAllreduce& request) override {
     Route route = route_of(call);
-    route.after = request.sum_of_top_group;
+    route.after = request.sum_of_group;
     // With one GPU on each node, or after the sum of a node or site, only compressed values take the slow
     // path.
     if (!route.after && (request.is_in_levels() || communicator_.topology().largest() > 1))

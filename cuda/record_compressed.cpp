@@ -235,26 +235,24 @@ class RecorderInLevels {
     commands_.end_round();
   }
 
-  /// Records only the exchange along the rail, for a bucket that has the sum of the top-level group already.
-  /// The shares of the other ranks become zeros.
-  void record_rail() {
+  /// Records only the levels from `level` on, for a bucket that has the sum of the lower levels already. The
+  /// slices that other ranks own after those lower levels become zeros.
+  void record_from(std::size_t level) {
     float* const values = request_.bucket.data();
     base::Range own{bounds_.front(), bounds_.front()};
-    if (topology_.has_share(rank_)) {
-      own = {bounds_[own_share()], bounds_[own_share() + 1]};
-      if (scaling_.before != 0 && own.size() > 0)
+    if (level < levels_.size()) {
+      own = topology_.slice_of(levels_[level - 1].own, rank_, level - 1, bounds_);
+      if (level == topology_.inner.size() && scaling_.before != 0 && own.size() > 0)
         record_divide(commands_, DType::f32, values + own.first, own.size(), scaling_.before);
-      exchange_share();
+      record(level);
     }
     commands_.zero(values + bounds_.front(), (own.first - bounds_.front()) * sizeof(float));
     commands_.zero(values + own.last, (bounds_.back() - own.last) * sizeof(float));
   }
 
  private:
-  std::size_t own_share() const { return topology_.first_share(rank_, topology_.inner.size()); }
-
   void exchange_share() {
-    const std::size_t share = own_share();
+    const std::size_t share = topology_.first_share(rank_, topology_.inner.size());
     record_exchange(commands_, {.request = request_,
                                 .runs = request_.chunk->shares[share],
                                 .slices = request_.chunk->slices_of_share(share),
@@ -329,7 +327,8 @@ void record_nccl_bf16(CommandList& commands, const CompressedAllreduce& request,
 
 void record_compressed_allreduce(CommandList& commands, const CompressedAllreduce& request,
                                  const collectives::Topology& topology, Rank rank) {
-  if (request.sum_of_top_group) return RecorderInLevels(commands, request, topology, rank).record_rail();
+  if (request.added_levels > 0)
+    return RecorderInLevels(commands, request, topology, rank).record_from(request.added_levels);
   if (request.is_in_levels()) return RecorderInLevels(commands, request, topology, rank).record();
   const Rank ranks = topology.ranks();
   record_exchange(commands, {.request = request,

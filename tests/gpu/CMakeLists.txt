@@ -27,6 +27,8 @@ add_executable(gpu_collectives $<TARGET_OBJECTS:tutti_gpu_collectives>)
 target_link_libraries(gpu_collectives PRIVATE tutti_gpu_collectives)
 add_executable(gpu_collectives_with_fake_devices fakes/system.cpp)
 target_link_libraries(gpu_collectives_with_fake_devices PRIVATE tutti_gpu_collectives tutti_fakes tutti_warnings)
+add_executable(gpu_sites sites.cpp fakes/system.cpp)  # for sites_test.py
+target_link_libraries(gpu_sites PRIVATE tutti_synchronizer tutti_session tutti_fakes tutti_warnings)
 
 tutti_for_long_tests(gpu_kernels gpu_kernels_with_fake_devices tutti_gpu_collectives gpu_collectives gpu_collectives_with_fake_devices)
 add_dependencies(unit_tests gpu_selftest gpu_selftest_with_fake_devices)

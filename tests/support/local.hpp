@@ -36,6 +36,7 @@ struct LocalOptions {
       {};                                ///< devices of each rank; null: none
   std::vector<std::int32_t> sites = {};  ///< the site of each rank; empty: one site
   SendObserver on_send = {};             ///< for the loopback transport
+  bool is_encrypted = false;             ///< only sets Runtime::is_encrypted
 };
 
 /// The thresholds of all kinds of processors, and small ones with which short calls use every method.

@@ -111,9 +111,10 @@ struct CompressedAllreduce {
   /// Only for GPUs. With their default, Order::any, NCCL adds the gradients of a node or site, and also the
   /// encodings of the codec bf16.
   std::optional<Order> order = {};
-  /// Set by start_chunks(): the call that adds up the chunk within this rank's top-level group. The allreduce
-  /// then consists only of the exchange along the rails.
-  std::shared_ptr<collectives::AsyncOperation> sum_of_top_group = {};
+  /// Set by start_chunks(): the call that adds up the chunk within this rank's node or site, and the number
+  /// of inner levels that this covers. The allreduce then consists only of the levels above those.
+  std::shared_ptr<collectives::AsyncOperation> sum_of_group = {};
+  std::size_t added_levels = 0;
   /// If set, it is called when this rank has encoded its own values of a run, possibly on the progress
   /// thread. Not for Aggregation::allreduce, or on a GPU.
   const std::function<void(const ParameterSlice& run)>* after_encoding = nullptr;
@@ -168,20 +169,20 @@ std::shared_ptr<collectives::AsyncOperation> start_coded_allreduce(
     collectives::CommunicatorState& communicator, const CompressedAllreduce& request);
 
 /// Starts the allreduce of `request` for each of the chunks, and passes all calls to `keep`. The caller must
-/// wait for those calls. If the result is true, it must then call gather_shares() on the top-level group.
+/// wait for those calls. If the result is not null, the caller must then call gather_shares() on it.
 ///
 /// That is the case on GPUs if NCCL can add within each node or site, but the rails need messages. The
 /// allreduce then has three steps:
 ///
-/// 1. Each top-level group makes an ordinary allreduce on its own communicator.
-/// 2. The rails exchange their encoded shares. Each rank is left with its share of the result, and with
-/// zeros.
-/// 3. gather_shares() gives all shares to all ranks of the top-level group.
+/// 1. Each site makes an ordinary allreduce on its own communicator. Each node does so instead if there are
+///    no sites, or if NCCL must not connect their nodes.
+/// 2. The rails exchange their encoded shares. Each rank keeps its slice of the result, and zeros elsewhere.
+/// 3. gather_shares() gives all slices to all ranks of the node or site.
 ///
 /// NCCL is thus launched only by the caller's thread, and its kernels never wait for a slow link. Collective.
-bool start_chunks(collectives::CommunicatorState& communicator, CompressedAllreduce request,
-                  std::span<const Chunk> chunks,
-                  const std::function<void(const std::shared_ptr<collectives::AsyncOperation>&)>& keep);
+Communicator* start_chunks(
+    collectives::CommunicatorState& communicator, CompressedAllreduce request, std::span<const Chunk> chunks,
+    const std::function<void(const std::shared_ptr<collectives::AsyncOperation>&)>& keep);
 
 /// Completes an array of which every rank has some elements, and zeros in the place of the others. Several
 /// ranks may have the same element. The result has exactly the bits of those elements. Collective. On a GPU,

@@ -39,7 +39,7 @@ void DenseBucket::average_over(Rank active) {
 void CompressedBucket::start() {
   const ReducerOptions& options = settings_.options;
   using compressed_allreduce::UseOfNccl;
-  needs_gathering_ = compressed_allreduce::start_chunks(
+  shared_among_ = compressed_allreduce::start_chunks(
       collectives::state_of(settings_.communicator),
       {.bucket = values_,
        .states = states_.all(),
@@ -57,9 +57,8 @@ void CompressedBucket::finish() {
   if (works_.empty()) start();
   for (Work& work : works_) work.wait();
   works_.clear();
-  if (needs_gathering_)
-    compressed_allreduce::gather_shares(collectives::state_of(settings_.communicator).top_group(), values_,
-                                        settings_.options.stream);
+  if (shared_among_ != nullptr)
+    compressed_allreduce::gather_shares(*shared_among_, values_, settings_.options.stream);
 }
 
 /// Corrects the divisor. The codec has divided the sum by the number of all ranks, also of those without

@@ -99,7 +99,7 @@ class CompressedBucket final : public GradientBucket {
   const std::uint64_t& step_;
   std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<Work> works_;
-  bool needs_gathering_ = false;  ///< see compressed_allreduce::start_chunks()
+  Communicator* shared_among_ = nullptr;  ///< see compressed_allreduce::start_chunks()
 };
 
 /// The changed rows of one sparse parameter.

@@ -8,6 +8,7 @@
 #include <array>
 #include <atomic>
 #include <cmath>
+#include <csignal>
 #include <cstring>
 #include <deque>
 #include <functional>
@@ -412,6 +413,7 @@ void FakeNccl::group_end() {
   if (fails) group.use->comm->failure = "remote process exited or there was a network error (injected)";
   group.kernel->hangs = fails || groups_ == options_.hang_at;
   const bool never_connects = groups_ == options_.block_at;
+  const bool kills = groups_ == options_.kill_at;
   traffic_.launchers.push_back(std::this_thread::get_id());
   lock.unlock();
   const std::shared_ptr<Comm> owner = group.use->comm;
@@ -422,8 +424,11 @@ void FakeNccl::group_end() {
     std::this_thread::sleep_for(Seconds(50e-6));
   }
   group.kernel->number = enqueued_++;
-  device_->enqueue(group.kernel->stream,
-                   [kernel = group.kernel, ended = ended_] { return kernel->run(*ended); });
+  device_->enqueue(group.kernel->stream, [kernel = group.kernel, ended = ended_, kills] {
+    const bool is_complete = kernel->run(*ended);
+    if (kills) std::raise(SIGKILL);
+    return is_complete;
+  });
   group.use.reset();
   comm.is_connecting = false;
 }

@@ -26,6 +26,8 @@ struct FakeNcclOptions {
   std::uint64_t throw_at = 0;
   /// The group that waits for its connections until it is aborted. 0: none.
   std::uint64_t block_at = 0;
+  /// The group during whose kernel this process kills itself. 0: none.
+  std::uint64_t kill_at = 0;
 };
 
 /// Simulates NCCL between threads or processes of one host, through shared memory. It

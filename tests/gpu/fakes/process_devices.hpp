@@ -21,9 +21,10 @@ struct ProcessDevices {
 
 /// Returns the simulated device of a test program, for system.cpp and for the CUDA runtime of tests/gpu/ptx.
 /// TUTTI_TEST_DEVICES selects it: `nccl` (default) is one device for each rank, with NCCL; `shared` is one
-/// device for all; `late:SEED` is like `nccl`, with slower streams; `open` does not protect its memory, which
-/// is faster; `pytorch` is for tests/gpu/ptx/pytorch.cpp. If CUDA_VISIBLE_DEVICES names one device, all ranks
-/// have that one.
+/// device for all; `late:SEED` is like `nccl`, with slower streams; `killed:N` is like `nccl`, but the
+/// process is killed during its N-th kernel of NCCL; `open` does not protect its memory, which is faster;
+/// `pytorch` is for tests/gpu/ptx/pytorch.cpp. If CUDA_VISIBLE_DEVICES names one device, all ranks have that
+/// one.
 inline const ProcessDevices& process_devices() {
   // It is never destroyed, since PyTorch frees memory while the process exits.
   static const ProcessDevices* const devices = [] {
@@ -35,7 +36,9 @@ inline const ProcessDevices& process_devices() {
     if (!one) options.bus = fmt::format("fake {}", getpid());
     if (kind.starts_with("late:")) std::from_chars(kind.data() + 5, kind.data() + kind.size(), options.seed);
     const auto device = std::make_shared<FakeDevice>(options);
-    return new ProcessDevices{device, std::make_shared<FakeNccl>(device), kind == "pytorch"};
+    FakeNcclOptions faults;
+    if (kind.starts_with("killed:")) faults.kill_at = std::stoull(kind.substr(7));
+    return new ProcessDevices{device, std::make_shared<FakeNccl>(device, faults), kind == "pytorch"};
   }();
   return *devices;
 }

@@ -362,6 +362,20 @@ TEST_CASE("ranks change to messages if the first kernel of NCCL never ends") {
   });
 }
 
+TEST_CASE("nodes change to messages if a firewall keeps NCCL from connecting them") {
+  skip_unless(is_long_test(), "it runs in the long tier, since it takes two minutes");
+  Setup setup(2, true, 1, {.block_at = 1});
+  setup.options.core.timeout = Seconds(0);
+  setup.options.nodes = {0, 1};
+  run_local(2, setup.options, [&](Communicator& world) {
+    DeviceArray<float> values(setup, world, std::vector(100, 1.0F));
+    values.allreduce(world).wait();
+    expect(values.get() == std::vector(100, 2.0F), "wrong sums");
+    const std::string way = collectives::state_of(world).devices()->connection();
+    expect(way.find("within 120 s; a firewall may block NCCL") != std::string::npos, "{}", way);
+  });
+}
+
 TEST_CASE("a call on a stream that captures a graph is refused, and the communicator stays usable") {
   Setup setup(2, true, 1);
   run_local(2, setup.options, [&](Communicator& world) {

@@ -137,6 +137,16 @@ TEST_CASE("the table of bytes in docs/gpus.md is what the simulated GPUs count")
   CHECK(std::string(std::istreambuf_iterator<char>(page), {}).find(row) != std::string::npos);
 }
 
+TEST_CASE("on nodes of eight GPUs, PCIe carries only the encoded shares") {
+  GpuNodes one("a1:8");
+  const Bytes dense = count_period(one, "bsp");
+  CHECK((dense.nccl > 3.99 && dense.nccl < 4.01 && dense.pcie < 0.01));
+  GpuNodes two("a1:8 a2:8");
+  const Bytes delayed = count_period(two, "local:period=4:delay=1+int4");
+  WARN(dense.nccl << " " << dense.pcie << " " << delayed.pcie << " " << delayed.messages);
+  CHECK(delayed.pcie < 0.16);
+}
+
 TEST_CASE("NCCL gets aligned buckets after a tensor of odd size") {
   GpuNodes job("a1:2");
   const Bytes bytes = count_period(job, GENERATE("Reducer", "bsp"));

@@ -261,6 +261,26 @@ TEST_CASE("with NCCL inside and messages between, nodes and sites have the bits 
   }
 }
 
+TEST_CASE("an encrypted job uses NCCL inside each node and nowhere else, and has the bits of the host") {
+  const char* const method = GENERATE(as<const char*>(), "bsp+int8", "bsp+fp16", streaming);
+  // In the last shape, NCCL could connect the second site, but not the first.
+  const char* const shape = GENERATE(as<const char*>(), "a1:2 a2:2", "a1:2 a2:2 b1:2 b2:2", "a1:2 a2:3 b1:2");
+  CAPTURE(method, shape);
+  Job job(shape);
+  job.options.is_encrypted = true;
+  job.run([&](Communicator& world, const auto& gpu) {
+    expect(trace_of_run(world, gpu, setting(method), DType::f32) ==
+               trace_of_run(world, nullptr, setting(method), DType::f32),
+           "other bits");
+  });
+  const std::vector<std::int32_t>& nodes = job.options.nodes;
+  for (std::size_t rank = 0; rank < nodes.size(); ++rank) {
+    const fakes::FakeNccl::Traffic traffic = job.nccls[rank]->take_traffic();
+    CHECK(traffic.most_ranks == std::ranges::count(nodes, nodes[rank]));
+    CHECK(traffic.reduced_bytes >= model_size * sizeof(float));
+  }
+}
+
 TEST_CASE("a sum that was saved in shares is complete after a resume, also if the ranks have moved") {
   // Without feedback, no other state depends on the nodes. The run ends before the next exchange.
   const SyncOptions options = setting("local:period=2:delay=1+int8:feedback=off");

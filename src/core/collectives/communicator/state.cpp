@@ -43,7 +43,7 @@ std::vector<Backend*> CommunicatorState::all_backends() {
 
 void CommunicatorState::end() {
   if (ended_.exchange(true)) return;
-  if (top_group_) of(*top_group_).end();
+  for (auto& [levels, group] : groups_) of(group).end();
   // Flush pending sends first: a receiver stops waiting once it learns that this rank has closed.
   for (const std::string& title : mailbox_->finish_deliveries(is_unwinding() ? unwind_timeout : timeout()))
     runtime_->log(base::Level::warning,
@@ -209,12 +209,12 @@ void CommunicatorState::wait_all() {
     std::rethrow_exception(first_error_);
   }
   check_alive("wait_all");
-  if (top_group_) top_group_->wait_all();
+  for (auto& [levels, group] : groups_) group.wait_all();
 }
 
 void CommunicatorState::await_unfinished() {
   for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, Seconds(0));
-  if (top_group_) of(*top_group_).await_unfinished();
+  for (auto& [levels, group] : groups_) of(group).await_unfinished();
 }
 
 /// Throws the same exception type as the original failure. If that operation was asynchronous, as in a
@@ -242,7 +242,7 @@ CommunicatorState::~CommunicatorState() {
   end();
   for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, grace_period);
   mailbox_->wait_for_all(grace_period);
-  top_group_.reset();
+  groups_.clear();
   const std::scoped_lock lock(runtime_->progress->lock());
   monitor_->remove(detector_);
   detector_.unlink();
@@ -311,13 +311,18 @@ bool CommunicatorState::uses_nccl(std::span<const float> on_gpu) {
   return devices.has_nccl();
 }
 
-bool CommunicatorState::top_groups_use_nccl(std::span<const float> on_gpu) {
-  if (!top_groups_use_nccl_) {
-    CommunicatorState& group = of(top_group());
-    const bool has_nccl = group.size() == 1 || group.uses_nccl(on_gpu);
-    top_groups_use_nccl_ = std::ranges::min(allgather_int(has_nccl ? 1 : 0, "connecting GPUs")) == 1;
+std::size_t CommunicatorState::levels_with_nccl(std::span<const float> on_gpu) {
+  const auto all_groups_use_nccl = [&](std::size_t levels) {
+    CommunicatorState& own = of(group(levels));
+    const bool has_nccl = own.size() == 1 || own.uses_nccl(on_gpu);
+    return std::ranges::min(allgather_int(has_nccl ? 1 : 0, "connecting GPUs")) == 1;
+  };
+  if (!levels_with_nccl_) {
+    std::size_t levels = topology_.inner.size();
+    while (levels > 0 && !all_groups_use_nccl(levels)) --levels;
+    levels_with_nccl_ = levels;
   }
-  return *top_groups_use_nccl_;
+  return *levels_with_nccl_;
 }
 
 void CommunicatorState::run_traced(const Call& call) {
@@ -536,12 +541,12 @@ Communicator CommunicatorState::split_linked(int color) {
   return part;
 }
 
-Communicator& CommunicatorState::top_group() {
-  if (!top_group_) {
-    top_group_ = split_linked(topology_.top_group_of(rank()));
-    of(*top_group_).unseen_ = unseen_;
+Communicator& CommunicatorState::group(std::size_t levels) {
+  if (!groups_.contains(levels)) {
+    const Rank color = levels > 0 ? static_cast<Rank>(topology_.inner[levels - 1].group(rank())) : rank();
+    of(groups_.emplace(levels, split_linked(color)).first->second).unseen_ = unseen_;
   }
-  return *top_group_;
+  return groups_.at(levels);
 }
 
 }  // namespace tutti::collectives

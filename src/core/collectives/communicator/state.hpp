@@ -106,9 +106,11 @@ class CommunicatorState final : public BackendContext {
   /// Like split_internally(), for a part whose calls alternate with those of this communicator. A failure of
   /// either communicator is then a failure of both.
   Communicator split_linked(int color);
-  /// Returns the linked communicator of this rank's top-level group: its site, or else its node. wait_all()
-  /// covers its calls too. The first call creates it, and is collective.
-  Communicator& top_group();
+  /// Returns the linked communicator of this rank's group after so many inner levels: its node or its site.
+  /// wait_all() covers its calls too. The first call creates it, and is collective.
+  Communicator& group(std::size_t levels);
+
+  Communicator& top_group() { return group(topology_.inner.size()); }
 
   /// Sets the node and the site that this rank is on. Each is identified by one of its ranks in the job.
   /// Collective, and must be the first call.
@@ -162,8 +164,9 @@ class CommunicatorState final : public BackendContext {
   /// Whether calls use NCCL for buffers such as `on_gpu`, which must not be empty. The first call connects
   /// the GPUs, and is collective.
   bool uses_nccl(std::span<const float> on_gpu);
-  /// Whether that is true of every top_group(). The first call is collective too.
-  bool top_groups_use_nccl(std::span<const float> on_gpu);
+  /// Returns the largest number of inner levels for which that is true of every group(), or 0. The first
+  /// call is collective too.
+  std::size_t levels_with_nccl(std::span<const float> on_gpu);
 
   /// The shared memory of the ranks. Null unless all of them share memory.
   shm::Group* shm_group() const { return backends_.get<shm::SharedMemoryBackend>().group().get(); }
@@ -244,8 +247,8 @@ class CommunicatorState final : public BackendContext {
   std::shared_ptr<UnseenFailure> unseen_ = std::make_shared<UnseenFailure>(runtime_->log);
   std::atomic<bool> ended_ = false;                      ///< messages read it in any thread
   std::vector<std::weak_ptr<CommunicatorState>> parts_;  ///< for abort(); the progress lock guards it
-  std::optional<Communicator> top_group_;
-  std::optional<bool> top_groups_use_nccl_;
+  std::map<std::size_t, Communicator> groups_;           ///< see group()
+  std::optional<std::size_t> levels_with_nccl_;
   base::OwningProcess process_;
   const int exceptions_ = std::uncaught_exceptions();
 };

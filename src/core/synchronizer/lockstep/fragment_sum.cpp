@@ -221,7 +221,7 @@ AsyncCalls FragmentSum::start(std::span<float> values, std::span<float> sent, st
   // memory.
   const bool is_early = !sent_.empty() && returns_early();
   if (is_on_gpu() && codec_->has_feedback()) lend_residuals();
-  needs_gathering_ =
+  shared_among_ =
       compressed_allreduce::start_chunks(state,
                                          {.bucket = values,
                                           .states = states_,
@@ -247,9 +247,8 @@ void FragmentSum::wait() {
 }
 
 void FragmentSum::gather(std::span<float> values) {
-  if (!std::exchange(needs_gathering_, false)) return;
-  compressed_allreduce::gather_shares(collectives::state_of(run_.world).top_group(), values,
-                                      workspace_.stream());
+  if (!needs_gathering()) return;
+  compressed_allreduce::gather_shares(*std::exchange(shared_among_, nullptr), values, workspace_.stream());
   await_gpu_collectives(run_.world, workspace_);
 }
 

@@ -42,7 +42,7 @@ class FragmentSum : private base::NonCopyable {
   void wait();
 
   /// Whether `values` has only this rank's share of the sum so far; see compressed_allreduce::start_chunks().
-  bool needs_gathering() const { return needs_gathering_; }
+  bool needs_gathering() const { return shared_among_ != nullptr; }
 
   /// Completes the sum in that case. Collective, after wait(), which a rank may call alone.
   void gather(std::span<float> values);
@@ -124,7 +124,7 @@ class FragmentSum : private base::NonCopyable {
   std::uint64_t seed_;
   bool is_in_levels_;
   bool is_delayed_;
-  bool needs_gathering_ = false;
+  Communicator* shared_among_ = nullptr;
   std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
   /// Shared with the entries that lend their residuals in host memory.
