@@ -1,8 +1,9 @@
 // Times an out-of-place fp32 allreduce of 4 bytes to 16 MiB, with the same loop for tutti and for any MPI
-// library. Link it with tutti, or compile it with -DPLAIN_MPI and the mpicxx of an MPI library.
+// library. Link it with tutti, or compile it with -DPLAIN_MPI and the mpicxx of an MPI library. With
+// -DPLAIN_SOCKET, two ranks use a bare TCP socket instead, and need RANK, MASTER_ADDR and MASTER_PORT.
 // docs/results.md has the commands.
 //
-//   mpirun -n 2 bench_allreduce NAME
+//   mpirun -n 2 bench_allreduce NAME [BYTES...]
 //
 // Prints a line "NAME,bytes,microseconds" for each size. Each rank rewrites its input before every call, as a
 // backward pass does, and only the calls are timed. Unlike in `tutti bench`, no barrier precedes a call. The
@@ -10,9 +11,64 @@
 #include <algorithm>
 #include <chrono>
 #include <cstdio>
+#include <cstdlib>
 #include <vector>
 
-#ifndef PLAIN_MPI
+#if defined(PLAIN_SOCKET)
+#include <arpa/inet.h>
+#include <netinet/tcp.h>
+#include <sched.h>
+#include <unistd.h>
+
+#include <cerrno>
+
+/// The least work that an allreduce of two ranks needs: each sends its input, and adds what arrives.
+struct Library {
+  int rank = std::atoi(std::getenv("RANK"));
+  int ranks = 2;
+  int wire = socket(AF_INET, SOCK_STREAM, 0);
+
+  Library(int* /*argc*/, char*** /*argv*/) {
+    const int on = 1;
+    sockaddr_in master{.sin_family = AF_INET, .sin_port = htons(std::atoi(std::getenv("MASTER_PORT")))};
+    master.sin_addr.s_addr = inet_addr(std::getenv("MASTER_ADDR"));
+    const auto* const address = reinterpret_cast<sockaddr*>(&master);
+    setsockopt(wire, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+    if (rank == 0 && (bind(wire, address, sizeof master) != 0 || listen(wire, 1) != 0)) std::exit(1);
+    if (rank == 0) wire = accept(wire, nullptr, nullptr);
+    while (rank == 1 && connect(wire, address, sizeof master) != 0) usleep(20'000);
+    setsockopt(wire, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+  }
+
+  /// Sends only a few pieces ahead of the additions, so that the data stay in the cache.
+  void sum(const std::vector<float>& input, std::vector<float>& output) {
+    constexpr std::size_t piece = 128 << 10;
+    const auto bytes_of = [](ssize_t result) -> std::size_t {
+      if (result == 0 || (result < 0 && errno != EAGAIN)) std::exit(1);
+      return std::max<ssize_t>(result, 0);
+    };
+    const auto* const from = reinterpret_cast<const char*>(input.data());
+    auto* const to = reinterpret_cast<char*>(output.data());
+    const std::size_t all = input.size() * sizeof(float);
+    for (std::size_t sent = 0, received = 0, added = 0; sent < all || received < all;) {
+      const std::size_t before = sent + received;
+      if (sent < std::min(all, received + 4 * piece))
+        sent += bytes_of(send(wire, from + sent, std::min(piece, all - sent), MSG_DONTWAIT));
+      if (received < all)
+        received += bytes_of(recv(wire, to + received, std::min(piece, all - received), MSG_DONTWAIT));
+      for (; added < received / sizeof(float); ++added) output[added] += input[added];
+      if (sent + received == before) sched_yield();
+    }
+  }
+
+  double max(double value) {
+    double other = 0;
+    if (send(wire, &value, sizeof value, 0) <= 0 || recv(wire, &other, sizeof other, MSG_WAITALL) <= 0)
+      std::exit(1);
+    return std::max(value, other);
+  }
+};
+#elif !defined(PLAIN_MPI)
 #include <tutti/tutti.hpp>
 
 struct Library {
@@ -72,11 +128,14 @@ double time_calls(Library& library, int calls, std::vector<float>& input, std::v
 
 int main(int argc, char* argv[]) {
   Library library(&argc, &argv);
-  if (argc != 2) {
-    std::fputs("usage: bench_allreduce NAME, where NAME labels the lines of the output\n", stderr);
+  if (argc < 2) {
+    std::fputs("usage: bench_allreduce NAME [BYTES...], where NAME labels the lines of the output\n", stderr);
     return 2;
   }
-  for (std::size_t bytes = 4; bytes <= 16 << 20; bytes *= 4) {
+  std::vector<std::size_t> sizes;
+  for (int i = 2; i < argc; ++i) sizes.push_back(std::strtoull(argv[i], nullptr, 10));
+  for (std::size_t bytes = 4; argc == 2 && bytes <= 16 << 20; bytes *= 4) sizes.push_back(bytes);
+  for (const std::size_t bytes : sizes) {
     std::vector<float> input(bytes / sizeof(float));
     std::vector<float> output(input.size());
     time_calls(library, 2, input, output);  // warms up

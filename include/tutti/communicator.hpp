@@ -128,8 +128,8 @@ class TUTTI_API Work {
 
 /// A group of ranks, like MPI_Comm. All ranks must call the same operations in the same order, with the same
 /// counts, types and options. Functions ending in `_async` start the operation and return a Work; all others
-/// block until the result is complete. Up to 64 operations may be in flight; beyond that, a call first waits
-/// for the oldest.
+/// block until the result is complete. Up to 64 operations are in flight. Further asynchronous calls return
+/// at once, and begin when earlier ones have completed. With GPU buffers, they wait for that.
 ///
 /// **Buffers** may have any alignment and any size, including zero. Input and output are either the same
 /// memory (in place) or do not overlap; otherwise the call throws InvalidArgument. Some ranks may call in

@@ -7,8 +7,7 @@ import signal
 
 import pytest
 from jobs import hash_in, ranks_in, saved_step
-from launchers import UCX
-from network import RECOVERY, wait_until, with_rdma_device
+from network import RECOVERY, UCX, wait_until, with_rdma_device
 from programs import BUILD, ROOT, TUTTI, assert_line, assert_lines, run, text_of
 
 pytestmark = [pytest.mark.root, pytest.mark.mpi("openmpi")]

@@ -17,6 +17,7 @@ from pathlib import Path
 from waiting import wait_until
 
 MASTER = "10.94.0.1"
+UCX = {"OMPI_MCA_pml": "ucx", "OMPI_MCA_pml_ucx_tls": "any", "OMPI_MCA_pml_ucx_devices": "any"}
 # Options with which mpirun keeps the other ranks running after one has died. orte_execute_quiet (--quiet,
 # which Open MPI 5 has removed) suppresses the warning about the lost connection: two threads of mpirun 4.1
 # race to print it, which can crash mpirun and lose the ranks' output.

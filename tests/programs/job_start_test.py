@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 from jobs import hash_in
-from launchers import UCX, slurm_variables
+from launchers import slurm_variables
+from network import UCX
 from network import Hosts, with_rdma_device
 from programs import ANY_FAILURE, BUILD, TUTTI, Background, assert_lines, mpirun, run, text_of
 from waiting import wait_until

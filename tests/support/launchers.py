@@ -10,10 +10,9 @@ import subprocess
 import sys
 import tempfile
 
-from network import RECOVERY, Hosts
+from network import RECOVERY, UCX, Hosts
 from programs import mpirun
 
-UCX = {"OMPI_MCA_pml": "ucx", "OMPI_MCA_pml_ucx_tls": "any", "OMPI_MCA_pml_ucx_devices": "any"}
 # The values of TUTTI_TEST_MPI: the library, and the variables that choose its network.
 MPI_NETWORKS = {
     "openmpi": ("openmpi", {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "vader,self"}),

@@ -8,7 +8,7 @@ import sys
 import pytest
 from jobs import hash_in
 from launch_test import JOB, result_in
-from launchers import UCX
+from network import UCX
 from network import Hosts
 from programs import ANY_FAILURE, BUILD, ROOT, TUTTI, Background, assert_lines, from_conda_forge, mpirun, run
 from slurm import slurm_on

@@ -1,6 +1,5 @@
 #pragma once
 
-#include <condition_variable>
 #include <mutex>
 
 #include "base/non_copyable.hpp"
@@ -29,13 +28,6 @@ class TUTTI_THREAD_ATTRIBUTE(capability("mutex")) Mutex {
   void unlock() TUTTI_THREAD_ATTRIBUTE(release_capability()) { mutex_.unlock(); }
 
   bool try_lock() TUTTI_THREAD_ATTRIBUTE(try_acquire_capability(true)) { return mutex_.try_lock(); }
-
-  /// Releases this mutex until `signal` is notified. Spurious wakeups are possible.
-  void wait(std::condition_variable& signal) TUTTI_REQUIRES(this) {
-    std::unique_lock lock(mutex_, std::adopt_lock);
-    signal.wait(lock);
-    lock.release();
-  }
 
  private:
   std::mutex mutex_;

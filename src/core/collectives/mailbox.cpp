@@ -175,7 +175,7 @@ std::shared_ptr<AsyncOperation> Mailbox::receive(std::string title, std::span<st
                                                  std::optional<Rank> from, std::uint32_t tag,
                                                  Envelope envelope, Seconds timeout) {
   auto operation = std::make_unique<Receive>(*this, std::move(title), data, Request{from, tag}, envelope);
-  return track({progress_.add(std::move(operation), timeout, unseen_)});
+  return track({progress_.add(std::move(operation), timeout, {unseen_})});
 }
 
 /// Remembers an operation for the end of the communicator, and returns it.

@@ -37,14 +37,15 @@ template <class Byte, class Post>
 void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post) {
   constexpr bool is_receive = !std::is_const_v<Byte>;
   const std::size_t before = open_.size();
+  const transport::Flows flows = on_device_ ? transport::Flows{} : transport_.flows();
   const bool is_short = bytes.size() <= longest_ / 4;
-  std::uint32_t connections = on_device_ ? 1 : transport_.connections_per_peer();
-  // Many peers make enough streams by themselves, and each connection costs a descriptor.
-  if (is_short)
-    connections = (connections - 1) / static_cast<std::uint32_t>(std::max(transport_.size() - 1, 1)) + 1;
-  // Parts that fit into the initial window arrive without a slow start. Long messages keep their connections
-  // busy anyway, and are slower in such parts.
-  const std::size_t part_bytes = connections > 1 && is_short ? initial_window_bytes : longest_;
+  // Many peers make enough flows by themselves, and each connection costs a descriptor.
+  const std::uint32_t connections = transport::Flows{flows.count, flows.is_total || is_short}.per_peer(
+      static_cast<std::uint32_t>(transport_.size() - 1));
+  // On a long link, parts that fit into the initial window arrive without a slow start. Long messages keep
+  // their connections busy anyway, and are slower in such parts.
+  const std::size_t part_bytes =
+      !flows.is_total && connections > 1 && is_short ? initial_window_bytes : longest_;
   // A large buffer is often sent as many calls of one size, so each call continues where the previous one has
   // ended. A single packet is not worth opening another connection.
   const std::size_t first_connection =
@@ -52,8 +53,8 @@ void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post
   if (on_device_ || bytes.empty())
     open_.push_back({peer, post(tag_, &signature_, bytes.first(0)), is_receive});
   for (std::size_t at = 0, part = 0; at < bytes.size(); at += part_bytes, ++part) {
-    const transport::Tag tag{
-        tag_.sequence, static_cast<std::uint32_t>((first_connection + part) % connections), tag_.channel};
+    const auto connection = static_cast<std::uint8_t>((first_connection + part) % connections);
+    const transport::Tag tag{tag_.sequence, connection, tag_.channel, connection};
     const bool opens = part < connections && !on_device_;
     open_.push_back(
         {peer,

@@ -88,12 +88,10 @@ ProgressEngine::ProgressEngine(base::BackoffLimits limits, ProgressMode mode)
     : limits_(limits), mode_(mode) {}
 
 ProgressEngine::~ProgressEngine() {
-  {
-    const base::Lock lock(mutex_);
-    stop_ = true;
-  }
-  work_.notify_all();
-  if (thread_.joinable()) thread_.join();
+  if (!thread_.joinable()) return;
+  stop_ = true;
+  wake_thread(nullptr);
+  thread_.join();
 }
 
 /// Without a timeout, neither this nor has_expired() reads the clock, and the deadline is 0.
@@ -112,7 +110,8 @@ bool ProgressEngine::has_expired(Seconds deadline, const TimeLimit& limit) const
 }
 
 void ProgressEngine::begin_call(const Operation& operation, const TimeLimit& limit) {
-  if (limit.is_of_transfer()) limit.monitor->begin_call(operation, limit.bytes, limit.name, clock_.now());
+  if (limit.is_of_transfer())
+    limit.monitor->begin_call(operation, limit.bytes, limit.name, limit.continues_transfer, clock_.now());
 }
 
 void ProgressEngine::note_status(Status status, const TimeLimit& limit, bool is_awaited) {
@@ -178,6 +177,16 @@ std::optional<std::uint64_t> ProgressEngine::pass_of_other_thread() {
 }
 
 bool ProgressEngine::advance(AsyncOperation& pending) {
+  if (!pending.deadline_) {
+    const auto& [unseen, by, window, first, last] = pending.options_;
+    if (window && window->error) {
+      finish(pending, window->error);
+      return true;
+    }
+    const std::uint32_t oldest = window ? window->unfinished.front() : first;
+    if (oldest != first && last - oldest >= transport::sequence_window) return false;
+    pending.deadline_ = deadline_after(pending.limit_.timeout);
+  }
   count_pass();
   try {
     const Status status = pending.operation_->advance();
@@ -186,7 +195,7 @@ bool ProgressEngine::advance(AsyncOperation& pending) {
     const bool awaits_enqueue = pending.order_stream_ && !pending.enqueued_;
     if (awaits_enqueue && pending.operation_->is_enqueued()) announce(pending.enqueued_);
     if (status == Status::complete) finish(pending, nullptr);
-    if (status != Status::complete && has_expired(pending.deadline_, pending.limit_)) {
+    if (status != Status::complete && has_expired(*pending.deadline_, pending.limit_)) {
       finish(pending, std::make_exception_ptr(time_out(*pending.operation_, pending.limit_)));
       return true;
     }
@@ -211,7 +220,11 @@ void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   if (error) pending.reason_ = message_of(error);
   // A cancelled or timed-out receive does not affect the exit status, but a size mismatch does.
   const bool must_be_seen = error && (!pending.withdraw_ || is_mismatch(error));
-  if (must_be_seen && pending.unseen_) pending.unseen_->record(pending.reason_);
+  if (must_be_seen && pending.options_.unseen) pending.options_.unseen->record(pending.reason_);
+  if (const std::shared_ptr<CallWindow> window = std::exchange(pending.options_.window, nullptr)) {
+    window->unfinished.erase(std::ranges::find(window->unfinished, pending.options_.first_sequence));
+    if (!window->error) window->error = error;
+  }
   pending.error_ = std::move(error);
   announce(pending.finished_);
 }
@@ -227,6 +240,7 @@ void ProgressEngine::announce(std::atomic<bool>& flag) {
 
 /// Advances all pending operations once. Returns whether any made progress.
 bool ProgressEngine::advance_pending() {
+  empty_inbox();
   bool progressed = false;
   for (const auto& pending : pending_) {
     if (advance(*pending)) progressed = true;
@@ -260,6 +274,7 @@ void ProgressEngine::finish_all() {
 void ProgressEngine::advance_until(const std::function<bool()>& condition) {
   const auto pass = [&] {
     const base::Lock lock(mutex_);
+    empty_inbox();
     return condition() ? Status::complete : progressed_if(advance_all());
   };
   wait_loop(limits_, pass, [](base::Backoff& backoff) { backoff.wait_once(); });
@@ -360,22 +375,55 @@ void ProgressEngine::run_with_lock(std::unique_ptr<Operation>& operation, const 
 }
 
 std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> operation,
-                                                    const TimeLimit& limit,
-                                                    std::shared_ptr<UnseenFailure> unseen) {
-  auto pending = std::make_shared<AsyncOperation>(std::move(operation), limit, deadline_after(limit.timeout));
+                                                    const TimeLimit& limit, AddOptions options) {
+  const AddOptions::By by = has_thread() ? options.by : AddOptions::By::caller;
+  auto pending = std::make_shared<AsyncOperation>(std::move(operation), limit, std::move(options));
   pending->progress_ = shared_from_this();
-  pending->unseen_ = std::move(unseen);
-  {
-    const base::Lock lock(mutex_);
-    begin_call(*pending->operation_, limit);
+  const auto start_here = [&]() TUTTI_REQUIRES(mutex_) {
+    empty_inbox();  // the window of a communicator has its calls in order
+    adopt(pending);
     advance(*pending);
-    if (pending->finished()) return pending;
-    pending_.push_back(pending);
-    if (mode_ == ProgressMode::background_thread && !thread_.joinable())
-      thread_ = std::thread([this] { run_thread(); });
+    if (pending->finished()) pending_.pop_back();
+  };
+  if (by == AddOptions::By::caller) {
+    const base::Lock lock(mutex_);
+    start_here();
+  } else if (by == AddOptions::By::caller_if_free && mutex_.try_lock()) {
+    const base::Lock lock(mutex_, std::adopt_lock);
+    start_here();
+  } else {
+    wake_thread(pending);
+    return pending;
+  }
+  if (has_thread() && !pending->finished()) wake_thread(nullptr);
+  return pending;
+}
+
+void ProgressEngine::adopt(const std::shared_ptr<AsyncOperation>& pending) {
+  begin_call(*pending->operation_, pending->limit_);
+  if (const auto& window = pending->options_.window)
+    window->unfinished.push_back(pending->options_.first_sequence);
+  pending_.push_back(pending);
+}
+
+void ProgressEngine::empty_inbox() {
+  if (!has_mail_) return;
+  const std::scoped_lock lock(sleep_mutex_);
+  for (const auto& pending : inbox_) adopt(pending);
+  inbox_.clear();
+  has_mail_ = false;
+}
+
+/// Starts the background thread if it does not exist yet. `for_inbox` may be null.
+void ProgressEngine::wake_thread(std::shared_ptr<AsyncOperation> for_inbox) {
+  {
+    const std::scoped_lock lock(sleep_mutex_);
+    if (for_inbox) inbox_.push_back(std::move(for_inbox));
+    has_mail_ = !inbox_.empty();
+    has_news_ = true;
+    if (!thread_.joinable()) thread_ = std::thread([this] { run_thread(); });
   }
   work_.notify_all();
-  return pending;
 }
 
 /// The loop of the background thread. While a thread of the program waits or polls, and so advances the
@@ -384,20 +432,21 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
 void ProgressEngine::run_thread() {
   base::mark_library_thread();
   base::Backoff backoff(limits_);
-  for (std::uint64_t own_last_pass = 0;;) {
+  for (std::uint64_t own_last_pass = 0; !stop_;) {
     bool caller_is_polling = false;
+    bool is_idle = false;
     {
       const base::Lock lock(mutex_);
       caller_is_polling = !pending_.empty() && passes_ != own_last_pass;
-      while (pending_.empty() && !stop_) {
-        mutex_.wait(work_);
-        backoff.reset();
-      }
-      if (stop_) return;
-      if (advance_all()) backoff.reset();
+      empty_inbox();
+      if (pending_.empty() || advance_all()) backoff.reset();
       own_last_pass = passes_;
+      is_idle = pending_.empty();
     }
-    if (caller_is_polling) {
+    if (is_idle) {
+      std::unique_lock lock(sleep_mutex_);
+      work_.wait(lock, [this] { return std::exchange(has_news_, false); });
+    } else if (caller_is_polling) {
       std::this_thread::sleep_for(pause_beside_caller);
     } else {
       backoff.wait_once(sleep_);
@@ -409,7 +458,7 @@ void ProgressEngine::wait(AsyncOperation& pending) {
   if (!pending.finished()) pending.progress_->wait_for(pending, Seconds(0), Until::usable);
   pending.mark_reported();
   if (pending.finished() && pending.failed()) {
-    if (pending.unseen_) pending.unseen_->mark_seen();
+    if (pending.options_.unseen) pending.options_.unseen->mark_seen();
     std::rethrow_exception(pending.error_);
   }
   if (pending.order_stream_) pending.order_stream_();
@@ -443,11 +492,12 @@ bool ProgressEngine::cancel_after(AsyncOperation& pending, Seconds timeout) {
 /// Ends an operation at once, unless it has finished.
 void ProgressEngine::cancel(AsyncOperation& pending) {
   if (pending.finished()) return;
+  empty_inbox();
   const std::string text =
       fmt::format("cancelled because of an exception on this rank: {}", pending.operation_->describe());
   pending.operation_->cancel(text);
-  if (pending.unseen_ && !pending.withdraw_)
-    pending.unseen_->mark_seen();  // the program has its own exception
+  if (pending.options_.unseen && !pending.withdraw_)
+    pending.options_.unseen->mark_seen();  // the program has its own exception
   finish(pending, std::make_exception_ptr(Error(text)));
   std::erase_if(pending_, [](const auto& other) { return other->finished(); });
 }

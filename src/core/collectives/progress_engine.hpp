@@ -2,6 +2,8 @@
 
 #include <atomic>
 #include <condition_variable>
+#include <cstdint>
+#include <deque>
 #include <exception>
 #include <functional>
 #include <memory>
@@ -46,18 +48,45 @@ struct TimeLimit {
   /// If set, the timeout counts a lack of progress. The monitor must outlive the operation.
   ProgressMonitor* monitor = nullptr;
   std::uint64_t bytes = 0;  ///< of the call, if there is a monitor
-  std::string_view name;    ///< of the call; valid only while the operation is being started
+  std::string_view name;    ///< of the call or its transfer; valid only while the operation is being started
+  bool continues_transfer = false;  ///< see ProgressMonitor::count_call()
+};
+
+/// The unfinished asynchronous calls of a communicator. Message tags repeat after transport::sequence_window
+/// calls, so a call that is further ahead of the oldest one does not begin yet. The progress lock guards it.
+struct CallWindow {
+  std::deque<std::uint32_t> unfinished;  ///< their sequence numbers, the oldest first
+  std::exception_ptr error;              ///< of the first that has failed; no call begins afterwards
+};
+
+/// How ProgressEngine::add() starts an operation.
+struct AddOptions {
+  /// Which thread makes the first advance, if there is a background thread.
+  enum class By : std::uint8_t {
+    caller,          ///< inside add()
+    caller_if_free,  ///< the same, unless the caller would have to wait for the progress lock
+    next_pass        ///< add() does none of the work
+  };
+
+  std::shared_ptr<UnseenFailure> unseen = {};  ///< is told of a failure; may be null
+  By by = By::caller;
+  std::shared_ptr<CallWindow> window = {};  ///< null if the operation is not a collective
+  std::uint32_t first_sequence = 0;         ///< a task can take further numbers for calls of its own
+  std::uint32_t last_sequence = 0;
 };
 
 /// A started operation that the program waits for later. Work, in the public API, holds one.
 class AsyncOperation {
  public:
-  AsyncOperation(std::unique_ptr<Operation> operation, const TimeLimit& limit, Seconds deadline)
+  AsyncOperation(std::unique_ptr<Operation> operation, const TimeLimit& limit, AddOptions options)
       : operation_(std::move(operation)),
         order_stream_(operation_->stream_order()),
         withdraw_(operation_->withdrawal()),
+        name_(limit.is_of_transfer() ? limit.name : ""),
         limit_(limit),
-        deadline_(deadline) {}
+        options_(std::move(options)) {
+    limit_.name = name_;
+  }
 
   /// Whether the operation has completed or failed. Thread-safe.
   bool finished() const { return finished_.load(std::memory_order_acquire); }
@@ -83,17 +112,19 @@ class AsyncOperation {
   std::unique_ptr<Operation> operation_;
   std::function<void()> order_stream_;  ///< see Operation::stream_order()
   std::function<void()> withdraw_;      ///< see Operation::withdrawal()
+  std::string name_;                    ///< the text of `limit_.name`
   TimeLimit limit_;
-  Seconds deadline_;  ///< time on the clock of ProgressEngine; 0 if there is no timeout
+  AddOptions options_;
+  /// Set at the first advance: a time on the clock of ProgressEngine, or 0 if there is no timeout.
+  std::optional<Seconds> deadline_;
   IdleTime idle_;
   std::exception_ptr error_;
   std::string reason_;
   std::atomic<bool> is_awaited_{false};
   std::atomic<bool> failed_{false};
   std::atomic<bool> finished_{false};
-  std::atomic<bool> enqueued_{false};      ///< whether `order_stream_` may be called before it has finished
-  std::atomic<bool> reported_{false};      ///< whether wait() or test() has told the program the result
-  std::shared_ptr<UnseenFailure> unseen_;  ///< null if a failure concerns only this operation
+  std::atomic<bool> enqueued_{false};  ///< whether `order_stream_` may be called before it has finished
+  std::atomic<bool> reported_{false};  ///< whether wait() or test() has told the program the result
   base::OwningProcess process_;
   std::shared_ptr<class ProgressEngine> progress_;
 };
@@ -164,10 +195,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// be pending on its communicator. If the caller `has_spun` in vain already, the thread starts by yielding.
   void run_without_lock(Operation& operation, const TimeLimit& limit, bool has_spun = false)
       TUTTI_EXCLUDES(mutex_);
-  /// Starts an operation and returns at once. It makes its first progress inside this call. If it fails,
-  /// `unseen` is told.
+  /// Starts an operation and returns without waiting for another rank.
   std::shared_ptr<AsyncOperation> add(std::unique_ptr<Operation> operation, const TimeLimit& limit,
-                                      std::shared_ptr<UnseenFailure> unseen = {}) TUTTI_EXCLUDES(mutex_);
+                                      AddOptions options = {}) TUTTI_EXCLUDES(mutex_);
   /// Waits until the operation is complete. Throws the exception of a failed operation, in every call.
   /// Several threads may wait for the same operation, or test it.
   ///
@@ -207,6 +237,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   void check_if_idle(Operation& operation, Status status, const TimeLimit& limit, IdleTime& idle)
       TUTTI_REQUIRES(mutex_);
   void warn_if_late(const Operation& operation, Seconds waited, const TimeLimit& limit, IdleTime& idle) const;
+  void adopt(const std::shared_ptr<AsyncOperation>& pending) TUTTI_REQUIRES(mutex_);
+  void empty_inbox() TUTTI_REQUIRES(mutex_);
+  void wake_thread(std::shared_ptr<AsyncOperation> for_inbox);
   void count_pass() TUTTI_REQUIRES(mutex_);
   void advance_others(bool polls) TUTTI_EXCLUDES(mutex_);
   /// Advances the operation until it is complete, and destroys it then. Returns earlier if it asks for
@@ -234,9 +267,12 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   base::Mutex mutex_;
   std::atomic<std::uint64_t> passes_ = 0;  ///< how often operations were advanced; changed under mutex_
   std::vector<std::shared_ptr<AsyncOperation>> pending_ TUTTI_GUARDED_BY(mutex_);
-  std::condition_variable work_;  ///< wakes the thread when there is an operation
-  bool stop_ TUTTI_GUARDED_BY(mutex_) = false;
-  std::mutex sleep_mutex_;
+  std::mutex sleep_mutex_;  ///< guards the next three members and `thread_`, and is never held for long
+  std::vector<std::shared_ptr<AsyncOperation>> inbox_;  ///< operations that the next pass adopts
+  bool has_news_ = false;               ///< whether an operation was added since the thread last slept
+  std::condition_variable work_;        ///< wakes the thread
+  std::atomic<bool> has_mail_ = false;  ///< whether `inbox_` is not empty
+  std::atomic<bool> stop_ = false;
   std::condition_variable finished_signal_;  ///< wakes threads in wait_for()
   std::thread thread_;  ///< the background thread, which starts with the first operation that needs it
 };

@@ -64,16 +64,18 @@ void ProgressMonitor::remove(FailureDetector& detector) {
   if (carrier_ == &detector) carrier_ = nullptr;
 }
 
-void ProgressMonitor::begin_call(const Operation& operation, std::uint64_t bytes, std::string_view name,
-                                 Seconds now) {
+bool ProgressMonitor::count_call(std::uint64_t bytes, std::string_view& name) {
+  if (const char* const declared = expected_name_) name = declared;
   const std::uint64_t expected = expected_bytes_;
-  const char* const expected_name = expected_name_;
+  const std::uint64_t rest = expected - std::min(expected, bytes);
+  expected_bytes_ = rest;
+  return still_expected_.exchange(rest) == expected && expected > 0;
+}
+
+void ProgressMonitor::begin_call(const Operation& operation, std::uint64_t bytes, std::string_view name,
+                                 bool continues_transfer, Seconds now) {
   // Between the calls of a declared transfer, no call may be open.
-  const bool is_continued = !open_calls_.empty() || (expected > 0 && expected == still_expected_);
-  if (!is_continued)
-    transfer_ = {std::string(expected_name != nullptr ? expected_name : name), base::TransferReport(now)};
-  still_expected_ = expected - std::min(expected, bytes);
-  expected_bytes_ = still_expected_;
+  if (open_calls_.empty() && !continues_transfer) transfer_ = {std::string(name), base::TransferReport(now)};
   open_calls_.push_back({&operation, bytes});
 }
 

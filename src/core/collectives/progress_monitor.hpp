@@ -69,6 +69,10 @@ class ProgressMonitor : private base::NonCopyable {
     expected_bytes_ = bytes;
   }
 
+  /// Takes the bytes of a call off those that expect() has declared. Returns whether the call continues a
+  /// declared transfer, and replaces `name` by the name of that transfer if it has one.
+  bool count_call(std::uint64_t bytes, std::string_view& name);
+
   bool is_update_due(Seconds now) const;
 
   /// The completed and the total bytes of the calls in flight, as of the last update(). Zeros without any.
@@ -89,7 +93,8 @@ class ProgressMonitor : private base::NonCopyable {
   /// Notes that a thread is blocked in an operation. Transfers that run beside the training are not reported.
   void note_wait() { is_awaited_ = true; }
 
-  void begin_call(const Operation& operation, std::uint64_t bytes, std::string_view name, Seconds now);
+  void begin_call(const Operation& operation, std::uint64_t bytes, std::string_view name,
+                  bool continues_transfer, Seconds now);
   /// Does nothing for an operation without a begin_call().
   void end_call(const Operation* operation);
 
@@ -127,6 +132,7 @@ class ProgressMonitor : private base::NonCopyable {
   std::atomic<Seconds> last_presumption_ = never;
   std::atomic<Seconds> last_heartbeat_ = never;
   std::atomic<std::uint64_t> expected_bytes_ = 0;  ///< of calls that have not begun
+  std::atomic<std::uint64_t> still_expected_ = 0;  ///< `expected_bytes_` after the last count_call()
   std::atomic<const char*> expected_name_ = nullptr;
   std::atomic<double> transfer_bytes_ = 0;
   std::atomic<double> transfer_fraction_ = 0;
@@ -138,8 +144,7 @@ class ProgressMonitor : private base::NonCopyable {
   Seconds announced_progress_ = never;  ///< last_own_progress() at the last update
   bool is_awaited_ = false;             ///< since the last update
   std::vector<OpenCall> open_calls_;
-  std::uint64_t still_expected_ = 0;  ///< `expected_bytes_` after the last begin_call()
-  Transfer transfer_;                 ///< to which the open calls belong
+  Transfer transfer_;  ///< to which the open calls belong
 };
 
 /// While this object exists, the timeout of a communicator counts a lack of progress; see ProgressMonitor.

@@ -52,7 +52,7 @@ struct Runtime {
   base::Log log{base::Level::warning, "tutti"};
   std::shared_ptr<const TuningProfile> profile = {};  ///< null if there is no tuning profile
   /// The cost of messages between the nodes of a site, and between sites, as measured when the session
-  /// started. Empty if there are no such messages, or if the cost is known from the tuning profile or an
+  /// started. Empty if there are no such messages, or if the cost is known from TUTTI_TUNING_FILE or an
   /// emulated link.
   std::optional<schedule::LinkCost> node_link = {};
   std::optional<schedule::LinkCost> site_link = {};
@@ -83,8 +83,6 @@ struct Runtime {
 };
 
 inline std::optional<schedule::LinkCost> Runtime::measured_link_between_nodes() const {
-  // Prefer the new measurement: a profile recorded before TUTTI_SITE was set may have the rate of the
-  // inter-site link.
   if (node_link) return node_link;
   return profile ? profile->remote : std::nullopt;
 }

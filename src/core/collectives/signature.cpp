@@ -87,28 +87,44 @@ std::uint32_t CallLog::add(const Call& call, transport::Signature& signature) {
   signature.words[word_history] = history_;
   history_ = base::mix(history_ * 0x9e3779b97f4a7c15ULL ^ hash_of(signature));
   const std::uint32_t sequence = next_.load(std::memory_order_relaxed);
-  Entry& entry = entries_[sequence % kept];
-  // A reader of the new words must also see that the old entry has expired. Pairs with the fence in at().
-  std::atomic_thread_fence(std::memory_order_release);
-  for (std::size_t i = 0; i < signature.words.size(); ++i)
-    entry.words[i].store(signature.words[i], std::memory_order_relaxed);
+  owned_->store(sequence, signature);
   next_.store(sequence + 1, std::memory_order_release);
   return sequence;
 }
 
+void CallLog::Ring::store(std::uint32_t sequence, const transport::Signature& signature) {
+  Entry& entry = entries[sequence & (size() - 1)];
+  // A reader of the new words must also see that the old entry has expired. Pairs with the fence in at().
+  std::atomic_thread_fence(std::memory_order_release);
+  for (std::size_t i = 0; i < signature.words.size(); ++i)
+    entry.words[i].store(signature.words[i], std::memory_order_relaxed);
+}
+
+void CallLog::keep_from(std::uint32_t oldest) {
+  if (next() - oldest + transport::sequence_window <= owned_->size()) return;
+  auto larger = std::make_unique<Ring>(Ring{std::vector<Entry>(std::size_t{2} * owned_->size()), oldest});
+  for (std::uint32_t sequence = oldest; sequence != next(); ++sequence) larger->store(sequence, at(sequence));
+  larger->previous = std::move(owned_);
+  owned_ = std::move(larger);
+  ring_.store(owned_.get(), std::memory_order_release);
+}
+
 transport::Signature CallLog::at(std::uint32_t sequence) const {
+  const Ring& ring = *ring_.load(std::memory_order_acquire);
+  const Entry& entry = ring.entries[sequence & (ring.size() - 1)];
   transport::Signature signature;
   for (std::size_t i = 0; i < signature.words.size(); ++i)
-    signature.words[i] = entries_[sequence % kept].words[i].load(std::memory_order_relaxed);
+    signature.words[i] = entry.words[i].load(std::memory_order_relaxed);
   std::atomic_thread_fence(std::memory_order_acquire);
   return signature;
 }
 
 bool CallLog::contains(std::uint32_t sequence) const {
+  const Ring& ring = *ring_.load(std::memory_order_acquire);
   const std::uint32_t next = next_.load(std::memory_order_acquire);
-  // The subtraction also works after the numbers have wrapped around. The oldest entry is excluded, since the
+  // The subtractions also work after the numbers have wrapped around. The oldest entry is excluded, since the
   // owner may be overwriting it.
-  return next - sequence - 1 < std::min(kept - 1, next);
+  return next - sequence - 1 < std::min(ring.size() - 1, next - ring.first);
 }
 
 std::uint64_t hash_of(const transport::Signature& s) {

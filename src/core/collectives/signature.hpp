@@ -3,8 +3,10 @@
 #include <array>
 #include <atomic>
 #include <cstdint>
+#include <memory>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "collectives/call.hpp"
 #include "transport/transport.hpp"
@@ -39,6 +41,10 @@ class CallLog {
     return add(call, signature);
   }
 
+  /// Enlarges the log if necessary, so that it contains the calls from `oldest` on even after
+  /// transport::sequence_window further ones. Only the thread that adds calls may call it.
+  void keep_from(std::uint32_t oldest);
+
   /// The number of the next call.
   std::uint32_t next() const { return next_.load(std::memory_order_acquire); }
 
@@ -48,16 +54,27 @@ class CallLog {
   bool contains(std::uint32_t sequence) const;
 
  private:
-  static constexpr std::uint32_t kept = 128;  ///< number of calls in the log
-
   /// The words are atomic because the progress thread reads them while the owner may overwrite an old entry.
   struct Entry {
     std::array<std::atomic<std::uint64_t>, 6> words{};
   };
 
+  /// Call n is in entry n modulo the number of entries, which is a power of two.
+  struct Ring {
+    std::vector<Entry> entries;
+    std::uint32_t first = 0;              ///< the first call that was ever stored here
+    std::unique_ptr<Ring> previous = {};  ///< the smaller ring before it, which a thread may still be reading
+
+    std::uint32_t size() const { return static_cast<std::uint32_t>(entries.size()); }
+
+    void store(std::uint32_t sequence, const transport::Signature& signature);
+  };
+
   std::atomic<std::uint32_t> next_ = 0;
   std::uint64_t history_ = 0;
-  std::array<Entry, kept> entries_{};
+  std::unique_ptr<Ring> owned_ =
+      std::make_unique<Ring>(Ring{std::vector<Entry>(2 * transport::sequence_window)});
+  std::atomic<const Ring*> ring_ = owned_.get();
 };
 
 /// A hash of the signature.

@@ -47,6 +47,7 @@ std::uint64_t message_bytes(const Call& call, Rank ranks);
 struct TuningProfile {
   std::string machine;     ///< the fingerprint() of the measured machine
   std::string path;        ///< the file that the profile was read from
+  bool is_named = false;   ///< whether TUTTI_TUNING_FILE names that file
   std::uint64_t hash = 0;  ///< hash of the file; `tutti info` prints it
   std::optional<schedule::LinkCost> local =
       {};  ///< messages between processes of a node; empty if not measured

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <array>
+#include <atomic>
 #include <bit>
 #include <cstddef>
 #include <cstdint>
@@ -39,14 +40,15 @@ struct Workspace {
   std::vector<const void*> contributions = {};  ///< scratch memory: one pointer for each rank
 };
 
-/// The idle workspaces of all plans of a session. They are reused, since fresh pages would cost more than the
-/// copies into them. Sizes are powers of two, so the memory that is kept depends on how many segments were in
-/// flight at once, and not on how many sizes the program has used. Thread-safe.
-class WorkspacePool {
+/// The idle scratch memory of a session: for plans, compressed exchanges, and early messages. Workspaces are
+/// reused, since fresh pages would cost more than the copies into them. Sizes are powers of two, so the
+/// memory that is kept depends on how many segments were in flight at once, and not on how many sizes the
+/// program has used. Thread-safe.
+class WorkspacePool : public std::enable_shared_from_this<WorkspacePool> {
  public:
   /// Returns a workspace with at least `bytes` of memory. Its lists may still be those of another plan.
   std::unique_ptr<Workspace> take(std::size_t bytes) {
-    const auto size_class = static_cast<std::size_t>(std::countr_zero(std::bit_ceil(bytes)));
+    const std::size_t size_class = class_of(bytes);
     const std::scoped_lock lock(mutex_);
     auto& idle = idle_[size_class];
     if (idle.empty())
@@ -56,14 +58,43 @@ class WorkspacePool {
     return workspace;
   }
 
-  void give_back(std::unique_ptr<Workspace> workspace) {
+  void give_back(std::unique_ptr<Workspace> workspace) noexcept try {
     const std::scoped_lock lock(mutex_);
     auto& idle = idle_[workspace->size_class];
     idle.push_back(std::move(workspace));
+
+  } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the workspace is freed instead
   }
 
+  /// Returns uninitialized memory, which goes back to the pool with its last owner. Small sizes come from
+  /// malloc(), which reuses them itself. So does all that would make the pool keep more than 256 MiB for such
+  /// requests, since an exchange of local SGD can have a large model in flight.
+  std::shared_ptr<std::byte[]> lend(std::size_t bytes) {
+    if (bytes < 32 << 10 || !may_lend(bytes)) return transport::allocate_payload(bytes);
+    Workspace* const workspace = take(bytes).release();
+    return {workspace->memory.data(), [pool = shared_from_this(), workspace](std::byte*) {
+              pool->give_back(std::unique_ptr<Workspace>(workspace));
+            }};
+  }
+
+  /// The bytes by which lend() has enlarged the pool.
+  std::size_t kept_for_lending() const { return kept_for_lending_; }
+
  private:
+  static std::size_t class_of(std::size_t bytes) {
+    return static_cast<std::size_t>(std::countr_zero(std::bit_ceil(bytes)));
+  }
+
+  bool may_lend(std::size_t bytes) {
+    const std::scoped_lock lock(mutex_);
+    if (!idle_[class_of(bytes)].empty()) return true;
+    if (kept_for_lending_ + std::bit_ceil(bytes) > 256 << 20) return false;
+    kept_for_lending_ += std::bit_ceil(bytes);
+    return true;
+  }
+
   std::mutex mutex_;
+  std::atomic<std::size_t> kept_for_lending_ = 0;
   std::array<std::vector<std::unique_ptr<Workspace>>, std::numeric_limits<std::size_t>::digits> idle_;
 };
 

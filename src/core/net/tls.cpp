@@ -2,6 +2,21 @@
 
 #include "base/error.hpp"
 
+#if defined(__aarch64__)
+#include <asm/hwcap.h>
+#include <sys/auxv.h>
+#endif
+
+bool tutti::net::has_aes_instructions() {
+#if defined(__x86_64__)
+  return __builtin_cpu_supports("aes") && __builtin_cpu_supports("pclmul");
+#elif defined(__aarch64__)
+  return (getauxval(AT_HWCAP) & HWCAP_AES) != 0;
+#else
+  return false;
+#endif
+}
+
 #if TUTTI_HAVE_OPENSSL
 #include <openssl/crypto.h>
 #include <openssl/err.h>
@@ -52,8 +67,7 @@ std::size_t take_from(BIO* memory, std::span<std::byte> bytes) {
 
 /// Returns the key in the form in which OpenSSL takes it. Null if there is no memory.
 ///
-/// ChaCha20-Poly1305 is the only cipher: one connection may encrypt any number of bytes with it, whereas
-/// AES-GCM needs new keys after 400 GB (RFC 8446, section 5.5).
+/// The cipher of the session only determines the hash, so the two ends can still agree on AES-128-GCM.
 SSL_SESSION* make_session(SSL* ssl) {
   constexpr std::array<unsigned char, 2> chacha20_poly1305_sha256{0x13, 0x03};
   const PreSharedKey& key = key_of(ssl);
@@ -87,11 +101,12 @@ int find_key(SSL* ssl, const unsigned char* name, std::size_t length, SSL_SESSIO
 std::unique_ptr<SSL_CTX, Deleter> make_context() {
   std::unique_ptr<SSL_CTX, Deleter> context(SSL_CTX_new(TLS_method()));
   if (!context || SSL_CTX_set_min_proto_version(context.get(), TLS1_3_VERSION) != 1 ||
-      SSL_CTX_set_max_proto_version(context.get(), TLS1_3_VERSION) != 1 ||
-      SSL_CTX_set_ciphersuites(context.get(), "TLS_CHACHA20_POLY1305_SHA256") != 1)
+      SSL_CTX_set_max_proto_version(context.get(), TLS1_3_VERSION) != 1)
     base::fail<SystemError>("cannot set up TLS 1.3: {}", openssl_error());
   // A system-wide configuration could allow connections without Diffie-Hellman keys.
   SSL_CTX_clear_options(context.get(), SSL_OP_ALLOW_NO_DHE_KEX);
+  // The server's order of the ciphers decides, unless the client puts ChaCha20 first.
+  SSL_CTX_set_options(context.get(), SSL_OP_CIPHER_SERVER_PREFERENCE | SSL_OP_PRIORITIZE_CHACHA);
   SSL_CTX_set_psk_use_session_callback(context.get(), offer_key);
   SSL_CTX_set_psk_find_session_callback(context.get(), find_key);
   SSL_CTX_set_session_cache_mode(context.get(), SSL_SESS_CACHE_OFF);
@@ -114,6 +129,7 @@ struct Tls::State {
   BIO* input = nullptr;  ///< `ssl` owns both
   BIO* output = nullptr;
   bool is_established = false;
+  std::size_t records_under_key = 0;  ///< an upper bound
 
   /// Makes a call of OpenSSL, and returns its result; 0 if it needs more input.
   template <class Call>
@@ -133,7 +149,7 @@ struct Tls::State {
   }
 };
 
-Tls::Tls(Role role, const PreSharedKey& key) : state_(std::make_unique<State>()) {
+Tls::Tls(Role role, const PreSharedKey& key, bool prefers_aes) : state_(std::make_unique<State>()) {
   state_->key = key;
   state_->ssl.reset(SSL_new(shared_context()));
   SSL* const ssl = state_->ssl.get();
@@ -142,7 +158,9 @@ Tls::Tls(Role role, const PreSharedKey& key) : state_(std::make_unique<State>())
     state_->output = BIO_new(BIO_s_mem());
     SSL_set_bio(ssl, state_->input, state_->output);
   }
-  if (state_->input == nullptr || state_->output == nullptr)
+  const char* const ciphers = prefers_aes ? "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256"
+                                          : "TLS_CHACHA20_POLY1305_SHA256:TLS_AES_128_GCM_SHA256";
+  if (state_->input == nullptr || state_->output == nullptr || SSL_set_ciphersuites(ssl, ciphers) != 1)
     base::fail<SystemError>("cannot set up TLS: {}", openssl_error());
   SSL_set_app_data(ssl, &state_->key);
   if (role == Role::server) {
@@ -185,10 +203,19 @@ std::size_t Tls::read(std::span<std::byte> bytes) {
 }
 
 void Tls::write(std::span<const std::byte> bytes) {
+  if (bytes.empty()) return;
+  // AES-GCM needs a new key after 2^24.5 records (RFC 8446, section 5.5). A key costs only microseconds, so
+  // it changes far earlier, and every test of a long transfer covers the change.
+  constexpr std::size_t records_for_each_key = 1024;
+  if (state_->records_under_key >= records_for_each_key) {
+    state_->run([](SSL* ssl) { return SSL_key_update(ssl, SSL_KEY_UPDATE_NOT_REQUESTED); });
+    state_->records_under_key = 0;
+  }
+  state_->records_under_key += bytes.size() / SSL3_RT_MAX_PLAIN_LENGTH + 1;
   while (!bytes.empty()) {
     const std::size_t count =
         state_->run([&](SSL* ssl) { return SSL_write(ssl, bytes.data(), size_for_openssl(bytes.size())); });
-    // Writing needs input only if the other end has begun a handshake message, which tutti never does.
+    // Writing needs input only if the other end has split a handshake message, which tutti never does.
     if (count == 0) throw TlsError(TlsError::Cause::altered, "an incomplete handshake message");
     bytes = bytes.subspan(count);
   }
@@ -276,7 +303,7 @@ std::string describe_tls() {
 // No key can exist without OpenSSL, so nothing calls these functions.
 struct Tls::State {};
 
-Tls::Tls(Role /*role*/, const PreSharedKey& /*key*/) {
+Tls::Tls(Role /*role*/, const PreSharedKey& /*key*/, bool /*prefers_aes*/) {
   throw InvalidArgument("this build has no OpenSSL");
 }
 

@@ -39,6 +39,9 @@ struct PreSharedKey {
 /// Returns the version of OpenSSL, or what a build without it cannot do.
 std::string describe_tls();
 
+/// Whether this processor computes AES-GCM in hardware. Otherwise ChaCha20-Poly1305 is much faster.
+bool has_aes_instructions();
+
 /// The first byte that a TLS client sends (RFC 8446, section 5.1).
 inline constexpr char tls_first_byte = 22;
 
@@ -61,8 +64,8 @@ class Tls : private base::NonCopyable {
  public:
   enum class Role : std::uint8_t { client, server };
 
-  /// Throws SystemError.
-  Tls(Role role, const PreSharedKey& key);
+  /// The cipher is AES-128-GCM if both ends prefer it, and otherwise ChaCha20-Poly1305. Throws SystemError.
+  Tls(Role role, const PreSharedKey& key, bool prefers_aes = has_aes_instructions());
   ~Tls();
 
   /// Adds encrypted bytes that have arrived.

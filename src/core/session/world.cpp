@@ -32,9 +32,13 @@ namespace {
 
 using bootstrap::ThreadLevel;
 
-/// Number of spins of a rank that waits for messages between nodes. Polling the network takes much longer
-/// than a spin, and the network software needs the processor.
-constexpr std::uint32_t remote_spins = 0;
+/// Number of spins of a rank that waits for messages on a fabric. They last about as long as a short message.
+/// Over TCP, a rank does not spin: a poll takes much longer than a spin, and the kernel needs the processor.
+constexpr std::uint32_t fabric_spins = 200;
+
+/// The size of messages where MPI does not use IP, as on InfiniBand. MPI's limit for eager messages is so low
+/// there that every segment pays for a rendezvous. Over TCP, such long messages would halve the bandwidth.
+constexpr std::uint64_t fabric_message_bytes = 512 << 10;
 
 /// Converts the measured latency and throughput between nodes to parameters of the cost model.
 std::optional<schedule::LinkCost> link_cost(const std::optional<bootstrap::NetworkCost>& measured) {
@@ -219,6 +223,7 @@ std::shared_ptr<const collectives::TuningProfile> agreed_profile(const bootstrap
   try {
     auto profile =
         std::make_shared<collectives::TuningProfile>(collectives::TuningProfile::parse(text, path));
+    profile->is_named = named;
     if (reports) {
       for (const std::string& warning : profile->warnings) log(base::Level::warning, "{}", warning);
     }
@@ -237,10 +242,13 @@ std::shared_ptr<const collectives::TuningProfile> agreed_profile(const bootstrap
   }
 }
 
-/// Lets the progress engine serve the TCP connections, and sleep until they have work.
-void use_connections(collectives::ProgressEngine& progress,
+/// Lets the progress engine serve the TCP connections, and sleep until they have work. They also get their
+/// memory from the runtime.
+void use_connections(collectives::Runtime& runtime,
                      const std::shared_ptr<transport::TcpConnections>& connections,
                      std::function<void()> poll_mpi) {
+  connections->set_allocator([pool = runtime.workspaces](std::size_t bytes) { return pool->lend(bytes); });
+  collectives::ProgressEngine& progress = *runtime.progress;
   progress.set_sleep([connections](Seconds timeout) { connections->wait(timeout); });
   // A rank that waits in shared memory still takes messages, or their senders would wait for it. Once a
   // millisecond is enough for that, and does not slow the wait down.
@@ -266,11 +274,36 @@ std::string find_root_cause(const transport::ProcessWatch& watch, std::string_vi
   return watch.describe_loss(lost, fmt::format("global rank {} {}", lost, location));
 }
 
+/// Every node has at least so many ranks that send over its link; see Grouping::owners.
+Rank ranks_of_smallest_node(const bootstrap::Job& job) {
+  const std::vector<Rank>& leaders = job.node_leaders();
+  return std::ranges::min(collectives::topology_of({leaders.begin(), leaders.end()}).sizes);
+}
+
 /// Returns the GPUs of this process, or null and the reason why there are none.
 std::pair<std::shared_ptr<collectives::Devices>, std::string> open_devices(cuda::Transfers transfers) {
   const cuda::CudaSystem system = cuda::open_system();
   if (!system.api) return {nullptr, system.reason};
   return {cuda::make_devices(system.api, system.nccl, system.no_nccl, transfers), ""};
+}
+
+/// Tells at the level info how the nodes are connected.
+void log_network(const collectives::Runtime& runtime, transport::Flows flows) {
+  const NetworkInfo& network = runtime.network;
+  std::string text = fmt::format("the transport between nodes is {}", network.transport);
+  if (!network.interface.empty()) text += fmt::format(" on the interface {}", network.interface);
+  if (runtime.uses_tcp)
+    text += fmt::format(", with up to {} flow{} {}", flows.count, flows.count == 1 ? "" : "s",
+                        flows.is_total ? "from each rank" : "to each peer");
+  runtime.log(base::Level::info, "{}, in messages of {} KiB", text, runtime.options.message_bytes >> 10U);
+  const auto log_link = [&](std::string_view ends, const schedule::LinkCost& link, bool is_measured) {
+    runtime.log(base::Level::info, "the link between {} has a latency of {:.1f} us and {:.0f} Mbit/s, {}",
+                ends, 1e6 * link.latency_s, 8e-6 / link.seconds_per_byte,
+                is_measured ? "measured briefly with one flow" : "according to TUTTI_TUNING_FILE");
+  };
+  if (runtime.site_link) log_link("sites", *runtime.site_link, true);
+  if (runtime.node_link || (!runtime.site_link && !runtime.options.link))
+    log_link("nodes", runtime.link_between_nodes(), runtime.node_link.has_value());
 }
 
 /// Creates the objects and settings that all communicators share. Collective.
@@ -280,28 +313,30 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
                                                    std::span<const Rank> sites) {
   auto runtime = std::make_shared<collectives::Runtime>();
   runtime->options = settings.options;
-  if (runtime->options.message_bytes == 0)
-    runtime->options.message_bytes = network.transport->best_message_bytes();
   runtime->log = log;
   if (job.thread_level() <= ThreadLevel::funneled) runtime->only_thread = std::this_thread::get_id();
   runtime->processors = job.processors_on_node();
-  auto limits =
-      base::BackoffLimits::for_load(static_cast<unsigned>(job.ranks_on_node()), runtime->processors);
-  // Messages between nodes take longer than any spinning.
-  if (!job.has_one_node()) limits.spins = std::min(limits.spins, remote_spins);
-  runtime->progress = std::make_shared<collectives::ProgressEngine>(limits, select_progress(job).first);
   const bootstrap::EnclosingJob* const enclosing =
       settings.is_in_one_job && network.uses_mpi ? options.enclosing : nullptr;
   const bootstrap::Job& with_mpi = enclosing != nullptr ? enclosing->job : job;
+  const bool uses_fabric = !job.has_one_node() && !network.connections && !with_mpi.may_use_own_network();
+  auto limits =
+      base::BackoffLimits::for_load(static_cast<unsigned>(job.ranks_on_node()), runtime->processors);
+  if (!job.has_one_node()) limits.spins = std::min(limits.spins, uses_fabric ? fabric_spins : 0);
+  runtime->progress = std::make_shared<collectives::ProgressEngine>(limits, select_progress(job).first);
   runtime->network = bootstrap::describe_network(job, network, enclosing);
   runtime->network.hosts = job.host_names();
+  if (runtime->options.message_bytes == 0)
+    runtime->options.message_bytes = uses_fabric && !runtime->options.link
+                                         ? fabric_message_bytes
+                                         : network.transport->best_message_bytes();
   runtime->uses_mpi = network.uses_mpi;
   runtime->uses_tcp = network.connections != nullptr;
   runtime->is_encrypted = network.is_encrypted();
   runtime->is_generation = options.is_generation;
   const std::function<void()> poll_mpi = with_mpi.uses_mpi() ? with_mpi.poll() : advance_mpi_of_session;
   runtime->progress->set_poll_library(poll_mpi);
-  if (network.connections) use_connections(*runtime->progress, network.connections, poll_mpi);
+  if (network.connections) use_connections(*runtime, network.connections, poll_mpi);
   if (with_mpi.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();
   runtime->progress->set_warning([log](const std::string& text) { log(base::Level::warning, "{}", text); });
   runtime->progress->set_find_cause([connections = network.connections,
@@ -311,17 +346,19 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
     return watch ? find_root_cause(*watch, error) : "";
   });
   runtime->profile = agreed_profile(job, settings, runtime->log);
-  // Without a tuning profile the network is measured, because networks differ too much for a default.
-  // Profiles do not cover inter-site links, so a job with sites always measures.
+  // Networks differ too much for a default, and a cached profile may come from another network. Profiles do
+  // not cover the links between sites.
   const bool has_sites = std::ranges::max(sites) > 0;
-  if (!runtime->options.link && (has_sites || !runtime->profile || !runtime->profile->remote)) {
+  const bool is_stated = runtime->profile && runtime->profile->is_named && runtime->profile->remote;
+  if (!runtime->options.link && (has_sites || !is_stated)) {
     const auto costs =
         network.costs.slowest() ? network.costs : job.measure_network(*network.transport, sites);
     runtime->node_link = link_cost(costs.between_nodes);
     runtime->site_link = link_cost(costs.between_sites);
   }
   if (network.connections && !job.has_one_node() && !runtime->options.link)
-    network.connections->set_latency(Seconds(runtime->slowest_link(has_sites ? 2 : 1).latency_s));
+    network.connections->choose_flows(Seconds(runtime->slowest_link(has_sites ? 2 : 1).latency_s),
+                                      ranks_of_smallest_node(job));
   // Only MPI can send GPU memory.
   const bool sends_gpu_memory = runtime->options.cuda_aware.value_or(false) && !network.connections;
   const auto transfers =
@@ -375,6 +412,7 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
   const bool uses_only_ip = !network.uses_mpi || job.may_use_own_network();
   if (options.warns_of_idle_fabric && uses_only_ip && job.rank() == 0 && !job.has_one_node())
     warn_of_idle_fabric(job, runtime->network, log);
+  if (job.rank() == 0 && !job.has_one_node()) log_network(*runtime, network.transport->flows());
   std::unique_ptr<transport::Transport> transport = std::move(network.transport);
   Rank node = job.node_leader();
   const std::optional<base::EmulatedLink> link = runtime->options.link;

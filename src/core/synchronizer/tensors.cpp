@@ -252,14 +252,15 @@ void Tensors::write_as(base::Range range, simd::Source from, Workspace& where) c
   });
 }
 
-void Tensors::visit_chunks(base::Range range, const Visitor& visit, Workspace& where, bool stores) const {
+void Tensors::visit_chunks(base::Range range, const Visitor& visit, Workspace& where, bool loads,
+                           bool stores) const {
   for_each_part(range, [&](const Entry& entry, std::size_t offset, std::size_t count) {
     const std::size_t first = entry.first + offset;
     if (const std::span<float> values = floats_of(entry, offset, count);
         !values.empty() && entry.home == &where)
       return visit(first, values);
     for_each_staged(entry, count, where, [&](std::size_t at, std::span<float> staged) {
-      read(first + at, staged, where);
+      if (loads) read(first + at, staged, where);
       visit(first + at, staged);
       if (stores) write(first + at, staged, where);
     });
@@ -267,11 +268,15 @@ void Tensors::visit_chunks(base::Range range, const Visitor& visit, Workspace& w
 }
 
 void Tensors::inspect(base::Range range, const Visitor& visit, Workspace& where) const {
-  visit_chunks(range, visit, where, false);
+  visit_chunks(range, visit, where, /*loads=*/true, /*stores=*/false);
 }
 
 void Tensors::update(base::Range range, const Visitor& visit, Workspace& where) const {
-  visit_chunks(range, visit, where, true);
+  visit_chunks(range, visit, where, /*loads=*/true, /*stores=*/true);
+}
+
+void Tensors::overwrite(base::Range range, const Visitor& visit, Workspace& where) const {
+  visit_chunks(range, visit, where, /*loads=*/false, /*stores=*/true);
 }
 
 std::vector<std::uint64_t> Tensors::hashes() const {

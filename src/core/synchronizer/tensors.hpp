@@ -80,6 +80,8 @@ class Tensors {
   void inspect(base::Range range, const Visitor& visit, Workspace& where = workspace::host()) const;
   /// Like inspect(), but writes back what `visit` has changed.
   void update(base::Range range, const Visitor& visit, Workspace& where = workspace::host()) const;
+  /// Like update(), for a `visit` that sets all values without reading them.
+  void overwrite(base::Range range, const Visitor& visit, Workspace& where) const;
 
   /// Returns the Workspace::hash() of each tensor, which is computed where the tensor is.
   std::vector<std::uint64_t> hashes() const;
@@ -87,7 +89,7 @@ class Tensors {
  private:
   template <class Visit>
   void for_each_part(base::Range range, const Visit& visit) const;
-  void visit_chunks(base::Range range, const Visitor& visit, Workspace& where, bool stores) const;
+  void visit_chunks(base::Range range, const Visitor& visit, Workspace& where, bool loads, bool stores) const;
   /// These two access a part of a tensor through an array in its own workspace.
   void load(const Entry& entry, std::size_t offset, std::span<float> to) const;
   void store(const Entry& entry, std::size_t offset, std::span<const float> from) const;

@@ -40,7 +40,7 @@ class MixedTransport final : public Transport {
 
   std::uint64_t best_message_bytes() const override { return between_->best_message_bytes(); }
 
-  std::uint32_t connections_per_peer() const override { return between_->connections_per_peer(); }
+  Flows flows() const override { return between_->flows(); }
 
   RequestId send_message(UserMessage message) override {
     has_sent_messages_ = true;

@@ -13,12 +13,12 @@ Rank SetupCollectives::at_distance(Rank distance) const {
 }
 
 void SetupCollectives::send(Rank peer, std::span<const std::byte> data, std::uint32_t segment) {
-  const Tag tag{tag_.sequence, segment, tag_.channel};
+  const Tag tag = tag_of(segment);
   pending_.push_back({transport_.send(peer, tag, nullptr, data.data(), data.size()), peer});
 }
 
 void SetupCollectives::receive(Rank peer, std::span<std::byte> data, std::uint32_t segment) {
-  const Tag tag{tag_.sequence, segment, tag_.channel};
+  const Tag tag = tag_of(segment);
   pending_.push_back({transport_.receive(peer, tag, nullptr, data.data(), data.size()), peer});
 }
 

@@ -53,6 +53,11 @@ class SetupCollectives {
     Rank peer;
   };
 
+  Tag tag_of(std::uint32_t segment) const {
+    return {tag_.sequence, segment, tag_.channel,
+            static_cast<std::uint8_t>(segment % transport_.flows().count)};
+  }
+
   void allgather_blocks(std::span<std::byte> all);
   void broadcast_bytes(std::span<std::byte> data, Rank root);
   /// The rank at this distance above the own one; below it if the distance is negative.

@@ -62,7 +62,7 @@ class TracedTransport final : public Decorator {
 
   std::uint64_t best_message_bytes() const override { return below_->best_message_bytes(); }
 
-  std::uint32_t connections_per_peer() const override { return below_->connections_per_peer(); }
+  Flows flows() const override { return below_->flows(); }
 
   Traffic traffic() const override { return below_->traffic(); }
 

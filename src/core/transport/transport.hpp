@@ -32,7 +32,27 @@ struct Tag {
   std::uint32_t sequence = 0;  ///< number of the operation in its communicator
   std::uint32_t segment = 0;   ///< number of the segment in the operation
   std::uint8_t channel = 0;    ///< channel of the schedule; less than channel_limit
-  friend bool operator==(const Tag&, const Tag&) = default;
+  /// The connection that carries the message; see Flows. It plays no part in matching, but messages that are
+  /// otherwise equal must have the same. A receive looks at this connection first.
+  std::uint8_t connection = 0;
+
+  friend bool operator==(const Tag& a, const Tag& b) {
+    return a.sequence == b.sequence && a.segment == b.segment && a.channel == b.channel;
+  }
+};
+
+/// The number of TCP connections over which a rank spreads a large call. The same on every rank.
+struct Flows {
+  std::uint8_t count = 1;  ///< at most segment_window
+  /// If true, `count` is the total for all peers of a call. That suits a short link, where several flows only
+  /// get around a bandwidth limit for each flow. If false, each peer gets `count` connections, as a long link
+  /// needs.
+  bool is_total = false;
+
+  /// The connections to each of the `peers` ranks to which a call sends.
+  std::uint32_t per_peer(std::uint32_t peers) const {
+    return is_total && peers > 1 ? (count + peers - 1) / peers : count;
+  }
 };
 
 /// Numbers of sequences, segments and channels that tags can distinguish.
@@ -162,9 +182,7 @@ class Transport : private base::NonCopyable {
   /// and ask the receiver before they send more.
   virtual std::uint64_t best_message_bytes() const { return 60 << 10; }
 
-  /// The number of connections to a peer, at most segment_window. Messages travel side by side only if their
-  /// segments differ modulo this number. The same on every rank.
-  virtual std::uint32_t connections_per_peer() const { return 1; }
+  virtual Flows flows() const { return {}; }
 
   /// Payload that this rank has sent through this object.
   virtual Traffic traffic() const { return traffic_; }

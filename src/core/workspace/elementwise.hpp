@@ -18,6 +18,7 @@ enum class Formula : std::uint8_t {
   move_towards,  ///< y += a (x - y)
   maximum,       ///< y = max(a y, x), or NaN if y is NaN
   remainder,     ///< y = z - x - y
+  sum,           ///< y = z + a x
   momentum,      ///< z = b z + x, and y += a z
   nesterov,      ///< z = b z + x, and y += a (b z + x)
   lookahead      ///< z = b z + a x, and y += x + z. Here z is stored in bf16
@@ -65,6 +66,7 @@ TUTTI_HD inline void evaluate(Formula formula, float a, float b, float& y, float
     case Formula::move_towards: y += a * (x - y); break;
     case Formula::maximum: y = x > a * y ? x : a * y; break;
     case Formula::remainder: y = z - x - y; break;
+    case Formula::sum: y = z + a * x; break;
     case Formula::momentum:
       z = b * z + x;
       y += a * z;

@@ -1,10 +1,12 @@
 #include "tutti/communicator.hpp"
 
 #include <array>
+#include <atomic>
 #include <limits>
 #include <mutex>
 #include <numeric>
 #include <string>
+#include <thread>
 #include <vector>
 
 #include "base/error.hpp"
@@ -130,6 +132,40 @@ TEST_CASE("many asynchronous operations can be in flight and can be waited for i
     });
     INFO(findings.text());
     CHECK(findings.text().empty());
+  }
+}
+
+TEST_CASE(
+    "any number of asynchronous calls return while a rank is late, and a mismatch among them is found") {
+  constexpr std::size_t calls = 700;
+  const std::size_t differing = GENERATE(as<std::size_t>(), 700, 0, 300);  // the first is none
+  auto options = with_timeout();
+  options.background_thread = GENERATE(false, true);
+  options.shared_memory = true;
+  options.nodes = GENERATE(values<std::vector<std::int32_t>>({{0, 0, 0}, {0, 1, 2}, {0, 0, 1}}));
+  CAPTURE(differing, options.background_thread, options.nodes);
+  std::atomic<int> have_started = 0;
+  const std::vector<std::string> errors = local_errors(3, options, [&](Communicator& world) {
+    while (world.rank() == 1 && have_started < 2) std::this_thread::sleep_for(Seconds(1e-3));
+    std::vector<std::vector<float>> buffers;
+    for (std::size_t i = 0; i < calls; ++i)
+      buffers.emplace_back(i == differing && world.rank() == 1 ? 5
+                           : i % 50 == 1                       ? 70'000
+                                                               : 3,
+                           static_cast<float>(i));
+    std::vector<Work> works;
+    for (auto& buffer : buffers) works.push_back(world.allreduce_async(buffer, Op::sum));
+    ++have_started;
+    for (std::size_t i = calls; i-- > 0;) {
+      works[i].wait();
+      if (buffers[i].back() != 3 * static_cast<float>(i)) throw Error("a wrong sum");
+    }
+  });
+  for (const std::string& error : errors) {
+    if (differing == calls)
+      CHECK(error.empty());
+    else
+      CHECK_THAT(error, ContainsSubstring("call the same operations"));
   }
 }
 

@@ -6,6 +6,7 @@
 #include <thread>
 #include <vector>
 
+#include "collectives/workspace_pool.hpp"
 #include "support/catch.hpp"
 #include "support/skip.hpp"
 
@@ -117,4 +118,13 @@ TEST_CASE("a timeout says what the operation was waiting for") {
                     ContainsSubstring("waits for a rank that never comes"));
   const auto pending = progress->add(std::make_unique<Stuck>(), Seconds(0.01));
   CHECK_THROWS_WITH(ProgressEngine::wait(*pending), ContainsSubstring("waits for a rank that never comes"));
+}
+
+TEST_CASE("the pool reuses the memory that it has lent, and keeps only a limited amount") {
+  const auto pool = std::make_shared<WorkspacePool>();
+  const std::byte* const first = pool->lend(3 << 20).get();
+  CHECK((pool->lend(4 << 20).get() == first && pool->kept_for_lending() == 4 << 20));
+  std::vector<std::shared_ptr<std::byte[]>> lent;
+  for (int i = 0; i < 100; ++i) lent.push_back(pool->lend(4 << 20));
+  CHECK(pool->kept_for_lending() == 256 << 20);
 }

@@ -5,6 +5,7 @@
 
 #include "base/random.hpp"
 #include "bench/prediction/step.hpp"
+#include "collectives/communicator/state.hpp"
 #include "support/catch.hpp"
 #include "support/heap.hpp"
 #include "support/local.hpp"
@@ -34,8 +35,11 @@ SizeEstimate measure_size(const std::string& setting, Rank ranks, std::uint64_t 
     const auto heap = [&] {
       world.barrier();
       const double bytes = static_cast<double>(heap_bytes()) / ranks;
+      // The memory that is kept for messages has a fixed limit, so the prediction leaves it out.
+      auto kept = static_cast<double>(collectives::state_of(world).runtime().workspaces->kept_for_lending());
       world.barrier();
-      return bytes;
+      world.allreduce(kept, Op::average);
+      return bytes - kept;
     };
     const double before = heap();
     Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = setting});

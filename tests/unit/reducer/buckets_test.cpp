@@ -1,8 +1,11 @@
 #include "reducer/buckets.hpp"
 
 #include <algorithm>
+#include <atomic>
+#include <cmath>
 #include <memory>
 #include <numeric>
+#include <thread>
 #include <vector>
 
 #include "support/catch.hpp"
@@ -53,6 +56,64 @@ TEST_CASE("a bucket has the same result with and without start(), step after ste
     CHECK(dense.chunks().empty());
     CHECK(compressed.chunks().size() == 1);
   });
+}
+
+TEST_CASE(
+    "ready() does not wait for a late rank, and keeps the order of calls, however many buckets there are") {
+  constexpr std::size_t layers = 200;
+  const std::string codec = GENERATE("", "int8", "topk:density=1", "powersgd:rank=1");
+  LocalOptions options{.shared_memory = true, .background_thread = GENERATE(false, true)};
+  options.nodes = GENERATE(values<std::vector<std::int32_t>>({{0, 1}, {0, 0, 1, 1}}));
+  CAPTURE(codec, options.background_thread, options.nodes);
+  const auto ranks = static_cast<Rank>(options.nodes.size());
+  std::atomic<Rank> are_ready = 0;
+  run_local(ranks, options, [&](Communicator& world) {
+    std::vector<Reducer::Parameter> parameters;
+    for (std::size_t i = 0; i < layers; ++i)
+      parameters.push_back({.name = std::to_string(i), .count = 256, .rows = 16});
+    Reducer reducer(world, parameters, {.bucket_bytes = 1024, .first_bucket_bytes = 1024, .codec = codec});
+    if (reducer.bucket_count() != layers) throw Error("too few buckets");
+    while (world.rank() == 1 && are_ready < ranks - 1) std::this_thread::sleep_for(Seconds(1e-3));
+    float own_call = 1;
+    std::optional<Work> own_work;
+    for (std::size_t i = layers; i-- > 0;) {
+      std::ranges::fill(reducer.gradient(i),
+                        static_cast<float>(i + 1) * (world.rank() < ranks / 2 ? 1.0F : 3.0F));
+      reducer.ready(i);
+      if (i == layers / 4) own_work = world.allreduce_async(std::span(&own_call, 1), Op::sum);
+    }
+    ++are_ready;
+    reducer.finish();
+    own_work->wait();
+    for (std::size_t i = 0; i < layers; ++i) {
+      if (std::abs(reducer.gradient(i).back() / static_cast<float>(i + 1) - 2) > 0.02F)
+        throw Error("a wrong mean");
+    }
+    if (own_call != static_cast<float>(ranks)) throw Error("a wrong sum");
+  });
+}
+
+TEST_CASE("ready() leaves the sending of a long bucket to the background thread") {
+  const std::string codec = GENERATE("", "int8");
+  thread_local bool is_in_ready = false;
+  std::atomic<int> sends_in_ready = 0;
+  const LocalOptions options{.nodes = {0, 1}, .background_thread = true, .on_send = [&](auto&&...) {
+                               sends_in_ready += is_in_ready ? 1 : 0;
+                             }};
+  run_local(2, options, [&](Communicator& world) {
+    Reducer reducer(world, {{.name = "a", .count = 1 << 18}, {.name = "b", .count = 1 << 18}},
+                    {.codec = codec});
+    const auto sent = [&] {
+      return collectives::state_of(world).bytes_sent_by_peer()[world.rank() == 0 ? 1 : 0];
+    };
+    const std::uint64_t before = sent();
+    is_in_ready = true;
+    reducer.ready(1);
+    is_in_ready = false;
+    while (sent() < before + (1 << 18)) std::this_thread::sleep_for(Seconds(1e-3));
+    reducer.finish();
+  });
+  CHECK(sends_in_ready == 0);
 }
 
 TEST_CASE("a sparse bucket adds up the rows of all ranks") {

@@ -8,6 +8,7 @@
 
 #include <filesystem>
 #include <future>
+#include <map>
 #include <memory>
 #include <numeric>
 #include <optional>
@@ -130,6 +131,41 @@ TEST_CASE("ranks that call each other at once keep the order of each tag, with s
       return ranks.wait() && received == expected;
     }));
   }
+}
+
+TEST_CASE("TLS uses AES-GCM only if both ends prefer it, and changes its key during a long transfer") {
+  if (!net::PreSharedKey::available()) return;
+  const bool client_prefers_aes = GENERATE(false, true);
+  const bool server_prefers_aes = GENERATE(false, true);
+  net::Tls client(net::Tls::Role::client, {}, client_prefers_aes);
+  net::Tls server(net::Tls::Role::server, {}, server_prefers_aes);
+  std::vector<std::byte> wire(1 << 16);
+  const auto pass = [&](net::Tls& from, net::Tls& to) {
+    const std::size_t count = from.take_output(wire);
+    to.add_input(std::span(wire).first(count));
+    return count;
+  };
+  client.handshake();
+  pass(client, server);
+  server.handshake();
+  pass(server, client);
+  // The cipher follows the session ID in the ServerHello; see RFC 8446, section 4.1.3 and appendix B.4.
+  constexpr std::size_t length_of_id = 5 + 4 + 2 + 32;
+  const int cipher =
+      std::to_integer<int>(wire[length_of_id + std::to_integer<std::size_t>(wire[length_of_id]) + 2]);
+  CHECK(cipher == (client_prefers_aes && server_prefers_aes ? 1 : 3));
+  REQUIRE(client.handshake());
+  pass(client, server);
+  REQUIRE(server.handshake());
+  std::map<std::size_t, int> writes_by_size;
+  for (std::uint32_t sent = 0; sent < 3000; ++sent) {
+    client.write(std::as_bytes(std::span(&sent, 1)));
+    ++writes_by_size[pass(client, server)];
+    std::uint32_t received = 0;
+    REQUIRE(
+        (server.read(std::as_writable_bytes(std::span(&received, 1))) == sizeof sent && received == sent));
+  }
+  CHECK(writes_by_size.rbegin()->second == 2);  // these had a KeyUpdate before them
 }
 
 TEST_CASE("a failure reaches all ranks of its communicator at once, and no others, without connections") {

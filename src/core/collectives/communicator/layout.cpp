@@ -59,6 +59,10 @@ void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> 
   if (memory_factory_ && topology_.nodes() == 1) shm_.open(*memory_factory_, place());
   if (topology_.has_levels()) connect_levels();
   if (runtime_->profile) selector_.use_profile(*runtime_->profile, topology_);
+  logs_choices_ = runtime_->log.is_enabled(base::Level::info);
+  for (const Stage& stage : stages_) {
+    if (stage.communicator) stage.communicator->logs_choices_ = logs_choices_;
+  }
 }
 
 NetworkInfo CommunicatorState::network() const {

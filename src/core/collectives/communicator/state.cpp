@@ -257,14 +257,18 @@ void CommunicatorState::forget_finished() {
   std::erase_if(unfinished_, [](const auto& entry) { return entry.second->finished(); });
 }
 
-std::uint32_t CommunicatorState::assign_sequence(const Call& call, transport::Signature& signature) {
-  const std::uint32_t sequence = calls_.add(call, signature);
-  while (!unfinished_.empty() && sequence - unfinished_.front().first >= transport::sequence_window) {
+void CommunicatorState::await_window() {
+  while (!unfinished_.empty() && calls_.next() - unfinished_.front().first >= transport::sequence_window) {
     // Its owner will see whether it failed; here only its end matters.
     ProgressEngine::cancel_after(*unfinished_.front().second, Seconds(0));
     forget_finished();
   }
+}
+
+std::uint32_t CommunicatorState::assign_sequence(const Call& call, transport::Signature& signature) {
   if (!failure_.empty()) throw_failed_before();
+  if (!unfinished_.empty()) calls_.keep_from(unfinished_.front().first);
+  const std::uint32_t sequence = calls_.add(call, signature);
   if (shm_group() != nullptr) shm_group()->publish_call(sequence, signature);
   return sequence;
 }
@@ -347,6 +351,7 @@ TimeLimit CommunicatorState::limit_of(const Call& call, Seconds timeout) const {
   limit.monitor = monitor_.get();
   limit.bytes = call.bytes();
   limit.name = call.name.empty() ? call.operation() : call.name;
+  if (limit.is_of_transfer()) limit.continues_transfer = monitor_->count_call(limit.bytes, limit.name);
   return limit;
 }
 
@@ -364,10 +369,13 @@ void CommunicatorState::execute(const Call& call) {
   // A named algorithm is checked here, so that select() throws before the call is numbered.
   const bool selects = !call.algorithm.automatic() || (group != nullptr && selector_.has_rules_beyond_shm());
   const bool in_shared_memory = selects ? selector_.select(call).backend == &shm_ : group != nullptr;
+  await_window();
   transport::Signature signature;
   const std::uint32_t sequence = assign_sequence(call, signature);
   guarded(sequence, [&] {
     if (in_shared_memory && unfinished_.empty()) {
+      if (logs_choices_) [[unlikely]]
+        log_choice(call);
       // No other thread can be using the group, so the call needs neither the progress lock nor the heap.
       const bool is_short = shm::is_short_call(call, *group, runtime_->thresholds);
       if (is_short && shm::try_short_call(*group, call, signature, runtime_->progress->spins()))
@@ -387,7 +395,24 @@ std::unique_ptr<Operation> CommunicatorState::arrival_barrier(const NumberedCall
   return shm_group() != nullptr ? shm_.start(numbered) : p2p_.start(numbered);
 }
 
+/// Tells which backend and algorithm a call gets, unless an earlier call of that collective had the same.
+void CommunicatorState::log_choice(Call call) {
+  if (size() == 1 || transport_->shown_rank(rank()) != 0) return;
+  // A selection takes long, so each kind of call is examined only once.
+  const std::string kind = fmt::format("{} of {} {}", call.operation(), call.count, name_of(call.type));
+  if (!logged_.insert(fmt::format("{} {} {}", kind, call.on_device, text_of(call.algorithm))).second) return;
+  const Selector::Selection selected = selector_.select(call);
+  call.algorithm = selected.choice;
+  const std::string choice = text_of(selected.backend->choose(call));
+  if (logged_.insert(fmt::format("{} uses {}", call.operation(), choice)).second)
+    runtime_->log(base::Level::info, "{} on {} ranks{} uses {}: {}", kind, size(),
+                  call.program_call != nullptr ? ", as a stage of a hierarchical call," : "", choice,
+                  selected.backend->connection());
+}
+
 std::unique_ptr<Operation> CommunicatorState::operation_for(const NumberedCall& numbered) {
+  if (logs_choices_) [[unlikely]]
+    log_choice(numbered.call);
   const Selector::Selection selected = selector_.select(numbered.call);
   Call call = numbered.call;
   call.algorithm = selected.choice;
@@ -435,13 +460,21 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool
   if (on_device && call.has_default_order) call.order = Order::any;
   if (on_device) devices_->set_up();
   if (!call.algorithm.automatic()) selector_.select(call);  // throws before the call is numbered
+  if (on_device) await_window();
   transport::Signature signature;
   const std::uint32_t sequence = assign_sequence(call, signature);
   auto operation = make
                        ? std::make_unique<TaskOperation>(call, sequence, detector_, make(detector_, sequence))
                        : operation_for({.call = call, .sequence = sequence, .signature = signature});
   if (traced_) operation = traced(std::move(operation), TracedCall(*traced_, call, sequence));
-  auto pending = runtime_->progress->add(std::move(operation), limit_of(call, timeout), unseen_);
+  // The first advance of a long call encodes and sends, which would hold up the backward pass. A short call
+  // is done sooner than another thread wakes up.
+  constexpr std::size_t long_call_bytes = 256 << 10;
+  const AddOptions::By by = on_device                        ? AddOptions::By::caller
+                            : call.bytes() < long_call_bytes ? AddOptions::By::caller_if_free
+                                                             : AddOptions::By::next_pass;
+  auto pending = runtime_->progress->add(std::move(operation), limit_of(call, timeout),
+                                         {unseen_, by, window_, sequence, calls_.next() - 1});
   unfinished_.emplace_back(sequence, pending);
   if (on_device) devices_->launch();
   return pending;

@@ -4,8 +4,10 @@
 #include <cstdint>
 #include <exception>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <utility>
 #include <vector>
@@ -174,6 +176,7 @@ class CommunicatorState final : public BackendContext {
  private:
   TimeLimit limit_of(const Call& call, Seconds timeout) const;
   void execute(const Call& call);
+  void log_choice(Call call);
   void run_traced(const Call& call);
   std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> ranks, int key,
                                                  const CommunicatorState& parent);
@@ -213,8 +216,9 @@ class CommunicatorState final : public BackendContext {
 
   bool is_unwinding() const { return std::uncaught_exceptions() > exceptions_; }
 
-  /// Returns the number of the next operation. First waits while so many are unfinished that message tags
-  /// would repeat.
+  /// Waits until the next call may begin at once; see CallWindow. Asynchronous calls on the host do not wait.
+  void await_window();
+  /// Returns the number of the next operation.
   std::uint32_t assign_sequence(const Call& call, transport::Signature& signature);
   void poison(std::uint32_t sequence, std::exception_ptr error, const char* reason);
 
@@ -242,7 +246,10 @@ class CommunicatorState final : public BackendContext {
   std::vector<std::int32_t> node_indices_;  ///< that of each rank
   bool laid_out_ = false;
   std::vector<std::pair<std::uint32_t, std::shared_ptr<AsyncOperation>>> unfinished_;
-  std::string failure_;  ///< describes the first operation that failed; empty if none has
+  std::shared_ptr<CallWindow> window_ = std::make_shared<CallWindow>();
+  bool logs_choices_ = false;     ///< set by lay_out(), whose own calls are of no interest
+  std::set<std::string> logged_;  ///< see log_choice()
+  std::string failure_;           ///< describes the first operation that failed; empty if none has
   std::exception_ptr first_error_;
   std::shared_ptr<UnseenFailure> unseen_ = std::make_shared<UnseenFailure>(runtime_->log);
   std::atomic<bool> ended_ = false;                      ///< messages read it in any thread

@@ -199,6 +199,7 @@ std::uint64_t AlgorithmSelector::segment_for(const schedule::Schedule& schedule,
   if (options_.segment_bytes != 0) return options_.segment_bytes;
   if (!remote_) return local_segment_bytes;
   std::uint32_t longest = 1;
+  bool adds_on_the_way = false;
   schedule::StepList step_list;
   // All ranks must get the same size, so all look at the same three ranks.
   for (const Rank rank : {Rank{0}, call.root, schedule.ranks() - 1}) {
@@ -209,14 +210,16 @@ std::uint64_t AlgorithmSelector::segment_for(const schedule::Schedule& schedule,
         for (const schedule::Step& step : step_list.steps()) {
           blocks = step.blocks.size() + (step.joined ? blocks : 0);
           longest = std::max(longest, blocks);
+          adds_on_the_way = adds_on_the_way || step.kind == schedule::StepKind::recv_reduce;
         }
       }
     }
   }
-  // Messages with partial sums have the accumulator type, which can be larger than the element type.
-  const bool sums = schedule::is_reduction(call.collective);
-  const std::size_t wide = sums ? size_of(simd::accumulator(call.type, call.op)) : size_of(call.type);
-  const std::uint64_t bytes = options_.message_bytes * size_of(call.type) / wide;
+  // Partial sums have the accumulator type, which can be larger than the element type. Two ranks send none.
+  const schedule::SizeFactors widths = widths_of(call);
+  const bool sends_sums = call.partial_output || (adds_on_the_way && schedule.ranks() > 2);
+  const std::uint64_t bytes =
+      options_.message_bytes / static_cast<std::uint64_t>(sends_sums ? widths.sum : widths.contribution);
   // See Geometry: if each rank has a block, the size limits the part of one block.
   const std::uint32_t blocks = schedule::is_by_rank(call.collective) ? 1 : schedule.blocks();
   return std::max<std::uint64_t>(1, bytes * blocks / longest);

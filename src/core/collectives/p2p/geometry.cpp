@@ -49,7 +49,8 @@ Geometry::Geometry(const Call& call, Rank ranks, Rank rank, std::uint32_t blocks
 /// Elements of a block if `elements` are divided equally. Large blocks are multiples of 16 elements, so that
 /// no SIMD vector contains elements of two blocks.
 std::size_t Geometry::even_block(std::size_t elements) const {
-  const std::size_t size = base::ceil_div(elements, blocks_);
+  // A short call has one block, and asks so often that the division would be a large part of its time.
+  const std::size_t size = blocks_ == 1 ? elements : base::ceil_div(elements, blocks_);
   return size >= 1024 ? base::ceil_div(size, 16) * 16 : size;
 }
 

@@ -460,6 +460,11 @@ Plan::Plan(const schedule::Schedule& schedule, const Call& call, Rank rank, std:
       geometry_(call, schedule.ranks(), rank, schedule.blocks(), segment_bytes),
       in_flight_(in_flight) {
   PlanCompiler(*this, schedule, call).compile();
+  std::set<Rank> receivers;
+  for (const PlanStep& step : steps_) {
+    if (step.kind == StepKind::send) receivers.insert(step.peer);
+  }
+  receivers_ = static_cast<std::uint32_t>(receivers.size());
 }
 
 std::unique_ptr<Workspace> Plan::take_workspace(WorkspacePool& pool) const {

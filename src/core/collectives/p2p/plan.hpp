@@ -86,6 +86,9 @@ class Plan : private base::NonCopyable {
   /// The largest number of segments that are processed at the same time.
   std::uint32_t in_flight() const { return in_flight_; }
 
+  /// The number of ranks to which this one sends.
+  std::uint32_t receivers() const { return receivers_; }
+
   std::span<const Channel> channels() const { return channels_; }
 
   std::span<const PlanStep> steps(const Round& round) const {
@@ -150,6 +153,7 @@ class Plan : private base::NonCopyable {
   Rank rank_;
   Geometry geometry_;
   std::uint32_t in_flight_;
+  std::uint32_t receivers_ = 0;
   std::vector<Channel> channels_;
   std::vector<PlanStep> steps_;
   std::vector<BlockRun> runs_;

@@ -185,8 +185,11 @@ void DeltaExchange::apply_with_global_model(std::size_t first, Formula formula, 
 
 std::span<float> DeltaExchange::read_delta(const Fragment& fragment, Array<float>& buffer) const {
   const std::span<float> delta = buffer.resize(fragment.range.size());
-  run_.parameters.read(fragment.range.first, delta, workspace_);
-  apply_with_global_model(fragment.range.first, Formula::add, delta, -1);
+  const auto subtract = [&](std::size_t first, std::span<float> replica) {
+    apply_with_global_model(first, Formula::sum, delta.subspan(first - fragment.range.first, replica.size()),
+                            -1, replica.data());
+  };
+  run_.parameters.inspect(fragment.range, subtract, workspace_);
   return delta;
 }
 
@@ -367,9 +370,9 @@ void DeltaExchange::keep_unsent(base::Range range) {
 }
 
 void DeltaExchange::move_replica(base::Range range) {
+  if (policy_.global_model.pull() == 1) return write_global_model(range, sent_.span());
   const std::span<float> target = sent_.empty() ? sum_.span() : sent_.span();
   apply_with_global_model(range.first, sent_.empty() ? Formula::assign : Formula::add, target);
-  if (policy_.global_model.pull() == 1) return run_.parameters.write(range.first, target, workspace_);
   const auto pull = [&](std::size_t first, std::span<float> replica) {
     workspace_.move_towards(replica, target.subspan(first - range.first), policy_.global_model.pull());
   };
@@ -381,9 +384,12 @@ void DeltaExchange::restart_replica() {
   for (const Fragment& part : fragments_) write_global_model(part.range);
 }
 
-void DeltaExchange::write_global_model(base::Range range) {
-  apply_with_global_model(range.first, Formula::assign, sum_.resize(range.size()));
-  run_.parameters.write(range.first, sum_.span(), workspace_);
+void DeltaExchange::write_global_model(base::Range range, std::span<float> plus) {
+  const auto write = [&](std::size_t first, std::span<float> replica) {
+    if (plus.empty()) return apply_with_global_model(first, Formula::assign, replica);
+    apply_with_global_model(first, Formula::sum, replica, 1, &plus[first - range.first]);
+  };
+  run_.parameters.overwrite(range, write, workspace_);
 }
 
 // Every rank needs only its own pace. Rank 0 computes all, for the journal.

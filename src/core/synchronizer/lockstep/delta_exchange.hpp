@@ -172,7 +172,8 @@ class DeltaExchange : private base::NonCopyable {
   void move_replica(base::Range range);
   void restart_replica();
   /// Overwrites a range of the replica with R(g). It uses `sum_` as scratch space.
-  void write_global_model(base::Range range);
+  /// Sets a range of the replica to the global model, to which `plus` is added unless it is empty.
+  void write_global_model(base::Range range, std::span<float> plus = {});
   void adapt_pace(const Flight& flight);
 
   Survey survey(Array<float>& buffer);

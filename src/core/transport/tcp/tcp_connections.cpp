@@ -28,7 +28,9 @@ constexpr std::size_t buffer_bytes = 16 << 10;
 /// tested message.
 constexpr std::uint32_t tests_between_advances = 8;
 
-constexpr std::uint32_t long_link_connections = 16;
+/// The flows to each peer on a long link, and those of a whole node on a short link.
+constexpr std::uint8_t long_link_flows = 16;
+constexpr Rank short_link_flows = 8;
 
 /// How long a receiver waits for the sender to connect before it tries itself. The sender may have left, or
 /// may be unable to reach a receiver behind NAT.
@@ -90,7 +92,7 @@ TcpConnections::TcpConnections(std::shared_ptr<ProcessWatch> watch)
     : watch_(std::move(watch)),
       connector_(watch_->connector()),
       peers_(static_cast<std::size_t>(size())),
-      connections_per_peer_(std::max(1U, connector_.options().connections)),
+      flows_(Flows{static_cast<std::uint8_t>(std::max(1U, connector_.options().connections))}),
       events_(epoll_create1(EPOLL_CLOEXEC)) {
   if (!events_) base::fail<SystemError>("cannot watch connections: {}", base::errno_text(errno));
   const std::scoped_lock lock(connector_.mutex());
@@ -151,9 +153,20 @@ void TcpConnections::await_acknowledgements(std::unique_lock<std::recursive_mute
   }
 }
 
-void TcpConnections::set_latency(Seconds latency) {
-  if (connector_.options().connections == 0)
-    connections_per_peer_ = 2 * latency >= net::long_link_round_trip ? long_link_connections : 1;
+void TcpConnections::choose_flows(Seconds latency, Rank ranks_of_node) {
+  if (connector_.options().connections != 0) return;
+  const auto own_part = static_cast<std::uint8_t>((short_link_flows + ranks_of_node - 1) / ranks_of_node);
+  flows_ = 2 * latency >= net::long_link_round_trip ? Flows{long_link_flows} : Flows{own_part, true};
+}
+
+void TcpConnections::set_allocator(Allocator allocate) {
+  const std::scoped_lock lock(connector_.mutex());
+  allocate_early_ = std::move(allocate);
+}
+
+/// Processes of one machine need only one connection.
+std::uint8_t TcpConnections::usable_number(Rank peer, std::uint8_t number) const {
+  return number == 0 || (connector_.options().connections == 0 && connector_.is_local(peer)) ? 0 : number;
 }
 
 bool TcpConnections::is_on_this_machine(Rank peer) const {
@@ -417,12 +430,9 @@ void TcpConnections::Message::detach() {
 }
 
 TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, const void* data,
-                                            std::uint32_t segment, std::shared_ptr<std::byte[]> owner) {
+                                            std::uint8_t number, std::shared_ptr<std::byte[]> owner) {
   const std::scoped_lock lock(connector_.mutex());
-  const bool uses_one_connection =
-      connections_per_peer_ == 1 || (connector_.options().connections == 0 && connector_.is_local(peer));
-  Connection& connection = connection_to(
-      peer, static_cast<std::uint8_t>(uses_one_connection ? 0 : segment % connections_per_peer_));
+  Connection& connection = connection_to(peer, usable_number(peer, number));
   // The cast allows sends and receives to share one type. Nothing writes to the buffers of sends.
   auto* const from = static_cast<std::byte*>(const_cast<void*>(data));
   auto message = std::make_shared<Message>(Message{.peer = peer,
@@ -464,9 +474,12 @@ TcpConnections::Handle TcpConnections::send_copy(Rank peer, const Header& header
   return message;
 }
 
-TcpConnections::Handle TcpConnections::receive(Rank peer, const Header& expected, void* data) {
-  auto message = std::make_shared<Message>(
-      Message{.peer = peer, .header = expected, .data = static_cast<std::byte*>(data)});
+TcpConnections::Handle TcpConnections::receive(Rank peer, const Header& expected, void* data,
+                                               std::uint8_t number) {
+  auto message = std::make_shared<Message>(Message{.peer = peer,
+                                                   .connection = usable_number(peer, number),
+                                                   .header = expected,
+                                                   .data = static_cast<std::byte*>(data)});
   const std::scoped_lock lock(connector_.mutex());
   Peer& sender = at(peer);
   const auto found = std::ranges::find_if(sender.unexpected, has_key(expected.key));
@@ -506,12 +519,10 @@ bool TcpConnections::test(const Handle& message) {
   if (message->is_complete) return true;
   // Usually this only serves the connection of the message. Sometimes it serves all, because the peer may
   // be waiting for another rank, which waits for this one.
-  const bool is_advance_due = ++tests_ % tests_between_advances == 0;
-  const bool has_several_connections = at(message->peer).connections.size() > 1;
-  if (is_advance_due || has_several_connections) {
+  if (++tests_ % tests_between_advances == 0) {
     advance();
   } else {
-    Connection& connection = connection_to(message->peer, 0);
+    Connection& connection = connection_to(message->peer, message->connection);
     receive_some(connection);
     send_some(connection);
   }
@@ -733,7 +744,7 @@ void TcpConnections::begin_message(Connection& connection, const Header& header)
     peer.expected.erase(found);
     return;
   }
-  const auto memory = allocate_payload(header.bytes);
+  const auto memory = is_payload ? allocate_early_(header.bytes) : allocate_payload(header.bytes);
   connection.arriving = std::make_shared<Message>(Message{.peer = connection.peer,
                                                           .connection = connection.number,
                                                           .header = header,

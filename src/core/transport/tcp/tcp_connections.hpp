@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <list>
 #include <memory>
 #include <mutex>
@@ -29,9 +30,9 @@ namespace tutti::transport {
 /// A message consists of a header and its payload. If the receive is posted already, the payload is written
 /// to its buffer at once. Otherwise it is stored until then.
 ///
-/// Two processes are connected when they first exchange a message. On a long link they have several
-/// connections, since one lost packet halves the rate of a whole connection for many round trips. The sender
-/// chooses the connection by the segment of a message, so messages with equal tags stay in order.
+/// Two processes are connected when they first exchange a message. Large calls open further connections. On a
+/// long link, one lost packet halves the bandwidth of a connection for many round trips. On a short link,
+/// clouds limit the bandwidth of each connection, and bonds choose one path for each. See Tag::connection.
 ///
 /// Within a machine, a connection moves to a Pipe in shared memory, without any rank waiting:
 ///
@@ -90,25 +91,29 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
 
   ProcessWatch& watch() const { return *watch_; }
 
-  /// Chooses the number of connections to each peer on another host, by the one-way latency of the network,
-  /// unless TUTTI_CONNECTIONS has set it. No message may be in flight.
-  void set_latency(Seconds latency);
+  /// Chooses the flows() by the one-way latency of the network and the number of ranks that share the link of
+  /// a node, unless TUTTI_CONNECTIONS has set them. No message may be in flight.
+  void choose_flows(Seconds latency, Rank ranks_of_node);
 
   /// Lets connections inside this machine move to shared memory; see make_process_memory_factory() for
   /// `limit`.
   void use_shared_memory(std::uint64_t limit);
 
-  std::uint32_t connections_per_peer() const { return connections_per_peer_; }
+  using Allocator = std::function<std::shared_ptr<std::byte[]>(std::size_t bytes)>;
+  /// Sets where a message of a collective is stored if it arrives before its receive is posted.
+  void set_allocator(Allocator allocate);
+
+  Flows flows() const { return flows_; }
 
   /// Starts to send a message. `data` must not change until it is complete. If `owner` is set, the message
-  /// keeps that memory alive.
-  Handle send(Rank peer, const Header& header, const void* data, std::uint32_t segment = 0,
+  /// keeps that memory alive. For `number`, see Tag::connection.
+  Handle send(Rank peer, const Header& header, const void* data, std::uint8_t number = 0,
               std::shared_ptr<std::byte[]> owner = {});
   /// Like send(), but `data` may be reused on return: what cannot be sent immediately is buffered.
   Handle send_copy(Rank peer, const Header& header, const std::byte* data);
   /// Starts to receive the next message with the key of `expected`. If the size or signature of the message
   /// differs, nothing is written to `data`, and Message::other is set.
-  Handle receive(Rank peer, const Header& expected, void* data);
+  Handle receive(Rank peer, const Header& expected, void* data, std::uint8_t number = 0);
   /// Returns whether a message is complete. Throws PeerLostError if it cannot complete, because the other
   /// process is lost or has left.
   bool test(const Handle& message);
@@ -220,6 +225,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
 
   Peer& at(Rank peer) { return peers_[static_cast<std::size_t>(peer)]; }
 
+  std::uint8_t usable_number(Rank peer, std::uint8_t number) const;
   Connection& connection_to(Rank peer, std::uint8_t number);
   void await_acknowledgements(std::unique_lock<std::recursive_mutex>& lock);
   void request_connection(Connection& connection, Seconds delay);
@@ -250,7 +256,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   Connector& connector_;  ///< its mutex guards all members
   std::vector<Peer> peers_;
   std::vector<Connection*> connected_;  ///< all connections that have a stream
-  std::atomic<std::uint32_t> connections_per_peer_;
+  std::atomic<Flows> flows_;
+  Allocator allocate_early_ = allocate_payload;
   std::deque<Handle> inbox_;  ///< the messages for take(), oldest first
   std::deque<Announcement> announcements_;
   /// The communicators whose failure was relayed, each as its key and its first process.

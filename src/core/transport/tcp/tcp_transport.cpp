@@ -30,16 +30,18 @@ class TcpTransport final : public Transport {
 
   std::uint64_t best_message_bytes() const override { return tcp_message_bytes; }
 
-  std::uint32_t connections_per_peer() const override { return connections_->connections_per_peer(); }
+  Flows flows() const override { return connections_->flows(); }
 
   RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
-    const auto message = connections_->send(process(peer), header_of(tag, opening, bytes), data, tag.segment);
+    const auto message =
+        connections_->send(process(peer), header_of(tag, opening, bytes), data, tag.connection);
     count_sent(peer, bytes);
     return messages_.add(message);
   }
 
   RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) override {
-    return messages_.add(connections_->receive(process(peer), header_of(tag, opening, bytes), data));
+    return messages_.add(
+        connections_->receive(process(peer), header_of(tag, opening, bytes), data, tag.connection));
   }
 
   RequestId send_message(UserMessage message) override {

@@ -1,0 +1,109 @@
+"""Tests the defaults for the networks of a datacenter: flows, the size of messages, and the measured link."""
+
+import json
+import re
+from collections import Counter
+
+import pytest
+from network import UCX, Hosts, wait_until
+from programs import ROOT, TUTTI, assert_lines, run
+
+pytestmark = pytest.mark.root
+ENDLESS_CALLS = (TUTTI, "bench", "-b", "8M", "-e", "8M", "-c", 0, "-N", 0)
+ENDLESS_STEPS = (TUTTI, "bench", "--parameters", 1 << 21, "--compute", "1ms", "-n", 1_000_000)
+long = pytest.mark.long("networks")
+
+
+def profile_with(hosts, mbit):
+    """Returns a tuning profile that states the link, so that the load of the machine decides nothing."""
+    link = {"latency_s": 25e-6, "seconds_per_byte": 8e-6 / mbit, "reduce_seconds_per_byte": 5e-11}
+    path = hosts.folder / "profile.json"
+    path.write_text(
+        json.dumps({"tutti_profile": 2, "machine": "any", "rules": [], "links": {"remote": link}})
+    )
+    return path
+
+
+def output_of(processes):
+    for process in processes:
+        assert process.status() == 0, process.output
+    return processes[0].output
+
+
+@pytest.mark.parametrize(
+    ("shape", "command", "mbit"),
+    [
+        ("2", ENDLESS_CALLS, 5000),
+        ("2+2", ENDLESS_CALLS, 200),  # the calls of a rail then have one segment
+        ("2", (*ENDLESS_STEPS, "--codec", "int8"), 5000),
+        pytest.param("2+2", (*ENDLESS_STEPS, "--codec", "int8"), 200, marks=long),
+        pytest.param("4", (*ENDLESS_CALLS, "--algorithm", "ring"), 5000, marks=long),
+        ("4", (*ENDLESS_CALLS, "--algorithm", "direct"), 5000),
+    ],
+)
+def test_a_node_spreads_large_calls_over_about_eight_flows(shape, command, mbit):
+    with Hosts(shape) as hosts:
+        ranks = hosts.start_ranks(*command, TUTTI_TUNING_FILE=profile_with(hosts, mbit))
+
+        def sent_by_flow():
+            found = re.findall(
+                r"(\S+ +10\.\S+) *\n.* bytes_acked:(\d+)", hosts.run(2, "ss -Htin not dst 10.94.0.2")
+            )
+            return Counter({tuple(ends.split()): int(sent) for ends, sent in found})
+
+        wait_until(lambda: sent_by_flow().total() > 200 << 20, lambda: ranks[0].output)
+        sent = sent_by_flow()
+        assert max(sent.values()) < sent.total() / 5, sent
+        assert sum(each > 1 << 20 for each in sent.values()) <= 9, sent
+
+
+def test_only_a_named_profile_replaces_the_measurement_of_the_link():
+    with Hosts(2) as hosts:
+
+        def mbit(profile):
+            info = hosts.start_ranks(
+                TUTTI, "info", "--json", XDG_CACHE_HOME=hosts.folder, TUTTI_TUNING_FILE=profile
+            )
+            output = output_of(info)
+            return json.loads(output[output.index("{\n") :])["links"]["nodes"]["Mbps"]
+
+        tune = (TUTTI, *"tune -b 4 -e 4 --collective allreduce --seconds 0.01".split())
+        output_of(hosts.start_ranks(*tune, XDG_CACHE_HOME=hosts.folder, TUTTI_TUNING_FILE=""))
+        (cached,) = (hosts.folder / "tutti").glob("*.json")
+        profile = json.loads(cached.read_text())
+        profile["links"]["remote"]["seconds_per_byte"] = 8e-6 / 4000
+        cached.write_text(json.dumps(profile))
+        hosts.limit_links("20mbit")
+        assert mbit("") < 100 and mbit(cached) == pytest.approx(4000)
+
+
+def test_the_level_info_shows_the_network_and_each_choice_once():
+    with Hosts("2+2") as hosts:
+        bench = (TUTTI, "bench", "-b", 4, "-e", "2M", "-f", 8, "-n", 2)
+        named = {"TUTTI_TUNING_FILE": profile_with(hosts, 5000)}
+        ranks = hosts.start_ranks(*bench, TUTTI_LOG_LEVEL="info", **named)
+        assert_lines(
+            output_of(ranks),
+            once=[
+                "transport between nodes is TCP on the interface net0, with up to 4 flows from each rank",
+                "link between nodes has a latency of 25.0 us and 5000 Mbit/s, according to TUTTI_TUNING_FILE",
+                r"allreduce of \d+ \w+ on 4 ranks uses hierarchical: 2 rails",
+            ],
+            some=["allreduce of .* on 2 ranks, as a stage of a hierarchical call, uses .* messages over tcp"],
+        )
+        assert not any(" uses " in rank.output for rank in ranks[1:])
+        assert "measured briefly" in output_of(hosts.start_ranks(TUTTI, "info", TUTTI_LOG_LEVEL="info"))
+        assert " uses " not in output_of(hosts.start_ranks(*bench))
+
+
+@pytest.mark.mpi("openmpi")
+@pytest.mark.parametrize(("is_fabric", "kib"), [(True, 512), (False, 60)])
+def test_mpi_gets_long_messages_only_on_a_network_that_is_not_ip(folder, is_fabric, kib):
+    run("cc", "-shared", "-fPIC", ROOT / "tests/hosts/fabric.c", "-o", "fabric.so")
+    fabric = UCX | {"UCX_TLS": "sysv,self", "LD_PRELOAD": folder / "fabric.so"}
+    with Hosts(2) as hosts:
+        for type in ("f32", "bf16"):
+            explain = (TUTTI, "explain", "--bytes", "8M", "--type", type, "--algorithm", "direct")
+            job = hosts.start_mpirun(*explain, **(fabric if is_fabric else {"TUTTI_TCP": "off"}))
+            messages, size = map(int, re.search(r"messages +(\d+) of (\d+) bytes", output_of([job])).groups())
+            assert size / messages == pytest.approx(kib << 10, rel=0.02), job.output
