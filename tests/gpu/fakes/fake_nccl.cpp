@@ -407,8 +407,7 @@ void FakeNccl::group_end() {
   if (--open->second.depth > 0) return;
   OpenGroup group = std::move(open_.extract(open).mapped());
   if (!group.kernel) return;
-  if (!keeps_launch_order(*group.use->comm, *group.kernel))
-    throw SystemError("ncclGroupEnd: two ranks have launched two communicators in different orders");
+  const bool is_in_order = keeps_launch_order(*group.use->comm, *group.kernel);
   const bool fails = options_.fail_at != 0 && groups_ >= options_.fail_at;
   if (fails) group.use->comm->failure = "remote process exited or there was a network error (injected)";
   group.kernel->hangs = fails || groups_ == options_.hang_at;
@@ -431,6 +430,9 @@ void FakeNccl::group_end() {
   });
   group.use.reset();
   comm.is_connecting = false;
+  // The kernel runs all the same. Otherwise the peer's kernel would wait for it, and block every abort there.
+  if (!is_in_order)
+    throw SystemError("ncclGroupEnd: two ranks have launched two communicators in different orders");
 }
 
 template <class Add>
