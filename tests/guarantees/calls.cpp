@@ -10,6 +10,7 @@
 #include "cuda/handles.hpp"
 #include "guarantees/c_calls.hpp"
 #include "support/difference.hpp"
+#include "transport/transport.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/synchronizer.hpp"
 #include "unit/conformance/guarded_buffer.hpp"
@@ -49,6 +50,34 @@ class CollectiveSubject : public Subject {
   conformance::Trial trial_;
 };
 
+Case asynchronous(Case test) {
+  test.async = test.streamed = true;
+  return test;
+}
+
+/// An asynchronous allreduce behind more calls than may be in flight, so it usually cannot begin at once.
+class QueuedSubject final : public CollectiveSubject {
+ public:
+  QueuedSubject(Job& job, Communicator& group, const Case& test)
+      : CollectiveSubject(job, group, asynchronous(test)), group_(group) {}
+
+  Work start() override {
+    for (std::int32_t& value : values_) earlier_.push_back(group_.allreduce_async(value, Op::sum));
+    return CollectiveSubject::start();
+  }
+
+  std::string wrong_values() override {
+    for (Work& work : earlier_) work.wait();
+    const bool are_right = std::ranges::count(values_, group_.size()) == std::ssize(values_);
+    return are_right ? CollectiveSubject::wrong_values() : "an earlier call has a wrong sum";
+  }
+
+ private:
+  Communicator& group_;
+  std::vector<std::int32_t> values_ = std::vector<std::int32_t>(transport::sequence_window + 6, 1);
+  std::vector<Work> earlier_;
+};
+
 /// An asynchronous allreduce, whose result and errors come from wait_all(). On a GPU it always has a stream.
 class WaitAllSubject final : public CollectiveSubject {
  public:
@@ -63,11 +92,6 @@ class WaitAllSubject final : public CollectiveSubject {
   }
 
  private:
-  static Case asynchronous(Case test) {
-    test.async = test.streamed = true;
-    return test;
-  }
-
   Communicator& group_;
 };
 
@@ -526,6 +550,10 @@ std::vector<Call> list_calls() {
   add_collective(all, "scatter", {.collective = Collective::scatter});
   add_collective(all, "barrier", {.collective = Collective::broadcast, .is_barrier = true});
   all.push_back({.name = "wait_all", .prepare = prepare<WaitAllSubject>(), .arguments = {Argument::count}});
+  all.push_back({.name = "allreduce_async+queued",
+                 .prepare = prepare<QueuedSubject>(),
+                 .arguments = {Argument::count},
+                 .adds = true});
   all.push_back({"allgather_value", prepare<ValuesSubject>(false), {Argument::name}});
   all.push_back({"allgather_strings", prepare<ValuesSubject>(true), {Argument::name}});
   all.push_back({.name = "split", .prepare = prepare<SplitSubject>()});

@@ -62,7 +62,6 @@ class WorkspacePool : public std::enable_shared_from_this<WorkspacePool> {
     const std::scoped_lock lock(mutex_);
     auto& idle = idle_[workspace->size_class];
     idle.push_back(std::move(workspace));
-
   } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the workspace is freed instead
   }
 

@@ -171,8 +171,7 @@ class DeltaExchange : private base::NonCopyable {
   /// Sets the replica to the new global model plus the remainder that keep_unsent() has left in `sent_`.
   void move_replica(base::Range range);
   void restart_replica();
-  /// Overwrites a range of the replica with R(g). It uses `sum_` as scratch space.
-  /// Sets a range of the replica to the global model, to which `plus` is added unless it is empty.
+  /// Sets a range of the replica to R(g), to which `plus` is added unless it is empty.
   void write_global_model(base::Range range, std::span<float> plus = {});
   void adapt_pace(const Flight& flight);
 

@@ -112,15 +112,28 @@ class LocalSgd {
     return model;
   }
 
+  /// How far a weight of finish() may be off because a velocity has been rounded the other way.
+  double rounding_error(const Generation& last, std::size_t index) const {
+    return replicas_.at(last.begin()->first).velocity[index].error_of_weight;
+  }
+
   /// How often the only replicas with some step have left before its exchange, added up over the fragments.
   std::uint64_t lost_steps = 0;
   bool has_absences = false;
 
  private:
+  /// The velocity of the automatic momentum is stored in bf16. Close to a tie, the errors of fp32 decide which
+  /// way it is rounded, and the difference then moves the weight in all later exchanges.
+  struct Velocity {
+    double value = 0;
+    double error = 0;  ///< this and the next are bounds
+    double error_of_weight = 0;
+  };
+
   struct Replica {
     Vector weights;
     Vector global_model;
-    Vector velocity = Vector(trained_weights);
+    std::vector<Velocity> velocity = std::vector<Velocity>(trained_weights);
     Vector sent = {};  ///< empty unless an exchange awaits its merge
     std::vector<std::uint64_t> sent_at;
     std::set<std::uint64_t> present = {};
@@ -182,7 +195,8 @@ class LocalSgd {
   }
 
   /// Returns how far the outer optimizer moves a weight of the global model.
-  double outer_step(double mean, double& velocity) const {
+  double outer_step(double mean, Velocity& state) const {
+    double& velocity = state.value;
     if (trial_.outer == Trial::Outer::none) return mean;
     if (trial_.outer == Trial::Outer::nesterov) {
       velocity = 0.3 * velocity + mean;
@@ -191,8 +205,17 @@ class LocalSgd {
     const double n = std::max(1.0, effective_replicas_);
     const double h = static_cast<double>(trial_.period) / static_cast<double>(trial_.period + 32);
     const double ramp = std::min(1.0, static_cast<double>(started_at_) / 500);
-    const double exact = (1 - h / std::sqrt(n)) * velocity + h * (1 - 1 / n) * ramp * mean;
-    velocity = static_cast<double>(simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(exact))));
+    const double kept = 1 - h / std::sqrt(n);
+    const double added = h * (1 - 1 / n) * ramp;
+    const double exact = kept * velocity + added * mean;
+    constexpr double error_of_mean = 2e-6;
+    const double error = kept * state.error + added * (error_of_mean + state.error_of_weight);
+    const auto rounded = [](double value) {
+      return static_cast<double>(simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(value))));
+    };
+    velocity = rounded(exact);
+    state.error = std::max(rounded(exact + error) - velocity, velocity - rounded(exact - error));
+    state.error_of_weight += error;
     return mean + exact;
   }
 
@@ -363,10 +386,8 @@ void check_against_replay(const Trial& trial, const Vector& model, const History
     base::require(is_near(trial, history, distance_of(trial, model), distance_of(trial, expected)),
                   "the model has moved by {:.5f} of its steps, and the replay by {:.5f}",
                   distance_of(trial, model), distance_of(trial, expected));
-  // The velocity of the automatic momentum is stored in bf16, and may round the other way.
-  const double tolerance = trial.outer == Trial::Outer::automatic ? 1e-4 : 2e-5;
   for (std::size_t i = 0; i < trained_weights && trial.codec.empty(); ++i)
-    base::require(std::abs(model[i] - expected[i]) < tolerance,
+    base::require(std::abs(model[i] - expected[i]) < 2e-5 + reference.rounding_error(last, i),
                   "weight {} is {:.6f}, and {:.6f} in the replay", i, model[i], expected[i]);
 }
 
