@@ -40,23 +40,29 @@ struct Library {
     setsockopt(wire, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
   }
 
-  /// Sends only a few pieces ahead of the additions, so that the data stay in the cache.
+  /// Receives into a small buffer, and sends only a few pieces ahead, so that the data stay in the cache.
   void sum(const std::vector<float>& input, std::vector<float>& output) {
-    constexpr std::size_t piece = 128 << 10;
+    constexpr std::size_t piece = 2 * 65'160;  // two whole packets of the segmentation offload
     const auto bytes_of = [](ssize_t result) -> std::size_t {
       if (result == 0 || (result < 0 && errno != EAGAIN)) std::exit(1);
       return std::max<ssize_t>(result, 0);
     };
     const auto* const from = reinterpret_cast<const char*>(input.data());
-    auto* const to = reinterpret_cast<char*>(output.data());
+    alignas(64) static float arrived[piece / sizeof(float)];
+    auto* const to = reinterpret_cast<char*>(arrived);
     const std::size_t all = input.size() * sizeof(float);
-    for (std::size_t sent = 0, received = 0, added = 0; sent < all || received < all;) {
+    for (std::size_t sent = 0, received = 0, added = 0; sent < all || added < all;) {
       const std::size_t before = sent + received;
-      if (sent < std::min(all, received + 4 * piece))
+      const std::size_t end = std::min(all, added + piece);
+      if (sent < std::min(all, added + 4 * piece))
         sent += bytes_of(send(wire, from + sent, std::min(piece, all - sent), MSG_DONTWAIT));
-      if (received < all)
-        received += bytes_of(recv(wire, to + received, std::min(piece, all - received), MSG_DONTWAIT));
-      for (; added < received / sizeof(float); ++added) output[added] += input[added];
+      if (received < end)
+        received += bytes_of(recv(wire, to + received - added, end - received, MSG_DONTWAIT));
+      if (received == end) {
+        const std::size_t first = added / sizeof(float);
+        for (std::size_t i = first; i < end / sizeof(float); ++i) output[i] = input[i] + arrived[i - first];
+        added = end;
+      }
       if (sent + received == before) sched_yield();
     }
   }

@@ -22,7 +22,7 @@ from measuring.command_line import BUILD, ROOT, Failure, byte_count, list_of, po
 from measuring.hosts import UCX, Hosts, is_available
 from measuring.results import bench_rows, markdown_table, size_text
 
-CODECS = ["bf16", "int8", "int4", "ternary", "blocktopk:values=2bit:density=0.15", "topk", "powersgd"]
+CODECS = ["none", "bf16", "int8", "int4", "ternary", "blocktopk:values=2bit:density=0.15", "topk", "powersgd"]
 GLOO_RANK = """
 import statistics, sys, time, torch
 from torch import distributed
@@ -42,6 +42,7 @@ for size in map(int, sys.argv[2:]):
     time_calls(2, values)
     calls = int(min(max(0.02 / time_calls(5, values), 2), 2000))
     print(f"{sys.argv[1]},{size},{1e6 * statistics.median(time_calls(calls, values) for _ in range(15))}")
+distributed.destroy_process_group()
 """
 
 
@@ -72,15 +73,7 @@ def contenders_on(hosts, build):
     contenders = {"tutti": under_open_mpi(tutti), "Open MPI": under_open_mpi(open_mpi)}
     if shutil.which("mpicxx.mpich"):
         mpich = compiled("mpich", "mpicxx.mpich", "-DPLAIN_MPI")
-        launcher = (
-            "mpirun.mpich",
-            "-launcher",
-            "rsh",
-            "-launcher-exec",
-            hosts.folder / "agent",
-            "-hosts",
-            "h1,h2",
-        )
+        launcher = f"mpirun.mpich -launcher ssh -launcher-exec {hosts.folder}/agent -hosts h1,h2".split()
         contenders["MPICH"] = lambda *words: [hosts.start(1, *launcher, mpich, *words, UCX_TLS="tcp,self")]
     else:
         warn("MPICH is left out; scripts/setup --mpich installs it")
@@ -133,54 +126,36 @@ def highest_gbit_of_auto(tutti, parameters):
 def compare_codecs(hosts, options):
     tutti = options.build / "tutti"
 
-    def step_seconds(method, codec, places=None):
-        words = (
-            "--parameters",
-            options.parameters,
-            "--compute",
-            "0ms",
-            "-n",
-            10,
-            "--sync",
-            method,
-            "--format",
-            "csv",
-        )
-        ranks = hosts.start_ranks(
-            tutti, "bench", *words, *(("--codec", codec) if codec else ()), places=places
-        )
-        return float(bench_rows(output_of(ranks), "parameters")[0]["step_us"]) / 1e6
+    def seconds_of(words):
+        """Returns the seconds of a step or of an allreduce, scaled to a billion parameters."""
+        output = output_of(hosts.start_ranks(tutti, "bench", *words.split(), "-n", 10, "--format", "csv"))
+        first, column = ("parameters", "step_us") if "--sync" in words else ("bytes", "median_us")
+        return float(bench_rows(output, first)[0][column]) * 1000 / options.parameters
 
-    # A rank alone shows what the synthetic step costs without an exchange.
-    settings = [("bsp", "", (1,)), *itertools.product(("bsp", "local:period=1"), ("", *CODECS))]
-    turns = [[step_seconds(*setting) for setting in settings] for _ in range(options.turns)]
-    seconds = dict(zip(settings, map(median, zip(*turns))))
+    runs = {"allreduce": f"-b {4 * options.parameters} -e {4 * options.parameters}"}
+    for method, codec in itertools.product(("bsp", "local:period=1"), CODECS):
+        option = "" if codec == "none" else f"--codec {codec}"
+        runs[method, codec] = f"--parameters {options.parameters} --compute 0ms --sync {method} {option}"
+    turns = [[seconds_of(words) for words in runs.values()] for _ in range(options.turns)]
+    seconds = dict(zip(runs, map(median, zip(*turns))))
+    # What a step costs besides its allreduce is the same with every codec.
+    overhead = seconds["bsp", "none"] - seconds["allreduce"]
     of_auto = highest_gbit_of_auto(tutti, options.parameters)
     rows = []
-    for codec in ("", *CODECS):
-        gradients, deltas = (
-            (seconds[method, codec] - seconds[settings[0]]) * 1e9 / options.parameters
-            for method in ("bsp", "local:period=1")
-        )
+    for codec in CODECS:
+        exchange = seconds["bsp", codec] - overhead
         # Above this bandwidth, the link carries 32 bits for each parameter in less time than the codec takes.
-        break_even = f"{32 / gradients:.0f}" if codec else ""
-        rows.append(
-            [
-                f"`{codec}`" if codec else "none",
-                f"{gradients:.2f}",
-                break_even,
-                of_auto.get(codec, ""),
-                f"{deltas:.1f}",
-            ]
-        )
+        break_even = "" if codec == "none" else f"{32 / exchange:.0f}"
+        local = seconds["local:period=1", codec]
+        rows.append([f"`{codec}`", f"{exchange:.1f}", break_even, of_auto.get(codec, ""), f"{local:.1f}"])
     headings = [
         "codec",
-        "seconds of `bsp`",
+        "exchange of `bsp` (s)",
         "pays off up to (Gbit/s)",
         "`auto` uses it up to (Gbit/s)",
-        "seconds of a `local` exchange",
+        "exchange of `local` (s)",
     ]
-    print("Seconds are for a billion parameters.", markdown_table(headings, rows), sep="\n")
+    print("Times are for a billion parameters.", markdown_table(headings, rows), sep="\n")
 
 
 def main():
@@ -199,6 +174,9 @@ def main():
     if not is_available():
         raise Failure("simulated hosts need root, iproute2 and nftables")
     with Hosts(2) as hosts:
+        # CUBIC is the default of Linux. BBR would slow down the libraries that use one connection.
+        for host in hosts.numbers:
+            hosts.run(host, "ip route replace 10.94.0.0/24 dev net0 congctl cubic")
         for part in options.parts or parts:
             parts[part](hosts, options)
 
