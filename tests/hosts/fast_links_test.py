@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 from collections import Counter
 
 import pytest
@@ -30,6 +31,12 @@ def output_of(processes):
     return processes[0].output
 
 
+def sent_by_flow(hosts):
+    """Returns the bytes that host 2 has sent over each of its connections to other hosts."""
+    found = re.findall(r"(\S+ +10\.\S+) *\n.* bytes_acked:(\d+)", hosts.run(2, "ss -Htin not dst 10.94.0.2"))
+    return Counter({tuple(ends.split()): int(sent) for ends, sent in found})
+
+
 @pytest.mark.parametrize(
     ("shape", "command", "mbit"),
     [
@@ -44,17 +51,36 @@ def output_of(processes):
 def test_a_node_spreads_large_calls_over_about_eight_flows(shape, command, mbit):
     with Hosts(shape) as hosts:
         ranks = hosts.start_ranks(*command, TUTTI_TUNING_FILE=profile_with(hosts, mbit))
-
-        def sent_by_flow():
-            found = re.findall(
-                r"(\S+ +10\.\S+) *\n.* bytes_acked:(\d+)", hosts.run(2, "ss -Htin not dst 10.94.0.2")
-            )
-            return Counter({tuple(ends.split()): int(sent) for ends, sent in found})
-
-        wait_until(lambda: sent_by_flow().total() > 200 << 20, lambda: ranks[0].output)
-        sent = sent_by_flow()
+        wait_until(lambda: sent_by_flow(hosts).total() > 200 << 20, lambda: ranks[0].output)
+        sent = sent_by_flow(hosts)
         assert max(sent.values()) < sent.total() / 5, sent
         assert sum(each > 1 << 20 for each in sent.values()) <= 9, sent
+
+
+@pytest.mark.parametrize(("shape", "connections", "flows"), [("2", 0, 8), ("2+2", 0, 8), ("2", 2, 2)])
+def test_the_link_is_measured_with_the_flows_of_a_node(shape, connections, flows):
+    with Hosts(shape) as hosts:
+        short_calls = (TUTTI, "bench", "-b", 4, "-e", 4, "-c", 0, "-N", 0)
+
+        def used_flows():
+            ranks = hosts.start_ranks(*short_calls, TUTTI_CONNECTIONS=connections, TUTTI_LOG_LEVEL="info")
+            ranks[0].wait_for("measured briefly")
+            sent = sent_by_flow(hosts)
+            for rank in ranks:
+                rank.signal(signal.SIGKILL)
+                rank.status()
+            return sum(each > 60 << 10 for each in sent.values())
+
+        # A busy machine can make the link look slow, and a slow link is measured with one flow.
+        wait_until(lambda: used_flows() in (flows, flows + 1), lambda: f"{used_flows()} flows")
+
+
+def test_a_receiver_behind_a_firewall_opens_each_flow_itself():
+    with Hosts(2) as hosts:
+        hosts.filter_input(2, "tcp flags & (syn|ack) == syn drop")
+        one_way = (TUTTI, *"bench --collective broadcast -b 400K -e 400K -n 8".split())
+        # The sender would ask the receiver to connect only after 3 seconds.
+        output_of(hosts.start_ranks(*one_way, TUTTI_TIMEOUT=2.9, TUTTI_TUNING_FILE=profile_with(hosts, 5000)))
 
 
 def test_only_a_named_profile_replaces_the_measurement_of_the_link():
@@ -75,6 +101,9 @@ def test_only_a_named_profile_replaces_the_measurement_of_the_link():
         cached.write_text(json.dumps(profile))
         hosts.limit_links("20mbit")
         assert mbit("") < 100 and mbit(cached) == pytest.approx(4000)
+        limit = (TUTTI, *"explain 4K".split())
+        output = output_of(hosts.start_ranks(*limit, XDG_CACHE_HOME=hosts.folder, TUTTI_TUNING_FILE=""))
+        assert "the rate measured when the session started" in output
 
 
 def test_the_level_info_shows_the_network_and_each_choice_once():
@@ -92,7 +121,9 @@ def test_the_level_info_shows_the_network_and_each_choice_once():
             some=["allreduce of .* on 2 ranks, as a stage of a hierarchical call, uses .* messages over tcp"],
         )
         assert not any(" uses " in rank.output for rank in ranks[1:])
-        assert "measured briefly" in output_of(hosts.start_ranks(TUTTI, "info", TUTTI_LOG_LEVEL="info"))
+        steps = (TUTTI, *"bench --parameters 100000 --compute 0ms -n 2 --codec int8".split())
+        output = output_of(hosts.start_ranks(*steps, TUTTI_LOG_LEVEL="info"))
+        assert_lines(output, once=["measured briefly", "uses an exchange of compressed gradients"])
         assert " uses " not in output_of(hosts.start_ranks(*bench))
 
 

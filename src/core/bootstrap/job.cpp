@@ -71,19 +71,24 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks, const std::vect
   const Seconds latency = is_far ? rough : base::median(time_exchange(ranks, 8, 1, 7, 8));
   const Seconds three = is_far ? latency : base::median(time_exchange(ranks, 8, 3, 5, 4));
   const bool is_known = is_far && known_time > Seconds(0);
-  Seconds long_time = is_known ? known_time : time_exchange(ranks, message_bytes, messages, 1).front();
+  const auto per_byte = [&](Seconds time, std::uint32_t count) {
+    return base::time_for_bytes(time.count(), latency.count()) / static_cast<double>(message_bytes * count);
+  };
+  const Seconds long_time = is_known ? known_time : time_exchange(ranks, message_bytes, messages, 1).front();
+  double seconds_per_byte = per_byte(long_time, messages);
   if (is_far) {
     if (!is_known) thin_link.note(hosts, long_time, base::SteadyClock().now());
-  } else {
-    const auto [shortest, longest] = extremes(long_time, long_time);
-    const bool has_slow_link = longest > Seconds(0.25);  // more than a busy processor would explain
-    if (has_slow_link)
-      long_time = longest;
-    else if (shortest <= Seconds(0.02))
-      long_time = std::ranges::min(time_exchange(ranks, message_bytes, messages, 4));
+  } else if (const auto [shortest, longest] = extremes(long_time, long_time); longest > Seconds(0.25)) {
+    seconds_per_byte = per_byte(longest, messages);  // slower than a busy processor would explain
+  } else if (shortest <= Seconds(0.03)) {
+    // The network may limit each flow, so the next samples use as many flows as the calls of a node will.
+    constexpr std::uint8_t flows = transport::short_link_flows;
+    ranks.use_flows(flows);
+    // The first sample opens the connections, and uses up the burst of a rate limiter.
+    const std::vector<Seconds> times = time_exchange(ranks, message_bytes, flows, 4);
+    seconds_per_byte = per_byte(*std::min_element(times.begin() + 1, times.end()), flows);
   }
-  return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0),
-          base::time_for_bytes(long_time.count(), latency.count()) / (message_bytes * messages)};
+  return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0), seconds_per_byte};
 }
 
 }  // namespace

@@ -80,8 +80,9 @@ Network connect_ranks(const Job& job, std::span<const Rank> sites, bool allows_t
   }
   const NetworkCosts costs = job.measure_network(*tcp.transport, sites);
   const NetworkCost cost = costs.slowest().value_or(NetworkCost{});
-  log(base::Level::info, "messages between nodes take {:.1f} us by MPI, and {:.1f} us by TCP",
-      by_mpi.latency.count() * 1e6, cost.latency.count() * 1e6);
+  if (job.rank() == 0)
+    log(base::Level::info, "messages between nodes take {:.1f} us by MPI, and {:.1f} us by TCP",
+        by_mpi.latency.count() * 1e6, cost.latency.count() * 1e6);
   // Both are measured for a short time only, so small differences mean nothing. MPI is much faster if it uses
   // several networks at once.
   if (cost.latency > 1.5 * by_mpi.latency || cost.seconds_per_byte > 2 * by_mpi.seconds_per_byte)

@@ -178,13 +178,10 @@ std::optional<std::uint64_t> ProgressEngine::pass_of_other_thread() {
 
 bool ProgressEngine::advance(AsyncOperation& pending) {
   if (!pending.deadline_) {
-    const auto& [unseen, by, window, first, last] = pending.options_;
-    if (window && window->error) {
+    if (const auto& window = pending.options_.window; window && window->error) {
       finish(pending, window->error);
       return true;
     }
-    const std::uint32_t oldest = window ? window->unfinished.front() : first;
-    if (oldest != first && last - oldest >= transport::sequence_window) return false;
     pending.deadline_ = deadline_after(pending.limit_.timeout);
   }
   count_pass();
@@ -224,6 +221,7 @@ void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   if (const std::shared_ptr<CallWindow> window = std::exchange(pending.options_.window, nullptr)) {
     window->unfinished.erase(std::ranges::find(window->unfinished, pending.options_.first_sequence));
     if (!window->error) window->error = error;
+    begin_queued(*window);
   }
   pending.error_ = std::move(error);
   announce(pending.finished_);
@@ -242,8 +240,9 @@ void ProgressEngine::announce(std::atomic<bool>& flag) {
 bool ProgressEngine::advance_pending() {
   empty_inbox();
   bool progressed = false;
-  for (const auto& pending : pending_) {
-    if (advance(*pending)) progressed = true;
+  // An operation that finishes appends the calls that were queued behind it. They begin in the next pass.
+  for (std::size_t i = 0, count = pending_.size(); i < count; ++i) {
+    if (advance(*pending_[i])) progressed = true;
   }
   std::erase_if(pending_, [](const auto& pending) { return pending->finished(); });
   return progressed;
@@ -382,6 +381,7 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
   const auto start_here = [&]() TUTTI_REQUIRES(mutex_) {
     empty_inbox();  // the window of a communicator has its calls in order
     adopt(pending);
+    if (pending_.back() != pending) return;  // it is queued
     advance(*pending);
     if (pending->finished()) pending_.pop_back();
   };
@@ -401,9 +401,23 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
 
 void ProgressEngine::adopt(const std::shared_ptr<AsyncOperation>& pending) {
   begin_call(*pending->operation_, pending->limit_);
-  if (const auto& window = pending->options_.window)
-    window->unfinished.push_back(pending->options_.first_sequence);
-  pending_.push_back(pending);
+  const std::shared_ptr<CallWindow>& window = pending->options_.window;
+  if (!window) return pending_.push_back(pending);
+  window->unfinished.push_back(pending->options_.first_sequence);
+  window->queued.push_back(pending);
+  begin_queued(*window);
+}
+
+/// Makes the calls pending that fit into the window. After a failure, all do, so that they fail too.
+void ProgressEngine::begin_queued(CallWindow& window) {
+  for (; !window.queued.empty(); window.queued.pop_front()) {
+    const AddOptions& next = window.queued.front()->options_;
+    const auto fits = [&](std::uint32_t oldest) {
+      return oldest == next.first_sequence || next.last_sequence - oldest < transport::sequence_window;
+    };
+    if (!window.error && !fits(window.unfinished.front())) return;
+    pending_.push_back(std::move(window.queued.front()));
+  }
 }
 
 void ProgressEngine::empty_inbox() {

@@ -52,11 +52,14 @@ struct TimeLimit {
   bool continues_transfer = false;  ///< see ProgressMonitor::count_call()
 };
 
+class AsyncOperation;
+
 /// The unfinished asynchronous calls of a communicator. Message tags repeat after transport::sequence_window
 /// calls, so a call that is further ahead of the oldest one does not begin yet. The progress lock guards it.
 struct CallWindow {
   std::deque<std::uint32_t> unfinished;  ///< their sequence numbers, the oldest first
   std::exception_ptr error;              ///< of the first that has failed; no call begins afterwards
+  std::deque<std::shared_ptr<AsyncOperation>> queued;  ///< the calls that cannot begin yet, in their order
 };
 
 /// How ProgressEngine::add() starts an operation.
@@ -238,6 +241,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
       TUTTI_REQUIRES(mutex_);
   void warn_if_late(const Operation& operation, Seconds waited, const TimeLimit& limit, IdleTime& idle) const;
   void adopt(const std::shared_ptr<AsyncOperation>& pending) TUTTI_REQUIRES(mutex_);
+  void begin_queued(CallWindow& window) TUTTI_REQUIRES(mutex_);
   void empty_inbox() TUTTI_REQUIRES(mutex_);
   void wake_thread(std::shared_ptr<AsyncOperation> for_inbox);
   void count_pass() TUTTI_REQUIRES(mutex_);

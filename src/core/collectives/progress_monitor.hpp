@@ -2,6 +2,7 @@
 
 #include <atomic>
 #include <cstdint>
+#include <deque>
 #include <memory>
 #include <string>
 #include <string_view>
@@ -143,7 +144,7 @@ class ProgressMonitor : private base::NonCopyable {
   std::uint32_t heartbeat_number_ = 0;  ///< the highest that this rank knows
   Seconds announced_progress_ = never;  ///< last_own_progress() at the last update
   bool is_awaited_ = false;             ///< since the last update
-  std::vector<OpenCall> open_calls_;
+  std::deque<OpenCall> open_calls_;
   Transfer transfer_;  ///< to which the open calls belong
 };
 

@@ -299,7 +299,7 @@ void log_network(const collectives::Runtime& runtime, transport::Flows flows) {
   const auto log_link = [&](std::string_view ends, const schedule::LinkCost& link, bool is_measured) {
     runtime.log(base::Level::info, "the link between {} has a latency of {:.1f} us and {:.0f} Mbit/s, {}",
                 ends, 1e6 * link.latency_s, 8e-6 / link.seconds_per_byte,
-                is_measured ? "measured briefly with one flow" : "according to TUTTI_TUNING_FILE");
+                is_measured ? "measured briefly" : "according to TUTTI_TUNING_FILE");
   };
   if (runtime.site_link) log_link("sites", *runtime.site_link, true);
   if (runtime.node_link || (!runtime.site_link && !runtime.options.link))

@@ -47,6 +47,9 @@ class SetupCollectives {
   /// Waits for all messages that were started. Cancels the rest if it fails or is stopped.
   bool wait();
 
+  /// From now on, segments take turns among so many connections, instead of those of Transport::flows().
+  void use_flows(std::uint8_t count) { flows_ = count; }
+
  private:
   struct Pending {
     RequestId request;
@@ -54,8 +57,7 @@ class SetupCollectives {
   };
 
   Tag tag_of(std::uint32_t segment) const {
-    return {tag_.sequence, segment, tag_.channel,
-            static_cast<std::uint8_t>(segment % transport_.flows().count)};
+    return {tag_.sequence, segment, tag_.channel, static_cast<std::uint8_t>(segment % flows_)};
   }
 
   void allgather_blocks(std::span<std::byte> all);
@@ -68,6 +70,7 @@ class SetupCollectives {
   Tag tag_;
   Seconds timeout_;
   std::function<bool()> stop_;
+  std::uint8_t flows_ = transport_.flows().count;
   std::vector<Pending> pending_;
 };
 

@@ -55,6 +55,9 @@ struct Flows {
   }
 };
 
+/// The flows of a whole node on a short link.
+inline constexpr std::uint8_t short_link_flows = 8;
+
 /// Numbers of sequences, segments and channels that tags can distinguish.
 inline constexpr std::uint32_t sequence_window = 64;
 inline constexpr std::uint32_t segment_window = 64;

@@ -123,8 +123,14 @@ TEST_CASE("a timeout says what the operation was waiting for") {
 TEST_CASE("the pool reuses the memory that it has lent, and keeps only a limited amount") {
   const auto pool = std::make_shared<WorkspacePool>();
   const std::byte* const first = pool->lend(3 << 20).get();
-  CHECK((pool->lend(4 << 20).get() == first && pool->kept_for_lending() == 4 << 20));
+  CHECK(pool->kept_for_lending() == 3 << 20);
+  CHECK(pool->lend((3 << 20) - 1000).get() == first);
   std::vector<std::shared_ptr<std::byte[]>> lent;
   for (int i = 0; i < 100; ++i) lent.push_back(pool->lend(4 << 20));
+  lent.clear();
   CHECK(pool->kept_for_lending() == 256 << 20);
+  // A size that has once filled the pool makes room for the sizes that are needed now.
+  const std::byte* const later = pool->lend(1 << 20).get();
+  CHECK(pool->kept_for_lending() == 253 << 20);
+  CHECK(pool->lend(1 << 20).get() == later);
 }

@@ -143,7 +143,6 @@ TEST_CASE("on nodes of eight GPUs, PCIe carries only the encoded shares") {
   CHECK((dense.nccl > 3.99 && dense.nccl < 4.01 && dense.pcie < 0.01));
   GpuNodes two("a1:8 a2:8");
   const Bytes delayed = count_period(two, "local:period=4:delay=1+int4");
-  WARN(dense.nccl << " " << dense.pcie << " " << delayed.pcie << " " << delayed.messages);
   CHECK(delayed.pcie < 0.16);
 }
 

@@ -250,11 +250,17 @@ CommunicatorState::~CommunicatorState() {
 }
 
 void CommunicatorState::forget_finished() {
-  for (const auto& [sequence, pending] : unfinished_) {
-    if (pending->finished() && pending->failed())
-      poison(sequence, pending->error(), pending->reason().c_str());
+  // The calls behind a whole window of unfinished ones have not begun, and there can be many thousands.
+  auto entry = unfinished_.begin();
+  for (std::uint32_t open = 0; entry != unfinished_.end() && open < transport::sequence_window;) {
+    const auto& [sequence, pending] = *entry;
+    if (pending->finished()) {
+      if (pending->failed()) poison(sequence, pending->error(), pending->reason().c_str());
+      entry = unfinished_.erase(entry);
+    } else {
+      ++entry, ++open;
+    }
   }
-  std::erase_if(unfinished_, [](const auto& entry) { return entry.second->finished(); });
 }
 
 void CommunicatorState::await_window() {
@@ -396,18 +402,30 @@ std::unique_ptr<Operation> CommunicatorState::arrival_barrier(const NumberedCall
 }
 
 /// Tells which backend and algorithm a call gets, unless an earlier call of that collective had the same.
-void CommunicatorState::log_choice(Call call) {
-  if (size() == 1 || transport_->shown_rank(rank()) != 0) return;
-  // A selection takes long, so each kind of call is examined only once.
+/// A call that `has_own_task` needs no backend.
+void CommunicatorState::log_choice(Call call, bool has_own_task) {
+  if (size() == 1 || transport_->shown_rank(rank()) != 0 || call.bytes() == 0) return;
   const std::string kind = fmt::format("{} of {} {}", call.operation(), call.count, name_of(call.type));
-  if (!logged_.insert(fmt::format("{} {} {}", kind, call.on_device, text_of(call.algorithm))).second) return;
-  const Selector::Selection selected = selector_.select(call);
-  call.algorithm = selected.choice;
-  const std::string choice = text_of(selected.backend->choose(call));
-  if (logged_.insert(fmt::format("{} uses {}", call.operation(), choice)).second)
+  const auto log_once = [&](const std::string& choice, std::string_view connection) {
+    if (!logged_.insert(fmt::format("{} uses {}", call.operation(), choice)).second) return;
     runtime_->log(base::Level::info, "{} on {} ranks{} uses {}: {}", kind, size(),
                   call.program_call != nullptr ? ", as a stage of a hierarchical call," : "", choice,
-                  selected.backend->connection());
+                  connection);
+  };
+  if (has_own_task) {
+    if (call.parent_signature != 0)
+      log_once(fmt::format("an exchange of {}", call.name),
+               fmt::format("messages over {}", transport_->name()));
+    return;
+  }
+  // A selection takes long, so each kind of call is examined only once.
+  if (examined_.size() > 10'000) examined_.clear();
+  const std::string details = fmt::format("{} {} {} {} {}", kind, call.on_device, text_of(call.algorithm),
+                                          static_cast<int>(call.order), static_cast<int>(call.op));
+  if (!examined_.insert(details).second) return;
+  const Selector::Selection selected = selector_.select(call);
+  call.algorithm = selected.choice;
+  log_once(text_of(selected.backend->choose(call)), selected.backend->connection());
 }
 
 std::unique_ptr<Operation> CommunicatorState::operation_for(const NumberedCall& numbered) {
@@ -461,6 +479,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool
   if (on_device) devices_->set_up();
   if (!call.algorithm.automatic()) selector_.select(call);  // throws before the call is numbered
   if (on_device) await_window();
+  if (logs_choices_ && make) log_choice(call, /*has_own_task=*/true);
   transport::Signature signature;
   const std::uint32_t sequence = assign_sequence(call, signature);
   auto operation = make

@@ -2,6 +2,7 @@
 
 #include <atomic>
 #include <cstdint>
+#include <deque>
 #include <exception>
 #include <functional>
 #include <map>
@@ -176,7 +177,7 @@ class CommunicatorState final : public BackendContext {
  private:
   TimeLimit limit_of(const Call& call, Seconds timeout) const;
   void execute(const Call& call);
-  void log_choice(Call call);
+  void log_choice(Call call, bool has_own_task = false);
   void run_traced(const Call& call);
   std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> ranks, int key,
                                                  const CommunicatorState& parent);
@@ -245,11 +246,12 @@ class CommunicatorState final : public BackendContext {
   std::int32_t site_index_ = 0;
   std::vector<std::int32_t> node_indices_;  ///< that of each rank
   bool laid_out_ = false;
-  std::vector<std::pair<std::uint32_t, std::shared_ptr<AsyncOperation>>> unfinished_;
+  std::deque<std::pair<std::uint32_t, std::shared_ptr<AsyncOperation>>> unfinished_;
   std::shared_ptr<CallWindow> window_ = std::make_shared<CallWindow>();
-  bool logs_choices_ = false;     ///< set by lay_out(), whose own calls are of no interest
-  std::set<std::string> logged_;  ///< see log_choice()
-  std::string failure_;           ///< describes the first operation that failed; empty if none has
+  bool logs_choices_ = false;       ///< set by lay_out(), whose own calls are of no interest
+  std::set<std::string> examined_;  ///< the kinds of calls that log_choice() has seen
+  std::set<std::string> logged_;    ///< the choices that it has printed
+  std::string failure_;             ///< describes the first operation that failed; empty if none has
   std::exception_ptr first_error_;
   std::shared_ptr<UnseenFailure> unseen_ = std::make_shared<UnseenFailure>(runtime_->log);
   std::atomic<bool> ended_ = false;                      ///< messages read it in any thread

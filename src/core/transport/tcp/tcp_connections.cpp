@@ -28,9 +28,8 @@ constexpr std::size_t buffer_bytes = 16 << 10;
 /// tested message.
 constexpr std::uint32_t tests_between_advances = 8;
 
-/// The flows to each peer on a long link, and those of a whole node on a short link.
+/// The flows to each peer on a long link.
 constexpr std::uint8_t long_link_flows = 16;
-constexpr Rank short_link_flows = 8;
 
 /// How long a receiver waits for the sender to connect before it tries itself. The sender may have left, or
 /// may be unable to reach a receiver behind NAT.
@@ -164,9 +163,11 @@ void TcpConnections::set_allocator(Allocator allocate) {
   allocate_early_ = std::move(allocate);
 }
 
-/// Processes of one machine need only one connection.
+/// Processes of one machine need only one connection, and the user can set the number.
 std::uint8_t TcpConnections::usable_number(Rank peer, std::uint8_t number) const {
-  return number == 0 || (connector_.options().connections == 0 && connector_.is_local(peer)) ? 0 : number;
+  if (const std::uint32_t given = connector_.options().connections)
+    return static_cast<std::uint8_t>(number % given);
+  return number == 0 || connector_.is_local(peer) ? 0 : number;
 }
 
 bool TcpConnections::is_on_this_machine(Rank peer) const {
@@ -488,6 +489,7 @@ TcpConnections::Handle TcpConnections::receive(Rank peer, const Header& expected
     sender.unexpected.erase(found);
   } else {
     request_connection(connection_to(peer, 0), receiver_connect_delay);
+    request_connection(connection_to(peer, message->connection), receiver_connect_delay);
     sender.expected.push_back(message);  // if the message is arriving, end_message() finds this receive
   }
   return message;

@@ -122,8 +122,8 @@ class LocalSgd {
   bool has_absences = false;
 
  private:
-  /// The velocity of the automatic momentum is stored in bf16. Close to a tie, the errors of fp32 decide which
-  /// way it is rounded, and the difference then moves the weight in all later exchanges.
+  /// The velocity of the automatic momentum is stored in bf16. Close to a tie, the errors of fp32 decide
+  /// which way it is rounded, and the difference then moves the weight in all later exchanges.
   struct Velocity {
     double value = 0;
     double error = 0;  ///< this and the next are bounds
