@@ -101,7 +101,7 @@ def test_only_a_named_profile_replaces_the_measurement_of_the_link():
         cached.write_text(json.dumps(profile))
         hosts.limit_links("20mbit")
         assert mbit("") < 100 and mbit(cached) == pytest.approx(4000)
-        limit = (TUTTI, *"explain 4K".split())
+        limit = (TUTTI, *"explain --bytes 4K".split())
         output = output_of(hosts.start_ranks(*limit, XDG_CACHE_HOME=hosts.folder, TUTTI_TUNING_FILE=""))
         assert "the rate measured when the session started" in output
 

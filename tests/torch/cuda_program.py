@@ -291,12 +291,17 @@ def offloading():
                 **policy,
             )
         optimizer = torch.optim.SGD(model.parameters(), lr=0.125, foreach=False)
-        take_steps(model, optimizer, GPU, range(1))
-        gc.collect()
-        before = torch.cuda.memory_allocated()
+
+        def memory_after_step():
+            take_steps(model, optimizer, GPU, range(1))
+            gc.collect()
+            return torch.cuda.memory_allocated()
+
+        # Now and then, the buffer of a step's last collective is still allocated for a moment afterwards.
+        before = min(memory_after_step() for _ in range(4))
         kept = start(model, optimizer)
-        take_steps(model, optimizer, GPU, range(2))
-        extra = torch.cuda.memory_allocated() - before
+        memory_after_step()
+        extra = min(memory_after_step() for _ in range(4)) - before
         if isinstance(kept, tutti_torch.Synchronizer):
             kept.finish()
         return extra >= 4 * sum(each.numel() for each in model.parameters())
