@@ -415,7 +415,7 @@ void CommunicatorState::log_choice(Call call, bool has_own_task) {
   if (has_own_task) {
     if (call.parent_signature != 0)
       log_once(fmt::format("an exchange of {}", call.name),
-               fmt::format("messages over {}", transport_->name()));
+               call.on_device ? "encoded on the GPU" : fmt::format("messages over {}", transport_->name()));
     return;
   }
   // A selection takes long, so each kind of call is examined only once.
