@@ -15,7 +15,7 @@
 
 using namespace tutti;
 
-int main(int argc, char* argv[]) try {
+static void train(int argc, char* argv[]) {
   constexpr std::size_t count = 1 << 18;
   Session session(&argc, &argv);
   Communicator& world = session.world();
@@ -56,8 +56,13 @@ int main(int argc, char* argv[]) try {
   sync.finish();
   require(model, -18);
   fmt::print("rank {} has finished with {} members\n", world.rank(), sites);
+}
 
-} catch (const std::exception& error) {
-  fmt::print(stderr, "error: {}\n", error.what());
-  return 1;
+int main(int argc, char* argv[]) {
+  try {
+    train(argc, argv);
+  } catch (const std::exception& error) {
+    fmt::print(stderr, "error: {}\n", error.what());
+    return 1;
+  }
 }
