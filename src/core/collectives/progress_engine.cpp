@@ -5,6 +5,7 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "transport/transport.hpp"
 
 namespace tutti::collectives {
 namespace {
