@@ -260,8 +260,8 @@ double distance_of(const Trial& trial, const Vector& model) {
   return along / length / path_until(trial, trial.steps);
 }
 
-/// Returns how much of the distance a run may lose with the residuals of its codec, in the three cases in
-/// which those are large; see docs/elastic.md.
+/// Returns how much of the distance a run may lose with the residuals of its codec, in the cases in which
+/// those are large; see docs/elastic.md.
 double lost_residuals(const Trial& trial, const History& history) {
   double lost = 0;
   const Generation* previous = nullptr;
@@ -279,22 +279,24 @@ double lost_residuals(const Trial& trial, const History& history) {
     if (trial.method == "bsp" && trial.codec.starts_with("blocktopk"))
       lost += path_until(trial, first) - path_until(trial, first - std::min<std::uint64_t>(first, 3));
     // A sparse codec sends a value in one of 1 / density exchanges. A lost member takes its share of what is
-    // unsent with it. Only a burst of crashes loses enough to exceed the slack of is_near().
+    // unsent with it, and a newcomer that begins at the global model lacks its share. Of the losses, only a
+    // burst of crashes is large enough to exceed the slack of is_near().
     const std::size_t density = trial.codec.find("density=");
-    if (trial.crashes_at_any_instant && trial.has("local") && density != std::string::npos &&
-        previous != nullptr) {
+    if (trial.has("local") && density != std::string::npos && previous != nullptr) {
       const double unsent_periods =
           (1 / std::stod(trial.codec.substr(trial.codec.find('=', density) + 1)) - 1) / 2;
       const auto unsent = static_cast<std::uint64_t>(unsent_periods * static_cast<double>(trial.period));
       const Generation& present = generation;
       const auto gone =
           std::ranges::count_if(*previous, [&](const auto& each) { return !present.contains(each.first); });
+      const double lost_share = trial.crashes_at_any_instant
+                                    ? static_cast<double>(gone) / static_cast<double>(previous->size())
+                                    : 0;
       lost += (path_until(trial, first) - path_until(trial, first - std::min(first, unsent))) *
-              static_cast<double>(gone) / static_cast<double>(previous->size());
+              (lost_share + samples_at_global_model / samples);
     }
     previous = &generation;
-    // A newcomer that begins at the global model lacks what the others have not sent. With onebit that is
-    // nearly all, since the gradient of the large model is mostly 0.
+    // With onebit, such a newcomer lacks nearly all, since the gradient of the large model is mostly 0.
     if (trial.codec.starts_with("onebit"))
       lost += (path_until(trial, first) - lost) * samples_at_global_model / samples;
   }
