@@ -80,9 +80,8 @@ LinkRate link_rate(Communicator& world, double bytes_per_second) {
   constexpr const char* at_start = "the rate measured when the session started";
   if (collectives::state_of(world).topology().sites > 1 && runtime.site_link)
     return {runtime.site_link->seconds_per_byte, at_start};
-  if (runtime.node_link) return {runtime.node_link->seconds_per_byte, at_start};
-  if (runtime.profile && runtime.profile->remote)
-    return {runtime.profile->remote->seconds_per_byte, "the rate in the tuning profile"};
+  if (const auto link = runtime.measured_link_between_nodes())
+    return {link->seconds_per_byte, runtime.node_link ? at_start : "the rate in the tuning profile"};
   if (runtime.options.link)
     return {1 / runtime.options.link->bytes_per_second, "the rate of the emulated link"};
   return {};

@@ -77,6 +77,8 @@ struct Call {
   /// Set if the call reduces only this many of its `count` elements. The ranks still compare `count`.
   std::optional<std::size_t> chunk_count = {};
   const CustomOp* custom_op = nullptr;  ///< replaces `op`; valid only until the call has started
+  /// Describes a call that brings its own task instead of using a backend, for the log. Must be a literal.
+  std::string_view own_algorithm = {};
 
   /// Whether input and output are the same memory on this rank, as tutti/communicator.hpp defines it.
   bool in_place(Rank rank) const;

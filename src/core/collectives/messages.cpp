@@ -40,22 +40,21 @@ void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post
   const transport::Flows flows = on_device_ ? transport::Flows{} : transport_.flows();
   const bool is_short = bytes.size() <= longest_ / 4;
   // Many peers make enough flows by themselves, and each connection costs a descriptor.
-  const std::uint32_t connections = transport::Flows{flows.count, flows.is_total || is_short}.per_peer(
+  auto rotation = transport::Flows{flows.count, flows.is_total || is_short}.rotation(
       static_cast<std::uint32_t>(transport_.size() - 1));
   // On a long link, parts that fit into the initial window arrive without a slow start. Long messages keep
   // their connections busy anyway, and are slower in such parts.
   const std::size_t part_bytes =
-      !flows.is_total && connections > 1 && is_short ? initial_window_bytes : longest_;
-  // A large buffer is often sent as many calls of one size, so each call continues where the previous one has
-  // ended. A single packet is not worth opening another connection.
-  const std::size_t first_connection =
-      bytes.size() > packet_bytes ? tag_.sequence * ((bytes.size() - 1) / part_bytes + 1) : 0;
+      !flows.is_total && rotation.connections > 1 && is_short ? initial_window_bytes : longest_;
+  // A single packet is not worth opening another connection.
+  if (bytes.size() > packet_bytes)
+    rotation.continue_after_earlier_calls(tag_.sequence, (bytes.size() - 1) / part_bytes + 1);
   if (on_device_ || bytes.empty())
     open_.push_back({peer, post(tag_, &signature_, bytes.first(0)), is_receive});
   for (std::size_t at = 0, part = 0; at < bytes.size(); at += part_bytes, ++part) {
-    const auto connection = static_cast<std::uint8_t>((first_connection + part) % connections);
+    const std::uint8_t connection = rotation.connection_of(part);
     const transport::Tag tag{tag_.sequence, connection, tag_.channel, connection};
-    const bool opens = part < connections && !on_device_;
+    const bool opens = part < rotation.connections && !on_device_;
     open_.push_back(
         {peer,
          post(tag, opens ? &signature_ : nullptr, bytes.subspan(at, std::min(part_bytes, bytes.size() - at))),

@@ -381,8 +381,7 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
   pending->progress_ = shared_from_this();
   const auto start_here = [&]() TUTTI_REQUIRES(mutex_) {
     empty_inbox();  // the window of a communicator has its calls in order
-    adopt(pending);
-    if (pending_.back() != pending) return;  // it is queued
+    if (!adopt(pending)) return;
     advance(*pending);
     if (pending->finished()) pending_.pop_back();
   };
@@ -400,23 +399,27 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
   return pending;
 }
 
-void ProgressEngine::adopt(const std::shared_ptr<AsyncOperation>& pending) {
+/// Returns false if the operation is queued behind its window. Otherwise it is the last of `pending_`.
+bool ProgressEngine::adopt(const std::shared_ptr<AsyncOperation>& pending) {
   begin_call(*pending->operation_, pending->limit_);
   const std::shared_ptr<CallWindow>& window = pending->options_.window;
-  if (!window) return pending_.push_back(pending);
+  if (!window) {
+    pending_.push_back(pending);
+    return true;
+  }
   window->unfinished.push_back(pending->options_.first_sequence);
   window->queued.push_back(pending);
   begin_queued(*window);
+  return window->queued.empty();
 }
 
 /// Makes the calls pending that fit into the window. After a failure, all do, so that they fail too.
 void ProgressEngine::begin_queued(CallWindow& window) {
   for (; !window.queued.empty(); window.queued.pop_front()) {
     const AddOptions& next = window.queued.front()->options_;
-    const auto fits = [&](std::uint32_t oldest) {
-      return oldest == next.first_sequence || next.last_sequence - oldest < transport::sequence_window;
-    };
-    if (!window.error && !fits(window.unfinished.front())) return;
+    const std::uint32_t oldest = window.unfinished.front();
+    const bool fits = oldest == next.first_sequence || transport::is_in_window(oldest, next.last_sequence);
+    if (!window.error && !fits) return;
     pending_.push_back(std::move(window.queued.front()));
   }
 }

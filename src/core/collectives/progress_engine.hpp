@@ -240,7 +240,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   void check_if_idle(Operation& operation, Status status, const TimeLimit& limit, IdleTime& idle)
       TUTTI_REQUIRES(mutex_);
   void warn_if_late(const Operation& operation, Seconds waited, const TimeLimit& limit, IdleTime& idle) const;
-  void adopt(const std::shared_ptr<AsyncOperation>& pending) TUTTI_REQUIRES(mutex_);
+  bool adopt(const std::shared_ptr<AsyncOperation>& pending) TUTTI_REQUIRES(mutex_);
   void begin_queued(CallWindow& window) TUTTI_REQUIRES(mutex_);
   void empty_inbox() TUTTI_REQUIRES(mutex_);
   void wake_thread(std::shared_ptr<AsyncOperation> for_inbox);

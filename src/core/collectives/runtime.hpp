@@ -12,6 +12,7 @@
 #include "base/log.hpp"
 #include "base/options.hpp"
 #include "base/wait.hpp"
+#include "collectives/buffer_pool.hpp"
 #include "collectives/devices.hpp"
 #include "collectives/progress_engine.hpp"
 #include "collectives/thresholds.hpp"
@@ -70,6 +71,7 @@ struct Runtime {
   std::function<std::pair<std::shared_ptr<Devices>, std::string>()> open_devices = {};
   std::shared_ptr<OpenCommunicators> communicators = std::make_shared<OpenCommunicators>();
   std::shared_ptr<WorkspacePool> workspaces = std::make_shared<WorkspacePool>();
+  std::shared_ptr<BufferPool> buffers = std::make_shared<BufferPool>();
 
   /// The cost of messages between nodes, as measured at the start, or else for the tuning profile.
   std::optional<schedule::LinkCost> measured_link_between_nodes() const;

@@ -75,7 +75,7 @@ class ExchangeTask final : public collectives::Task {
     const std::size_t own = exchange_->bytes(rank_);
     const std::size_t contributions =
         exchange_->has_owners() ? exchange_->bytes() + own * static_cast<std::size_t>(ranks_) : 0;
-    memory_ = communicator_.runtime().workspaces->lend(contributions + exchange_->bytes());
+    memory_ = communicator_.runtime().buffers->lend(contributions + exchange_->bytes());
     results_ = memory_.get() + contributions;
     if (!exchange_->has_owners()) {
       exchange_->pack(results_ + exchange_->offset(rank_));

@@ -25,6 +25,7 @@ std::size_t calls_on_rail(const Codec& codec) {
 Call call_of_chunk(Call call) {
   call.link_use.is_of_large_call = call.count * call.element_bytes() >= collectives::large_call_bytes;
   call.count = call.chunk_count.value_or(call.count);
+  call.own_algorithm = {};  // the stages use backends
   return call;
 }
 

@@ -247,7 +247,7 @@ std::shared_ptr<const collectives::TuningProfile> agreed_profile(const bootstrap
 void use_connections(collectives::Runtime& runtime,
                      const std::shared_ptr<transport::TcpConnections>& connections,
                      std::function<void()> poll_mpi) {
-  connections->set_allocator([pool = runtime.workspaces](std::size_t bytes) { return pool->lend(bytes); });
+  connections->set_allocator([pool = runtime.buffers](std::size_t bytes) { return pool->lend(bytes); });
   collectives::ProgressEngine& progress = *runtime.progress;
   progress.set_sleep([connections](Seconds timeout) { connections->wait(timeout); });
   // A rank that waits in shared memory still takes messages, or their senders would wait for it. Once a

@@ -49,9 +49,25 @@ struct Flows {
   /// needs.
   bool is_total = false;
 
-  /// The connections to each of the `peers` ranks to which a call sends.
-  std::uint32_t per_peer(std::uint32_t peers) const {
-    return is_total && peers > 1 ? (count + peers - 1) / peers : count;
+  /// The connections to one peer, which the parts of a call take in turn.
+  struct Rotation {
+    std::uint32_t connections = 1;
+    std::uint64_t first = 0;
+
+    std::uint8_t connection_of(std::uint64_t part) const {
+      return static_cast<std::uint8_t>((first + part) % connections);
+    }
+
+    /// A large buffer is often sent as many calls with the same number of parts. This lets each call continue
+    /// at the connection where the previous call has ended.
+    void continue_after_earlier_calls(std::uint32_t sequence, std::uint64_t parts) {
+      first = sequence * parts;
+    }
+  };
+
+  /// Returns the rotation for a call that sends to `peers` ranks.
+  Rotation rotation(std::uint32_t peers) const {
+    return {is_total && peers > 1 ? (count + peers - 1) / peers : count};
   }
 };
 
@@ -62,6 +78,11 @@ inline constexpr std::uint8_t short_link_flows = 8;
 inline constexpr std::uint32_t sequence_window = 64;
 inline constexpr std::uint32_t segment_window = 64;
 inline constexpr std::uint32_t channel_limit = 4;
+
+/// Whether the call with the number `sequence` may send messages while the call `oldest` is unfinished.
+inline bool is_in_window(std::uint32_t oldest, std::uint32_t sequence) {
+  return sequence - oldest < sequence_window;
+}
 
 /// Handle of a posted send or receive. It is valid until test() returns true or cancel() is called.
 using RequestId = std::uint32_t;

@@ -6,7 +6,7 @@
 #include <thread>
 #include <vector>
 
-#include "collectives/workspace_pool.hpp"
+#include "collectives/buffer_pool.hpp"
 #include "support/catch.hpp"
 #include "support/skip.hpp"
 
@@ -121,16 +121,16 @@ TEST_CASE("a timeout says what the operation was waiting for") {
 }
 
 TEST_CASE("the pool reuses the memory that it has lent, and keeps only a limited amount") {
-  const auto pool = std::make_shared<WorkspacePool>();
+  const auto pool = std::make_shared<BufferPool>();
   const std::byte* const first = pool->lend(3 << 20).get();
-  CHECK(pool->kept_for_lending() == 3 << 20);
+  CHECK(pool->idle_bytes() == 3 << 20);
   CHECK(pool->lend((3 << 20) - 1000).get() == first);
   std::vector<std::shared_ptr<std::byte[]>> lent;
   for (int i = 0; i < 100; ++i) lent.push_back(pool->lend(4 << 20));
   lent.clear();
-  CHECK(pool->kept_for_lending() == 256 << 20);
+  CHECK(pool->idle_bytes() == 256 << 20);
   // A size that has once filled the pool makes room for the sizes that are needed now.
   const std::byte* const later = pool->lend(1 << 20).get();
-  CHECK(pool->kept_for_lending() == 253 << 20);
+  CHECK(pool->idle_bytes() == 253 << 20);
   CHECK(pool->lend(1 << 20).get() == later);
 }

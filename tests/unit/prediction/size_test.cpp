@@ -36,7 +36,7 @@ SizeEstimate measure_size(const std::string& setting, Rank ranks, std::uint64_t 
       world.barrier();
       const double bytes = static_cast<double>(heap_bytes()) / ranks;
       // The memory that is kept for messages has a fixed limit, so the prediction leaves it out.
-      auto kept = static_cast<double>(collectives::state_of(world).runtime().workspaces->kept_for_lending());
+      auto kept = static_cast<double>(collectives::state_of(world).runtime().buffers->idle_bytes());
       world.barrier();
       world.allreduce(kept, Op::average);
       return bytes - kept;

@@ -264,7 +264,7 @@ void CommunicatorState::forget_finished() {
 }
 
 void CommunicatorState::await_window() {
-  while (!unfinished_.empty() && calls_.next() - unfinished_.front().first >= transport::sequence_window) {
+  while (!unfinished_.empty() && !transport::is_in_window(unfinished_.front().first, calls_.next())) {
     // Its owner will see whether it failed; here only its end matters.
     ProgressEngine::cancel_after(*unfinished_.front().second, Seconds(0));
     forget_finished();
@@ -402,8 +402,7 @@ std::unique_ptr<Operation> CommunicatorState::arrival_barrier(const NumberedCall
 }
 
 /// Tells which backend and algorithm a call gets, unless an earlier call of that collective had the same.
-/// A call that `has_own_task` needs no backend.
-void CommunicatorState::log_choice(Call call, bool has_own_task) {
+void CommunicatorState::log_choice(Call call) {
   if (size() == 1 || transport_->shown_rank(rank()) != 0 || call.bytes() == 0) return;
   const std::string kind = fmt::format("{} of {} {}", call.operation(), call.count, name_of(call.type));
   const auto log_once = [&](const std::string& choice, std::string_view connection) {
@@ -412,12 +411,10 @@ void CommunicatorState::log_choice(Call call, bool has_own_task) {
                   call.program_call != nullptr ? ", as a stage of a hierarchical call," : "", choice,
                   connection);
   };
-  if (has_own_task) {
-    if (call.parent_signature != 0)
-      log_once(fmt::format("an exchange of {}", call.name),
-               call.on_device ? "encoded on the GPU" : fmt::format("messages over {}", transport_->name()));
-    return;
-  }
+  if (!call.own_algorithm.empty())
+    return log_once(
+        std::string(call.own_algorithm),
+        call.on_device ? "encoded on the GPU" : fmt::format("messages over {}", transport_->name()));
   // A selection takes long, so each kind of call is examined only once.
   if (examined_.size() > 10'000) examined_.clear();
   const std::string details = fmt::format("{} {} {} {} {}", kind, call.on_device, text_of(call.algorithm),
@@ -479,7 +476,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool
   if (on_device) devices_->set_up();
   if (!call.algorithm.automatic()) selector_.select(call);  // throws before the call is numbered
   if (on_device) await_window();
-  if (logs_choices_ && make) log_choice(call, /*has_own_task=*/true);
+  if (logs_choices_ && !call.own_algorithm.empty()) log_choice(call);
   transport::Signature signature;
   const std::uint32_t sequence = assign_sequence(call, signature);
   auto operation = make
@@ -594,11 +591,11 @@ Communicator CommunicatorState::split_linked(int color) {
 }
 
 Communicator& CommunicatorState::group(std::size_t levels) {
-  if (!groups_.contains(levels)) {
-    const Rank color = levels > 0 ? static_cast<Rank>(topology_.inner[levels - 1].group(rank())) : rank();
-    of(groups_.emplace(levels, split_linked(color)).first->second).unseen_ = unseen_;
-  }
-  return groups_.at(levels);
+  if (const auto found = groups_.find(levels); found != groups_.end()) return found->second;
+  const Rank color = levels > 0 ? static_cast<Rank>(topology_.inner[levels - 1].group(rank())) : rank();
+  Communicator& created = groups_.emplace(levels, split_linked(color)).first->second;
+  of(created).unseen_ = unseen_;
+  return created;
 }
 
 }  // namespace tutti::collectives

@@ -177,7 +177,7 @@ class CommunicatorState final : public BackendContext {
  private:
   TimeLimit limit_of(const Call& call, Seconds timeout) const;
   void execute(const Call& call);
-  void log_choice(Call call, bool has_own_task = false);
+  void log_choice(Call call);
   void run_traced(const Call& call);
   std::shared_ptr<const TracedGroup> traced_part(std::vector<Rank> ranks, int key,
                                                  const CommunicatorState& parent);

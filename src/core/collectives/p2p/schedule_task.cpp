@@ -46,9 +46,8 @@ class ScheduleTask final : public Task {
     const std::uint64_t segments = plan_->geometry().segments();
     if (segments == 1 && !call.link_use.is_of_large_call) return;
     const transport::Flows flows = transport_.flows();
-    connections_ = flows.per_peer(plan_->receivers());
-    // A large buffer is often sent as many calls of few segments, so each continues after the previous one.
-    if (flows.is_total) first_connection_ = sequence * segments;
+    rotation_ = flows.rotation(plan_->receivers());
+    if (flows.is_total) rotation_.continue_after_earlier_calls(sequence, segments);
   }
 
   ~ScheduleTask() override {
@@ -202,7 +201,7 @@ class ScheduleTask final : public Task {
     const auto steps = plan_->steps(round);
     const transport::Tag tag{sequence_, static_cast<std::uint32_t>(segment.index),
                              static_cast<std::uint8_t>(channel_index),
-                             static_cast<std::uint8_t>((first_connection_ + segment.index) % connections_)};
+                             rotation_.connection_of(segment.index)};
     channel.open_sends = 0;
     const std::uint32_t messages = round.reductions_begin - round.receives_begin;
     for (std::uint32_t m = 0; m < messages; ++m) channel.messages[m].status = MessageStatus::done;
@@ -406,8 +405,7 @@ class ScheduleTask final : public Task {
   transport::Transport& transport_;
   std::uint32_t sequence_;
   transport::Signature signature_;
-  std::uint32_t connections_ = 1;  ///< to each peer; the segments take them in turn
-  std::uint64_t first_connection_ = 0;
+  transport::Flows::Rotation rotation_;  ///< of the segments
   std::uint64_t next_segment_ = 0;
   std::vector<Segment> segments_;
 };
