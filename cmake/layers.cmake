@@ -18,7 +18,8 @@ set(TUTTI_LAYERS
   "membership:session"
   "methods:workspace"
   "registry:net"
-  "synchronizer:reducer,methods,registry,membership"
+  "checkpoints:collectives"
+  "synchronizer:checkpoints,reducer,methods,registry,membership"
   "c_api:synchronizer"
   "model:base,simd"
   "model_cuda:model,cuda"
@@ -32,7 +33,7 @@ set(TUTTI_LAYERS
 
 # The layers that make decisions, and leave nearly all work on gradients to others. They are compiled with less optimization.
 # base cannot be one of them: it compiles the precompiled header, and GCC 12 can crash if that was optimized less than its users.
-set(TUTTI_COLD_LAYERS bootstrap tracing session membership methods registry synchronizer train prediction)
+set(TUTTI_COLD_LAYERS bootstrap tracing session membership methods registry checkpoints synchronizer train prediction)
 
 function(tutti_layer_edges layer out)
   foreach(row IN LISTS TUTTI_LAYERS)

@@ -1,4 +1,4 @@
-foreach(layer base simd schedule net transport bootstrap collectives codecs workspace compressed_allreduce reducer tracing session membership methods registry synchronizer)
+foreach(layer base simd schedule net transport bootstrap collectives codecs workspace compressed_allreduce reducer tracing session membership methods registry checkpoints synchronizer)
   add_subdirectory(core/${layer})
 endforeach()
 add_subdirectory(c_api)

@@ -7,11 +7,6 @@
 
 namespace tutti::train {
 
-CheckpointPosition position_of(const State& checkpoint) {
-  return {checkpoint.find_integer("run_number").value_or(0), checkpoint.integer("step"),
-          checkpoint.contains("final")};
-}
-
 void require_checkpoint(const State& state) {
   base::require(state.contains("step") && state.contains("parameters"),
                 "{} is not a checkpoint of tutti train: it lacks the entry 'step' or 'parameters'",
@@ -33,16 +28,6 @@ void add_codec_state(State& checkpoint, State codec) {
 std::string option_in(const State& checkpoint, std::string_view flag) {
   const std::string name = fmt::format("options/{}", flag);
   return checkpoint.contains(name) ? checkpoint.text(name) : "";
-}
-
-std::optional<CheckpointPosition> read_position(const std::string& path) {
-  const std::optional<State> integers = base::peek_integers(path);
-  return integers && integers->contains("step") ? std::optional(position_of(*integers)) : std::nullopt;
-}
-
-std::optional<std::uint64_t> read_step(const std::string& path) {
-  const auto position = read_position(path);
-  return position ? std::optional(position->step) : std::nullopt;
 }
 
 void require_same_identity(const State& found, const State& expected, const std::string& path) {

@@ -5,12 +5,10 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <cctype>
 #include <cerrno>
 #include <chrono>
 #include <cmath>
 #include <filesystem>
-#include <limits>
 #include <thread>
 #include <utility>
 #include <vector>
@@ -25,95 +23,14 @@ namespace tutti::train {
 namespace {
 
 namespace fs = std::filesystem;
-
-constexpr std::string_view newest_name = "checkpoint.tutti";
-constexpr std::string_view best_name = "checkpoint-best.tutti";
-constexpr std::string_view partial_name = "checkpoint-partial.tutti";
-constexpr std::string_view diverged_name = "checkpoint-diverged.tutti";
-constexpr std::string_view name_prefix = "checkpoint";
-constexpr std::string_view name_suffix = ".tutti";
+using checkpoints::best_name, checkpoints::diverged_name, checkpoints::newest_name, checkpoints::partial_name;
+using checkpoints::checkpoints_in, checkpoints::complete_checkpoints, checkpoints::link_as;
+using checkpoints::path_of_step, checkpoints::remove_older, checkpoints::replace_newest,
+    checkpoints::write_by_step;
 
 /// Retry policy for saving the final model.
 constexpr std::chrono::seconds retry_interval{10};
 constexpr int max_save_attempts = 30;
-
-/// Whether a file name is that of an older checkpoint, such as checkpoint-1200.tutti.
-bool is_step_file(const std::string& name) {
-  const std::string start = fmt::format("{}-", name_prefix);
-  if (!name.starts_with(start) || !name.ends_with(name_suffix) ||
-      name.size() <= start.size() + name_suffix.size())
-    return false;
-  return std::all_of(name.begin() + static_cast<std::ptrdiff_t>(start.size()),
-                     name.end() - static_cast<std::ptrdiff_t>(name_suffix.size()),
-                     [](unsigned char c) { return std::isdigit(c) != 0; });
-}
-
-bool is_checkpoint(const std::string& name) {
-  return name == newest_name || name == best_name || name == diverged_name || name == partial_name ||
-         is_step_file(name);
-}
-
-fs::path path_of_step(const fs::path& folder, std::uint64_t step) {
-  return folder / fmt::format("{}-{}{}", name_prefix, step, name_suffix);
-}
-
-/// All checkpoint files of a folder, last written first.
-std::vector<fs::directory_entry> checkpoints_in(const fs::path& folder) {
-  std::vector<std::pair<fs::file_time_type, fs::directory_entry>> found;
-  std::error_code error;
-  for (const auto& entry : base::list_folder(folder)) {
-    if (is_checkpoint(entry.path().filename().string()))
-      found.emplace_back(entry.last_write_time(error), entry);
-  }
-  std::ranges::sort(found, std::greater<>());
-  std::vector<fs::directory_entry> files;
-  for (auto& [time, entry] : found) files.push_back(std::move(entry));
-  return files;
-}
-
-/// The older checkpoints of a folder, last written first.
-std::vector<fs::path> older_checkpoints(const fs::path& folder) {
-  std::vector<fs::path> paths;
-  for (const fs::directory_entry& file : checkpoints_in(folder)) {
-    if (is_step_file(file.path().filename().string())) paths.push_back(file.path());
-  }
-  return paths;
-}
-
-/// Atomically replaces `to` with a hard link to `from`, or with a copy if links are not supported.
-void link_as(const fs::path& from, const fs::path& to) {
-  const fs::path temporary = fmt::format("{}.{}.{}.new", to.string(), base::host_name(), base::process_id());
-  std::error_code error;
-  fs::remove(temporary, error);
-  fs::create_hard_link(from, temporary, error);
-  // Never overwrite: others who can write to the folder may have put a link under this name meanwhile.
-  if (error) fs::copy_file(from, temporary, error);
-  if (!error) fs::rename(temporary, to, error);
-  std::error_code ignored;
-  fs::remove(temporary, ignored);  // rename() leaves it if both names are already one file
-  if (error) base::fail<SystemError>("cannot write '{}': {}", to.string(), error.message());
-}
-
-/// The checkpoints of a folder that a run can continue from, newest first.
-std::vector<std::pair<CheckpointPosition, fs::path>> complete_checkpoints(const fs::path& folder) {
-  std::vector<std::pair<CheckpointPosition, fs::path>> files;
-  const auto add = [&](const fs::path& file, CheckpointPosition if_damaged) {
-    if (fs::exists(base::status_of(file)))
-      files.emplace_back(read_position(file.string()).value_or(if_damaged), file);
-  };
-  constexpr std::uint64_t highest = std::numeric_limits<std::uint64_t>::max();
-  add(folder / newest_name, {highest, highest});
-  for (const fs::path& file : older_checkpoints(folder)) add(file, {});
-  add(folder / best_name, {});
-  std::ranges::stable_sort(files, std::greater<>(), &std::pair<CheckpointPosition, fs::path>::first);
-  return files;
-}
-
-FoundCheckpoint read_verified(const fs::path& path) {
-  FoundCheckpoint found{.path = path.string(), .checkpoint = State::load(path.string()), .warning = {}};
-  require_checkpoint(found.checkpoint);
-  return found;
-}
 
 fs::path latest_folder() {
   const fs::path latest = fs::path(run_folders) / "latest";
@@ -205,25 +122,20 @@ void CheckpointStore::save(State checkpoint, const base::StreamedArrays& streame
     return;
   }
   if (has_other_writers_) {
-    if (!write_by_step(checkpoint, streamed)) {
+    if (!write_by_step(folder, checkpoint, streamed, keep_)) {
       newest_ = path_of_step(folder, step).string();
       problem_.clear();
       return;
     }
   } else {
-    // Link the current file under its step first, so that it survives being replaced.
-    const auto previous_step = read_step(newest.string());
-    const bool keeps_history = keep_ > 1 && !replaces_all_;
-    if (keeps_history && previous_step && *previous_step != step)
-      link_as(newest, path_of_step(folder, *previous_step));
-    base::StateEncoder(checkpoint, streamed).save(newest.string());
+    replace_newest(folder, checkpoint, streamed, keep_ > 1 && !replaces_all_);
     if (std::exchange(replaces_all_, false)) remove_all_but_newest();
   }
   newest_ = newest.string();
   problem_.clear();
   if (best) best_test_loss_ = test_loss;
   if (best) link_as(newest, folder / best_name);
-  if (!has_other_writers_) remove_older(keep_ - 1);
+  if (!has_other_writers_) remove_older(folder, keep_ - 1);
   fs::remove(folder / partial_name, error);
 }
 
@@ -238,60 +150,11 @@ void CheckpointStore::rescue(const State& checkpoint, std::optional<double> last
   }
   if (const std::string reason = divergence(checkpoint, last_test_loss, best_test_loss_); !reason.empty())
     base::fail("the model has diverged: {}", reason);
-  write_by_step(checkpoint, {});
-}
-
-/// Naming the file after its step keeps it from replacing a newer one that another rank is writing. Whoever
-/// wins the race for checkpoint.tutti, search_checkpoint() finds the highest step. Returns whether this file
-/// was linked as checkpoint.tutti.
-bool CheckpointStore::write_by_step(const State& checkpoint, const base::StreamedArrays& streamed) const {
-  const fs::path folder(folder_);
-  const CheckpointPosition position = position_of(checkpoint);
-  std::error_code error;
-  fs::create_directories(folder, error);
-  const bool is_partial = checkpoint.contains("partial");
-  const fs::path file = is_partial ? folder / partial_name : path_of_step(folder, position.step);
-  base::StateEncoder(checkpoint, streamed).save(file.string());
-  const fs::path newest = folder / newest_name;
-  const auto before = read_position(newest.string());
-  if (is_partial || before > position) return false;
-  const bool supersedes_same_run = before && before->run_number == position.run_number;
-  if (supersedes_same_run && !fs::exists(path_of_step(folder, before->step), error))
-    link_as(newest, path_of_step(folder, before->step));
-  link_as(file, newest);
-  for (const auto& [other, replaced] : complete_checkpoints(folder)) {
-    if (other.run_number < position.run_number) fs::remove(replaced, error);
-  }
-  remove_older(keep_);
-  return true;
+  write_by_step(folder, checkpoint, {}, keep_);
 }
 
 bool CheckpointStore::has_diverged() const {
   return fs::path(newest_).filename() == diverged_name;
-}
-
-void CheckpointStore::remove_unfinished() const {
-  std::error_code error;
-  for (const auto& entry : base::list_folder(folder_)) {
-    const std::string name = entry.path().filename().string();
-    if (name.starts_with(name_prefix) && name.ends_with(".new")) fs::remove(entry.path(), error);
-  }
-}
-
-/// Removes older checkpoints except the `kept` newest of them. Returns whether that has made room.
-bool CheckpointStore::remove_older(std::size_t kept) const {
-  std::vector<fs::path> older;
-  try {
-    older = older_checkpoints(folder_);
-  } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): that must not fail a save
-  }
-  bool freed = false;
-  std::error_code error;
-  for (std::size_t i = kept; i < older.size(); ++i) {
-    if (fs::hard_link_count(older[i], error) == 1) freed = true;
-    fs::remove(older[i], error);
-  }
-  return freed;
 }
 
 void CheckpointStore::save_last(const State& checkpoint, const base::Log& log,
@@ -303,7 +166,7 @@ void CheckpointStore::save_last(const State& checkpoint, const base::Log& log,
     } catch (const SystemError& error) {
       problem = error.what();
     }
-    if (remove_older(0)) continue;
+    if (remove_older(folder_, 0)) continue;
     for (const fs::path& fallback : fallback_folders()) {
       const std::string folder = (fallback / fmt::format("tutti-rescued-{}", time_stamp())).string();
       try {
@@ -362,14 +225,6 @@ bool is_newest(const std::string& path) {
   return !newest || (step && *step >= *newest);
 }
 
-bool has_checkpoint(const std::string& folder) {
-  return !checkpoints_in(folder).empty();
-}
-
-std::optional<CheckpointPosition> newest_position(const std::string& folder) {
-  return read_position((fs::path(folder) / newest_name).string());
-}
-
 bool has_final_checkpoint(const std::string& folder, std::uint64_t step) {
   const auto is_final = [step](const std::optional<CheckpointPosition>& saved) {
     return saved && saved->step == step && saved->is_final;
@@ -393,26 +248,8 @@ std::string path_of_run(const std::string& run) {
   return run == "latest" && !fs::exists(run) ? latest_folder().string() : run;
 }
 
-CheckpointSearch search_checkpoint(const std::string& run, std::optional<CheckpointPosition> known) {
-  std::vector<fs::path> files;
-  const fs::file_status status = base::status_of(run);
-  if (fs::is_directory(status)) {
-    for (const auto& [position, file] : complete_checkpoints(run)) {
-      if (!known || position > *known) files.push_back(file);
-    }
-  } else if (!known && fs::exists(status)) {
-    files.emplace_back(run);
-  }
-  CheckpointSearch search;
-  for (const fs::path& file : files) {
-    try {
-      search.found = read_verified(file);
-      break;
-    } catch (const Error& problem) {
-      if (search.damage.empty()) search.damage = problem.what();
-    }
-  }
-  return search;
+CheckpointSearch search_checkpoint(const std::string& run) {
+  return checkpoints::search(run, require_checkpoint);
 }
 
 std::string note_on_partial(const std::string& folder, std::optional<CheckpointPosition> used) {

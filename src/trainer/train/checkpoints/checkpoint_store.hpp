@@ -48,7 +48,7 @@ class CheckpointStore {
   void rescue(const State& checkpoint, std::optional<double> last_test_loss = {}) const;
 
   /// Removes temporary files left by killed writers. The caller must hold the folder's lock.
-  void remove_unfinished() const;
+  void remove_unfinished() const { checkpoints::remove_unfinished(folder_); }
 
   /// Path of the last checkpoint; empty if there is none.
   const std::string& newest() const { return newest_; }
@@ -72,8 +72,6 @@ class CheckpointStore {
   void allow_other_writers() { has_other_writers_ = true; }
 
  private:
-  bool write_by_step(const State& checkpoint, const base::StreamedArrays& streamed) const;
-  bool remove_older(std::size_t kept) const;
   void remove_all_but_newest() const;
 
   std::string folder_;
@@ -85,28 +83,9 @@ class CheckpointStore {
   std::string problem_;
 };
 
-/// A checkpoint that was found by the name of its run.
-struct FoundCheckpoint {
-  std::string path;
-  State checkpoint;
-  std::string warning;  ///< says which newer checkpoints are damaged; empty if none is
-};
-
-struct CheckpointSearch {
-  std::optional<FoundCheckpoint> found;
-  std::string damage;  ///< error message if the newest checkpoint is corrupt; else empty
-};
-
 /// Whether a checkpoint file is as new as checkpoint.tutti in its folder. A run that continued from an older
 /// one there would replace the newer ones.
 bool is_newest(const std::string& path);
-
-/// Whether the folder has a checkpoint of a run, also of one that diverged.
-bool has_checkpoint(const std::string& folder);
-
-/// Returns the position of checkpoint.tutti in a folder, without verifying the file. Nothing if there is
-/// none.
-std::optional<CheckpointPosition> newest_position(const std::string& folder);
 
 /// Whether an elastic run that has ended after this step has nothing left to save in the folder: its final
 /// model is the newest checkpoint, or was set aside as diverged, or a later run has gone on.
@@ -119,9 +98,8 @@ std::uint64_t next_run_number(const std::string& folder);
 /// names stay as they are. Throws InvalidArgument.
 std::string path_of_run(const std::string& run);
 
-/// Reads a checkpoint if there is one. `run` is its file, or the folder of a run, whose newest undamaged one
-/// is used. Checkpoints up to the position `known` are ignored, and so is the file if one is known.
-CheckpointSearch search_checkpoint(const std::string& run, std::optional<CheckpointPosition> known = {});
+/// Calls checkpoints::search() for a checkpoint of `tutti train`.
+CheckpointSearch search_checkpoint(const std::string& run);
 
 /// A hint for the user if the folder has a partial checkpoint newer than `used`; otherwise empty.
 std::string note_on_partial(const std::string& folder, std::optional<CheckpointPosition> used = {});

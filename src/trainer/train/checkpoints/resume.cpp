@@ -15,9 +15,9 @@
 
 #include "base/error.hpp"
 #include "base/file.hpp"
-#include "base/host.hpp"
 #include "base/named_options.hpp"
 #include "base/spelling.hpp"
+#include "checkpoints/ranks.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "train/agreement.hpp"
@@ -26,6 +26,8 @@
 
 namespace tutti::train {
 namespace {
+
+using checkpoints::first_nonempty_string;
 
 /// An NFS 4 server keeps the lock of a dead host until its lease expires, on Linux after 90 s.
 constexpr Seconds lock_timeout{120};
@@ -65,42 +67,6 @@ void await_earlier_attempt(Communicator& world, const std::string& folder,
     std::this_thread::sleep_for(std::chrono::milliseconds(100));
     locked = locked && is_locked(folder);
   }
-}
-
-/// Returns the lowest rank's non-empty string, prefixed with rank and host unless it is rank 0's. Collective.
-std::string first_nonempty_string(Communicator& world, const std::string& text) {
-  const Rank first = lowest_rank_with(world, !text.empty());
-  if (first == world.size()) return "";
-  return broadcast_string(
-      world, first == 0 ? text : fmt::format("rank {} ({}): {}", first, base::host_name(), text), first);
-}
-
-/// Searches on all ranks. Returns the lowest rank that has found the newest checkpoint, or the number of
-/// ranks if none has one. Collective.
-Rank search_on_all_ranks(Communicator& world, const std::string& run, CheckpointSearch& search) {
-  const auto own = [&] {
-    return search.found ? std::optional(position_of(search.found->checkpoint)) : std::nullopt;
-  };
-  const auto newest_of_all = [&] {
-    // Lexicographic max of the positions, with an allreduce for each field. Run number -1 means no
-    // checkpoint.
-    std::int64_t run_number = own() ? static_cast<std::int64_t>(own()->run_number) : -1;
-    world.allreduce(run_number, Op::max, {.name = "newest run"});
-    std::uint64_t step = own() && std::cmp_equal(own()->run_number, run_number) ? own()->step : 0;
-    world.allreduce(step, Op::max, {.name = "newest step"});
-    CheckpointPosition newest{static_cast<std::uint64_t>(run_number), step};
-    newest.is_final = collectives::on_any_rank(world, own() > newest);
-    return run_number < 0 ? std::nullopt : std::optional(newest);
-  };
-  agreed(world, [&] {
-    if (world.rank() == 0) search = search_checkpoint(run);
-  });
-  const auto of_rank_0 = newest_of_all();
-  agreed(world, [&] {
-    if (world.rank() != 0) search = search_checkpoint(run, of_rank_0);
-  });
-  const auto newest = newest_of_all();
-  return lowest_rank_with(world, newest && own() == newest);
 }
 
 /// Returns the folder or file that --resume names on this rank. For the latest run, rank 0 says which one
@@ -229,8 +195,8 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
   if (may_begin || restarted) await_earlier_attempt(world, run, environment);
 
   CheckpointSearch search;
-  const Rank source = search_on_all_ranks(world, run, search);
-  const std::string damage = first_nonempty_string(world, search.damage);
+  const Rank source = checkpoints::search_on_all_ranks(world, run, require_checkpoint, search);
+  const std::string damage = search.damage;
   const auto warn = [&](const std::string& text) {
     if (world.rank() == 0 && !text.empty()) collectives::log_of(world)(base::Level::warning, "{}", text);
   };

@@ -1,0 +1,1 @@
+tutti_layer(checkpoints SOURCES directory.cpp ranks.cpp)
