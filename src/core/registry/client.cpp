@@ -1,5 +1,8 @@
 #include "registry/client.hpp"
 
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <sys/socket.h>
 #include <algorithm>
 #include <chrono>
 #include <optional>
@@ -137,6 +140,11 @@ class Client::Link {
                       "client the secret file of the registry",
                       address);
         stream->socket().set_timeout(options_.timeout);
+        // A write counts as progress. A full send buffer would hide the last megabytes of a push, which can
+        // take longer than the timeout of the ranks that wait for this client.
+        constexpr int max_unsent_bytes = 128 << 10;
+        setsockopt(stream->socket().descriptor(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, &max_unsent_bytes,
+                   sizeof max_unsent_bytes);
         return stream;
       }
       if (dial.failure() == Failure::credentials || dial.failure() == Failure::foreign)
