@@ -117,11 +117,17 @@ Subcommand describe_export() {
       {"FILE", &options->output, "", "Write the parameters to this file, for example model.safetensors"}};
   export_command.notes =
       "Example: tutti export tutti-runs/latest model.safetensors\n"
-      "Names and shapes are those of the same layers in a torch.nn.Sequential. The metadata tell how inputs "
+      "Dense networks and LeNet load into a torch.nn.Sequential, whose layers the metadata list. The "
+      "metadata also tell how inputs "
       "are encoded.\nOutputs of a regression have the unit of the target.";
   export_command.run = [options] {
     if (is_extra_copy()) return 0;
     if (options->output.empty()) throw UsageError("name a run and a file: tutti export RUN FILE");
+    const std::string extension = std::filesystem::path(options->output).extension().string();
+    base::require(extension != ".onnx" && extension != ".pt" && extension != ".pth",
+                  "'{}' would not be a {} file, since tutti exports only safetensors; use the extension "
+                  ".safetensors, and convert the file in PyTorch",
+                  options->output, extension);
     write_file(options->output, load(options->run).safetensors());
     return 0;
   };

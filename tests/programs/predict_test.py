@@ -54,6 +54,7 @@ def forward(tensors, x, activation, side=0):
     """
     layers = sorted({int(name.split(".")[0]) for name in tensors if not name.startswith("block")})
     if side > 0:
+        assert layers == [0, 3, 7, 9, 11], "these are not the numbers of a torch.nn.Sequential with a Flatten"
         x = x.reshape(len(x), 1, side, side)
         for layer, padding in ((layers.pop(0), 2), (layers.pop(0), 0)):
             x = pool(activation(convolve(x, tensors[f"{layer}.weight"], tensors[f"{layer}.bias"], padding)))
@@ -170,3 +171,9 @@ def test_images():
         )
         outputs = forward(tensors, x, relu, side=14) if model == "lenet" else recurrent(tensors, x, side=14)
         compare(model, softmax(outputs), [row[1:] for row in rows[1:]])
+
+
+@pytest.mark.parametrize("name", ["model.onnx", "model.pt"])
+def test_export_refuses_the_extensions_of_other_formats(name):
+    result = execute(TUTTI, "export", "latest", name)
+    assert result.returncode == 2 and "exports only safetensors" in result.stderr

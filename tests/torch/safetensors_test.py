@@ -4,6 +4,8 @@ import ctypes
 import json
 import re
 import runpy
+import struct
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,6 +13,7 @@ import pytest
 import torch
 from programs import ROOT, TUTTI, Background, run, text_of
 from safetensors import safe_open
+from safetensors.torch import load_file
 
 
 @pytest.fixture(autouse=True)
@@ -103,3 +106,26 @@ def test_the_file_of_a_registry():
         and state["parameters"].shape == (650,)
         and state["parameters"].any()
     )
+
+
+@pytest.mark.parametrize(
+    ("model", "activation"), [("lenet", "relu"), ("lenet:9", "tanh"), ("7,5", "tanh"), ("none", "relu")]
+)
+def test_an_exported_model_loads_into_the_sequential_of_its_metadata(model, activation):
+    images = torch.randint(256, (40, 1, 16, 16), dtype=torch.uint8, generator=torch.manual_seed(1))
+    for part in ("train", "t10k"):
+        Path(f"{part}-images-idx3-ubyte").write_bytes(
+            struct.pack(">4i", 2051, 40, 16, 16) + images.numpy().tobytes()
+        )
+        Path(f"{part}-labels-idx1-ubyte").write_bytes(struct.pack(">2i", 2049, 40) + bytes(range(4)) * 10)
+    run(
+        TUTTI, *f"train --data . --model {model} --activation {activation} --steps 3 --output-dir run".split()
+    )
+    run(TUTTI, "export", "run", "model.safetensors")
+    layers = entries_in("model.safetensors")["tutti.layers"]
+    sequential = eval(f"Sequential({layers})", dict(vars(torch.nn)))
+    sequential.load_state_dict(load_file("model.safetensors"))
+    rows = run(TUTTI, "predict", "run", "--data", "t10k-images-idx3-ubyte").split()[1:]
+    expected = torch.tensor([[float(cell) for cell in row.split(",")[1:]] for row in rows])
+    inputs = images if model.startswith("lenet") else images.flatten(1)
+    torch.testing.assert_close(sequential(inputs / 255).softmax(1), expected, atol=1e-5, rtol=0)

@@ -1,8 +1,14 @@
 #include "train/trained_model.hpp"
 
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
 #include <algorithm>
 #include <cmath>
 #include <iterator>
+#include <optional>
+#include <utility>
+#include <variant>
 
 #include "base/error.hpp"
 #include "base/json.hpp"
@@ -33,13 +39,47 @@ void softmax_in_place(std::span<float> outputs) {
   for (float& value : outputs) value = static_cast<float>(static_cast<double>(value) / sum);
 }
 
+/// Returns the constructor of the PyTorch module that computes a layer, or "" if there is none.
+std::string pytorch_module(const model::LayerShape& layer) {
+  if (const auto* const dense = std::get_if<model::DenseShape>(&layer))
+    return fmt::format("Linear({}, {})", dense->inputs, dense->outputs);
+  if (const auto* const filters = std::get_if<model::ConvolutionShape>(&layer))
+    return fmt::format("Conv2d({}, {}, {}, padding={})", filters->channels, filters->filters, filters->kernel,
+                       filters->padding);
+  if (const auto* const activation = std::get_if<model::ActivationShape>(&layer))
+    return activation->activation == model::Activation::relu ? "ReLU()" : "Tanh()";
+  return std::holds_alternative<model::PoolingShape>(layer) ? "MaxPool2d(2)" : "";
+}
+
+/// The torch.nn.Sequential that computes a model.
+struct PyTorchSequential {
+  std::vector<std::string> modules;  ///< their constructors
+  std::vector<std::size_t> numbers;  ///< for each layer of the model, the index of its module
+};
+
+/// Returns nothing if a layer has no module. tutti's layers read images as flat rows, but PyTorch needs a
+/// module that flattens them, which shifts the numbers of the following layers.
+std::optional<PyTorchSequential> pytorch_sequential(const model::ModelShape& shape) {
+  PyTorchSequential result;
+  bool has_images = false;
+  for (const model::LayerShape& layer : shape) {
+    if (pytorch_module(layer).empty()) return {};
+    if (std::holds_alternative<model::DenseShape>(layer) && std::exchange(has_images, false))
+      result.modules.emplace_back("Flatten()");
+    has_images = has_images || std::holds_alternative<model::ConvolutionShape>(layer);
+    result.numbers.push_back(result.modules.size());
+    result.modules.push_back(pytorch_module(layer));
+  }
+  return result;
+}
+
 }  // namespace
 
 TrainedModel::TrainedModel(const State& checkpoint, const std::string& path)
     : format_(format_in(checkpoint)) {
   take_options(options_, checkpoint, [](const std::string&) { return true; });
   const auto parameters = checkpoint.array<float>("parameters");
-  const model::ModelShape shape =
+  shape_ =
       model::with_outputs(model::model_shape(options_.model, options_.activation,
                                              {.features = format_.features.size(),
                                               .outputs = std::max<std::size_t>(1, format_.classes.size()),
@@ -48,11 +88,11 @@ TrainedModel::TrainedModel(const State& checkpoint, const std::string& path)
                                               .labels = format_.labels_per_sample,
                                               .words = format_.words}));
   // This comes first, since a damaged file could ask for more layers than memory can hold.
-  const std::size_t expected = model::parameter_count(shape);
+  const std::size_t expected = model::parameter_count(shape_);
   base::require(parameters.size() == expected,
                 "checkpoint '{}': its {} parameters do not fit its model, which has {}", path,
                 parameters.size(), expected);
-  sequential_ = std::make_unique<model::Sequential<float>>(shape);
+  sequential_ = std::make_unique<model::Sequential<float>>(shape_);
   parameters_.assign(parameters.begin(), parameters.end());
 }
 
@@ -92,6 +132,12 @@ std::string TrainedModel::safetensors() const {
   State state;
   state.set("format", "pt");
   state.set("tutti.inputs", to_json(inputs).dump());
+  const std::optional<PyTorchSequential> pytorch = pytorch_sequential(shape_);
+  if (pytorch) state.set("tutti.layers", fmt::format("{}", fmt::join(pytorch->modules, ", ")));
+  const auto exported_name = [&](const std::string& name) {
+    return pytorch ? std::to_string(pytorch->numbers.at(std::stoul(name))) + name.substr(name.find('.'))
+                   : name;
+  };
   std::vector<float> values = parameters_in_target_unit();
   for (const model::ParameterSpan& span : sequential_->spans()) {
     // PyTorch has all rows of a gate together.
@@ -103,7 +149,8 @@ std::string TrainedModel::safetensors() const {
         std::ranges::copy(tensor.subspan(row * width, width), std::back_inserter(by_gate));
     }
     std::ranges::copy(by_gate, tensor.begin());
-    state.set(span.name, State::Array{DType::f32, span.dimensions, {std::shared_ptr<void>(), tensor.data()}});
+    state.set(exported_name(span.name),
+              State::Array{DType::f32, span.dimensions, {std::shared_ptr<void>(), tensor.data()}});
   }
   return state.encode();
 }

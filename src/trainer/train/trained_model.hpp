@@ -41,6 +41,7 @@ class TrainedModel {
 
   TrainOptions options_;
   data::Format format_;
+  model::ModelShape shape_;
   std::unique_ptr<model::Sequential<float>> sequential_;
   std::vector<float> parameters_;
 };
