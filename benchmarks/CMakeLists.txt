@@ -14,6 +14,7 @@ if(TUTTI_MPI_FLAVOUR STREQUAL "openmpi")
   target_link_libraries(bench_ranks_mpi PRIVATE MPI::MPI_CXX tutti_warnings)
 endif()
 tutti_benchmark(bench_exchange tutti_reducer tutti_session)
+tutti_benchmark(bench_loop tutti fmt::fmt)
 # It links the shared library, so that life.py can substitute that of another build. A test of the normal tier runs it.
 tutti_benchmark(bench_life tutti fmt::fmt)
 set_target_properties(bench_life PROPERTIES EXCLUDE_FROM_ALL OFF)

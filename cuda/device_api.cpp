@@ -25,8 +25,10 @@ void check(cudaError_t error, const char* what) {
   cudaGetLastError();  // clears the error, so that later calls do not see it
   int device = -1;
   cudaGetDevice(&device);
-  base::fail<SystemError>("{} on device {}: {} (error {})", what, device, cudaGetErrorString(error),
-                          static_cast<int>(error));
+  const std::string message = fmt::format("{} on device {}: {} (error {})", what, device,
+                                          cudaGetErrorString(error), static_cast<int>(error));
+  if (error == cudaErrorMemoryAllocation) throw OutOfMemoryError(message);
+  throw SystemError(message);
 }
 
 cudaStream_t stream_of(Stream stream) {

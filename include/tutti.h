@@ -41,14 +41,15 @@ typedef int32_t tutti_result_t;
 /// After MISMATCH, PEER_LOST or TIMEOUT in a collective, all later collectives on that communicator fail.
 enum {
   TUTTI_SUCCESS = 0,
-  TUTTI_INVALID_ARGUMENT = 1,  ///< invalid argument; also reports divergence and codec overflow
+  TUTTI_INVALID_ARGUMENT = 1,  ///< an argument, a setting or a checkpoint is invalid
   TUTTI_MISMATCH = 2,          ///< ranks have made different calls
   TUTTI_PEER_LOST = 3,         ///< a rank has died, cannot be reached, or has aborted the communicator
   TUTTI_TIMEOUT = 4,           ///< an operation did not complete within its timeout
   TUTTI_SYSTEM_ERROR = 5,      ///< the operating system, a file or a device reported an error
-  TUTTI_OUT_OF_MEMORY = 6,
-  TUTTI_OTHER_ERROR = 7,    ///< for example, an error of MPI, or a call in a forked child
-  TUTTI_INTERNAL_ERROR = 8  ///< a bug in tutti, or an exception from a callback
+  TUTTI_OUT_OF_MEMORY = 6,     ///< a rank lacks host or GPU memory
+  TUTTI_OTHER_ERROR = 7,       ///< for example, an error of MPI, or a call in a forked child
+  TUTTI_INTERNAL_ERROR = 8,    ///< a bug in tutti, or an exception from a callback
+  TUTTI_DIVERGED = 9  ///< the model is no longer finite, or a gradient exceeds the range of its codec
 };
 
 /// Element types: F is floating, I signed and U unsigned, with the size in bits.
@@ -495,15 +496,17 @@ tutti_result_t tutti_membership_change(tutti_membership_t membership, const char
 
 // ---- Synchronizer: trains the program's model by any method of docs/methods.md
 //
-//     tutti_request_t request = TUTTI_REQUEST_INIT;
-//     while (tutti_sync_next(sync, 1000, &request) == TUTTI_SUCCESS && request.kind != TUTTI_DONE) {
-//       tutti_sync_gradient(sync, 0, &gradient);
-//       if (request.kind == TUTTI_GRADIENT) backward(batch(request.batch), w, gradient);
-//       else optimizer_step(w, gradient, request.rate_factor * rate);
-//     }
-//     tutti_sync_finish(sync);
+// Here, check() prints tutti_last_error() and exits unless its argument is TUTTI_SUCCESS.
 //
-// Evaluate, save and call collectives only after TUTTI_DONE. Until then, ranks may be at different steps.
+//     tutti_request_t step = TUTTI_REQUEST_INIT;
+//     check(tutti_sync_resume(sync, "run", NULL, 0));
+//     while (check(tutti_sync_begin(sync, 1000, &step)), step.kind == TUTTI_GRADIENT) {
+//       backward(step.batch, step.rank, step.ranks);  // this rank's part of the global batch
+//       check(tutti_sync_reduce(sync, &step));
+//       if (step.kind == TUTTI_UPDATE) optimizer_step(step.rate_factor * learning_rate, step.update);
+//     }
+//     check(tutti_sync_checkpoint(sync, "run", NULL, 0));
+//     check(tutti_sync_finish(sync));
 
 /// Roles of tensors. All ranks take a buffer, such as a codebook, from one rank. A statistic, such as a
 /// running variance, is averaged only for evaluation and at the end. See tutti::Synchronizer::Role.
@@ -527,10 +530,15 @@ typedef struct {
   size_t fragment;       ///< for local:fragments=F; if all are 0, the fragments have equal sizes
   tutti_dtype_t type;    ///< also behind callbacks: TUTTI_F32 by default, TUTTI_BF16 or TUTTI_F16
   int32_t reserved;
+  /// The trainer's own gradient buffer for a parameter, with `count` elements, in host or GPU memory. tutti
+  /// reads the gradient from it and writes the result back. If null, the trainer uses tutti_sync_gradient().
+  void* gradient;
+  tutti_dtype_t gradient_type;  ///< by default `type`. For TUTTI_F32, which is 0, also set the next flag
+  int32_t has_gradient_type;    ///< whether `gradient_type` applies although it is 0
 } tutti_tensor_t;
 
 #define TUTTI_TENSOR_INIT \
-  { sizeof(tutti_tensor_t), 0, 0, 0, 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_tensor_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// See tutti::SyncOptions. All ranks need the same settings, except for the callbacks, which run on the
 /// calling thread.
@@ -570,17 +578,19 @@ typedef struct {
 enum {
   TUTTI_DONE = 0,      ///< on all ranks: the run has reached `until`, or a rank has asked to stop
   TUTTI_GRADIENT = 1,  ///< compute the gradient of a batch
-  TUTTI_UPDATE = 2     ///< take an optimizer step
+  TUTTI_UPDATE = 2,    ///< take an optimizer step
+  TUTTI_SKIP = 3       ///< from tutti_sync_reduce(): an elastic run has lost this step, so skip the optimizer
 };
 
-/// What the program must do before it calls tutti_sync_next() again.
+/// What the program must do next; see tutti::Synchronizer::Request.
 typedef struct {
   size_t struct_size;
-  int32_t kind;    ///< TUTTI_DONE, TUTTI_GRADIENT or TUTTI_UPDATE
+  int32_t kind;    ///< TUTTI_DONE, TUTTI_GRADIENT, TUTTI_UPDATE or TUTTI_SKIP
   int32_t blocks;  ///< whether the next call may wait for other ranks
-  /// The flattened gradients of all parameters: write them for TUTTI_GRADIENT, read them for TUTTI_UPDATE.
-  /// Null for a step of this rank alone, whose gradients can stay in the caller's own buffers. If
-  /// `reducer->sum` is set, use the buffer of tutti_sync_gradients() in such a step instead.
+  /// Set only by tutti_sync_next() and tutti_sync_next_without_data(): the flattened gradients of all
+  /// parameters. Unless a tensor has its own `gradient`, write them for TUTTI_GRADIENT, and read them for
+  /// TUTTI_UPDATE. Null for a step of this rank alone, whose gradients can stay in the caller's own buffers.
+  /// If `reducer->sum` is set, use the buffer of tutti_sync_gradients() in such a step instead.
   float* gradients;
   double rate_factor;  ///< multiply the learning rate of this update by it
   uint64_t batch;      ///< index of the batch on this rank, from 0
@@ -589,10 +599,12 @@ typedef struct {
   /// Above 1 in a local step that the ranks of a node or site take together, as "auto" may choose. Only so
   /// many ranks then share the gradients and totals.
   uint64_t replica_ranks;
+  int32_t rank;   ///< take this part of the global batch; see tutti::Synchronizer::Request::rank
+  int32_t ranks;  ///< the number of parts
 } tutti_request_t;
 
 #define TUTTI_REQUEST_INIT \
-  { sizeof(tutti_request_t), 0, 0, 0, 0, 0, 0, 0, 0 }
+  { sizeof(tutti_request_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
 /// One rank's measurements; see tutti::SyncStatistics.
 typedef struct {
@@ -634,19 +646,34 @@ tutti_result_t tutti_method_advice(const char* method, tutti_advice_t* advice);
 tutti_result_t tutti_sync_create(tutti_comm_t comm, const tutti_tensor_t* tensors, size_t count,
                                  const tutti_sync_config_t* config, tutti_sync_t* sync);
 /// Like tutti_sync_create(), but for an elastic run. The method must be "bsp", "local" or "auto", and
-/// `membership` must not have been used before. The first tutti_sync_next() joins the run and receives its
-/// state; later calls regroup automatically. Select each batch from the request and the membership's current
-/// rank and size.
+/// `membership` must not have been used before. The first step joins the run and receives its state; later
+/// steps regroup automatically. Select each batch by the `batch`, `rank` and `ranks` of the request.
 tutti_result_t tutti_sync_create_elastic(tutti_membership_t membership, const tutti_tensor_t* tensors,
                                          size_t count, const tutti_sync_config_t* config, tutti_sync_t* sync);
 /// Frees the synchronizer. Without a prior tutti_sync_finish(), ranks that are still training get an error,
 /// at the latest when this rank makes another collective call or frees its communicator.
 tutti_result_t tutti_sync_free(tutti_sync_t* sync);
-/// Completes the previous request and returns the next one; may communicate and modify the tensors. `until`
-/// is the step at which to return TUTTI_DONE, or UINT64_MAX for no limit, and must be the same on all ranks.
-/// To continue afterwards, call again with a larger `until`.
+/// Completes the previous step, which may modify the tensors, and begins the next one: `request` becomes
+/// TUTTI_GRADIENT or TUTTI_DONE. `until` is the step at which to return TUTTI_DONE, or UINT64_MAX for no
+/// limit, and must be the same on all ranks. To continue afterwards, call again with a larger `until`.
+tutti_result_t tutti_sync_begin(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
+/// Call it after the backward pass. It leaves the gradients that the optimizer must apply in the gradient
+/// buffers, and `request` becomes TUTTI_UPDATE or TUTTI_SKIP.
+tutti_result_t tutti_sync_reduce(tutti_sync_t sync, tutti_request_t* request);
+/// Saves all tensors, the state of the method, and `bytes` bytes of the program's own `state`, which may be
+/// null. Collective; call it between steps. See tutti::Synchronizer::checkpoint().
+tutti_result_t tutti_sync_checkpoint(tutti_sync_t sync, const char* directory, const void* state,
+                                     size_t bytes);
+/// Continues from the newest checkpoint in `directory`, and changes nothing if there is none;
+/// tutti_sync_step() tells where the run continues. Unless `state` is null, it receives the program's own
+/// state, which must have been saved with the same number of `bytes`. Collective. See
+/// tutti::Synchronizer::resume().
+tutti_result_t tutti_sync_resume(tutti_sync_t sync, const char* directory, void* state, size_t bytes);
+/// The general form of tutti_sync_begin() and tutti_sync_reduce(), for the methods of papers: completes the
+/// previous request, and returns the next one, of any kind but TUTTI_SKIP.
 tutti_result_t tutti_sync_next(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
-/// Call this instead of tutti_sync_next() once this rank is out of data. It requests only optimizer steps.
+/// Call this instead of tutti_sync_begin() or tutti_sync_next() once this rank is out of data. It requests
+/// only optimizer steps.
 tutti_result_t tutti_sync_next_without_data(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
 /// One parameter's gradient buffer. Valid until the next request.
 tutti_result_t tutti_sync_gradient(tutti_sync_t sync, size_t tensor, float** values);
@@ -679,7 +706,7 @@ enum { TUTTI_REPLICAS_IDENTICAL = 0, TUTTI_OPTIMIZERS_DIFFER = 1, TUTTI_PARAMETE
 tutti_result_t tutti_sync_replicas(tutti_sync_t sync, int32_t* replicas);
 /// Fills in `statistics`, which must be initialized with TUTTI_SYNC_STATISTICS_INIT.
 tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t* statistics);
-/// Writes one model for all ranks to the tensors, to evaluate it. Collective, after TUTTI_DONE. In an
+/// Writes one model for all ranks to the tensors, to evaluate it. Collective, between steps. In an
 /// elastic run, it leaves the tensors unchanged.
 tutti_result_t tutti_sync_use_averaged_model(tutti_sync_t sync);
 /// Gives this rank its own replica back. Call it before the run continues.

@@ -227,7 +227,7 @@ int run_train(const train::TrainOptions& options) {
     return stopped_early;
   } catch (const train::TrainingFailed& error) {
     throw FailedRun(error.what());
-  } catch (const base::AgreedError&) {
+  } catch (const base::Agreed&) {
     throw;
   } catch (const NoDevice&) {
     throw;

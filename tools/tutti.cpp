@@ -81,6 +81,6 @@ int main(int argc, char* argv[]) {
   } catch (const InvalidArgument& error) {  // an option, a variable, or a file that they name
     return fail(2, error);
   } catch (const std::exception& error) {
-    return fail(1, error, true);
+    return dynamic_cast<const base::Agreed*>(&error) != nullptr ? fail(2, error) : fail(1, error, true);
   }
 }

@@ -56,27 +56,27 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
                              .reducer = {.codec = codec, .seed = seed},
                              .uneven_data = uneven_data,
                              .totals = totals,
-                             .defers_broadcast = true,
-                             .is_constant = std::move(is_constant),
-                             .pack_state = std::move(pack_state),
-                             .replay = replay,
-                             .adam_betas = adam_betas};
+                             .adam_betas = adam_betas,
+                             .hooks = {.defers_broadcast = true,
+                                       .is_constant = std::move(is_constant),
+                                       .pack_state = std::move(pack_state)},
+                             .research = {.replay = replay}};
   // This holds no Python object, since the group may destroy it after the interpreter has ended.
   if (!journal.empty()) {
-    options.on_journal = [journal](std::string_view line) {
+    options.research.on_journal = [journal](std::string_view line) {
       std::ofstream file(journal, std::ios::app);
       file << line << '\n' << std::flush;
       if (!file) throw tutti::SystemError("synchronize: cannot write the journal '" + journal + "'");
     };
   }
   if (max_over_shards) {
-    options.max_over_shards = [reduce = std::move(max_over_shards)](std::span<double> values) {
+    options.hooks.max_over_shards = [reduce = std::move(max_over_shards)](std::span<double> values) {
       const std::vector<double> largest = reduce({values.begin(), values.end()});
       for (std::size_t i = 0; i < values.size(); ++i) values[i] = largest.at(i);
     };
   }
   if (unpack_state) {
-    options.unpack_state = [unpack = std::move(unpack_state)](std::string_view bytes) {
+    options.hooks.unpack_state = [unpack = std::move(unpack_state)](std::string_view bytes) {
       const pybind11::gil_scoped_acquire lock;
       unpack(pybind11::bytes(bytes));
     };

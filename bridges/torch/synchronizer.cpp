@@ -134,17 +134,17 @@ std::vector<Synchronizer::Tensor> ModelSynchronizer::connect(const std::vector<T
     options.reducer.allocate = [stream = *stream_](std::size_t bytes) { return stream.allocate(bytes); };
   }
   // These functions hold no Python object, since the group may destroy them after the interpreter has ended.
-  options.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
+  options.hooks.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
     access_(tensor, offset, view_of(to), false);
   };
-  options.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
+  options.hooks.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
     access_(tensor, offset, view_of(from), true);
   };
-  is_constant_ = std::move(options.is_constant);
-  options.is_constant = [this](std::size_t tensor) { return is_constant_ && is_constant_(tensor); };
-  max_over_shards_ = std::exchange(options.max_over_shards, nullptr);
+  is_constant_ = std::move(options.hooks.is_constant);
+  options.hooks.is_constant = [this](std::size_t tensor) { return is_constant_ && is_constant_(tensor); };
+  max_over_shards_ = std::exchange(options.hooks.max_over_shards, nullptr);
   if (max_over_shards_)
-    options.max_over_shards = [this](std::span<double> values) { max_over_shards_(values); };
+    options.hooks.max_over_shards = [this](std::span<double> values) { max_over_shards_(values); };
   return all;
 }
 

@@ -221,6 +221,10 @@ std::exception_ptr error_for_pytorch(const std::exception_ptr& error,
     std::rethrow_exception(error);
   } catch (const InvalidArgument& invalid) {
     return std::make_exception_ptr(c10::ValueError({__func__, __FILE__, __LINE__}, invalid.what()));
+  } catch (const DivergenceError& diverged) {
+    return std::make_exception_ptr(c10::ValueError({__func__, __FILE__, __LINE__}, diverged.what()));
+  } catch (const OutOfMemoryError& lack) {
+    return std::make_exception_ptr(c10::OutOfMemoryError({__func__, __FILE__, __LINE__}, lack.what()));
   } catch (const TimeoutError& late) {
     // The rest of the text recommends an environment variable, which does not apply to a process group.
     const std::string text = late.what();

@@ -1,4 +1,4 @@
-// Trains parameters that are stored as bf16, by any synchronization method, for example:
+// Trains parameters that are stored as bf16, with bsp, local or auto, for example:
 //   mpirun -n 4 bf16 local:period=8+int4
 #include <bit>
 #include <cmath>
@@ -24,14 +24,13 @@ int main(int argc, char* argv[]) {
   const float target = (2 * rank + 1) / ranks;  // differs between the ranks; the mean is 1
 
   std::vector<tutti::bfloat16> w(1000);
-  tutti::Synchronizer sync(session.world(), {{.name = "w", .values = w}}, {.method = method});
-  while (const auto request = sync.next(200)) {
-    const std::span<float> g = sync.gradient(0);  // gradients are fp32
-    for (std::size_t i = 0; i < w.size(); ++i) {
-      if (request->wants_gradient)
-        g[i] = to_float(w[i]) - target;
-      else
-        w[i] = to_bf16(to_float(w[i]) - 0.1F * request->rate_factor * g[i]);
+  std::vector<tutti::bfloat16> g(1000);
+  tutti::Synchronizer sync(session.world(), {{.name = "w", .values = w, .gradient = g}}, {.method = method});
+  while (sync.begin(200)) {
+    for (std::size_t i = 0; i < w.size(); ++i) g[i] = to_bf16(to_float(w[i]) - target);
+    if (const auto update = sync.reduce()) {
+      for (std::size_t i = 0; i < w.size(); ++i)
+        w[i] = to_bf16(to_float(w[i]) - 0.1F * update->rate_factor * to_float(g[i]));
     }
   }
   sync.finish();

@@ -24,13 +24,10 @@ int main(int argc, char* argv[]) {
   std::vector<float> w(2);
   tutti::Synchronizer sync(session.world(), {{.name = "w", .values = w}}, {.method = method});
 
-  std::uint64_t batch = 0;
-  while (const auto request = sync.next(400)) {
-    if (request->shares_gradient) return std::puts("this method needs the gradients"), 2;
-    if (request->wants_gradient)
-      batch = request->batch;  // nothing to compute yet
-    else
-      train_on_batch(w, batch, rank, 0.1F * request->rate_factor);
+  while (const auto step = sync.begin(400)) {
+    if (step->shares_gradient) return std::puts("this method needs the gradients"), 2;
+    if (const auto update = sync.reduce())
+      train_on_batch(w, step->batch, step->rank, 0.1F * update->rate_factor);
   }
   sync.finish();
 

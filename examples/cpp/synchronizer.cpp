@@ -1,5 +1,6 @@
-// Fits a vector to noisy samples around 1 by any synchronization method, for example:
-//   mpirun -n 4 synchronizer local:period=16:fragments=2:delay=3 int4
+// Fits a vector to noisy samples around 1 with next(), which also runs the methods of papers that
+// do not wait for slow ranks. For bsp, local and auto, train.cpp has the simpler loop. For example:
+//   mpirun -n 4 synchronizer backup int4
 #include <cstdio>
 #include <random>
 #include <tutti/tutti.hpp>

@@ -22,7 +22,7 @@ Model::Model(const std::string& folder) : solvers_(Layers::num_computational_lay
     };
   };
   dlib::visit_layer_parameters(layers_, collect_in(parameters));
-  dlib::visit_layer_parameter_gradients(layers_, collect_in(gradients_));
+  dlib::visit_layer_parameter_gradients(layers_, collect_in(gradients));
 }
 
 void Model::compute_gradients(std::uint64_t batch, int rank, int ranks) {
@@ -42,11 +42,11 @@ void Model::update(double progress, double rate_factor) {
 }
 
 void Model::export_gradients(float* flat) const {
-  for (const dlib::tensor* gradient : gradients_) flat = std::copy(gradient->begin(), gradient->end(), flat);
+  for (const dlib::tensor* gradient : gradients) flat = std::copy(gradient->begin(), gradient->end(), flat);
 }
 
 void Model::import_gradients(const float* flat) {
-  for (dlib::tensor* gradient : gradients_) {
+  for (dlib::tensor* gradient : gradients) {
     std::copy_n(flat, gradient->size(), gradient->begin());
     flat += gradient->size();
   }

@@ -25,7 +25,7 @@ class Model {
   /// Prints the time of a step since the first gradient, and the accuracy on the test images.
   void report(std::uint64_t steps);
 
-  std::vector<dlib::tensor*> parameters;
+  std::vector<dlib::tensor*> parameters, gradients;
 
  private:
   using Image = dlib::matrix<float>;
@@ -34,7 +34,6 @@ class Model {
 
   Layers layers_;
   std::vector<dlib::sgd> solvers_;
-  std::vector<dlib::tensor*> gradients_;
   std::vector<dlib::matrix<unsigned char>> images_, test_images_;
   std::vector<unsigned long> labels_, test_labels_;
   std::chrono::steady_clock::time_point start_;

@@ -1,4 +1,4 @@
-// Trains a dlib network with any method and codec, in C++14:
+// Trains a dlib network with bsp, local or auto, and any codec, in C++14:
 //   mpirun -n 4 with_tutti FOLDER 1400 local:period=8 int8
 #include <tutti.h>
 
@@ -17,28 +17,25 @@ static void train(int argc, char* argv[]) {
   const std::uint64_t steps = std::stoul(argv[2]);
 
   tutti_comm_t world;
-  int rank, ranks;
+  int rank;
   check(tutti_init(nullptr, &world));
   check(tutti_comm_rank(world, &rank));
-  check(tutti_comm_size(world, &ranks));
-  std::vector<tutti_tensor_t> tensors;
-  for (dlib::tensor* w : model.parameters) {
-    const std::size_t rows = w->num_samples();  // for low-rank codecs
-    tensors.push_back({sizeof(tutti_tensor_t), w->host(), w->size(), /*name=*/nullptr, rows});
+  std::vector<tutti_tensor_t> tensors(model.parameters.size(), TUTTI_TENSOR_INIT);
+  for (std::size_t i = 0; i < tensors.size(); ++i) {
+    tensors[i].values = model.parameters[i]->host();
+    tensors[i].gradient = model.gradients[i]->host();
+    tensors[i].count = model.parameters[i]->size();
+    tensors[i].rows = model.parameters[i]->num_samples();  // for low-rank codecs
   }
   const tutti_sync_config_t config = {sizeof config, /*method=*/argv[3], /*codec=*/argv[4], steps};
   tutti_sync_t sync;
   check(tutti_sync_create(world, tensors.data(), tensors.size(), &config, &sync));
 
-  tutti_request_t request = TUTTI_REQUEST_INIT;
-  while (check(tutti_sync_next(sync, steps, &request)), request.kind != TUTTI_DONE) {
-    if (request.kind == TUTTI_GRADIENT) {
-      model.compute_gradients(request.batch, rank, ranks);
-      if (request.gradients) model.export_gradients(request.gradients);
-    } else {
-      if (request.gradients) model.import_gradients(request.gradients);
-      model.update(1.0 * request.step / steps, request.rate_factor);
-    }
+  tutti_request_t step = TUTTI_REQUEST_INIT;
+  while (check(tutti_sync_begin(sync, steps, &step)), step.kind == TUTTI_GRADIENT) {
+    model.compute_gradients(step.batch, step.rank, step.ranks);
+    check(tutti_sync_reduce(sync, &step));
+    if (step.kind == TUTTI_UPDATE) model.update(1.0 * step.step / steps, step.rate_factor);
   }
   check(tutti_sync_finish(sync));
   if (rank == 0) model.report(steps);

@@ -24,8 +24,6 @@ class TUTTI_API Error : public std::runtime_error {
 };
 
 /// An argument or option is invalid. A collective that throws it has sent nothing, and may be repeated.
-/// Reducer and Synchronizer also use it to report a training error on all ranks at once: for example, if the
-/// model has diverged, a value has overflowed in the codec, or a rank has run out of memory.
 class TUTTI_API InvalidArgument : public Error {
  public:
   using Error::Error;
@@ -55,6 +53,21 @@ class TUTTI_API TimeoutError : public Error {
 
 /// The operating system, a file or a device reported an error, such as too little shared memory.
 class TUTTI_API SystemError : public Error {
+ public:
+  using Error::Error;
+};
+
+/// A rank lacks host or GPU memory for a Reducer or a Synchronizer. An allocation of which the other ranks
+/// need not learn may also throw std::bad_alloc.
+class TUTTI_API OutOfMemoryError : public SystemError {
+ public:
+  using SystemError::SystemError;
+};
+
+/// Training has diverged: parameters are no longer finite, a replica keeps moving far from the others, or a
+/// gradient exceeds the range of its codec. All ranks get this error, except in an elastic run and in
+/// asynchronous methods, where it may concern only some. The usual remedy is a smaller learning rate.
+class TUTTI_API DivergenceError : public Error {
  public:
   using Error::Error;
 };

@@ -30,6 +30,10 @@ tutti_result_t report_exception(const char* function) noexcept {
     return report(TUTTI_PEER_LOST, error.what());
   } catch (const TimeoutError& error) {
     return report(TUTTI_TIMEOUT, error.what());
+  } catch (const DivergenceError& error) {
+    return report(TUTTI_DIVERGED, error.what());
+  } catch (const OutOfMemoryError& error) {
+    return report(TUTTI_OUT_OF_MEMORY, error.what());
   } catch (const SystemError& error) {
     return report(TUTTI_SYSTEM_ERROR, error.what());
   } catch (const Error& error) {
@@ -52,6 +56,7 @@ void throw_result(tutti_result_t result, const std::string& message) {
     case TUTTI_PEER_LOST: throw PeerLostError(message);
     case TUTTI_TIMEOUT: throw TimeoutError(message);
     case TUTTI_SYSTEM_ERROR: throw SystemError(message);
+    case TUTTI_DIVERGED: throw DivergenceError(message);
     case TUTTI_OUT_OF_MEMORY: throw std::bad_alloc();
     case TUTTI_INTERNAL_ERROR: throw std::logic_error(message);
     default: throw Error(message);
@@ -112,7 +117,8 @@ const char* tutti_version() {
 const char* tutti_result_string(tutti_result_t result) {
   static constexpr std::array names{"TUTTI_SUCCESS",       "TUTTI_INVALID_ARGUMENT", "TUTTI_MISMATCH",
                                     "TUTTI_PEER_LOST",     "TUTTI_TIMEOUT",          "TUTTI_SYSTEM_ERROR",
-                                    "TUTTI_OUT_OF_MEMORY", "TUTTI_OTHER_ERROR",      "TUTTI_INTERNAL_ERROR"};
+                                    "TUTTI_OUT_OF_MEMORY", "TUTTI_OTHER_ERROR",      "TUTTI_INTERNAL_ERROR",
+                                    "TUTTI_DIVERGED"};
   const auto index = static_cast<std::size_t>(result);
   return index < names.size() ? names[index] : "unknown result";
 }

@@ -1,4 +1,5 @@
 // The functions of tutti.h for Reducer and Synchronizer.
+#include <algorithm>
 #include <functional>
 #include <limits>
 
@@ -47,27 +48,28 @@ SyncOptions sync_options(const tutti_sync_config_t* config) {
                       .reducer = reducer_options(given.reducer, "config.reducer"),
                       .uneven_data = given.even_data == 0,
                       .totals = given.totals,
-                      .on_journal = line_callback(given.on_journal, given.user, "on_journal"),
-                      .replay = or_empty(given.replay),
-                      .measures_distance = given.measures_distance != 0};
+                      .research = {.on_journal = line_callback(given.on_journal, given.user, "on_journal"),
+                                   .replay = or_empty(given.replay),
+                                   .measures_distance = given.measures_distance != 0}};
   if (given.method != nullptr) options.method = given.method;
   if (given.codec != nullptr) options.reducer.codec = given.codec;
-  if (given.max_queued_bytes != 0) options.max_queued_bytes = given.max_queued_bytes;
-  if (given.registry_identity != nullptr) options.registry_identity = {{"identity", given.registry_identity}};
+  if (given.max_queued_bytes != 0) options.research.max_queued_bytes = given.max_queued_bytes;
+  if (given.registry_identity != nullptr)
+    options.research.registry_identity = {{"identity", given.registry_identity}};
   if (given.adam_beta1 != 0 || given.adam_beta2 != 0)
     options.adam_betas = {given.adam_beta1, given.adam_beta2};
   if (given.read != nullptr) {
-    options.read = [given](std::size_t tensor, std::size_t offset, std::span<float> to) {
+    options.hooks.read = [given](std::size_t tensor, std::size_t offset, std::span<float> to) {
       check_callback(given.read(given.user, tensor, offset, to.data(), to.size()), "read");
     };
   }
   if (given.write != nullptr) {
-    options.write = [given](std::size_t tensor, std::size_t offset, std::span<const float> from) {
+    options.hooks.write = [given](std::size_t tensor, std::size_t offset, std::span<const float> from) {
       check_callback(given.write(given.user, tensor, offset, from.data(), from.size()), "write");
     };
   }
   if (given.pack_state != nullptr) {
-    options.pack_state = [given](bool with_optimizer) {
+    options.hooks.pack_state = [given](bool with_optimizer) {
       const void* state = nullptr;
       std::size_t bytes = 0;
       check_callback(given.pack_state(given.user, with_optimizer ? 1 : 0, &state, &bytes), "pack_state");
@@ -75,7 +77,7 @@ SyncOptions sync_options(const tutti_sync_config_t* config) {
     };
   }
   if (given.unpack_state != nullptr) {
-    options.unpack_state = [given](std::string_view state) {
+    options.hooks.unpack_state = [given](std::string_view state) {
       check_callback(given.unpack_state(given.user, state.data(), state.size()), "unpack_state");
     };
   }
@@ -85,9 +87,13 @@ SyncOptions sync_options(const tutti_sync_config_t* config) {
 std::vector<Synchronizer::Tensor> tensors_from(const tutti_tensor_t* tensors, std::size_t count) {
   std::vector<Synchronizer::Tensor> all;
   for (const tutti_tensor_t& given : read_structs(tensors, count, "tensors")) {
+    const bool has_gradient_type = given.gradient_type != TUTTI_F32 || given.has_gradient_type != 0;
+    const tutti_dtype_t gradient_type = has_gradient_type ? given.gradient_type : given.type;
     all.push_back({.name = name_or_index(given.name, all.size()),
                    .values = {given.values, given.values != nullptr ? given.count : 0,
                               enumerator(given.type, DType::u64, "type")},
+                   .gradient = {given.gradient, given.gradient != nullptr ? given.count : 0,
+                                enumerator(gradient_type, DType::u64, "gradient_type")},
                    .count = given.count,
                    .rows = given.rows,
                    .role = enumerator(given.role, Synchronizer::Role::statistic, "role"),
@@ -115,16 +121,26 @@ void store_span(std::span<float> span, float** values, std::size_t* count) {
   required(count, "count") = span.size();
 }
 
-tutti_request_t request_from(const std::optional<Synchronizer::Request>& request, Synchronizer& sync) {
-  if (!request) return {.kind = TUTTI_DONE, .step = sync.step()};
+tutti_request_t request_from(const std::optional<Synchronizer::Request>& request, const Synchronizer& sync,
+                             std::int32_t kind_of_nothing = TUTTI_DONE) {
+  if (!request) return {.kind = kind_of_nothing, .step = sync.step()};
   return {.kind = request->wants_gradient ? TUTTI_GRADIENT : TUTTI_UPDATE,
           .blocks = request->blocks ? 1 : 0,
-          .gradients = request->shares_gradient ? sync.gradients().data() : nullptr,
           .rate_factor = request->rate_factor,
           .batch = request->batch,
           .step = request->step,
           .update = request->update,
-          .replica_ranks = static_cast<std::uint64_t>(request->replica_ranks)};
+          .replica_ranks = static_cast<std::uint64_t>(request->replica_ranks),
+          .rank = request->rank,
+          .ranks = request->ranks};
+}
+
+/// For tutti_sync_next() and tutti_sync_next_without_data().
+tutti_request_t request_with_gradients(const std::optional<Synchronizer::Request>& request,
+                                       Synchronizer& sync) {
+  tutti_request_t result = request_from(request, sync);
+  if (request && request->shares_gradient) result.gradients = sync.gradients().data();
+  return result;
 }
 
 /// Encodes the result of `save` into `memory`, and hands that out.
@@ -136,6 +152,9 @@ void save_to(std::string& memory, const void** state, std::size_t* bytes, const 
   *state = memory.data();
   *bytes = memory.size();
 }
+
+/// The entry of a checkpoint's program state that holds the bytes of a C program.
+constexpr const char* program_bytes_name = "bytes";
 
 /// Returns the common entries, with the counters of this rank, which go with its optimizer.
 State portable_part(const State& state) {
@@ -356,11 +375,58 @@ tutti_result_t tutti_sync_free(tutti_sync_t* sync) {
   return guard(__func__, [&] { free_handle<SyncObject>(sync); });
 }
 
+tutti_result_t tutti_sync_begin(tutti_sync_t sync, uint64_t until, tutti_request_t* request) {
+  return guard(__func__, [&] {
+    write_struct(request, "request", [&] {
+      const auto object = find<SyncObject>(sync);
+      return request_from(object->sync.begin(until), object->sync);
+    });
+  });
+}
+
+tutti_result_t tutti_sync_reduce(tutti_sync_t sync, tutti_request_t* request) {
+  return guard(__func__, [&] {
+    write_struct(request, "request", [&] {
+      const auto object = find<SyncObject>(sync);
+      return request_from(object->sync.reduce(), object->sync, TUTTI_SKIP);
+    });
+  });
+}
+
+tutti_result_t tutti_sync_checkpoint(tutti_sync_t sync, const char* directory, const void* state,
+                                     size_t bytes) {
+  return guard(__func__, [&] {
+    State program;
+    if (bytes > 0)
+      program.borrow_array(program_bytes_name,
+                           array(static_cast<const std::uint8_t*>(state), bytes, "state"));
+    find<SyncObject>(sync)->sync.checkpoint(&required(directory, "directory"), program);
+  });
+}
+
+tutti_result_t tutti_sync_resume(tutti_sync_t sync, const char* directory, void* state, size_t bytes) {
+  return guard(__func__, [&] {
+    check_array(state, bytes, "state");
+    const std::optional<State> program =
+        find<SyncObject>(sync)->sync.resume(&required(directory, "directory"));
+    if (!program || state == nullptr) return;
+    const auto saved = program->contains(program_bytes_name)
+                           ? program->array<std::uint8_t>(program_bytes_name)
+                           : std::span<const std::uint8_t>();
+    base::require(
+        saved.size() == bytes,
+        "the checkpoint in '{}' has {} bytes of program state, but `bytes` is {}; pass the state that "
+        "tutti_sync_checkpoint() was given, or null to ignore it",
+        directory, saved.size(), bytes);
+    std::ranges::copy(saved, static_cast<std::uint8_t*>(state));
+  });
+}
+
 tutti_result_t tutti_sync_next(tutti_sync_t sync, uint64_t until, tutti_request_t* request) {
   return guard(__func__, [&] {
     write_struct(request, "request", [&] {
       const auto object = find<SyncObject>(sync);
-      return request_from(object->sync.next(until), object->sync);
+      return request_with_gradients(object->sync.next(until), object->sync);
     });
   });
 }
@@ -369,7 +435,7 @@ tutti_result_t tutti_sync_next_without_data(tutti_sync_t sync, uint64_t until, t
   return guard(__func__, [&] {
     write_struct(request, "request", [&] {
       const auto object = find<SyncObject>(sync);
-      return request_from(object->sync.next_without_data(until), object->sync);
+      return request_with_gradients(object->sync.next_without_data(until), object->sync);
     });
   });
 }

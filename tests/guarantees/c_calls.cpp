@@ -5,6 +5,7 @@
 #include <string>
 #include <utility>
 
+#include "support/folder.hpp"
 #include "unit/conformance/reference.hpp"
 #include "unit/conformance/trial.hpp"
 
@@ -183,6 +184,9 @@ class CProgram final : public Subject {
             {"sync_next", [=] { return train(3); }},
             {"", [this] { return tutti_sync_save(sync_, 0, &state_, &state_bytes_); }},
             {"sync_restore", [this] { return tutti_sync_restore(sync_, state_, state_bytes_); }},
+            {"sync_checkpoint",
+             [this] { return tutti_sync_checkpoint(sync_, folder_.path().c_str(), nullptr, 0); }},
+            {"sync_resume", [this] { return tutti_sync_resume(sync_, folder_.path().c_str(), nullptr, 0); }},
             {"sync_use_averaged_model", [this] { return tutti_sync_use_averaged_model(sync_); }},
             {"", [this] { return tutti_sync_use_own_model(sync_); }},
             {"sync_finish", [this] { return tutti_sync_finish(sync_); }}};
@@ -201,6 +205,7 @@ class CProgram final : public Subject {
   void* memory_ = nullptr;
   const void* state_ = nullptr;
   std::size_t state_bytes_ = 0;
+  Folder folder_;
   Steps steps_;
   std::size_t next_ = 0;
 };
@@ -214,7 +219,8 @@ std::unique_ptr<Subject> prepare_c_collective(Job& job, Communicator& group, con
 void add_c_calls(std::vector<Call>& all) {
   for (const std::string function :
        {"alloc", "comm_split", "reducer_create", "reducer_finish", "reducer_restore", "sync_create",
-        "sync_next", "sync_restore", "sync_use_averaged_model", "sync_finish"}) {
+        "sync_next", "sync_restore", "sync_checkpoint", "sync_resume", "sync_use_averaged_model",
+        "sync_finish"}) {
     const auto prepare = [function](Job&, Communicator& group, const conformance::Case& test) {
       return std::make_unique<CProgram>(group, test, function);
     };

@@ -10,6 +10,7 @@
 #include "cuda/handles.hpp"
 #include "guarantees/c_calls.hpp"
 #include "support/difference.hpp"
+#include "support/folder.hpp"
 #include "transport/transport.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/synchronizer.hpp"
@@ -356,7 +357,11 @@ class SynchronizerSubject final : public Subject {
     common,
     finish,
     save,
-    restore
+    restore,
+    begin,
+    reduce,
+    checkpoint,
+    resume
   };
 
   SynchronizerSubject(Job& job, Communicator& group, Case test, Kind kind)
@@ -375,12 +380,14 @@ class SynchronizerSubject final : public Subject {
       copy(values_, model_.bytes().data());
     }
     if (kind == Kind::construct) return;
+    if (kind == Kind::checkpoint || kind == Kind::resume) folder_.emplace();
+    if (kind == Kind::reduce) gradient_.resize(test_.count);
     construct();
-    const bool is_at_rest =
-        kind == Kind::common || kind == Kind::finish || kind == Kind::save || kind == Kind::restore;
+    const bool is_at_rest = is_between_exchanges() || kind == Kind::save;
     begin_step();
     if (is_at_rest) end_step();
     if (kind == Kind::restore) state_ = sync_->save();
+    if (kind == Kind::resume) sync_->checkpoint(folder_->path());
   }
 
   Work start() override {
@@ -394,6 +401,10 @@ class SynchronizerSubject final : public Subject {
       case Kind::finish: sync_->finish(); break;
       case Kind::save: state_ = sync_->save(true); break;
       case Kind::restore: sync_->restore(state_); break;
+      case Kind::begin: sync_->begin(1); break;
+      case Kind::reduce: sync_->reduce(); break;
+      case Kind::checkpoint: sync_->checkpoint(folder_->path()); break;
+      case Kind::resume: resume(); break;
       default: end_step();
     }
     if (kind_ == Kind::delayed) sync_->finish();  // waits for the exchange that the step has started
@@ -406,7 +417,12 @@ class SynchronizerSubject final : public Subject {
       end_step();
     }
     if (kind_ == Kind::save) sync_->restore(state_);
-    if (kind_ == Kind::save || kind_ == Kind::restore) sync_->finish();
+    if (kind_ == Kind::checkpoint) resume();
+    if (kind_ == Kind::reduce) {
+      copy(values_, gradient_.data());
+      sync_->begin(1);
+    }
+    if (kind_ == Kind::save || kind_ == Kind::restore || folder_) sync_->finish();
     if (kind_ == Kind::buffers && code_[0] != 1) return "the buffer is not that of rank 0";
     if (device_) copy(model_.as<float>(), values_.data());
     Case mean = test_;
@@ -424,8 +440,18 @@ class SynchronizerSubject final : public Subject {
  private:
   bool has_nodes() const { return kind_ == Kind::nodes || kind_ == Kind::pass; }
 
+  bool is_between_exchanges() const {
+    return kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore || folder_;
+  }
+
+  void resume() {
+    copy(values_, std::vector<float>(values_.size()).data());
+    sync_->resume(folder_->path());
+  }
+
   bool shares_gradients() const {
-    return kind_ == Kind::construct || kind_ == Kind::gradients || kind_ == Kind::save || has_nodes();
+    return kind_ == Kind::reduce || kind_ == Kind::construct || kind_ == Kind::gradients ||
+           kind_ == Kind::save || has_nodes();
   }
 
   /// The mean of the nodes' means is rounded twice.
@@ -442,26 +468,27 @@ class SynchronizerSubject final : public Subject {
     if (device_) options.reducer.stream = nullptr;
     if (!test_.exact) options.reducer.order = test_.canonical_order ? Order::canonical : Order::levels;
     if (!shares_gradients()) options.method = "local:outer-momentum=0:period=1";
-    if (kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore)
-      options.method = "local:period=9";
+    if (is_between_exchanges()) options.method = "local:period=9";
     if (has_nodes()) options.method = "local:outer-momentum=0:period=1:replica=node";
     if (kind_ == Kind::delayed) options.method = "local:outer-momentum=0:period=1:delay=1";
     if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
     if (kind_ == Kind::construct)
       options.steps = static_cast<std::uint64_t>(test_.op) + 2;  // for a disagreement
-    std::vector<Synchronizer::Tensor> tensors{{std::string(test_.name), values_}};
+    std::vector<Synchronizer::Tensor> tensors{{std::string(test_.name), values_, gradient_}};
     if (kind_ == Kind::buffers)
       tensors.push_back({.name = "code", .values = code_, .role = Synchronizer::Role::buffer});
     sync_.emplace(group_, tensors, options);
   }
 
   void begin_step() {
-    has_replica_ = sync_->next(1).value().replica_ranks > 1;
+    has_replica_ = (kind_ == Kind::reduce ? sync_->begin(1) : sync_->next(1)).value().replica_ranks > 1;
     if (is_idle()) return;
     code_[0] = static_cast<float>(group_.rank() + 1);
     Case mean = test_;
     mean.op = Op::average;
     const auto own = conformance::contribution(mean, group_.rank(), test_.count);
+    if (kind_ == Kind::reduce)
+      return static_cast<void>(std::ranges::copy(own, std::as_writable_bytes(std::span(gradient_)).begin()));
     if (!shares_gradients()) sync_->next(1);
     copy(shares_gradients() ? sync_->gradients() : values_, own.data());
   }
@@ -484,7 +511,9 @@ class SynchronizerSubject final : public Subject {
   std::shared_ptr<cuda::DeviceApi> device_;  ///< null if the path has no GPU
   cuda::Memory on_gpu_;
   std::vector<float> code_{0};
-  bool has_replica_ = false;  ///< whether this rank shares its gradient with others of its node
+  bool has_replica_ = false;      ///< whether this rank shares its gradient with others of its node
+  std::vector<float> gradient_;   ///< the program's own buffer, for reduce()
+  std::optional<Folder> folder_;  ///< for checkpoints; the ranks do not share it
   State state_;
   std::optional<Synchronizer> sync_;
 };
@@ -595,6 +624,10 @@ std::vector<Call> list_calls() {
   add_step("finish", Step::finish, true);
   add_step("save", Step::save, false);
   add_step("restore", Step::restore, false);
+  add_step("begin", Step::begin, true);
+  add_step("reduce", Step::reduce, true);
+  add_step("checkpoint", Step::checkpoint, false);
+  add_step("resume", Step::resume, false);
 
   const auto on_gpu = [](const Path& path) { return path.gpu != Path::Gpu::none; };
   for (const char* name : {"send", "receive", "tutti_send", "tutti_recv"})

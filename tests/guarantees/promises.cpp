@@ -95,6 +95,8 @@ std::optional<schedule::Collective> bound_of(const Call& call) {
       "Reducer::restore",
       "Synchronizer::save",
       "Synchronizer::restore",
+      "Synchronizer::checkpoint",
+      "Synchronizer::resume",
       "barrier",
       "allgather_value",
       "allgather_strings",

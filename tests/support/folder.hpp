@@ -1,6 +1,7 @@
 #pragma once
 
 #include <stdlib.h>
+#include <unistd.h>
 
 #include <filesystem>
 #include <fstream>
@@ -20,6 +21,7 @@ class Folder {
   Folder& operator=(const Folder&) = delete;
 
   ~Folder() {
+    if (getpid() != creator_) return;  // a forked child
     std::error_code error;
     std::filesystem::remove_all(path_, error);
   }
@@ -33,6 +35,7 @@ class Folder {
 
  private:
   std::string path_;
+  pid_t creator_ = getpid();
 };
 
 }  // namespace tutti

@@ -239,7 +239,7 @@ def test_a_member_that_stays_bad_gets_an_error_and_the_others_finish(tmp_path):
                     * (math.nan if rank == 0 and sync.step > 10 else 1)
                 ).backward()
                 optimizer.step()
-        except distributed.DistBackendError as error:
+        except ValueError as error:
             return str(error)
         sync.finish()
         return values(model).tolist()

@@ -459,7 +459,9 @@ def test_a_model_that_would_not_fit_the_leader_is_refused_on_all_ranks(tmp_path)
         sync = synchronize(model, torch.optim.SGD(model.parameters()), "local", across=Membership(tmp_path))
         # Protects the machine if the check is broken.
         resource.setrlimit(resource.RLIMIT_AS, (bytes_in("/proc/self/status", "VmSize") + 2**30,) * 2)
-        with pytest.raises(ValueError, match=f"of host memory for {rows * 1024} parameters, .* available"):
+        with pytest.raises(
+            torch.OutOfMemoryError, match=f"of host memory for {rows * 1024} parameters, .* available"
+        ):
             _ = sync.step
 
     run_ranks(2, body)

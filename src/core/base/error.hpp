@@ -10,14 +10,28 @@
 
 namespace tutti::base {
 
-/// An error that all ranks throw together, with the same text. Programs therefore print it only on rank 0.
-class AgreedError : public InvalidArgument {
+/// Marks an error that all ranks throw together, with the same text. Programs therefore print it only on
+/// rank 0. Catch this class, and throw an AgreedAs.
+class Agreed {
  public:
-  using InvalidArgument::InvalidArgument;
+  virtual const char* what() const noexcept = 0;
 
   /// The rank on which the error was a SystemError, if it was one. A group without that rank may succeed.
   std::optional<int> faulty_rank;
+
+ protected:
+  ~Agreed() = default;
 };
+
+template <class PublicError>
+class AgreedAs : public PublicError, public Agreed {
+ public:
+  using PublicError::PublicError;
+
+  const char* what() const noexcept override { return PublicError::what(); }
+};
+
+using AgreedError = AgreedAs<InvalidArgument>;
 
 /// The SystemError of another rank, which has made a collective call fail on this one too.
 class PeerSystemError : public SystemError {

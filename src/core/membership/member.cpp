@@ -140,7 +140,7 @@ std::string difference_in_handshake(std::string_view identity_of_run, const base
 }
 
 bool is_failure_of_peer(const std::exception& error, Rank own_rank) {
-  if (const auto* const agreed = dynamic_cast<const base::AgreedError*>(&error))
+  if (const auto* const agreed = dynamic_cast<const base::Agreed*>(&error))
     return agreed->faulty_rank.value_or(own_rank) != own_rank;
   return dynamic_cast<const PeerLostError*>(&error) != nullptr ||
          dynamic_cast<const TimeoutError*>(&error) != nullptr ||

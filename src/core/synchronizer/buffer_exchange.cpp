@@ -54,7 +54,7 @@ bool BufferHashes::update() {
   has_nan_ = false;
   for (std::size_t i = 0; i < hashes_.size(); ++i) {
     const Tensors::Entry& entry = buffers_.entries()[i];
-    if (!before.empty() && options_.is_constant && options_.is_constant(entry.index)) continue;
+    if (!before.empty() && options_.hooks.is_constant && options_.hooks.is_constant(entry.index)) continue;
     // For a small buffer, one copy to the host is faster than two kernels.
     Workspace& where = entry.tensor.count > small_tensor_elements ? *entry.home : workspace::host();
     hashes_[i] = 0;

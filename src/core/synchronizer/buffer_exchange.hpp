@@ -21,7 +21,7 @@ class BufferHashes {
   BufferHashes(const Tensors& buffers, const SyncOptions& options) : buffers_(buffers), options_(options) {}
 
   /// Hashes the buffers, and returns whether any has changed since the last call. After the first call, it
-  /// skips those for which SyncOptions::is_constant returns true.
+  /// skips those for which SyncHooks::is_constant returns true.
   bool update();
 
   const Tensors& buffers() const { return buffers_; }

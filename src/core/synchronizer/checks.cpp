@@ -136,7 +136,7 @@ void require_valid_options(const SyncOptions& options, std::span<const methods::
     codecs::make_codec(reducer.codec);  // checks the spec
     refuse(fmt::format("the codec '{}'", reducer.codec), methods::why_no_codec(phases));
   }
-  if (!options.replay.empty()) refuse("a replay", methods::why_no_replay(phases));
+  if (!options.research.replay.empty()) refuse("a replay", methods::why_no_replay(phases));
   if (options.uneven_data)
     refuse("uneven data (SyncOptions::uneven_data, always on in PyTorch)",
            methods::why_no_uneven_data(phases));
@@ -153,27 +153,44 @@ void require_valid_for_membership(const SyncOptions& options, std::span<const me
                 "the method '{}' cannot be used with a membership; use one of {}", options.method,
                 fmt::join(supported, ", "));
   base::require(
-      options.replay.empty(),
+      options.research.replay.empty(),
       "a run with a membership cannot be replayed, since its journal does not say who came and left");
   const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phases.back().policy);
   base::require(lockstep == nullptr || lockstep->replica == methods::ReplicaScope::rank,
                 "with a membership, each member is a replica; omit replica= from '{}', and join the run with "
                 "the ranks of a node or site as one member",
                 options.method);
-  base::require(!options.max_over_shards, "SyncOptions::max_over_shards cannot be used with a membership");
-  base::require(!options.pack_state == !options.unpack_state,
-                "only one of SyncOptions::pack_state and unpack_state is set; set both or neither");
+  base::require(!options.hooks.max_over_shards,
+                "SyncHooks::max_over_shards cannot be used with a membership");
+  base::require(!options.hooks.pack_state == !options.hooks.unpack_state,
+                "only one of SyncHooks::pack_state and unpack_state is set; set both or neither");
 }
 
 }  // namespace
 
 void require_accessible(const Tensors::Entry& entry, const SyncOptions& options) {
   const Synchronizer::Tensor& tensor = entry.tensor;
-  base::require(!entry.has_callbacks() || (options.read && options.write),
-                "tensor '{}' has no values; give it some, or set SyncOptions::read and write", tensor.name);
-  base::require(tensor.values.count == 0 || tensor.values.type == DType::f32 || is_half(tensor.values.type),
-                "tensor '{}' has the type {}; expected f32, bf16 or f16", tensor.name,
-                name_of(tensor.values.type));
+  base::require(!entry.has_callbacks() || (options.hooks.read && options.hooks.write),
+                "tensor '{}' has no values; give it some, or set SyncHooks::read and write", tensor.name);
+  const auto require_float = [&](const View& values, std::string_view prefix) {
+    base::require(values.count == 0 || values.type == DType::f32 || is_half(values.type),
+                  "{}tensor '{}' has the type {}; expected f32, bf16 or f16", prefix, tensor.name,
+                  name_of(values.type));
+  };
+  require_float(tensor.values, "");
+  if (tensor.gradient.count == 0) return;
+  require_float(tensor.gradient, "the gradient of ");
+  base::require(tensor.role == Synchronizer::Role::parameter,
+                "tensor '{}' has a gradient, but is not a parameter; omit its role or its gradient",
+                tensor.name);
+  base::require(tensor.gradient.count == tensor.count,
+                "the gradient of tensor '{}' has {} elements; expected {}, as many as the tensor",
+                tensor.name, tensor.gradient.count, tensor.count);
+  base::require(
+      tensor.gradient.data != nullptr && tensor.gradient.data != tensor.values.data,
+      "the gradient of tensor '{}' is null or the tensor itself; allocate its buffer before you create "
+      "the Synchronizer",
+      tensor.name);
 }
 
 base::Settings settings_of(const Run& run) {
@@ -186,8 +203,8 @@ base::Settings settings_of(const Run& run) {
           {"seed", std::to_string(options.reducer.seed)},
           {"totals", std::to_string(options.totals)},
           {"uneven_data", options.uneven_data ? "on" : "off"},
-          {"defers_broadcast", options.defers_broadcast ? "on" : "off"},
-          {"a journal of", fmt::format("{} bytes", options.replay.size())}};
+          {"defers_broadcast", options.hooks.defers_broadcast ? "on" : "off"},
+          {"a journal of", fmt::format("{} bytes", options.research.replay.size())}};
 }
 
 std::vector<methods::Phase> checked_phases(const Run& run) {
@@ -260,7 +277,7 @@ void require_restorable(const State& state, const Run& run, bool with_parameters
         !with_parameters || has("parameter_hash", [&] { return hash_of_values(run.parameters); }),
         "the parameters are not those that this rank had when its state was saved; load each rank's own "
         "model {}",
-        run.options.defers_broadcast
+        run.options.hooks.defers_broadcast
             ? "together with its state"
             : "after the Synchronizer is created, which copies that of rank 0, and before its state");
   });

@@ -5,9 +5,9 @@
 namespace tutti::synchronizer {
 
 /// This rank's model has diverged, and the other ranks do not know it.
-class DivergedAlone : public Error {
+class DivergedAlone : public DivergenceError {
  public:
-  using Error::Error;
+  using DivergenceError::DivergenceError;
 };
 
 }  // namespace tutti::synchronizer

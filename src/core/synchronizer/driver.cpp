@@ -42,6 +42,8 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       phases_(checked_phases(run_)),
       parameter_of_(tensors.size(), none),
       has_gpu_gradients_(options.reducer.stream.has_value()),
+      own_gradients_(tensors, run_.options, communicator, run_.gpu.get(),
+                     has_gpu_gradients_ ? *run_.gpu : workspace::host()),
       staged_payload_(run_.workspace()),
       times_calls_(run_.trace != nullptr || (is_lockstep() && depends_on_time())) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
@@ -51,7 +53,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
   if (is_elastic) enable_pace();  // the loop of an elastic run must handle jumps of the step anyway
   place_steppers(std::nullopt);
   sent_before_ = communicator.traffic().bytes;
-  if (!is_elastic && !options.defers_broadcast) broadcast_model();
+  if (!is_elastic && !options.hooks.defers_broadcast) broadcast_model();
 }
 
 void Driver::broadcast_model() {
@@ -69,6 +71,14 @@ Driver& Driver::usable(std::string_view call) {
 void Driver::require_own_model(std::string_view call) const {
   base::require(!own_model_, "{} while the tensors hold the averaged model; call use_own_model() first",
                 call);
+}
+
+void Driver::require_checkpointable(std::string_view call) {
+  base::require(!is_finished_, "{} after finish(); save the last checkpoint before that call", call);
+  if (!run_.elastic) usable(call);  // a member saves alone, so it can do that after a failure
+  require_own_model(call);
+  base::require(run_.elastic ? is_between_steps() || has_failed_ : !request_,
+                "{} while a request is open; call it after next() has returned nothing", call);
 }
 
 std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
@@ -93,10 +103,11 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
     if (request_) collectives::note_work(run_.world);
     if (request_ && (has_data || !request_->wants_gradient)) time_work(!request_->wants_gradient);
     const bool has_new_gradient = request_ && request_->wants_gradient && has_data && !is_given_up_;
-    if (has_new_gradient && is_staged(*request_)) download_rest();
+    if (has_new_gradient) take_gradients();
     downloaded_.clear();
+    own_gradients_.begin_pass();
     request_ = advance(has_data);
-    if (request_ && !request_->wants_gradient && is_staged(*request_)) upload();
+    if (request_ && !request_->wants_gradient) return_gradients();
   });
   if (run_.stopped) run_.stop_requested = false;
   has_met_ = !request_;
@@ -143,6 +154,8 @@ void Driver::ready(std::size_t tensor) {
   const std::size_t parameter = parameter_of(tensor);
   if (stages_gradients() && !(is_lockstep() && request_->shares_gradient)) return;
   guarded([&] {
+    if (!own_gradients_.empty() && uses_gradient(*request_))
+      own_gradients_.pack(parameter, payload().gradients());
     if (stages_gradients()) download_parameter(parameter);
     stepper_->ready(parameter);
   });
@@ -156,10 +169,11 @@ void Driver::average_in_replica() {
   guarded([&] {
     collectives::note_work(run_.world);
     time_work(false);
-    if (is_staged(*request_)) download_rest();
+    take_gradients();
     downloaded_.clear();
+    own_gradients_.begin_pass();
     stepper_->average_in_replica();
-    if (is_staged(*request_)) upload();
+    return_gradients();
   });
   if (times_calls_) time_call(request_);
 }
@@ -321,7 +335,7 @@ State Driver::save(bool gathers_codec) {
   }
   state.add(State::prefix_of(run_.state_owner()), own);
   state = copied_to_host(state, run_.gpu.get());
-  // A member may be a site whose ranks must all take part in SyncOptions::read, but any of them may save
+  // A member may be a site whose ranks must all take part in SyncHooks::read, but any of them may save
   // alone.
   const bool may_be_site =
       run_.elastic && std::ranges::any_of(run_.parameters.entries(), &Tensors::Entry::has_callbacks);
@@ -348,7 +362,7 @@ void Driver::restore(const State& saved) {
     stepper_.reset();
     request_.reset();
     is_given_up_ = false;
-    if (run_.options.defers_broadcast && !run_.elastic && saved.owners().empty()) broadcast_model();
+    if (run_.options.hooks.defers_broadcast && !run_.elastic && saved.owners().empty()) broadcast_model();
     run_.step = state.integer("step");
     run_.updates = state.find_integer("updates").value_or(run_.step);
     run_.batch = state.find_integer("batch").value_or(run_.step);
@@ -403,7 +417,8 @@ void Driver::place_steppers(std::optional<bool> all_may_use_gpu) {
   if (reason.empty() && !all_may_use_gpu.value_or(true)) reason = "another rank cannot compute on a GPU";
   if (reason.empty()) return;
   run_.options.reducer.stream.reset();
-  const bool is_affected = has_gpu_gradients_ || (run_.gpu && !methods::is_bsp(phases_));
+  const bool is_affected =
+      has_gpu_gradients_ || own_gradients_.is_on_gpu() || (run_.gpu && !methods::is_bsp(phases_));
   if (is_affected && all_may_use_gpu.has_value() && (run_.world.rank() == 0 || run_.elastic))
     collectives::log_of(run_.world)
         .once(base::Level::warning,
@@ -411,8 +426,20 @@ void Driver::place_steppers(std::optional<bool> all_may_use_gpu) {
               run_.options.method, reason);
 }
 
-bool Driver::is_staged(const Request& request) const {
-  return stages_gradients() && (request.shares_gradient || run_.options.reducer.op == Op::sum);
+bool Driver::uses_gradient(const Request& request) const {
+  return request.shares_gradient || run_.options.reducer.op == Op::sum;
+}
+
+void Driver::take_gradients() {
+  if (!uses_gradient(*request_)) return;
+  if (!own_gradients_.empty()) own_gradients_.pack_rest(payload().gradients());
+  if (stages_gradients()) download_rest();
+}
+
+void Driver::return_gradients() {
+  if (!uses_gradient(*request_)) return;
+  if (stages_gradients()) run_.gpu->copy_and_wait<float>(staged_payload().data(), stepper_->payload());
+  if (!own_gradients_.empty()) own_gradients_.unpack(payload().gradients());
 }
 
 std::span<float> Driver::staged_payload() {
@@ -442,10 +469,6 @@ void Driver::download_rest() {
     download({std::exchange(first, sent.last), sent.first});
   }
   download({first, downloaded_.empty() ? Payload::size_for(run_) : run_.parameters.size()});
-}
-
-void Driver::upload() {
-  run_.gpu->copy_and_wait<float>(staged_payload().data(), stepper_->payload());
 }
 
 // Kernel launches are asynchronous, so the host's clock alone would count compute time as communication time.
@@ -528,9 +551,10 @@ void Driver::begin_journal() {
   auto header = journal_header(run_.step, run_.options.method, run_.options.reducer.codec);
   header.order = describe_order(run_.world, run_.options.reducer.order,
                                 methods::may_compress(phases_, run_.options.reducer.codec));
-  if (!run_.options.replay.empty())
+  if (!run_.options.research.replay.empty())
     collectives::agreed(run_.world, [&] {
-      run_.replay = std::make_shared<Replay>(run_.options.replay, run_.world.size(), header, is_lockstep());
+      run_.replay =
+          std::make_shared<Replay>(run_.options.research.replay, run_.world.size(), header, is_lockstep());
     });
   run_.journal(journal_line(header));
 }
@@ -545,6 +569,8 @@ void Driver::average_model(OwnModel* own) {
       replicas_differ ? stepper_->write_averaged_parameters(keep_parameters) : AveragedModel();
   const auto average_differing = [&](const Tensors& tensors, const AveragedModel& of) {
     const std::vector<base::Range> ranges = differing_ranges(run_.world, tensors);
+    if (&tensors == &run_.parameters && run_.replicas == Replicas::identical && !ranges.empty())
+      run_.drift.report({run_.world, tensors, run_.step}, /*is_final=*/own == nullptr);
     keep(tensors, ranges);
     if (of.left_out == 0) return average(run_.world, tensors, ranges, run_.sum_of("averaged model"));
     average_of_some(run_.world, tensors, ranges, run_.sum_of("averaged model"), of.includes_this_rank,

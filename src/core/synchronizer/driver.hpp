@@ -15,6 +15,7 @@
 #include "base/fork.hpp"
 #include "collectives/progress_monitor.hpp"
 #include "synchronizer/buffer_exchange.hpp"
+#include "synchronizer/gradient_buffers.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/stepper.hpp"
 
@@ -44,8 +45,12 @@ class Driver {
   void require_owner(std::string_view call) const { process_.require_owner(call); }
 
   void require_own_model(std::string_view call) const;
+  /// Throws unless the tensors and the state are those between two steps.
+  void require_checkpointable(std::string_view call);
 
   std::optional<Request> next(std::uint64_t until, bool has_data);
+
+  bool is_between_steps() const { return !request_ || (request_->wants_gradient && !stepper_->is_sending()); }
 
   bool may_run_out() const { return run_.options.uneven_data; }
 
@@ -134,16 +139,18 @@ class Driver {
   /// Whether the program has its gradients on the GPU, but the stepper in host memory.
   bool stages_gradients() const { return has_gpu_gradients_ && !run_.options.reducer.stream; }
 
-  /// Whether the gradient of this request must be copied between the GPU and the stepper.
-  bool is_staged(const Request& request) const;
+  /// Whether the stepper reads the gradient of this request, or has written it.
+  bool uses_gradient(const Request& request) const;
+  /// Brings the gradients that ready() has not passed on from the program's buffers to the stepper.
+  void take_gradients();
+  /// Brings the stepper's result to the program's buffers.
+  void return_gradients();
   std::span<float> staged_payload();
   /// Copies a range of the GPU gradient buffer to the stepper, and blocks until it has arrived.
   void download(base::Range range);
   void download_parameter(std::size_t parameter);
   /// Copies everything that download_parameter() has not, since those gradients may already be in flight.
   void download_rest();
-  /// Copies the stepper's payload to the GPU gradient buffer, and blocks until it has arrived.
-  void upload();
   /// If this call is going to block anyway, synchronizes the stream first, and counts that as compute time.
   void time_gpu();
   std::size_t parameter_of(std::size_t tensor) const;
@@ -151,8 +158,6 @@ class Driver {
   /// The step at which ranks synchronize. In an elastic run they do not synchronize at `until`, which a
   /// newcomer cannot know.
   std::uint64_t limit() const { return run_.elastic ? run_.boundary : std::min(until_, run_.boundary); }
-
-  bool is_between_steps() const { return !request_ || (request_->wants_gradient && !stepper_->is_sending()); }
 
   /// Returns the counters of the run, and the state of the method. Its own entries are in the second.
   std::pair<State, State> save_run();
@@ -183,6 +188,7 @@ class Driver {
   std::vector<std::size_t> parameter_of_;  ///< for each tensor, its index among the parameters, or `none`
   std::uint64_t sent_before_ = 0;
   bool has_gpu_gradients_;
+  GradientBuffers own_gradients_;
   /// GPU gradient buffer for the program while the stepper runs on the host. Allocated on first use.
   Array<float> staged_payload_;
   std::set<std::size_t> downloaded_;  ///< the parameters that ready() has copied in this request

@@ -44,7 +44,7 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
 }
 
 void Run::journal(std::string_view line) const {
-  if (world.rank() == 0 && options.on_journal) options.on_journal(line);
+  if (world.rank() == 0 && options.research.on_journal) options.research.on_journal(line);
 }
 
 void Run::inform_user(std::string_view method, std::string_view text) const {
@@ -86,7 +86,7 @@ Communicator& Run::ranks_of_replica(methods::ReplicaScope scope) {
 }
 
 double Run::max_over_shards(double own) const {
-  if (options.max_over_shards) options.max_over_shards({&own, 1});
+  if (options.hooks.max_over_shards) options.hooks.max_over_shards({&own, 1});
   return own;
 }
 
@@ -141,7 +141,7 @@ void Run::count_exchange(std::optional<double> staleness, std::optional<double> 
 }
 
 std::optional<double> Run::distance_to(std::span<const float> reference, std::size_t first) const {
-  if (!options.measures_distance) return {};
+  if (!options.research.measures_distance) return {};
   Array<float> scratch(workspace());
   const double norm = workspace().norm(reference);
   return norm > 0 ? distance(parameters, first, reference, scratch) / norm : 0;

@@ -16,6 +16,7 @@
 #include "base/non_copyable.hpp"
 #include "base/range.hpp"
 #include "base/trace.hpp"
+#include "synchronizer/drift.hpp"
 #include "synchronizer/replay.hpp"
 #include "synchronizer/replica_map.hpp"
 #include "synchronizer/same_data.hpp"
@@ -143,7 +144,7 @@ struct Run : private base::NonCopyable {
   /// Returns a communicator of this rank's replica, which fails together with `world`. Collective, if it is
   /// the first call for the scope.
   Communicator& ranks_of_replica(methods::ReplicaScope scope);
-  /// Applies SyncOptions::max_over_shards, if the model has shards.
+  /// Applies SyncHooks::max_over_shards, if the model has shards.
   double max_over_shards(double own) const;
 
   /// ReducerOptions::algorithm, unless only GPUs have it and the exchanges have fallen back to the host.
@@ -177,8 +178,8 @@ struct Run : private base::NonCopyable {
   /// in this call. Gradients are exchanged before `step` counts their step, and parameters afterwards.
   void count_exchange(std::optional<double> staleness, std::optional<double> distance,
                       std::optional<ExchangeStart> delayed = {});
-  /// Returns the distance of the parameters from `first` on to `reference`, if SyncOptions::measures_distance
-  /// is set. `reference` is in workspace().
+  /// Returns the distance of the parameters from `first` on to `reference`, if
+  /// ResearchOptions::measures_distance is set. `reference` is in workspace().
   std::optional<double> distance_to(std::span<const float> reference, std::size_t first = 0) const;
 
   Communicator& world;
@@ -224,6 +225,7 @@ struct Run : private base::NonCopyable {
   BatchSize batch_size;
   std::optional<float> learning_rate;
   bool has_rate_scaling = false;  ///< whether local steps with automatic momentum have a RateScaling
+  DriftCheck drift;
   ExchangeCounts exchanges;
   SyncStatistics statistics;  ///< without the counts of `exchanges`, and without the traffic on `world`
 };

@@ -20,8 +20,8 @@ std::size_t max_queued_rounds(const Run& run) {
   constexpr std::size_t most = 32;
   constexpr std::size_t small_queue_bytes = 32 << 20;  // not worth reading the files that describe memory
   const std::size_t result_bytes = Payload::size_for(run) * sizeof(float);
-  std::size_t bytes = run.options.max_queued_bytes.value_or(small_queue_bytes);
-  if (!run.options.max_queued_bytes && most * result_bytes > bytes) {
+  std::size_t bytes = run.options.research.max_queued_bytes.value_or(small_queue_bytes);
+  if (!run.options.research.max_queued_bytes && most * result_bytes > bytes) {
     const std::vector<Rank>& nodes = collectives::state_of(run.world).topology().node_of;
     const auto neighbors = std::ranges::count(nodes, nodes[static_cast<std::size_t>(run.world.rank())]);
     bytes = base::find_memory().available / 4 / static_cast<std::size_t>(neighbors);
@@ -44,8 +44,10 @@ void scale_momentum(const Run& run, float factor) {
 void throw_divergence(const Run& run) {
   const bool is_own = !is_finite(run.parameters);
   const bool is_known = collectives::on_any_rank(run.world, is_own);
-  collectives::agree_on_error(run.world, std::string(is_own || !is_known ? divergence : ""));
-  throw Error(std::string(divergence));  // not reached, since at least one rank has passed a message
+  collectives::agree_on_error(run.world, std::string(is_own || !is_known ? divergence : ""),
+                              collectives::ErrorKind::divergence);
+  throw DivergenceError(
+      std::string(divergence));  // not reached, since at least one rank has passed a message
 }
 
 }  // namespace tutti::synchronizer

@@ -116,8 +116,9 @@ std::unique_ptr<Stepper> make_stepper(Run& run, methods::PlanningPolicy& policy)
 /// with data. Collective.
 void make_replicas_equal(const Run& run, bool has_data);
 
-/// Returns how many results of rounds a slow rank may leave in its queue; see SyncOptions::max_queued_bytes.
-/// It may read the available memory from /proc, so a stepper calls it only once.
+/// Returns how many results of rounds a slow rank may leave in its queue; see
+/// ResearchOptions::max_queued_bytes. It may read the available memory from /proc, so a stepper calls it only
+/// once.
 std::size_t max_queued_rounds(const Run& run);
 
 /// Sets the momentum of the optimizer to `factor` times its value.

@@ -1,10 +1,14 @@
 #include "tutti/synchronizer.hpp"
 
+#include <algorithm>
 #include <optional>
+#include <tuple>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/fork.hpp"
+#include "session/world.hpp"
+#include "synchronizer/checkpointer.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/elastic/elastic.hpp"
 #include "synchronizer/elastic/site.hpp"
@@ -19,13 +23,18 @@ using synchronizer::Site;
 class Synchronizer::Impl {
  public:
   Impl(Communicator& communicator, const std::vector<Tensor>& tensors, const SyncOptions& options)
-      : fixed_(std::in_place, communicator, tensors, options, false) {}
+      : without_buffer_(first_without_buffer(tensors)),
+        fixed_(std::in_place, communicator, tensors, options, false) {}
 
   Impl(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options)
-      : elastic_(std::in_place, members, std::move(tensors), options) {}
+      : without_buffer_(first_without_buffer(tensors)),
+        members_(&members),
+        elastic_(std::in_place, members, std::move(tensors), options) {}
 
   Impl(Membership& members, Communicator& site, std::vector<Tensor> tensors, const SyncOptions& options)
-      : site_(std::in_place, members, site, std::move(tensors), options) {}
+      : without_buffer_(first_without_buffer(tensors)),
+        members_(&members),
+        site_(std::in_place, members, site, std::move(tensors), options) {}
 
   const base::OwningProcess& process() const { return process_; }
 
@@ -35,12 +44,22 @@ class Synchronizer::Impl {
   /// run.
   Site* site() { return site_ ? &*site_ : nullptr; }
 
-  synchronizer::Payload payload() { return site_ ? site_->payload() : driver().payload(); }
+  synchronizer::Payload payload() {
+    continue_step();
+    return site_ ? site_->payload() : driver().payload();
+  }
 
   /// Returns call(site), call(elastic) or call(driver), for the functions that a membership changes.
   template <class Call>
   auto visit(const Call& call) {
     return site_ ? call(*site_) : elastic_ ? call(*elastic_) : call(*fixed_);
+  }
+
+  void finish() {
+    visit([&](auto& self) { self.usable("Synchronizer::finish"); });
+    open_ = held_gradient_ = std::nullopt;
+    holds_stop_ = is_paused_ = false;
+    visit([&](auto& self) { self.finish(); });
   }
 
   void leave() {
@@ -51,14 +70,141 @@ class Synchronizer::Impl {
     site_ ? site_->leave() : elastic_->leave();
   }
 
-  /// Whether set_batch_size() was called before the first next(); empty before either.
+  /// Returns the next request. `call` is the public function, for errors.
+  std::optional<Request> next(std::string_view call, std::uint64_t until, bool has_data) {
+    if (has_data) began_with_batch_size = began_with_batch_size.value_or(false);
+    visit([&](auto& self) { self.usable(call); });
+    has_begun = true;
+    open_ = {};
+    is_paused_ = false;
+    if (std::exchange(holds_stop_, false)) return {};
+    if (const auto held = std::exchange(held_gradient_, std::nullopt); held && has_data) return held;
+    std::optional<Request> request = visit([&](auto& self) { return self.next(until, has_data); });
+    if (request) std::tie(request->rank, request->ranks) = share_of_data();
+    return request;
+  }
+
+  std::optional<Request> begin(std::uint64_t until) {
+    base::require(
+        driver().is_lockstep(),
+        "begin() needs a method in which all ranks take their steps together, such as bsp, local or "
+        "auto; run the method '{}' with next()",
+        driver().run().options.method);
+    base::require(
+        !open_ || !open_->wants_gradient,
+        "begin() was called twice; call reduce() in every step, even if you then skip the optimizer");
+    until_ = until;
+    open_ = next("Synchronizer::begin", until, true);
+    return open_;
+  }
+
+  std::optional<Request> reduce() {
+    continue_step();
+    base::require(open_ && open_->wants_gradient,
+                  "reduce() without a step; call it once after each begin() that has returned a step");
+    base::require(!without_buffer_ || uses_flat_gradients || !(open_->shares_gradient || site_),
+                  "parameter '{}' has no gradient, so the ranks would each apply their own; set its "
+                  "Tensor::gradient, or write to gradient(). A frozen tensor has Role::statistic",
+                  without_buffer_.value_or(""));
+    const std::optional<Request> request = next("Synchronizer::reduce", until_, true);
+    if (request && !request->wants_gradient)
+      open_ = request;
+    else
+      hold(request);
+    return open_;
+  }
+
+  /// Completes the optimizer step that reduce() has asked for, for a call that belongs between two steps. The
+  /// next begin() would do that too late.
+  void complete_step(std::string_view call) {
+    if (!open_ || open_->wants_gradient) return;
+    require_same_steps(call);
+    hold(next(call, open_->step + 1, true));
+  }
+
+  /// Also takes back a step that has only begun, as in a loop that evaluates at its top. continue_step() or
+  /// begin() opens that step again.
+  void pause(std::string_view call) {
+    complete_step(call);
+    const std::optional<Request> step = open_ ? open_ : held_gradient_;
+    if (!step) return;
+    require_same_steps(call);
+    base::require(driver().is_between_steps(),
+                  "{} after ready(); call it before the backward pass, or after reduce()", call);
+    const bool was_open = open_.has_value();
+    hold(next(call, step->step, false));
+    is_paused_ = was_open;
+  }
+
+  void continue_step() {
+    if (is_paused_) begin(until_);
+  }
+
+  /// Returns call(checkpointer, job) for the ranks that save together.
+  template <class Call>
+  auto with_checkpointer(Synchronizer& sync, std::string_view name, const Call& call) {
+    process_.require_owner(name);
+    fixed_ ? pause(name) : complete_step(name);  // a member must be able to save without waiting for others
+    driver().require_checkpointable(name);
+    std::optional<Communicator> alone;
+    Communicator& ranks = site_    ? site_->ranks()
+                          : fixed_ ? fixed_->run().world
+                                   : alone.emplace(make_solo_world());
+    return call(checkpointer_, synchronizer::Checkpointer::Job{sync, driver().run(), ranks});
+  }
+
+  /// Whether set_batch_size() was called before the first step; empty before either.
   std::optional<bool> began_with_batch_size;
+  bool has_begun = false;            ///< whether the program has asked for a step
+  bool uses_flat_gradients = false;  ///< whether it has asked for gradient() or gradients()
 
  private:
+  /// Returns the name of a parameter whose gradient the program must write to gradient().
+  static std::optional<std::string> first_without_buffer(const std::vector<Tensor>& tensors) {
+    for (const Tensor& tensor : tensors) {
+      if (tensor.role == Role::parameter && tensor.gradient.count == 0 &&
+          tensor.values.count + tensor.count > 0)
+        return tensor.name;
+    }
+    return {};
+  }
+
+  void require_same_steps(std::string_view call) const {
+    base::require(!fixed_ || !std::ranges::any_of(fixed_->phases(), &methods::Phase::skips_steps),
+                  "{} inside the training loop, but with a pace, ranks do not take the same steps; pass the "
+                  "step to begin(), and make this call when begin() returns nothing",
+                  call);
+  }
+
+  /// Keeps a result of next() that the following begin() must return.
+  void hold(const std::optional<Request>& request) {
+    held_gradient_ = request;
+    holds_stop_ = !request && visit([](auto& self) { return self.is_stopped(); });
+  }
+
+  /// Returns Request::rank and ranks. The data are divided among the members first, and then within a site,
+  /// so that sites of different sizes do not overlap.
+  std::pair<Rank, Rank> share_of_data() {
+    if (fixed_) return {fixed_->run().world.rank(), fixed_->run().world.size()};
+    const Rank members = members_->size();
+    if (!site_) return {members_->rank(), members};
+    return {site_->ranks().rank() * members + members_->rank(), site_->ranks().size() * members};
+  }
+
   base::OwningProcess process_;
+  const std::optional<std::string> without_buffer_;
+  Membership* members_ = nullptr;
   std::optional<Driver> fixed_;  ///< one of the three is set
   std::optional<Elastic> elastic_;
   std::optional<Site> site_;
+  synchronizer::Checkpointer checkpointer_;
+
+  // The loop of begin() and reduce().
+  std::optional<Request> open_;    ///< what either has returned last, unless next() was called since
+  std::uint64_t until_ = forever;  ///< the argument of begin()
+  std::optional<Request> held_gradient_;
+  bool holds_stop_ = false;
+  bool is_paused_ = false;  ///< whether pause() has taken back the step of begin()
 };
 
 Synchronizer::Synchronizer(Communicator& communicator, std::vector<Tensor> tensors,
@@ -86,22 +232,31 @@ Synchronizer::~Synchronizer() {
 }
 
 std::optional<Synchronizer::Request> Synchronizer::next(std::uint64_t until) {
-  impl_->began_with_batch_size = impl_->began_with_batch_size.value_or(false);
-  return impl_->visit([&](auto& self) { return self.usable("Synchronizer::next").next(until, true); });
+  return impl_->next("Synchronizer::next", until, true);
+}
+
+std::optional<Synchronizer::Request> Synchronizer::begin(std::uint64_t until) {
+  return impl_->begin(until);
+}
+
+std::optional<Synchronizer::Request> Synchronizer::reduce() {
+  return impl_->reduce();
 }
 
 std::optional<Synchronizer::Request> Synchronizer::next_without_data(std::uint64_t until) {
   base::require(impl_->driver().may_run_out(),
                 "next_without_data() needs SyncOptions::uneven_data on all ranks");
-  return impl_->visit(
-      [&](auto& self) { return self.usable("Synchronizer::next_without_data").next(until, false); });
+  return impl_->next("Synchronizer::next_without_data", until, false);
 }
 
 std::span<float> Synchronizer::gradient(std::size_t tensor) {
+  impl_->continue_step();
+  impl_->uses_flat_gradients = true;
   return impl_->site() ? impl_->site()->gradient(tensor) : impl_->driver().gradient(tensor);
 }
 
 std::span<float> Synchronizer::gradients() {
+  impl_->uses_flat_gradients = true;
   return impl_->payload().gradients();
 }
 
@@ -110,6 +265,7 @@ std::span<float> Synchronizer::totals() {
 }
 
 void Synchronizer::ready(std::size_t tensor) {
+  impl_->continue_step();
   impl_->visit([&](auto& self) { self.usable("Synchronizer::ready").ready(tensor); });
 }
 
@@ -188,6 +344,7 @@ SyncStatistics Synchronizer::statistics() const {
 }
 
 void Synchronizer::use_averaged_model() {
+  impl_->pause("Synchronizer::use_averaged_model");
   impl_->driver().usable("Synchronizer::use_averaged_model").use_averaged_model();
 }
 
@@ -196,14 +353,30 @@ void Synchronizer::use_own_model() {
 }
 
 void Synchronizer::finish() {
-  impl_->visit([&](auto& self) { self.usable("Synchronizer::finish").finish(); });
+  impl_->finish();
 }
 
 void Synchronizer::leave() {
   impl_->leave();
 }
 
+void Synchronizer::checkpoint(const std::string& directory, const State& program_state) {
+  impl_->with_checkpointer(*this, "Synchronizer::checkpoint", [&](auto& checkpointer, const auto& job) {
+    checkpointer.save(job, directory, program_state);
+  });
+}
+
+std::optional<State> Synchronizer::resume(const std::string& directory) {
+  base::require(
+      !impl_->has_begun || !impl_->driver().run().elastic,
+      "resume() after this process has joined the run; with a membership, call it before the first step");
+  return impl_->with_checkpointer(*this, "Synchronizer::resume", [&](auto& checkpointer, const auto& job) {
+    return checkpointer.resume(job, directory);
+  });
+}
+
 State Synchronizer::save(bool gathers_codec) {
+  impl_->complete_step("Synchronizer::save");
   return impl_->site() ? impl_->site()->save() : impl_->driver().save(gathers_codec);
 }
 

@@ -13,7 +13,7 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Elements that are staged at once for SyncOptions::read and write: few enough to stay in the cache, and
+/// Elements that are staged at once for SyncHooks::read and write: few enough to stay in the cache, and
 /// enough to hide the cost of a call into Python.
 constexpr std::size_t staged_elements = std::size_t{1} << 18U;
 /// Elements staged at once on a GPU: enough to amortize a kernel launch or a stream synchronization.
@@ -90,9 +90,9 @@ void exchange_ranges(Communicator& world, const Tensors& tensors, std::span<cons
   });
 }
 
-bool is_on_gpu(Communicator& world, const Synchronizer::Tensor& tensor) {
+bool is_on_gpu(Communicator& world, const View& values) {
   return collectives::state_of(world).is_device_memory(
-      {static_cast<const std::byte*>(tensor.values.data), tensor.values.count});
+      {static_cast<const std::byte*>(values.data), values.count});
 }
 
 std::byte* address_of(const Tensors::Entry& entry, std::size_t offset) {
@@ -111,8 +111,9 @@ std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const S
                                           const SyncOptions& options) {
   collectives::state_of(world).check_open("Synchronizer");  // CUDA does not survive a fork
   const ReducerOptions& reducer = options.reducer;
-  if (!reducer.stream &&
-      std::ranges::none_of(tensors, [&](const auto& each) { return is_on_gpu(world, each); }))
+  if (!reducer.stream && std::ranges::none_of(tensors, [&](const auto& each) {
+        return is_on_gpu(world, each.values) || is_on_gpu(world, each.gradient);
+      }))
     return nullptr;
   try {
     return compressed_allreduce::make_gpu_workspace(world, "a Synchronizer", reducer.stream.value_or(nullptr),
@@ -135,7 +136,7 @@ Tensors::Tensors(std::span<const Synchronizer::Tensor> all, std::initializer_lis
     Entry entry{.tensor = all[index], .index = index, .first = size_};
     if (entry.tensor.values.count > 0) entry.tensor.count = entry.tensor.values.count;
     const bool is_there = gpu != nullptr && (entry.has_callbacks() ? options.reducer.stream.has_value()
-                                                                   : is_on_gpu(world, entry.tensor));
+                                                                   : is_on_gpu(world, entry.tensor.values));
     entry.home = is_there ? gpu : &workspace::host();
     size_ += entry.tensor.count;
     largest = std::max(largest, entry.tensor.count);
@@ -171,14 +172,14 @@ void Tensors::for_each_staged(const Entry& entry, std::size_t count, Workspace& 
 }
 
 void Tensors::load(const Entry& entry, std::size_t offset, std::span<float> to) const {
-  if (entry.has_callbacks()) return options_.read(entry.index, offset, to);
+  if (entry.has_callbacks()) return options_.hooks.read(entry.index, offset, to);
   if (entry.tensor.values.type == DType::f32)
     return entry.home->copy(to, floats_of(entry, offset, to.size()));
   entry.home->convert({to.data()}, {address_of(entry, offset), entry.tensor.values.type}, to.size());
 }
 
 void Tensors::store(const Entry& entry, std::size_t offset, std::span<const float> from) const {
-  if (entry.has_callbacks()) return options_.write(entry.index, offset, from);
+  if (entry.has_callbacks()) return options_.hooks.write(entry.index, offset, from);
   if (entry.tensor.values.type == DType::f32)
     return entry.home->copy(floats_of(entry, offset, from.size()), from);
   entry.home->convert({address_of(entry, offset), entry.tensor.values.type}, {from.data()}, from.size());

@@ -30,7 +30,7 @@ std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const S
 void await_gpu_collectives(Communicator& world, const Workspace& where);
 
 /// Some tensors of the program, addressed as one flat array of fp32 values. It hides their types, and whether
-/// they are in host memory, on a GPU or behind SyncOptions::read and write.
+/// they are in host memory, on a GPU or behind SyncHooks::read and write.
 ///
 /// The caller's arrays are in the workspace `where`, which is the host or the program's GPU. Values cross
 /// PCIe, and the host waits for that, only if a tensor is in the other one.

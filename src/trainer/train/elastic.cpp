@@ -99,7 +99,7 @@ class Process {
                                      membership::without_password(store_location_))};
     } catch (const DivergedAlone&) {
       throw;
-    } catch (const base::AgreedError& error) {
+    } catch (const base::Agreed& error) {
       if (error.faulty_rank) throw SystemError(error.what());  // only this process has tested or written
       throw TrainingFailed(error.what());
     } catch (const std::exception&) {

@@ -23,7 +23,7 @@ Summary train(Communicator& world, const TrainOptions& options, const TrainerEnv
   try {
     loop.take_steps(environment.stop_requested);
     return loop.finish();
-  } catch (const base::AgreedError& error) {
+  } catch (const base::Agreed& error) {
     throw TrainingFailed(error.what());
   } catch (const std::exception& error) {
     environment.reporter.failed(error);  // first, since the launcher may not wait for what follows

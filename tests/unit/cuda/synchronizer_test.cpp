@@ -563,15 +563,15 @@ TEST_CASE("the method auto has the bits of the host through all its plans") {
        {"local:period=1:outer-momentum=0+int4", "bsp", "local:period=2+int4", "local:period=1+int4"}}));
   Job("a1:2").run([&](Communicator& world, const auto& gpu) {
     SyncOptions options = setting("auto");
-    options.on_journal = [&](std::string_view line) {
-      if (options.replay.empty()) options.replay = std::string(line) + "\n";
+    options.research.on_journal = [&](std::string_view line) {
+      if (options.research.replay.empty()) options.research.replay = std::string(line) + "\n";
     };
     trace_of_run(world, nullptr, SyncOptions(options), DType::f32);
-    options.replay = collectives::broadcast_string(world, options.replay);
-    options.on_journal = {};
+    options.research.replay = collectives::broadcast_string(world, options.research.replay);
+    options.research.on_journal = {};
     std::uint64_t step = 0;
     for (const char* const plan : plans)
-      options.replay +=
+      options.research.replay +=
           synchronizer::plan_journal_line(std::exchange(step, step + (step < 2 ? 1 : 2)), plan) + "\n";
     expect(trace_of_run(world, gpu, options, DType::f32) == trace_of_run(world, nullptr, options, DType::f32),
            "other bits");

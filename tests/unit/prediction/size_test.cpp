@@ -46,7 +46,9 @@ SizeEstimate measure_size(const std::string& setting, Rank ranks, std::uint64_t 
     const auto train = [&](std::uint64_t steps) {
       for (const std::uint64_t until = sync.step() + steps; const auto request = sync.next(until);) {
         if (!request->wants_gradient)
-          std::ranges::transform(w, gradient, w.begin(), std::minus());
+          std::ranges::transform(
+              w, request->shares_gradient ? std::span<const float>(sync.gradient(0)) : gradient, w.begin(),
+              std::minus());
         else if (request->shares_gradient)
           std::ranges::copy(gradient, sync.gradient(0).begin());
       }

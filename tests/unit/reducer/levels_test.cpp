@@ -352,7 +352,7 @@ TEST_CASE(
       try {
         step(world.rank() == 1 ? 1e7F : 1.0F);
         throw std::logic_error("no overflow was reported");
-      } catch (const InvalidArgument& error) {
+      } catch (const DivergenceError& error) {
         base::require(std::string_view(error.what()).find("too large for codec") != std::string_view::npos,
                       "{}", error.what());
       }

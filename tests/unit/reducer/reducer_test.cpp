@@ -284,7 +284,7 @@ TEST_CASE("a gradient that is too large for its codec is an error that names bot
         reducer.ready(0);
         try {
           reducer.finish();
-        } catch (const InvalidArgument& error) {
+        } catch (const DivergenceError& error) {
           text += error.what();
         }
         base::require(

@@ -74,7 +74,7 @@ Outcome simulate(const Scenario& scenario) {
   outcome.times.resize(scenario.steps);
   outcome.plans.resize(scenario.steps);
   SyncOptions options = scenario.options;
-  options.on_journal = [&](std::string_view line) { outcome.journal += fmt::format("{}\n", line); };
+  options.research.on_journal = [&](std::string_view line) { outcome.journal += fmt::format("{}\n", line); };
   const Values ones(scenario.size, 1);
   Values offsets(scenario.size);
   for (std::size_t i = 0; i < offsets.size(); ++i) offsets[i] = static_cast<float>(i % 7) / 64;
@@ -139,7 +139,7 @@ double step_time(const Outcome& outcome, std::size_t first) {
 
 /// Replays a run with other speeds.
 void require_same_replay(Scenario scenario, const Outcome& recorded) {
-  scenario.options.replay = recorded.journal;
+  scenario.options.research.replay = recorded.journal;
   scenario.step_seconds = [](Rank rank, std::uint64_t) { return 0.001 * (3 - rank % 3); };
   scenario.megabits = [](std::uint64_t) { return 1e3; };
   const Outcome replayed = simulate(scenario);
@@ -169,8 +169,9 @@ auto constant_rate(double megabits) {
 /// Returns options with which `auto` runs these plans, each from its step on.
 SyncOptions with_plans(const std::map<std::uint64_t, std::string>& plans) {
   SyncOptions options{.method = "auto"};
-  options.replay = synchronizer::journal_line(synchronizer::journal_header(0, "auto", "")) + "\n";
-  for (const auto& [step, plan] : plans) options.replay += synchronizer::plan_journal_line(step, plan) + "\n";
+  options.research.replay = synchronizer::journal_line(synchronizer::journal_header(0, "auto", "")) + "\n";
+  for (const auto& [step, plan] : plans)
+    options.research.replay += synchronizer::plan_journal_line(step, plan) + "\n";
   return options;
 }
 
@@ -521,10 +522,10 @@ TEST_CASE("wherever auto's merge of optimizers may break off, no first moment la
     std::vector tensors(3, Values(3));
     Values& m = tensors[1];
     Values& v = tensors[2];
-    options.read = [&](std::size_t tensor, std::size_t first, std::span<float> to) {
+    options.hooks.read = [&](std::size_t tensor, std::size_t first, std::span<float> to) {
       std::copy_n(&tensors[tensor][first], to.size(), to.begin());
     };
-    options.write = [&](std::size_t tensor, std::size_t first, std::span<const float> from) {
+    options.hooks.write = [&](std::size_t tensor, std::size_t first, std::span<const float> from) {
       std::ranges::copy(from, &tensors[tensor][first]);
       for (std::size_t i = 0; i < m.size(); ++i) CHECK((m[i] == 0 || v[i] > 0));
     };
@@ -726,9 +727,9 @@ TEST_CASE("the shards of a model get the same plans and paces, whatever each has
     Communicator shards = world.split(world.rank() / 2, world.rank());
     Values w(shards.rank() == 0 ? 3 : parameters);
     Synchronizer sync(rail, {{.name = "w", .values = w}},
-                      {.method = "auto:pace=on", .max_over_shards = [&](std::span<double> values) {
-                         shards.allreduce(values, Op::max);
-                       }});
+                      {.method = "auto:pace=on", .hooks = {.max_over_shards = [&](std::span<double> values) {
+                                                   shards.allreduce(values, Op::max);
+                                                 }}});
     while (const auto request = sync.next(80)) {
       if (!request->wants_gradient) continue;
       std::ranges::fill(sync.gradients(), 0.0F);

@@ -269,11 +269,11 @@ TEST_CASE(
   std::vector<std::string> unpacked;
   Arrival arrival{.step = 5};
   SyncOptions options = with_shards;
-  options.pack_state = [&](bool for_training) -> std::string {
+  options.hooks.pack_state = [&](bool for_training) -> std::string {
     if (arrival.has_asked && !has_died.exchange(true)) throw Dies{};  // the parameters have been sent by now
     return for_training ? "optimizer" : "counters";
   };
-  options.unpack_state = [&](std::string_view bytes) {
+  options.hooks.unpack_state = [&](std::string_view bytes) {
     const std::scoped_lock lock(mutex);
     unpacked.emplace_back(bytes);
   };
@@ -458,7 +458,7 @@ TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {
   const auto create = [&](const SyncOptions& options) { Process(folder.path("store"), options, {}); };
   CHECK_THROWS_WITH(create({.method = "async"}),
                     ContainsSubstring("'async' cannot be used with a membership"));
-  CHECK_THROWS_WITH(create({.unpack_state = [](std::string_view) {}}),
+  CHECK_THROWS_WITH(create({.hooks = {.unpack_state = [](std::string_view) {}}}),
                     ContainsSubstring("set both or neither"));
 
   Process process(folder.path("store"), {.method = streaming}, {});
@@ -656,11 +656,10 @@ TEST_CASE("a run whose exchanges always fail ends with an error, and can be save
   Membership members(open_store(folder.path("store")));
   Values w(4);
   // Only an exchange reads the second moments.
-  Synchronizer sync(members,
-                    {{.name = "w", .values = w}, {.name = "v", .count = 4, .role = Role::second_moment}},
-                    {.method = method,
-                     .read = [](auto...) { throw TimeoutError("a broken link"); },
-                     .write = [](auto...) {}});
+  Synchronizer sync(
+      members, {{.name = "w", .values = w}, {.name = "v", .count = 4, .role = Role::second_moment}},
+      {.method = method,
+       .hooks = {.read = [](auto...) { throw TimeoutError("a broken link"); }, .write = [](auto...) {}}});
   const auto train = [&] {
     while (sync.next(100)) {
     }
@@ -693,8 +692,10 @@ TEST_CASE("auto returns to bsp with equal replicas, at whichever access to its t
       return state[tensor];
     };
     SyncOptions options{.method = "auto:overhead=1e12"};
-    options.read = [&](std::size_t tensor, std::size_t, std::span<float> to) { to[0] = access(tensor); };
-    options.write = [&](std::size_t tensor, std::size_t, std::span<const float> from) {
+    options.hooks.read = [&](std::size_t tensor, std::size_t, std::span<float> to) {
+      to[0] = access(tensor);
+    };
+    options.hooks.write = [&](std::size_t tensor, std::size_t, std::span<const float> from) {
       access(tensor) = from[0];
     };
     Membership members(open_store(folder.path("store")), {.expected_ranks = 3});

@@ -140,7 +140,7 @@ TEST_CASE("tensors are broadcast in the types that the root has") {
         world,
         {{.name = "norm", .values = norm},
          {.name = "w", .values = {memory.data(), has_callbacks ? 0 : size, type}, .count = size}},
-        {.read = read, .write = write});
+        {.hooks = {.read = read, .write = write}});
     Floats expected = noise(size, 0, types[0]);
     for (float& value : expected) value = workspace::rounded(value, type);
     Floats found(size);
@@ -369,13 +369,13 @@ TEST_CASE("survivors of one generation read no array, while others are compared"
     std::size_t values_read = 0;
     const SyncOptions options{
         .method = "local:period=2",
-        .read =
-            [&](std::size_t, std::size_t at, std::span<float> to) {
-              values_read += to.size();
-              std::copy_n(&model[at], to.size(), to.begin());
-            },
-        .write = [&](std::size_t, std::size_t at,
-                     std::span<const float> from) { std::ranges::copy(from, &model[at]); }};
+        .hooks = {.read =
+                      [&](std::size_t, std::size_t at, std::span<float> to) {
+                        values_read += to.size();
+                        std::copy_n(&model[at], to.size(), to.begin());
+                      },
+                  .write = [&](std::size_t, std::size_t at,
+                               std::span<const float> from) { std::ranges::copy(from, &model[at]); }}};
     Communicator alone = world.split(world.rank());
     Driver before(alone, {{.name = "w", .count = size}}, options, true);
     while (before.next(2, true)) continue;
@@ -395,11 +395,11 @@ TEST_CASE("a rank whose program cannot take the state receives it again") {
     Floats model(100);
     int attempts = 0;
     const SyncOptions options{.method = "local:period=2",
-                              .pack_state = [](bool) { return ""; },
-                              .unpack_state =
-                                  [&](std::string_view) {
-                                    if (++attempts == 1) throw std::bad_alloc();
-                                  }};
+                              .hooks = {.pack_state = [](bool) { return ""; },
+                                        .unpack_state =
+                                            [&](std::string_view) {
+                                              if (++attempts == 1) throw std::bad_alloc();
+                                            }}};
     Communicator alone = world.split(world.rank());
     Driver before(alone, {{.name = "w", .values = model}}, options, true);
     while (before.next(world.rank() == 0 ? 4 : 2, true)) continue;
@@ -429,8 +429,8 @@ TEST_CASE("auto holds no more than its plan, and changes that in place") {
     SyncOptions options = walker.options("auto");
     auto header = journal_header(0, "auto", "");
     header.order = describe_order(world, options.reducer.order, true);
-    options.replay = fmt::format("{}\n{}\n{}\n", journal_line(header), plan_journal_line(0, plan),
-                                 plan_journal_line(2, "local:period=4:fragments=2+int8"));
+    options.research.replay = fmt::format("{}\n{}\n{}\n", journal_line(header), plan_journal_line(0, plan),
+                                          plan_journal_line(2, "local:period=4:fragments=2+int8"));
     walker.walk(driver.emplace(world, walker.tensors(), options, false), 2);
     expect(gpu.allocated() <= memory_of_plan, "{} bytes instead of {}", gpu.allocated(), memory_of_plan);
     const State before = driver->save_portable();

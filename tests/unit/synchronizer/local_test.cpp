@@ -411,7 +411,7 @@ TEST_CASE("a deferred broadcast takes place in restore(), and equal replicas are
   const auto found = on_shape("a1:2 a2:1", [](Communicator& world) {
     Values w(100, static_cast<float>(world.rank() + 1));
     Synchronizer sync(world, {{.name = "w", .values = w}},
-                      {.method = "local+int4", .defers_broadcast = true});
+                      {.method = "local+int4", .hooks = {.defers_broadcast = true}});
     const float before = w[0];
     State first;
     first.set_integer("step", 0);
@@ -551,7 +551,7 @@ TEST_CASE("a replica that stays bad is named in an error, and one that recovers 
       if (world.rank() == 2 && program.sync.statistics().drops != 4) return "wrong number of drops";
       try {
         Fault{1e20F, 140, 2, 1000}.train(program, 170);
-      } catch (const InvalidArgument& error) {
+      } catch (const DivergenceError& error) {
         return error.what();
       }
       return "no error";

@@ -66,22 +66,22 @@ std::vector<Values> streamed_replicas(const Streaming& how, std::uint64_t steps)
   return w;
 }
 
-/// A model of bf16 values behind SyncOptions::read and write.
+/// A model of bf16 values behind SyncHooks::read and write.
 struct Rounded {
   explicit Rounded(std::size_t size) : bits(size) {}
 
   SyncOptions options(const std::string& method) {
     return {.method = method,
-            .read =
-                [this](std::size_t, std::size_t offset, std::span<float> to) {
-                  ++accesses;
-                  for (float& value : to) value = simd::from_bfloat16(bits[offset++]);
-                },
-            .write =
-                [this](std::size_t, std::size_t offset, std::span<const float> from) {
-                  ++accesses;
-                  for (const float value : from) bits[offset++] = simd::to_bfloat16(value);
-                }};
+            .hooks = {.read =
+                          [this](std::size_t, std::size_t offset, std::span<float> to) {
+                            ++accesses;
+                            for (float& value : to) value = simd::from_bfloat16(bits[offset++]);
+                          },
+                      .write =
+                          [this](std::size_t, std::size_t offset, std::span<const float> from) {
+                            ++accesses;
+                            for (const float value : from) bits[offset++] = simd::to_bfloat16(value);
+                          }}};
   }
 
   std::vector<std::uint16_t> bits;

@@ -23,8 +23,8 @@ TEST_CASE("invalid options are refused on all ranks") {
   refuses({.method = "local", .reducer = {.codec = "auto"}}, "name a codec");
   refuses({.method = "local", .reducer = {.codec = "int3"}}, "int4");
   refuses({.method = "local", .reducer = {.shards = 4}}, "only bsp");
-  refuses({.method = "local", .replay = "{}\n"}, "do not depend on time");
-  refuses({.method = "async", .replay = "nonsense\n"}, "line 1");
+  refuses({.method = "local", .research = {.replay = "{}\n"}}, "do not depend on time");
+  refuses({.method = "async", .research = {.replay = "nonsense\n"}}, "line 1");
   refuses({.reducer = {.op = Op::max}}, "expected average or sum");
   refuses({.reducer = {.uneven_inputs = true}}, "see SyncOptions::uneven_data");
 }
@@ -36,7 +36,7 @@ TEST_CASE("invalid tensors are refused") {
                ContainsSubstring(message));
   };
   refuses({}, "at least one parameter");
-  refuses({{.name = "w", .count = 6}}, "set SyncOptions::read and write");
+  refuses({{.name = "w", .count = 6}}, "set SyncHooks::read and write");
   refuses({{.name = "w", .values = w, .rows = 4}}, "cannot be divided into 4 rows");
   refuses({{.name = "w", .values = w}, {.name = "w", .values = w}}, "'w' is repeated");
   refuses({{.name = "w", .count = ~std::size_t{0}}}, "do not fit in memory");

@@ -92,12 +92,12 @@ TEST_CASE("the last gradient before a rank runs out of data counts, even if it i
         return program.w[0];
       };
       std::string journal;
-      options.replay = {};
-      options.on_journal = [&](std::string_view line) { (journal += line) += '\n'; };
+      options.research.replay = {};
+      options.research.on_journal = [&](std::string_view line) { (journal += line) += '\n'; };
       const auto learned = on_ranks(2, train);
       CHECK(learned[0] == Approx(options.method == "async" ? rate : 2 * rate));
-      options.on_journal = {};
-      options.replay = journal;
+      options.research.on_journal = {};
+      options.research.replay = journal;
       computing = 0;
       CHECK(on_ranks(2, train) == learned);
     }
@@ -109,7 +109,7 @@ TEST_CASE("running rounds use the current timeout, not the one they began with")
   for (SyncOptions options : {SyncOptions{.method = "async"}, SyncOptions{.method = "shadow"},
                               SyncOptions{.method = "async", .reducer = {.codec = "int8"}}}) {
     INFO(options.method << " " << options.reducer.codec);
-    options.max_queued_bytes = 0;
+    options.research.max_queued_bytes = 0;
     run_simulated(3, {}, [&](Communicator& world) {
       world.set_timeout(first_timeout.count());
       Program program(world, options);
@@ -182,8 +182,9 @@ TEST_CASE("the queue of a stalled rank is limited by bytes") {
   for (const std::size_t queued : {4, 9}) {
     std::size_t updates = 0;
     simulated_errors(2, {.timeout = Seconds(1)}, [&](Communicator& world) {
-      Program program(
-          world, {.method = "async", .max_queued_bytes = queued == 4 ? 0 : 10 * model_size * sizeof(float)});
+      Program program(world,
+                      {.method = "async",
+                       .research = {.max_queued_bytes = queued == 4 ? 0 : 10 * model_size * sizeof(float)}});
       std::optional<Request> request = program.sync.next();
       if (world.rank() == 1) return spend(world, Seconds(5));
       // If a round had ended before its first call, rank 1 would have taken that result out of the queue.
@@ -255,7 +256,8 @@ TEST_CASE("after a timeout, the destructor does not wait for the rank that hangs
     bool is_destroyed = false;
     const auto errors = simulated_errors(2, {.timeout = Seconds(1)}, [&](Communicator& world) {
       try {
-        Program program(world, {.method = hanging == 0 ? "async" : "shadow", .max_queued_bytes = 0});
+        Program program(world,
+                        {.method = hanging == 0 ? "async" : "shadow", .research = {.max_queued_bytes = 0}});
         program.answer(*program.sync.next());
         if (world.rank() == hanging) spend_until(world, [&] { return is_destroyed; });
         program.train(Synchronizer::forever);
@@ -287,12 +289,12 @@ TEST_CASE("in the background, a step whose offer is still open touches no tensor
     std::size_t reads = 0;
     Synchronizer sync(world, {{.name = "w", .count = 10}},
                       {.method = "shadow:max-staleness=100",
-                       .read =
-                           [&](std::size_t, std::size_t, std::span<float> to) {
-                             ++reads;
-                             std::ranges::fill(to, 0.0F);
-                           },
-                       .write = [](std::size_t, std::size_t, std::span<const float>) {}});
+                       .hooks = {.read =
+                                     [&](std::size_t, std::size_t, std::span<float> to) {
+                                       ++reads;
+                                       std::ranges::fill(to, 0.0F);
+                                     },
+                                 .write = [](std::size_t, std::size_t, std::span<const float>) {}}});
     sync.next();
     reads = 0;
     // A round needs two ranks.
@@ -344,10 +346,10 @@ TEST_CASE("a journal repeats a run to the bit, and ends where that did") {
       });
     };
     std::string journal;
-    options.on_journal = [&](std::string_view line) { (journal += line) += '\n'; };
+    options.research.on_journal = [&](std::string_view line) { (journal += line) += '\n'; };
     const auto first = run();
-    options.on_journal = {};
-    options.replay = journal;
+    options.research.on_journal = {};
+    options.research.replay = journal;
     CHECK(largest_difference(run()[0], first[0]) == 0);
   }
 }

@@ -145,8 +145,8 @@ TEST_CASE("auto scales the rate as its plan does") {
     SyncOptions options = for_adam("auto" + option);
     auto header = synchronizer::journal_header(0, options.method, "");
     header.order = synchronizer::describe_order(world, options.reducer.order, true);
-    options.replay = fmt::format("{}\n{}\n", synchronizer::journal_line(header),
-                                 synchronizer::plan_journal_line(0, with_outer_momentum));
+    options.research.replay = fmt::format("{}\n{}\n", synchronizer::journal_line(header),
+                                          synchronizer::plan_journal_line(0, with_outer_momentum));
     const Values model = AdamOnSlope(world, options).train(60).w;
     return std::pair(model, AdamOnSlope(world, for_adam(with_outer_momentum + option)).train(60).w);
   })[0];

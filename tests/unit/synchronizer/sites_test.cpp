@@ -158,11 +158,11 @@ TEST_CASE("a newcomer gets the global model while the others train, and no tenso
   CAPTURE(method);
   std::atomic<int> full_transfers = 0;
   Sites sites(large_model, {.method = method,
-                            .pack_state =
-                                [&](bool with_optimizer) {
-                                  return full_transfers += with_optimizer ? 1 : 0, std::string();
-                                },
-                            .unpack_state = [](std::string_view) {}});
+                            .hooks = {.pack_state =
+                                          [&](bool with_optimizer) {
+                                            return full_transfers += with_optimizer ? 1 : 0, std::string();
+                                          },
+                                      .unpack_state = [](std::string_view) {}}});
   std::atomic<std::uint64_t> last_step = Synchronizer::forever;
   std::atomic<std::uint64_t> bytes_for_newcomer = 0;
   // The source takes one period for each poll of the newcomer. At full speed it could get so far ahead on a

@@ -18,7 +18,7 @@ TEST_CASE("an error on one rank is thrown on all ranks, with the name of that ra
   });
   for (const auto& error : errors) {
     REQUIRE(error);
-    CHECK_THROWS_AS(std::rethrow_exception(error), base::AgreedError);
+    CHECK_THROWS_AS(std::rethrow_exception(error), base::AgreedAs<SystemError>);
     CHECK_THROWS_WITH(std::rethrow_exception(error),
                       ContainsSubstring("rank 2 of 4 (") && ContainsSubstring("disk of rank 2 is full"));
   }

@@ -66,7 +66,7 @@ std::string failure(Rank ranks, const TrainOptions& options) {
     try {
       if (!error) return "no error on some rank";
       std::rethrow_exception(error);
-    } catch (const base::AgreedError& agreed_error) {
+    } catch (const base::Agreed& agreed_error) {
       texts.insert(agreed_error.what());
     } catch (const std::exception& other) {
       texts.insert(std::string("not agreed: ") + other.what());

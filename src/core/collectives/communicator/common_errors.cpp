@@ -8,6 +8,23 @@
 #include "base/host.hpp"
 
 namespace tutti::collectives {
+namespace {
+
+template <class PublicError>
+[[noreturn]] void throw_agreed(const std::string& message, std::optional<Rank> faulty_rank = {}) {
+  base::AgreedAs<PublicError> error(message);
+  error.faulty_rank = faulty_rank;
+  throw base::AgreedAs<PublicError>(error);
+}
+
+}  // namespace
+
+ErrorKind kind_of(const std::exception& error) {
+  if (dynamic_cast<const OutOfMemoryError*>(&error) != nullptr) return ErrorKind::memory;
+  if (dynamic_cast<const SystemError*>(&error) != nullptr) return ErrorKind::system;
+  return dynamic_cast<const DivergenceError*>(&error) != nullptr ? ErrorKind::divergence
+                                                                 : ErrorKind::argument;
+}
 
 Rank lowest_rank_with(Communicator& world, bool condition) {
   Rank lowest = condition ? world.rank() : world.size();
@@ -37,7 +54,7 @@ std::string difference_between_ranks(Communicator& world, const base::Settings& 
   return base::describe_difference({fmt::format("rank {}", other), theirs}, {"rank 0", reference});
 }
 
-void agree_on_error(Communicator& world, const std::string& message, bool is_system_error) {
+void agree_on_error(Communicator& world, const std::string& message, ErrorKind kind) {
   const Rank first = lowest_rank_with(world, !message.empty());
   if (first == world.size()) {
     if (message.empty()) return;
@@ -45,10 +62,16 @@ void agree_on_error(Communicator& world, const std::string& message, bool is_sys
   }
   const std::string where =
       world.size() == 1 ? "" : fmt::format("rank {} of {} ({}): ", first, world.size(), base::host_name());
-  base::AgreedError error(broadcast_string(world, where + message, first));
+  const std::string text = broadcast_string(world, where + message, first);
   // This is a barrier too. Without one, a rank that exits could end the others before they have the message.
-  if (on_any_rank(world, world.rank() == first && is_system_error)) error.faulty_rank = first;
-  throw base::AgreedError(error);
+  auto number = static_cast<std::uint8_t>(world.rank() == first ? kind : ErrorKind::argument);
+  world.allreduce(number, Op::max, {.name = "agreement"});
+  switch (static_cast<ErrorKind>(number)) {
+    case ErrorKind::divergence: throw_agreed<DivergenceError>(text);
+    case ErrorKind::system: throw_agreed<SystemError>(text, first);
+    case ErrorKind::memory: throw_agreed<OutOfMemoryError>(text, first);
+    default: throw_agreed<InvalidArgument>(text);
+  }
 }
 
 }  // namespace tutti::collectives

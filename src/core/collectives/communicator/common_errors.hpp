@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <exception>
 #include <new>
 #include <string>
@@ -11,28 +12,34 @@
 /// Turns what only some ranks know, above all an error, into knowledge of all ranks.
 namespace tutti::collectives {
 
+/// The public class of an error: InvalidArgument, DivergenceError, SystemError or OutOfMemoryError.
+enum class ErrorKind : std::uint8_t { argument, divergence, system, memory };
+
+/// Any exception of another class counts as ErrorKind::argument.
+ErrorKind kind_of(const std::exception& error);
+
 /// Makes an error of one rank an error of all ranks, so that none waits for a rank that has given up.
-/// `message` is that of this rank, or empty if it has no error. If any rank has one, throws
-/// base::AgreedError with the message of the first such rank, on every rank. `is_system_error` sets its
-/// `faulty_rank`. Collective.
-void agree_on_error(Communicator& world, const std::string& message, bool is_system_error = false);
+/// `message` is that of this rank, or empty if it has no error. If any rank has one, throws a
+/// base::Agreed error with the message and the kind of the first such rank, on every rank. Collective.
+void agree_on_error(Communicator& world, const std::string& message, ErrorKind kind = ErrorKind::argument);
 
 /// Runs `body`, which may fail on some ranks only, for example because a file is missing there. Then agrees
 /// on the outcome as agree_on_error() does. `body` must not communicate. Collective.
 template <class Body>
 void agreed(Communicator& world, const Body& body) {
   std::string message;
-  bool is_system_error = false;
+  ErrorKind kind = ErrorKind::argument;
   try {
     body();
   } catch (const std::bad_alloc&) {
     message = "out of memory; use a smaller model, batch or data set, or fewer ranks on each node";
+    kind = ErrorKind::memory;
   } catch (const std::exception& error) {
     message = error.what();
     if (message.empty()) message = "unknown error";
-    is_system_error = dynamic_cast<const SystemError*>(&error) != nullptr;
+    kind = kind_of(error);
   }
-  agree_on_error(world, message, is_system_error);
+  agree_on_error(world, message, kind);
 }
 
 /// Returns the lowest rank on which `condition` is true, or the number of ranks if there is none. Collective.

@@ -52,8 +52,9 @@ class CompressedRounds {
     for (std::size_t i = parameters_; i-- > 0;) reducer_->ready(i);
     try {
       reducer_->finish();
-    } catch (const base::AgreedError& error) {
-      throw Error(error.what());  // ranks take this round at different times, so none may wait for the others
+    } catch (const base::Agreed& error) {
+      // Ranks take this round at different times, so none may wait for the others.
+      throw DivergenceError(error.what());
     }
     std::ranges::copy(reducer_->buffer(), payload.begin());
   }

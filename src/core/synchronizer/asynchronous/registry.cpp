@@ -64,7 +64,7 @@ class RegistryLink {
         options = {.address = net::Address::parse(policy.registry), .secret_file = policy.secret_file};
       options.on_progress = [&run] { collectives::note_work(run.world); };
       client_.emplace(std::move(options));
-      registry::Identity identity = run.options.registry_identity;
+      registry::Identity identity = run.options.research.registry_identity;
       if (identity.empty())
         identity = {{"parameters", fmt::format("{:016x}", hash_of_layout(run.parameters))}};
       client_->join(identity, run.parameters.read_all());

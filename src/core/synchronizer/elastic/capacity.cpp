@@ -65,11 +65,12 @@ void require_capacity(const Driver& driver, const base::Log& log, const base::Me
   const std::string method = run.options.method + (codec ? "+" + run.codec : "");
   const bool is_on_gpu = run.workspace().stream().has_value();
   const std::string lack = lack_of(least_memory(driver.phases(), codec.get()), is_on_gpu);
-  base::require(lack.empty(),
-                "the method '{}' needs at least {}, or shard the model and train without a membership. In an "
-                "elastic run, one rank of each member holds the state of the whole model. bsp needs least; "
-                "`tutti explain --sync` compares methods",
-                method, lack);
+  if (!lack.empty())
+    base::fail<OutOfMemoryError>(
+        "the method '{}' needs at least {}, or shard the model and train without a membership. In an "
+        "elastic run, one rank of each member holds the state of the whole model. bsp needs least; "
+        "`tutti explain --sync` compares methods",
+        method, lack);
 
   const methods::EngineMemory of_two = methods::memory_per_parameter(driver.phases(), codec.get(), 2);
   const double training =

@@ -8,6 +8,7 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "base/settings.hpp"
+#include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
 #include "session/world.hpp"
@@ -36,7 +37,7 @@ std::string identity_of(const Run& run) {
                          {"bucket_bytes", std::to_string(reducer.bucket_bytes)},
                          {"first_bucket_bytes", std::to_string(reducer.first_bucket_bytes)},
                          {"algorithm", fmt::format("'{}'", reducer.algorithm)},
-                         {"pack_state", run.options.pack_state ? "set" : "not set"}});
+                         {"pack_state", run.options.hooks.pack_state ? "set" : "not set"}});
 }
 
 }  // namespace
@@ -76,8 +77,11 @@ bool Elastic::survives(const Body& body) {
     throw;
   } catch (const Error& error) {
     // A full disk or a lack of descriptors ends only the process that has it.
-    const auto* const agreed = dynamic_cast<const base::AgreedError*>(&error);
-    if (agreed != nullptr && agreed->faulty_rank == members_.rank()) throw SystemError(error.what());
+    const auto* const agreed = dynamic_cast<const base::Agreed*>(&error);
+    if (agreed != nullptr && agreed->faulty_rank == members_.rank()) {
+      if (collectives::kind_of(error) == collectives::ErrorKind::memory) throw OutOfMemoryError(error.what());
+      throw SystemError(error.what());
+    }
     if (!membership::is_failure_of_peer(error, members_.rank())) throw;
     member_.note_error(error);
     has_failed_ = true;

@@ -37,6 +37,7 @@ Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Te
       buffers_(tensors, {Tensors::Role::buffer}, options_, steps_, gpu_.get()),
       buffer_hashes_(buffers_, options_),
       elastic_(members, tensors_for_leader(), options_for_leader(), site.size()),
+      own_gradients_(tensors, options_, steps_, gpu_.get(), workspace_),
       payload_(workspace_) {
   payload_.assign_zeros(Payload::size_for(driver().run()));
   outcomes_.set_timeout(0);
@@ -62,16 +63,17 @@ std::vector<Synchronizer::Tensor> Site::tensors_for_leader() const {
   for (const Tensors::Entry& entry : tensors_.entries()) {
     require_accessible(entry, options_);
     tensors.emplace_back(entry.tensor).values = {nullptr, 0, entry.tensor.values.type};
+    tensors.back().gradient = {};
   }
   return tensors;
 }
 
 SyncOptions Site::options_for_leader() {
   SyncOptions options = options_;
-  options.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
+  options.hooks.read = [this](std::size_t tensor, std::size_t offset, std::span<float> to) {
     tensors_.read(tensors_.entries()[tensor].first + offset, to, workspace_);
   };
-  options.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
+  options.hooks.write = [this](std::size_t tensor, std::size_t offset, std::span<const float> from) {
     const std::size_t first = tensors_.entries()[tensor].first + offset;
     tensors_.write(first, from, workspace_);
     written_.resize(tensors_.entries().size());
@@ -79,9 +81,9 @@ SyncOptions Site::options_for_leader() {
     range = {range.size() > 0 ? std::min(range.first, first) : first,
              std::max(range.last, first + from.size())};
   };
-  if (options_.unpack_state) {
-    options.unpack_state = [this](std::string_view bytes) {
-      options_.unpack_state(bytes);
+  if (options_.hooks.unpack_state) {
+    options.hooks.unpack_state = [this](std::string_view bytes) {
+      options_.hooks.unpack_state(bytes);
       unpacked_ = bytes;
     };
   }
@@ -152,12 +154,15 @@ Site::WithData Site::reach_sync_point(bool has_data, bool finishes) {
 
 void Site::reduce_gradient(bool has_data, WithData all) {
   const bool averages = options_.reducer.op == Op::average;
+  own_gradients_.begin_pass();
+  if (has_data) own_gradients_.pack_rest(payload().gradients());
   if (!has_data)
     workspace_.zero(payload_.span());
   else if (const std::uint64_t scaled = batch_size_.own * all.ranks; averages && scaled != all.samples)
     workspace_.scale(payload().gradients(), static_cast<float>(scaled) / static_cast<float>(all.samples));
   steps_.allreduce(payload_.span(), Op::sum, driver().run().sum_of("gradients of a site", workspace_));
   await_gpu_collectives(steps_, workspace_);
+  drift_.after_sum(replicas(), has_data);
   if (averages) workspace_.divide(payload().gradients(), static_cast<double>(all.ranks));
   if (is_leader() && driver_needs_gradient()) copy(driver().payload(), payload());
 }
@@ -180,7 +185,10 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
       const WithData with_data = reach_sync_point(has_data, false);
       if (with_data.ranks > 0 && wants_gradient()) reduce_gradient(has_data, with_data);
       share(is_leader() ? elastic_.next(until, with_data.ranks > 0) : std::nullopt);
+      if (!drift_.has_begun()) drift_.begin(outcome_.step);
+      if (wants_gradient()) drift_.before_step(replicas());
     } while (!has_data && wants_gradient());
+    if (outcome_.has_request && !wants_gradient()) own_gradients_.unpack(payload().gradients());
   });
   return outcome_.has_request ? std::optional(outcome_.request) : std::nullopt;
 }
@@ -189,6 +197,7 @@ void Site::finish() {
   driver().use_own_model();
   guarded([&] {
     reach_sync_point(false, true);
+    drift_.report(replicas(), /*is_final=*/true);
     const Run& run = driver().run();
     if (run.averaged_buffers.size() > 0) {
       const AveragedModel recent = recent_trainers(steps_, {.last_gradient_step = last_gradient_step_});
@@ -266,7 +275,7 @@ void Site::share_news() {
   member_.set_status({.change = news.text("change")});
   if (!news.contains("unpacked")) return;
   const std::span<const std::uint8_t> bytes = news.array<std::uint8_t>("unpacked");
-  options_.unpack_state({reinterpret_cast<const char*>(bytes.data()), bytes.size()});
+  options_.hooks.unpack_state({reinterpret_cast<const char*>(bytes.data()), bytes.size()});
 }
 
 SyncStatistics Site::statistics() {

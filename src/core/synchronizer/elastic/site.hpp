@@ -11,6 +11,7 @@
 #include "base/non_copyable.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "synchronizer/elastic/elastic.hpp"
+#include "synchronizer/gradient_buffers.hpp"
 #include "synchronizer/payload.hpp"
 
 namespace tutti::synchronizer {
@@ -37,6 +38,9 @@ class Site : private base::NonCopyable {
        const SyncOptions& options);
 
   Driver& driver() { return elastic_.driver(); }
+
+  /// The ranks of the site.
+  Communicator& ranks() { return steps_; }
 
   Site& usable(std::string_view call);
 
@@ -83,6 +87,8 @@ class Site : private base::NonCopyable {
 
   bool is_leader() const { return steps_.rank() == 0; }
 
+  DriftCheck::Group replicas() { return {steps_, driver().run().parameters, outcome_.step, " of this site"}; }
+
   SyncOptions options_for_leader();
   std::vector<Synchronizer::Tensor> tensors_for_leader() const;
   /// Runs `body`, and ends the site's part in the run if it throws.
@@ -116,14 +122,16 @@ class Site : private base::NonCopyable {
   Communicator outcomes_;  ///< has none
   collectives::ProgressTimeouts progress_timeouts_{collectives::monitor_of(steps_)};
   const std::unique_ptr<Workspace> gpu_;  ///< see gpu_of_program()
-  Workspace& workspace_;   ///< of the gradients, and of the spans of SyncOptions::read and write
-  const Tensors tensors_;  ///< all of them, in the order of the program
+  Workspace& workspace_;                  ///< of the gradients, and of the spans of SyncHooks::read and write
+  const Tensors tensors_;                 ///< all of them, in the order of the program
   const Tensors buffers_;
   BufferHashes buffer_hashes_;
   std::vector<base::Range> written_;  ///< for each tensor, on the leader
   std::optional<std::string> unpacked_;
   Elastic elastic_;
+  GradientBuffers own_gradients_;
   Array<float> payload_;
+  DriftCheck drift_;  ///< within the site; the leader's Driver compares the sites
   Outcome outcome_;
   std::string plan_;
   BatchSize batch_size_;                  ///< the arguments of set_batch_size()

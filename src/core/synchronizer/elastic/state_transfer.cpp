@@ -195,14 +195,14 @@ class LateMerge {
 /// The state of the source, on a rank that has received it.
 struct Received {
   std::vector<TensorValues> tensors;
-  State state;  ///< that of the method, and the bytes of SyncOptions::pack_state
+  State state;  ///< that of the method, and the bytes of SyncHooks::pack_state
 };
 
 constexpr const char* packed_name = "program";
 
 /// Sends the state of rank 0 of `group`, of which `method` is a part. Only tensors that differ are sent.
 Received send_state(Communicator& group, const Run& run, const State& method, bool with_replica) {
-  const auto& pack_state = run.options.pack_state;
+  const auto& pack_state = run.options.hooks.pack_state;
   Received received;
   for (const Tensors* const part : {&run.parameters, &run.buffers, &run.optimizer}) {
     const bool is_sent = part == &run.buffers || (with_replica && (part == &run.parameters || !pack_state));
@@ -227,8 +227,8 @@ void write_received(const Run& run, const Received& received, const State& metho
                          home_of(method, methods::global_model_name, run.gpu.get()));
   for (const TensorValues& chunk : received.tensors) chunk.write();
   const std::span<const std::uint8_t> packed = received.state.array<std::uint8_t>(packed_name);
-  if (run.options.unpack_state)
-    run.options.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
+  if (run.options.hooks.unpack_state)
+    run.options.hooks.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
 }
 
 }  // namespace
@@ -388,11 +388,11 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
 }
 
 void transfer_final_state(const Run& run) {
-  if (!run.options.pack_state) return;
+  if (!run.options.hooks.pack_state) return;
   const bool is_source = run.world.rank() == 0;
   const std::string packed =
-      collectives::broadcast_string(run.world, is_source ? run.options.pack_state(false) : "");
-  if (!is_source) run.options.unpack_state(packed);
+      collectives::broadcast_string(run.world, is_source ? run.options.hooks.pack_state(false) : "");
+  if (!is_source) run.options.hooks.unpack_state(packed);
 }
 
 }  // namespace tutti::synchronizer

@@ -58,7 +58,7 @@ struct Transfer {
 /// they may have downloaded, or can compute from the record of the one exchange that they lack.
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival);
 
-/// Gives all ranks what SyncOptions::pack_state returns for the final model of rank 0. Collective.
+/// Gives all ranks what SyncHooks::pack_state returns for the final model of rank 0. Collective.
 void transfer_final_state(const Run& run);
 
 }  // namespace tutti::synchronizer

@@ -4,7 +4,6 @@
 #include <array>
 #include <cmath>
 #include <memory>
-#include <numeric>
 #include <optional>
 #include <string>
 #include <utility>
@@ -29,8 +28,6 @@ using methods::ReplicaScope;
 
 /// A newcomer's link counts as this many times slower than it is, since it needs most of it to catch up.
 constexpr double newcomer_reserve = 3;
-/// The steps of bsp in which unknown state of an optimizer can show in the parameters.
-constexpr std::uint64_t steps_before_comparison = 4;
 
 /// Returns how many times larger this rank's second moments are than they would be if the last `local_steps`
 /// had been steps of bsp. Only those steps have added the noise of a single replica; see RateScaling.
@@ -89,18 +86,6 @@ void merge_optimizers(Run& run, std::uint64_t local_steps) {
                     is_included, static_cast<Rank>(ranks));
   run.updates = static_cast<std::uint64_t>(std::ceil(updates / ranks));
   if (without_betas == 0 && excess > ranks) shrink_second_moments(run, excess / ranks);
-}
-
-/// Whether the ranks that are included have the same parameters. Collective.
-bool have_equal_parameters(const Run& run, bool is_included) {
-  std::uint64_t own = 0;
-  if (is_included) {
-    const std::vector<std::uint64_t> hashes = run.parameters.hashes();
-    own = std::accumulate(hashes.begin(), hashes.end(), own) | 1U;
-  }
-  std::vector<std::uint64_t> all = run.world.allgather_value(own, {.name = "hashes of replicas"});
-  std::erase(all, std::uint64_t{0});
-  return std::ranges::all_of(all, [&](std::uint64_t each) { return each == all.front(); });
 }
 
 /// Divides the outer momentum. It is a distance for each period, so a shorter period would multiply its
@@ -164,9 +149,9 @@ class PlanningStepper final : public Stepper {
       run_.out_of_data = true;
       return {};
     }
-    has_data_ = has_data;
     const bool has_exchanged = follows_exchange();
-    if (has_exchanged && comparison_ && run_.step >= comparison_->step) compare_replicas(has_data);
+    if (has_exchanged && awaits_comparison_ && run_.drift.has_drifted().has_value())
+      act_on_comparison(has_data);
     if (run_.replay) {
       if (const auto plan = run_.replay->plan(run_.step)) adopt(*plan, has_data, "as recorded");
     } else if (has_exchanged && stays_local_ && !plan_.is_local) {
@@ -190,10 +175,7 @@ class PlanningStepper final : public Stepper {
     return request;
   }
 
-  void after_update(std::uint64_t until) override {
-    if (comparison_ && !has_data_) comparison_->is_included = false;
-    stepper_->after_update(until);
-  }
+  void after_update(std::uint64_t until) override { stepper_->after_update(until); }
 
   std::span<float> payload() override { return stepper_ ? stepper_->payload() : first_payload_.span(); }
 
@@ -245,23 +227,18 @@ class PlanningStepper final : public Stepper {
     if (!state.contains(plan_name)) return;
     local_since_ = std::min(run_.step, state.find_integer("local_since").value_or(run_.step));
     stays_local_ = state.contains("stays_local");
-    if (state.contains("compares_replicas")) schedule_comparison();
     meter_.restore(state);
     create_stepper(fitted_to_job(state.text(plan_name)));
+    if (state.contains("compares_replicas")) await_comparison();
     stepper_->restore(state);
   }
 
  private:
-  struct Comparison {
-    std::uint64_t step;
-    bool is_included;  ///< false after a step without data, which the program may have applied differently
-  };
-
   void save_plan(State& common) const {
     common.set(plan_name, run_.statistics.plan);
     if (plan_.is_local) common.set_integer("local_since", local_since_);
     if (stays_local_) common.set_integer("stays_local", 1);
-    if (comparison_) common.set_integer("compares_replicas", 1);
+    if (awaits_comparison_) common.set_integer("compares_replicas", 1);
   }
 
   /// A saved plan may be of a job with other nodes or sites, or of a program that let ranks skip steps.
@@ -285,12 +262,15 @@ class PlanningStepper final : public Stepper {
   // ---- After a return to bsp
 
   /// A new codec and a new generation make the replicas equal, so they postpone the comparison.
-  void schedule_comparison() { comparison_ = Comparison{run_.step + steps_before_comparison, true}; }
+  void await_comparison() {
+    awaits_comparison_ = true;
+    run_.drift.expect_drift();
+  }
 
   /// It does not depend on time, so a replay does the same.
-  void compare_replicas(bool has_data) {
-    stays_local_ = run_.max_over_shards(have_equal_parameters(run_, comparison_->is_included) ? 0 : 1) > 0;
-    comparison_.reset();
+  void act_on_comparison(bool has_data) {
+    stays_local_ = run_.max_over_shards(*run_.drift.has_drifted() ? 1 : 0) > 0;
+    awaits_comparison_ = false;
     if (!stays_local_) return;
     if (run_.world.rank() == 0)
       collectives::log_of(run_.world)(
@@ -478,10 +458,10 @@ class PlanningStepper final : public Stepper {
     } else if (stepper_) {
       method = end_local_plan(methods::plan_of(policy_of(plan), ""), has_data);
     }
-    const bool needs_comparison = plan_.is_local || comparison_.has_value();
+    const bool needs_comparison = plan_.is_local || awaits_comparison_;
     create_stepper(plan);
-    comparison_.reset();
-    if (needs_comparison && !plan_.is_local) schedule_comparison();
+    awaits_comparison_ = false;
+    if (needs_comparison && !plan_.is_local) await_comparison();
     stepper_->restore(method);
     if (!plan_.is_local && !residuals.empty()) gradient_reducer()->restore_local(residuals);
     if (was_bsp && plan_.is_local) invalidate_uploads();
@@ -558,10 +538,9 @@ class PlanningStepper final : public Stepper {
   std::uint64_t reviews_to_try_ = 4;           ///< grows with each trial that fails
   std::uint64_t reviews_with_straggler_ = 0;   ///< in a row; see report_straggler()
   bool is_trial_ = false;
-  bool has_data_ = true;  ///< in the current step
-  std::optional<Comparison> comparison_;
-  bool stays_local_ = false;   ///< whether a comparison has failed
-  double newcomer_limit_ = 0;  ///< the plan suits newcomers that need up to this time for a byte
+  bool awaits_comparison_ = false;  ///< from a return to bsp until the DriftCheck has compared the replicas
+  bool stays_local_ = false;        ///< whether a comparison has failed
+  double newcomer_limit_ = 0;       ///< the plan suits newcomers that need up to this time for a byte
 };
 
 }  // namespace

@@ -86,7 +86,7 @@ void warn_of_untaken_steps(const Run& run, std::span<const Report> reports) {
 /// All deltas were finite, but their sum is not. Collective.
 [[noreturn]] void throw_overflow(const Run& run, const Codec* codec) {
   if (codec == nullptr || !codecs::has_small_range(*codec)) throw_divergence(run);
-  throw base::AgreedError(
+  throw base::AgreedAs<DivergenceError>(
       fmt::format("the sum of the deltas is too large for codec '{}', whose limit is {:g}; use codec "
                   "'bf16', which has the range of fp32, or a smaller learning rate",
                   run.codec, codec->max_value()));

@@ -16,10 +16,13 @@ class GradientStepper final : public LockstepStepper {
  public:
   GradientStepper(Run& run, methods::LockstepPolicy& policy)
       : LockstepStepper(run, policy),
-        sum_(run, run.world, make_gradient_reducer(run, run.world, run.codec, run.algorithm())) {}
+        sum_(run, run.world, make_gradient_reducer(run, run.world, run.codec, run.algorithm())) {
+    run.drift.begin(run.step);
+  }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     if (!open_step(until, has_data)) return {};
+    if (run_.replicas == Replicas::identical) run_.drift.before_step(replicas());
     if (has_data) return gradient_request(policy_.vote || has_exchange_);
     if (!has_exchange_) {
       after_update(until);
@@ -72,6 +75,8 @@ class GradientStepper final : public LockstepStepper {
   Reducer* gradient_reducer() override { return &sum_.reducer(); }
 
  private:
+  DriftCheck::Group replicas() const { return {run_.world, run_.parameters, run_.step}; }
+
   float weight() const override {
     if (!has_data_) return 0;
     return sum_.has_batch_means() ? run_.relative_batch() : run_.batch_fraction();
@@ -90,6 +95,7 @@ class GradientStepper final : public LockstepStepper {
       run_.elastic->same_data.compare(run_.world,
                                       run_.world.allgather_value(*norm, {.name = "norms of gradients"}));
     if (run_.elastic) run_.elastic->same_data.count_step();
+    if (run_.replicas == Replicas::identical) run_.drift.after_sum(replicas(), has_data_);
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
     const auto ranks = static_cast<float>(run_.world.size());

@@ -300,7 +300,7 @@ void JobMeter::discount_bursts() {
 }
 
 void JobMeter::agree_with_shards() {
-  if (!run_.options.max_over_shards) return;
+  if (!run_.options.hooks.max_over_shards) return;
   double senders = job_.senders;
   double may_delay = job_.may_delay ? 1 : 0;
   std::vector largest{&job_.parameters,     &senders,
@@ -317,7 +317,7 @@ void JobMeter::agree_with_shards() {
   std::vector<double> values;
   for (const double* const each : largest) values.push_back(*each);
   for (const double* const each : smallest) values.push_back(-*each);
-  run_.options.max_over_shards(values);
+  run_.options.hooks.max_over_shards(values);
   auto agreed = values.begin();
   for (double* const each : largest) *each = *agreed++;
   for (double* const each : smallest) *each = -*agreed++;

@@ -20,7 +20,7 @@ class Announcement : private base::NonCopyable {
       : sum_{own, changed_buffers.value_or(false) ? 1.0F : 0.0F},
         work_(world.allreduce_async(
             std::span(sum_.control.values().data(), Control::size + (changed_buffers ? 1 : 0)), Op::sum,
-            {.name = "announcement of an exchange"})) {}
+            {.name = "announcement"})) {}
 
   const Control& wait() {
     work_.wait();

@@ -194,7 +194,7 @@ void ReplicaCheck::require_recoverable(std::span<const Report> reports,
                       "that it is reset too"
                     : "")
           : "";
-  if (!run_.elastic) collectives::agree_on_error(run_.world, own_error);
+  if (!run_.elastic) collectives::agree_on_error(run_.world, own_error, collectives::ErrorKind::divergence);
   if (!own_error.empty()) throw DivergedAlone(own_error);
 }
 

@@ -119,7 +119,9 @@ Summary Metrics::finish(std::size_t step, Rank ranks, bool stopped, double secon
   setup_.output().logs().metrics(json_of(summary_));
   setup_.output().flush();
   if (setup_.world().rank() == 0) setup_.environment().reporter.finished(summary_);
-  agree_on_error(setup_.world(), setup_.output().problem(), !setup_.output().has_diverged());
+  agree_on_error(
+      setup_.world(), setup_.output().problem(),
+      setup_.output().has_diverged() ? collectives::ErrorKind::divergence : collectives::ErrorKind::system);
   return summary_;
 }
 

@@ -41,7 +41,7 @@ std::function<void()> CompressedSum::start(Communicator& ranks, std::span<float>
   return [&reducer, values] {
     try {
       reducer.finish();
-    } catch (const base::AgreedError& error) {
+    } catch (const base::Agreed& error) {
       throw Error(error.what());  // not an AgreedError here: only the ranks of this group have it
     }
     std::ranges::copy(reducer.buffer().first(values.size()), values.begin());

@@ -116,7 +116,7 @@ class DistillationStepper final : public TrainingStepper {
   StepResult advance_group(bool stop, std::size_t until) {
     try {
       if (failure_.empty()) return group_stepper_->advance(stop, until);
-    } catch (const base::AgreedError& error) {
+    } catch (const base::Agreed& error) {
       // Other groups may be waiting for this one's parameters. Keep exchanging, and raise the error at the
       // next collective of all ranks.
       failure_ = fmt::format("group {}: {}", group_, error.what());

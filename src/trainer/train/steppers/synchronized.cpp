@@ -39,15 +39,16 @@ SyncOptions sync_options(const StepContext& context, const std::string& method, 
       .reducer = reducer_options(context.options),
       .uneven_data = false,
       .totals = StepTotals::size,
-      .registry_identity = {{"model", context.replica.model().name}, {"loss", context.options.loss}},
-      .replay = std::move(replay),
-      .measures_distance = context.options.log_steps && context.world.rank() == 0};
+      .research = {
+          .registry_identity = {{"model", context.replica.model().name}, {"loss", context.options.loss}},
+          .replay = std::move(replay),
+          .measures_distance = context.options.log_steps && context.world.rank() == 0}};
   options.reducer.stream = context.replica.executor().stream();
   if (context.options.optimizer == "adam")
     options.adam_betas = {static_cast<double>(context.options.beta1),
                           static_cast<double>(context.options.beta2)};
   // The trainer has written the first line itself, with all options of the run.
-  options.on_journal = [&log = context.run_log, is_first = true](std::string_view line) mutable {
+  options.research.on_journal = [&log = context.run_log, is_first = true](std::string_view line) mutable {
     if (!std::exchange(is_first, false)) log.journal(line);
   };
   return options;
@@ -187,8 +188,8 @@ class SynchronizedStepper final : public TrainingStepper {
       return sync;
     }
     options.uneven_data = true;  // a newcomer may find that no step is left
-    options.pack_state = [this](bool with_optimizer) { return pack_state(with_optimizer); };
-    options.unpack_state = [this](std::string_view bytes) { unpack_state(bytes); };
+    options.hooks.pack_state = [this](bool with_optimizer) { return pack_state(with_optimizer); };
+    options.hooks.unpack_state = [this](std::string_view bytes) { unpack_state(bytes); };
     return {elastic_->members, tensors_of(context_.replica), options};
   }
 

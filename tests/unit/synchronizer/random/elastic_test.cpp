@@ -159,7 +159,8 @@ class ElasticTrial {
 
   void run_rank(Member& member, Communicator& site, Rank expected) {
     const auto rank = static_cast<std::size_t>(site.rank());
-    Trainee trainee(trial_, member.ranks[rank], fakes::process_devices().device);
+    Trainee trainee(trial_, member.ranks[rank], fakes::process_devices().device,
+                    /*has_plain_loop=*/(test_seed() / 2 + member.id) % 2 == 0);
     Synchronizer* created = nullptr;
     Membership members(open_store(folder_.path("store")),
                        {.expected_ranks = expected,
@@ -202,10 +203,10 @@ class ElasticTrial {
   /// The callbacks would take the place of Adam's tensors, and its runs are not replayed anyway.
   SyncOptions with_log_of_transfers(SyncOptions options, Member& member, bool is_leader) const {
     if (trial_.task == Trial::Task::adam) return options;
-    options.pack_state = [&member](bool with_replica) {
+    options.hooks.pack_state = [&member](bool with_replica) {
       return fmt::format("{} {}", member.id, with_replica);
     };
-    options.unpack_state = [&member, is_leader](std::string_view bytes) {
+    options.hooks.unpack_state = [&member, is_leader](std::string_view bytes) {
       if (!is_leader) return;
       member.arrival.source = std::stoul(std::string(bytes));
       member.arrival.begins_at_global_model = bytes.ends_with("false");

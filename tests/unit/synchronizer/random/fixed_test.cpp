@@ -1,6 +1,7 @@
-// A fixed job trains three times: straight, with evaluations and resumes, and from a checkpoint in another
-// shape.
+// A fixed job trains four times: straight, with evaluations and resumes, with the plain loop and its
+// checkpoints, and from a checkpoint in another shape.
 #include "support/catch.hpp"
+#include "support/folder.hpp"
 #include "support/shapes.hpp"
 #include "unit/synchronizer/random/oracle.hpp"
 #include "unit/synchronizer/random/trainee.hpp"
@@ -59,7 +60,7 @@ struct FixedJob {
   }
 
   /// Calls `body` on each rank, completes the run, and returns the final model.
-  Vector run(const std::function<void(JobRank&)>& body) const {
+  Vector run(const std::function<void(JobRank&)>& body, bool has_plain_loop = false) const {
     const Shape shape(hosts);
     const fakes::Setup gpus(shape.ranks(), trial.steps % 2 == 0, trial.steps, {}, {.open = true});
     LocalOptions options = shape.options();
@@ -69,7 +70,7 @@ struct FixedJob {
     Vector model;
     run_local(shape.ranks(), options, [&](Communicator& world) {
       const Data& own = data[static_cast<std::size_t>(world.rank())];
-      JobRank rank{trial, world, own, Trainee(trial, own, gpus.devices[own.id])};
+      JobRank rank{trial, world, own, Trainee(trial, own, gpus.devices[own.id], has_plain_loop)};
       rank.start();
       body(rank);
       rank.train(trial.steps);
@@ -133,6 +134,18 @@ void run_fixed_trial(Trial& trial, Dice& dice) {
   });
   base::require(paused == straight || !repeats, "evaluations or resumes have changed the run");
   check_progress(trial, paused, false);
+
+  const Folder folder;
+  const auto stop_and_resume = [&](JobRank& rank) {
+    rank.train(last_portable);
+    rank.sync->checkpoint(folder.path());
+    rank.trainee.forget();
+    rank.start();
+    rank.sync->resume(folder.path());
+  };
+  const Vector plain = job.run(stop_and_resume, /*has_plain_loop=*/true);
+  base::require(plain == straight || !repeats, "the plain loop or its checkpoint has changed the run");
+  check_progress(trial, plain, false);
 
   trial.method = method;
   const Vector reshaped =

@@ -2,19 +2,27 @@
 
 #include <cmath>
 #include <cstring>
+#include <utility>
 
 #include "workspace/workspace.hpp"
 
 namespace tutti::random_runs {
 
-Trainee::Trainee(const Trial& trial, const Data& data, const std::shared_ptr<fakes::FakeDevice>& gpu)
+Trainee::Trainee(const Trial& trial, const Data& data, const std::shared_ptr<fakes::FakeDevice>& gpu,
+                 bool has_plain_loop)
     : trial_(trial),
       data_(data),
       stride_(trial.is_large ? 700 : 1),
       gradient_(trained_weights * stride_),
       host_(gradient_.size() + 2 * trained_weights + 1),
-      gpu_(trial.is_on_gpu ? gpu : nullptr) {
+      gpu_(trial.is_on_gpu ? gpu : nullptr),
+      own_gradient_on_host_(has_plain_loop ? gradient_.size() : 0),
+      own_gradient_(own_gradient_on_host_) {
   if (!gpu_) return;
+  if (has_plain_loop) {
+    own_gradient_on_gpu_ = cuda::Memory(gpu_, cuda::Memory::Kind::device, own_gradient_.size_bytes());
+    own_gradient_ = {reinterpret_cast<float*>(own_gradient_on_gpu_.data()), own_gradient_.size()};
+  }
   stream_.emplace(gpu_);
   on_gpu_ = cuda::Memory(gpu_, cuda::Memory::Kind::device, host_.size() * sizeof(float));
   upload();
@@ -27,10 +35,12 @@ std::vector<Synchronizer::Tensor> Trainee::tensors() {
   const std::size_t count = gradient_.size() / matrices;
   std::vector<Synchronizer::Tensor> all;
   for (std::size_t i = 0; i < matrices; ++i)
-    all.push_back({.name = std::to_string(i),
-                   .values = {std::as_writable_bytes(memory).data() + i * count * size_of(type), count, type},
-                   .rows = 4,
-                   .compress = i != trial_.steps % (2 * matrices)});
+    all.push_back(
+        {.name = std::to_string(i),
+         .values = {std::as_writable_bytes(memory).data() + i * count * size_of(type), count, type},
+         .gradient = own_gradient_.empty() ? own_gradient_ : own_gradient_.subspan(i * count, count),
+         .rows = 4,
+         .compress = i != trial_.steps % (2 * matrices)});
   const std::span<float> moments = memory.subspan(gradient_.size(), 2 * trained_weights);
   all.push_back(
       {.name = "m", .values = moments.first(trained_weights), .role = Synchronizer::Role::momentum});
@@ -53,11 +63,25 @@ SyncOptions Trainee::options() const {
 
 std::optional<Synchronizer::Request> Trainee::next(Synchronizer& sync, std::uint64_t until) {
   if (has_data_) {
-    const std::optional<Synchronizer::Request> request = sync.next(until);
+    const std::optional<Synchronizer::Request> request = next_with_data(sync, until);
     has_data_ = !request || !request->wants_gradient || request->step < data_.end;
     if (has_data_) return request;
   }
   return sync.next_without_data(until);
+}
+
+std::optional<Synchronizer::Request> Trainee::next_with_data(Synchronizer& sync, std::uint64_t until) {
+  if (own_gradient_.empty() || !sync.traits().is_lockstep) return sync.next(until);
+  if (std::exchange(is_in_step_, false)) {
+    if (const auto update = sync.reduce()) return update;
+  }
+  const std::optional<Synchronizer::Request> step = sync.begin(until);
+  is_in_step_ = step.has_value();
+  return step;
+}
+
+std::span<float> Trainee::shared_gradient(Synchronizer& sync) {
+  return own_gradient_.empty() ? sync.gradients() : own_gradient_;
 }
 
 void Trainee::answer(Synchronizer& sync, const Synchronizer::Request& request, Rank ranks) {
@@ -68,10 +92,13 @@ void Trainee::answer(Synchronizer& sync, const Synchronizer::Request& request, R
       gradient_[i * stride_] =
           static_cast<float>(trial_.gradient(data_, request.step, i, static_cast<double>(weight(i))) /
                              (trial_.sums ? ranks : 1));
-    copy(sync.gradients().data(), gradient_);
+    copy(shared_gradient(sync).data(), gradient_);
+    // The other gradients are left to reduce().
+    for (std::size_t tensor = 0; tensor < request.step % 5 && !own_gradient_.empty(); ++tensor)
+      sync.ready(11 - tensor);
     host_.back() = 0.99F * host_.back() + gradient_[stride_];
   } else {
-    copy(gradient_.data(), sync.gradients());
+    copy(gradient_.data(), shared_gradient(sync));
     update(request);
   }
   upload();
@@ -105,6 +132,11 @@ Vector Trainee::model() {
 Trainee::Checkpoint Trainee::checkpoint(const State& state) {
   download();
   return {host_, state.encode()};
+}
+
+void Trainee::forget() {
+  std::ranges::fill(host_, 0.0F);
+  upload();
 }
 
 void Trainee::resume(Synchronizer& sync, const Checkpoint& saved) {

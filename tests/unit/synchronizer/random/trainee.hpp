@@ -17,8 +17,10 @@ class Trainee {
     std::string state;
   };
 
-  /// The tensors are on the simulated `gpu` if the trial says so.
-  Trainee(const Trial& trial, const Data& data, const std::shared_ptr<fakes::FakeDevice>& gpu);
+  /// The tensors are on the simulated `gpu` if the trial says so. With `has_plain_loop`, the trainee has its
+  /// own gradient buffer, and calls begin() and reduce() instead of next() if the method allows that.
+  Trainee(const Trial& trial, const Data& data, const std::shared_ptr<fakes::FakeDevice>& gpu,
+          bool has_plain_loop);
 
   std::vector<Synchronizer::Tensor> tensors();
   SyncOptions options() const;
@@ -31,9 +33,14 @@ class Trainee {
   /// The trained weights, followed by the running mean.
   Vector model();
   Checkpoint checkpoint(const State& state);
+  /// Overwrites all tensors, as the end of a process does.
+  void forget();
   void resume(Synchronizer& sync, const Checkpoint& saved);
 
  private:
+  std::optional<Synchronizer::Request> next_with_data(Synchronizer& sync, std::uint64_t until);
+  /// The buffer through which the gradient reaches the Synchronizer, and comes back.
+  std::span<float> shared_gradient(Synchronizer& sync);
   void copy(float* to, std::span<const float> from);
   /// Brings `host_` up to date, or the GPU.
   void download();
@@ -51,6 +58,10 @@ class Trainee {
   std::shared_ptr<fakes::FakeDevice> gpu_;
   std::optional<cuda::StreamHandle> stream_;
   cuda::Memory on_gpu_;
+  std::vector<float> own_gradient_on_host_;
+  cuda::Memory own_gradient_on_gpu_;
+  std::span<float> own_gradient_;  ///< one of the two; empty without the plain loop
+  bool is_in_step_ = false;        ///< between begin() and reduce()
 };
 
 }  // namespace tutti::random_runs

@@ -68,7 +68,7 @@ class TrainingProgram {
   void create_synchronizer(std::size_t first_interval) {
     SyncOptions options = scenario_.options;
     if (original_ == nullptr) {
-      options.on_journal = [this](std::string_view line) {
+      options.research.on_journal = [this](std::string_view line) {
         // The round that finish() adds belongs to no interval.
         IntervalRecord unused = {.rounds = {}, .ranks = std::vector<RankRecord>(ranks_), .journal = {}};
         recorder_.add_line(line, is_training_ ? recorder_.record[index_] : unused);
@@ -76,7 +76,7 @@ class TrainingProgram {
     } else {
       while ((*original_)[first_interval].journal.empty()) ++first_interval;
       const std::string& journal = (*original_)[first_interval].journal;
-      if (journal.find(R"("round")") != std::string::npos) options.replay = journal;
+      if (journal.find(R"("round")") != std::string::npos) options.research.replay = journal;
     }
     sync_.reset();
     sync_.emplace(world_,

@@ -27,7 +27,7 @@ class Referee {
         ranks_(static_cast<std::size_t>(scenario.ranks)),
         quorum_(scenario.policy<methods::QuorumPolicy>()),
         background_(scenario.policy<methods::BackgroundPolicy>()),
-        max_missed_(scenario.options.max_queued_bytes == 0 ? 16 : 128),
+        max_missed_(scenario.options.research.max_queued_bytes == 0 ? 16 : 128),
         starved_(ranks_) {}
 
   void check() {

@@ -101,7 +101,7 @@ void choose_options(Scenario& scenario, Dice& dice) {
   options.reducer.seed = dice.below(1000);
   options.uneven_data = methods::why_no_uneven_data(scenario.phases).empty() && !dice.one_in(3);
   options.totals = static_cast<std::size_t>(scenario.ranks);
-  if (dice.one_in(2)) options.max_queued_bytes = 0;
+  if (dice.one_in(2)) options.research.max_queued_bytes = 0;
 }
 
 void choose_cluster(Scenario& scenario, Dice& dice) {
@@ -194,8 +194,8 @@ std::string Scenario::text() const {
       "{} on {} ranks, codec '{}', {}, uneven data {}, {} queue\n"
       "noise {}, jitter {}, stalls of {} s, gives up late gradients {}, knows the end of its data {}\n",
       options.method, ranks, options.reducer.codec, name_of(options.reducer.op), options.uneven_data,
-      options.max_queued_bytes ? "short" : "long", noise, cluster.jitter, cluster.longest_stall.count(),
-      gives_up_late_gradients, knows_end_of_data);
+      options.research.max_queued_bytes ? "short" : "long", noise, cluster.jitter,
+      cluster.longest_stall.count(), gives_up_late_gradients, knows_end_of_data);
   for (std::size_t rank = 0; rank < paces.size(); ++rank)
     text += fmt::format("rank {}: gradient {:g} s, update {:g} s, latency {:g} s\n", rank,
                         paces[rank].gradient.count(), paces[rank].update.count(),

@@ -44,7 +44,7 @@ def _require_sendable(owner: object, state: object) -> None:
 
 
 class Newcomers:
-    """Sends and receives what a new member needs beyond the engine's tensors; see SyncOptions::pack_state."""
+    """Sends and receives what a new member needs beyond the engine's tensors; see SyncHooks::pack_state."""
 
     def __init__(self, replica: Replica, schedule: optimizers.Schedule, scaler: GradScaler | None) -> None:
         self._replica = replica

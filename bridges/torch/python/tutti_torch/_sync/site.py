@@ -387,7 +387,7 @@ class Site:
         except BaseException as error:
             self._flush()
             self._send(_Command(_Action.RAISE))
-            report = {"is_value_error": isinstance(error, ValueError), "text": str(error) or repr(error)}
+            report = {"type": type(error).__name__, "text": str(error) or repr(error)}
             broadcast_value(report, 0, self._group)
             return error
         self._flush()
@@ -505,7 +505,8 @@ class Site:
                         self._newcomers.load(broadcast_value({}, 0, self._group), self._broadcast_like)
                 case _Action.RAISE:
                     report: dict[str, object] = broadcast_value({}, 0, self._group)
-                    kind = ValueError if report["is_value_error"] else distributed.DistBackendError
+                    kinds = {"ValueError": ValueError, "OutOfMemoryError": torch.OutOfMemoryError}
+                    kind = kinds.get(str(report["type"]), distributed.DistBackendError)
                     return kind(f"on rank 0 of this site: {report['text']}")
                 case _Action.RETURN:
                     self._membership._follow(command.result.generation)

@@ -1,0 +1,64 @@
+#include "synchronizer/gradient_buffers.hpp"
+
+#include <algorithm>
+
+namespace tutti::synchronizer {
+namespace {
+
+std::vector<Synchronizer::Tensor> gradients_of(std::span<const Synchronizer::Tensor> tensors) {
+  std::vector<Synchronizer::Tensor> gradients;
+  for (const Synchronizer::Tensor& tensor : tensors)
+    gradients.push_back({.name = tensor.name,
+                         .values = tensor.gradient,
+                         .count = tensor.values.count > 0 ? tensor.values.count : tensor.count,
+                         .role = tensor.role});
+  return gradients;
+}
+
+bool is_named(const Tensors::Entry& entry) {
+  return entry.tensor.values.count > 0;
+}
+
+}  // namespace
+
+GradientBuffers::GradientBuffers(std::span<const Synchronizer::Tensor> tensors, const SyncOptions& options,
+                                 Communicator& world, Workspace* gpu, Workspace& flat_home)
+    : buffers_(gradients_of(tensors), {Tensors::Role::parameter}, options, world, gpu),
+      flat_home_(flat_home),
+      is_empty_(std::ranges::none_of(buffers_.entries(), is_named)),
+      is_packed_(buffers_.entries().size()) {}
+
+bool GradientBuffers::is_on_gpu() const {
+  return std::ranges::any_of(buffers_.entries(), [](const Tensors::Entry& entry) {
+    return is_named(entry) && entry.home->stream();
+  });
+}
+
+void GradientBuffers::pack(std::size_t parameter, std::span<float> flat) {
+  if (packed_ == is_packed_.size()) begin_pass();  // with shards, a step has several
+  if (is_packed_[parameter]) return;
+  is_packed_[parameter] = true;
+  ++packed_;
+  const Tensors::Entry& entry = buffers_.entries()[parameter];
+  if (is_named(entry)) buffers_.read(entry.first, flat.subspan(entry.first, entry.tensor.count), flat_home_);
+}
+
+void GradientBuffers::pack_rest(std::span<float> flat) {
+  for (std::size_t i = 0; i < is_packed_.size(); ++i) {
+    if (!is_packed_[i]) pack(i, flat);
+  }
+}
+
+void GradientBuffers::unpack(std::span<const float> flat) const {
+  for (const Tensors::Entry& entry : buffers_.entries()) {
+    if (is_named(entry))
+      buffers_.write(entry.first, flat.subspan(entry.first, entry.tensor.count), flat_home_);
+  }
+}
+
+void GradientBuffers::begin_pass() {
+  is_packed_.assign(is_packed_.size(), false);
+  packed_ = 0;
+}
+
+}  // namespace tutti::synchronizer
