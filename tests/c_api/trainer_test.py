@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from binding import Failure, call, on_ranks, struct
 from programs import BUILD, CONFIG, ROOT, SCRIPTS, Background, is_long, run, text_of
+from waiting import wait_until
 
 pytestmark = pytest.mark.mpi
 
@@ -34,6 +35,10 @@ def train(trainer):
 
 def loss_in(output):
     return float(re.search(r"^loss (\S+)", output, re.M)[1])
+
+
+def last_saved(log):
+    return max(map(int, re.findall(r"saved (\d+)\n", text_of(log))), default=0)
 
 
 def drift_in(output):
@@ -135,9 +140,9 @@ def test_an_elastic_run_survives_one_kill_and_resumes_after_the_loss_of_all(trai
     second = Background(*command, log="b")
     second.wait_for("b", "saved")
     second.kill()
-    first.wait_for("a", f"saved {int(text_of('b').split()[-1]) + 60}")
+    wait_until(lambda: last_saved("a") >= last_saved("b") + 60, lambda: text_of("a"))
     first.kill()
-    saved = int(re.findall(r"saved (\d+)", text_of("a"))[-1])
+    saved = last_saved("a")
     third = Background(*command, "members=1", log="c")
     third.wait_for("c", r"saved ([3-9]\d\d|\d{4})")
     third.kill()

@@ -42,7 +42,7 @@ PARTS = {
     "networks": "long partitions, 512 ranks, faulty links, traces and predictions on hosts (root)",
     "vm": "NFS, and verbs on software RoCE, in QEMU (setup --vm; with AVX-512, the preset ci)",
     "arm": "a build for aarch64, under QEMU in jobs with x86 ranks (root, setup --arm-qemu)",
-    "kills": "200 ranks killed at random (root)",
+    "kills": "200 ranks killed at random, and 200 kills while a C trainer saves (root)",
     "launchers": "restarts by torchrun and run-mpi",
     "slurm": "job scripts under a real Slurm (root, setup --slurm)",
     "defaults": "every codec and method learns with default options",
