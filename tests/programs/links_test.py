@@ -114,6 +114,23 @@ def test_a_host_near_the_limit_is_not_taken_for_racks_or_pairs(rate):
         assert all(fault.hosts == ["h2"] for fault in faults)
 
 
+@pytest.mark.parametrize(
+    "dips, expected",
+    [
+        ({"h1,h3": 0.006, "h3,h2": 0.25, "h4,h3": 0.45}, ["Host h3 is intermittent"]),
+        ({"h1,h3": 0.05, "h3,h5": 0.05}, ["Host h3 is intermittent"]),
+        ({"h1,h3": 0.05}, ["The link from h1 to h3 is intermittent"]),
+        ({"h1,h3": 0.46, "h3,h2": 0.65, "h4,h3": 0.82}, []),  # as healthy hosts had under load
+    ],
+)
+def test_a_transfer_that_stalls_is_a_finding_although_its_link_is_fast_at_other_times(dips, expected):
+    path = Cluster(6).write("a.links.csv")
+    with path.open("a") as file:
+        for number, (pair, share) in enumerate(dips.items(), 1000):
+            file.write(f"{pair},25,{0.125 * share},{number},1,1,900,0\n")
+    assert [cause.finding.title.partition(":")[0] for cause in links.read(path, "a").causes] == expected
+
+
 def test_the_limit_follows_the_hosts_of_a_job():
     network = network_of(Cluster(8, 800, racks="AAAABBBB", uplink=160, slow={("h2", "*"): 40}, noise=0))
     assert network.sites == [["h1", "h2", "h3", "h4"], ["h5", "h6", "h7", "h8"]]

@@ -2,7 +2,8 @@
 
 Each symptom is blamed on the largest part that explains it: the uplinks between racks, a host, or else single
 pairs. A link that one fault explains is no evidence for another. Noise only makes a transfer worse, so a link
-counts with its best transfer, and a symptom must show more than once.
+counts with its best transfer, and a symptom must show more than once. The exception is a stall, which is far
+beyond any noise.
 """
 
 import math
@@ -21,8 +22,10 @@ STEADILY_SLOW = 0.82  # the same for all links from or to a host, where rates ha
 NEARLY_SLOW = 0.84  # the limit if there is such a host, with a margin for its other direction
 LOSSY = 0.001  # of the packets
 LATE = 3  # times the typical latency
+STALLED = 0.1  # of the link's best rate; healthy links on a loaded machine have reached 0.46
+DIPPED = 0.5  # the same for a transfer that only helps to locate a stall
 
-Symptom = Literal["loss", "rate", "latency"]
+Symptom = Literal["loss", "rate", "latency", "stalls"]
 Racks = list[list[str]]
 
 
@@ -146,6 +149,31 @@ class Diagnosis:
         if not any(fault.racks for fault in self.faults):
             self._blame_shared_uplinks()
         self._locate("latency")
+        if not any("uplink" in fault.place for fault in self.faults):
+            self._blame_stalls()
+
+    def _drops_below(self, link: Link, share: float) -> bool:
+        """Whether a transfer had less than this share of the link's best rate, and its round was faster."""
+        return any(
+            each.rate
+            < share * (link.rate if each.pairs == 1 else min(link.rate, self._round_rates[each.round]))
+            for each in link.transfers
+        )
+
+    def _blame_stalls(self) -> None:
+        """An intermittent fault hits only a few transfers, so weaker dips help to find what they share."""
+        stalled = [link for link in self._unexplained if self._drops_below(link, STALLED)]
+        if not stalled:
+            return
+        dipped = [link for link in self._unexplained if self._drops_below(link, DIPPED)]
+        dips = Counter(host for link in dipped for host in link.ends)
+        suspects = sorted(
+            frozenset.intersection(*(link.ends for link in stalled)), key=lambda host: -dips[host]
+        )
+        if suspects and all(dips[other] < dips[suspects[0]] for other in suspects[1:]):
+            self.faults.append(Fault("stalls", "host", stalled, suspects[:1]))
+        else:
+            self.faults.append(Fault("stalls", "pairs", stalled))
 
     def _is_slightly_slow(self, host: str) -> bool:
         ways = grouped(self._links_of[host], lambda link: link.sender == host).values()

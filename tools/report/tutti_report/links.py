@@ -161,6 +161,7 @@ def advice_for(fault: Fault, network: Network) -> str:
         "loss": "the cables, transceivers and switch ports, and the error counters of `ethtool -S`",
         "rate": "the negotiated speed (`ethtool`, `ibstat`), rate limits (`tc qdisc`) and other traffic",
         "latency": "the route (`tracepath`), interrupt coalescing (`ethtool -c`) and the processors' load",
+        "stalls": "the system log for a port that goes down (`dmesg`), the cables, and the switch ports",
     }[fault.symptom]
     if fault.hosts:
         return f"Check {check}. Until that is repaired, leave out {listed(fault.hosts, 50)}."
@@ -205,6 +206,11 @@ def finding_of(fault: Fault, network: Network) -> Finding:
             f" TCP retransmitted {counted(sum(each.lost for each in transfers), 'packet')} at half that rate "
             "or less, where no queue overflows. One lost packet can stall a collective for 200 ms."
         )
+    elif fault.symptom == "stalls":
+        lowest = min(transfer.rate for link in fault.links for transfer in link.transfers)
+        cost = 1 - lowest / rate
+        title = f"{subject} {verb} intermittent: a transfer fell from {bit_rate(rate)} to {bit_rate(lowest)}"
+        evidence += " The cost applies while the transfers stall, and every rank of a job then waits."
     elif fault.symptom == "rate":
         state = "thin" if fault.racks else "slow"
         title = f"{subject} {verb} {state}{way}: {bit_rate(rate)} instead of {typical_rate}"
