@@ -16,7 +16,8 @@ kinds (train means train-weak, and command both of its kinds):
   links           latency and bandwidth between pairs of hosts; written to NAME.links.csv
   bench           the links, and then a collective of rising sizes: with the selected algorithm, in turns with
                   MPI or NCCL; and an allreduce also with a ring and a tree
-  train-weak      steps of a synthetic model, dense, with int8 and with local; each rank computes equally long
+  train-weak      steps of a synthetic model, dense, with int8, and as auto plans them; each rank computes
+                  equally long
   train-strong    the same, but the ranks divide the computing of one full node
   command-weak    COMMAND with --work units of work for each rank
   command-strong  COMMAND with --work units of work, on any number of ranks

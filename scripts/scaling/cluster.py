@@ -4,6 +4,7 @@ import itertools
 import os
 import re
 import shlex
+from collections import Counter
 from dataclasses import dataclass
 
 from measuring.command_line import Failure, words
@@ -11,6 +12,10 @@ from measuring.jobs import mpirun
 
 NETWORK_VARIABLES = "(NCCL|UCX|FI)_"
 PROBES_AT_ONCE = 64  # each is a launcher on this machine
+CONNECT_SECONDS = 10  # after which a rank that gets no answer from another rank gives up
+UNANSWERED = re.compile(
+    r"^tutti \[rank (\d+) of .*: rank (\d+) .* does not answer a connection \((.*?)\);", re.M
+)
 
 
 @dataclass
@@ -141,8 +146,45 @@ class Cluster:
         return ["env", *one_slot, *start, "-machinefile", file, *more, *(["env", *passed] if passed else [])]
 
     def drop_lost_hosts(self, ranks, seconds):
-        """After a job of this many ranks has failed, removes and returns the hosts that cannot start tutti
-        within `seconds`. If no host can, the launcher is at fault, and all hosts stay."""
+        """After a job of this many ranks has failed, removes the hosts that cannot take part. Returns their
+        names, each with the reason. `seconds` is enough to start a job."""
+        reason = "the launcher cannot start tutti there"
+        lost = {host.name: reason for host in self.silent_hosts(ranks, seconds)}
+        lost = lost or self.unreachable_host(ranks, seconds)
+        self.hosts = [host for host in self.hosts if host.name not in lost]
+        return lost
+
+    def unreachable_host(self, ranks, seconds):
+        """Finds a host that starts tutti but cannot be reached, as behind a firewall.
+
+        An MPI library only hangs in that case. So the hosts connect over tutti's own TCP transport, whose
+        warnings name both ends. A failure that no single host explains may come from that transport alone.
+        """
+        hosts = self.hosts_for(ranks)
+        if len(hosts) < 2 or ranks > slots_of(hosts):
+            return {}
+        variables = f"TUTTI_MPI=off TUTTI_LOG_LEVEL=warning TUTTI_TIMEOUT={CONNECT_SECONDS}".split()
+        variables += [f"MASTER_ADDR={hosts[0].name}", f"MASTER_PORT={os.environ.get('MASTER_PORT', 29500)}"]
+        probe = ["env", *variables, self.options.tutti, "bench", "--links", "--seconds", 1]
+        result = self.runner.run(
+            [*self.launch_command(ranks, hosts), *probe], timeout=seconds + 2 * CONNECT_SECONDS
+        )
+        name_of_rank = [host.name for host in hosts for _ in range(host.slots)]
+        failures = {
+            (name_of_rank[int(caller)], name_of_rank[int(callee)]): detail
+            for caller, callee, detail in UNANSWERED.findall(result.output)
+        }
+        suspects = [host.name for host in hosts if all(host.name in pair for pair in failures)]
+        if result.status == 0 or not failures or not suspects:
+            return {}
+        # A firewall usually blocks incoming connections. Of two equal suspects, the run keeps the first.
+        called = Counter(callee for _, callee in failures)
+        suspect = max(reversed(suspects), key=called.__getitem__)
+        caller, callee = max(failures, key=lambda pair: pair[1] == suspect)
+        return {suspect: f"{caller} cannot connect to {callee} ({failures[caller, callee]})"}
+
+    def silent_hosts(self, ranks, seconds):
+        """Returns the hosts that cannot start tutti. If no host can, the launcher is at fault instead."""
         probed = self.hosts[: len(self.hosts_for(ranks)) + 2]  # the others show that the launcher works
         if len(probed) < 2:
             return []
@@ -151,10 +193,7 @@ class Cluster:
             # A host gets a second chance, since many launchers at once can get in each other's way.
             silent = self.silent_among(probed[first : first + PROBES_AT_ONCE], seconds)
             lost += self.silent_among(silent, seconds) if silent else []
-        if lost == probed:
-            return []
-        self.hosts = [host for host in self.hosts if host not in lost]
-        return lost
+        return [] if lost == probed else lost
 
     def silent_among(self, hosts, seconds):
         """Probes all hosts at the same time, so that dead ones cost one timeout together."""

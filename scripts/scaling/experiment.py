@@ -8,13 +8,14 @@ import shlex
 import signal
 import socket
 import time
+from statistics import median
 from typing import NamedTuple
 
 import user_command
 from cluster import NETWORK_VARIABLES, variables_matching
 from measuring.command_line import Failure, Stopped, options_in, words
 from measuring.results import bench_rows, csv_lines, group_by, json_in, size_text
-from plan import TRAINING_VARIANTS, counted, is_allreduce
+from plan import LAYERS, counted, is_allreduce
 
 MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
 MIN_STEPS = 5  # that a job should have time for, including its warm-up
@@ -248,6 +249,27 @@ class Experiment:
         )
         return max([0, *measured, *(2 / rate for rate in link_rates)])
 
+    def options_of_auto(self, job, compute):
+        """Returns the options of `tutti bench` for the plan that the method auto would choose."""
+        info = self.info(job.ranks)
+        if len(ranks_by_host(info)) == 1:
+            return []
+        if rates := self.results.best_of_links("GBps", max):
+            latency_us, megabits = median(self.results.best_of_links("latency_us", min)), 8000 * median(rates)
+        else:
+            link = info["links"].get("sites") or info["links"]["nodes"]
+            latency_us, megabits = link["latency_us"], link["Mbps"]
+        command = [
+            *(self.options.tutti, "explain", "--format", "json", "--sync", "auto", "--predict", job.ranks),
+            *("--ranks-per-node", self.node_ranks(), "--device", self.options.device, "--compute", compute),
+            *("--bytes", f"{4 * max(1, self.model.parameters // LAYERS)}x{LAYERS}"),
+            *("--latency", f"{latency_us:.3f}us", "--link-rate", f"{megabits:.6f}mbit"),
+        ]
+        method, _, codec = json_in(self.runner.run(command).require_success())["rows"][0]["plan"].partition(
+            "+"
+        )
+        return ["--sync", method, *(["--codec", codec] if codec else [])]
+
     def measure_training(self, job, timetable):
         if not self.model:
             self.model = self.choose_model(job, timetable)
@@ -256,7 +278,10 @@ class Experiment:
         # In strong scaling, all jobs divide the work of one full node.
         work = job.ranks if job.is_weak else self.node_ranks()
         compute = f"{self.model.compute_ms * work / job.ranks:.6f}ms"
-        variant = TRAINING_VARIANTS[job.variant]
+        if job.variant == "auto":
+            variant = self.options_of_auto(job, compute)
+        else:
+            variant = [] if job.variant == "dense" else ["--codec", job.variant]
         result = self.bench(
             job,
             timetable,
@@ -267,6 +292,5 @@ class Experiment:
         if len(rows) != 1:
             raise result.failure("did not print the time of a step")
         [row] = rows
-        note = f"--sync {row['method']}" if "--sync" in variant else " ".join(variant)
         times = {"time_us": row["step_us"], "compute_us": row["compute_us"]}
-        return [{"size": row["parameters"], **times, "work": work, "note": note}]
+        return [{"size": row["parameters"], **times, "work": work, "note": " ".join(variant)}]

@@ -8,7 +8,9 @@ from measuring.progress import duration
 
 # The algorithms that are measured beside tutti's own selection. NCCL capitalizes these names.
 ALGORITHMS = ("ring", "tree")
-TRAINING_VARIANTS = {"dense": [], "int8": ["--codec", "int8"], "local": ["--sync", "local"]}
+# The variant "auto" has the method and the codec that the method auto would choose for the measured links.
+TRAINING_VARIANTS = ("dense", "int8", "auto")
+LAYERS = 64  # of the model of these jobs, as in src/bench/synthetic_model.cpp
 
 # How long a job of `tutti bench` measures: by default, and the range that a time budget can give it.
 DEFAULT_SECONDS, MIN_SECONDS, MAX_SECONDS = 8.0, 1.0, 60.0

@@ -6,11 +6,11 @@ from statistics import median
 
 from measuring.command_line import options_in
 from measuring.results import group_by, json_in
+from plan import LAYERS
 from result_file import HEADER, line_of
 
 FURTHER = (4, 16, 64)  # multiples of the most ranks
 MAX_RANKS = 16384  # a larger prediction takes many seconds
-LAYERS = 64  # as in src/bench/synthetic_model.cpp
 # Options of tutti bench that change only how it measures. With any other, it measures another call.
 NEUTRAL_BENCH_OPTIONS = set(
     "-b --minbytes -e --maxbytes -f --stepfactor -n --iters -w --warmup_iters -c --check".split()
@@ -49,11 +49,13 @@ class Predictor:
         work = ranks if first["kind"] == "train-weak" else int(first["work"])
         compute_us = float(first["compute_us"]) * int(first["ranks"]) / int(first["work"]) * work / ranks
         period = re.search(r"period=(\d+)", first["note"])
+        codec = re.search(r"--codec \S+", first["note"])
         for row in self.explain(
             ranks,
             *("--bytes", f"{4 * max(1, int(first['size']) // LAYERS)}x{LAYERS}"),
             *("--compute", f"{compute_us:.3f}us", "--device", self.experiment.options.device),
-            *(["--local-steps", period[1]] if period else first["note"].split()),
+            *(["--local-steps", period[1]] if period else []),
+            *(codec[0].split() if codec else []),
         ):
             times = {"time_us": f"{1000 * row['step_ms']:.6g}", "compute_us": f"{compute_us:.6g}"}
             yield {"size": first["size"], "work": work, **times}

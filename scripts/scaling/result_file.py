@@ -159,10 +159,8 @@ class ResultFile:
         )
         self.save()
 
-    def add_lost(self, host):
-        self.gaps.append(
-            {"kind": "lost", "hosts": host.name, "note": "the launcher cannot start tutti there"}
-        )
+    def add_lost(self, name, reason):
+        self.gaps.append({"kind": "lost", "hosts": name, "note": reason})
         if self.comments:  # otherwise the file has not been loaded yet
             self.save()
 

@@ -71,3 +71,15 @@ def test_a_scaling_run_names_a_slow_host_and_outlives_a_dead_one(launcher):
             ("bench", "h1=0;h3=1"),
         }, job.output
         assert_line(r"^1\. .*h2.*\n2\. .*h3.*\n(?!3\.)", job.output)
+
+
+@pytest.mark.long("networks")
+def test_a_scaling_run_names_a_host_behind_a_firewall_and_measures_the_others():
+    with Hosts(4) as hosts:
+        hosts.limit_links("100mbit")
+        hosts.filter_input(3, "tcp flags & (syn | ack) == syn drop")
+        with scaling_run(hosts, "mpirun", 1, "--kinds", "links") as job:
+            assert job.status(500) == 1, job.output
+        assert {row["sender"] for row in csv_rows(hosts.folder / "scaling.links.csv")} == {"h1", "h2", "h4"}
+        assert_line(r"^1\. .*leave out the host h3", job.output)
+        assert "cannot connect to h3" in (hosts.folder / "scaling.html").read_text()

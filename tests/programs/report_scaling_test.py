@@ -150,7 +150,7 @@ def test_the_symptoms_of_a_slow_host_are_its_evidence():
     [
         (gap("skipped") * 2, "the time budget left out 2 jobs", []),
         (gap("failed") + gap("failed", "bench tree"), "2 jobs failed", ["2 jobs failed"]),
-        (LOST, "but h8 dropped out", ["The host h8 dropped out during the run"]),
+        (LOST, "had to leave out h8", ["The run had to leave out the host h8"]),
     ],
 )
 @pytest.mark.parametrize("factor", [1, 0])
@@ -173,7 +173,7 @@ def test_the_baseline_of_training_is_one_full_host():
     speedups = curves(report, "Throughput against hosts")
     assert speedups["dense"][1] == 1 and speedups["ideal"] == {1: 1, 2: 2, 4: 4, 8: 8}
     assert speedups["dense"][8] == pytest.approx(8 * 107.501 / 247.781)
-    assert "to 8 hosts has an efficiency of 43 % (dense) and 98 % (local)" in report.verdicts[0].text
+    assert "to 8 hosts has an efficiency of 43 % (dense) and 98 % (auto)" in report.verdicts[0].text
 
 
 def test_a_single_machine_is_plotted_against_ranks():
@@ -187,17 +187,16 @@ def test_dense_training_is_kept_if_it_is_nearly_the_best():
     assert "keep the default" in setting.reason and not setting.lines
 
 
-@pytest.mark.parametrize(
-    "compute, keyword, value", [(400e3, "codec", "int8"), (100e3, "method", "local:period=16")]
-)
-def test_the_simplest_variant_that_is_nearly_the_best_can_be_pasted(compute, keyword, value):
+@pytest.mark.parametrize("compute, method", [(400e3, "bsp+int8"), (100e3, "local:period=16+int4")])
+def test_the_simplest_variant_that_is_nearly_the_best_can_be_pasted(compute, method):
     [setting] = report_on(Cluster(compute=compute)).settings
-    shell, python = setting.lines
-    assert "not convergence" in setting.reason and shell.endswith(value) and f'{keyword}="{value}")' in python
+    shell, python, cpp = setting.lines
+    assert "not convergence" in setting.reason and shell.endswith(method[-4:])
+    assert f'method="{method}")' in python and f'{{.method = "{method}"}}' in cpp
     run(TUTTI, *shlex.split(shell)[1:], "--steps", 1)
     module = ast.parse((ROOT / "bridges/torch/python/tutti_torch/synchronizer.py").read_text())
     [function] = [node for node in module.body if f"tutti_torch.{getattr(node, 'name', '')}(" in python]
-    assert keyword in [argument.arg for argument in function.args.args]
+    assert "method" in [argument.arg for argument in function.args.args]
 
 
 def test_the_lines_for_sites_give_each_host_its_rack():

@@ -72,13 +72,19 @@ def fakes(folder):
         r"""
         read -ra places <<<"${LAYOUT:-${PLACES:-}}"
         echo 'a warning, of the launcher'
+        [[ $* == info* && -n ${BLOCKED:-} && $RANKS == 4 ]] && exit 1
         case $* in
           ${FAILING:-none}) echo "tutti: error: ${ERROR:-out of memory, sorry}"; exit 1 ;;
           --version) echo tutti 1 ;;
+          *"--links --seconds 1") for pair in ${BLOCKED:-}; do
+              echo "tutti [rank ${pair%-*} of 4, h] warning: rank ${pair#*-} (h, pid 1)" \
+                "does not answer a connection (x: no answer);"
+            done; [ -z "${BLOCKED:-}" ] ;;
           info*) layout=
             for ((r = 0; r < RANKS; ++r)); do layout+=',{"rank":'$r',"host":"'${places[r]:-h}'"}'; done
             printf '%s\n' '{' '"version":"1","build":"Release","paths":"shared memory",' \
-              '"MPI":"Some","ranks":'${FOUND_RANKS:-$RANKS}',"layout":['${layout#,}'],"links":{},' \
+              '"MPI":"Some","ranks":'${FOUND_RANKS:-$RANKS}',"layout":['${layout#,}'],' \
+              '"links":{"nodes":{"latency_us":20,"Mbps":1e6}},' \
               '"memory limit":{"available":'${MEMORY:-1e12}'},' \
               '"variables set":{"TUTTI_BUILD":"'$TUTTI_BUILD'"'${SETTING:-}'}' '}' ;;
           *--links*) printf '%s\n' sender,receiver,latency_us,GBps "a,b,20,${RATE:-1.25}" ;;
@@ -141,7 +147,7 @@ def test_killed_runs_continue_and_have_each_job_once(folder):
     assert len(csv_rows("scaling.csv")) == 2 * (3 * 2 + 4)
     lines = text_of("scaling.csv").splitlines()
     assert "bench,selected,2,1,h=0-1,1024,1000,9,11,1.5,Some MPI,2000,0,,,," in lines
-    assert "train-weak,local,2,2,h=0-1,25600000,3e5,,,,,,,,200.000000e3,2,--sync local:period=8" in lines
+    assert "train-weak,auto,2,2,h=0-1,25600000,3e5,,,,,,,,200.000000e3,2," in lines
 
 
 def test_the_default_sweep_fills_a_host_and_then_takes_whole_hosts():
@@ -157,7 +163,7 @@ def test_the_default_sweep_fills_a_host_and_then_takes_whole_hosts():
         "a=0-2;b=3-4",
         "a=0-1",
     ]
-    for variant in "ring", "tree", "int8", "local":
+    for variant in "ring", "tree", "int8", "auto":
         assert {ranks for _, name, ranks in keys() if name == variant} == {3, 5, 8, 12}
     assert calls()[1].startswith("-n 12 ") and calls()[1].endswith("--links")
     assert [row["GBps"] for row in csv_rows("scaling.links.csv")] == ["1.25"]
@@ -242,9 +248,37 @@ def test_a_host_that_dies_costs_only_its_own_points(dead, death, layouts):
     assert "# ranks: 5" in text_of("scaling.links.csv")
 
 
+@pytest.mark.parametrize(
+    "blocked, lost, reason",
+    [
+        ("3-2", ["c"], "d cannot connect to c"),
+        ("0-1 3-1", ["b"], "a cannot connect to b"),
+        ("1-2 1-3", ["b"], "b cannot connect to c"),
+        ("2-1 1-2", ["c"], "b cannot connect to c"),
+        ("0-1 2-3", [], ""),  # no single host explains this
+    ],
+)
+def test_a_host_that_starts_but_cannot_be_reached_is_left_out(blocked, lost, reason):
+    run(*on_hosts("abcd"), *SELECTED, status=1, env={"BLOCKED": blocked})
+    assert column("hosts", "lost") == lost and reason in "".join(column("note", "lost"))
+    assert ("bench", "selected", 3 if lost else 2) in keys()
+
+
+def test_the_variant_auto_has_the_plan_for_the_measured_links():
+    for gigabytes, output in (0.006, "slow.csv"), (50, "fast.csv"):
+        options = "--kinds", "links train", "--parameters", "3200000", "--compute", "25ms", "--output", output
+        run(*on_hosts("abcd"), *options, env={"RATE": gigabytes})
+    slow, fast = (
+        next(row["note"] for row in csv_rows(name) if (row["variant"], row["ranks"]) == ("auto", "4"))
+        for name in ("slow.csv", "fast.csv")
+    )
+    assert re.fullmatch(r"--sync local:period=\S+ --codec (int4|blocktopk\S*)", slow) and fast == "--sync bsp"
+    assert slow in text_of("calls")
+
+
 def test_a_broken_launcher_is_not_taken_for_lost_hosts():
     output = run(*on_hosts("abc"), status=1, env={"DEAD": "a|b|c"})
-    assert "no job starts" in output and "without this host" not in output
+    assert "no job starts" in output and "goes on without" not in output
 
 
 def test_other_experiments_and_damaged_files_are_refused():
@@ -477,7 +511,7 @@ def test_a_terminal_shows_a_bar_and_a_log_does_not():
             while True:
                 shown += os.read(reader, 4096)
     assert re.search(
-        rb"\r\[#{8}\.{12}\] 3/7, \d+ s to go; now train-weak local, 2 ranks", shown
+        rb"\r\[#{8}\.{12}\] 3/7, \d+ s to go; now train-weak auto, 2 ranks", shown
     ) and shown.endswith(b"\r\x1b[K")
 
 
@@ -496,11 +530,16 @@ def test_predictions_continue_the_measured_points():
     run(*command, "--time-budget", "10h", env={"TUTTI_TUNING_FILE": "off"})
     rows = {(row["variant"], int(row["ranks"])): row for row in csv_rows("scaling.model.csv")}
     assert list(rows) == [
-        (variant, ranks) for ranks in (2, 8, 32, 128) for variant in ("selected", "dense", "int8", "local")
+        (variant, ranks) for ranks in (2, 8, 32, 128) for variant in ("selected", "dense", "int8", "auto")
     ]
     assert float(rows["selected", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.05)
-    # An exchange sends twice 102 MB at 1.25 GB/s, after 8 steps of 200 ms.
-    assert float(rows["local", 128]["time_us"]) == pytest.approx(200e3 + 163e3 / 8, rel=0.01)
+    # At 50 Mbit/s, dense gradients send twice 102 MB in 33 s. The plan has local steps and a codec.
+    slow = "--output", "slow.csv", "--time-budget", "10h", "--parameters", 25_600_000
+    run(*command, *slow, env={"TUTTI_TUNING_FILE": "off", "RATE": 0.00625})
+    steps = {
+        row["variant"]: float(row["time_us"]) for row in csv_rows("slow.model.csv") if row["ranks"] == "128"
+    }
+    assert steps["dense"] == pytest.approx(32.7e6, rel=0.03) and 200e3 < steps["auto"] < steps["dense"] / 50
     output = run(*command, "--output", "other.csv", "--kinds", "bench", "--bench", "-n3 all_gather_perf")
     assert "other.model.csv" not in output
 
@@ -571,7 +610,7 @@ def test_real_measurement_by_an_installed_tutti(folder):
     )
     host, csv = socket.gethostname(), text_of("scaling.csv")
     assert_line(rf"^bench,selected,3,1,{host}=0-2,4092(,[-0-9.e]+){{4}},[^,]*MPI[^,]*,[0-9.]+,", csv)
-    assert column("variant", "train-weak") == ["dense", "int8", "local"]
+    assert column("variant", "train-weak") == ["dense", "int8", "auto"]
     assert min(map(float, column("time_us", "train-weak"))) >= 1000
     assert sorted(text_of("variables").splitlines()) == [f"{rank} {rank} 3 {host} 29500" for rank in range(3)]
     assert "wrote scaling.html" in output
@@ -588,5 +627,5 @@ def test_real_failures_show_the_command_and_its_output():
 def test_real_measurement_on_simulated_gpus():
     options = "--device cuda --parameters 50K --compute 5ms --bench -e64K".split()
     run(*RUN, *ONCE, "--tutti", FAKE_TUTTI, *options)
-    assert [variant for _, variant, _ in keys()] == ["selected", "dense", "int8", "local", "ring", "tree"]
+    assert [variant for _, variant, _ in keys()] == ["selected", "dense", "int8", "auto", "ring", "tree"]
     assert column("library", "bench")[0].startswith("NCCL")

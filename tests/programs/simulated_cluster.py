@@ -10,7 +10,11 @@ HEADER = (
     "limit_us,compute_us,work,note\n"
 )
 # The options of each variant of training, and the share of the bytes that it sends.
-TRAINING = {"dense": ("", 1), "int8": ("--codec int8", 1 / 4), "local": ("--sync local:period=16", 1 / 16)}
+TRAINING = {
+    "dense": ("", 1),
+    "int8": ("--codec int8", 1 / 4),
+    "auto": ("--sync local:period=16 --codec int4", 1 / 16),
+}
 
 
 def line_of(**fields):

@@ -86,7 +86,7 @@ def is_explained(run: ScalingRun, result: Result) -> bool:
             rate /= len(hosts)
         waiting = 2 * len(hosts) * max(link.latency_us for link in fault.links)
         worst = run.host_bytes(result.rows[0]) / rate + waiting + node_time(run, result)
-        if fault.symptom == "loss" or result.fastest < FAR_BELOW * worst:
+        if fault.symptom in ("loss", "stalls") or result.fastest < FAR_BELOW * worst:
             return True
     return False
 
@@ -161,10 +161,11 @@ def findings_of(run: ScalingRun) -> Iterator[Finding]:
         hosts = dict.fromkeys(host for gap in lost for host in gap.hosts)
         yield Finding(
             run.name,
-            f"The host{'s' if len(hosts) > 1 else ''} {listed(hosts)} dropped out during the run",
+            f"The run had to leave out the host{'s' if len(hosts) > 1 else ''} {listed(hosts)}",
             FAILURE,
             f"The run noted for {lost[0].hosts[0]}: {lost[0].reason}. Later jobs ran on the remaining hosts.",
-            f"Check that the launcher can reach {listed(hosts)}, and look at the system log there.",
+            f"Check that the launcher and the other hosts can reach {listed(hosts)}, and look at the system "
+            "log there. If a firewall is in between, open a range of ports, and name it in `TUTTI_PORTS`.",
         )
     if network := run.network:
         for cause in network.causes:
@@ -245,7 +246,7 @@ def verdict_of(run: ScalingRun) -> list[str]:
         return ["Nothing was measured: these are the predictions of a model"]
     clauses = [links_clause(run)]
     if lost := dict.fromkeys(host for gap in run.gaps_of("lost") for host in gap.hosts):
-        clauses[0] += f", but {listed(lost)} dropped out during the run"
+        clauses[0] += f", but the run had to leave out {listed(lost)}"
     if sweeps := run.sweeps():
         clauses.append(collective_clause(run, sweeps[max(sweeps)]))
         if slow := [shortfall.sweep[-1].case.shape for shortfall in shortfalls_of(run)]:
@@ -278,13 +279,12 @@ def sites_setting(run: ScalingRun) -> Iterator[Setting]:
 
 
 def training_lines(options: str) -> list[str]:
-    keywords = {"sync": "method", "codec": "codec"}
-    arguments = "".join(
-        f', {keywords[name]}="{value}"' for name, value in re.findall(r"--(sync|codec)[ =](\S+)", options)
-    )
+    given = dict(re.findall(r"--(sync|codec)[ =](\S+)", options))
+    setting = "+".join(filter(None, (given.get("sync", "bsp"), given.get("codec"))))
     return [
         f"tutti train {options}",
-        f"sync = tutti_torch.synchronize(model, optimizer{arguments})  # PyTorch",
+        f'sync = tutti_torch.synchronize(model, optimizer, method="{setting}")  # PyTorch',
+        f'tutti::Synchronizer sync(world, tensors, {{.method = "{setting}"}});  // C++',
     ]
 
 
@@ -300,17 +300,17 @@ def training_setting(run: ScalingRun, workload: Workload) -> Iterator[Setting]:
         others = " or ".join(result.case.variant for result in results[1:])
         yield Setting(run.name, f"{where} keep the default, dense gradients: {others} would gain little.")
         return
-    reason = f"{where} use {choice.case.variant}"
+    name = "the plan of the method auto" if choice.case.variant == "auto" else choice.case.variant
+    reason = f"{where} use {name}"
     if choice is not simplest:
         gain = choice.throughput / simplest.throughput
         reason += f", which has {gain:.1f} times the throughput of {simplest.case.variant}"
     if is_affected(run, choice.hosts):
         reason += " on the links as they are now"
-    if shapes[-1].hosts > 1 and workload.efficiency(choice) < 1 / FAR_BELOW:
-        reason += (
-            ". Even so, most of a step is communication, so also try the method `auto`, which sends less"
-        )
-    reason += ". Throughput is not convergence: compare the loss of your model with a dense run."
+    reason += (
+        '. Throughput is not convergence: "Kinds of models" in docs/results.md shows what local SGD costs. '
+        "Compare the loss of your model with a dense run."
+    )
     yield Setting(run.name, reason, training_lines(choice.rows[0].note))
 
 
