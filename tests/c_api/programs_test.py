@@ -127,7 +127,7 @@ def test_dlib(folder):
 
     assert 70 < train(2, 200, "bsp", "powersgd")[0] != train(2, 200, "bsp")[0]
     for ranks in (1, 2, 4):
-        for method in (["bsp"], ["local:period=8", "int8"], ["gossip"]):
+        for method in (["bsp"], ["local:period=8", "int8"], ["auto"]):
             accuracy, milliseconds = train(ranks, 1400, *method)
             print(f"{ranks} ranks, {' '.join(method)}: {accuracy} %, {milliseconds} ms")
             assert accuracy > 86
