@@ -30,13 +30,13 @@ from pathlib import Path
 import torch
 import torch.distributed.checkpoint  # each rank would take seconds to import it
 import tutti_torch
-from measuring.command_line import Failure, Parser, list_of, positive, run_script
 from measuring.datasets import installed
 from measuring.training_csv import DIVERGED, POINTS, Row, Run, append_run, finished_runs, read_csv
 from tasks import SUITE, Task, bytes_of, fashion_mnist
 from torch import distributed, nn
 from torch.nn import functional
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from tutti_report.command_line import Failure, Parser, list_of, positive, run_script
 
 CONTEXT = 32
 REGIME_SECONDS = 3

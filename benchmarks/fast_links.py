@@ -18,9 +18,11 @@ import sys
 from pathlib import Path
 from statistics import median
 
-from measuring.command_line import BUILD, ROOT, Failure, byte_count, list_of, positive, run_script, warn
 from measuring.hosts import UCX, Hosts, is_available
-from measuring.results import bench_rows, markdown_table, size_text
+from measuring.results import markdown_table
+from tutti_report.command_line import BUILD, ROOT, Failure, byte_count, list_of, positive, run_script, warn
+from tutti_report.content import size as size_text
+from tutti_report.jobs import bench_rows
 
 CODECS = ["none", "bf16", "int8", "int4", "ternary", "blocktopk:values=2bit:density=0.15", "topk", "powersgd"]
 GLOO_RANK = """

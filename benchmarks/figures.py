@@ -12,9 +12,11 @@ from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
 
-from measuring.command_line import ROOT, Failure, Parser, run_script
-from measuring.results import group_by, markdown_table, size_text
+from measuring.results import markdown_table
 from sites import report
+from tutti_report.command_line import ROOT, Failure, Parser, run_script
+from tutti_report.content import size as size_text
+from tutti_report.files import grouped
 
 MPI_STYLES = [("#d55e00", "s"), ("#009e73", "^"), ("#cc79a7", "v"), ("#777777", "D")]
 
@@ -25,9 +27,9 @@ def allreduce(folder):
     times = {
         library: {
             size: median(float(row["us"]) for row in rounds)
-            for size, rounds in group_by(own, lambda row: int(row["bytes"])).items()
+            for size, rounds in grouped(own, lambda row: int(row["bytes"])).items()
         }
-        for library, own in group_by(rows, lambda row: row["library"]).items()
+        for library, own in grouped(rows, lambda row: row["library"]).items()
     }
     libraries = [name for name in times if name != "tutti"]
     if "tutti" not in times or not 1 <= len(libraries) <= len(MPI_STYLES):

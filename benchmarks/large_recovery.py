@@ -37,18 +37,16 @@ os.environ["RUST_LOG"] = "error"  # read when torchft is imported
 
 import torch
 import torchft
-from torch import distributed, nn
-from torchft.checkpointing.pg_transport import PGTransport
-from torchft.coordination import LighthouseServer
-from torchft.local_sgd import DiLoCo
-
 import tutti_torch
-
-from measuring.command_line import Failure, positive, run_script
 from measuring.forks import Fork
 from measuring.gpt2 import MODELS
 from measuring.hosts import Hosts, wait_until
 from measuring.results import format_range, markdown_table
+from torch import distributed, nn
+from torchft.checkpointing.pg_transport import PGTransport
+from torchft.coordination import LighthouseServer
+from torchft.local_sgd import DiLoCo
+from tutti_report.command_line import Failure, positive, run_script
 
 MEMBERS = 3
 SERVER_HOST = 4

@@ -24,13 +24,12 @@ import statistics
 from pathlib import Path
 
 import torch
-from measuring.command_line import byte_count, positive
+import tutti_torch
 from speed import median_time, print_table
 from torch import distributed, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
-
-import tutti_torch
+from tutti_report.command_line import byte_count, positive
 
 
 def open_mpi_all_reduce(tensor):

@@ -31,10 +31,10 @@ import time
 from pathlib import Path
 from statistics import fmean, median
 
-from measuring.command_line import BUILD, Failure, Parser, Stopped, list_of, positive, run_script
 from measuring.gpt2 import MODELS
-from measuring.progress import Progress
 from measuring.results import markdown_table
+from tutti_report.command_line import BUILD, Failure, Parser, Stopped, list_of, positive, run_script
+from tutti_report.progress import Progress
 
 PROGRAM = BUILD / "benchmarks/bench_life"
 PERIOD = 8

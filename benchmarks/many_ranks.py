@@ -26,9 +26,18 @@ import statistics
 import time
 from pathlib import Path
 
-from measuring.command_line import BUILD, Failure, Parser, Stopped, byte_count, list_of, positive, run_script
 from measuring.hosts import Hosts, is_available
 from measuring.results import markdown_table
+from tutti_report.command_line import (
+    BUILD,
+    Failure,
+    Parser,
+    Stopped,
+    byte_count,
+    list_of,
+    positive,
+    run_script,
+)
 
 CALLS = 3
 PHASE_TIMEOUT = 900

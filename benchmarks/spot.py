@@ -17,8 +17,8 @@ import sys
 import time
 from pathlib import Path
 
-from measuring.command_line import BUILD
 from measuring.datasets import installed
+from tutti_report.command_line import BUILD
 
 PERIOD = 8
 METHOD = f"local:period={PERIOD}+int4"

@@ -7,10 +7,10 @@ import itertools
 import math
 
 import torch
-from measuring.command_line import Failure
 from measuring.datasets import installed
 from torch import nn
 from torch.nn import functional
+from tutti_report.command_line import Failure
 
 WARMUP_STEPS = 32
 

@@ -41,12 +41,12 @@ from pathlib import Path
 
 import torch
 from convergence import Text
-from measuring.command_line import Failure, Parser, Stopped, list_of, positive, run_script
 from measuring.hosts import is_available
-from measuring.progress import Progress
 from sites import report
 from sites.contenders import parse_setting
 from sites.run import SITES, Run, Scenario, Tokens
+from tutti_report.command_line import Failure, Parser, Stopped, list_of, positive, run_script
+from tutti_report.progress import Progress
 
 CHARACTERS = "characters"
 SETTINGS = [

@@ -46,19 +46,16 @@ if(TARGET tutti_program)
   install(DIRECTORY examples/c examples/cpp examples/dlib examples/frameworks examples/libtorch examples/python examples/pytorch
           DESTINATION ${CMAKE_INSTALL_DATADIR}/tutti/examples PATTERN __pycache__ EXCLUDE)
   # `tutti train --help` recommends run-mpi, and `tutti report` starts tutti-report. These and tutti-scaling need other files
-  # beside them, so the folder of programs gets links.
+  # in the same places as in the source tree, so the folder of programs gets links.
   set(scripts ${CMAKE_INSTALL_DATADIR}/tutti/scripts)
   install(PROGRAMS scripts/run-mpi scripts/train.sbatch DESTINATION ${scripts})
-  install(PROGRAMS tools/report/tutti-report DESTINATION ${scripts} RENAME report)
   install(FILES scripts/lib.sh DESTINATION ${scripts})
-  install(DIRECTORY tools/report/tutti_report DESTINATION ${scripts} PATTERN __pycache__ EXCLUDE)
+  install(DIRECTORY tools/report DESTINATION ${CMAKE_INSTALL_DATADIR}/tutti/tools USE_SOURCE_PERMISSIONS PATTERN __pycache__ EXCLUDE)
   install(DIRECTORY scripts/scaling DESTINATION ${scripts} USE_SOURCE_PERMISSIONS PATTERN __pycache__ EXCLUDE)
-  install(DIRECTORY benchmarks/measuring DESTINATION ${CMAKE_INSTALL_DATADIR}/tutti/benchmarks
-          FILES_MATCHING REGEX "/(__init__|command_line|jobs|progress|results)\\.py$" PATTERN __pycache__ EXCLUDE)
   file(RELATIVE_PATH to_scripts ${CMAKE_INSTALL_FULL_BINDIR} ${CMAKE_INSTALL_FULL_DATADIR}/tutti/scripts)
   file(MAKE_DIRECTORY ${PROJECT_BINARY_DIR}/links)
   file(CREATE_LINK ${to_scripts}/run-mpi ${PROJECT_BINARY_DIR}/links/run-mpi SYMBOLIC)
-  file(CREATE_LINK ${to_scripts}/report ${PROJECT_BINARY_DIR}/links/tutti-report SYMBOLIC)
+  file(CREATE_LINK ${to_scripts}/../tools/report/tutti-report ${PROJECT_BINARY_DIR}/links/tutti-report SYMBOLIC)
   file(CREATE_LINK ${to_scripts}/scaling/run ${PROJECT_BINARY_DIR}/links/tutti-scaling SYMBOLIC)
   install(FILES ${PROJECT_BINARY_DIR}/links/run-mpi ${PROJECT_BINARY_DIR}/links/tutti-report ${PROJECT_BINARY_DIR}/links/tutti-scaling
           DESTINATION ${CMAKE_INSTALL_BINDIR})

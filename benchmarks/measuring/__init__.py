@@ -1,4 +1,4 @@
-"""Shared code of the benchmarks, scripts/reproduce and scripts/scaling.
+"""Shared code of the benchmarks and scripts/reproduce.
 
-It needs only the standard library.
+It needs only the standard library, and the package tutti_report, to which benchmarks/ has a link.
 """

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from .command_line import Failure
+from tutti_report.command_line import Failure
 
 PLACES = {
     "fortunes": ("/usr/share/games", "scripts/setup"),

@@ -9,7 +9,7 @@ import multiprocessing
 import os
 import sys
 
-from .command_line import Failure
+from tutti_report.command_line import Failure
 
 PROCESSES = multiprocessing.get_context("fork")
 

@@ -3,7 +3,7 @@
 import argparse
 import sys
 
-from .command_line import ROOT
+from tutti_report.command_line import ROOT
 
 sys.path += [str(ROOT / "tests/hosts"), str(ROOT / "tests/support")]
 from network import MASTER, UCX, Hosts, is_available, parse_shape, wait_until  # noqa: E402

@@ -3,7 +3,7 @@
 
 from collections import namedtuple
 
-from .command_line import Failure
+from tutti_report.command_line import Failure
 
 HEADER = (
     "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;"

@@ -12,11 +12,11 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from measuring.command_line import BUILD, ROOT, Failure, words
 from measuring.datasets import installed
-from measuring.jobs import mpirun
-from measuring.results import group_by
 from measuring.training_csv import DIVERGED, POINTS, Row, Run, append_run, read_csv
+from tutti_report.command_line import BUILD, ROOT, Failure, words
+from tutti_report.files import grouped
+from tutti_report.jobs import mpirun
 
 TUTTI = BUILD / "tutti"
 
@@ -51,7 +51,7 @@ def is_complete(run, rows):
 def require_complete(runs, csv):
     """Refuses a file that has lost some rows of a run, since a verdict would take the last
     remaining one for the result."""
-    rows_of = group_by(read_csv(csv), lambda row: Run(*row[:6]))
+    rows_of = grouped(read_csv(csv), lambda row: Run(*row[:6]))
     for run in runs:
         if run in rows_of and not is_complete(run, rows_of[run]):
             raise Failure(

@@ -5,9 +5,10 @@ import operator
 from statistics import median
 from typing import NamedTuple
 
-from measuring.results import group_by, markdown_table
+from measuring.results import markdown_table
 from measuring.training_csv import DIVERGED, Run
 from tutti_report.content import Bars, Curve, Lines, counted, rounded
+from tutti_report.files import grouped
 
 
 class Column(NamedTuple):
@@ -63,7 +64,7 @@ class Outcome:
 
     def __init__(self, experiment, rows, seeds):
         self.experiment, self.seeds = experiment, seeds
-        by_run = group_by(rows, lambda row: Run(*row[:6]))
+        by_run = grouped(rows, lambda row: Run(*row[:6]))
         # For each label and seed, a row for each test of the model.
         self.curves = {
             label: [by_run[run._replace(seed=seed)] for seed in seeds]

@@ -16,7 +16,7 @@ os.environ["RUST_LOG"] = "error"
 
 import torch
 import torchft
-from measuring.command_line import Failure
+import tutti_torch
 from measuring.forks import Fork
 from torch import distributed, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
@@ -26,8 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
-
-import tutti_torch
+from tutti_report.command_line import Failure
 
 SERVER = "10.94.9.1"  # the first site also runs etcd or the lighthouse
 

@@ -7,7 +7,7 @@ import math
 from statistics import median
 
 from matplotlib import pyplot
-from measuring.results import group_by
+from tutti_report.files import grouped
 
 TUTTI_COLOR = "#0072b2"
 # The name of each contender in the legend, and its color, from the color-blind palette of Okabe and Ito.
@@ -55,13 +55,13 @@ def ranked(results, target):
 
 def best_results(results, target):
     """Returns the fastest result of each contender."""
-    return [ranked(tried, target)[0] for tried in group_by(results, contender_of).values()]
+    return [ranked(tried, target)[0] for tried in grouped(results, contender_of).values()]
 
 
 def best_settings(results, target):
     """Returns for each contender all results of the setting that was fastest with the first seed."""
     first_seed = [result for result in results if result["seed"] == results[0]["seed"]]
-    settings = group_by(results, lambda result: result["setting"])
+    settings = grouped(results, lambda result: result["setting"])
     return [settings[best["setting"]] for best in best_results(first_seed, target)]
 
 

@@ -13,12 +13,12 @@ from statistics import median
 
 import torch
 from convergence import Text
-from measuring.command_line import Failure
 from measuring.forks import EndedEarly, Fork
 from measuring.hosts import Hosts
 from tasks import bytes_of
 from torch import distributed, nn
 from torch.nn import functional
+from tutti_report.command_line import Failure
 
 from .contenders import Limit, Place, parse_setting
 

@@ -2,7 +2,7 @@
 
 import io
 
-from measuring.progress import Progress
+from tutti_report.progress import Progress
 
 
 class Terminal(io.StringIO):

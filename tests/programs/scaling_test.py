@@ -518,8 +518,8 @@ def test_a_terminal_shows_a_bar_and_a_log_does_not():
 def with_report(script):
     """Returns the command of a copy of the scripts, which has this one in place of the report."""
     shutil.copytree(SCRIPTS, "scripts", ignore=shutil.ignore_patterns("report"), dirs_exist_ok=True)
-    shutil.copytree(ROOT / "benchmarks/measuring", "benchmarks/measuring", dirs_exist_ok=True)
-    write_program("scripts/report", script)
+    shutil.copytree(ROOT / "tools/report", "tools/report", dirs_exist_ok=True)
+    write_program("tools/report/tutti-report", script)
     return ["scripts/scaling/run", *FAKE[2:]]
 
 

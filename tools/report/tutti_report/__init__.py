@@ -2,6 +2,8 @@
 
 `inputs` recognizes the files. `runs`, `benchmarks`, `links` and `comparisons` each read one kind, and
 describe it with the classes of `content`. For traces, `traces` reads, `trace_findings` diagnoses and
-`trace_section` describes. The three `scaling` modules do the same for scaling runs, and `baseline` compares
-two such runs. `drawing`, the only module that needs matplotlib, and `page` write the result.
+`trace_section` describes. `drawing`, the only module that needs matplotlib, and `page` write the result.
+
+The package `scaling` both runs the scaling benchmarks and describes their results. It starts its jobs with
+`jobs`, `progress` and `command_line`, which the scripts in benchmarks/ use too.
 """

@@ -12,18 +12,17 @@ from . import (
     links,
     nccl_tests,
     runs,
-    scaling,
-    scaling_section,
     trace_section,
     traces,
 )
-from .baseline import Baseline
 from .benchmarks import Benchmark
 from .comparisons import Comparison
 from .content import Report
 from .files import InputError, columns_of, open_text
 from .runs import Run
-from .scaling import ScalingRun
+from .scaling import results, section
+from .scaling.baseline import Baseline
+from .scaling.results import ScalingRun
 from .traces import Trace
 
 EXPECTED = (
@@ -59,7 +58,7 @@ class Inputs:
             case "benchmark":
                 self.benchmarks += benchmarks.read(path, name)
             case "scaling":
-                self.scaling.append(scaling.read(path, name))
+                self.scaling.append(results.read(path, name))
 
 
 def kind_of(path: Path) -> Literal["trace", "run", "comparison", "links", "benchmark", "scaling"]:
@@ -125,12 +124,12 @@ def read_baseline(path: Path, tolerance: float, inputs: Inputs) -> Baseline:
 def analyze(paths: Sequence[Path], baseline_path: Path | None = None, tolerance: float = 0) -> Report:
     """Returns the Report on these files and folders. The times of a scaling run may exceed those of the
     baseline by the share `tolerance`. Raises InputError."""
-    companions = {companion for path in paths if path.name for companion in scaling.companions_of(path)}
+    companions = {companion for path in paths if path.name for companion in results.companions_of(path)}
     paths = [path for path in dict.fromkeys(paths) if path not in companions]
     report = Report(names_of(paths))
     inputs = read_all(paths, report.names)
     baseline = read_baseline(baseline_path, tolerance, inputs) if baseline_path else None
-    scaling_section.describe(inputs.scaling, inputs.benchmarks, baseline, report)
+    section.describe(inputs.scaling, inputs.benchmarks, baseline, report)
     ordered = len(report.findings)  # a scaling run puts causes first, whatever they cost
     trace_section.describe(inputs.traces, report)
     runs.describe(inputs.runs, inputs.traces, report)

@@ -5,11 +5,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from .content import FAILURE, Finding, Section, Table, bit_rate, counted, duration, listed, size
-from .files import InputError, grouped
-from .link_faults import Fault
-from .links import Network, natural_order
-from .scaling import BENCH, SELECTED, Case, Result, ScalingRun, large
+from ..content import FAILURE, Finding, Section, Table, bit_rate, counted, duration, listed, size
+from ..files import InputError, grouped
+from ..link_faults import Fault
+from ..links import Network, natural_order
+from .results import BENCH, SELECTED, Case, Result, ScalingRun, large
 
 SMALL_BYTES = 64 << 10  # smaller messages are compared apart from the medium ones
 MIN_SIZES = 3  # of a range of small or medium sizes, so that its median ignores one noisy size

@@ -8,9 +8,10 @@ import re
 import shutil
 from pathlib import Path
 
-from measuring.command_line import Failure
-from measuring.results import bench_rows, group_by
-from plan import Job
+from ..command_line import Failure
+from ..files import grouped
+from ..jobs import bench_rows
+from .plan import Job
 
 HEADER = (
     "kind,variant,ranks,repeat,hosts,size,time_us,p1_us,p99_us,busbw_GBps,library,library_us,min_link_bytes,"
@@ -141,7 +142,7 @@ class ResultFile:
     def best_of_links(self, column, best):
         """Returns a figure for each pair that has been measured. Noise only makes a transfer worse."""
         try:
-            pairs = group_by(
+            pairs = grouped(
                 bench_rows(self.links_text(), "sender"), lambda row: (row["sender"], row["receiver"])
             )
             return [best(float(row[column]) for row in rows) for rows in pairs.values()]

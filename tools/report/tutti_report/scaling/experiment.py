@@ -11,11 +11,13 @@ import time
 from statistics import median
 from typing import NamedTuple
 
-import user_command
-from cluster import NETWORK_VARIABLES, variables_matching
-from measuring.command_line import Failure, Stopped, options_in, words
-from measuring.results import bench_rows, csv_lines, group_by, json_in, size_text
-from plan import LAYERS, counted, is_allreduce
+from ..command_line import Failure, Stopped, options_in, words
+from ..content import counted, size
+from ..files import grouped
+from ..jobs import bench_rows, csv_lines, json_in
+from . import user_command
+from .cluster import NETWORK_VARIABLES, variables_matching
+from .plan import LAYERS, is_allreduce
 
 MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
 MIN_STEPS = 5  # that a job should have time for, including its warm-up
@@ -40,7 +42,7 @@ def requested_model(options):
 
 
 def ranks_by_host(info):
-    places = group_by(info["layout"], lambda place: place["host"])
+    places = grouped(info["layout"], lambda place: place["host"])
     return {host: [place["rank"] for place in group] for host, group in places.items()}
 
 
@@ -140,7 +142,7 @@ class Experiment:
         if job.program == "bench":
             rows = self.measure_collective(job, timetable)
             last = rows[-1]
-            text = f"{float(last['busbw_GBps']):.3g} GB/s at {size_text(int(last['size']))}"
+            text = f"{float(last['busbw_GBps']):.3g} GB/s at {size(int(last['size']))}"
             if last["library_us"]:
                 ratio = float(last["library_us"]) / float(last["time_us"])
                 text += f", {ratio:.2f} times as fast as {last['library']}"
@@ -243,7 +245,7 @@ class Experiment:
             1e6 / 8 * info["links"][ends]["Mbps"] for ends in ("nodes", "sites") if ends in info["links"]
         ]
         selected = [row for row in self.results.rows if row["variant"] == "selected"]
-        largest = [rows[-1] for rows in group_by(selected, lambda row: row["ranks"]).values()]
+        largest = [rows[-1] for rows in grouped(selected, lambda row: row["ranks"]).values()]
         measured = (
             [] if self.options.bench else [1e-6 * float(row["time_us"]) / int(row["size"]) for row in largest]
         )

@@ -7,8 +7,8 @@ import shlex
 from collections import Counter
 from dataclasses import dataclass
 
-from measuring.command_line import Failure, words
-from measuring.jobs import mpirun
+from ..command_line import Failure, words
+from ..jobs import mpirun
 
 NETWORK_VARIABLES = "(NCCL|UCX|FI)_"
 PROBES_AT_ONCE = 64  # each is a launcher on this machine

@@ -3,8 +3,9 @@
 import re
 from typing import NamedTuple
 
-from measuring.command_line import Failure, options_in
-from measuring.progress import duration
+from ..command_line import Failure, options_in
+from ..content import counted
+from ..progress import duration
 
 # The algorithms that are measured beside tutti's own selection. NCCL capitalizes these names.
 ALGORITHMS = ("ring", "tree")
@@ -45,10 +46,6 @@ class Job(NamedTuple):
         return f"{self.name}, {counted(self.ranks, 'rank')}" + (
             f", repeat {self.repeat}" if self.repeat > 1 else ""
         )
-
-
-def counted(count, noun):
-    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def is_allreduce(bench_options):

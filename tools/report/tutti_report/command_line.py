@@ -7,7 +7,7 @@ import shlex
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 BUILD = Path(os.environ.get("TUTTI_BUILD") or ROOT / "build")
 EXIT_STOPPED = 75  # EX_TEMPFAIL, as for `tutti train`
 

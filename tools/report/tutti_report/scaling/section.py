@@ -4,10 +4,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from statistics import median
 
-from . import links
-from .baseline import Baseline, compare
-from .benchmarks import Benchmark
-from .content import (
+from .. import links
+from ..benchmarks import Benchmark
+from ..content import (
     Curve,
     Lines,
     Report,
@@ -21,7 +20,9 @@ from .content import (
     rounded,
     size,
 )
-from .scaling import (
+from .baseline import Baseline, compare
+from .findings import findings_of, settings_of, verdict_of
+from .results import (
     SELECTED,
     TRAINING_VARIANTS,
     Result,
@@ -35,7 +36,6 @@ from .scaling import (
     share_of_limit,
     time_at,
 )
-from .scaling_findings import findings_of, settings_of, verdict_of
 
 MODEL_TOLERANCE = 1.5  # factor between a measured time and the model's
 GRAY = -1

@@ -7,9 +7,8 @@ import shutil
 import sys
 from pathlib import Path
 
-import result_file
-import user_command
-from measuring.command_line import BUILD, Failure, Parser, list_of, options_in, positive
+from ..command_line import BUILD, Failure, Parser, list_of, options_in, positive
+from . import result_file, user_command
 
 REFERENCE = """\
 kinds (train means train-weak, and command both of its kinds):

@@ -16,9 +16,13 @@ job. If the script itself is killed, the kernel sends SIGTERM to the launcher.
 """
 
 import contextlib
+import csv
 import ctypes
+import itertools
+import json
 import math
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -60,6 +64,30 @@ class Result(NamedTuple):
         if self.status != 0:
             raise self.failure(f"failed with exit status {self.status}")
         return self
+
+
+def csv_lines(output, first_column):
+    """Returns the header that begins with this column, and its rows, without what a launcher has printed."""
+    lines = list(
+        itertools.dropwhile(lambda line: not line.startswith(f"{first_column},"), output.splitlines())
+    )
+    return [
+        line for line in lines if line.count(",") == lines[0].count(",") and re.match(r"[^\s,]+,\S", line)
+    ]
+
+
+def bench_rows(output, first_column="bytes"):
+    """Returns the rows of `tutti bench --format csv`, each by the names of its columns."""
+    return list(csv.DictReader(csv_lines(output, first_column)))
+
+
+def json_in(result):
+    """Returns the first object that a job has printed. Launchers may print more lines around it."""
+    found = re.search(r"^\{$.*?^\}$", result.output, re.MULTILINE | re.DOTALL)
+    try:
+        return json.loads(found[0] if found else "")
+    except ValueError:
+        raise result.failure("printed no JSON object") from None
 
 
 def children():

@@ -4,10 +4,11 @@ import re
 import time
 from statistics import median
 
-from measuring.command_line import options_in
-from measuring.results import group_by, json_in
-from plan import LAYERS
-from result_file import HEADER, line_of
+from ..command_line import options_in
+from ..files import grouped
+from ..jobs import json_in
+from .plan import LAYERS
+from .result_file import HEADER, line_of
 
 FURTHER = (4, 16, 64)  # multiples of the most ranks
 MAX_RANKS = 16384  # a larger prediction takes many seconds
@@ -80,7 +81,7 @@ def write(experiment, seconds):
     lines = [f"# model: latency {predictor.latency_us:.4g} us, link {predictor.gigabits:.4g} Gbit/s", HEADER]
     for ranks in sorted(places) + [most * factor for factor in FURTHER if most * factor <= MAX_RANKS]:
         where = {"hosts": places[ranks]} if ranks in places else {"note": -(-ranks // predictor.node_ranks)}
-        for (kind, variant), series in group_by(rows, lambda row: (row["kind"], row["variant"])).items():
+        for (kind, variant), series in grouped(rows, lambda row: (row["kind"], row["variant"])).items():
             if measured := [row for row in series if int(row["ranks"]) == min(ranks, most)]:
                 predict = predictor.allreduce if kind == "bench" else predictor.step
                 job = {"kind": kind, "variant": variant, "ranks": ranks, "repeat": 1}

@@ -6,7 +6,7 @@ import shlex
 import shutil
 from statistics import median
 
-from measuring.command_line import ROOT, Failure
+from ..command_line import ROOT, Failure
 
 MILLISECONDS_IN = {"s": 1e3, "ms": 1.0, "us": 1e-3}
 

@@ -8,10 +8,10 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from . import links
-from .content import counted, duration, scaled
-from .files import Record, csv_rows, grouped, number, open_text, optional_number
-from .links import Network
+from .. import links
+from ..content import counted, duration, scaled
+from ..files import Record, csv_rows, grouped, number, open_text, optional_number
+from ..links import Network
 
 COLUMNS = (
     *("kind", "variant", "ranks", "repeat", "hosts", "size", "time_us", "p1_us", "p99_us", "busbw_GBps"),

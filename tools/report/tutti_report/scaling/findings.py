@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from statistics import median
 
-from .content import FAILURE, Finding, Setting, bit_rate, counted, duration, listed, percent, rounded, size
-from .links import Cause, Network, is_crowded
-from .scaling import (
+from ..content import FAILURE, Finding, Setting, bit_rate, counted, duration, listed, percent, rounded, size
+from ..links import Cause, Network, is_crowded
+from .results import (
     Gap,
     Result,
     ScalingRun,

@@ -1,0 +1,229 @@
+"""Tells how good a cluster is: measures its links, allreduce and training on more and more hosts.
+
+Writes CSV files, and a page with the verdict. Can also measure how any command scales.
+
+An interrupted run continues if it is started again. Lists are in quotes. Examples:
+  tutti-scaling --hostfile hosts
+  tutti-scaling --hostfile hosts --device cuda --parameters 350M --compute 400ms --time-budget 20min
+  tutti-scaling --work 512 --time-from "step took {ms} ms" -- python train.py --batch-size {work_per_rank}
+"""
+
+import os
+import re
+import time
+
+from ..command_line import ROOT, Failure, Stopped, warn
+from ..content import counted, size
+from ..jobs import Runner, json_in
+from ..progress import Progress, duration
+from . import prediction, user_command
+from .arguments import read_options
+from .cluster import Cluster, doubling_to
+from .experiment import MODEL_BYTES_PER_PARAMETER, Experiment, requested_model
+from .plan import ALGORITHMS, REPORT_SECONDS, Timetable, jobs_of
+from .result_file import ResultFile
+
+EXIT_WORSE = 3  # as for `tutti report`
+
+
+def local_slots(options, runner):
+    """Returns the processors or the GPUs of this machine."""
+    if options.device == "cpu":
+        return len(os.sched_getaffinity(0))
+    cuda = json_in(runner.run([options.tutti, "info", "--json"]).require_success())["CUDA"]
+    if not cuda["devices"]:
+        raise Failure(f"--device cuda: this machine has no GPU ({cuda['reason']}); give a --hostfile")
+    return cuda["devices"]
+
+
+def announcement(options, cluster, jobs, timetable, elapsed):
+    counts = cluster.rank_counts()
+    hosts = f" of {counted(len(cluster.hosts_for(counts[-1])), 'host')}" if cluster.hosts else ""
+    lines = [f"{counted(len(jobs), 'job')} on {', '.join(map(str, counts))} ranks{hosts}."]
+    programs = {job.program for job in jobs}
+    if "train" in programs:
+        model = requested_model(options)
+        memory = size(model.parameters * MODEL_BYTES_PER_PARAMETER)
+        lines.append(f"The model has {model}, and needs up to {memory} on each rank.")
+    total = elapsed + timetable.total_seconds
+    if options.time_budget:
+        is_short = round(total) > options.time_budget
+        more = f"; the last jobs may be skipped, since all need {duration(total)}" if is_short else ""
+        total = options.time_budget
+    elif "command" in programs:
+        more = ", plus the time of the command"
+    elif "train" in programs and (options.parameters or options.compute):
+        more = f", if a step of the model takes less than {duration(timetable.unit / 4)}"
+    else:
+        more = ""
+    return "\n".join([*lines, f"This takes at most {duration(total)}{more}."])
+
+
+def print_plan(options, cluster):
+    counts = cluster.rank_counts()
+    jobs = jobs_of(options, counts, cluster.hosts[0].slots if cluster.hosts else counts[-1])
+    start_seconds = 1 + counts[-1] / 100
+    print(announcement(options, cluster, jobs, Timetable(jobs, start_seconds, options.time_budget), 0))
+    print(f"That assumes {duration(start_seconds)} for the start of a job, which a real run measures first.")
+
+
+class Sweep:
+    """Runs the missing jobs. After the loss of a host, it plans again with the others."""
+
+    def __init__(self, experiment, progress):
+        self.experiment = experiment
+        self.options = experiment.options
+        self.cluster = experiment.cluster
+        self.results = experiment.results
+        self.progress = progress
+        self.unstartable = {}  # the failure of each rank count with which not even `tutti info` runs
+        self.measured, self.failed, self.skipped, self.lost = [], [], [], []
+
+    def run(self):
+        begin, budget, all_hosts = time.monotonic(), self.options.time_budget, self.cluster.hosts
+        if budget:
+            self.experiment.deadline = begin + max(budget - REPORT_SECONDS, budget / 2)
+        self.start_largest_job()
+        self.results.load_or_create(self.experiment.settings(all_hosts), self.options.any_hosts)
+        if not self.planned():
+            if self.lost:
+                return
+            raise Failure("there is nothing to measure: links need two hosts, and a collective two ranks")
+        jobs, elapsed = self.remaining(), time.monotonic() - begin
+        present = len(self.planned()) - len(jobs)
+        timetable = Timetable(jobs, self.experiment.start_seconds, budget and budget - elapsed)
+        if jobs:
+            self.progress.print(announcement(self.options, self.cluster, jobs, timetable, elapsed))
+        else:
+            self.progress.print(
+                f"'{self.options.output}' is complete; to measure again, choose another --output."
+            )
+        self.progress.default_seconds = timetable.start_seconds + timetable.unit
+        while jobs := self.remaining():
+            self.progress.replace_waiting([job.program for job in jobs])
+            with self.progress.task(jobs[0].program, str(jobs[0])):
+                self.attempt(jobs[0], timetable)
+        self.progress.print(
+            f"{self.options.output}: {counted(len(self.measured), 'job')} measured, {present} were there"
+            + (f", {len(self.skipped)} beyond the time budget" if self.skipped else "")
+            + (f", {len(self.failed)} failed" if self.failed else "")
+        )
+
+    def start_largest_job(self):
+        """Finds dead hosts before they cost a measurement, and the time of a start."""
+        while counts := set(self.cluster.rank_counts()) - self.unstartable.keys():
+            try:
+                self.experiment.info(max(counts))
+                return
+            except Failure as failure:
+                if not self.is_due_to_lost_hosts(f"a job of {max(counts)} ranks", max(counts), failure):
+                    self.unstartable[max(counts)] = failure
+        raise Failure("no job starts, for the reasons above")
+
+    def planned(self):
+        jobs = jobs_of(self.options, self.cluster.rank_counts(), self.experiment.node_ranks())
+        # On GPUs, the ring and the tree are NCCL's.
+        lacks_nccl = self.options.device == "cuda" and not self.experiment.has_library
+        return [job for job in jobs if not (lacks_nccl and job.variant in ALGORITHMS)]
+
+    def remaining(self):
+        return [job for job in self.results.missing(self.planned()) if job not in self.failed + self.skipped]
+
+    def attempt(self, job, timetable):
+        if job.ranks in self.unstartable:
+            self.fail(job, self.unstartable[job.ranks])
+        elif time.monotonic() + timetable.expected(job) > self.experiment.deadline:
+            self.skip(job)
+        else:
+            try:
+                self.progress.print(f"{job}: {self.experiment.measure(job, timetable)}")
+                self.measured.append(job)
+            except Failure as failure:
+                if time.monotonic() >= self.experiment.deadline:
+                    self.skip(job)
+                elif not self.is_due_to_lost_hosts(job, job.ranks, failure):
+                    self.fail(job, failure)
+                    if job.ranks not in self.experiment.infos:
+                        self.unstartable[job.ranks] = failure
+
+    def skip(self, job):
+        self.skipped.append(job)
+        self.results.add_gap("skipped", job, "beyond the time budget")
+
+    def fail(self, job, failure):
+        self.failed.append(job)
+        error = re.search(r"^tutti: error.*?: (.*)", str(failure), re.MULTILINE)
+        self.results.add_gap("failed", job, error[1] if error else str(failure).partition(":\n")[0])
+
+    def is_due_to_lost_hosts(self, subject, ranks, failure):
+        """Prints the failure, and leaves lost hosts out from now on."""
+        self.progress.clear()
+        warn(f"{subject}: {failure}")
+        seconds = 15 + 2 * self.experiment.start_seconds
+        if self.options.launcher == "none" or time.monotonic() + seconds > self.experiment.deadline:
+            return False
+        lost = self.cluster.drop_lost_hosts(ranks, seconds)
+        for name, reason in lost.items():
+            self.progress.print(f"The run goes on without the host {name}: {reason}.")
+            self.results.add_lost(name, reason)
+            self.experiment.infos.clear()
+        self.lost += lost
+        return bool(lost)
+
+
+def write_report(experiment):
+    """Returns whether the run is worse than its baseline. Without one, the measurement counts even if the
+    report fails, as it does without the plotting library."""
+    options, csv = experiment.options, experiment.options.output
+    unused_seconds = max(0, experiment.deadline - time.monotonic()) if options.time_budget else 0
+    try:
+        prediction.write(experiment, REPORT_SECONDS / 3 + unused_seconds)
+    except Failure as failure:
+        warn(f"the report will have no predictions, since {failure}")
+    result = experiment.runner.run(
+        [
+            *(ROOT / "tools/report/tutti-report", csv),
+            *("--output", csv.with_suffix(".html") if csv.suffix != ".html" else f"{csv}.html"),
+            *(["--baseline", options.baseline] if options.baseline else []),
+            *(["--tolerance", options.tolerance] if options.tolerance else []),
+        ]
+    )
+    print(f"\n{result.output}", end="")
+    if result.status not in (0, EXIT_WORSE):
+        if options.baseline:
+            raise Failure(f"all results are in '{csv}', but the report that compares them has failed")
+        warn(f"all results are in '{csv}', but there is no page; `tutti report {csv}` tries again")
+    return result.status == EXIT_WORSE
+
+
+def main():
+    options = read_options(__doc__)
+    progress = Progress()
+    runner = Runner(progress)
+    results = ResultFile(options.output)
+    cluster = Cluster(options, runner, results.folder.absolute())
+    if not cluster.hosts and not options.ranks:
+        options.ranks = doubling_to(local_slots(options, runner))
+    user_command.check_work(options, cluster.rank_counts()[-1])
+    if options.dry_run:
+        return print_plan(options, cluster)
+    experiment = Experiment(options, runner, cluster, results)
+    sweep = Sweep(experiment, progress)
+    with progress, results:
+        try:
+            sweep.run()
+        except Stopped:
+            raise Stopped(
+                f"The interrupted job is not in '{options.output}'. Start again to continue."
+            ) from None
+        has_results = results.rows or results.links_path.exists()
+        if (has_results or sweep.lost) and not options.no_report and write_report(experiment):
+            return EXIT_WORSE
+    if missing := [*(f"the host {name}" for name in sweep.lost), *sweep.failed]:
+        raise Failure(
+            "these have failed, for the reasons above; the same command tries them again:"
+            + "".join(f"\n  {item}" for item in missing)
+        )
+    if not has_results:
+        raise Failure("no job has ended within --time-budget")
+    return 0
