@@ -172,6 +172,17 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
         });
   }
 
+  std::unique_ptr<collectives::Task> make_gathering_task(const Call& call, std::uint32_t sequence,
+                                                         const compressed_allreduce::Chunk& chunk,
+                                                         const collectives::Topology& topology,
+                                                         Rank rank) override {
+    warn_if_large(call);
+    return make_device_task(*gpu_, communicator_, numbered(call, sequence), route_of(call),
+                            [&](CommandList& commands) {
+                              record_gathering_of_shares(commands, call.output, chunk, topology, rank);
+                            });
+  }
+
   std::unique_ptr<workspace::Workspace> make_workspace(void* stream,
                                                        compressed_allreduce::GpuAllocator allocate) override {
     Gpu& gpu = process_.current_gpu();

@@ -302,6 +302,22 @@ void record_taking_residuals(CommandList& commands, const CompressedExchange& ex
   commands.zero(residuals, bytes);
 }
 
+void record_gathering_of_shares(CommandList& commands, void* values, const compressed_allreduce::Chunk& chunk,
+                                const collectives::Topology& topology, Rank rank) {
+  std::vector<std::size_t> bounds = chunk.bounds();
+  for (const std::size_t first = bounds.front(); std::size_t & bound : bounds) bound -= first;
+  const std::vector<Rank>& groups = topology.inner.back().group_of;
+  Levels levels = collectives::levels_of(topology, rank);
+  for (std::size_t level = std::min(levels.size(), topology.inner.size()); level-- > 0;) {
+    // The communicator of a top-level group keeps the order of its ranks.
+    for (Rank& peer : levels[level].ranks)
+      peer =
+          static_cast<Rank>(std::count(groups.begin(), groups.begin() + peer, topology.top_group_of(rank)));
+    gather_from_owners(commands, levels[level], values, slices_on(level, bounds, topology, rank));
+    commands.end_round();
+  }
+}
+
 bool is_plain_bf16(const Codec& codec) {
   const DType* const type = codecs::device_settings<DType>(codec);
   return type != nullptr && *type == DType::bf16 && !codec.has_feedback();

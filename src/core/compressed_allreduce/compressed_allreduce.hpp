@@ -187,7 +187,6 @@ Communicator* start_chunks(
 /// Completes an array of which every rank has some elements, and zeros in the place of the others. Several
 /// ranks may have the same element. The result has exactly the bits of those elements. Collective. On a GPU,
 /// it does not wait for the stream.
-void gather_shares(Communicator& ranks, std::span<float> values, std::optional<void*> stream,
-                   UseOfNccl nccl = UseOfNccl::everywhere);
+void gather_shares(Communicator& ranks, std::span<float> values, std::optional<void*> stream);
 
 }  // namespace tutti::compressed_allreduce

@@ -47,4 +47,24 @@ std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::Commun
   });
 }
 
+void gather_chunk(collectives::CommunicatorState& communicator, const Chunk& chunk, std::span<float> values,
+                  void* stream, UseOfNccl nccl) {
+  collectives::CommunicatorState& group = collectives::state_of(communicator.top_group());
+  if (group.size() == 1) return;
+  if (nccl != UseOfNccl::none && group.uses_nccl(values))
+    return gather_shares(communicator.top_group(), values, stream);
+  const collectives::Call call{.input = values.data(),
+                               .output = values.data(),
+                               .count = values.size(),
+                               .algorithm = {.backend = "mpi"},
+                               .name = "shares of a node or site",
+                               .parent_signature = 1,
+                               .stream = stream,
+                               .own_algorithm = "a gathering of shares"};
+  DeviceCodecs& device = codecs_of(group, call.operation());
+  Work(group.start(call, [&](collectives::FailureDetector&, std::uint32_t sequence) {
+    return device.make_gathering_task(call, sequence, chunk, communicator.topology(), communicator.rank());
+  })).wait();
+}
+
 }  // namespace tutti::compressed_allreduce

@@ -24,6 +24,11 @@ class DeviceCodecs : private base::NonCopyable {
   virtual std::unique_ptr<collectives::Task> make_coded_task(const collectives::Call& call,
                                                              std::uint32_t sequence,
                                                              const CompressedAllreduce& request) = 0;
+  /// This backend belongs to the top-level group of `rank` in `topology`; see gather_chunk().
+  virtual std::unique_ptr<collectives::Task> make_gathering_task(const collectives::Call& call,
+                                                                 std::uint32_t sequence, const Chunk& chunk,
+                                                                 const collectives::Topology& topology,
+                                                                 Rank rank) = 0;
   virtual std::unique_ptr<workspace::Workspace> make_workspace(void* stream, GpuAllocator allocate) = 0;
 };
 
@@ -42,5 +47,13 @@ void require_kernels(std::string_view codec);
 std::shared_ptr<collectives::AsyncOperation> start_on_device(collectives::CommunicatorState& communicator,
                                                              const collectives::Call& call,
                                                              const CompressedAllreduce& request);
+
+/// Gives the shares of a chunk to all ranks of each node or site. `values` is on a GPU, and has the elements
+/// of the chunk: this rank's share, and zeros elsewhere. Collective. Nothing crosses the slowest links.
+///
+/// With NCCL, this is gather_shares(). Otherwise each rank sends only its share, which takes half the bytes
+/// of that allreduce.
+void gather_chunk(collectives::CommunicatorState& communicator, const Chunk& chunk, std::span<float> values,
+                  void* stream, UseOfNccl nccl);
 
 }  // namespace tutti::compressed_allreduce

@@ -261,6 +261,23 @@ TEST_CASE("with NCCL inside and messages between, nodes and sites have the bits 
   }
 }
 
+TEST_CASE("without NCCL, nodes and sites gather their residuals with the bits of the host") {
+  const char* const method = GENERATE(as<const char*>(), "local:period=2+topk:density=0.1", streaming);
+  // The shapes have interleaved nodes, ranks without a share, two inner levels, and a site of one rank.
+  const char* const shape = GENERATE(as<const char*>(), "a1 a2 a1 a2 a2", "a1:2 b1:2 a2:3 b2:2", "a1:2 b1");
+  CAPTURE(method, shape);
+  Job(shape, false).run([&](Communicator& world, const auto& gpu) {
+    const auto model_on = [&](std::shared_ptr<fakes::FakeDevice> device) {
+      Program program(std::move(device), DType::f32, 300'001);  // enough for all rails
+      program.source = world.rank();
+      program.start(setting(method), world);
+      program.train(6);
+      return program.model();
+    };
+    expect(model_on(gpu) == model_on(nullptr), "other bits");
+  });
+}
+
 TEST_CASE("an encrypted job uses NCCL inside each node and nowhere else, and has the bits of the host") {
   const char* const method = GENERATE(as<const char*>(), "bsp+int8", "bsp+fp16", streaming);
   // In the last shape, NCCL could connect the second site, but not the first.

@@ -170,9 +170,9 @@ TEST_CASE("without NCCL, the GPUs of a node add fp32 through host memory, as doc
   options.steps = 2 * period + 1;
   double sum = 0;
   for (const Observer& rank : run_ranks(Shape("a1:8 a2:8"), options, true)) sum += rank.bytes_in(1);
-  // With eight GPUs, the reduce-scatter of the deltas moves 7 bytes for each parameter, the allreduce that
-  // gathers the residuals 14, and the encoded shares about 1.
-  CHECK(sum / 16 == Approx(7 + 14 + 1.13).margin(0.5));
+  // With eight GPUs, the reduce-scatter of the deltas moves 7 bytes for each parameter, the gathering of
+  // the residuals another 7, and the encoded shares about 1.
+  CHECK(sum / 16 == Approx(15).margin(0.5));
 }
 
 TEST_CASE("members on GPUs continue after a kill as those on the CPU do") {

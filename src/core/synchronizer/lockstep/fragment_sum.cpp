@@ -284,8 +284,8 @@ std::span<const float> FragmentSum::gather_unsent(const compressed_allreduce::Ch
     piece->state.local = without_residual(piece->state.local);
   }
   if (is_on_gpu())
-    compressed_allreduce::gather_shares(collectives::state_of(run_.world).top_group(), unsent,
-                                        workspace_.stream(), use_of_nccl());
+    compressed_allreduce::gather_chunk(collectives::state_of(run_.world), chunk, unsent, *workspace_.stream(),
+                                       use_of_nccl());
   else
     compressed_allreduce::add_within_top_group(run_.world, unsent);
   return unsent;
