@@ -105,7 +105,9 @@ class CProgram final : public Subject {
     test_.canonical_order = false;  // these programs use the default
     expected_ = reduced_over(group, test_, ranks_);
     contribute(values());
+    const bool is_of_loop = function == "sync_begin" || function == "sync_reduce";
     steps_ = function.starts_with("reducer") ? with_reducer()
+             : is_of_loop                    ? with_own_loop(function == "sync_begin")
              : function.starts_with("sync")  ? with_synchronizer()
                                              : with_allreduce();
     while (steps_.at(next_).first != function) check_c(steps_[next_++].second());
@@ -192,12 +194,35 @@ class CProgram final : public Subject {
             {"sync_finish", [this] { return tutti_sync_finish(sync_); }}};
   }
 
+  /// One step in the program's own loop. Under bsp, the vector is the gradient, and tutti_sync_reduce
+  /// averages it. Under local SGD, the vector is the model, and the second tutti_sync_begin averages it.
+  Steps with_own_loop(bool is_local) {
+    const auto create = [=, this] {
+      other_.resize(test_.count);
+      std::fill_n(values(), test_.count, 0.0F);
+      const tutti_tensor_t tensor{.struct_size = sizeof tensor,
+                                  .values = is_local ? values() : other_.data(),
+                                  .count = test_.count,
+                                  .gradient = is_local ? other_.data() : values()};
+      const tutti_sync_config_t config{.struct_size = sizeof config,
+                                       .method = is_local ? "local:outer-momentum=0:period=1" : "bsp"};
+      return tutti_sync_create(comm_.get(), &tensor, 1, &config, &sync_);
+    };
+    const auto begin = [this] { return tutti_sync_begin(sync_, 1, &request_); };
+    const auto reduce = [this] { return tutti_sync_reduce(sync_, &request_); };
+    const auto write = [this] { return contribute(values()); };
+    if (is_local) return {{"", create}, {"", begin}, {"", reduce}, {"", write}, {"sync_begin", begin}};
+    return {{"", create}, {"", begin}, {"", write}, {"sync_reduce", reduce}, {"", begin}};
+  }
+
   conformance::Case test_;
   Rank rank_;
   Rank ranks_;
   conformance::GuardedBuffer vector_;
   std::vector<std::byte> own_;
   std::vector<std::byte> expected_;
+  std::vector<float> other_;  ///< the model if the vector is the gradient, and vice versa
+  tutti_request_t request_ = TUTTI_REQUEST_INIT;
   CHandle comm_;  ///< owns the next three
   tutti_comm_t part_ = nullptr;
   tutti_reducer_t reducer_ = nullptr;
@@ -219,12 +244,13 @@ std::unique_ptr<Subject> prepare_c_collective(Job& job, Communicator& group, con
 void add_c_calls(std::vector<Call>& all) {
   for (const std::string function :
        {"alloc", "comm_split", "reducer_create", "reducer_finish", "reducer_restore", "sync_create",
-        "sync_next", "sync_restore", "sync_checkpoint", "sync_resume", "sync_use_averaged_model",
-        "sync_finish"}) {
+        "sync_begin", "sync_reduce", "sync_next", "sync_restore", "sync_checkpoint", "sync_resume",
+        "sync_use_averaged_model", "sync_finish"}) {
     const auto prepare = [function](Job&, Communicator& group, const conformance::Case& test) {
       return std::make_unique<CProgram>(group, test, function);
     };
-    all.push_back({.name = "tutti_" + function, .prepare = prepare, .adds = function.ends_with("finish")});
+    const bool adds = function.ends_with("finish") || function == "sync_begin" || function == "sync_reduce";
+    all.push_back({.name = "tutti_" + function, .prepare = prepare, .adds = adds});
     if (function == "alloc" || function.ends_with("create")) all.back().arguments = {Argument::count};
   }
 }
