@@ -2,7 +2,6 @@
 #include <cmath>
 #include <utility>
 
-#include "base/finite.hpp"
 #include "collectives/hierarchical/task.hpp"
 #include "compressed_allreduce/codec_call.hpp"
 #include "simd/simd.hpp"
@@ -58,7 +57,7 @@ class CodecOnRails final : public collectives::SegmentedTask {
   void finish(Part& /*part*/) override {
     if (std::isinf(request_.codec->max_value())) return;
     for (const ParameterSlice& run : request_.chunk->runs) {
-      if (!base::all_finite(request_.bucket.subspan(run.at, run.count)))
+      if (!simd::all_finite(request_.bucket.subspan(run.at, run.count)))
         request_.states[run.parameter]->range.infinite_result = true;
     }
   }

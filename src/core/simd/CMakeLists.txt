@@ -1,5 +1,5 @@
 tutti_layer(simd
-  SOURCES simd.cpp loops/floating.cpp loops/half.cpp loops/integer.cpp loops/stream.cpp
+  SOURCES simd.cpp loops/finite.cpp loops/floating.cpp loops/half.cpp loops/integer.cpp loops/stream.cpp
   LIBRARIES PkgConfig::hwy)
 tutti_simd(tutti_simd simd.cpp processor.cpp)
 if(TUTTI_SIMD_ONLY)

@@ -70,6 +70,9 @@ void scale(DType type, Op op, Target target, Source source, std::size_t count, d
 /// of an allreduce with Op::average.
 void divide(std::span<float> values, std::uint64_t divisor);
 
+/// Returns whether no value is infinite or NaN.
+bool all_finite(std::span<const float> values);
+
 /// Copies bytes, as memcpy does. Null pointers are allowed if `bytes` is 0.
 void copy(void* target, const void* source, std::size_t bytes);
 

@@ -8,8 +8,8 @@
 
 #include "base/huge_pages.hpp"
 #include "codecs/loops/select.hpp"
+#include "simd/simd.hpp"
 #include "workspace/hash.hpp"
-#include "workspace/loops/finite.hpp"
 
 namespace tutti::workspace {
 namespace {
@@ -102,7 +102,7 @@ class HostWorkspace final : public Workspace {
   }
 
   void mark_non_finite(std::span<const float> values, std::uint32_t* mark, std::uint32_t label) override {
-    if (*mark == 0 && !are_finite_on_host(values)) *mark = label;
+    if (*mark == 0 && !simd::all_finite(values)) *mark = label;
   }
 };
 

@@ -1,5 +1,6 @@
 tutti_test(test_simd PER_BUILD
   SOURCES arrays.cpp reference.cpp instruction_sets_test.cpp reduce_test.cpp many_test.cpp long_average_test.cpp stream_test.cpp convert_test.cpp
+          finite_test.cpp
   LAYERS simd)
 
 # The program and the library need the instruction set of another kind of processor. The library must end the program before

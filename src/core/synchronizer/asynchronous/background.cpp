@@ -4,7 +4,6 @@
 #include <utility>
 #include <vector>
 
-#include "base/finite.hpp"
 #include "base/median.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/diverged_alone.hpp"
@@ -263,7 +262,7 @@ class BackgroundStepper final : public Stepper {
 
   /// Records the end of a round. Every rank does this for every round, so all stop after the same one.
   void record_round(const Round& round) {
-    if (!base::all_finite(round.sum)) {
+    if (!simd::all_finite(round.sum)) {
       // With a graph, each rank has a different sum, so the others may not see the divergence.
       if (graph_) throw DivergedAlone(std::string(divergence));
       throw_divergence(run_);

@@ -5,7 +5,6 @@
 #include <vector>
 
 #include "base/error.hpp"
-#include "base/finite.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "simd/simd.hpp"
 #include "synchronizer/payload.hpp"
@@ -283,7 +282,7 @@ class QuorumStepper final : public Stepper {
     base::require(has_data_ || !run_.replay,
                   "param-exchange cannot be replayed beyond the end of one rank's data, since the journal "
                   "does not say when that was");
-    if (!base::all_finite(round.sum)) throw_divergence(run_);
+    if (!simd::all_finite(round.sum)) throw_divergence(run_);
     simd::divide(round.sum, ranks_);
     run_.count_exchange(mean_staleness(round), run_.distance_to(round.sum));
     run_.parameters.write(0, round.sum);

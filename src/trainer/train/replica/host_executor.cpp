@@ -3,7 +3,7 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "base/finite.hpp"
+#include "simd/simd.hpp"
 #include "train/replica/model_executor.hpp"
 
 namespace tutti::train {
@@ -135,7 +135,7 @@ void ModelExecutor::apply(std::span<const float> gradient, float rate, std::size
 
 ModelExecutor::Outcome ModelExecutor::update(std::span<const float> gradient, std::span<const float> totals,
                                              float rate, std::size_t step) {
-  const bool finite = base::all_finite(gradient);
+  const bool finite = simd::all_finite(gradient);
   if (finite) apply(gradient, rate, step);
   return {.totals = StepTotals::read(totals), .finite = finite, .own_loss = own_loss_};
 }

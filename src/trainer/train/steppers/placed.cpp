@@ -3,9 +3,9 @@
 #include <utility>
 #include <vector>
 
-#include "base/finite.hpp"
 #include "parallel/gradient_sums.hpp"
 #include "reducer/states.hpp"
+#include "simd/simd.hpp"
 #include "train/agreement.hpp"
 #include "train/steppers/stepper.hpp"
 
@@ -43,7 +43,7 @@ class PlacedStepper final : public TrainingStepper {
     const double reduced = context_.now();
     // Ranks have different parts of the gradient, so the loss tells all of them if one part is not finite.
     StepTotals all = StepTotals::of(own, 0, stop);
-    if (!base::all_finite(gradient_)) all.loss = NAN;
+    if (!simd::all_finite(gradient_)) all.loss = NAN;
     context_.world.allreduce(all.values(), Op::sum, {.name = "totals", .order = order_});
     all.samples = static_cast<float>(samples);  // several ranks may have read the same ones
     require_finite(context_.world, step_ + 1, std::isfinite(all.loss), static_cast<float>(own.loss));

@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "base/error.hpp"
-#include "base/finite.hpp"
+#include "simd/simd.hpp"
 #include "train/steppers/compressed_sum.hpp"
 #include "train/steppers/owner_groups.hpp"
 #include "train/steppers/partition.hpp"
@@ -53,7 +53,7 @@ class SubnetworkStepper final : public TrainingStepper {
     const SampleTotals own = context_.replica.gradient(step_, gradient_);
     // Only the owners of a parameter would notice that its gradient is not finite, so the loss tells all
     // ranks.
-    const float loss = base::all_finite(gradient_) ? static_cast<float>(own.loss) : NAN;
+    const float loss = simd::all_finite(gradient_) ? static_cast<float>(own.loss) : NAN;
     StepTotals all{loss, static_cast<float>(own.correct), static_cast<float>(own.samples),
                    stop ? 1.0F : 0.0F};
     std::vector<float> packed;

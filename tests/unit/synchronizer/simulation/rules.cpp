@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "base/error.hpp"
-#include "base/finite.hpp"
+#include "simd/simd.hpp"
 
 namespace tutti::simulation {
 namespace {
@@ -91,7 +91,7 @@ class Referee {
       require(own.step == first.step && own.is_stopped == first.is_stopped,
               "interval {} ended at step {} (stopped: {}) on rank {}, but at step {} ({}) on rank 0", index_,
               own.step, own.is_stopped, rank, first.step, first.is_stopped);
-      require(base::all_finite(own.own_model) && (own.may_differ || own.own_model == first.own_model) &&
+      require(simd::all_finite(own.own_model) && (own.may_differ || own.own_model == first.own_model) &&
                   own.averaged_model == first.averaged_model,
               "after interval {}, rank {} has another model than rank 0", index_, rank);
     }

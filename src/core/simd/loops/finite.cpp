@@ -1,7 +1,5 @@
 #undef HWY_TARGET_INCLUDE
-#define HWY_TARGET_INCLUDE "workspace/loops/finite.cpp"
-#include "workspace/loops/finite.hpp"
-
+#define HWY_TARGET_INCLUDE "simd/loops/finite.cpp"
 #include "simd/loops/targets.hpp"
 // Compiles this file once for each instruction set.
 #include "hwy/foreach_target.h"
@@ -13,13 +11,15 @@
 #include <bit>
 #include <cstdint>
 
+#include "simd/simd.hpp"
+
 HWY_BEFORE_NAMESPACE();
 
-namespace tutti::workspace::HWY_NAMESPACE {
+namespace tutti::simd::HWY_NAMESPACE {
 
 /// Without the sign, the bits of infinity and NaN are larger than those of any finite value. The compiler
 /// vectorizes the inner loop, whose maxima do not wait for each other.
-bool are_finite_here(const float* values, std::size_t count) {
+bool all_finite_here(const float* values, std::size_t count) {
   const auto magnitude = [&](std::size_t i) { return std::bit_cast<std::int32_t>(values[i]) & 0x7FFFFFFF; };
   std::array<std::int32_t, 32> largest{};
   std::size_t i = 0;
@@ -31,19 +31,19 @@ bool are_finite_here(const float* values, std::size_t count) {
   return std::ranges::max(largest) < 0x7F800000;
 }
 
-}  // namespace tutti::workspace::HWY_NAMESPACE
+}  // namespace tutti::simd::HWY_NAMESPACE
 
 HWY_AFTER_NAMESPACE();
 
 #if HWY_ONCE
 
-namespace tutti::workspace {
+namespace tutti::simd {
 
-HWY_EXPORT(are_finite_here);
+HWY_EXPORT(all_finite_here);
 
-bool are_finite_on_host(std::span<const float> values) {
-  return HWY_DYNAMIC_DISPATCH(are_finite_here)(values.data(), values.size());
+bool all_finite(std::span<const float> values) {
+  return HWY_DYNAMIC_DISPATCH(all_finite_here)(values.data(), values.size());
 }
 
-}  // namespace tutti::workspace
+}  // namespace tutti::simd
 #endif
