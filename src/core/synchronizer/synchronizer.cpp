@@ -57,8 +57,7 @@ class Synchronizer::Impl {
 
   void finish() {
     visit([&](auto& self) { self.usable("Synchronizer::finish"); });
-    open_ = held_gradient_ = std::nullopt;
-    holds_stop_ = is_paused_ = false;
+    loop_ = {};
     visit([&](auto& self) { self.finish(); });
   }
 
@@ -72,13 +71,10 @@ class Synchronizer::Impl {
 
   /// Returns the next request. `call` is the public function, for errors.
   std::optional<Request> next(std::string_view call, std::uint64_t until, bool has_data) {
-    if (has_data) began_with_batch_size = began_with_batch_size.value_or(false);
     visit([&](auto& self) { self.usable(call); });
-    has_begun = true;
-    open_ = {};
-    is_paused_ = false;
-    if (std::exchange(holds_stop_, false)) return {};
-    if (const auto held = std::exchange(held_gradient_, std::nullopt); held && has_data) return held;
+    start = std::max(start, has_data ? Start::with_data : Start::without_data);
+    const Loop before = std::exchange(loop_, {});
+    if (before.stage == Stage::held && (has_data || !before.request)) return before.request;
     std::optional<Request> request = visit([&](auto& self) { return self.next(until, has_data); });
     if (request) std::tie(request->rank, request->ranks) = share_of_data();
     return request;
@@ -91,53 +87,49 @@ class Synchronizer::Impl {
         "auto; run the method '{}' with next()",
         driver().run().options.method);
     base::require(
-        !open_ || !open_->wants_gradient,
+        loop_.stage != Stage::gradient,
         "begin() was called twice; call reduce() in every step, even if you then skip the optimizer");
     until_ = until;
-    open_ = next("Synchronizer::begin", until, true);
-    return open_;
+    return open(next("Synchronizer::begin", until, true));
   }
 
   std::optional<Request> reduce() {
     continue_step();
-    base::require(open_ && open_->wants_gradient,
+    base::require(loop_.stage == Stage::gradient,
                   "reduce() without a step; call it once after each begin() that has returned a step");
-    base::require(!without_buffer_ || uses_flat_gradients || !(open_->shares_gradient || site_),
+    base::require(!without_buffer_ || uses_flat_gradients || !(loop_.request->shares_gradient || site_),
                   "parameter '{}' has no gradient, so the ranks would each apply their own; set its "
                   "Tensor::gradient, or write to gradient(). A frozen tensor has Role::statistic",
                   without_buffer_.value_or(""));
     const std::optional<Request> request = next("Synchronizer::reduce", until_, true);
-    if (request && !request->wants_gradient)
-      open_ = request;
-    else
-      hold(request);
-    return open_;
+    if (request && !request->wants_gradient) return open(request);
+    hold(request);
+    return {};
   }
 
   /// Completes the optimizer step that reduce() has asked for, for a call that belongs between two steps. The
   /// next begin() would do that too late.
   void complete_step(std::string_view call) {
-    if (!open_ || open_->wants_gradient) return;
+    if (loop_.stage != Stage::update) return;
     require_same_steps(call);
-    hold(next(call, open_->step + 1, true));
+    hold(next(call, loop_.request->step + 1, true));
   }
 
   /// Also takes back a step that has only begun, as in a loop that evaluates at its top. continue_step() or
   /// begin() opens that step again.
   void pause(std::string_view call) {
     complete_step(call);
-    const std::optional<Request> step = open_ ? open_ : held_gradient_;
-    if (!step) return;
+    if (!loop_.request) return;
     require_same_steps(call);
     base::require(driver().is_between_steps(),
                   "{} after ready(); call it before the backward pass, or after reduce()", call);
-    const bool was_open = open_.has_value();
-    hold(next(call, step->step, false));
-    is_paused_ = was_open;
+    const bool was_open = loop_.stage != Stage::held;
+    hold(next(call, loop_.request->step, false));
+    loop_.is_paused = was_open;
   }
 
   void continue_step() {
-    if (is_paused_) begin(until_);
+    if (loop_.is_paused) begin(until_);
   }
 
   /// Returns call(checkpointer, job) for the ranks that save together.
@@ -153,12 +145,28 @@ class Synchronizer::Impl {
     return call(checkpointer_, synchronizer::Checkpointer::Job{sync, driver().run(), ranks});
   }
 
-  /// Whether set_batch_size() was called before the first step; empty before either.
-  std::optional<bool> began_with_batch_size;
-  bool has_begun = false;            ///< whether the program has asked for a step
-  bool uses_flat_gradients = false;  ///< whether it has asked for gradient() or gradients()
+  /// Whether the program has asked for a step, and whether it has ever had data for one.
+  enum class Start : std::uint8_t { none, without_data, with_data };
+
+  Start start = Start::none;
+  bool has_early_batch_size = false;  ///< whether it has set the batch size before its first step with data
+  bool uses_flat_gradients = false;   ///< whether it has asked for gradient() or gradients()
 
  private:
+  enum class Stage : std::uint8_t {
+    idle,      ///< no request is open or held
+    gradient,  ///< the program computes the gradient, and must then call reduce()
+    update,    ///< the program takes the optimizer step
+    held       ///< the following begin() must return the request, which is empty for a stop
+  };
+
+  /// The state of the loop of begin() and reduce(). Every call of next() resets it.
+  struct Loop {
+    Stage stage = Stage::idle;
+    std::optional<Request> request = {};
+    bool is_paused = false;  ///< whether pause() has taken back the step of begin()
+  };
+
   /// Returns the name of a parameter whose gradient the program must write to gradient().
   static std::optional<std::string> first_without_buffer(const std::vector<Tensor>& tensors) {
     for (const Tensor& tensor : tensors) {
@@ -176,10 +184,15 @@ class Synchronizer::Impl {
                   call);
   }
 
+  /// Records a result of next() that the program gets now, and returns it.
+  std::optional<Request> open(const std::optional<Request>& request) {
+    if (request) loop_ = {request->wants_gradient ? Stage::gradient : Stage::update, request};
+    return request;
+  }
+
   /// Keeps a result of next() that the following begin() must return.
   void hold(const std::optional<Request>& request) {
-    held_gradient_ = request;
-    holds_stop_ = !request && visit([](auto& self) { return self.is_stopped(); });
+    if (request || visit([](auto& self) { return self.is_stopped(); })) loop_ = {Stage::held, request};
   }
 
   /// Returns Request::rank and ranks. The data are divided among the members first, and then within a site,
@@ -198,13 +211,8 @@ class Synchronizer::Impl {
   std::optional<Elastic> elastic_;
   std::optional<Site> site_;
   synchronizer::Checkpointer checkpointer_;
-
-  // The loop of begin() and reduce().
-  std::optional<Request> open_;    ///< what either has returned last, unless next() was called since
+  Loop loop_;
   std::uint64_t until_ = forever;  ///< the argument of begin()
-  std::optional<Request> held_gradient_;
-  bool holds_stop_ = false;
-  bool is_paused_ = false;  ///< whether pause() has taken back the step of begin()
 };
 
 Synchronizer::Synchronizer(Communicator& communicator, std::vector<Tensor> tensors,
@@ -274,11 +282,10 @@ void Synchronizer::average_in_replica() {
 }
 
 void Synchronizer::set_batch_size(std::uint64_t own, std::uint64_t global) {
-  const bool is_early = impl_->began_with_batch_size.value_or(true);
-  base::require(global > 0 || is_early,
+  impl_->has_early_batch_size |= impl_->start != Impl::Start::with_data;
+  base::require(global > 0 || impl_->has_early_batch_size,
                 "invalid batch size: a global size of 0 needs a membership, and a first call of "
                 "set_batch_size() before the first next(), where the members compare their batches");
-  impl_->began_with_batch_size = is_early;
   impl_->visit([&](auto& self) { self.set_batch_size(own, global); });
 }
 
@@ -368,7 +375,7 @@ void Synchronizer::checkpoint(const std::string& directory, const State& program
 
 std::optional<State> Synchronizer::resume(const std::string& directory) {
   base::require(
-      !impl_->has_begun || !impl_->driver().run().elastic,
+      impl_->start == Impl::Start::none || !impl_->driver().run().elastic,
       "resume() after this process has joined the run; with a membership, call it before the first step");
   return impl_->with_checkpointer(*this, "Synchronizer::resume", [&](auto& checkpointer, const auto& job) {
     return checkpointer.resume(job, directory);
