@@ -176,8 +176,7 @@ void warn_of_lost_program_states(const State& checkpoint, const Job& job) {
   collectives::log_of(job.ranks)(
       base::Level::warning,
       "the ranks have saved different program states, but in this job all get that of rank 0. If that state "
-      "selects "
-      "the data, as a random number generator does, derive it from the step and the rank instead");
+      "selects the data, as a random number generator does, derive it from the step and the rank instead");
 }
 
 /// Replaces the entries of single ranks that this job cannot use. Returns a remark for the user.

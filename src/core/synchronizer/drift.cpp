@@ -104,11 +104,8 @@ void DriftCheck::warn(const Group& group, const Sketch& own) {
       base::Level::warning,
       "after step {}, the replicas differ, although all ranks have received the same gradients: the "
       "parameters of ranks {} and {}{} have a relative distance of about {:.2g}, so the result may be a "
-      "poor "
-      "model. "
-      "Check that every rank applies the averaged gradient, uses the same learning rate, skips the same "
-      "steps, "
-      "and has the same seed for stochastic rounding",
+      "poor model. Check that every rank applies the averaged gradient, uses the same learning rate, skips "
+      "the same steps, and has the same seed for stochastic rounding",
       group.step, reference - sketches.begin(), farthest - sketches.begin(), group.suffix, distance);
 }
 
