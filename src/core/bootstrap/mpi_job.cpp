@@ -9,6 +9,7 @@
 #include <future>
 #include <numeric>
 #include <optional>
+#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
@@ -160,6 +161,7 @@ struct Finalization {
   transport::SessionLinks links;
   std::function<void()> end_session;  ///< empty once the session has ended
   bool has_lost_rank = false;
+  bool has_several_nodes = false;
 
   /// MPI_Finalize first deletes the attributes of MPI_COMM_SELF, the newest one first (MPI 3.1, 8.7.1).
   void schedule() {
@@ -177,6 +179,11 @@ struct Finalization {
       // MPI may still access the buffers of messages for a lost rank, so the channels are not freed then.
       if (self->has_lost_rank) return MPI_SUCCESS;
       drain(self->links);
+#ifdef MPICH
+      // Before version 4.2, MPICH with UCX over TCP often hangs in MPI_Finalize if one rank begins to
+      // disconnect while another is still in its last call (https://github.com/pmodels/mpich/pull/6596).
+      if (self->has_several_nodes) std::this_thread::sleep_for(std::chrono::milliseconds(100));
+#endif
       delete self;
     } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): MPI_Finalize has the last word
     }
@@ -397,6 +404,7 @@ class MpiJob final : public Job {
   void release_finalization() {
     finalization_->end_session = {};
     finalization_->has_lost_rank = !first_loss().empty();
+    finalization_->has_several_nodes = !has_one_node();
     finalization_ = nullptr;
   }
 
