@@ -224,11 +224,12 @@ void require_only(const std::vector<std::string_view>& own, const BenchArguments
 }
 
 bench::ModelOptions read_model(const bench::Options& options, const BenchArguments& arguments) {
-  require_only({"--parameters", "--compute", "--codec", "--sync", "--iters"}, arguments);
+  require_only({"--parameters", "--compute", "--codec", "--sync", "--iters", "--datatype"}, arguments);
   base::require(arguments.has("--compute"),
                 "--parameters needs the compute time of a step, such as --compute 200ms");
   bench::ModelOptions model = arguments.model;
   model.compute = base::parse_time(arguments.compute, "--compute");
+  model.type = dtype_from(arguments.type);
   model.seconds = arguments.seconds;
   if (options.iterations > 0) model.steps = options.iterations;
   return model;
@@ -319,14 +320,17 @@ int run_bench(bench::Options options, const BenchArguments& arguments) {
 }
 
 int run_links(const BenchArguments& arguments) {
-  require_only({"--links"}, arguments);
+  require_only({"--links", "--link-rate"}, arguments);
+  bench::LinkOptions options{.as_csv = arguments.format == "csv"};
+  if (arguments.seconds > 0) options.budget = Seconds(arguments.seconds);
+  if (!arguments.link_rate.empty())
+    options.expected_bytes_per_second = base::parse_rate(arguments.link_rate, "--link-rate");
   Session session({.emulate_link = arguments.link});
   Communicator& world = session.world();
   if (arguments.timeout > 0) world.set_timeout(static_cast<double>(arguments.timeout));
   if (arguments.device == "cuda" && world.rank() == 0)
     fmt::print(stderr, "tutti: note: --links sends from host memory; GPU buffers may take a faster path\n");
-  const Seconds budget(arguments.seconds > 0 ? arguments.seconds : 45);
-  const std::string text = bench::report_links(world, base::SteadyClock(), budget, arguments.format == "csv");
+  const std::string text = bench::report_links(world, base::SteadyClock(), options);
   if (world.rank() == 0) fmt::print("{}", text);
   return 0;
 }
@@ -391,10 +395,10 @@ Subcommand describe_bench() {
         "Measure for at most about this long, with fewer samples and without the sizes that do not fit"},
        {"--limit", &o->limit, "", "Also show the lower limit that memory or network sets on the time"},
        {"--link-rate", &a->link_rate, "RATE",
-        "Calculate that limit for this rate of a node's link, such as 1gbit, instead of the measured "
-        "one"},
+        "State the bandwidth of a node's link, such as 1gbit. --limit uses it instead of the measured "
+        "bandwidth, and --links records it as the expected bandwidth"},
        {"--links", &a->links, "",
-        "Measure latency, bandwidth and packet loss between pairs of hosts instead"},
+        "Measure the links between pairs of hosts, and the speed of their CPUs, instead"},
        {"--emulate-link", &a->link, "LINK",
         "Emulate a slower network: every rank is a host behind a link of this "
         "RATE[,DELAY][,jitter=TIME][,burst=BYTES], for example 100mbit,1ms"},
@@ -409,7 +413,9 @@ Subcommand describe_bench() {
   command.options.insert(
       command.options.end(),
       {{"--parameters", &a->model.parameters, "N",
-        "Train a synthetic model with this many fp32 parameters, for 50 steps or those of -n", training},
+        "Train a synthetic model with this many parameters, for 50 steps or those of -n. With -d bf16, the "
+        "parameters are bf16",
+        training},
        {"--compute", &a->compute, "TIME",
         "Sleep this long in each step for forward and backward, such as 200ms", training},
        {"--codec", &a->model.codec, "CODEC", "Compress with this codec, such as int8", training},

@@ -16,7 +16,6 @@
 #include "base/error.hpp"
 #include "base/file.hpp"
 #include "base/options.hpp"
-#include "bench/sites.hpp"
 #include "bench/tune.hpp"
 #include "collectives/communicator/state.hpp"
 #include "tools/command_line.hpp"
@@ -136,14 +135,9 @@ int run_tune(TuneArguments options) {
   train::MemoryCheck::require_buffers(world, options.tune.end);
   agree(world, is_root ? write_error(path) : std::string());
   const base::SteadyClock clock;
-  // Two nodes have only one link, which says nothing about sites.
-  const std::vector<std::string> advice = world.node_count() > 2
-                                              ? bench::advise_on_sites(world, bench::find_sites(world, clock))
-                                              : std::vector<std::string>();
   if (is_root) {
     fmt::print("# {}\n# {} ranks, {}\n", machine, world.size(),
                collectives::state_of(world).selector().connection());
-    for (const std::string& line : advice) fmt::print("# {}\n", line);
     fmt::print("#{:>13} {:>10}  {:<26} {:>11}  {:<26} {:>11}  {}\n", "collective", "bytes", "fixed order",
                "(us)", "any order", "(us)", "MPI's own (us)");
   }

@@ -12,7 +12,9 @@
 #include "base/error.hpp"
 #include "base/median.hpp"
 #include "base/random.hpp"
+#include "bench/processors.hpp"
 #include "collectives/communicator/state.hpp"
+#include "net/ports.hpp"
 
 namespace tutti::bench {
 namespace {
@@ -21,6 +23,7 @@ namespace {
 constexpr double suspicious_share_of_rate = 0.85;
 constexpr double suspicious_loss = 0.0005;
 constexpr double suspicious_factor_of_latency = 3;
+constexpr double suspicious_gain_of_flows = 1.4;
 
 /// A transfer may take this share of the budget, which then has room for a dozen rounds.
 constexpr double max_share_of_transfer = 1.0 / 24;
@@ -63,6 +66,11 @@ LinkRound sampled_round(Rank nodes, Rank number) {
   return round;
 }
 
+LinkRound reversed(LinkRound round) {
+  for (Transfer& transfer : round) std::swap(transfer.sender, transfer.receiver);
+  return round;
+}
+
 double total_rate_of(const LinkRound& round) {
   double total = 0;
   for (const Transfer& transfer : round) total += transfer.bytes_per_second;
@@ -82,12 +90,14 @@ struct BestResults {
   Seconds latency = Seconds::max();
   double packets = 0;
   double lost = 0;
+  Seconds pause{};  ///< the longest
 
   void add(const Transfer& transfer) {
     rate = std::max(rate, transfer.bytes_per_second);
     latency = std::min(latency, transfer.latency);
     packets += transfer.packets;
     lost += transfer.lost;
+    pause = std::max(pause, transfer.pause);
   }
 };
 
@@ -117,6 +127,7 @@ class LinkSurvey {
         duration_(std::clamp(budget / 110, Seconds(0.3), Seconds(1))) {}
 
   std::vector<LinkRound> run() {
+    choose_flows();
     choose_streams();
     cover_pairs();
     repeat_slow_rounds();
@@ -134,16 +145,35 @@ class LinkSurvey {
     for (Transfer& transfer : round) {
       transfer.streams = std::min({max_streams_, ranks_[static_cast<std::size_t>(transfer.sender)],
                                    ranks_[static_cast<std::size_t>(transfer.receiver)]});
+      transfer.uses_several_flows = uses_several_flows_;
     }
     spent_ += measure_(round, std::min(duration_, max_share_of_transfer * budget_));
     ++measured_rounds_;
     return round;
   }
 
+  /// Keeps several flows if they are faster than one flow twice in a row, from or to any node.
+  void choose_flows() {
+    const auto gains = [](const Transfer& each) {
+      return each.bytes_per_second > suspicious_gain_of_flows * each.bytes_per_second_of_one_flow;
+    };
+    uses_several_flows_ = true;
+    // With an odd number of nodes, the first round leaves one node out.
+    for (Rank number = 0; number <= nodes_ % 2; ++number) {
+      for (const LinkRound& trial :
+           {tournament_round(nodes_, number), reversed(tournament_round(nodes_, number))}) {
+        if (std::ranges::any_of(measured(trial), gains) && std::ranges::any_of(measured(trial), gains))
+          return;
+      }
+    }
+    uses_several_flows_ = false;
+  }
+
   void choose_streams() {
+    if (std::ranges::max(ranks_) == 1) return;
     const LinkRound trial = measured(tournament_round(nodes_, 0));
     max_streams_ = std::ranges::max(ranks_);
-    if (max_streams_ > 1 && total_rate_of(measured(trial)) < 1.1 * total_rate_of(trial)) max_streams_ = 1;
+    if (total_rate_of(measured(trial)) < 1.1 * total_rate_of(trial)) max_streams_ = 1;
   }
 
   void cover_pairs() {
@@ -151,10 +181,9 @@ class LinkSurvey {
     const bool is_sample = all > 7 && !has_time(2 * all, 0.5);
     // With three rounds, each node has two partners, which tells a bad node from a bad pair.
     for (Rank number = 0; number < all && (number < 3 || has_time(2, 0.6)); ++number) {
-      LinkRound round = is_sample ? sampled_round(nodes_, number) : tournament_round(nodes_, number);
+      const LinkRound round = is_sample ? sampled_round(nodes_, number) : tournament_round(nodes_, number);
       rounds_.push_back(measured(round));
-      for (Transfer& transfer : round) std::swap(transfer.sender, transfer.receiver);
-      rounds_.push_back(measured(round));
+      rounds_.push_back(measured(reversed(round)));
     }
   }
 
@@ -250,52 +279,90 @@ class LinkSurvey {
   const MeasureRound& measure_;
   Seconds duration_;  ///< of a transfer, if the budget allows
   Rank max_streams_ = 1;
+  bool uses_several_flows_ = false;
   Seconds spent_{};
   int measured_rounds_ = 0;  ///< including trials and repetitions
   std::vector<LinkRound> rounds_;
 };
 
-/// Returns the host of each node. Nodes with the same host name, as with an emulated link, get their number.
-std::map<Rank, std::string> names_of_nodes(Communicator& world) {
-  const std::vector<Rank>& node_of = collectives::state_of(world).topology().node_of;
-  const std::vector<std::string> hosts = world.network().hosts;
-  std::map<Rank, std::string> names;
-  std::map<std::string, int> uses;
-  for (std::size_t rank = 0; rank < hosts.size(); ++rank) {
-    if (names.emplace(node_of[rank], hosts[rank]).second) ++uses[hosts[rank]];
+/// Collective. Watches the pairs of the first three rounds, in which each node has at least two partners.
+void watch_for_pauses(Communicator& world, const base::Clock& clock, std::vector<LinkRound>& rounds,
+                      Seconds duration) {
+  std::map<NodePair, Transfer*> first_of_pairs;
+  // Each round is followed by its reverse.
+  for (std::size_t number = 0; number < std::min<std::size_t>(6, rounds.size()); number += 2) {
+    for (Transfer& each : rounds[number])
+      first_of_pairs.emplace(std::minmax(each.sender, each.receiver), &each);
   }
-  for (auto& [node, name] : names) {
-    if (uses[name] > 1) name += fmt::format("/{}", node);
-  }
-  return names;
+  std::vector<Transfer> watched;
+  for (const auto& [pair, transfer] : first_of_pairs) watched.push_back(*transfer);
+  measure_pauses(world, clock, watched, duration);
+  for (const Transfer& each : watched) *first_of_pairs[std::minmax(each.sender, each.receiver)] = each;
 }
 
-std::string csv_of_links(const std::vector<LinkRound>& rounds, const std::map<Rank, std::string>& names) {
-  std::string text = "sender,receiver,latency_us,GBps,round,pairs,streams,packets,lost\n";
+/// What is known about a node, apart from its transfers.
+struct NodeFacts {
+  std::string name;                      ///< of its host
+  double speed = 0;                      ///< see survey_processors()
+  double expected_bytes_per_second = 0;  ///< see LinkOptions; 0 if unknown
+};
+
+/// Collective. Nodes with the same host name, as with an emulated link, have their number in the name.
+std::map<Rank, NodeFacts> describe_nodes(Communicator& world, const std::vector<double>& speeds,
+                                         double expected_bytes_per_second) {
+  const collectives::CommunicatorState& state = collectives::state_of(world);
+  const std::vector<Rank>& node_of = state.topology().node_of;
+  const NetworkInfo network = world.network();
+  std::vector<double> expected(speeds.size(), expected_bytes_per_second);
+  if (expected_bytes_per_second == 0 && !state.runtime().options.link)
+    expected[static_cast<std::size_t>(node_of[static_cast<std::size_t>(world.rank())])] =
+        net::port_speed(network.interface);
+  world.allreduce(expected, Op::max, {.name = "speeds of ports"});
+  std::map<Rank, NodeFacts> nodes;
+  std::map<std::string, int> uses;
+  for (std::size_t rank = 0; rank < network.hosts.size(); ++rank) {
+    const auto node = static_cast<std::size_t>(node_of[rank]);
+    if (nodes.emplace(node_of[rank], NodeFacts{network.hosts[rank], speeds[node], expected[node]}).second)
+      ++uses[network.hosts[rank]];
+  }
+  for (auto& [number, node] : nodes) {
+    if (uses[node.name] > 1) node.name += fmt::format("/{}", number);
+  }
+  return nodes;
+}
+
+std::string csv_of_links(const std::vector<LinkRound>& rounds, const std::map<Rank, NodeFacts>& nodes) {
+  std::string text =
+      "sender,receiver,latency_us,GBps,round,pairs,streams,packets,lost,one_flow_GBps,pause_us,expected_GBps,"
+      "cpu_Mops\n";
   for (std::size_t number = 0; number < rounds.size(); ++number) {
     for (const Transfer& each : rounds[number]) {
-      text += fmt::format("{},{},{:.2f},{:.5g},{},{},{},{:.0f},{:.0f}\n", names.at(each.sender),
-                          names.at(each.receiver), 1e6 * each.latency.count(), 1e-9 * each.bytes_per_second,
-                          number + 1, rounds[number].size(), each.streams, each.packets, each.lost);
+      const NodeFacts& sender = nodes.at(each.sender);
+      text += fmt::format("{},{},{:.2f},{:.5g},{},{},{},{:.0f},{:.0f},{:.5g},{:.0f},{:.5g},{:.4g}\n",
+                          sender.name, nodes.at(each.receiver).name, 1e6 * each.latency.count(),
+                          1e-9 * each.bytes_per_second, number + 1, rounds[number].size(), each.streams,
+                          each.packets, each.lost, 1e-9 * each.bytes_per_second_of_one_flow,
+                          1e6 * each.pause.count(), 1e-9 * sender.expected_bytes_per_second, sender.speed);
     }
   }
   return text;
 }
 
-std::string table_of_links(const std::vector<LinkRound>& rounds, const std::map<Rank, std::string>& names) {
+std::string table_of_links(const std::vector<LinkRound>& rounds, const std::map<Rank, NodeFacts>& nodes) {
   const std::map<NodePair, BestResults> results = results_by_pair(rounds);
   std::size_t width = 6;
-  for (const auto& [node, name] : names) width = std::max(width, name.size());
+  for (const auto& [node, facts] : nodes) width = std::max(width, facts.name.size());
   std::string text = fmt::format(
       "# Links between {} hosts: {} of {} pairs. Rates are in Mbit/s; the first three figures are medians.\n"
-      "{:<{}}      sends   receives  latency (us)  loss (%)    slowest\n",
-      names.size(), results.size() / 2, names.size() * (names.size() - 1) / 2, "# host", width);
-  for (const auto& [node, name] : names) {
+      "{:<{}}      sends   receives  latency (us)  loss (%)  pause (ms)  CPU (Mop/s)    slowest\n",
+      nodes.size(), results.size() / 2, nodes.size() * (nodes.size() - 1) / 2, "# host", width);
+  for (const auto& [node, facts] : nodes) {
     std::vector<double> sends;
     std::vector<double> receives;
     std::vector<double> latencies;
     std::map<double, Rank> by_rate;
     TcpCounters counters;
+    Seconds pause{};
     for (const auto& [pair, best] : results) {
       if (pair.first != node && pair.second != node) continue;
       (pair.first == node ? sends : receives).push_back(8e-6 * best.rate);
@@ -303,12 +370,13 @@ std::string table_of_links(const std::vector<LinkRound>& rounds, const std::map<
       latencies.push_back(1e6 * best.latency.count());
       counters.sent += best.packets;
       counters.lost += best.lost;
+      pause = std::max(pause, best.pause);
     }
-    text +=
-        fmt::format("{:<{}} {:10.1f} {:10.1f} {:13.1f} {:>9} {:10.1f} to {}\n", name, width,
-                    base::median(sends), base::median(receives), base::median(latencies),
-                    counters.sent > 0 ? fmt::format("{:.2f}", 100 * counters.lost / counters.sent) : "N/A",
-                    by_rate.begin()->first, names.at(by_rate.begin()->second));
+    text += fmt::format(
+        "{:<{}} {:10.1f} {:10.1f} {:13.1f} {:>9} {:11.0f} {:12.0f} {:10.1f} to {}\n", facts.name, width,
+        base::median(sends), base::median(receives), base::median(latencies),
+        counters.sent > 0 ? fmt::format("{:.2f}", 100 * counters.lost / counters.sent) : "N/A",
+        1e3 * pause.count(), facts.speed, by_rate.begin()->first, nodes.at(by_rate.begin()->second).name);
   }
   return text + "# For findings and heat maps, add --format csv, and pass the output to `tutti report`.\n";
 }
@@ -320,10 +388,12 @@ std::vector<LinkRound> measure_links(const std::vector<Rank>& ranks_of_nodes, Se
   return LinkSurvey(ranks_of_nodes, budget, measure).run();
 }
 
-std::string report_links(Communicator& world, const base::Clock& clock, Seconds budget, bool as_csv) {
+std::string report_links(Communicator& world, const base::Clock& clock, const LinkOptions& options) {
   const collectives::Topology& topology = collectives::state_of(world).topology();
   base::require(topology.nodes() > 1,
                 "--links measures between hosts, but all ranks are on one host; start ranks on at least two");
+  // Of the remaining time, heartbeats get two thirds and the processors one third.
+  const Seconds budget = 0.7 * options.budget;
   Seconds previous = clock.now();
   const auto measure = [&](LinkRound& round, Seconds duration) {
     measure_latencies(world, clock, round, duration / 4);
@@ -336,8 +406,11 @@ std::string report_links(Communicator& world, const base::Clock& clock, Seconds 
     world.broadcast(seconds, 0, {.name = "time of a round"});
     return Seconds(seconds);
   };
-  const std::vector<LinkRound> rounds = measure_links(topology.sizes, budget, measure);
-  return (as_csv ? csv_of_links : table_of_links)(rounds, names_of_nodes(world));
+  std::vector<LinkRound> rounds = measure_links(topology.sizes, budget, measure);
+  watch_for_pauses(world, clock, rounds, 0.2 * options.budget);
+  const std::vector<double> speeds = survey_processors(world, clock, 0.1 * options.budget);
+  const std::map<Rank, NodeFacts> nodes = describe_nodes(world, speeds, options.expected_bytes_per_second);
+  return (options.as_csv ? csv_of_links : table_of_links)(rounds, nodes);
 }
 
 }  // namespace tutti::bench

@@ -353,14 +353,14 @@ std::string report_of_steps(Format format, const ModelOptions& options, const St
     return fmt::format("parameters,compute_us,steps,step_us,method\n{},{:.3f},{},{:.3f},{}\n",
                        options.parameters, compute, timing.steps, step, timing.method);
   return fmt::format(
-      "# tutti bench: a synthetic model of {} parameters on {} ranks, {}\n"
+      "# tutti bench: a synthetic model of {} {} parameters on {} ranks, {}\n"
       "method      {}{}\n"
       "compute     {:.2f} ms\n"
       "step        {:.2f} ms, the mean of {}\n"
       "efficiency  {:.1f} % of a step is compute\n",
-      options.parameters, ranks, options.stream ? "on GPUs" : "in host memory", timing.method,
-      options.codec.empty() ? "" : " with " + options.codec, compute / 1e3, step / 1e3, timing.steps,
-      100 * compute / step);
+      options.parameters, name_of(options.type), ranks, options.stream ? "on GPUs" : "in host memory",
+      timing.method, options.codec.empty() ? "" : " with " + options.codec, compute / 1e3, step / 1e3,
+      timing.steps, 100 * compute / step);
 }
 
 }  // namespace tutti::bench

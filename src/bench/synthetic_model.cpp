@@ -72,11 +72,12 @@ class SyntheticModel {
         workspace_(gpu_ ? *gpu_ : workspace::host()),
         parameters_(workspace_),
         gradient_(workspace_),
+        widened_(workspace_),
         sync_(world, allocate_layers(),
               {.method = options.method, .reducer = {.stream = options.stream, .codec = options.codec}}) {
     // These factors lie between -1 and 1, and their sum over the ranks is 0.
     const double noise_factor = (2.0 * world.rank() + 1) / world.size() - 1;
-    const std::vector<float> gradient = layer_gradient(layers_[0].size(), noise_factor);
+    const std::vector<float> gradient = layer_gradient(layers_[0].count, noise_factor);
     workspace_.copy_and_wait<float>(gradient_.resize(gradient.size()).data(), gradient);
   }
 
@@ -109,13 +110,13 @@ class SyntheticModel {
   void finish_and_check() {
     const double distance = -static_cast<double>(learning_rate) * static_cast<double>(sync_.step());
     sync_.finish();
-    const std::vector<float> mean = layer_gradient(layers_[0].size(), 0);
+    const std::vector<float> mean = layer_gradient(layers_[0].count, 0);
     double squared_norm = 0;
     double squared_error = 0;
     double dot_product = 0;
     for (std::size_t layer = 0; layer < layers_.size(); ++layer) {
       if (!is_checked(layer)) continue;
-      const std::vector<float> values = workspace_.download(layers_[layer]);
+      const std::vector<float> values = workspace_.download(as_floats(layer));
       for (std::size_t i = 0; i < values.size(); ++i) {
         const double expected = distance * static_cast<double>(mean[i]);
         const auto actual = static_cast<double>(values[i]);
@@ -135,21 +136,43 @@ class SyntheticModel {
   }
 
  private:
+  struct Layer {
+    std::byte* data = nullptr;
+    std::size_t count = 0;
+  };
+
   std::vector<Synchronizer::Tensor> allocate_layers() {
     constexpr std::size_t max_layers = 64;
     constexpr std::size_t rows = 256;
     const std::size_t columns =
         std::max<std::size_t>((options_.parameters - 1) / (max_layers * rows) + 1, 16);
     std::vector<Synchronizer::Tensor> tensors;
-    for (std::span<float> rest = parameters_.assign_zeros(options_.parameters); !rest.empty();) {
-      const std::span<float> layer = rest.first(std::min(rest.size(), rows * columns));
+    const std::size_t width = size_of(options_.type);
+    for (std::span<std::byte> rest = parameters_.assign_zeros(options_.parameters * width); !rest.empty();) {
+      const Layer layer{rest.data(), std::min(rest.size() / width, rows * columns)};
       tensors.push_back({.name = fmt::format("layer {}", layers_.size()),
-                         .values = layer,
-                         .rows = layer.size() % rows == 0 ? rows : 0});
+                         .values = {layer.data, layer.count, options_.type},
+                         .rows = layer.count % rows == 0 ? rows : 0});
       layers_.push_back(layer);
-      rest = rest.subspan(layer.size());
+      rest = rest.subspan(layer.count * width);
     }
     return tensors;
+  }
+
+  /// Returns the layer itself if the model is fp32. Otherwise it returns a copy, which the next call
+  /// replaces.
+  std::span<float> as_floats(std::size_t layer) {
+    const auto [data, count] = layers_[layer];
+    if (options_.type == DType::f32) return {reinterpret_cast<float*>(data), count};
+    workspace_.convert({widened_.resize(count).data()}, {data, options_.type}, count);
+    return widened_.span();
+  }
+
+  void descend(std::size_t layer, std::span<const float> gradient, float rate) {
+    const std::span<float> values = as_floats(layer);
+    workspace_.add(values, gradient, -rate);
+    if (options_.type != DType::f32)
+      workspace_.convert({layers_[layer].data, options_.type}, {values.data()}, values.size());
   }
 
   bool is_checked(std::size_t layer) const { return layer % 16 == 0 || layer + 1 == layers_.size(); }
@@ -159,7 +182,9 @@ class SyntheticModel {
     const double codec_error = options_.codec.empty() ? 0 : codecs::find_codec(options_.codec).max_error;
     if (policy_.global_model.has_momentum() || policy_.global_model.options().rate != 1 || codec_error > 0.5)
       return HUGE_VAL;
-    return 1e-3 + 1e-7 * static_cast<double>(sync_.step()) + 3 * codec_error;
+    // Each step rounds the parameters, and with bf16 also the gradients.
+    const double rounding = options_.type == DType::f32 ? 1e-7 : 0x1p-8;
+    return 1e-3 + rounding * static_cast<double>(sync_.step() + 1) + 3 * codec_error;
   }
 
   /// If time is short, a step during which nothing is sent is not slept through: its duration is known.
@@ -179,9 +204,9 @@ class SyntheticModel {
     const auto local_steps = static_cast<float>(request.step + 1 - applied_steps_);
     deadline_ += options_.compute / 3;
     for (std::size_t layer = layers_.size(); layer-- > 0;) {
-      const std::span<const float> gradient = gradient_.span().first(layers_[layer].size());
+      const std::span<const float> gradient = gradient_.span().first(layers_[layer].count);
       if (request.shares_gradient) workspace_.copy(sync_.gradient(layer), gradient);
-      if (moves_replica) workspace_.add(layers_[layer], gradient, -learning_rate * local_steps);
+      if (moves_replica) descend(layer, gradient, learning_rate * local_steps);
       deadline_ += options_.compute * 2 / 3 / static_cast<double>(layers_.size());
       if (request.shares_gradient) report_at_deadline(layer);
     }
@@ -198,7 +223,7 @@ class SyntheticModel {
 
   void apply_averaged_gradient() {
     for (std::size_t layer = 0; layer < layers_.size(); ++layer) {
-      if (is_checked(layer)) workspace_.add(layers_[layer], sync_.gradient(layer), -learning_rate);
+      if (is_checked(layer)) descend(layer, sync_.gradient(layer), learning_rate);
     }
   }
 
@@ -215,9 +240,10 @@ class SyntheticModel {
   methods::LockstepPolicy policy_;
   std::unique_ptr<workspace::Workspace> gpu_;
   workspace::Workspace& workspace_;
-  workspace::Array<float> parameters_;
+  workspace::Array<std::byte> parameters_;
   workspace::Array<float> gradient_;  ///< of one layer
-  std::vector<std::span<float>> layers_;
+  workspace::Array<float> widened_;   ///< one layer of a bf16 model, as fp32
+  std::vector<Layer> layers_;
   Synchronizer sync_;
   Seconds deadline_{0};  ///< The computing so far ends at this time, so late wake-ups do not add up.
   std::uint64_t applied_steps_ = 0;
@@ -240,6 +266,8 @@ double memory_for(const ModelOptions& options, Rank ranks) {
 
 StepTiming measure_steps(Communicator& world, const base::Clock& clock, const ModelOptions& options) {
   base::require(options.parameters > 0, "--parameters 0: expected at least 1");
+  base::require(options.type == DType::f32 || options.type == DType::bf16,
+                "--datatype {}: the synthetic model can be f32 or bf16", name_of(options.type));
   const Seconds begin = clock.now();
   SyntheticModel model(world, clock, options);
   const std::uint64_t period = model.schedule().period;

@@ -12,12 +12,13 @@ namespace tutti::bench {
 
 /// A model of equal layers that sleeps instead of computing, and how it is trained.
 struct ModelOptions {
-  std::uint64_t parameters = 0;  ///< fp32 values
-  Seconds compute{0};            ///< of a step on one rank: a third for forward, and the rest for backward
-  std::string method = "bsp";    ///< as in SyncOptions: bsp, local or diloco
-  std::string codec = {};        ///< as in ReducerOptions
-  std::uint64_t steps = 50;      ///< how many to measure; rounded up to whole periods
-  double seconds = 0;            ///< time limit, which lowers `steps` down to one period; 0 for none
+  std::uint64_t parameters = 0;
+  DType type = DType::f32;     ///< of the parameters: f32 or bf16
+  Seconds compute{0};          ///< of a step on one rank: a third for forward, and the rest for backward
+  std::string method = "bsp";  ///< as in SyncOptions: bsp, local or diloco
+  std::string codec = {};      ///< as in ReducerOptions
+  std::uint64_t steps = 50;    ///< how many to measure; rounded up to whole periods
+  double seconds = 0;          ///< time limit, which lowers `steps` down to one period; 0 for none
   std::optional<void*> stream = {};  ///< a CUDA stream puts the model on the current GPU
 };
 

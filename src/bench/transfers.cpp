@@ -7,13 +7,17 @@
 #include <fstream>
 #include <functional>
 #include <map>
+#include <mutex>
 #include <optional>
 #include <sstream>
 #include <string>
 #include <thread>
 #include <vector>
 
+#include "base/bits.hpp"
 #include "collectives/communicator/state.hpp"
+#include "collectives/progress_engine.hpp"
+#include "transport/setup_collectives.hpp"
 
 namespace tutti::bench {
 namespace {
@@ -122,6 +126,57 @@ double receive_at_full_rate(StreamEnd& end, const base::Clock& clock, Seconds du
   return sustained_rate(arrivals, duration);
 }
 
+/// Sends or receives batches with one message for each flow, and returns the bytes per second on the
+/// receiver. Point-to-point messages always use the first connection, so this takes the bare transport.
+double stream_over_flows(StreamEnd& end, transport::Transport& wire, const base::Clock& clock,
+                         const Transfer& transfer, Seconds duration) {
+  constexpr double batches_of_one_flow = 12;
+  constexpr Seconds timeout(60);
+  const auto flows = static_cast<std::uint32_t>(
+      base::ceil_div(transport::short_link_flows, static_cast<std::uint64_t>(transfer.streams)));
+  const double batch_bytes = transfer.bytes_per_second_of_one_flow * duration.count() / batches_of_one_flow;
+  const std::size_t size = std::clamp<std::size_t>(
+      static_cast<std::size_t>(batch_bytes / transport::short_link_flows), 256, longest_stream_message);
+  end.data.assign(flows * size, std::byte{0});
+  transport::SetupCollectives messages(wire, {}, timeout);
+  messages.use_flows(static_cast<std::uint8_t>(flows));
+  std::byte acknowledgment{};
+  std::vector<Arrival> arrivals;
+  const Seconds begin = clock.now();
+  // The first byte marks the last batch. The sender is at most two batches ahead of the receiver.
+  for (std::size_t batch = 0; end.data.front() == std::byte{0}; ++batch) {
+    if (end.is_sender && clock.now() - begin >= duration) end.data.front() = std::byte{1};
+    for (std::uint32_t flow = 0; flow < flows; ++flow) {
+      const std::span message = std::span(end.data).subspan(flow * size, size);
+      end.is_sender ? messages.send(end.peer, message, flow) : messages.receive(end.peer, message, flow);
+    }
+    if (batch > 0 && end.is_sender) messages.receive(end.peer, {&acknowledgment, 1});
+    if (batch > 0 && !end.is_sender) messages.send(end.peer, {&acknowledgment, 1});
+    messages.wait();
+    arrivals.push_back({clock.now() - begin, static_cast<double>((batch + 1) * end.data.size())});
+  }
+  return end.is_sender ? 0 : sustained_rate(arrivals, duration);
+}
+
+/// Collective. Returns the bytes per second of each transfer.
+std::vector<double> rates_of(Communicator& world, const base::Clock& clock,
+                             std::span<const Transfer> transfers, Seconds duration) {
+  std::optional<StreamEnd> end = own_stream_end(world, transfers);
+  double rate = 0;
+  if (transfers.front().uses_several_flows) {
+    Communicator unused = world.split(0);  // its transport carries no other messages
+    collectives::CommunicatorState& state = collectives::state_of(unused);
+    world.barrier();
+    const std::scoped_lock lock(state.runtime().progress->lock());
+    if (end) rate = stream_over_flows(*end, state.transport(), clock, transfers[end->transfer], duration);
+  } else {
+    world.barrier();
+    if (end && end->is_sender) send_at_full_rate(*end, clock, duration, transfers[end->transfer].streams);
+    if (end && !end->is_sender) rate = receive_at_full_rate(*end, clock, duration);
+  }
+  return sum_over_streams(world, transfers.size(), end, rate);
+}
+
 TcpCounters read_tcp_counters() {
   std::stringstream text;
   for (const char* path : {"/proc/net/snmp", "/proc/net/netstat"}) text << std::ifstream(path).rdbuf();
@@ -189,11 +244,13 @@ void measure_latencies(Communicator& world, const base::Clock& clock, std::span<
 
 void measure_rates(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
                    Seconds duration) {
-  std::optional<StreamEnd> end = own_stream_end(world, transfers);
-  world.barrier();
-  if (end && end->is_sender) send_at_full_rate(*end, clock, duration, transfers[end->transfer].streams);
-  const double rate = end && !end->is_sender ? receive_at_full_rate(*end, clock, duration) : 0;
-  const std::vector<double> rates = sum_over_streams(world, transfers.size(), end, rate);
+  if (transfers.front().uses_several_flows) {
+    std::vector<Transfer> single;
+    for (const Transfer& each : transfers) single.push_back({each.sender, each.receiver});
+    const std::vector<double> rates = rates_of(world, clock, single, duration);
+    for (std::size_t i = 0; i < transfers.size(); ++i) transfers[i].bytes_per_second_of_one_flow = rates[i];
+  }
+  const std::vector<double> rates = rates_of(world, clock, transfers, duration);
   for (std::size_t i = 0; i < transfers.size(); ++i) transfers[i].bytes_per_second = rates[i];
 }
 
@@ -202,8 +259,12 @@ void measure_losses(Communicator& world, const base::Clock& clock, std::span<Tra
   std::optional<StreamEnd> end = own_stream_end(world, transfers);
   if (end && !end->is_first) end.reset();
   TcpCounters own;
-  if (end && end->is_sender)
-    own = send_paced(*end, clock, duration, transfers[end->transfer].bytes_per_second / 2);
+  if (end && end->is_sender) {
+    const Transfer& transfer = transfers[end->transfer];
+    const double rate =
+        transfer.uses_several_flows ? transfer.bytes_per_second_of_one_flow : transfer.bytes_per_second;
+    own = send_paced(*end, clock, duration, rate / 2);
+  }
   if (end && !end->is_sender) end->receive();
   const std::vector<double> packets = sum_over_streams(world, transfers.size(), end, own.sent);
   const std::vector<double> lost = sum_over_streams(world, transfers.size(), end, own.lost);
@@ -211,6 +272,49 @@ void measure_losses(Communicator& world, const base::Clock& clock, std::span<Tra
     transfers[i].packets = packets[i];
     transfers[i].lost = lost[i];
   }
+}
+
+void measure_pauses(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
+                    Seconds duration) {
+  constexpr Seconds interval(0.01);
+
+  struct Listener {
+    Rank peer = 0;
+    double* pause = nullptr;
+    std::optional<Work> next = {};  ///< empty after the last heartbeat
+    std::uint8_t is_last = 0;
+    std::optional<Seconds> previous = {};
+  };
+
+  std::vector<double> pauses(transfers.size());
+  std::vector<Rank> receivers;
+  std::vector<Listener> listeners;
+  for (std::size_t i = 0; i < transfers.size(); ++i) {
+    const std::optional<StreamEnd> end = own_stream_end(world, transfers.subspan(i, 1));
+    if (!end || !end->is_first) continue;
+    end->is_sender ? receivers.push_back(end->peer) : listeners.push_back({end->peer, &pauses[i]});
+  }
+  world.barrier();
+  for (Listener& each : listeners) each.next = world.receive_async(each.is_last, each.peer);
+  const Seconds begin = clock.now();
+  const auto is_listening = [](const Listener& each) { return each.next.has_value(); };
+  while (!receivers.empty() || std::ranges::any_of(listeners, is_listening)) {
+    const Seconds now = clock.now();
+    const std::uint8_t is_last = now - begin >= duration ? 1 : 0;
+    for (const Rank peer : receivers) static_cast<void>(world.send_async(is_last, peer));
+    if (is_last == 1) receivers.clear();
+    for (Listener& each : listeners) {
+      while (each.next && each.next->test()) {
+        *each.pause = std::max({*each.pause, interval.count(), (now - each.previous.value_or(now)).count()});
+        each.previous = now;
+        each.next.reset();
+        if (each.is_last == 0) each.next = world.receive_async(each.is_last, each.peer);
+      }
+    }
+    std::this_thread::sleep_for(interval);
+  }
+  world.allreduce(pauses, Op::max, {.name = "pauses of links"});
+  for (std::size_t i = 0; i < transfers.size(); ++i) transfers[i].pause = Seconds(pauses[i]);
 }
 
 TcpCounters parse_tcp_counters(std::istream& text) {

@@ -8,8 +8,8 @@
 
 /// Measures links with point-to-point messages in host memory.
 ///
-/// The functions that take `world` are collective. They measure all `transfers` at once, of which no two may
-/// share a node, and store the same results on every rank.
+/// The functions that take `world` are collective. They measure all `transfers` at once, and store the same
+/// results on every rank. No two transfers may share a node, except in measure_pauses().
 namespace tutti::bench {
 
 /// A measurement from one node to another.
@@ -21,6 +21,11 @@ struct Transfer {
   double bytes_per_second = 0;
   double packets = 0;  ///< TCP segments of measure_losses(); 0 if the messages do not use TCP
   double lost = 0;     ///< how many of these segments were lost
+  /// Whether the streams together use several TCP connections (flows), as the large calls of a node do.
+  /// Otherwise each stream has one.
+  bool uses_several_flows = false;
+  double bytes_per_second_of_one_flow = 0;  ///< 0 unless `uses_several_flows`
+  Seconds pause = {};                       ///< see measure_pauses(); 0 if not measured
 };
 
 /// Sets `latency`, from at most 50 round trips, or as many as fit into `duration`. Connects all streams.
@@ -29,12 +34,19 @@ void measure_latencies(Communicator& world, const base::Clock& clock, std::span<
 
 /// Sets `bytes_per_second`. The first third of `duration` does not count, since it has slow start and the
 /// burst of a token bucket. The last messages may take another third of `duration`.
+///
+/// If the transfers use several flows, a single flow is measured first, which doubles the time.
 void measure_rates(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
                    Seconds duration);
 
 /// Sets `packets` and `lost`. At its full rate, TCP overflows queues even on a healthy link, so this function
 /// sends single packets at half of `bytes_per_second`.
 void measure_losses(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
+                    Seconds duration);
+
+/// Sends a heartbeat every 10 ms for `duration`, and sets `pause` to the longest time between two arrivals.
+/// This finds outages that the short measurements above would miss.
+void measure_pauses(Communicator& world, const base::Clock& clock, std::span<Transfer> transfers,
                     Seconds duration);
 
 /// The TCP segments of a whole host.

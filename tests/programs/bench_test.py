@@ -123,6 +123,13 @@ def test_a_command_line_of_nccl_tests_gets_its_output(options, start):
             8,
             1,
         ),
+        ("--compute 1ms -n 4 -d bf16", "bsp", 4, 1),
+        (
+            "--compute 1ms -n 16 -d bf16 --sync local:outer-momentum=0",
+            "local:outer-momentum=0:period=8",
+            16,
+            1,
+        ),
         # Sleeping through this period would take longer than a test may.
         ("--compute 100ms --seconds 0.01 --sync local:period=9000", "local:period=9000", 9000, 100),
     ],

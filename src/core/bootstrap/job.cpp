@@ -74,7 +74,15 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks, const std::vect
   const auto per_byte = [&](Seconds time, std::uint32_t count) {
     return base::time_for_bytes(time.count(), latency.count()) / static_cast<double>(message_bytes * count);
   };
-  const Seconds long_time = is_known ? known_time : time_exchange(ranks, message_bytes, messages, 1).front();
+  Seconds long_time = known_time;
+  try {
+    if (!is_known) long_time = time_exchange(ranks, message_bytes, messages, 1).front();
+  } catch (const TimeoutError& error) {
+    base::fail<TimeoutError>(
+        "small messages pass, but large messages hang; check that the MTU of all hosts fits the switches and "
+        "tunnels between them. The error was: {}",
+        error.what());
+  }
   double seconds_per_byte = per_byte(long_time, messages);
   if (is_far) {
     if (!is_known) thin_link.note(hosts, long_time, base::SteadyClock().now());

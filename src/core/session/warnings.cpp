@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <atomic>
 #include <filesystem>
-#include <fstream>
 #include <set>
 #include <string>
 
@@ -11,18 +10,12 @@
 #include "base/options.hpp"
 #include "base/wait.hpp"
 #include "collectives/progress_engine.hpp"
+#include "net/ports.hpp"
 #include "session/world.hpp"
 #include "tutti/launcher.hpp"
 
 namespace tutti {
 namespace {
-
-/// Returns the first line of a file, or "" if it cannot be read.
-std::string first_line_of(const std::filesystem::path& file) {
-  std::string line;
-  std::getline(std::ifstream(file), line);
-  return line;
-}
 
 /// Whether all processors that this process may use are hardware threads of the same core.
 bool is_bound_to_one_core() {
@@ -31,7 +24,7 @@ bool is_bound_to_one_core() {
   for (std::size_t i = 0; i < mask.size() * 64 && cores.size() < 2; ++i) {
     if ((mask[i / 64] >> (i % 64) & 1U) == 0) continue;
     const std::string siblings =
-        first_line_of(fmt::format("/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list", i));
+        net::read_attribute(fmt::format("/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list", i));
     cores.insert(siblings.empty() ? std::to_string(i) : siblings);
   }
   return cores.size() == 1;
@@ -48,16 +41,12 @@ std::string option_for_cores(unsigned cores) {
   }
 }
 
-/// Returns the name of an active device for RDMA, such as "mlx5_0", or "". InfiniBand, RoCE and EFA are all
-/// listed as InfiniBand, and Slingshot as CXI.
+/// Returns the name of an active device for RDMA, such as "mlx5_0", or "". Slingshot is listed as CXI.
 std::string active_fabric() {
   namespace fs = std::filesystem;
+  if (const fs::path port = net::active_rdma_port(); !port.empty())
+    return port.parent_path().parent_path().filename();
   std::error_code absent;
-  for (const fs::directory_entry& device : fs::directory_iterator("/sys/class/infiniband", absent)) {
-    for (const fs::directory_entry& port : fs::directory_iterator(device.path() / "ports", absent)) {
-      if (first_line_of(port.path() / "state").ends_with("ACTIVE")) return device.path().filename();
-    }
-  }
   const fs::directory_iterator slingshot("/sys/class/cxi", absent);
   return slingshot == fs::directory_iterator() ? "" : slingshot->path().filename().string();
 }

@@ -6,6 +6,7 @@
 #include <sstream>
 
 #include "base/error.hpp"
+#include "bench/processors.hpp"
 #include "support/catch.hpp"
 #include "support/shapes.hpp"
 
@@ -19,7 +20,9 @@ struct SurveyedLinks {
     rounds = bench::measure_links(ranks, Seconds(45), [&](bench::LinkRound& round, Seconds duration) {
       std::set<Rank> busy;
       for (bench::Transfer& each : round) {
-        each = {each.sender, each.receiver, each.streams, Seconds(2e-5), 1e8, 1000, 0};
+        each = {each.sender, each.receiver,          each.streams, Seconds(2e-5), 1e8, 1000,
+                0,           each.uses_several_flows};
+        if (each.uses_several_flows) each.bytes_per_second_of_one_flow = 1e8;
         disturb(each);
         busy.insert({each.sender, each.receiver});
         if (round.size() == 1) ++alone[{each.sender, each.receiver}];
@@ -101,13 +104,57 @@ TEST_CASE("all ranks of a node send only if one cannot fill the link") {
   }
 }
 
+TEST_CASE("links are measured with several flows if any node limits a single flow") {
+  for (const Rank limited : {-1, 0, 1, 2, 3, 4}) {
+    for (const auto end : {&bench::Transfer::sender, &bench::Transfer::receiver}) {
+      const SurveyedLinks survey(std::vector<Rank>(5, 1), [&](bench::Transfer& each) {
+        if (each.*end != limited) return;
+        (each.uses_several_flows ? each.bytes_per_second_of_one_flow : each.bytes_per_second) = 5e7;
+      });
+      CAPTURE(limited);
+      CHECK(survey.rounds.back().front().uses_several_flows == (limited >= 0));
+    }
+  }
+}
+
+TEST_CASE("a node whose processor was disturbed gets more turns, and a slow one stays slow") {
+  for (const Rank nodes : {4, 8, 128}) {
+    std::map<Rank, int> turns;
+    Seconds spent{};
+    const std::vector<double> speeds =
+        bench::survey_processors(nodes, Seconds(6), [&](const std::vector<Rank>& group, Seconds duration) {
+          std::vector<double> measured;
+          for (const Rank node : group)
+            measured.push_back(++turns[node] < 3 && node == 1 ? 10 : node == 2 ? 50 : 100);
+          CHECK((nodes > 8 || group.size() == 1));
+          spent += duration;
+          return measured;
+        });
+    std::vector<double> expected(static_cast<std::size_t>(nodes), 100);
+    expected[2] = 50;
+    CHECK(speeds == expected);
+    CHECK(turns[0] == 1);
+    CHECK(spent <= Seconds(6));
+  }
+}
+
 TEST_CASE("streams between the links' ranks end in any placement, and all ranks get the results") {
   run_on(Shape("a1 a2:2 a3 a1:2 a4 a5"), [](Communicator& world) {
     bench::LinkRound round{{1, 0, 2}, {2, 4, 1}};
-    for (const auto measure : {bench::measure_latencies, bench::measure_rates, bench::measure_losses})
-      measure(world, base::SteadyClock(), round, Seconds(0.005));
-    for (const bench::Transfer& each : round)
-      base::require(each.latency > Seconds(0) && each.bytes_per_second > 0, "a result is missing");
+    for (const bool several_flows : {false, true}) {
+      for (bench::Transfer& each : round)
+        each = {.sender = each.sender,
+                .receiver = each.receiver,
+                .streams = each.streams,
+                .uses_several_flows = several_flows};
+      for (const auto measure :
+           {bench::measure_latencies, bench::measure_rates, bench::measure_losses, bench::measure_pauses})
+        measure(world, base::SteadyClock(), round, Seconds(0.005));
+      for (const bench::Transfer& each : round)
+        base::require(each.latency > Seconds(0) && each.bytes_per_second > 0 && each.pause > Seconds(0) &&
+                          (each.bytes_per_second_of_one_flow > 0) == several_flows,
+                      "a result is missing");
+    }
   });
 }
 
