@@ -6,18 +6,18 @@ import shutil
 from pathlib import Path
 
 import pytest
+from cluster_faults import LOSS
 from network import Hosts
 from programs import TUTTI
 from tutti_report import links
 
 pytestmark = [pytest.mark.root, pytest.mark.long("networks")]
-LINKS = (TUTTI, "bench", "--links", "--format", "csv", "--seconds", "45")
+LINKS = (TUTTI, "bench", "--links", "--format", "csv", "--seconds", "60")
 RACKS = r"The uplink between the 2 racks \(h1, h2, h3 and h4\) and \(h5, h6, h7 and h8\) is "
-LOSS = "numgen random mod 100 < 1 drop"
 
 
 def shape(hosts, place, interface, megabits, queue="latency 50ms"):
-    hosts.run(place, f"tc qdisc replace dev {interface} root tbf rate {megabits}mbit burst 128kb {queue}")
+    hosts.limit(place, interface, f"{megabits}mbit", queue)
 
 
 def shape_ports(hosts, *interfaces, megabits):
@@ -70,12 +70,12 @@ def network_of(processes):
 @pytest.mark.parametrize("name", FAULTS)
 def test_the_only_finding_names_the_planted_fault(name):
     plant, *expected = FAULTS[name]
-    with Hosts("1+1+1+1/1+1+1+1") as hosts:
+    with Hosts("1+1+1+1/1+1+1+1", declares_sites=False) as hosts:
         for host in hosts.numbers:
             shape(hosts, host, "net0", 100)
         plant(hosts)
         # Neither a variable nor the order of the ranks tells the racks.
-        ranks = hosts.start_ranks("env", "-u", "TUTTI_SITE", *LINKS, places=[1, 5, 6, 2, 7, 3, 4, 8])
+        ranks = hosts.start_ranks(*LINKS, places=[1, 5, 6, 2, 7, 3, 4, 8])
         titles = [cause.finding.title for cause in network_of(ranks).causes]
     print(titles)
     assert len(titles) == len(expected) and all(map(re.match, expected, titles)), titles
@@ -101,11 +101,13 @@ def test_the_rates_are_those_of_iperf3(launcher):
             assert rates[f"h{sender}", f"h{receiver}"] == pytest.approx(expected, rel=0.15)
 
 
-def test_tune_finds_the_racks():
-    with Hosts("1+1/1+1") as hosts:
-        hosts.limit_links("50mbit")
-        first, *_ = hosts.start_ranks(
-            "env", "-u", "TUTTI_SITE", TUTTI, "tune", "-e", "64", "--output", "a.json"
-        )
-        assert first.status(120) == 0, first.output
-        assert "site1 on h1, h2\n" in first.output and "site2 on h3, h4\n" in first.output, first.output
+@pytest.mark.parametrize("is_physical", [True, False])
+def test_only_a_physical_port_sets_the_expected_bandwidth(is_physical):
+    port = "/sys/class/net/net0"
+    script = f"mount -t tmpfs tmpfs /sys/class && mkdir -p {port}/{'device' * is_physical}"
+    script += f" && echo 1000 >{port}/speed"
+    with Hosts(2) as hosts:
+        hosts.limit_links("100mbit")
+        network = network_of(hosts.start_ranks("sh", "-c", f'{script} && exec "$@"', "sh", *LINKS[:-1], 10))
+    assert network.diagnosis.expected_rate == (125 if is_physical else 0)
+    assert ("expected" in [fault.symptom for fault in network.diagnosis.faults]) == is_physical

@@ -93,11 +93,12 @@ class Hosts:
     """Some hosts on the network net0. Use it in a `with` statement, which ends their processes.
 
     See `parse_shape` for `shape`. If it has several sites, each has a switch with an uplink, and its hosts
-    have TUTTI_SITE.
+    have TUTTI_SITE if `declares_sites`.
     """
 
-    def __init__(self, shape, name="h"):
+    def __init__(self, shape, name="h", declares_sites=True):
         sites = parse_shape(shape)
+        self._declares_sites = declares_sites
         self.count = sum(map(len, sites))
         self.name = name
         self.numbers = range(1, self.count + 1)
@@ -121,7 +122,9 @@ class Hosts:
             'exec "$(dirname "$0")/on" "$host" sh -c "$*"',
         )
         site_cases = "".join(
-            f"{self.name}{host}) export TUTTI_SITE=site{site};; " for host, site in self._site_of.items()
+            f"{self.name}{host}) export TUTTI_SITE=site{site};; "
+            for host, site in self._site_of.items()
+            if self._declares_sites
         )
         self._script(
             "on",
@@ -274,9 +277,13 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount \\
         """
         limits = [(host, "net0", "1gbit" if self._uplinks else rate) for host in self.numbers]
         for place, interface, limit in limits + [("switch", uplink, rate) for uplink in self._uplinks]:
-            self.run(
-                place, f"tc qdisc replace dev {interface} root tbf rate {limit} burst 128kb latency 50ms"
-            )
+            self.limit(place, interface, limit)
+
+    def limit(self, place, interface, rate, queue="latency 50ms"):
+        """Limits what a host, or the "switch", sends on one interface."""
+        self.run(
+            place, f"tc qdisc replace dev {interface} root handle 1: tbf rate {rate} burst 128kb {queue}"
+        )
 
     def link_counters(self):
         """Returns a file for each site, or else for each host, with the bytes that it has sent.

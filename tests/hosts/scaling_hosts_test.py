@@ -1,11 +1,14 @@
 """Tests the scripts that measure on simulated hosts."""
 
 import contextlib
+import random
+import re
 import subprocess
 
 import pytest
+from cluster_faults import FAULTS, NEW_CONNECTION, lose_large_packets
 from network import Hosts
-from programs import BENCHMARKS, SCRIPTS, TUTTI, assert_line, csv_rows, run
+from programs import BENCHMARKS, SCRIPTS, TUTTI, assert_line, csv_rows, mpirun, run
 from slurm import slurm_on
 
 pytestmark = [pytest.mark.root, pytest.mark.mpi("openmpi")]
@@ -30,16 +33,26 @@ def test_compare_limits_the_links_of_hosts():
 
 
 @contextlib.contextmanager
-def scaling_run(hosts, launcher, slots, *options):
-    """Yields the process of a scaling run on all hosts, whose files are in `hosts.folder`."""
-    variables = {f"OMPI_MCA_{name}": value for name, value in hosts.open_mpi_settings().items()}
+def scaling_run(hosts, launcher, slots, *options, network="net0", firewalled=None):
+    """Yields the process of a scaling run on all hosts, whose files are in `hosts.folder`. MPI uses
+    `network`. The host `firewalled` accepts only the connections of the launcher."""
+    variables = {f"OMPI_MCA_{name}": value for name, value in hosts.open_mpi_settings(network).items()}
     variables["OMPI_MCA_hwloc_base_binding_policy"] = "none"  # all hosts have the same processors
     command = [SCRIPTS / "scaling/run", "--tutti", TUTTI, *options]
-    if launcher == "mpirun":
+    if launcher == "mpich":
+        hydra = f"{mpirun(1, 'mpich')[0]} -launcher ssh -launcher-exec {hosts.folder}/agent"
+        command += ["--launcher", hydra]
+        variables = {"UCX_TLS": "tcp,self"}
+    if launcher != "srun":
+        if firewalled:
+            FAULTS["firewall"](hosts, firewalled)  # the simulated ssh needs no port
         (hosts.folder / "hosts").write_text("".join(f"h{host} slots={slots}\n" for host in hosts.numbers))
         yield hosts.start(1, *command, "--hostfile", "hosts", **variables)
     else:
         with slurm_on(hosts) as slurm:
+            if firewalled:
+                port = re.search(r"SlurmdPort=(\d+)", slurm["SLURM_CONF"].read_text())[1]
+                hosts.filter_input(firewalled, f"tcp dport != {port} {NEW_CONNECTION} drop")
             allocation = ["salloc", "--no-kill", "--nodes", hosts.count, "--ntasks-per-node", slots]
             yield hosts.start(1, *allocation, *command, "--launcher-args", "--mpi=pmix", **variables, **slurm)
 
@@ -73,13 +86,92 @@ def test_a_scaling_run_names_a_slow_host_and_outlives_a_dead_one(launcher):
         assert_line(r"^1\. .*h2.*\n2\. .*h3.*\n(?!3\.)", job.output)
 
 
-@pytest.mark.long("networks")
-def test_a_scaling_run_names_a_host_behind_a_firewall_and_measures_the_others():
+def findings_in(output):
+    return re.findall(r"^\d+\. scaling.csv: (.*)", output, re.MULTILINE)
+
+
+def measured_hosts(hosts):
+    return sorted({row["sender"] for row in csv_rows(hosts.folder / "scaling.links.csv")})
+
+
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        pytest.param("mpirun", marks=pytest.mark.long("clusters")),
+        pytest.param("mpich", marks=pytest.mark.long("clusters")),
+        pytest.param("srun", marks=pytest.mark.long("slurm")),
+    ],
+)
+def test_a_scaling_run_names_a_host_behind_a_firewall_and_measures_the_others(launcher):
     with Hosts(4) as hosts:
         hosts.limit_links("100mbit")
-        hosts.filter_input(3, "tcp flags & (syn | ack) == syn drop")
+        with scaling_run(hosts, launcher, 1, "--kinds", "links", firewalled=3) as job:
+            assert job.status(500) == 1, job.output
+        print(job.output)
+        assert findings_in(job.output) == ["Other hosts cannot communicate with the host h3"], job.output
+        assert measured_hosts(hosts) == ["h1", "h2", "h4"]
+        assert "firewall" in (hosts.folder / "scaling.html").read_text()
+
+
+@pytest.mark.long("clusters")
+def test_a_firewall_on_the_host_of_the_launcher_is_not_blamed_on_the_others():
+    with Hosts(4) as hosts:
+        FAULTS["firewall"](hosts, 1)
         with scaling_run(hosts, "mpirun", 1, "--kinds", "links") as job:
             assert job.status(500) == 1, job.output
-        assert {row["sender"] for row in csv_rows(hosts.folder / "scaling.links.csv")} == {"h1", "h2", "h4"}
-        assert_line(r"^1\. .*leave out the host h3", job.output)
-        assert "cannot connect to h3" in (hosts.folder / "scaling.html").read_text()
+        assert findings_in(job.output) == ["The launcher on h1 cannot start tutti on any other host"], (
+            job.output
+        )
+
+
+@pytest.mark.long("clusters")
+def test_a_wrong_mtu_is_found_on_a_network_that_the_launcher_does_not_use():
+    with Hosts(4) as hosts:
+        hosts.add_network(1)
+        lose_large_packets(hosts, 2, network=1)
+        with scaling_run(hosts, "mpirun", 1, "--kinds", "links", network="net1") as job:
+            assert job.status(500) == 1, job.output
+        print(job.output)
+        assert re.match("Small messages pass, .* the host h2: the MTU", findings_in(job.output)[0]), (
+            job.output
+        )
+        assert measured_hosts(hosts) == ["h1", "h3", "h4"]
+
+
+def random_clusters(seed):
+    """Yields the number of hosts and the faults of twelve clusters: three are healthy, and two have two
+    faults. The launcher runs on h1, which has none."""
+    generator = random.Random(seed)
+    names = generator.sample(list(FAULTS), len(FAULTS))
+    for count in 3 * [0] + 7 * [1] + 2 * [2]:
+        size = generator.randint(4 + 2 * (count == 2), 8)
+        faults = {names.pop(): host for host in generator.sample(range(2, size + 1), count)}
+        yield pytest.param(size, faults, id="-".join([str(size), *(faults or ["healthy"])]))
+
+
+@pytest.mark.long("clusters")
+@pytest.mark.parametrize("size, faults", list(random_clusters(108)))
+def test_the_report_names_each_fault_of_a_random_cluster_and_nothing_else(size, faults):
+    racks = "+".join("1" * (size // 2)) + "/" + "+".join("1" * (size - size // 2))
+    with Hosts(racks, declares_sites=False) as hosts:
+        for host in hosts.numbers:
+            hosts.limit(host, "net0", "100mbit")
+        expected = [FAULTS[name](hosts, host) for name, host in faults.items()]
+        with scaling_run(hosts, "mpirun", 1, "--kinds", "links", "--link-rate", "100mbit") as job:
+            job.status(800)
+        print(job.output)
+        titles = findings_in(job.output)
+        assert (hosts.folder / "scaling.html").exists() and len(titles) == len(expected), job.output
+        assert all(any(re.match(pattern, title) for title in titles) for pattern in expected), job.output
+
+
+@pytest.mark.long("clusters")
+def test_the_advice_for_slow_links_has_local_steps_and_a_codec():
+    with Hosts(4) as hosts:
+        hosts.limit_links("50mbit")
+        model = "--parameters", "3.2M", "--compute", "25ms"
+        with scaling_run(hosts, "mpirun", 1, "--kinds", "links train", "--ranks", "1 4", *model) as job:
+            assert job.status(600) == 0, job.output
+        print(job.output)
+        assert_line(r"^ +tutti train --sync local:period=\S+ --codec (int4|blocktopk)", job.output)
+        assert re.fullmatch(r"Weak scaling of training is poor: .* is 1 %", *findings_in(job.output))

@@ -44,6 +44,7 @@ PARTS = {
     "arm": "a build for aarch64, under QEMU in jobs with x86 ranks (root, setup --arm-qemu)",
     "kills": "200 ranks killed at random, and 200 kills while a C trainer saves (root)",
     "launchers": "restarts by torchrun and run-mpi",
+    "clusters": "scaling runs on clusters with planted faults (root)",
     "slurm": "job scripts under a real Slurm (root, setup --slurm)",
     "defaults": "every codec and method learns with default options",
     "data": "Fashion-MNIST, scikit-learn and dlib (setup --dlib)",

@@ -44,6 +44,33 @@ CASES = {
     "lossy pair": (Cluster(8, lossy=both("h2", 0.01, "h5")), "The link between h2 and h5 is lossy"),
     "all lossy": (Cluster(8, lossy={("*", "*"): 0.01}), "The links .* more are lossy"),
     "late": (Cluster(8, late=both("h8", 900)), "Host h8 has a high latency"),
+    "paused": (Cluster(4, paused=both("h3", 1.4e6)), "Host h3 is intermittent: no message arrived for 1.4 s"),
+    "paused, and so lossy": (
+        Cluster(7, paused=both("h1", 1e6), lossy=both("h1", 0.05)),
+        "Host h1 is intermittent",
+    ),
+    "two paused": (Cluster(8, paused=both("h2", 1e6) | both("h7", 1e6)), *2 * ["Host h[27] is intermittent"]),
+    "paused pair": (Cluster(4, paused=both("h1", 1e6, "h2")), "The link from h1 to h2 is intermittent"),
+    "retransmission": (Cluster(4, paused=both("h3", 220e3)),),
+    "flows": (Cluster(8, one_flow={("*", "*"): 400}), "The network limits each flow: .* gets 400 Mbit/s"),
+    "flows of a sender": (Cluster(4, one_flow={("h2", "*"): 500}), "Host h2 limits each flow when sending"),
+    "flows of a host": (Cluster(8, one_flow=both("h2", 500)), "Host h2 limits each flow:"),
+    "flows gain little": (Cluster(8, one_flow={("*", "*"): 800}),),
+    "flows gain from loss": (Cluster(8, lossy=both("h4", 0.01), one_flow=both("h4", 100)), ".*h4 is lossy"),
+    "flows, slow": (
+        Cluster(4, one_flow={("*", "*"): 400}, slow=both("h3", 100)),
+        "Host h3 is slow",
+        "The network limits each flow",
+    ),
+    "as expected": (Cluster(8, 930, expected=1000),),
+    "below expected": (
+        Cluster(2, 500, expected=1000),
+        "All links are slow: 4.. Mbit/s instead of .* 1 Gbit/s",
+    ),
+    "one below expected": (Cluster(8, expected=1000, slow=both("h3", 100)), "Host h3 is slow"),
+    "slow cpu": (Cluster(4, cpus={"h1": 500}), "Host h1 has a slow CPU: 50 % of the typical speed"),
+    "slow cpus": (Cluster(8, cpus={"h2": 700, "h5": 300}), "Hosts h2 and h5 have slow CPUs: down to 30 %"),
+    "one fast cpu": (Cluster(4, cpus={"h1": 1500, "h2": 850}),),
     "thin": (Cluster(8, racks="AAAABBBB", uplink=200), HALVES + "thin"),
     "thin, mixed": (Cluster(8, racks="ABBABAAB", uplink=500), MIXED + "thin"),
     "shared": (Cluster(8, racks="AAAABBBB", uplink=1000), HALVES + "too thin to share"),
@@ -127,7 +154,7 @@ def test_a_transfer_that_stalls_is_a_finding_although_its_link_is_fast_at_other_
     path = Cluster(6).write("a.links.csv")
     with path.open("a") as file:
         for number, (pair, share) in enumerate(dips.items(), 1000):
-            file.write(f"{pair},25,{0.125 * share},{number},1,1,900,0\n")
+            file.write(f"{pair},25,{0.125 * share},{number},1,1,900,0,0,0,0,0\n")
     assert [cause.finding.title.partition(":")[0] for cause in links.read(path, "a").causes] == expected
 
 
@@ -178,12 +205,14 @@ def test_the_file_alone_makes_a_page(capsys):
 
 
 def test_the_report_reads_what_the_program_writes(tutti):
-    command = "bench --links --seconds 0.3 --emulate-link 100mbit,1ms"
+    command = "bench --links --seconds 0.3 --emulate-link 100mbit,1ms --link-rate 1gbit"
     path = Path("a.links.csv")
     path.write_text(tutti(f"{command} --format csv", ranks=3))
     network = links.read(path, "a")
     assert len(network.links) == 6
     assert network.latency_us(network.hosts) >= 1000  # load can only add to it
+    assert sum(link.pause_us > 0 for link in network.links) == 3 and len(network.diagnosis.cpu_speeds) == 3
+    assert any(re.match("All links are slow: .* 1 Gbit/s", cause.finding.title) for cause in network.causes)
     assert "3 hosts: 3 of 3 pairs" in tutti(command, ranks=3)
 
 

@@ -141,6 +141,8 @@ MEASURING_PAGE = """<iframe src="report.html" style="width: %dpx; height: 800px;
     overflow: page.documentElement.scrollWidth - page.documentElement.clientWidth,
     heading: page.querySelector('h3').textContent,
     loaded: images.map(image => image.naturalWidth > 0),
+    top: images[0].y,
+    first: images[0].alt,
     columns: new Set(images.map(image => image.x)).size,
     narrowest: Math.min(...images.map(image => image.width))})"></iframe>"""
 
@@ -199,3 +201,15 @@ def test_chromium_shows_a_scaling_run_of_128_hosts(tmp_path):
         seen = seen_in_chromium(tmp_path, width)
         assert "uplink between the 2 racks" in seen["heading"] and seen["loaded"] == [True] * 17
         assert seen["overflow"] == 0 and seen["narrowest"] >= 300
+
+
+@pytest.mark.long("browser")
+@pytest.mark.skipif(not shutil.which("chromium"), reason="scripts/setup --browser installs Chromium")
+@pytest.mark.parametrize("hosts", [1, 4, 128])
+def test_the_first_scaling_curve_is_on_the_first_screen(hosts, tmp_path):
+    if hosts > 1:
+        simulated_links.Cluster(hosts, 10e3).write(tmp_path / "s.links.csv")
+    report(tmp_path, Cluster(hosts=hosts, slots=8).write(tmp_path / "s.csv"))
+    seen = seen_in_chromium(tmp_path, 1200)
+    print(seen["top"])
+    assert seen["first"].startswith("Throughput against") and seen["top"] < 1000

@@ -15,10 +15,11 @@ from simulated_cluster import HEADER, Cluster, line_of
 from tutti_report.command import lines_of, main
 from tutti_report.files import InputError
 from tutti_report.inputs import analyze
+from tutti_report.scaling.findings import price_of
 
 MIB = 1 << 20
 HEALTHY = Cluster()
-LOST = line_of(kind="lost", hosts="h8", note="no route to host")
+LOST = line_of(kind="lost", variant="silent", hosts="h8", note="There is no route to it.")
 SLOW_HOST = dict(slow=simulated_links.both("h3", 1000))
 TWO_RACKS = dict(racks="AAAABBBB", uplink=1000)
 
@@ -37,7 +38,8 @@ def report_on(*arguments, **options):
 
 
 def titles(report):
-    return [finding.title for finding in report.findings]
+    """Leaves out poor scaling, which is not a fault of the cluster."""
+    return [finding.title for finding in report.findings if " is poor: " not in finding.title]
 
 
 def charts(report):
@@ -97,7 +99,7 @@ def test_the_limit_is_the_transfer_of_the_minimum_and_the_latency_of_the_fewest_
     report = report_on(Cluster(hosts=5, slots=1, sizes=(1000, 10**7)), factor=times(0.01, size=[1000]))
     # Each of 5 hosts sends 1.6 times the message. The fewest rounds are 3; the ring has 8.
     assert curves(report, "Time on 5 hosts")["limit"] == pytest.approx({1000: 61.28, 10**7: 12860})
-    assert curves(report, "5 hosts")["selected"][10**7] == pytest.approx(16e3 / 12960)
+    assert curves(report, "5 hosts")["selected"][10**7] == pytest.approx(8 * 16e3 / 12960)
     shares = curves(report, "Share of the limit")
     assert shares["selected"][5] == pytest.approx(100 * 12860 / 12960)
     assert shares["Open MPI v4.1.4"][5] == pytest.approx(80 * 12860 / 12960)
@@ -112,7 +114,7 @@ def test_the_verdict_gives_no_share_that_would_mislead():
 def test_shared_memory_has_a_plot_of_its_own():
     report = report_on(Cluster(hosts=4))
     assert list(curves(report, "Bus bandwidth against size")) == ["2 hosts (8 ranks)", "4 hosts (16 ranks)"]
-    assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(20, rel=0.001)
+    assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(160, rel=0.001)
     assert list(curves(report, "4 hosts (16 ranks)")) == [
         "selected",
         "ring",
@@ -150,7 +152,7 @@ def test_the_symptoms_of_a_slow_host_are_its_evidence():
     [
         (gap("skipped") * 2, "the time budget left out 2 jobs", []),
         (gap("failed") + gap("failed", "bench tree"), "2 jobs failed", ["2 jobs failed"]),
-        (LOST, "had to leave out h8", ["The run had to leave out the host h8"]),
+        (LOST, "had to leave out h8", ["The launcher cannot start tutti on the host h8"]),
     ],
 )
 @pytest.mark.parametrize("factor", [1, 0])
@@ -187,16 +189,104 @@ def test_dense_training_is_kept_if_it_is_nearly_the_best():
     assert "keep the default" in setting.reason and not setting.lines
 
 
-@pytest.mark.parametrize("compute, method", [(400e3, "bsp+int8"), (100e3, "local:period=16+int4")])
-def test_the_simplest_variant_that_is_nearly_the_best_can_be_pasted(compute, method):
-    [setting] = report_on(Cluster(compute=compute)).settings
+@pytest.mark.parametrize(
+    "factor, method, reference",
+    [
+        (1, "local:period=16+int4", "results.md#kinds-of-models"),
+        (2, "bsp+int8", "results.md#accuracy-with-compression"),  # the planner was wrong
+    ],
+)
+def test_the_plan_of_auto_can_be_pasted_unless_it_is_slower(factor, method, reference):
+    [setting] = report_on(Cluster(compute=400e3), factor=times(factor, variant=["auto"])).settings
     shell, python, cpp = setting.lines
-    assert "not convergence" in setting.reason and shell.endswith(method[-4:])
+    assert setting.reference == reference and shell.endswith(method[-4:])
     assert f'method="{method}")' in python and f'{{.method = "{method}"}}' in cpp
     run(TUTTI, *shlex.split(shell)[1:], "--steps", 1)
     module = ast.parse((ROOT / "bridges/torch/python/tutti_torch/synchronizer.py").read_text())
     [function] = [node for node in module.body if f"tutti_torch.{getattr(node, 'name', '')}(" in python]
     assert "method" in [argument.arg for argument in function.args.args]
+
+
+def test_the_stated_price_in_convergence_is_that_of_the_linked_tables():
+    def table_of(options):
+        price, reference = price_of(options)
+        name, _, section = reference.partition("#")
+        text = (ROOT / "docs" / name).read_text().lower().split(f"# {section.replace('-', ' ')}\n")[1]
+        rows = re.search(r"---\|\n((?:\|.*\n)+)", text)[1].replace("−", "-").splitlines()
+        return price, {cells[1].strip(" `"): cells for cells in (row.split("|") for row in rows)}
+
+    price, tasks = table_of("--sync local:period=8 --codec int4")
+    kept = [
+        min(float(cells[column].split("(")[1].strip(") ")) for cells in tasks.values()) for column in (7, 8)
+    ]
+    assert len(tasks) == 8 and f"at least {100 * kept[0]:.0f} % and {100 * kept[1]:.0f} %" in price
+    price, codecs = table_of("--codec int8")
+    lost = {name: -float(cells[3]) for name, cells in codecs.items()}
+    assert max(lost["bf16"], lost["int8"], lost["int4"]) < 0.3 and f"up to {max(lost.values()):.1f}" in price
+
+
+def test_poor_scaling_is_a_finding_with_its_cause_and_cure():
+    # A step of 100 ms waits 14 s for 2 × 7/8 × 100 MB at 100 Mbit/s. Its forward pass takes a third.
+    [finding] = report_on(Cluster(slots=1, rate=12.5)).findings
+    assert finding.title == "Weak scaling of training is poor: the efficiency on 8 hosts is 1 %"
+    assert "The cause is the bandwidth: at 100 Mbit/s, the links alone need 14 s." in finding.evidence
+    assert "a step computed for 21.1 s" in finding.advice and "the links had 21.1 Gbit/s" in finding.advice
+    [finding] = report_on(Cluster(slots=1, rate=12.5), extra="# datatype: bf16\n").findings
+    assert "47.7 MiB of gradients" in finding.evidence
+
+
+@pytest.mark.parametrize(
+    "cluster, factor, cause",
+    [
+        (Cluster(parameters=1000, latency=20e3), 1, "the latency"),
+        (Cluster(compute=2e6), 3, "the work of the processors"),
+        (Cluster(compute=2e6), 1, None),
+    ],
+)
+def test_poor_scaling_is_blamed_on_the_links_only_if_they_explain_it(cluster, factor, cause):
+    findings = report_on(cluster, factor=times(factor, kind=["train-weak"], ranks=[32])).findings
+    assert [cause in finding.evidence for finding in findings] == ([True] if cause else [])
+
+
+@pytest.mark.parametrize(
+    "variant, hosts, title",
+    [
+        ("mtu", ["h8"], "Small messages pass, but large messages hang on the way to the host h8: the MTU"),
+        ("mtu", ["h8;h2"], "Small messages pass, but large messages hang between h2 and the host h8"),
+        ("pair", ["h8;h2"], "Host h2 and host h8 cannot communicate"),
+        ("unreachable", ["h7", "h8"], "Other hosts cannot communicate with the hosts h7 and h8"),
+        ("launcher", ["h7;h1", "h8;h1"], "The launcher on h1 cannot start tutti on any other host"),
+    ],
+)
+def test_a_lost_host_is_the_first_finding_and_its_partner_is_not_lost(variant, hosts, title):
+    lost = "".join(line_of(kind="lost", variant=variant, hosts=names, note="Why.") for names in hosts)
+    report = report_on(fault=SLOW_HOST, extra=lost)
+    assert titles(report)[0].startswith(title) and titles(report)[1].startswith("Host h3 is slow")
+    assert re.search("had to leave out (h7 and )?h8;", report.verdicts[0].text)
+
+
+@pytest.mark.parametrize("rate, unit", [(6.25, "Mbit/s"), (1250, "Gbit/s")])
+def test_the_page_has_one_unit_of_bandwidth_and_shows_scaling_first(rate, unit):
+    cluster = Cluster(rate=rate)
+    cluster.write_model("s.model.csv")
+    assert main([str(measured(cluster))]) == 0
+    page = Path("report.html").read_text()
+    assert re.findall("<h2>(.*)</h2>", page)[:6] == [
+        *("Findings", "Weak scaling of training", "Settings to use"),
+        *("Allreduce", "Algorithms side by side", "Links"),
+    ]
+    labels = [getattr(chart, "y_label", None) or chart.unit for chart in charts(report_on(cluster)).values()]
+    assert {label.split()[-1] for label in labels if "/s" in label} == {unit} and "GB/s" not in page
+    assert Path(re.search('<a href="file://(.*?)#kinds-of-models"', page)[1]).exists()
+
+
+def test_points_above_the_limit_are_explained():
+    def caption(**options):
+        return charts(report_on(**options))["8 hosts (32 ranks)"].caption
+
+    assert caption() == ""
+    assert caption(factor=times(0.1, size=[256, 4096])).startswith("Points up to 4 KiB can lie above")
+    assert "faster path" in caption(factor=times(0.5))
 
 
 def test_the_lines_for_sites_give_each_host_its_rack():
@@ -236,7 +326,7 @@ def test_predictions_are_plotted_only_if_the_model_fits():
 def test_another_collective_has_its_name_and_its_bus_bandwidth(options):
     report = report_on(extra=f"# bench: {options}\n")
     assert "allgather on 8 hosts" in report.verdicts[0].text
-    assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(10, rel=0.001)
+    assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(80, rel=0.001)
 
 
 @pytest.mark.parametrize(
@@ -256,7 +346,7 @@ def test_a_benchmark_of_the_same_collective_is_drawn_with_the_run(collective, ra
         for section in report.sections
         for chart in section.charts
         if any(
-            (each.label, each.points) == ("b.json, tutti", [(4096, 7)])
+            (each.label, each.points) == ("b.json, tutti", [(4096, 56)])
             for each in getattr(chart, "curves", [])
         )
     ]
@@ -336,7 +426,7 @@ def test_the_text_is_printed_without_matplotlib(factor, status):
         text=True,
     )
     assert result.returncode == status and "pip install matplotlib" in result.stderr
-    assert re.match(r"The links of 8 hosts .*\n(Nothing|1\. ).*\nSettings to use:\n", result.stdout)
+    assert re.match(r"The links of 8 hosts .*\n(\d\. .*\n)+Settings to use:\n", result.stdout)
 
 
 def test_a_file_that_is_cut_within_a_line_is_refused_with_that_line():
@@ -375,7 +465,7 @@ def test_the_page_begins_with_the_verdict_and_escapes_names():
     path.write_text(path.read_text().replace("local:", "<i>:"))
     assert main(["s.csv"]) == 0
     page = Path("report.html").read_text()
-    places = [page.index(text) for text in ("The links were not", "Findings", "<pre>tutti train", "<img ")]
+    places = [page.index(text) for text in ("The links were not", "Findings", "<img ", "<pre>tutti train")]
     assert places == sorted(places) and "<i>" not in page
 
 

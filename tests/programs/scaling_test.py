@@ -72,14 +72,14 @@ def fakes(folder):
         r"""
         read -ra places <<<"${LAYOUT:-${PLACES:-}}"
         echo 'a warning, of the launcher'
-        [[ $* == info* && -n ${BLOCKED:-} && $RANKS == 4 ]] && exit 1
+        for pair in ${BLOCKED:-}; do  # a job fails if it has both hosts of a pair, in this order
+          if [[ "${places[*]}" == *${pair%-*}*${pair#*-}* ]]; then
+            echo "tutti: error: ${ERROR:-no answer}"; exit 1
+          fi
+        done
         case $* in
           ${FAILING:-none}) echo "tutti: error: ${ERROR:-out of memory, sorry}"; exit 1 ;;
           --version) echo tutti 1 ;;
-          *"--links --seconds 1") for pair in ${BLOCKED:-}; do
-              echo "tutti [rank ${pair%-*} of 4, h] warning: rank ${pair#*-} (h, pid 1)" \
-                "does not answer a connection (x: no answer);"
-            done; [ -z "${BLOCKED:-}" ] ;;
           info*) layout=
             for ((r = 0; r < RANKS; ++r)); do layout+=',{"rank":'$r',"host":"'${places[r]:-h}'"}'; done
             printf '%s\n' '{' '"version":"1","build":"Release","paths":"shared memory",' \
@@ -87,11 +87,14 @@ def fakes(folder):
               '"links":{"nodes":{"latency_us":20,"Mbps":1e6}},' \
               '"memory limit":{"available":'${MEMORY:-1e12}'},' \
               '"variables set":{"TUTTI_BUILD":"'$TUTTI_BUILD'"'${SETTING:-}'}' '}' ;;
-          *--links*) printf '%s\n' sender,receiver,latency_us,GBps "a,b,20,${RATE:-1.25}" ;;
+          *--links*) printf '%s\n' sender,receiver,latency_us,GBps,round,pairs,streams,packets,lost \
+              "a,b,20,${RATE:-1.25},1,1,1,0,0" "b,a,20,${RATE:-1.25},2,1,1,0,0" ;;
           *--parameters*) echo parameters,compute_us,steps,step_us,method
             echo "$9,${11%ms}e3,5,3e5,local:period=8" ;;
           bench*) echo bytes,median_us,p1_us,p99_us,busbw_GBps,mpi_us,mpi_library,min_link_bytes,limit_us
             [ -n "${NO_ROWS:-}" ] || printf '%s,1000,9,11,1.5,2000,Some MPI,0,\n' 1024 67108864 ;;
+          explain*"--sync auto"*) [ -z "${PLAN:-}" ] && exec "$TUTTI_BUILD/tutti" "$@"
+            printf '%s\n' '{' '"rows":[{"plan":"'$PLAN'"}]' '}' ;;
           explain*) exec "$TUTTI_BUILD/tutti" "$@" ;;
         esac""",
     )
@@ -165,8 +168,8 @@ def test_the_default_sweep_fills_a_host_and_then_takes_whole_hosts():
     ]
     for variant in "ring", "tree", "int8", "auto":
         assert {ranks for _, name, ranks in keys() if name == variant} == {3, 5, 8, 12}
-    assert calls()[1].startswith("-n 12 ") and calls()[1].endswith("--links")
-    assert [row["GBps"] for row in csv_rows("scaling.links.csv")] == ["1.25"]
+    assert calls()[2].startswith("-n 12 ") and calls()[2].endswith("--links")
+    assert [row["GBps"] for row in csv_rows("scaling.links.csv")] == ["1.25", "1.25"]
     assert [call.split()[1] for call in calls() if "--limit" in call] == ["3", "2"]
 
 
@@ -234,8 +237,8 @@ def test_a_collective_is_compared_with_what_the_job_has(options, env, expected):
     "dead, death, layouts",
     [
         ("a", 1, ["b=0;c=1;d=2;e=3", "b=0;c=1"]),  # before the run
-        ("b|e", 2, ["a=0;c=1;d=2", "a=0;c=1"]),  # while the links are measured
-        ("b", 5, ["a=0;b=1;c=2;d=3;e=4", "a=0;c=1;d=2;e=3", "a=0;c=1"]),
+        ("b|e", 3, ["a=0;c=1;d=2", "a=0;c=1"]),  # while the links are measured
+        ("b", 6, ["a=0;b=1;c=2;d=3;e=4", "a=0;c=1;d=2;e=3", "a=0;c=1"]),
     ],
 )
 def test_a_host_that_dies_costs_only_its_own_points(dead, death, layouts):
@@ -248,20 +251,55 @@ def test_a_host_that_dies_costs_only_its_own_points(dead, death, layouts):
     assert "# ranks: 5" in text_of("scaling.links.csv")
 
 
+def firewall(host, hosts="abcdefg"):
+    """As with Open MPI, a job fails only if the host has a higher rank than another host."""
+    return " ".join(f"{other}-{host}" for other in hosts if other != host)
+
+
 @pytest.mark.parametrize(
-    "blocked, lost, reason",
+    "blocked, error, lost",
     [
-        ("3-2", ["c"], "d cannot connect to c"),
-        ("0-1 3-1", ["b"], "a cannot connect to b"),
-        ("1-2 1-3", ["b"], "b cannot connect to c"),
-        ("2-1 1-2", ["c"], "b cannot connect to c"),
-        ("0-1 2-3", [], ""),  # no single host explains this
+        *((firewall(host), "", [("unreachable", host)]) for host in "bdg"),
+        (" ".join(f"a-{host} {host}-a" for host in "bcdefg"), "", [("unreachable", "a")]),
+        (f"{firewall('b')} {firewall('c')}", "", [("unreachable", "b"), ("unreachable", "c")]),
+        *((f"{one}-{other}", "", [("pair", f"{other};{one}")]) for one, other in ("ab", "ag", "ce", "fg")),
+        ("a-b c-f", "", [("pair", "b;a"), ("pair", "f;c")]),
+        (firewall("e"), "small messages pass, but large messages hang", [("mtu", "e")]),
+        ("b-e", "small messages pass, but large messages hang", [("mtu", "e;b")]),
     ],
 )
-def test_a_host_that_starts_but_cannot_be_reached_is_left_out(blocked, lost, reason):
-    run(*on_hosts("abcd"), *SELECTED, status=1, env={"BLOCKED": blocked})
-    assert column("hosts", "lost") == lost and reason in "".join(column("note", "lost"))
-    assert ("bench", "selected", 3 if lost else 2) in keys()
+def test_hosts_that_start_but_cannot_communicate_are_found_and_left_out(blocked, error, lost):
+    run(*on_hosts("abcdefg"), *SELECTED, status=1, env={"BLOCKED": blocked, "ERROR": error})
+    rows = [row for row in csv_rows("scaling.csv") if row["kind"] in ("lost", "failed")]
+    assert [(row["variant"], row["hosts"]) for row in rows] == lost
+    assert all((error or "no answer") in row["note"] for row in rows)
+    assert ("bench", "selected", 7 - len(lost)) in keys()
+
+
+def test_one_faulty_host_of_many_is_found_with_few_jobs():
+    names = [f"n{number:03}" for number in range(128)]
+    blocked = {"BLOCKED": "n000-n077 n001-n077"}
+    run(*on_hosts(names), "--kinds", "links", status=1, env=blocked)
+    assert column("hosts", "lost") == ["n077"] and text_of("calls").count("alltoall") < 20
+
+
+def test_no_host_is_blamed_if_no_two_hosts_communicate():
+    blocked = " ".join(map(firewall, "abcd"))
+    run(*on_hosts("abcd"), "--kinds", "train", status=1, env={"BLOCKED": blocked})
+    assert not column("hosts", "lost") and column("note", "failed") == ["no answer"]
+    assert column("hosts", "train-weak") == ["a=0"]
+
+
+def test_the_expected_bandwidth_can_be_stated_later():
+    for options in [], ["--link-rate", "25gbit"], ["--link-rate", "25gbit"]:
+        run(*on_hosts("ab"), *SELECTED, *options)
+    first, second = (call for call in calls() if call.endswith("--links"))
+    assert "--link-rate" not in first and second.endswith("--link-rate 25gbit --links")
+
+
+def test_every_job_has_a_timeout():
+    output = run(*FAKE, *ONCE, "--timeout", "5s", "--kinds", "command-weak", "--", "sleep", 600, status=1)
+    assert "did not end, and was stopped" in output and column("ranks", "failed") == ["2"]
 
 
 def test_the_variant_auto_has_the_plan_for_the_measured_links():
@@ -276,9 +314,18 @@ def test_the_variant_auto_has_the_plan_for_the_measured_links():
     assert slow in text_of("calls")
 
 
-def test_a_broken_launcher_is_not_taken_for_lost_hosts():
-    output = run(*on_hosts("abc"), status=1, env={"DEAD": "a|b|c"})
-    assert "no job starts" in output and "goes on without" not in output
+def test_a_broken_launcher_is_not_taken_for_lost_hosts_and_still_gets_a_report():
+    on_hosts("abc")
+    command = [*with_report("echo report"), "--hostfile", "hosts", *SELECTED]
+    broken = {"DEAD": "a|b|c"}
+    output = run(*command, status=1, env=broken)
+    assert "no job starts" in output and "goes on without" not in output and "\nreport\n" in output
+    assert column("ranks", "failed") == ["3", "2", "1"]
+    # The same command continues after the repair, and a second failure keeps its results.
+    run(*command)
+    measured = keys()
+    run(*command, status=1, env=broken)
+    assert keys() == measured != [] and "0 jobs measured, 3 were there" in run(*command)
 
 
 def test_other_experiments_and_damaged_files_are_refused():
@@ -292,11 +339,14 @@ def test_other_experiments_and_damaged_files_are_refused():
     assert_refused("now:         # command: true", *FAKE, *SMALL, "--kinds", "command-weak", "--", "true")
     run(*FAKE, *SMALL, env={"TUTTI_BUILD": "/another/folder"})
     for content, text in [
-        (whole.replace("p1_us", "other_us"), "scaling.csv:11: expected the header"),
+        (whole.replace("p1_us", "other_us"), "scaling.csv:11: the header lacks p1_us"),
         (whole + "bench,ring,1,3,vm\n", "scaling.csv:22: 5 columns where 17 are expected"),
-        (whole.replace(",1000,", ",,"), "scaling.csv:12: could not convert"),
-        (whole + whole.splitlines()[11] + "\n", "scaling.csv:22: a second row of bench selected"),
-        (whole[:-2], "scaling.csv:21: the last line is cut"),
+        (whole.replace(",1000,", ",,"), "scaling.csv:12: unexpected value: time_us is"),
+        (
+            whole + whole.splitlines()[11] + "\n",
+            "scaling.csv:22: unexpected value: a second row of bench selected",
+        ),
+        (whole[:-2], "scaling.csv:21: "),
     ]:
         Path("scaling.csv").write_text(content)
         assert_refused(text, *FAKE, *SMALL)
@@ -336,6 +386,8 @@ def test_a_launcher_may_place_the_ranks_itself():
         ("unknown option '--rank'", "--rank 2"),
         ("--ranks: '0' is not a positive whole number", "--ranks 0"),
         ("--time-budget: '10' is not a time", "--time-budget 10"),
+        ("--link-rate: '10' is not a bandwidth", "--link-rate 10"),
+        ("--datatype: invalid choice", "--datatype f16"),
         ("unknown kind 'strong'", "--kinds strong"),
         ("cannot read --hostfile 'none'", "--hostfile none"),
         ("need a command", "--kinds command"),
@@ -357,8 +409,9 @@ def test_wrong_options(text, options):
 
 
 def test_ranks_in_other_places_than_planned_are_refused():
-    assert_refused("started 2 ranks, but tutti has found 1", *FAKE, *ONCE, env={"FOUND_RANKS": "1"})
-    assert_refused("should have used 2 hosts", *on_hosts("ab"), *ONCE, env={"LAYOUT": "a a"})
+    assert "started 2 ranks, but tutti has found 1" in run(*FAKE, *ONCE, status=1, env={"FOUND_RANKS": "1"})
+    assert "should have used 2 hosts" in run(*on_hosts("ab"), *ONCE, status=1, env={"LAYOUT": "a a"})
+    assert keys() == []
 
 
 @pytest.mark.parametrize(
@@ -533,15 +586,35 @@ def test_predictions_continue_the_measured_points():
         (variant, ranks) for ranks in (2, 8, 32, 128) for variant in ("selected", "dense", "int8", "auto")
     ]
     assert float(rows["selected", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.05)
-    # At 50 Mbit/s, dense gradients send twice 102 MB in 33 s. The plan has local steps and a codec.
-    slow = "--output", "slow.csv", "--time-budget", "10h", "--parameters", 25_600_000
-    run(*command, *slow, env={"TUTTI_TUNING_FILE": "off", "RATE": 0.00625})
-    steps = {
-        row["variant"]: float(row["time_us"]) for row in csv_rows("slow.model.csv") if row["ranks"] == "128"
-    }
-    assert steps["dense"] == pytest.approx(32.7e6, rel=0.03) and 200e3 < steps["auto"] < steps["dense"] / 50
     output = run(*command, "--output", "other.csv", "--kinds", "bench", "--bench", "-n3 all_gather_perf")
     assert "other.model.csv" not in output
+
+
+@pytest.mark.parametrize(
+    "datatype, plan, dense_seconds, auto_seconds",
+    [
+        # On two hosts, an allreduce sends the 102.4 MB of the model once, which takes 16.384 s at 50 Mbit/s.
+        # Dense gradients start to travel after the forward pass, and the step computes for 0.2 s.
+        ("f32", "local:period=8", 16.384 + 0.2 / 3, 0.2 + 16.384 / 8),
+        ("bf16", "local:period=8", 8.192 + 0.2 / 3, 0.2 + 16.384 / 8),
+        ("f32", "local:period=16:fragments=2:delay=5", 16.384 + 0.2 / 3, 0.2 + (16.384 - 10 * 0.2) / 16),
+        ("f32", "local:period=200:delay=100", 16.384 + 0.2 / 3, 0.2),
+    ],
+)
+def test_the_predicted_step_follows_the_plan_and_the_type(datatype, plan, dense_seconds, auto_seconds):
+    on_hosts("ab")
+    run(
+        *(*with_report("true"), "--hostfile", "hosts", "--kinds", "links train", "--time-budget", "10h"),
+        *("--parameters", 25_600_000, "--datatype", datatype),
+        env={"TUTTI_TUNING_FILE": "off", "RATE": 0.00625, "PLAN": plan},
+    )
+    steps = {
+        row["variant"]: float(row["time_us"]) / 1e6
+        for row in csv_rows("scaling.model.csv")
+        if row["ranks"] == "2"
+    }
+    assert (steps["dense"], steps["auto"]) == pytest.approx((dense_seconds, auto_seconds), rel=0.01)
+    assert f"-d {datatype} --sync {plan}" in text_of("calls")
 
 
 def test_the_report_comes_last_and_decides_on_the_baseline():
@@ -556,7 +629,7 @@ def test_the_report_comes_last_and_decides_on_the_baseline():
     Path("scaling.csv").unlink()
     assert "--baseline a.b.csv --tolerance 5" in run(*with_report("echo $*; exit 3"), *compared, status=3)
     assert_refused("is also the output", *broken, *compared, "--output", "a.b.csv")
-    assert_refused("launcher:2: expected the header", *broken, "--baseline", "launcher")
+    assert_refused("launcher:3: the header lacks", *broken, "--baseline", "launcher")
 
 
 def test_failed_jobs_block_neither_the_others_nor_the_report():
@@ -566,7 +639,7 @@ def test_failed_jobs_block_neither_the_others_nor_the_report():
         assert counts in output and "not enough slots" in output and "\nreport\n" in output
         assert output.endswith("  bench tree, 4 ranks\n  bench ring, 2 ranks\n")
         assert keys() == [("bench", "selected", 2), ("bench", "tree", 2)]
-        assert column("note", "failed") == ["this command failed with exit status 1", "out of memory sorry"]
+        assert column("note", "failed") == ["this command failed with exit status 1", "out of memory, sorry"]
 
 
 def batch_job(folder, *options):

@@ -21,6 +21,10 @@ class Cluster:
     slow: dict = field(default_factory=dict)  # rates
     lossy: dict = field(default_factory=dict)  # shares of the packets
     late: dict = field(default_factory=dict)  # microseconds
+    one_flow: dict = field(default_factory=dict)  # rates; if there are any, all links have one
+    paused: dict = field(default_factory=dict)  # microseconds
+    cpus: dict = field(default_factory=dict)  # host: its speed, of typically 1,000
+    expected: float = 0
     racks: str = ""  # a letter for each host, such as "AABB"
     uplink: float = math.inf  # of each rack, in each direction
     processors: float = math.inf  # the rate of all concurrent pairs together
@@ -67,7 +71,10 @@ class Cluster:
 
     def write(self, path):
         generator = random.Random(self.seed)
-        lines = ["sender,receiver,latency_us,GBps,round,pairs,streams,packets,lost"]
+        lines = [
+            "sender,receiver,latency_us,GBps,round,pairs,streams,packets,lost,"
+            "one_flow_GBps,pause_us,expected_GBps,cpu_Mops"
+        ]
         rounds = itertools.count(1)
         suspicion = {}
 
@@ -80,8 +87,11 @@ class Cluster:
                     generator.random() < loss for loss in matching(self.lossy, pair) for _ in range(900)
                 )
                 rate /= delay
+                one_flow = min([rate, *matching(self.one_flow, pair)]) if self.one_flow else 0
+                pause = max([10e3, *matching(self.paused, pair)]) if number in (1, 3, 5) else 0
                 lines.append(
-                    f"{','.join(pair)},{latency:.2f},{rate / 8000:.6g},{number},{len(pairs)},1,900,{lost}"
+                    f"{','.join(pair)},{latency:.2f},{rate / 8000:.6g},{number},{len(pairs)},1,900,{lost},"
+                    f"{one_flow / 8000:.6g},{pause},{self.expected / 8000},{self.cpus.get(pair[0], 1000)}"
                 )
                 badness = 1 if lost or latency > 3 * self.latency_us else 1 - rate / self.rate
                 suspicion[pair] = min(badness, suspicion.get(pair, 1))

@@ -4,6 +4,7 @@ The variable TUTTI_BUILD names another build than build/.
 """
 
 import contextlib
+import csv
 import json
 import os
 import re
@@ -161,9 +162,8 @@ def text_of(path):
 
 
 def csv_rows(path, separator=","):
-    header, *lines = [
-        line.split(separator) for line in Path(path).read_text().splitlines() if not line.startswith("#")
-    ]
+    rows = (line for line in Path(path).read_text().splitlines() if not line.startswith("#"))
+    header, *lines = csv.reader(rows, delimiter=separator)
     assert all(len(line) == len(header) for line in lines) and Path(path).read_text().endswith("\n")
     return [dict(zip(header, line)) for line in lines]
 

@@ -95,7 +95,8 @@ def lines_of(report: Report) -> Iterator[str]:
     if report.settings:
         yield f"{page.SETTINGS}:"
     for setting in report.settings:
-        yield f"- {report.with_source(setting.source, setting.reason)}"
+        reference = f" See docs/{setting.reference}." if setting.reference else ""
+        yield f"- {report.with_source(setting.source, setting.reason)}{reference}"
         yield from (f"    {line}" for line in setting.lines)
 
 

@@ -42,6 +42,7 @@ class Setting:
     source: str
     reason: str
     lines: Sequence[str] = ()  # to be pasted
+    reference: str = ""  # a section of the documentation, such as "results.md#codecs"
 
 
 @dataclass
@@ -122,6 +123,7 @@ class Section:
     charts: list[Chart] = field(default_factory=list)
     tables: list[Table] = field(default_factory=list)
     has_small_charts: bool = False
+    precedes_settings: bool = False  # whether the page shows it right after the findings
 
 
 @dataclass
@@ -185,6 +187,11 @@ def size(count: float) -> str:
 
 def bit_rate(bytes_per_microsecond: float) -> str:
     return scaled(8 * bytes_per_microsecond, 1000, ("Mbit/s", "Gbit/s"))
+
+
+def bandwidth_unit(bytes_per_microsecond: float) -> tuple[str, float]:
+    """Returns the unit in which `bit_rate` writes this rate, and the factor that converts rates to it."""
+    return ("Gbit/s", 0.008) if bytes_per_microsecond >= 125 else ("Mbit/s", 8)
 
 
 def percent(share: float) -> str:

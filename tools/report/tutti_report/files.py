@@ -9,12 +9,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TextIO, TypeVar
 
+from .command_line import Failure
+
 Record = Mapping[str, Any]  # a JSON object, or a row of a CSV file
 Item = TypeVar("Item")
 Key = TypeVar("Key")
 
 
-class InputError(Exception):
+class InputError(Failure):
     """An input cannot be used. The text is for the user."""
 
 

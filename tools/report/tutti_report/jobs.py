@@ -28,10 +28,12 @@ import signal
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from .command_line import ROOT, Failure, Stopped
+from .progress import Progress
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 EXIT_SECONDS = 10
@@ -40,25 +42,25 @@ PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 
 
-def mpirun(ranks):
+def mpirun(ranks: int) -> list[object]:
     """Returns the command that starts this many ranks with the options that this machine's MPI needs."""
     return [ROOT / "scripts/run-mpi", ranks]
 
 
 class Result(NamedTuple):
-    command: list
+    command: list[str]
     status: int  # as in a shell: 128 + N after signal N
     output: str  # standard output and standard error
     seconds: float
     timed_out: bool
 
-    def failure(self, problem):
+    def failure(self, problem: str) -> Failure:
         return Failure(
             f"this command {problem}:\n  {shlex.join(self.command)}\n---- what it printed:\n"
             f"{self.output.rstrip()}"
         )
 
-    def require_success(self):
+    def require_success(self) -> "Result":
         if self.timed_out:
             raise self.failure(f"did not end, and was stopped after {self.seconds:.0f} s")
         if self.status != 0:
@@ -66,7 +68,7 @@ class Result(NamedTuple):
         return self
 
 
-def csv_lines(output, first_column):
+def csv_lines(output: str, first_column: str) -> list[str]:
     """Returns the header that begins with this column, and its rows, without what a launcher has printed."""
     lines = list(
         itertools.dropwhile(lambda line: not line.startswith(f"{first_column},"), output.splitlines())
@@ -76,12 +78,12 @@ def csv_lines(output, first_column):
     ]
 
 
-def bench_rows(output, first_column="bytes"):
+def bench_rows(output: str, first_column: str = "bytes") -> list[dict[str, str]]:
     """Returns the rows of `tutti bench --format csv`, each by the names of its columns."""
     return list(csv.DictReader(csv_lines(output, first_column)))
 
 
-def json_in(result):
+def json_in(result: Result) -> Any:
     """Returns the first object that a job has printed. Launchers may print more lines around it."""
     found = re.search(r"^\{$.*?^\}$", result.output, re.MULTILINE | re.DOTALL)
     try:
@@ -90,7 +92,7 @@ def json_in(result):
         raise result.failure("printed no JSON object") from None
 
 
-def children():
+def children() -> set[int]:
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:  # the usual case, which needs no search of all processes
@@ -106,7 +108,7 @@ def children():
 class Runner:
     """A script has one Runner, and starts all its processes through it."""
 
-    def __init__(self, progress):
+    def __init__(self, progress: Progress) -> None:
         self.progress = progress
         self.signals_received = 0
         self.last_signal_time = 0.0
@@ -120,7 +122,7 @@ class Runner:
         self.signals.add(signal.SIGCHLD)
         self.original_mask = signal.pthread_sigmask(signal.SIG_BLOCK, self.signals)
 
-    def raise_if_signaled(self, seconds=0.0):
+    def raise_if_signaled(self, seconds: float = 0.0) -> None:
         """Raises Stopped if a signal has arrived, or arrives within this time."""
         deadline = time.monotonic() + seconds
         while not self.signals_received and self.receive_signal(max(0.0, deadline - time.monotonic())):
@@ -128,15 +130,17 @@ class Runner:
         if self.signals_received:
             raise Stopped()
 
-    def run(self, command, *, env=None, timeout=math.inf):
+    def run(
+        self, command: Iterable[object], *, env: Mapping[str, str] | None = None, timeout: float = math.inf
+    ) -> Result:
         """Runs a command without input, and returns its Result.
 
         Raises Stopped if the script has received a signal. `timeout` is in seconds.
         """
         self.raise_if_signaled()
-        command = [str(word) for word in command]
+        words = [str(word) for word in command]
 
-        def prepare_child():
+        def prepare_child() -> None:
             self.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM))
             signal.pthread_sigmask(signal.SIG_SETMASK, self.original_mask)
 
@@ -144,7 +148,7 @@ class Runner:
             begin = time.monotonic()
             try:
                 job = subprocess.Popen(
-                    command,
+                    words,
                     env=env,
                     stdin=subprocess.DEVNULL,
                     stdout=output,
@@ -153,7 +157,7 @@ class Runner:
                     preexec_fn=prepare_child,
                 )
             except OSError as error:
-                raise Failure(f"cannot start '{command[0]}': {error.strerror}") from None
+                raise Failure(f"cannot start '{words[0]}': {error.strerror}") from None
             try:
                 timed_out = self.wait_for(job, begin + timeout)
                 seconds = time.monotonic() - begin
@@ -163,9 +167,9 @@ class Runner:
             self.raise_if_signaled()
             output.seek(0)
             status = job.returncode if job.returncode >= 0 else 128 - job.returncode
-            return Result(command, status, output.read(), seconds, timed_out)
+            return Result(words, status, output.read(), seconds, timed_out)
 
-    def wait_for(self, job, deadline):
+    def wait_for(self, job: subprocess.Popen[bytes], deadline: float) -> bool:
         """Returns whether the job was stopped because it has reached the deadline."""
         stages = [signal.SIGTERM, signal.SIGTERM, signal.SIGKILL]
         handled, timed_out = self.signals_received, False
@@ -180,7 +184,7 @@ class Runner:
             deadline += max(0.0, time.monotonic() - before - TICK_SECONDS)  # a pause does not count
         return timed_out
 
-    def receive_signal(self, seconds, job=None):
+    def receive_signal(self, seconds: float, job: subprocess.Popen[bytes] | None = None) -> bool:
         """Waits at most this long for a signal or the end of a child, and returns whether one has come."""
         received = signal.sigtimedwait(self.signals, seconds)
         if received is None:
@@ -199,7 +203,7 @@ class Runner:
         return True
 
     @staticmethod
-    def pause(job):
+    def pause(job: subprocess.Popen[bytes] | None) -> None:
         """Handles Ctrl-Z, until `fg` or `bg`.
 
         A job pauses only if its launcher handles SIGTSTP, as mpirun does.
@@ -210,10 +214,10 @@ class Runner:
         if job:
             job.send_signal(signal.SIGCONT)
 
-    def end_children(self):
+    def end_children(self) -> None:
         """Sends SIGTERM first, so that a launcher among them can end its ranks on other hosts."""
         deadline = time.monotonic() + EXIT_SECONDS
-        terminated = set()
+        terminated: set[int] = set()
         while remaining := children() - self.inherited:
             for child in remaining:
                 if time.monotonic() > deadline:

@@ -11,6 +11,7 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from statistics import mean, median, median_high, median_low
 from typing import Literal
 
@@ -24,8 +25,14 @@ LOSSY = 0.001  # of the packets
 LATE = 3  # times the typical latency
 STALLED = 0.1  # of the link's best rate; healthy links on a loaded machine have reached 0.46
 DIPPED = 0.5  # the same for a transfer that only helps to locate a stall
+PAUSED_US = 500e3  # between two heartbeats; a lost packet or a busy processor delays them by much less
+CAPPED = 1.5  # times the rate of one flow, for several flows
+BELOW_EXPECTED = 2 / 3  # of the expected rate, of which the headers of TCP alone take 6 %
+SLOW_CPU = 0.75  # of the typical speed
 
-Symptom = Literal["loss", "rate", "latency", "stalls"]
+# "flows" is a limit for each flow, and "expected" a typical rate far below the expected rate.
+Symptom = Literal["loss", "rate", "latency", "stalls", "flows", "expected", "cpu"]
+Place = Literal["uplink", "shared uplink", "host", "sender", "receiver", "pairs", "network"]
 Racks = list[list[str]]
 
 
@@ -42,6 +49,11 @@ class Transfer:
     streams: int
     packets: float
     lost: float
+    # These are 0 if they were not measured, or are unknown.
+    one_flow_rate: float
+    pause_us: float
+    expected_rate: float  # of the sender
+    cpu_speed: float  # of the sender, in millions of operations per second
 
 
 class Link:
@@ -57,12 +69,14 @@ class Link:
         self.crowded_rate = min((each.rate for each in transfers if each.pairs > 1), default=self.rate)
         self.latency_us = min(transfer.latency_us for transfer in transfers + back)
         self.loss = loss_of(transfers)
+        self.one_flow_rate = max(transfer.one_flow_rate for transfer in transfers)
+        self.pause_us = max(transfer.pause_us for transfer in transfers)
 
 
 @dataclass
 class Fault:
     symptom: Symptom
-    place: Literal["uplink", "shared uplink", "host", "sender", "receiver", "pairs"]
+    place: Place
     links: list[Link]  # that show the symptom
     hosts: list[str] = field(default_factory=list)  # for a host, sender or receiver
     racks: Racks = field(default_factory=list)  # for uplinks; empty if the sample does not tell
@@ -77,6 +91,11 @@ def rates_by_partner(links: Iterable[Link]) -> list[float]:
     """Returns the better direction of each pair, the fastest pair first."""
     pairs = grouped(links, lambda link: link.ends).values()
     return sorted((max(link.rate for link in pair) for pair in pairs), reverse=True)
+
+
+def best_quarter(values: Collection[float]) -> float:
+    """Returns the value that a quarter of the hosts reach. That is at least three hosts, or else half."""
+    return sorted(values, reverse=True)[min((len(values) - 1) // 2, max(2, len(values) // 4))]
 
 
 def numbered(racks: Racks) -> dict[str, int]:
@@ -111,9 +130,7 @@ class Diagnosis:
         # Most links may cross a thin uplink, but the best link of most hosts is healthy. If most hosts are
         # slow, the best quarter is healthy; each needs two fast partners, since two may share a machine.
         tops = [rates_by_partner(own)[:2] for own in self._links_of.values()]
-        runners_up = sorted((rates[-1] for rates in tops), reverse=True)
-        place = min((len(hosts) - 1) // 2, max(2, len(hosts) // 4))
-        best_rate = max(median_high(rates[0] for rates in tops), runners_up[place])
+        best_rate = max(median_high(rates[0] for rates in tops), best_quarter([rates[-1] for rates in tops]))
         fast = [link for link in links if link.rate >= SLOW * best_rate]
         # Links are faster alone if the hosts share processors, but most of those that ran alone are suspects.
         samples = fast, [link for link in fast if link.alone] or fast
@@ -144,6 +161,7 @@ class Diagnosis:
         self._trusts_rounds = len(repeated) >= 8 and mean(rate < self.slow_rate for rate in repeated) > 0.9
         self.faults: list[Fault] = []
         self._unexplained = links
+        self._blame_pauses()
         self._locate("loss")
         self._locate("rate")
         if not any(fault.racks for fault in self.faults):
@@ -151,6 +169,57 @@ class Diagnosis:
         self._locate("latency")
         if not any("uplink" in fault.place for fault in self.faults):
             self._blame_stalls()
+        self._blame_flow_limits(links)
+        senders = {link.sender: link.transfers[0] for link in links}
+        self.expected_rate = median(
+            [each.expected_rate for each in senders.values() if each.expected_rate] or [0]
+        )
+        if self.typical_rate < BELOW_EXPECTED * self.expected_rate:
+            self.faults.append(Fault("expected", "network", links))
+        self.cpu_speeds = {host: each.cpu_speed for host, each in senders.items() if each.cpu_speed}
+        self.typical_cpu_speed = best_quarter(self.cpu_speeds.values() or [0])
+        limit = SLOW_CPU * self.typical_cpu_speed
+        if slow := [host for host in hosts if self.cpu_speeds.get(host, limit) < limit]:
+            self.faults.append(Fault("cpu", "host", [], slow))
+
+    def _blame_pauses(self) -> None:
+        """An outage also causes losses and slow transfers, so it explains all links of its host."""
+        watched = [link for link in self._unexplained if link.pause_us]
+        paused = [link for link in watched if link.pause_us > PAUSED_US + 4 * link.latency_us]
+        if len(paused) < len(watched):
+            steady_hosts = {host for link in watched if link not in paused for host in link.ends}
+            for host, count in Counter(host for link in paused for host in link.ends).items():
+                if count > 1 and host not in steady_hosts:
+                    self.faults.append(
+                        Fault("stalls", "host", [link for link in paused if host in link.ends], [host])
+                    )
+                    self._explain(self._links_of[host])
+        if pairs := [link for link in self._unexplained if link in paused]:
+            self.faults.append(Fault("stalls", "pairs", pairs))
+            ends = {link.ends for link in pairs}
+            self._explain(link for link in self._unexplained if link.ends in ends)
+
+    def _blame_flow_limits(self, links: list[Link]) -> None:
+        """Several flows are also faster on a link that is lossy, long or intermittent."""
+        excused = {link.ends for fault in self.faults if fault.symptom != "rate" for link in fault.links}
+        links = [link for link in links if link.ends not in excused]
+        capped = {link for link in links if link.rate >= CAPPED * link.one_flow_rate > 0}
+        # On a slow link, the limit of a flow may not be reached.
+        links = [link for link in links if link in capped or link in self._unexplained]
+        if capped and len(capped) >= 0.8 * len(links):
+            self.faults.append(Fault("flows", "network", [link for link in links if link in capped]))
+            return
+        sent, received = (
+            {
+                host: way
+                for host, way in grouped(links, end).items()
+                if len(way) > 1 and capped.issuperset(way)
+            }
+            for end in (attrgetter("sender"), attrgetter("receiver"))
+        )
+        for host in sent | received:
+            place: Place = "sender" if host not in received else "receiver" if host not in sent else "host"
+            self.faults.append(Fault("flows", place, sent.get(host, []) + received.get(host, []), [host]))
 
     def _drops_below(self, link: Link, share: float) -> bool:
         """Whether a transfer had less than this share of the link's best rate, and its round was faster."""

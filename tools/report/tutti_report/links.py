@@ -6,11 +6,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from .content import Finding, Matrix, Report, Section, Table, bit_rate, counted, duration, listed, rounded
-from .files import InputError, Record, csv_rows, grouped, number, open_text
-from .link_faults import LOSSY, SLOW, Diagnosis, Fault, Link, Racks, Transfer, loss_of, numbered
+from .content import (
+    Finding,
+    Matrix,
+    Report,
+    Section,
+    Table,
+    bandwidth_unit,
+    bit_rate,
+    counted,
+    duration,
+    listed,
+    percent,
+    rounded,
+)
+from .files import InputError, Record, csv_rows, grouped, number, open_text, optional_number
+from .link_faults import LOSSY, PAUSED_US, SLOW, Diagnosis, Fault, Link, Racks, Transfer, loss_of, numbered
 
-MIN_RATIO_OF_SITES = 4  # of the rates inside and between them, as in src/bench/sites.cpp
+MIN_RATIO_OF_SITES = 4  # of the rates inside and between them; no codec compresses inside a site
+WAYS = {"sender": " when sending", "receiver": " when receiving"}
 
 
 @dataclass
@@ -19,7 +33,9 @@ class Cause:
     fault: Fault
 
     def affects(self, hosts: Sequence[str]) -> bool:
-        """Whether a job on these hosts can use a faulty link."""
+        """Whether a job on these hosts can use a link that is worse than a typical one."""
+        if self.fault.symptom in ("flows", "expected", "cpu"):
+            return False
         used = set(hosts)
         if self.fault.racks:
             return sum(not used.isdisjoint(rack) for rack in self.fault.racks) > 1
@@ -104,6 +120,10 @@ def transfer_of(row: Record) -> Transfer:
         streams=int(number(row, "streams")),
         packets=number(row, "packets"),
         lost=number(row, "lost"),
+        one_flow_rate=1000 * (optional_number(row, "one_flow_GBps") or 0),
+        pause_us=optional_number(row, "pause_us") or 0,
+        expected_rate=1000 * (optional_number(row, "expected_GBps") or 0),
+        cpu_speed=optional_number(row, "cpu_Mops") or 0,
     )
 
 
@@ -133,6 +153,8 @@ def subject_of(fault: Fault) -> tuple[str, bool]:
         return f"Host{'s' * is_plural} {listed(fault.hosts)}", is_plural
     if fault.place == "shared uplink":
         return "The uplinks of the network", True
+    if fault.place == "network":
+        return "The network", False
     pairs = [
         ("between {} and {}" if len(links) > 1 else "from {} to {}").format(
             links[0].sender, links[0].receiver
@@ -172,10 +194,71 @@ def advice_for(fault: Fault, network: Network) -> str:
     return f"No single host explains this, so look at the switches between the hosts. Check {check}."
 
 
+def slow_cpu_finding(fault: Fault, network: Network) -> Finding:
+    subject, is_plural = subject_of(fault)
+    typical = network.diagnosis.typical_cpu_speed
+    speed = min(network.diagnosis.cpu_speeds[host] for host in fault.hosts)
+    return Finding(
+        network.name,
+        f"{subject} {'have slow CPUs: down to' if is_plural else 'has a slow CPU:'} "
+        f"{percent(speed / typical)} of the typical speed",
+        1 - speed / typical,
+        f"In the best of its attempts at a fixed computation, the slowest rank did {rounded(speed)} million "
+        f"operations per second, and a typical host {rounded(typical)} million. In synchronous training on "
+        "CPUs, all ranks wait for that rank. The curves do not show this, because their model only sleeps.",
+        "Look for other processes (`top`), a CPU quota (`cpu.max` of the cgroup), a low clock frequency "
+        "(`lscpu`) and ranks that are bound to the same core. Until that is repaired, leave out "
+        f"{listed(fault.hosts, 50)}.",
+    )
+
+
+def slow_network_finding(network: Network) -> Finding:
+    rate, expected = network.typical_rate, network.diagnosis.expected_rate
+    streams = max(link.transfers[0].streams for link in network.links)
+    return Finding(
+        network.name,
+        f"All links are slow: {bit_rate(rate)} instead of the expected {bit_rate(expected)}",
+        1 - rate / expected,
+        "The expected bandwidth is that of `--link-rate`, or else the speed that the ports report. No single "
+        f"host explains the difference. Each host sent with {counted(streams, 'rank')}.",
+        "Check that the job uses the right network (`tutti info`), and look for rate limits (`tc qdisc`, or "
+        "those of your cloud). One rank may not fill a link of 25 Gbit/s or more, so start several on each "
+        "host. If the measured bandwidth is what you have ordered, state it with `--link-rate`.",
+    )
+
+
+def flow_limit_finding(fault: Fault, network: Network) -> Finding:
+    one_flow = median(link.one_flow_rate for link in fault.links)
+    rate = median(link.rate for link in fault.links)
+    return Finding(
+        network.name,
+        f"{subject_of(fault)[0]} limits each flow{WAYS.get(fault.place, '')}: one TCP connection gets "
+        f"{bit_rate(one_flow)}, and several get {bit_rate(rate)}",
+        1 - one_flow / rate,
+        f"This shows on {counted(len(fault.links), 'link')}, counting each direction. The cost applies to "
+        "programs that use one connection, as MPI libraries and Gloo do by default. tutti spreads a large "
+        "call over about eight connections, and all other figures are for these.",
+        "Such a limit is normal in clouds, on bonded interfaces and over long distances. Elsewhere, look "
+        "for a `maxrate` in `tc qdisc`, and for small TCP buffers. If eight flows do not fill the link, "
+        "raise `TUTTI_CONNECTIONS`.",
+    )
+
+
 def finding_of(fault: Fault, network: Network) -> Finding:
+    match fault.symptom:
+        case "cpu":
+            return slow_cpu_finding(fault, network)
+        case "expected":
+            return slow_network_finding(network)
+        case "flows":
+            return flow_limit_finding(fault, network)
+    return faulty_links_finding(fault, network)
+
+
+def faulty_links_finding(fault: Fault, network: Network) -> Finding:
     subject, is_plural = subject_of(fault)
     verb = "are" if is_plural else "is"
-    way = {"sender": " when sending", "receiver": " when receiving"}.get(fault.place, "")
+    way = WAYS.get(fault.place, "")
     alone = [link for link in fault.links if link.alone]
     rate = median(
         [rate_of_host(host, fault) for host in fault.hosts] or [link.rate for link in alone or fault.links]
@@ -208,8 +291,14 @@ def finding_of(fault: Fault, network: Network) -> Finding:
         )
     elif fault.symptom == "stalls":
         lowest = min(transfer.rate for link in fault.links for transfer in link.transfers)
-        cost = 1 - lowest / rate
-        title = f"{subject} {verb} intermittent: a transfer fell from {bit_rate(rate)} to {bit_rate(lowest)}"
+        if (pause := max(link.pause_us for link in fault.links)) > PAUSED_US:
+            cost = 1
+            title = f"{subject} {verb} intermittent: no message arrived for {duration(pause)}"
+        else:
+            cost = 1 - lowest / rate
+            title = (
+                f"{subject} {verb} intermittent: a transfer fell from {bit_rate(rate)} to {bit_rate(lowest)}"
+            )
         evidence += " The cost applies while the transfers stall, and every rank of a job then waits."
     elif fault.symptom == "rate":
         state = "thin" if fault.racks else "slow"
@@ -240,7 +329,7 @@ def heat_maps(network: Network) -> list[Matrix]:
     names = sorted(network.hosts, key=lambda host: rack_of.get(host, len(racks)))
     marked = [host for cause in network.causes for host in cause.fault.hosts]
     links = {(link.sender, link.receiver): link for link in network.links}
-    unit, factor = ("Gbit/s", 0.008) if network.typical_rate >= 125 else ("Mbit/s", 8)
+    unit, factor = bandwidth_unit(network.typical_rate)
     # Only some pairs are measured alone, so their best rates would draw a pattern that the network lacks.
     shows_rounds = bool(racks) or is_crowded(network)
     rates = {pair: link.crowded_rate if shows_rounds else link.rate for pair, link in links.items()}
@@ -288,6 +377,7 @@ def is_crowded(network: Network) -> bool:
 def hosts_table(network: Network) -> Table:
     sent = grouped(network.links, lambda link: link.sender)
     received = grouped(network.links, lambda link: link.receiver)
+    speeds = network.diagnosis.cpu_speeds
 
     def rates(host: str) -> list[float]:
         return [max(link.rate for link in links[host]) for links in (sent, received)]
@@ -302,13 +392,14 @@ def hosts_table(network: Network) -> Table:
             f"{rounded(100 * loss_of(transfers))} %"
             if any(each.packets for each in transfers)
             else "unknown",
+            percent(speeds[host] / network.diagnosis.typical_cpu_speed) if host in speeds else "unknown",
         ]
 
     hosts = [host for host in network.hosts if host in sent and host in received]
     shown = hosts if len(hosts) <= 8 else sorted(hosts, key=lambda host: min(rates(host)))[:8]
     return Table(
         "Hosts" if shown is hosts else "The slowest hosts",
-        ["host", "sends at best", "receives at best", "median latency", "packet loss"],
+        ["host", "sends at best", "receives at best", "median latency", "packet loss", "CPU speed"],
         [row(host) for host in shown],
     )
 
@@ -320,6 +411,13 @@ def section_of(network: Network) -> Section:
         f"{counted(count * (count - 1) // 2, 'pair')} measured, from host memory. A typical link carries "
         f"{bit_rate(network.typical_rate)}, and the median latency is {duration(network.latency_us([]))}."
     ]
+    if expected := network.diagnosis.expected_rate:
+        notes[0] += f" The expected bandwidth is {bit_rate(expected)}."
+    else:
+        notes.append(
+            "The links are only compared with each other, because no physical port reports its speed. To "
+            "judge them all, state the expected bandwidth with `--link-rate`."
+        )
     if is_crowded(network) and not any("uplink" in cause.fault.place for cause in network.causes):
         notes.append(
             "Pairs are faster alone than together, and no racks explain that. The hosts may share "

@@ -5,6 +5,7 @@ import html
 import re
 from collections.abc import Iterable, Mapping
 
+from .command_line import ROOT
 from .content import (
     FAILURE,
     NOTABLE_CAUSE,
@@ -102,10 +103,20 @@ def verdicts_html(report: Report) -> str:
     return "\n".join(f'<p class="verdict">{prose(text)}</p>' for text in texts)
 
 
+def reference_html(reference: str) -> str:
+    """Links to the documentation of the source tree or of the installation, if there is any."""
+    name, _, section = reference.partition("#")
+    for folder in (ROOT / "docs", ROOT.parent / "doc/tutti/docs"):
+        if (folder / name).exists():
+            return f'<a href="{(folder / name).as_uri()}#{section}">docs/{escaped(reference)}</a>'
+    return f"docs/{escaped(reference)}"
+
+
 def settings_html(report: Report) -> str:
     parts = [f"<h2>{SETTINGS}</h2>"] if report.settings else []
     for setting in report.settings:
-        parts.append(f"<p>{prose(report.with_source(setting.source, setting.reason))}</p>")
+        link = f" See {reference_html(setting.reference)}." if setting.reference else ""
+        parts.append(f"<p>{prose(report.with_source(setting.source, setting.reason))}{link}</p>")
         if setting.lines:
             parts.append("<pre>" + "\n".join(map(escaped, setting.lines)) + "</pre>")
     return "\n".join(parts)
@@ -146,7 +157,12 @@ def section_html(section: Section, pictures: Mapping[Chart, bytes]) -> str:
 def html_of(report: Report, pictures: Mapping[Chart, bytes]) -> str:
     """`pictures` maps each chart to the bytes of its SVG file."""
     names = escaped(listed(report.names))
-    sections = "\n".join(section_html(section, pictures) for section in report.sections)
+    before, after = (
+        "\n".join(
+            section_html(each, pictures) for each in report.sections if each.precedes_settings == is_first
+        )
+        for is_first in (True, False)
+    )
     return f"""<!DOCTYPE html>
 <html lang="en">
 <head>
@@ -162,8 +178,9 @@ def html_of(report: Report, pictures: Mapping[Chart, bytes]) -> str:
 {verdicts_html(report)}
 <h2>Findings</h2>
 {findings_html(report)}
+{before}
 {settings_html(report)}
-{sections}
+{after}
 </body>
 </html>
 """

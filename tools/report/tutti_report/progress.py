@@ -6,13 +6,15 @@ import os
 import sys
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from statistics import fmean
+from typing import TextIO
 
 LOG_INTERVAL_SECONDS = 30
 BAR_WIDTH = 20
 
 
-def duration(seconds):
+def duration(seconds: float) -> str:
     minutes, seconds = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     if hours:
@@ -27,29 +29,29 @@ class Progress:
     equally long; for a key that has not run yet, `default_seconds` or else the mean of all others is used.
     """
 
-    def __init__(self, stream=None, clock=time.monotonic):
+    def __init__(self, stream: TextIO | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self.stream = stream or sys.stderr
         self.clock = clock
         self.is_terminal = self.stream.isatty() and os.environ.get("TERM") != "dumb"
-        self.waiting = Counter()
-        self.seconds = defaultdict(list)  # of the finished tasks, by key
-        self.default_seconds = None
+        self.waiting: Counter[Hashable] = Counter()
+        self.seconds: dict[Hashable, list[float]] = defaultdict(list)  # of the finished tasks, by key
+        self.default_seconds: float | None = None
         self.total = 0
-        self.running = None  # key, label and start time
+        self.running: tuple[Hashable, str, float] | None = None  # key, label and start time
         self.last_line_time = clock()
         self.has_bar = False
 
-    def add(self, keys):
+    def add(self, keys: Sequence[Hashable]) -> None:
         self.waiting.update(keys)
         self.total += len(keys)
 
-    def replace_waiting(self, keys):
+    def replace_waiting(self, keys: Sequence[Hashable]) -> None:
         self.total -= self.waiting.total()
         self.waiting.clear()
         self.add(keys)
 
     @contextlib.contextmanager
-    def task(self, key, label):
+    def task(self, key: Hashable, label: str) -> Iterator[None]:
         begin = self.clock()
         self.waiting[key] -= 1
         self.running = key, label, begin
@@ -60,9 +62,9 @@ class Progress:
             self.seconds[key].append(self.clock() - begin)
             self.running = None
 
-    def seconds_to_go(self):
+    def seconds_to_go(self) -> float | None:
         """Returns None until a task has finished, and 0 if the last one takes longer than expected."""
-        if not self.seconds:
+        if not self.seconds or not self.running:
             return None
         expected = {key: fmean(times) for key, times in self.seconds.items()}
         default = self.default_seconds or fmean(expected.values())
@@ -72,7 +74,7 @@ class Progress:
             count * expected.get(key, default) for key, count in self.waiting.items()
         )
 
-    def refresh(self):
+    def refresh(self) -> None:
         if not self.running:
             return
         done = sum(map(len, self.seconds.values()))
@@ -91,35 +93,35 @@ class Progress:
             self.write(f"progress: {text}\n")
             self.last_line_time = self.clock()
 
-    def print(self, text):
+    def print(self, text: str) -> None:
         """Prints a line to standard output, above the bar."""
         self.clear()
         with contextlib.suppress(OSError):
             print(text, flush=True)
 
-    def clear(self):
+    def clear(self) -> None:
         if self.has_bar:
             self.write("\r\x1b[K")
             self.has_bar = False
 
-    def is_in_background(self):
+    def is_in_background(self) -> bool:
         """A bar would then overwrite what the user types."""
         with contextlib.suppress(OSError):  # not the controlling terminal
             return os.tcgetpgrp(self.stream.fileno()) != os.getpgrp()
         return False
 
-    def columns(self):
+    def columns(self) -> int:
         with contextlib.suppress(OSError):
             return os.get_terminal_size(self.stream.fileno()).columns or 80
         return 80
 
-    def write(self, text):
+    def write(self, text: str) -> None:
         with contextlib.suppress(OSError):  # a closed terminal must not end the script before its job
             self.stream.write(text)
             self.stream.flush()
 
-    def __enter__(self):
+    def __enter__(self) -> "Progress":
         return self
 
-    def __exit__(self, *error):
+    def __exit__(self, *error: object) -> None:
         self.clear()

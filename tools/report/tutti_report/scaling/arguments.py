@@ -5,14 +5,18 @@ import os
 import re
 import shutil
 import sys
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from ..command_line import BUILD, Failure, Parser, list_of, options_in, positive
+from ..files import Record
 from . import result_file, user_command
+from .results import PARAMETER_BYTES
 
 REFERENCE = """\
 kinds (train means train-weak, and command both of its kinds):
-  links           latency and bandwidth between pairs of hosts; written to NAME.links.csv
+  links           the links between pairs of hosts, and the speed of their CPUs; written to NAME.links.csv
   bench           the links, and then a collective of rising sizes: with the selected algorithm, in turns with
                   MPI or NCCL; and an allreduce also with a ring and a tree
   train-weak      steps of a synthetic model, dense, with int8, and as auto plans them; each rank computes
@@ -48,40 +52,45 @@ RESERVED_OPTIONS = {
 }
 
 
-def kind_list(text):
+def kind_list(text: str) -> list[str]:
     kinds = {kind for word in list_of(str)(text) for kind in ABBREVIATIONS.get(word, [word])}
     if unknown := kinds - set(KINDS):
         raise argparse.ArgumentTypeError(f"unknown kind '{min(unknown)}'; known are {', '.join(KINDS)}")
     return sorted(kinds, key=KINDS.index)
 
 
-def quantity(text, units, example):
+def quantity(text: str, units: Mapping[str, float], example: str) -> float:
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)(.*)", text)
     if not match or match[2] not in units or float(match[1]) == 0:
         raise argparse.ArgumentTypeError(f"'{text}' is not {example}")
     return float(match[1]) * units[match[2]]
 
 
-def seconds(text):
+def seconds(text: str) -> float:
     return quantity(
         text, {"ms": 1e-3, "s": 1, "m": 60, "min": 60, "h": 3600}, "a time such as 200ms or 10min"
     )
 
 
-def parameter_count(text):
+def parameter_count(text: str) -> int:
     return max(
         1, round(quantity(text, {"": 1, "K": 1e3, "M": 1e6, "B": 1e9}, "a number such as 350M or 1.3B"))
     )
 
 
-def percentage(text):
+def bandwidth(text: str) -> str:
+    quantity(text, dict.fromkeys(("kbit", "mbit", "gbit"), 1), "a bandwidth such as 500mbit or 25gbit")
+    return text
+
+
+def percentage(text: str) -> float:
     return quantity(text, {"": 1, "%": 1}, "a positive percentage")
 
 
-def parser_of(description):
+def parser_of(description: str | None) -> Parser:
     parser = Parser(description, usage=f"{sys.argv[0]} [OPTIONS] [-- COMMAND]", epilog=REFERENCE)
 
-    def add(name, metavar, help, **more):
+    def add(name: str, metavar: str | None, help: str, **more: Any) -> None:
         parser.add_argument(
             name, help=help, **more, **{"metavar": metavar} if metavar else {"action": "store_true"}
         )
@@ -101,6 +110,19 @@ def parser_of(description):
         default="scaling.csv",
     )
     add("--time-budget", "TIME", "fits the run into this time, such as 10min", type=seconds)
+    add(
+        "--timeout",
+        "TIME",
+        "ends a job after this time [twice its planned time plus 30 s; 1h with your own sizes, model or "
+        "COMMAND]",
+        type=seconds,
+    )
+    add(
+        "--link-rate",
+        "RATE",
+        "the bandwidth that the link of a host should have, such as 25gbit [the speed of its physical port]",
+        type=bandwidth,
+    )
     add("--dry-run", None, "prints the plan, and starts no job")
     add("--baseline", "FILE", "compares with the CSV file of an earlier run", type=Path)
     add(
@@ -111,6 +133,7 @@ def parser_of(description):
     )
     add("--parameters", "N", "the size of the synthetic model, such as 1.3B [25.6M]", type=parameter_count)
     add("--compute", "TIME", "the time of its forward and backward pass [200ms]", type=seconds)
+    add("--datatype", "f32|bf16", "the type of its parameters [f32]", choices=PARAMETER_BYTES, default="f32")
     add("--kinds", "LIST", "see below [command if there is one, otherwise bench train]", type=kind_list)
     add(
         "--ranks",
@@ -156,15 +179,15 @@ def parser_of(description):
     return parser
 
 
-def find_tutti(named):
+def find_tutti(named: str | None) -> str:
     candidates = [Path(sys.argv[0]).absolute().with_name("tutti"), BUILD / "tutti", "tutti"]
-    tutti = named or next(filter(None, map(shutil.which, candidates)), BUILD / "tutti")
+    tutti = named or next(filter(None, map(shutil.which, map(str, candidates))), str(BUILD / "tutti"))
     if not os.access(tutti, os.X_OK) or os.path.isdir(tutti):
         raise Failure(f"no program '{tutti}'; scripts/build makes it, --tutti names another")
     return os.path.abspath(tutti)
 
 
-def check_bench_options(text):
+def check_bench_options(text: str) -> None:
     for name, value in options_in(text).items():
         if name in RESERVED_OPTIONS:
             own = RESERVED_OPTIONS[name]
@@ -174,7 +197,7 @@ def check_bench_options(text):
             raise Failure(f"--bench contains {name} all, but a run measures one call; make a run for each")
 
 
-def read_baseline(options):
+def read_baseline(options: argparse.Namespace) -> list[Record]:
     """Returns its rows, so that a wrong file is found before the measurement."""
     if not options.baseline:
         if options.tolerance:
@@ -184,7 +207,7 @@ def read_baseline(options):
         raise Failure("the report compares with --baseline; leave out --no-report")
     if options.baseline.resolve() == options.output.resolve():
         raise Failure(f"--baseline '{options.baseline}' is also the output; choose another --output")
-    rows = result_file.read(options.baseline)[1]
+    rows = result_file.read(options.baseline)
     if options.output.exists():  # a regular check must not pass on the results of another day
         raise Failure(
             f"'{options.output}' exists, but --baseline compares only new measurements; choose another "
@@ -193,8 +216,9 @@ def read_baseline(options):
     return rows
 
 
-def read_options(description):
-    options, options.command = parser_of(description).parse()
+def read_options(description: str | None) -> argparse.Namespace:
+    options, command = parser_of(description).parse()
+    options.command = command
     options.kinds = options.kinds or kind_list("command" if options.command else "bench train")
     if not options.launcher:
         in_slurm_job = os.environ.get("SLURM_JOB_ID") and shutil.which("srun")

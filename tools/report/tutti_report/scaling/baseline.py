@@ -64,6 +64,8 @@ def link_changes(new: Network, old: Network) -> Iterator[Change]:
     known = {(cause.fault.symptom, part) for cause in old.causes for part in parts_of(cause.fault)}
     for cause in new.causes:
         fault = cause.fault
+        if fault.symptom == "expected":  # only one of the runs may state a bandwidth
+            continue
         if parts := [part for part in parts_of(fault) if (fault.symptom, part) not in known]:
             # Losses stall collectives even where they leave the rate as it was.
             ratio = math.inf if fault.symptom == "loss" else 1 / max(1 - cause.finding.cost, 1e-6)
@@ -73,6 +75,10 @@ def link_changes(new: Network, old: Network) -> Iterator[Change]:
 def parts_of(fault: Fault) -> list[str]:
     if "uplink" in fault.place:
         return ["the uplinks"]
+    if fault.place == "network":
+        return ["the network"]
+    if fault.symptom == "cpu":
+        return [f"the CPU of {host}" for host in fault.hosts]
     ends = fault.hosts or [listed(sorted(link.ends, key=natural_order)) for link in fault.links]
     return [f"the links of {hosts}" for hosts in dict.fromkeys(ends)]
 
@@ -108,7 +114,7 @@ def comparable_results(run: ScalingRun, old: ScalingRun) -> dict[Case, Result]:
         for result in old.results
         if result.case in compute_times
         and math.isclose(compute_times[result.case], result.rows[0].compute_time, rel_tol=SAME_COMPUTE)
-        and (result.case.kind != BENCH or run.collective == old.collective)
+        and (run.collective == old.collective if result.case.kind == BENCH else run.datatype == old.datatype)
     }
 
 
@@ -117,10 +123,9 @@ def losses(run: ScalingRun, old: ScalingRun) -> Iterator[Change]:
     measured = {(result.case.job, result.case.shape.ranks) for result in old.results}
     measured -= {(gap.job, gap.ranks) for gap in old.gaps_of("failed")}
     for gap in {str(gap): gap for gap in run.gaps_of("failed")}.values():
-        if (gap.job, gap.ranks) in measured or (gap.job == "links" and old.network):
+        if (gap.job, gap.ranks) in measured or (gap.job == "links" and old.network) or gap.job == "start":
             yield Change(str(gap), "measured", "failed", math.inf)
-    lost_before = {host for gap in old.gaps_of("lost") for host in gap.hosts}
-    for host in sorted({host for gap in run.gaps_of("lost") for host in gap.hosts} - lost_before):
+    for host in sorted(set(run.lost_hosts) - set(old.lost_hosts)):
         yield Change(f"the jobs with the host {host}", "measured", "lost", math.inf)
 
 

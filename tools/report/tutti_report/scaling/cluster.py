@@ -1,21 +1,17 @@
 """The hosts of a scaling run, and the commands that start ranks on some of them."""
 
+import argparse
 import itertools
 import os
 import re
-import shlex
-from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from ..command_line import Failure, words
-from ..jobs import mpirun
+from ..jobs import Runner, mpirun
 
 NETWORK_VARIABLES = "(NCCL|UCX|FI)_"
-PROBES_AT_ONCE = 64  # each is a launcher on this machine
-CONNECT_SECONDS = 10  # after which a rank that gets no answer from another rank gives up
-UNANSWERED = re.compile(
-    r"^tutti \[rank (\d+) of .*: rank (\d+) .* does not answer a connection \((.*?)\);", re.M
-)
 
 
 @dataclass
@@ -25,7 +21,7 @@ class Host:
     settings: str = ""  # the rest of its line in a host file, such as port=22
 
 
-def read_hostfile(path):
+def read_hostfile(path: Path) -> list[Host]:
     """Reads lines such as "node1 slots=4" of Open MPI and "node1:4" of MPICH.
 
     A line without a number has one slot. The lines of a host add up, as in the node files of PBS.
@@ -34,7 +30,7 @@ def read_hostfile(path):
         lines = [line.partition("#")[0].strip() for line in path.read_text(errors="replace").splitlines()]
     except OSError as error:
         raise Failure(f"cannot read --hostfile '{path}': {error.strerror}") from None
-    hosts = {}
+    hosts: dict[str, Host] = {}
     for number, line in enumerate(lines, 1):
         if not line:
             continue
@@ -53,10 +49,10 @@ def read_hostfile(path):
     return list(hosts.values())
 
 
-def read_allocation(runner):
+def read_allocation(runner: Runner) -> list[Host]:
     """Returns the hosts of the Slurm job. Slurm writes their tasks like "4(x3),2"."""
     nodes, tasks = os.environ["SLURM_JOB_NODELIST"], os.environ.get("SLURM_TASKS_PER_NODE", "")
-    names = runner.run(["scontrol", "show", "hostnames", nodes]).require_success().output.split()
+    names = runner.run(["scontrol", "show", "hostnames", nodes], timeout=60).require_success().output.split()
     slots = [
         int(count)
         for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", tasks)
@@ -70,16 +66,16 @@ def read_allocation(runner):
     return [Host(name, count) for name, count in zip(names, slots)]
 
 
-def doubling_to(limit):
+def doubling_to(limit: int) -> list[int]:
     """Returns 1, 2, 4 and so on, and `limit`."""
     return [*(2**power for power in range(limit.bit_length()) if 2**power < limit), limit]
 
 
-def slots_of(hosts):
+def slots_of(hosts: Iterable[Host]) -> int:
     return sum(host.slots for host in hosts)
 
 
-def variables_matching(pattern):
+def variables_matching(pattern: str) -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if re.match(pattern, name)}
 
 
@@ -87,11 +83,11 @@ class Cluster:
     """`hosts` has those that still work. Without a host file or a Slurm job it is empty, and the launcher
     places the ranks, normally on this machine."""
 
-    def __init__(self, options, runner, folder):
+    def __init__(self, options: argparse.Namespace, runner: Runner, folder: Path) -> None:
         self.options = options
-        self.runner = runner
         self.folder = folder
-        self.hosts = []
+        self.hosts: list[Host] = []
+        self.launches = itertools.count()
         if options.hostfile:
             self.hosts = read_hostfile(options.hostfile)
         elif os.environ.get("SLURM_JOB_NODELIST"):
@@ -101,7 +97,7 @@ class Cluster:
                 f"--ranks has {max(options.ranks)}, but the hosts have {slots_of(self.hosts)} slots"
             )
 
-    def rank_counts(self):
+    def rank_counts(self) -> list[int]:
         """Returns those of --ranks; or else fills the first host, and then takes 2, 4, … and all hosts."""
         if self.options.ranks:
             return sorted(self.options.ranks)
@@ -109,17 +105,17 @@ class Cluster:
             slots_of(self.hosts[:count]) for count in doubling_to(len(self.hosts))[1:]
         ]
 
-    def hosts_for(self, ranks):
+    def hosts_for(self, ranks: int) -> list[Host]:
         """Returns the first hosts that have this many slots."""
         first_ranks = itertools.accumulate((host.slots for host in self.hosts), initial=0)
         return [host for host, first in zip(self.hosts, first_ranks) if first < ranks]
 
-    def launch_command(self, ranks, hosts):
+    def launch_command(self, ranks: int, hosts: Sequence[Host]) -> list[object]:
         """Returns the words before a command that shall run as this many ranks on these hosts."""
         launcher, more = words(self.options.launcher), words(self.options.launcher_args)
         if launcher == ["none"]:
             return []
-        start = mpirun(ranks) if launcher == ["mpirun"] else [*launcher, "-n", ranks]
+        start: list[object] = mpirun(ranks) if launcher == ["mpirun"] else [*launcher, "-n", ranks]
         if not hosts:
             return [*start, *more]
         if ranks > slots_of(hosts):
@@ -133,7 +129,7 @@ class Cluster:
                 "--kill-on-bad-exit=1",
                 *more,
             ]
-        file = self.folder / f"{len(hosts)}-hosts-from-{self.hosts.index(hosts[0])}"
+        file = self.folder / f"hosts-{next(self.launches)}"
         # A line for each slot is the one notation that all launchers read.
         file.write_text("".join(f"{host.name}{host.settings}\n" * host.slots for host in hosts))
         # Open MPI would give a host with one line a slot for each core. Intel MPI ignores the slots of
@@ -144,63 +140,3 @@ class Cluster:
         named = {word.partition("=")[0] for word in more}
         passed = [f"{name}={value}" for name, value in variables.items() if name not in named]
         return ["env", *one_slot, *start, "-machinefile", file, *more, *(["env", *passed] if passed else [])]
-
-    def drop_lost_hosts(self, ranks, seconds):
-        """After a job of this many ranks has failed, removes the hosts that cannot take part. Returns their
-        names, each with the reason. `seconds` is enough to start a job."""
-        reason = "the launcher cannot start tutti there"
-        lost = {host.name: reason for host in self.silent_hosts(ranks, seconds)}
-        lost = lost or self.unreachable_host(ranks, seconds)
-        self.hosts = [host for host in self.hosts if host.name not in lost]
-        return lost
-
-    def unreachable_host(self, ranks, seconds):
-        """Finds a host that starts tutti but cannot be reached, as behind a firewall.
-
-        An MPI library only hangs in that case. So the hosts connect over tutti's own TCP transport, whose
-        warnings name both ends. A failure that no single host explains may come from that transport alone.
-        """
-        hosts = self.hosts_for(ranks)
-        if len(hosts) < 2 or ranks > slots_of(hosts):
-            return {}
-        variables = f"TUTTI_MPI=off TUTTI_LOG_LEVEL=warning TUTTI_TIMEOUT={CONNECT_SECONDS}".split()
-        variables += [f"MASTER_ADDR={hosts[0].name}", f"MASTER_PORT={os.environ.get('MASTER_PORT', 29500)}"]
-        probe = ["env", *variables, self.options.tutti, "bench", "--links", "--seconds", 1]
-        result = self.runner.run(
-            [*self.launch_command(ranks, hosts), *probe], timeout=seconds + 2 * CONNECT_SECONDS
-        )
-        name_of_rank = [host.name for host in hosts for _ in range(host.slots)]
-        failures = {
-            (name_of_rank[int(caller)], name_of_rank[int(callee)]): detail
-            for caller, callee, detail in UNANSWERED.findall(result.output)
-        }
-        suspects = [host.name for host in hosts if all(host.name in pair for pair in failures)]
-        if result.status == 0 or not failures or not suspects:
-            return {}
-        # A firewall usually blocks incoming connections. Of two equal suspects, the run keeps the first.
-        called = Counter(callee for _, callee in failures)
-        suspect = max(reversed(suspects), key=called.__getitem__)
-        caller, callee = max(failures, key=lambda pair: pair[1] == suspect)
-        return {suspect: f"{caller} cannot connect to {callee} ({failures[caller, callee]})"}
-
-    def silent_hosts(self, ranks, seconds):
-        """Returns the hosts that cannot start tutti. If no host can, the launcher is at fault instead."""
-        probed = self.hosts[: len(self.hosts_for(ranks)) + 2]  # the others show that the launcher works
-        if len(probed) < 2:
-            return []
-        lost = []
-        for first in range(0, len(probed), PROBES_AT_ONCE):
-            # A host gets a second chance, since many launchers at once can get in each other's way.
-            silent = self.silent_among(probed[first : first + PROBES_AT_ONCE], seconds)
-            lost += self.silent_among(silent, seconds) if silent else []
-        return [] if lost == probed else lost
-
-    def silent_among(self, hosts, seconds):
-        """Probes all hosts at the same time, so that dead ones cost one timeout together."""
-        commands = [[*self.launch_command(1, [host]), self.options.tutti, "--version"] for host in hosts]
-        script = "".join(
-            f"({shlex.join(map(str, command))} 2>&1 | grep '^tutti [0-9]' | sed 's/.*/{number}/') & "
-            for number, command in enumerate(commands)
-        )
-        answers = self.runner.run(["sh", "-c", f"{script}wait"], timeout=seconds).output.split()
-        return [host for number, host in enumerate(hosts) if str(number) not in answers]

@@ -1,23 +1,26 @@
 """Starts the jobs of a scaling run, and turns their output into rows."""
 
+import argparse
 import itertools
 import math
 import os
-import re
 import shlex
 import signal
 import socket
 import time
-from statistics import median
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from ..command_line import Failure, Stopped, options_in, words
-from ..content import counted, size
-from ..files import grouped
-from ..jobs import bench_rows, csv_lines, json_in
+from ..content import bit_rate, counted, size
+from ..files import Record, grouped
+from ..jobs import Result, Runner, bench_rows, csv_lines, json_in
 from . import user_command
-from .cluster import NETWORK_VARIABLES, variables_matching
-from .plan import LAYERS, is_allreduce
+from .cluster import NETWORK_VARIABLES, Cluster, Host, variables_matching
+from .lost_hosts import first_error
+from .plan import LAYERS, UNPLANNED_SECONDS, Job, Timetable
+from .result_file import ResultFile
+from .results import PARAMETER_BYTES, collective_of
 
 MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
 MIN_STEPS = 5  # that a job should have time for, including its warm-up
@@ -29,27 +32,32 @@ class Model(NamedTuple):
     parameters: int
     compute_ms: float  # of a step on a rank
 
-    def __str__(self):
+    def __str__(self) -> str:
         return f"{self.parameters:,} parameters and {self.compute_ms:g} ms of computing in a step"
+
+
+class Link(NamedTuple):
+    latency_us: float
+    rate: float  # bytes per microsecond
 
 
 DEFAULT_MODEL = Model(25_600_000, 200)  # the size of ResNet-50
 
 
-def requested_model(options):
+def requested_model(options: argparse.Namespace) -> Model:
     compute_ms = 1000 * options.compute if options.compute else DEFAULT_MODEL.compute_ms
     return Model(options.parameters or DEFAULT_MODEL.parameters, compute_ms)
 
 
-def ranks_by_host(info):
+def ranks_by_host(info: Record) -> dict[str, list[int]]:
     places = grouped(info["layout"], lambda place: place["host"])
     return {host: [place["rank"] for place in group] for host, group in places.items()}
 
 
-def layout_text(info):
+def layout_text(info: Record) -> str:
     """Returns which ranks run where, like "h1=0-2+5;h2=3-4"."""
 
-    def ranges(ranks):
+    def ranges(ranks: Sequence[int]) -> Iterator[str]:
         for _, pairs in itertools.groupby(enumerate(ranks), lambda pair: pair[1] - pair[0]):
             first, *others = (rank for _, rank in pairs)
             yield f"{first}-{others[-1]}" if others else str(first)
@@ -60,20 +68,24 @@ def layout_text(info):
 class Experiment:
     """The methods `measure_…` return the rows of a job, without the columns that identify the job."""
 
-    def __init__(self, options, runner, cluster, results):
+    def __init__(
+        self, options: argparse.Namespace, runner: Runner, cluster: Cluster, results: ResultFile
+    ) -> None:
         self.options = options
         self.runner = runner
         self.cluster = cluster
         self.results = results
-        self.infos = {}  # by rank count, until a host is lost
+        self.infos: dict[int, Record] = {}  # by rank count, until a host is lost
         self.start_seconds = 0.0  # the longest time of `tutti info`
         self.deadline = math.inf  # on the monotonic clock
-        self.model = None
+        self.model: Model | None = None
         self.has_library = True  # until `tutti bench` has refused to compare with it
 
-    def launch(self, ranks, command, timeout=math.inf):
+    def launch(self, ranks: int, command: Sequence[object], timeout: float) -> Result:
+        """`timeout` applies unless the user has given one."""
         start = self.cluster.launch_command(ranks, self.cluster.hosts_for(ranks))
-        result = self.runner.run([*start, *command], timeout=min(timeout, self.deadline - time.monotonic()))
+        timeout = min(self.options.timeout or timeout, self.deadline - time.monotonic())
+        result = self.runner.run([*start, *command], timeout=timeout)
         # Slurm may signal only the ranks. run-mpi and `tutti train` then exit with 75.
         if result.status in (os.EX_TEMPFAIL, 128 + signal.SIGUSR1) and not result.timed_out:
             raise Stopped()
@@ -81,7 +93,7 @@ class Experiment:
             self.runner.raise_if_signaled(seconds=2)  # scancel ends the ranks before it signals this script
         return result.require_success()
 
-    def info(self, ranks):
+    def info(self, ranks: int) -> Record:
         """Returns what `tutti info` says in a job of this size."""
         if ranks not in self.infos:
             timeout = 30 + 3 * self.start_seconds if self.start_seconds else 120 + ranks / 10
@@ -102,20 +114,20 @@ class Experiment:
             self.start_seconds = max(self.start_seconds, result.seconds)
         return self.infos[ranks]
 
-    def node_ranks(self):
+    def node_ranks(self) -> int:
         """Returns how many ranks fill the first host."""
         if self.cluster.hosts:
             return self.cluster.hosts[0].slots
         return len(next(iter(ranks_by_host(self.infos[max(self.infos)]).values())))
 
-    def settings(self, hosts):
+    def settings(self, hosts: Sequence[Host]) -> dict[str, object]:
         """Returns what a file must share with this run to be continued. `hosts` includes lost ones."""
         options, info = self.options, self.infos[max(self.infos)]
-        checksum = self.runner.run(["cksum", options.tutti]).require_success().output.split()[0]
+        checksum = self.runner.run(["cksum", options.tutti], timeout=60).require_success().output.split()[0]
         variables = dict(info["variables set"] or {})
         variables.pop("TUTTI_BUILD", None)  # selects the program, and is not a setting of it
         variables |= variables_matching(f"{NETWORK_VARIABLES}|(OMPI|PRTE)_MCA_")
-        settings = {
+        settings: dict[str, object] = {
             "program": f"tutti {info['version']}, {info['build']}, checksum {checksum}",
             "MPI": info["MPI"],
             "launcher": f"{options.launcher} {options.launcher_args}",
@@ -127,6 +139,8 @@ class Experiment:
             "train": str(requested_model(options)) if options.parameters or options.compute else "",
             "variables": " ".join(f"{name}={value}" for name, value in sorted(variables.items())) or "none",
         }
+        if options.datatype != "f32":
+            settings["datatype"] = options.datatype
         if options.command:
             settings["command"] = shlex.join(options.command) + (
                 " (with --torchrun-variables)" if options.torchrun_variables else ""
@@ -134,7 +148,7 @@ class Experiment:
             settings["time from"] = options.time_from or "launch to end"
         return settings
 
-    def measure(self, job, timetable):
+    def measure(self, job: Job, timetable: Timetable) -> str:
         """Runs a job, saves its results, and returns a line about them."""
         info = self.info(job.ranks)
         if job.program == "links":
@@ -142,7 +156,7 @@ class Experiment:
         if job.program == "bench":
             rows = self.measure_collective(job, timetable)
             last = rows[-1]
-            text = f"{float(last['busbw_GBps']):.3g} GB/s at {size(int(last['size']))}"
+            text = f"{bit_rate(1000 * float(last['busbw_GBps']))} at {size(int(last['size']))}"
             if last["library_us"]:
                 ratio = float(last["library_us"]) / float(last["time_us"])
                 text += f", {ratio:.2f} times as fast as {last['library']}"
@@ -158,38 +172,47 @@ class Experiment:
         self.results.add(job, [{"hosts": hosts, **row} for row in rows])
         return text
 
-    def bench(self, job, timetable, arguments, prefix=(), may_be_long=False):
+    def bench(
+        self,
+        job: Job,
+        timetable: Timetable,
+        arguments: Sequence[object],
+        prefix: Sequence[str] = (),
+        may_be_long: bool = False,
+    ) -> Result:
         """With `may_be_long`, the user has chosen a size, of which even one sample may take any time."""
         command = [
             *(self.options.tutti, "bench", "--format", "csv", "--device", self.options.device),
             *("--seconds", f"{timetable.measuring(job):.3g}", *arguments),
         ]
         return self.launch(
-            job.ranks, [*prefix, *command], math.inf if may_be_long else timetable.timeout(job)
+            job.ranks, [*prefix, *command], UNPLANNED_SECONDS if may_be_long else timetable.timeout(job)
         )
 
-    def measure_links(self, job, timetable):
-        result = self.bench(job, timetable, ["--links"])
+    def measure_links(self, job: Job, timetable: Timetable) -> str:
+        expected = ["--link-rate", self.options.link_rate] if self.options.link_rate else []
+        result = self.bench(job, timetable, [*expected, "--links"])
         lines = csv_lines(result.output, "sender")
         if len(lines) < 2:
             raise result.failure("printed no links")
-        self.results.write(
-            self.results.links_path, "".join(f"{line}\n" for line in [f"# ranks: {job.ranks}", *lines])
-        )
-        rates = [8 * rate for rate in self.results.best_of_links("GBps", max)]
-        return f"{min(rates):.3g} to {max(rates):.3g} Gbit/s"
+        self.results.add_links(job, lines)
+        assert self.results.network
+        rates = [link.rate for link in self.results.network.links]
+        return f"{bit_rate(min(rates))} to {bit_rate(max(rates))}"
 
-    def comparisons(self, job):
+    def comparisons(self, job: Job) -> list[str]:
         """Returns the options that add the site's library and the limit of the memory, where they apply."""
         info, on_cpu = self.info(job.ranks), self.options.device == "cpu"
         is_emulated = "--emulate-link" in options_in(self.options.bench)
         in_memory = len(ranks_by_host(info)) == 1 and info["paths"].startswith("shared memory")
-        has_limit = on_cpu and in_memory and not is_emulated and is_allreduce(self.options.bench)
+        has_limit = (
+            on_cpu and in_memory and not is_emulated and collective_of(self.options.bench) == "allreduce"
+        )
         library = ["--compare", "mpi" if on_cpu else "nccl"] if self.has_library else []
         return library + (["--limit"] if has_limit else [])
 
-    def measure_collective(self, job, timetable):
-        prefix = []
+    def measure_collective(self, job: Job, timetable: Timetable) -> list[Record]:
+        prefix: list[str] = []
         if job.variant == "selected":
             variant = self.comparisons(job)
         elif self.options.device == "cuda":
@@ -200,14 +223,14 @@ class Experiment:
         arguments = ["-b", "1K", "-e", "auto", "-f", 4, *variant, *words(self.options.bench)]
         has_sizes = options_in(self.options.bench).keys() & {"-b", "--minbytes", "-n", "--iters"}
         try:
-            result = self.bench(job, timetable, arguments, prefix, may_be_long=has_sizes)
+            result = self.bench(job, timetable, arguments, prefix, may_be_long=bool(has_sizes))
         except Failure as failure:
             # For example, the job has no MPI, or MPI lacks the type.
-            refusal = re.search(r"^tutti: error.*?: (--compare.*)", str(failure), re.MULTILINE)
-            if not refusal or not self.has_library:
+            refusal = first_error(failure)
+            if not refusal.startswith("--compare") or not self.has_library:
                 raise
             self.has_library = False
-            self.runner.progress.print(f"tutti is measured alone, since it cannot use {refusal[1]}")
+            self.runner.progress.print(f"tutti is measured alone, since it cannot use {refusal}")
             return self.measure_collective(job, timetable)
         names = {"size": "bytes", "time_us": "median_us", "library": "mpi_library", "library_us": "mpi_us"}
         names |= {name: name for name in ("p1_us", "p99_us", "busbw_GBps", "min_link_bytes", "limit_us")}
@@ -218,7 +241,7 @@ class Experiment:
         by_size = {row["bytes"]: row for row in rows}
         return [{column: row[name] for column, name in names.items()} for row in by_size.values()]
 
-    def choose_model(self, job, timetable):
+    def choose_model(self, job: Job, timetable: Timetable) -> Model:
         """Returns the requested model, that of earlier rows, or else the default one, halved until it fits.
 
         Its compute time shrinks with its size, which keeps the ratio of communication to computing.
@@ -232,47 +255,58 @@ class Experiment:
             info = self.infos[max(self.infos)]
             ranks = max(map(len, ranks_by_host(info).values()))
             by_memory = info["memory limit"]["available"] / 2 / ranks / MODEL_BYTES_PER_PARAMETER
-            seconds = model.compute_ms / 1000 / model.parameters + 4 * self.allreduce_seconds_per_byte(info)
+            sending = PARAMETER_BYTES[self.options.datatype] * self.allreduce_seconds_per_byte(info)
+            seconds = model.compute_ms / 1000 / model.parameters + sending
             by_time = timetable.measuring(job) / MIN_STEPS / seconds
             parameters = model.parameters
             while parameters > max(min(by_memory, by_time), 100_000):
                 parameters //= 2
         return Model(parameters, model.compute_ms * parameters / model.parameters)
 
-    def allreduce_seconds_per_byte(self, info):
+    def allreduce_seconds_per_byte(self, info: Record) -> float:
         """Returns the worst figure that is known so far."""
-        link_rates = [1e9 * rate for rate in self.results.best_of_links("GBps", max)] or [
-            1e6 / 8 * info["links"][ends]["Mbps"] for ends in ("nodes", "sites") if ends in info["links"]
-        ]
         selected = [row for row in self.results.rows if row["variant"] == "selected"]
         largest = [rows[-1] for rows in grouped(selected, lambda row: row["ranks"]).values()]
         measured = (
             [] if self.options.bench else [1e-6 * float(row["time_us"]) / int(row["size"]) for row in largest]
         )
-        return max([0, *measured, *(2 / rate for rate in link_rates)])
+        link = self.slowest_link(info)
+        return max([2e-6 / link.rate if link else 0, *measured])
 
-    def options_of_auto(self, job, compute):
-        """Returns the options of `tutti bench` for the plan that the method auto would choose."""
-        info = self.info(job.ranks)
-        if len(ranks_by_host(info)) == 1:
-            return []
-        if rates := self.results.best_of_links("GBps", max):
-            latency_us, megabits = median(self.results.best_of_links("latency_us", min)), 8000 * median(rates)
-        else:
-            link = info["links"].get("sites") or info["links"]["nodes"]
-            latency_us, megabits = link["latency_us"], link["Mbps"]
+    def slowest_link(self, info: Record) -> Link | None:
+        """Returns the link that limits a job on these hosts, or None for a single host."""
+        hosts = list(ranks_by_host(info))
+        if len(hosts) == 1:
+            return None
+        if network := self.results.network:
+            return Link(network.latency_us(hosts), 1 / network.transfer_us(hosts, 1))
+        at_startup = info["links"].get("sites") or info["links"]["nodes"]
+        return Link(at_startup["latency_us"], at_startup["Mbps"] / 8)
+
+    def explain(self, ranks: int, link: Link, arguments: Sequence[object], timeout: float) -> Result:
+        """Runs `tutti explain` on this host, for a cluster with such links."""
         command = [
-            *(self.options.tutti, "explain", "--format", "json", "--sync", "auto", "--predict", job.ranks),
-            *("--ranks-per-node", self.node_ranks(), "--device", self.options.device, "--compute", compute),
-            *("--bytes", f"{4 * max(1, self.model.parameters // LAYERS)}x{LAYERS}"),
-            *("--latency", f"{latency_us:.3f}us", "--link-rate", f"{megabits:.6f}mbit"),
+            *(self.options.tutti, "explain", "--format", "json", "--predict", ranks),
+            *("--ranks-per-node", self.node_ranks(), "--latency", f"{link.latency_us:.3f}us"),
+            *("--link-rate", f"{8 * link.rate:.6f}mbit", *arguments),
         ]
-        method, _, codec = json_in(self.runner.run(command).require_success())["rows"][0]["plan"].partition(
-            "+"
-        )
+        return self.runner.run(command, timeout=timeout)
+
+    def step_arguments(self, model_bytes: int, compute: str) -> list[str]:
+        """Describes the synthetic model to `tutti explain`."""
+        layers = f"{4 * max(1, model_bytes // 4 // LAYERS)}x{LAYERS}"
+        return ["--bytes", layers, "--compute", compute, "--device", self.options.device]
+
+    def options_of_auto(self, job: Job, parameters: int, compute: str) -> list[str]:
+        """Returns the options of `tutti bench` for the plan that the method auto would choose."""
+        if not (link := self.slowest_link(self.info(job.ranks))):
+            return []
+        arguments = ["--sync", "auto", *self.step_arguments(4 * parameters, compute)]
+        result = self.explain(job.ranks, link, arguments, timeout=120).require_success()
+        method, _, codec = json_in(result)["rows"][0]["plan"].partition("+")
         return ["--sync", method, *(["--codec", codec] if codec else [])]
 
-    def measure_training(self, job, timetable):
+    def measure_training(self, job: Job, timetable: Timetable) -> list[Record]:
         if not self.model:
             self.model = self.choose_model(job, timetable)
             if self.model != requested_model(self.options):
@@ -281,13 +315,21 @@ class Experiment:
         work = job.ranks if job.is_weak else self.node_ranks()
         compute = f"{self.model.compute_ms * work / job.ranks:.6f}ms"
         if job.variant == "auto":
-            variant = self.options_of_auto(job, compute)
+            variant = self.options_of_auto(job, self.model.parameters, compute)
         else:
             variant = [] if job.variant == "dense" else ["--codec", job.variant]
         result = self.bench(
             job,
             timetable,
-            ["--parameters", self.model.parameters, "--compute", compute, *variant],
+            [
+                "--parameters",
+                self.model.parameters,
+                "--compute",
+                compute,
+                "-d",
+                self.options.datatype,
+                *variant,
+            ],
             may_be_long=bool(self.options.parameters or self.options.compute) or work > job.ranks,
         )
         rows = bench_rows(result.output, "parameters")

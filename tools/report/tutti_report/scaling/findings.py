@@ -7,9 +7,23 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from statistics import median
 
-from ..content import FAILURE, Finding, Setting, bit_rate, counted, duration, listed, percent, rounded, size
+from ..content import (
+    FAILURE,
+    NOTABLE_OVERHEAD,
+    Finding,
+    Setting,
+    bit_rate,
+    counted,
+    duration,
+    listed,
+    percent,
+    rounded,
+    size,
+)
+from ..files import grouped
 from ..links import Cause, Network, is_crowded
 from .results import (
+    PARAMETER_BYTES,
     Gap,
     Result,
     ScalingRun,
@@ -28,6 +42,7 @@ MAX_LATENCY_SHARE = 0.1  # of the limit, for a size that says something about ba
 MIN_BYTES_IN_MEMORY = 256 << 10  # such a size on one host
 MAX_SHARE = 1.2  # of the limit; a faster collective has paths that the measurement of the links has missed
 NEARLY_BEST = 0.9  # of the highest throughput
+BACKWARD_SHARE = 2 / 3  # of the compute time of the synthetic model
 
 
 @dataclass
@@ -154,19 +169,113 @@ def symptoms(run: ScalingRun, network: Network, cause: Cause) -> Iterator[str]:
             yield f"The efficiency of {subject} on {result.case.shape} is {efficiency}."
 
 
+def lost_hosts_finding(run: ScalingRun, gaps: Sequence[Gap]) -> Finding:
+    """The gaps have the same Loss and the same partner."""
+    names = list(dict.fromkeys(gap.hosts[0] for gap in gaps))
+    hosts = f"host{'s' if len(names) > 1 else ''} {listed(names)}"
+    partner = "".join(gaps[0].hosts[1:2])
+    firewall = (
+        "If a firewall is in between, open the ports of your launcher and MPI library, and a range of ports "
+        "that you name in `TUTTI_PORTS`."
+    )
+    match gaps[0].job:
+        case "mtu":
+            where = f"between {partner} and the {hosts}" if partner else f"on the way to the {hosts}"
+            title = f"Small messages pass, but large messages hang {where}: the MTU does not fit"
+            advice = (
+                "Compare the MTU of the hosts (`ip link`) with that of the switch ports and tunnels between "
+                f"them. With jumbo frames, `ping -M do -s 8972 {names[0]}` must get an answer."
+            )
+        case "unreachable":
+            title = f"Other hosts cannot communicate with the {hosts}"
+            advice = f"Check the firewall (`nft list ruleset`) and the routes of {listed(names)}. {firewall}"
+        case "pair":
+            title = f"Host {partner} and {hosts} cannot communicate with each other"
+            advice = (
+                f"Check the routes and the filters of both hosts, and the switches between them. {firewall}"
+            )
+        case "launcher":
+            title = f"The launcher on {partner} cannot start tutti on any other host"
+            advice = (
+                f"Check that {partner} can log in to the other hosts, that they have tutti in the same path, "
+                f"and that they can connect back to {partner}. {firewall} To test {partner}, repeat the run "
+                "from another host."
+            )
+        case _:
+            title = f"The launcher cannot start tutti on the {hosts}"
+            advice = (
+                f"Check that the launcher can reach {listed(names)} and finds tutti in the same path there, "
+                f"and look at the system log. {firewall}"
+            )
+    evidence = f"{gaps[0].reason} The run went on without {listed(names)}."
+    return Finding(run.name, title, FAILURE, evidence, advice)
+
+
+def cause_and_cure(run: ScalingRun, workload: Workload, result: Result) -> tuple[str, str]:
+    """Explains why dense training is slow. Returns sentences for the evidence and for the advice."""
+    row = result.rows[0]
+    hosts = row.hosts
+    gradient_bytes = workload.size * PARAMETER_BYTES.get(workload.datatype, 4)
+    # Only the backward pass can hide communication.
+    communication = result.time - (1 - BACKWARD_SHARE) * row.compute_time
+    cause = (
+        f"Each step computes for {duration(row.compute_time)}, and needs about {duration(communication)} for "
+        f"the allreduce of {size(gradient_bytes)} of gradients."
+    )
+    cure = (
+        f"The backward pass would hide the allreduce if a step computed for "
+        f"{duration(communication / BACKWARD_SHARE)}, as with a larger batch or gradient accumulation"
+    )
+    network = run.network if len(hosts) > 1 else None
+    link_bytes = 2 * (1 - 1 / result.case.shape.hosts) * gradient_bytes
+    if network and (transfer := network.transfer_us(hosts, link_bytes)) >= communication / FAR_BELOW:
+        rate = link_bytes / transfer
+        needed = rate * communication / (BACKWARD_SHARE * row.compute_time)
+        cause += (
+            f" The cause is the bandwidth: at {bit_rate(rate)}, the links alone need {duration(transfer)}."
+        )
+        return cause, f"{cure}, or if the links had {bit_rate(needed)}."
+    if network and (waiting := 2 * least_latency(network, hosts)) >= communication / FAR_BELOW:
+        cause += f" The cause is the latency: the rounds of one allreduce alone take {duration(waiting)}."
+    elif network or len(hosts) == 1:
+        cause += (
+            " The links do not explain this, so" if network else " On one host,"
+        ) + " the cause is the work of the processors and the memory."
+        return cause, f"{cure}. Also leave each rank a spare core for its communication."
+    else:
+        cause += " The links were not measured; `--kinds links` would tell whether they are the cause."
+    return cause, f"{cure}."
+
+
+def poor_scaling(run: ScalingRun, workload: Workload) -> Iterator[Finding]:
+    """Judges the default variant on the most ranks, unless a fault of its links is already a finding."""
+    result = workload.on(workload.shapes[-1])[0]
+    efficiency = workload.efficiency(result)
+    if efficiency > 1 - NOTABLE_OVERHEAD or is_affected(run, result.hosts):
+        return
+    base = workload.base.case.shape
+    evidence = (
+        f"On {result.case.shape}, the throughput is {rounded(workload.speedup(result))} times that on "
+        f"{counted(base.hosts, 'host') if base.hosts < result.case.shape.hosts else base}."
+    )
+    if result.case.variant == "dense":
+        cause, advice = cause_and_cure(run, workload, result)
+        evidence += f" {cause}"
+        if (choice := recommended(workload.on(result.case.shape))) is not result:
+            advice += f" The setting below has an efficiency of {percent(workload.efficiency(choice))}."
+    else:
+        advice = "Record a trace with `TUTTI_TRACE`, from which `tutti report` tells where the time goes."
+    title = f"{workload.title.capitalize()} is poor: the efficiency on {result.case.shape} is "
+    title += percent(efficiency)
+    yield Finding(run.name, title, 1 - efficiency, evidence, advice)
+
+
 def findings_of(run: ScalingRun) -> Iterator[Finding]:
     """Yields one finding for each cause; those that name a host or a link come first."""
     failed = run.gaps_of("failed")
-    if lost := run.gaps_of("lost"):
-        hosts = dict.fromkeys(host for gap in lost for host in gap.hosts)
-        yield Finding(
-            run.name,
-            f"The run had to leave out the host{'s' if len(hosts) > 1 else ''} {listed(hosts)}",
-            FAILURE,
-            f"The run noted for {lost[0].hosts[0]}: {lost[0].reason}. Later jobs ran on the remaining hosts.",
-            f"Check that the launcher and the other hosts can reach {listed(hosts)}, and look at the system "
-            "log there. If a firewall is in between, open a range of ports, and name it in `TUTTI_PORTS`.",
-        )
+    # Each faulty pair is a finding of its own.
+    for gaps in grouped(run.gaps_of("lost"), lambda gap: (gap.job, gap.hosts[1:])).values():
+        yield lost_hosts_finding(run, gaps)
     if network := run.network:
         for cause in network.causes:
             sentences = [cause.finding.evidence, *symptoms(run, network, cause)]
@@ -183,12 +292,15 @@ def findings_of(run: ScalingRun) -> Iterator[Finding]:
             "The table of what was not measured has all errors. Remove their cause, and repeat the run.",
         )
     yield from slow_collective(run)
+    for workload in run.workloads():
+        yield from poor_scaling(run, workload)
 
 
 def recommended(results: Sequence[Result]) -> Result:
-    """Returns the simplest variant whose fastest repeat is nearly the best."""
+    """Returns the default, or else the plan of auto, unless another variant is clearly faster."""
     best = max(result.throughput for result in results)
-    return next(result for result in results if result.work / result.fastest >= NEARLY_BEST * best)
+    preferred = sorted(results, key=lambda result: result.case.variant not in ("dense", "auto"))
+    return next(result for result in preferred if result.work / result.fastest >= NEARLY_BEST * best)
 
 
 def links_clause(run: ScalingRun) -> str:
@@ -199,7 +311,7 @@ def links_clause(run: ScalingRun) -> str:
         return "The links were not measured, so their health and their limit are unknown"
     if network.causes:
         others = len(network.causes) - 1
-        more = f", and the links have {counted(others, 'more fault')}" if others else ""
+        more = f", and the cluster has {counted(others, 'more fault')}" if others else ""
         return network.causes[0].finding.title + more
     figures = f"{bit_rate(network.typical_rate)}, {duration(network.latency_us(network.hosts))}"
     if len(network.hosts) == 2:
@@ -212,7 +324,7 @@ def collective_clause(run: ScalingRun, sweep: Sweep) -> str:
     last = sweep[-1]
     subject = f"{run.collective} on {last.case.shape}"
     if not (share := share_of_limit(sweep)):
-        return f"{subject} reaches a bus bandwidth of {rounded(run.busbw(last.case, last.time))} GB/s"
+        return f"{subject} reaches a bus bandwidth of {bit_rate(run.busbw(last.case, last.time))}"
     if is_latency_bound(run, last):
         return f"{subject} was measured only up to {size(last.case.size)}, too little to judge its bandwidth"
     if last.case.shape.hosts == 1:
@@ -245,8 +357,8 @@ def verdict_of(run: ScalingRun) -> list[str]:
     if not run.results and not run.gaps and not run.network:
         return ["Nothing was measured: these are the predictions of a model"]
     clauses = [links_clause(run)]
-    if lost := dict.fromkeys(host for gap in run.gaps_of("lost") for host in gap.hosts):
-        clauses[0] += f", but the run had to leave out {listed(lost)}"
+    if run.lost_hosts:
+        clauses[0] += f", but the run had to leave out {listed(run.lost_hosts)}"
     if sweeps := run.sweeps():
         clauses.append(collective_clause(run, sweeps[max(sweeps)]))
         if slow := [shortfall.sweep[-1].case.shape for shortfall in shortfalls_of(run)]:
@@ -288,6 +400,22 @@ def training_lines(options: str) -> list[str]:
     ]
 
 
+def price_of(options: str) -> tuple[str, str]:
+    """Says what these options of `tutti train` cost in convergence, and where the table is."""
+    if "--sync local" in options:
+        return (
+            "Local SGD changes the convergence. On our eight test tasks, periods of 4 and 32 steps with int4 "
+            "kept at least 74 % and 63 % of what synchronous SGD gains over a single rank. Longer periods "
+            "and sparse codecs can cost more, and a learning rate that is already high can diverge.",
+            "results.md#kinds-of-models",
+        )
+    return (
+        "Compression can change the convergence. In our test, bf16, int8 and int4 each lost less than 0.3 "
+        "percentage points of accuracy, and topk up to 1.7.",
+        "results.md#accuracy-with-compression",
+    )
+
+
 def training_setting(run: ScalingRun, workload: Workload) -> Iterator[Setting]:
     shapes = [shape for shape in workload.shapes if len(workload.on(shape)) > 1]
     if not shapes:
@@ -307,11 +435,10 @@ def training_setting(run: ScalingRun, workload: Workload) -> Iterator[Setting]:
         reason += f", which has {gain:.1f} times the throughput of {simplest.case.variant}"
     if is_affected(run, choice.hosts):
         reason += " on the links as they are now"
-    reason += (
-        '. Throughput is not convergence: "Kinds of models" in docs/results.md shows what local SGD costs. '
-        "Compare the loss of your model with a dense run."
-    )
-    yield Setting(run.name, reason, training_lines(choice.rows[0].note))
+    options = choice.rows[0].note
+    price, reference = price_of(options)
+    reason += f". {price} Compare the loss of your model with that of a dense run."
+    yield Setting(run.name, reason, training_lines(options), reference)
 
 
 def wins(selected: Sweep, other: Sweep) -> Iterator[tuple[Result, Result]]:

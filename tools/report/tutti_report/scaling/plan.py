@@ -1,22 +1,24 @@
 """Which jobs a scaling run has, in which order, and how long they may take."""
 
-import re
+import argparse
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from ..command_line import Failure, options_in
 from ..content import counted
 from ..progress import duration
+from .results import TRAINING_VARIANTS, collective_of
 
 # The algorithms that are measured beside tutti's own selection. NCCL capitalizes these names.
 ALGORITHMS = ("ring", "tree")
-# The variant "auto" has the method and the codec that the method auto would choose for the measured links.
-TRAINING_VARIANTS = ("dense", "int8", "auto")
 LAYERS = 64  # of the model of these jobs, as in src/bench/synthetic_model.cpp
 
 # How long a job of `tutti bench` measures: by default, and the range that a time budget can give it.
 DEFAULT_SECONDS, MIN_SECONDS, MAX_SECONDS = 8.0, 1.0, 60.0
-LINKS_SHARE = 6  # the links get as much time as this many other jobs
+LINKS_SHARE = 8  # the links get as much time as this many other jobs
 MARGIN = 1.25  # for allocating buffers, for a last sample, and for starts that are slower than the first
+# The timeout of a job whose time the plan does not know, because the user has chosen its work.
+UNPLANNED_SECONDS = 3600
 REPORT_SECONDS = 30  # a third of them for predictions
 
 
@@ -30,32 +32,25 @@ class Job(NamedTuple):
     work: int = 0  # only for the user's command
 
     @property
-    def program(self):
+    def program(self) -> str:
         """links, bench, train or command."""
         return self.kind.partition("-")[0]
 
     @property
-    def is_weak(self):
+    def is_weak(self) -> bool:
         return self.kind.endswith("-weak")
 
     @property
-    def name(self):
+    def name(self) -> str:
         return f"{self.kind} {self.variant or self.work or ''}".strip()
 
-    def __str__(self):
+    def __str__(self) -> str:
         return f"{self.name}, {counted(self.ranks, 'rank')}" + (
             f", repeat {self.repeat}" if self.repeat > 1 else ""
         )
 
 
-def is_allreduce(bench_options):
-    """Whether `tutti bench` measures an allreduce with these options."""
-    given = options_in(bench_options)
-    names = [name for name in given if "_perf" in name] + [given.get("--collective", "allreduce")]
-    return all(re.search("all_?reduce", name) for name in names)
-
-
-def jobs_of(options, rank_counts, node_ranks):
+def jobs_of(options: argparse.Namespace, rank_counts: Sequence[int], node_ranks: int) -> list[Job]:
     """Returns the jobs, the most telling ones first, since time may run out.
 
     `node_ranks` fill the first host. Repeats are the outermost loop, so a change of the machine's speed
@@ -73,7 +68,9 @@ def jobs_of(options, rank_counts, node_ranks):
             jobs += [Job(kind, "dense", ranks) for ranks in counts if ranks not in full]
         elif kind.startswith("command"):
             jobs += [Job(kind, "", ranks, work=work) for work in options.work for ranks in rank_counts]
-    compares_algorithms = is_allreduce(options.bench) and "--algorithm" not in options_in(options.bench)
+    compares_algorithms = collective_of(options.bench) == "allreduce" and "--algorithm" not in options_in(
+        options.bench
+    )
     if "bench" in options.kinds and compares_algorithms:
         jobs += [Job("bench", name, ranks) for ranks in full if ranks > 1 for name in ALGORITHMS]
     # The limit of a collective follows from the links.
@@ -83,7 +80,7 @@ def jobs_of(options, rank_counts, node_ranks):
     ]
 
 
-def share_of(job):
+def share_of(job: Job) -> int:
     return {"links": LINKS_SHARE, "command": 0}.get(job.program, 1)
 
 
@@ -94,7 +91,7 @@ class Timetable:
     seconds, or None.
     """
 
-    def __init__(self, jobs, start_seconds, budget):
+    def __init__(self, jobs: Sequence[Job], start_seconds: float, budget: float | None) -> None:
         self.start_seconds = start_seconds
         # One more launch for each rank count finds out where the ranks are.
         starts = (len(jobs) + len({job.ranks for job in jobs})) * start_seconds
@@ -113,13 +110,13 @@ class Timetable:
                 f"{duration(least)}, and all jobs {duration(self.total_seconds)}"
             )
 
-    def measuring(self, job):
+    def measuring(self, job: Job) -> float:
         """Returns the seconds for which `tutti bench` shall measure."""
         return share_of(job) * self.unit
 
-    def expected(self, job):
+    def expected(self, job: Job) -> float:
         return MARGIN * (self.start_seconds + self.measuring(job))
 
-    def timeout(self, job):
+    def timeout(self, job: Job) -> float:
         """Returns the seconds after which `tutti bench` counts as hung, as after losing a host."""
         return 30 + 2 * self.expected(job)

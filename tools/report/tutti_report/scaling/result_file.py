@@ -1,67 +1,61 @@
 """The files of a scaling run. `run --help` explains the columns."""
 
 import contextlib
+import csv
 import errno
 import fcntl
+import io
 import os
 import re
 import shutil
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
+from typing import TextIO
 
+from .. import links
 from ..command_line import Failure
-from ..files import grouped
-from ..jobs import bench_rows
+from ..files import Record, csv_rows
 from .plan import Job
-
-HEADER = (
-    "kind,variant,ranks,repeat,hosts,size,time_us,p1_us,p99_us,busbw_GBps,library,library_us,min_link_bytes,"
-    "limit_us,compute_us,work,note"
-)
-COLUMNS = HEADER.split(",")
-TEXT_COLUMNS = {"kind", "variant", "hosts", "library", "note"}
-GAPS = ("lost", "failed", "skipped")  # kinds of rows that say why something was not measured
+from .results import COLUMNS, GAPS, Loss, comments_in, companions_of, row_of
 
 
-def line_of(row):
-    return ",".join(re.sub('[,"\r\n]', "", str(row.get(name, ""))) for name in COLUMNS)
+def one_line(value: object) -> str:
+    return re.sub("[\r\n]", " ", str(value)).strip()
 
 
-def job_of(row):
+def text_of(comments: Mapping[str, str], rows: Iterable[Record]) -> str:
+    text = io.StringIO()
+    text.writelines(f"# {name}: {value}".rstrip() + "\n" for name, value in comments.items())
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerows([COLUMNS, *([one_line(row.get(name, "")) for name in COLUMNS] for row in rows)])
+    return text.getvalue()
+
+
+def job_of(row: Record) -> Job:
     work = int(row["size"]) if row["kind"].startswith("command") else 0
     return Job(row["kind"], row["variant"], int(row["ranks"]), int(row["repeat"]), work)
 
 
-def read(path):
-    """Returns the comment lines, and the rows of measurements with their columns as strings."""
+def read(path: Path) -> list[Record]:
+    """Returns the rows of the measurements, with their columns as strings."""
+    seen = set()
+
+    def checked(row: Record) -> Record:
+        row_of(row)
+        if row["kind"] not in GAPS:
+            if (key := (job_of(row), row["size"])) in seen:
+                raise ValueError(f"a second row of {key[0]}, size {key[1]}")
+            seen.add(key)
+        return row
+
     try:
-        *lines, rest = path.read_text(errors="replace").split("\n")
+        return [row for row in csv_rows(path, checked, COLUMNS, may_be_empty=True) if row["kind"] not in GAPS]
     except OSError as error:
         raise Failure(f"cannot read '{path}': {error.strerror}") from None
-    header = next((index for index, line in enumerate(lines) if not line.startswith("#")), len(lines))
-    if lines[header : header + 1] != [HEADER]:
-        raise Failure(f"{path}:{header + 1}: expected the header of a scaling run, {HEADER}")
-    if rest:
-        raise Failure(f"{path}:{len(lines) + 1}: the last line is cut; delete the rows of its job")
-    rows = {}
-    for number, line in enumerate(lines[header + 1 :], header + 2):
-        fields = line.split(",")
-        if len(fields) != len(COLUMNS):
-            raise Failure(f"{path}:{number}: {len(fields)} columns where {len(COLUMNS)} are expected")
-        row = dict(zip(COLUMNS, fields))
-        if row["kind"] in GAPS:
-            continue
-        try:
-            key = job_of(row), int(row["size"])
-            for name in row.keys() - TEXT_COLUMNS:
-                float(row[name] or ("" if name == "time_us" else 0))
-        except ValueError as error:
-            raise Failure(f"{path}:{number}: {error}") from None
-        if rows.setdefault(key, row) is not row:
-            raise Failure(f"{path}:{number}: a second row of {key[0]}, size {key[1]}")
-    return lines[:header], list(rows.values())
 
 
-def lock_if_supported(file):
+def lock_if_supported(file: TextIO) -> None:
     """Raises BlockingIOError if another process has the lock.
 
     Some cluster file systems, such as Lustre without `flock`, have no locks.
@@ -79,16 +73,17 @@ class ResultFile:
     As a context manager, it locks the file against other runs, and provides a folder for unfinished results.
     """
 
-    def __init__(self, path):
+    def __init__(self, path: Path, expected_rate: str) -> None:
         self.path = path
         self.folder = Path(f"{path}.work")
-        self.links_path = path.with_suffix(".links.csv")
-        self.model_path = path.with_suffix(".model.csv")
-        self.comments = []
-        self.rows = []
-        self.gaps = []  # only those of this run, which tries everything again
+        self.links_path, self.model_path = companions_of(path)
+        self.expected_rate = expected_rate  # the value of --link-rate, or ""
+        self.is_loaded = False
+        self.comments: dict[str, str] = {}
+        self.rows: list[Record] = []
+        self.gaps: list[Record] = []  # only those of this run, which tries everything again
 
-    def __enter__(self):
+    def __enter__(self) -> "ResultFile":
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             self.lock = open(self.folder / "lock", "w")
@@ -101,74 +96,78 @@ class ResultFile:
                 return self
         raise Failure(f"another run is writing '{self.path}'")
 
-    def __exit__(self, *error):
+    def __exit__(self, *error: object) -> None:
         shutil.rmtree(self.folder, ignore_errors=True)
         self.lock.close()
 
-    def load_or_create(self, settings, on_any_hosts):
-        self.comments = [
-            re.sub("[\r\n]", " ", f"# {name}: {value}").rstrip() for name, value in settings.items()
-        ]
-        if self.path.exists() and self.path.stat().st_size > 0:
-            found, self.rows = read(self.path)
-            difference = [f"  in the file: {line}" for line in found if line not in self.comments]
-            difference += [f"  now:         {line}" for line in self.comments if line not in found]
-            only_hosts = all(re.search(" # host(s|file):", line) for line in difference)
-            if difference and not (only_hosts and on_any_hosts):
-                advice = "add --any-hosts if all nodes are alike" if only_hosts else "use its settings"
-                raise Failure(
-                    f"'{self.path}' belongs to another experiment; choose another --output, or {advice}:\n"
-                    + "\n".join(difference)
+    def load_or_create(self, settings: Mapping[str, object] | None, on_any_hosts: bool = False) -> None:
+        """Raises Failure if the file has results for other settings. `settings` is None if no job starts."""
+        exists = self.path.exists() and self.path.stat().st_size > 0
+        found, self.rows = (comments_in(self.path), read(self.path)) if exists else ({}, [])
+        self.comments = found if settings is None else {key: one_line(text) for key, text in settings.items()}
+        changed = [name for name in found | self.comments if found.get(name) != self.comments.get(name)]
+        only_hosts = set(changed) <= {"hosts", "hostfile"}
+        # A file without settings is from a run in which no job has started.
+        if found and changed and not (only_hosts and on_any_hosts):
+            advice = "add --any-hosts if all nodes are alike" if only_hosts else "use its settings"
+            raise Failure(
+                f"'{self.path}' belongs to another experiment; choose another --output, or {advice}:"
+                + "".join(f"\n  in the file: # {name}: {found[name]}" for name in changed if name in found)
+                + "".join(
+                    f"\n  now:         # {name}: {self.comments[name]}"
+                    for name in changed
+                    if name in self.comments
                 )
-            if any(" # hosts:" in line for line in difference):
-                self.links_path.unlink(missing_ok=True)  # they say nothing about the new hosts
-        else:
+            )
+        if not found or "hosts" in changed:  # the links of other hosts say nothing about these hosts
             self.links_path.unlink(missing_ok=True)
             self.model_path.unlink(missing_ok=True)
+        self.is_loaded = True
         self.save()
 
-    def missing(self, jobs):
+    def missing(self, jobs: Sequence[Job]) -> list[Job]:
         done = set(map(job_of, self.rows))
         return [job for job in jobs if not (self.has_links(job) if job.kind == "links" else job in done)]
 
-    def has_links(self, job):
-        """A host that was lost in an earlier run may be back, and then the links are measured again."""
-        done = re.search(r"^# ranks: (\d+)", self.links_text(), re.MULTILINE)
-        return done is not None and int(done[1]) >= job.ranks
+    def has_links(self, job: Job) -> bool:
+        """The links are measured again if a lost host is back, or if the user expects another bandwidth."""
+        found = comments_in(self.links_path) if self.links_path.exists() else {}
+        return int(found.get("ranks", 0)) >= job.ranks and found.get("expected", "") == self.expected_rate
 
-    def links_text(self):
-        return self.links_path.read_text(errors="replace") if self.links_path.exists() else ""
+    @cached_property
+    def network(self) -> links.Network | None:
+        """The measured links."""
+        return links.read(self.links_path, self.path.name) if self.links_path.exists() else None
 
-    def best_of_links(self, column, best):
-        """Returns a figure for each pair that has been measured. Noise only makes a transfer worse."""
-        try:
-            pairs = grouped(
-                bench_rows(self.links_text(), "sender"), lambda row: (row["sender"], row["receiver"])
-            )
-            return [best(float(row[column]) for row in rows) for rows in pairs.values()]
-        except (KeyError, ValueError) as error:
-            raise Failure(f"'{self.links_path}' is damaged ({error}); delete it") from None
+    def add_links(self, job: Job, lines: Sequence[str]) -> None:
+        comments = [
+            f"# ranks: {job.ranks}",
+            *([f"# expected: {self.expected_rate}"] if self.expected_rate else []),
+        ]
+        self.write(self.links_path, "\n".join([*comments, *lines, ""]))
+        vars(self).pop("network", None)
 
-    def add(self, job, rows):
+    def add(self, job: Job, rows: Iterable[Record]) -> None:
         columns = {"kind": job.kind, "variant": job.variant, "ranks": job.ranks, "repeat": job.repeat}
-        self.rows += [dict(zip(COLUMNS, line_of(columns | row).split(","))) for row in rows]
+        self.rows += [{name: str({**columns, **row}.get(name, "")) for name in COLUMNS} for row in rows]
         self.save()
 
-    def add_gap(self, kind, job, reason):
+    def add_gap(self, kind: str, job: Job, reason: str) -> None:
         self.gaps.append(
             {"kind": kind, "variant": job.name, "ranks": job.ranks, "repeat": job.repeat, "note": reason}
         )
         self.save()
 
-    def add_lost(self, name, reason):
-        self.gaps.append({"kind": "lost", "hosts": name, "note": reason})
-        if self.comments:  # otherwise the file has not been loaded yet
-            self.save()
+    def add_lost(self, hosts: Sequence[str], loss: Loss, evidence: str) -> None:
+        """`hosts` has the lost host, and then its partner if it has one."""
+        self.gaps.append({"kind": "lost", "variant": loss, "hosts": ";".join(hosts), "note": evidence})
+        self.save()
 
-    def save(self):
-        self.write(self.path, "\n".join([*self.comments, HEADER, *map(line_of, self.rows + self.gaps), ""]))
+    def save(self) -> None:
+        if self.is_loaded:
+            self.write(self.path, text_of(self.comments, self.rows + self.gaps))
 
-    def write(self, path, text):
+    def write(self, path: Path, text: str) -> None:
         """Writes a file atomically, so that it has only whole jobs after a kill."""
         (self.folder / "next").write_text(text)
         (self.folder / "next").replace(path)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
+from typing import Literal
 
 from .. import links
 from ..content import counted, duration, scaled
@@ -21,10 +22,22 @@ BENCH = "bench"
 WORKLOADS = ("train-weak", "train-strong", "command-weak", "command-strong")
 GAPS = ("lost", "failed", "skipped")
 SELECTED = "selected"  # the variant in which tutti chooses the algorithm
+# The variant "auto" has the method and the codec that the method auto would choose for the measured links.
 TRAINING_VARIANTS = ("dense", "int8", "auto")  # from the simplest
 MODEL_SUFFIX = ".model.csv"
 LINKS_SUFFIX = ".links.csv"
+PARAMETER_BYTES = {"f32": 4, "bf16": 2}  # for each data type of the synthetic model
 LARGE_SIZES = 1 / 4  # of the largest size of a sweep; from there on, a size is large
+
+
+# Why a run has left out a host. This is the variant of a row of the kind "lost".
+Loss = Literal[
+    "silent",  # the launcher cannot start tutti there
+    "launcher",  # that holds for all hosts but the launcher's own, which is the partner
+    "unreachable",  # the host starts tutti, but cannot communicate with several other hosts
+    "pair",  # the host cannot communicate with its partner, although both work with another host
+    "mtu",  # small messages pass, but large messages hang; with a partner, only between these two
+]
 
 
 @dataclass(frozen=True, order=True)
@@ -72,9 +85,9 @@ class Gap:
     """A lost host, or a job without a result."""
 
     kind: str  # one of GAPS
-    job: str  # such as "bench ring"
+    job: str  # such as "bench ring"; for a lost host, its Loss
     ranks: int
-    hosts: tuple[str, ...]  # the lost one
+    hosts: tuple[str, ...]  # the lost host, and then its partner if it has one
     reason: str
 
     def __str__(self) -> str:
@@ -129,6 +142,7 @@ class Workload:
     kind: str
     size: float
     variants: dict[str, dict[Shape, Result]]  # from the simplest variant, and by rising shape
+    datatype: str  # of the parameters of a training
 
     @property
     def is_training(self) -> bool:
@@ -143,7 +157,8 @@ class Workload:
         if not self.is_training:
             return f"work {self.size:,.0f}"
         parameters = scaled(self.size, 1000, ("", "thousand", "million", "billion")).strip()
-        return f"{parameters} parameters and {duration(self.base.rows[0].compute_time)} of compute per step"
+        kind = "parameters" if self.datatype == "f32" else f"{self.datatype} parameters"
+        return f"{parameters} {kind} and {duration(self.base.rows[0].compute_time)} of compute per step"
 
     @property
     def shapes(self) -> list[Shape]:
@@ -175,13 +190,15 @@ class ScalingRun:
 
     @property
     def collective(self) -> str:
-        """The options of `tutti bench` name the collective with --collective, or by a program of
-        nccl-tests."""
-        options = self.comments.get("bench", "")
-        if option := re.search(r"--collective[ =](\w+)", options):
-            return option[1]
-        program = re.search(r"(\w+)_perf\w*(?!\S)", options)
-        return program[1].replace("all_", "all") if program else "allreduce"
+        return collective_of(self.comments.get("bench", ""))
+
+    @property
+    def datatype(self) -> str:
+        return self.comments.get("datatype", "f32")
+
+    @property
+    def lost_hosts(self) -> list[str]:
+        return list(dict.fromkeys(gap.hosts[0] for gap in self.gaps_of("lost")))
 
     @property
     def device(self) -> str:
@@ -211,7 +228,7 @@ class ScalingRun:
                 case = result.case
                 if case.kind in WORKLOADS and case.variant == variant:
                     workload = workloads.setdefault(
-                        (case.kind, case.size), Workload(case.kind, case.size, {})
+                        (case.kind, case.size), Workload(case.kind, case.size, {}, self.datatype)
                     )
                     workload.variants.setdefault(variant, {})[case.shape] = result
         return list(workloads.values())
@@ -235,10 +252,16 @@ class ScalingRun:
         return any(0 < row.min_link_bytes < self.host_bytes(row) - 1 for row in rows)
 
     def busbw(self, case: Case, time: float) -> float:
-        """Returns the bus bandwidth in GB/s, as nccl-tests defines it."""
+        """Returns the bus bandwidth as nccl-tests defines it, in bytes per microsecond."""
         others = 1 - 1 / case.shape.ranks
         factor = {"allreduce": 2 * others, "broadcast": 1, "reduce": 1}.get(self.collective, others)
-        return factor * case.size / time / 1e3
+        return factor * case.size / time
+
+
+def collective_of(bench_options: str) -> str:
+    """The options of `tutti bench` name the collective with --collective, or by a program of nccl-tests."""
+    name = re.search(r"--collective[ =](\w+)|(\w+)_perf\w*(?!\S)", bench_options)
+    return (name[1] or name[2]).replace("all_", "all") if name else "allreduce"
 
 
 def known_median(values: Iterable[float]) -> float:
@@ -326,14 +349,18 @@ def row_of(record: Record) -> Row | Gap:
     )
 
 
+def comments_in(path: Path) -> dict[str, str]:
+    """Returns the settings at the top of a file, such as "device": "cpu"."""
+    with open_text(path) as file:
+        return {
+            key: text.strip() for key, text in re.findall(r"^# (\w[\w ]*):(.*)", file.read(), re.MULTILINE)
+        }
+
+
 def read_file(path: Path, name: str, network: Network | None = None) -> ScalingRun:
     rows = csv_rows(path, row_of, COLUMNS, may_be_empty=network is not None)
-    with open_text(path) as file:
-        comments = {
-            key: text.strip() for key, text in re.findall(r"^# (\w+):(.*)", file.read(), re.MULTILINE)
-        }
     by_case = grouped((row for row in rows if isinstance(row, Row)), lambda row: row.case)
-    run = ScalingRun(name, comments, [], [row for row in rows if isinstance(row, Gap)], network)
+    run = ScalingRun(name, comments_in(path), [], [row for row in rows if isinstance(row, Gap)], network)
     run.results = [
         Result(case, repeats, known_median(limit_of(row, run) for row in repeats))
         for case, repeats in by_case.items()

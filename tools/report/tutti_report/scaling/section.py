@@ -1,5 +1,6 @@
 """The plots and tables of a scaling run."""
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from statistics import median
@@ -14,6 +15,8 @@ from ..content import (
     Section,
     Table,
     Verdict,
+    bandwidth_unit,
+    bit_rate,
     counted,
     duration,
     percent,
@@ -38,6 +41,7 @@ from .results import (
 )
 
 MODEL_TOLERANCE = 1.5  # factor between a measured time and the model's
+ABOVE_LIMIT = 1.05  # factor from which a point is visibly above the limit
 GRAY = -1
 LIBRARY_COLOR = 6
 UNKNOWN = "–"
@@ -73,19 +77,48 @@ def bandwidth_curve(run: ScalingRun, sweep: Sweep, label: str, color: int) -> Cu
     return Curve(label, points, color, band=band)
 
 
-def bandwidth_chart(title: str, curves: list[Curve], others: Sequence[Benchmark], caption: str = "") -> Lines:
-    for color, other in enumerate(others, 3):
-        curves.append(
-            Curve(
-                f"{other.label}, {other.library}",
-                [(row.bytes, row.busbw) for row in other.rows],
-                color,
-                "baseline",
-            )
+def in_unit_of(run: ScalingRun, curves: Sequence[Curve]) -> tuple[str, list[Curve]]:
+    """Converts bytes per microsecond to the unit of the links, which all plots of a run share. Also returns
+    the label of the axis."""
+    unit, factor = bandwidth_unit(run.network.typical_rate if run.network else math.inf)
+    return f"bus bandwidth, {unit}", [
+        replace(
+            curve,
+            points=[(x, factor * y) for x, y in curve.points],
+            band=[(x, factor * low, factor * high) for x, low, high in curve.band],
         )
+        for curve in curves
+    ]
+
+
+def bandwidth_chart(
+    run: ScalingRun, title: str, curves: list[Curve], others: Sequence[Benchmark], caption: str
+) -> Lines:
+    for color, other in enumerate(others, 3):
+        points = [(row.bytes, 1000 * row.busbw) for row in other.rows]
+        curves.append(Curve(f"{other.label}, {other.library}", points, color, "baseline"))
     peaks = [max(y for _, y in curve.points) for curve in curves]
     scale: Scale = "log" if max(peaks) > 10 * peaks[0] else "from zero"
-    return Lines(title, "message size", "bus bandwidth, GB/s", curves, "bytes", scale, caption)
+    return Lines(title, "message size", *in_unit_of(run, curves), "bytes", scale, caption)
+
+
+def above_limit_caption(sweep: Sweep, curves: Sequence[Curve]) -> str:
+    """Explains why some of these times are shorter than the limit, or returns "" if none is."""
+    limits = {result.case.size: result.limit for result in sweep}
+    sizes = {x for curve in curves for x, time in curve.points if ABOVE_LIMIT * time < limits.get(x, 0)}
+    if not sizes:
+        return ""
+    if sweep[0].case.shape.hosts == 1:
+        return "Points above the limit have found their data in a cache."
+    if sweep[-1].case.size not in sizes:
+        return (
+            f"Points up to {size(max(sizes))} can lie above the limit, which is for sustained transfers: a "
+            "rate limiter lets a short burst pass at a higher speed."
+        )
+    return (
+        "Points lie above the limit if the collective has a faster path than the measurement of the links, "
+        "such as GPUDirect or a second interface, or if other load has disturbed that measurement."
+    )
 
 
 def time_curves(run: ScalingRun, shape: Shape) -> list[Curve]:
@@ -105,12 +138,16 @@ def time_curves(run: ScalingRun, shape: Shape) -> list[Curve]:
 
 
 def shape_chart(run: ScalingRun, shape: Shape, others: Sequence[Benchmark]) -> Lines:
-    case = run.sweeps()[shape][0].case
+    sweep = run.sweeps()[shape]
+    times = time_curves(run, shape)
     curves = [
-        replace(curve, points=[(x, run.busbw(replace(case, size=x), time)) for x, time in curve.points])
-        for curve in time_curves(run, shape)
+        replace(
+            curve, points=[(x, run.busbw(replace(sweep[0].case, size=x), time)) for x, time in curve.points]
+        )
+        for curve in times
     ]
-    return bandwidth_chart(f"1 host ({shape})" if shape.hosts == 1 else str(shape), curves, others)
+    title = f"1 host ({shape})" if shape.hosts == 1 else str(shape)
+    return bandwidth_chart(run, title, curves, others, above_limit_caption(sweep, times))
 
 
 def share_chart(run: ScalingRun, shapes: Sequence[Shape]) -> Iterator[Lines]:
@@ -156,9 +193,9 @@ def summary_table(run: ScalingRun) -> Table:
                 *shape_cells(shape),
                 f"{duration(sweep[0].time)} for {size(sweep[0].case.size)}",
                 " to ".join(dict.fromkeys(size(each.case.size) for each in (results[0], results[-1]))),
-                f"{rounded(median(run.busbw(each.case, each.time) for each in results))} GB/s",
+                bit_rate(median(run.busbw(each.case, each.time) for each in results)),
                 percent(share) if share else UNKNOWN,
-                f"{rounded(library)} GB/s" if library else UNKNOWN,
+                bit_rate(library) if library else UNKNOWN,
             ]
         )
     header = ["smallest message", "large sizes", "their bus bandwidth", "share of the limit", run.library]
@@ -206,7 +243,7 @@ def collective_sections(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Ite
         caption = "The selected algorithm: medians, with the range of the repeats."
         if largest.ranks > largest.hosts > 1:
             caption += " Bus bandwidth counts ranks, so on few hosts it can exceed the rate of a link."
-        overview.charts.append(bandwidth_chart("Bus bandwidth against size", curves, unmatched, caption))
+        overview.charts.append(bandwidth_chart(run, "Bus bandwidth against size", curves, unmatched, caption))
     overview.charts += share_chart(run, compared)
     details = [
         shape_chart(run, shape, [each for each in others if each.ranks == shape.ranks]) for shape in shapes
@@ -262,7 +299,12 @@ def workload_section(workload: Workload) -> Section:
     ideal = {shape: shape.ranks / base.ranks for shape in axis.shapes}
     speedups.append(Curve("ideal", axis.points(ideal), GRAY, "limit"))
     efficiencies.append(Curve("ideal", axis.points(dict.fromkeys(axis.shapes, 100)), GRAY, "limit"))
-    section = Section(workload.title.capitalize(), [" ".join(notes)], tables=[workload_table(workload)])
+    section = Section(
+        workload.title.capitalize(),
+        [" ".join(notes)],
+        tables=[workload_table(workload)],
+        precedes_settings=True,
+    )
     caption = "The share of the ideal throughput."
     if len(workload.variants) > 1:
         caption += f" All variants are relative to {workload.base.case.variant}, so others can exceed 100 %."
@@ -311,7 +353,7 @@ def collective_prediction(run: ScalingRun, predicted: dict[Shape, Sweep]) -> Lin
 
     curves = [Curve("measured", points_of(measured)), Curve("model", points_of(predicted), style="model")]
     caption = f"Messages of {size(count)}. The dashed line is a model, not a measurement."
-    return axis.chart(f"Predicted {run.collective}", "bus bandwidth, GB/s", curves, caption)
+    return axis.chart(f"Predicted {run.collective}", *in_unit_of(run, curves), caption)
 
 
 def workload_prediction(run: ScalingRun, predicted: Workload) -> Lines | str:
@@ -346,10 +388,10 @@ def predictions_section(run: ScalingRun, model: ScalingRun) -> Section:
 
 
 def sections_of(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Iterator[Section]:
+    yield from map(workload_section, run.workloads())
+    yield from collective_sections(run, benchmarks)
     if run.network:
         yield replace(links.section_of(run.network), title="Links")
-    yield from collective_sections(run, benchmarks)
-    yield from map(workload_section, run.workloads())
     if run.model:
         yield predictions_section(run, run.model)
     about = Section("About the run", [f"{key}: `{text}`" for key, text in run.comments.items() if text])

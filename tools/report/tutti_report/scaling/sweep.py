@@ -8,9 +8,10 @@ An interrupted run continues if it is started again. Lists are in quotes. Exampl
   tutti-scaling --work 512 --time-from "step took {ms} ms" -- python train.py --batch-size {work_per_rank}
 """
 
+import argparse
 import os
-import re
 import time
+from collections.abc import Sequence
 
 from ..command_line import ROOT, Failure, Stopped, warn
 from ..content import counted, size
@@ -20,23 +21,26 @@ from . import prediction, user_command
 from .arguments import read_options
 from .cluster import Cluster, doubling_to
 from .experiment import MODEL_BYTES_PER_PARAMETER, Experiment, requested_model
-from .plan import ALGORITHMS, REPORT_SECONDS, Timetable, jobs_of
+from .lost_hosts import WAIT_SECONDS, Search, first_error
+from .plan import ALGORITHMS, REPORT_SECONDS, UNPLANNED_SECONDS, Job, Timetable, jobs_of
 from .result_file import ResultFile
 
 EXIT_WORSE = 3  # as for `tutti report`
 
 
-def local_slots(options, runner):
+def local_slots(options: argparse.Namespace, runner: Runner) -> int:
     """Returns the processors or the GPUs of this machine."""
     if options.device == "cpu":
         return len(os.sched_getaffinity(0))
-    cuda = json_in(runner.run([options.tutti, "info", "--json"]).require_success())["CUDA"]
+    cuda = json_in(runner.run([options.tutti, "info", "--json"], timeout=120).require_success())["CUDA"]
     if not cuda["devices"]:
         raise Failure(f"--device cuda: this machine has no GPU ({cuda['reason']}); give a --hostfile")
     return cuda["devices"]
 
 
-def announcement(options, cluster, jobs, timetable, elapsed):
+def announcement(
+    options: argparse.Namespace, cluster: Cluster, jobs: Sequence[Job], timetable: Timetable, elapsed: float
+) -> str:
     counts = cluster.rank_counts()
     hosts = f" of {counted(len(cluster.hosts_for(counts[-1])), 'host')}" if cluster.hosts else ""
     lines = [f"{counted(len(jobs), 'job')} on {', '.join(map(str, counts))} ranks{hosts}."]
@@ -59,7 +63,7 @@ def announcement(options, cluster, jobs, timetable, elapsed):
     return "\n".join([*lines, f"This takes at most {duration(total)}{more}."])
 
 
-def print_plan(options, cluster):
+def print_plan(options: argparse.Namespace, cluster: Cluster) -> None:
     counts = cluster.rank_counts()
     jobs = jobs_of(options, counts, cluster.hosts[0].slots if cluster.hosts else counts[-1])
     start_seconds = 1 + counts[-1] / 100
@@ -70,20 +74,29 @@ def print_plan(options, cluster):
 class Sweep:
     """Runs the missing jobs. After the loss of a host, it plans again with the others."""
 
-    def __init__(self, experiment, progress):
+    def __init__(self, experiment: Experiment, progress: Progress) -> None:
         self.experiment = experiment
         self.options = experiment.options
         self.cluster = experiment.cluster
         self.results = experiment.results
         self.progress = progress
-        self.unstartable = {}  # the failure of each rank count with which not even `tutti info` runs
-        self.measured, self.failed, self.skipped, self.lost = [], [], [], []
+        # The failure of each rank count with which not even `tutti info` runs.
+        self.unstartable: dict[int, Failure] = {}
+        self.measured: list[Job] = []
+        self.failed: list[Job] = []
+        self.skipped: list[Job] = []
+        self.lost: list[str] = []
+        self.may_find_lost_hosts = self.options.launcher != "none"  # until a search ends without a culprit
 
-    def run(self):
+    def run(self) -> None:
         begin, budget, all_hosts = time.monotonic(), self.options.time_budget, self.cluster.hosts
         if budget:
             self.experiment.deadline = begin + max(budget - REPORT_SECONDS, budget / 2)
-        self.start_largest_job()
+        if not self.start_largest_job():
+            self.results.load_or_create(None)
+            for ranks, failure in self.unstartable.items():
+                self.fail(Job("start", "", ranks), failure)
+            return
         self.results.load_or_create(self.experiment.settings(all_hosts), self.options.any_hosts)
         if not self.planned():
             if self.lost:
@@ -109,27 +122,31 @@ class Sweep:
             + (f", {len(self.failed)} failed" if self.failed else "")
         )
 
-    def start_largest_job(self):
-        """Finds dead hosts before they cost a measurement, and the time of a start."""
+    def start_largest_job(self) -> bool:
+        """Finds lost hosts before they cost a measurement, and the time of a start. Returns whether any job
+        starts."""
+        while len(self.cluster.hosts) > 1 and self.drop_lost_hosts(self.cluster.rank_counts()[-1]):
+            pass
         while counts := set(self.cluster.rank_counts()) - self.unstartable.keys():
             try:
                 self.experiment.info(max(counts))
-                return
+                return True
             except Failure as failure:
                 if not self.is_due_to_lost_hosts(f"a job of {max(counts)} ranks", max(counts), failure):
                     self.unstartable[max(counts)] = failure
-        raise Failure("no job starts, for the reasons above")
+        warn("no job starts, for the reasons above")
+        return False
 
-    def planned(self):
+    def planned(self) -> list[Job]:
         jobs = jobs_of(self.options, self.cluster.rank_counts(), self.experiment.node_ranks())
         # On GPUs, the ring and the tree are NCCL's.
         lacks_nccl = self.options.device == "cuda" and not self.experiment.has_library
         return [job for job in jobs if not (lacks_nccl and job.variant in ALGORITHMS)]
 
-    def remaining(self):
+    def remaining(self) -> list[Job]:
         return [job for job in self.results.missing(self.planned()) if job not in self.failed + self.skipped]
 
-    def attempt(self, job, timetable):
+    def attempt(self, job: Job, timetable: Timetable) -> None:
         if job.ranks in self.unstartable:
             self.fail(job, self.unstartable[job.ranks])
         elif time.monotonic() + timetable.expected(job) > self.experiment.deadline:
@@ -146,32 +163,41 @@ class Sweep:
                     if job.ranks not in self.experiment.infos:
                         self.unstartable[job.ranks] = failure
 
-    def skip(self, job):
+    def skip(self, job: Job) -> None:
         self.skipped.append(job)
         self.results.add_gap("skipped", job, "beyond the time budget")
 
-    def fail(self, job, failure):
+    def fail(self, job: Job, failure: Failure) -> None:
         self.failed.append(job)
-        error = re.search(r"^tutti: error.*?: (.*)", str(failure), re.MULTILINE)
-        self.results.add_gap("failed", job, error[1] if error else str(failure).partition(":\n")[0])
+        self.results.add_gap("failed", job, first_error(failure) or str(failure).partition(":\n")[0])
 
-    def is_due_to_lost_hosts(self, subject, ranks, failure):
+    def is_due_to_lost_hosts(self, subject: object, ranks: int, failure: Failure) -> bool:
         """Prints the failure, and leaves lost hosts out from now on."""
         self.progress.clear()
         warn(f"{subject}: {failure}")
-        seconds = 15 + 2 * self.experiment.start_seconds
-        if self.options.launcher == "none" or time.monotonic() + seconds > self.experiment.deadline:
+        return self.drop_lost_hosts(ranks)
+
+    def drop_lost_hosts(self, ranks: int) -> bool:
+        """Tests the hosts of a job of this size. Returns whether some of them are left out from now on."""
+        start_seconds = 15 + 2 * self.experiment.start_seconds
+        if not self.may_find_lost_hosts or len(self.cluster.hosts) < 2:
             return False
-        lost = self.cluster.drop_lost_hosts(ranks, seconds)
-        for name, reason in lost.items():
-            self.progress.print(f"The run goes on without the host {name}: {reason}.")
-            self.results.add_lost(name, reason)
+        if time.monotonic() + start_seconds > self.experiment.deadline:
+            return False
+        hosts = self.cluster.hosts_for(ranks)
+        probe_seconds = self.options.timeout or start_seconds + 2 * WAIT_SECONDS + len(hosts) / 10
+        lost = Search(self.cluster, self.experiment.runner, start_seconds, probe_seconds).run(hosts)
+        self.may_find_lost_hosts = lost is not None
+        for host in lost or []:
+            self.progress.print(f"The run goes on without the host {host.name}. {host.evidence}")
+            self.results.add_lost([host.name, *filter(None, [host.partner])], host.loss, host.evidence)
+            self.cluster.hosts = [other for other in self.cluster.hosts if other.name != host.name]
             self.experiment.infos.clear()
-        self.lost += lost
+            self.lost.append(host.name)
         return bool(lost)
 
 
-def write_report(experiment):
+def write_report(experiment: Experiment) -> bool:
     """Returns whether the run is worse than its baseline. Without one, the measurement counts even if the
     report fails, as it does without the plotting library."""
     options, csv = experiment.options, experiment.options.output
@@ -186,7 +212,8 @@ def write_report(experiment):
             *("--output", csv.with_suffix(".html") if csv.suffix != ".html" else f"{csv}.html"),
             *(["--baseline", options.baseline] if options.baseline else []),
             *(["--tolerance", options.tolerance] if options.tolerance else []),
-        ]
+        ],
+        timeout=UNPLANNED_SECONDS,
     )
     print(f"\n{result.output}", end="")
     if result.status not in (0, EXIT_WORSE):
@@ -196,17 +223,18 @@ def write_report(experiment):
     return result.status == EXIT_WORSE
 
 
-def main():
+def main() -> int:
     options = read_options(__doc__)
     progress = Progress()
     runner = Runner(progress)
-    results = ResultFile(options.output)
+    results = ResultFile(options.output, options.link_rate or "")
     cluster = Cluster(options, runner, results.folder.absolute())
     if not cluster.hosts and not options.ranks:
         options.ranks = doubling_to(local_slots(options, runner))
     user_command.check_work(options, cluster.rank_counts()[-1])
     if options.dry_run:
-        return print_plan(options, cluster)
+        print_plan(options, cluster)
+        return 0
     experiment = Experiment(options, runner, cluster, results)
     sweep = Sweep(experiment, progress)
     with progress, results:
@@ -217,7 +245,7 @@ def main():
                 f"The interrupted job is not in '{options.output}'. Start again to continue."
             ) from None
         has_results = results.rows or results.links_path.exists()
-        if (has_results or sweep.lost) and not options.no_report and write_report(experiment):
+        if (has_results or results.gaps) and not options.no_report and write_report(experiment):
             return EXIT_WORSE
     if missing := [*(f"the host {name}" for name in sweep.lost), *sweep.failed]:
         raise Failure(

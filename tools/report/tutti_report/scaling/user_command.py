@@ -1,17 +1,25 @@
 """Measures the command that the user has written after `--`."""
 
+import argparse
 import os
 import re
 import shlex
 import shutil
+from collections.abc import Sequence
 from statistics import median
+from typing import TYPE_CHECKING
 
 from ..command_line import ROOT, Failure
+from ..files import Record
+from .plan import UNPLANNED_SECONDS, Job
+
+if TYPE_CHECKING:
+    from .experiment import Experiment
 
 MILLISECONDS_IN = {"s": 1e3, "ms": 1.0, "us": 1e-3}
 
 
-def time_pattern(text):
+def time_pattern(text: str) -> tuple[re.Pattern[str], float]:
     """Returns the regular expression of --time-from, and the milliseconds in its unit."""
     parts = re.split(r"\{(s|ms|us)\}", text)
     if len(parts) != 3:
@@ -27,7 +35,7 @@ def time_pattern(text):
     return re.compile(before + number + after + end_of_word), MILLISECONDS_IN[parts[1]]
 
 
-def parse_time(text):
+def parse_time(text: str) -> float | None:
     """Returns None unless the number has only one reading.
 
     "1,234" has two, since its comma may be a decimal one.
@@ -37,11 +45,11 @@ def parse_time(text):
     return float(text) if re.fullmatch(r"\d*\.?\d+([eE][-+]?\d+)?", text) else None
 
 
-def uses(command, *placeholders):
+def uses(command: Sequence[str], *placeholders: str) -> bool:
     return any(f"{{{name}}}" in word for word in command for name in placeholders)
 
 
-def check_options(options):
+def check_options(options: argparse.Namespace) -> None:
     command_kinds = [kind for kind in options.kinds if kind.startswith("command")]
     if options.launcher == "none" and (
         command_kinds != options.kinds
@@ -77,7 +85,7 @@ def check_options(options):
         )
 
 
-def check_work(options, ranks):
+def check_work(options: argparse.Namespace, ranks: int) -> None:
     if (
         "command-strong" in options.kinds
         and uses(options.command, "work_per_rank")
@@ -88,7 +96,7 @@ def check_work(options, ranks):
         )
 
 
-def measure(experiment, job):
+def measure(experiment: "Experiment", job: Job) -> list[Record]:
     """Runs the command, and returns its row in a list."""
     options = experiment.options
     total = job.work * job.ranks if job.is_weak else job.work
@@ -107,13 +115,13 @@ def measure(experiment, job):
     if options.torchrun_variables:
         first_host = experiment.info(job.ranks)["layout"][0]["host"]
         command = [
-            ROOT / "scripts/scaling/torchrun-variables",
-            job.ranks,
+            str(ROOT / "scripts/scaling/torchrun-variables"),
+            str(job.ranks),
             os.environ.get("MASTER_ADDR", first_host),
-            os.environ.get("MASTER_PORT", 29500),
+            os.environ.get("MASTER_PORT", "29500"),
             *command,
         ]
-    result = experiment.launch(job.ranks, command)
+    result = experiment.launch(job.ranks, command, UNPLANNED_SECONDS)
     milliseconds = 1000 * result.seconds
     if options.time_from:
         pattern, unit = time_pattern(options.time_from)
@@ -126,7 +134,7 @@ def measure(experiment, job):
                 f"printed the time '{numbers[times.index(None)]}'; expected a number such as 1234.5 or "
                 "1,234.5. If a part of it is not the time, add that part to --time-from"
             )
-        milliseconds = unit * median(times[1:] or times)
+        milliseconds = unit * median(time or 0 for time in times[1:] or times)
         if milliseconds == 0:
             raise result.failure("printed a time of 0; it needs more digits or more work")
     return [{"size": job.work, "work": work, "time_us": f"{1000 * milliseconds:.9g}"}]

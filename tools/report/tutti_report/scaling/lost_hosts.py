@@ -1,0 +1,202 @@
+"""Finds the hosts that keep a job from starting or from ending.
+
+An MPI library only hangs in these cases, and the ranks that complain are rarely the faulty ones. So the
+search starts small jobs with the user's launcher and MPI library, on fewer and fewer hosts.
+"""
+
+import errno
+import os
+import re
+import shlex
+import socket
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum
+
+from ..command_line import Failure
+from ..jobs import Result, Runner
+from .cluster import Cluster, Host
+from .results import Loss
+
+LAUNCHES_AT_ONCE = 64  # each is a launcher on this machine
+WAIT_SECONDS = 15  # after which a rank of a probe gives up, unless the user has set TUTTI_TIMEOUT
+MAX_CONTROLS = 3  # other hosts with which the hosts of a faulty pair are tried
+# Each rank sends this much to every other rank, which is more than the largest MTU.
+PROBE_BYTES = 16 << 10
+
+
+@dataclass
+class LostHost:
+    name: str
+    loss: Loss
+    evidence: str
+    partner: str = ""
+
+
+class Outcome(IntEnum):
+    WORKS = 0
+    WARNS = 1  # MPI works, but tutti's own connections fail, as happens in one direction behind a firewall
+    FAILS = 2
+
+
+def first_error(result: Result | Failure) -> str:
+    """Returns tutti's first error message in the output of a job, or "" if there is none."""
+    text = result.output if isinstance(result, Result) else str(result)
+    error = re.search(r"^tutti: error.*?: (.*)", text, re.MULTILINE)
+    return error[1] if error else ""
+
+
+def lost_packet_size(host: str) -> int:
+    """Returns the MTU of the route to a host if packets of that size are lost, although small ones pass.
+    Otherwise returns 0.
+
+    A host answers a datagram to a closed port with an error, so this needs neither root nor a program there.
+    """
+    traceroute_port, ip_mtu_discover, never_fragment, ip_mtu, header_bytes = 33434, 10, 2, 14, 28
+
+    def is_answered(size: int) -> bool:
+        for _ in range(3):
+            try:
+                probe.send(bytes(size))
+                probe.recv(1)
+            except TimeoutError:
+                continue
+            except OSError as error:
+                # With EMSGSIZE, a router has reported the MTU, which TCP then respects.
+                if error.errno not in (errno.ECONNREFUSED, errno.EMSGSIZE):
+                    raise
+            return True
+        return False
+
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.settimeout(1)
+            probe.setsockopt(socket.IPPROTO_IP, ip_mtu_discover, never_fragment)
+            probe.connect((host, traceroute_port))
+            mtu = probe.getsockopt(socket.IPPROTO_IP, ip_mtu)
+            # The last test shows that the host has not just gone down, or used up its rate of errors.
+            return mtu if is_answered(1) and not is_answered(mtu - header_bytes) and is_answered(1) else 0
+    except OSError:
+        return 0
+
+
+class Search:
+    """One search for lost hosts. `start_seconds` is enough to start a job, and no job runs longer than
+    `probe_seconds`."""
+
+    def __init__(self, cluster: Cluster, runner: Runner, start_seconds: float, probe_seconds: float) -> None:
+        self.cluster = cluster
+        self.runner = runner
+        self.start_seconds = start_seconds
+        self.probe_seconds = probe_seconds
+        self.results: dict[tuple[str, ...], Result] = {}  # of the probes, by the names of their hosts
+
+    def run(self, hosts: Sequence[Host]) -> list[LostHost] | None:
+        """Returns some hosts that cannot take part; another search may find more. Returns an empty list if
+        the hosts work together, and None if they fail for a reason that no host explains."""
+        if self.outcome(hosts) != Outcome.FAILS:
+            return []
+        self.runner.progress.print("A test job has failed; searching for the hosts that cannot take part.")
+        # Two more hosts can show that the launcher itself works.
+        probed = self.cluster.hosts[: len(hosts) + 2]
+        if silent := self.silent_hosts(probed):
+            return None if silent == probed else self.explain_silence(silent, probed)
+        return self.blame(*pair) if len(hosts) > 1 and (pair := self.faulty_pair(hosts)) else None
+
+    def probe(self, hosts: Sequence[Host]) -> Result:
+        """Lets one rank on each host send a message to every other."""
+        names = tuple(host.name for host in hosts)
+        if names not in self.results:
+            size = PROBE_BYTES * len(hosts)
+            command = [
+                *self.cluster.launch_command(len(hosts), [replace(host, slots=1) for host in hosts]),
+                *("env", f"TUTTI_TIMEOUT={os.environ.get('TUTTI_TIMEOUT', WAIT_SECONDS)}"),
+                *(self.cluster.options.tutti, "bench", "--collective", "alltoall"),
+                *("-b", size, "-e", size, "-n", 1, "-w", 0),
+            ]
+            self.results[names] = self.runner.run(command, timeout=self.probe_seconds)
+        return self.results[names]
+
+    def outcome(self, hosts: Sequence[Host]) -> Outcome:
+        result = self.probe(hosts)
+        if result.status != 0 or result.timed_out:
+            return Outcome.FAILS
+        return Outcome.WARNS if "cannot connect the ranks by TCP" in result.output else Outcome.WORKS
+
+    def silent_hosts(self, hosts: Sequence[Host]) -> list[Host]:
+        """Returns the hosts on which the launcher cannot start tutti."""
+        lost = []
+        for first in range(0, len(hosts), LAUNCHES_AT_ONCE):
+            # A host gets a second chance, since many launchers at once can get in each other's way.
+            silent = self.silent_among(hosts[first : first + LAUNCHES_AT_ONCE])
+            lost += self.silent_among(silent) if silent else []
+        return lost
+
+    def silent_among(self, hosts: Sequence[Host]) -> list[Host]:
+        """Tries all hosts at the same time, so that dead ones cost one timeout together."""
+        tutti = self.cluster.options.tutti
+        commands = [[*self.cluster.launch_command(1, [host]), tutti, "--version"] for host in hosts]
+        script = "".join(
+            f"({shlex.join(map(str, command))} 2>&1 | grep '^tutti [0-9]' | sed 's/.*/{number}/') & "
+            for number, command in enumerate(commands)
+        )
+        answers = self.runner.run(["sh", "-c", f"{script}wait"], timeout=self.start_seconds).output.split()
+        return [host for number, host in enumerate(hosts) if str(number) not in answers]
+
+    def explain_silence(self, silent: Sequence[Host], probed: Sequence[Host]) -> list[LostHost]:
+        here = socket.gethostname()
+        answering = [host.name for host in probed if host not in silent]
+        is_isolated = len(silent) > 1 and [name.partition(".")[0] for name in answering] == [
+            here.partition(".")[0]
+        ]
+        lost = []
+        for number, host in enumerate(silent):
+            evidence = "The launcher cannot start tutti there."
+            mtu = lost_packet_size(host.name) if number < MAX_CONTROLS else 0
+            if mtu:
+                evidence += (
+                    f" Small packets from {here} arrive, but packets of its MTU, {mtu} bytes, are lost."
+                )
+            if is_isolated:
+                lost.append(LostHost(host.name, "launcher", evidence, answering[0]))
+            else:
+                lost.append(LostHost(host.name, "mtu" if mtu else "silent", evidence))
+        return lost
+
+    def faulty_pair(self, hosts: Sequence[Host]) -> tuple[Host, Host] | None:
+        """Finds the first host that fails together with the hosts before it, and then the first of these with
+        which it fails. Both steps are binary searches."""
+
+        def fails(some: Sequence[Host]) -> bool:
+            return self.outcome(some) == Outcome.FAILS
+
+        last = bisect_left(range(len(hosts) - 1), True, 1, key=lambda index: fails(hosts[: index + 1]))
+        first = bisect_left(
+            range(last - 1), True, key=lambda index: fails([*hosts[: index + 1], hosts[last]])
+        )
+        pair = hosts[first], hosts[last]
+        return pair if fails(pair) else None
+
+    def blame(self, first: Host, second: Host) -> list[LostHost] | None:
+        """Replaces each host of a faulty pair by another host. The remaining host keeps its rank, because a
+        firewall may block only the connections from lower ranks."""
+        result = self.probe([first, second])
+        error = first_error(result).partition(". ")[0]  # its advice cannot know about the other hosts
+        ending = "hangs" if result.timed_out else f"fails with exit status {result.status}"
+        evidence = f"A job on {first.name} and {second.name} {f'fails: {error}' if error else ending}."
+        is_mtu = "large messages hang" in result.output
+        controls = [host for host in self.cluster.hosts if host not in (first, second)][:MAX_CONTROLS]
+        for control in controls:
+            of_first, of_second = self.outcome([first, control]), self.outcome([control, second])
+            if of_first != of_second:
+                faulty, healthy = (first, second) if of_first > of_second else (second, first)
+                evidence += f" With {control.name}, {healthy.name} communicates, but {faulty.name} does not."
+                return [LostHost(faulty.name, "mtu" if is_mtu else "unreachable", evidence)]
+            if of_first != Outcome.FAILS:
+                evidence += f" Both hosts communicate with {control.name}."
+                break
+        else:
+            if controls:
+                return None  # no two hosts work together
+        return [LostHost(second.name, "mtu" if is_mtu else "pair", evidence, first.name)]
