@@ -4,7 +4,6 @@ Each function takes the hosts and the number of the faulty one, and returns a pa
 finding that a scaling run should report.
 """
 
-import itertools
 import sys
 
 LOSS = "numgen random mod 100 < 1 drop"
@@ -59,17 +58,21 @@ def throttle_cpu(hosts, host):
 
 
 def limit_flows(hosts, _):
-    """Three bits of each port select a queue of 25 Mbit/s. Not every kernel has `fq maxrate`."""
+    """A hash of the ports selects a queue of 25 Mbit/s, since not every kernel has `fq maxrate`."""
+    queues = range(1, 257)
     commands = ["qdisc add dev net0 parent 1:1 handle 2: htb r2q 100"]
-    for number, (source, target) in enumerate(itertools.product(range(0, 16, 2), repeat=2), 1):
-        commands += [
-            f"class add dev net0 parent 2: classid 2:{number} htb rate 25mbit burst 32k cburst 32k",
-            f"filter add dev net0 parent 2: protocol ip u32 match ip sport {source} 14 "
-            f"match ip dport {target} 14 flowid 2:{number}",
-        ]
+    commands += [
+        f"class add dev net0 parent 2: classid 2:{n} htb rate 25mbit burst 32k cburst 32k" for n in queues
+    ]
     (hosts.folder / "queues").write_text("\n".join(commands) + "\n")
+    classes = ", ".join(f"{n - 1} : 2:{n}" for n in queues)
+    rule = f"meta priority set jhash tcp sport . tcp dport mod {len(queues)} map {{ {classes} }}"
     for host in hosts.numbers:
         hosts.run(host, f"tc -batch {hosts.folder}/queues")
+        hosts.run(
+            host,
+            ["nft", f"table ip flows {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}"],
+        )
     return "The network limits each flow"
 
 

@@ -138,6 +138,20 @@ def test_a_wrong_mtu_is_found_on_a_network_that_the_launcher_does_not_use():
         assert measured_hosts(hosts) == ["h1", "h3", "h4"]
 
 
+@pytest.mark.long("clusters")
+@pytest.mark.parametrize("launcher", ["none", "mpirun"])
+def test_any_job_points_to_the_mtu_instead_of_hanging_at_its_start(launcher):
+    with Hosts(2) as hosts:
+        hosts.add_network(1)
+        lose_large_packets(hosts, 2, network=1)
+        if launcher == "mpirun":
+            processes = [hosts.start_mpirun(TUTTI, "info", network="net1", TUTTI_TIMEOUT=5)]
+        else:
+            processes = hosts.start_ranks(TUTTI, "info", TUTTI_INTERFACE="net1", TUTTI_TIMEOUT=5)
+        assert all(process.status(90) != 0 for process in processes)
+        assert "large messages hang; check that the MTU" in "".join(process.output for process in processes)
+
+
 def random_clusters(seed):
     """Yields the number of hosts and the faults of twelve clusters: three are healthy, and two have two
     faults. The launcher runs on h1, which has none."""

@@ -55,6 +55,10 @@ CASES = {
     "flows": (Cluster(8, one_flow={("*", "*"): 400}), "The network limits each flow: .* gets 400 Mbit/s"),
     "flows of a sender": (Cluster(4, one_flow={("h2", "*"): 500}), "Host h2 limits each flow when sending"),
     "flows of a host": (Cluster(8, one_flow=both("h2", 500)), "Host h2 limits each flow:"),
+    "flows that collide": (
+        Cluster(8, one_flow={("*", "*"): 250}, slow=both("h2", 500, "h5")),
+        "The network limits each flow",
+    ),
     "flows gain little": (Cluster(8, one_flow={("*", "*"): 800}),),
     "flows gain from loss": (Cluster(8, lossy=both("h4", 0.01), one_flow=both("h4", 100)), ".*h4 is lossy"),
     "flows, slow": (

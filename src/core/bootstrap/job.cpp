@@ -78,10 +78,7 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks, const std::vect
   try {
     if (!is_known) long_time = time_exchange(ranks, message_bytes, messages, 1).front();
   } catch (const TimeoutError& error) {
-    base::fail<TimeoutError>(
-        "small messages pass, but large messages hang; check that the MTU of all hosts fits the switches and "
-        "tunnels between them. The error was: {}",
-        error.what());
+    base::fail<TimeoutError>("{}. The error was: {}", large_messages_hang, error.what());
   }
   double seconds_per_byte = per_byte(long_time, messages);
   if (is_far) {

@@ -31,6 +31,11 @@ std::string_view name_of(ThreadLevel level) noexcept;
 /// the packets without an answer.
 inline constexpr Seconds own_connection_limit{5};
 
+/// The diagnosis if the first long message of a job times out. A scaling run looks for these words.
+inline constexpr std::string_view large_messages_hang =
+    "small messages pass, but large messages hang; check that the MTU of all hosts fits the switches and "
+    "tunnels between them";
+
 /// Cost of a message between two nodes, measured while several nodes send at the same time.
 struct NetworkCost {
   Seconds latency{0};           ///< one-way time of a message of 8 bytes

@@ -438,26 +438,54 @@ class MpiJob final : public Job {
     return strings;
   }
 
+  /// Sends a message to the next rank of `ring`, and receives one from the previous rank. Returns false after
+  /// the timeout of the setup. MPI is then not finalized, and keeps the buffers.
+  bool pass_around(MPI_Comm ring, int bytes) {
+    int index = 0;
+    int size = 0;
+    MPI_Comm_rank(ring, &index);
+    MPI_Comm_size(ring, &size);
+    auto buffers = std::make_unique<char[]>(2 * static_cast<std::size_t>(bytes));
+    std::array<MPI_Request, 2> requests{};
+    transport::mpi_check(
+        MPI_Irecv(buffers.get(), bytes, MPI_CHAR, (index + size - 1) % size, 0, ring, requests.data()),
+        "MPI_Irecv");
+    transport::mpi_check(
+        MPI_Isend(buffers.get() + bytes, bytes, MPI_CHAR, (index + 1) % size, 0, ring, &requests[1]),
+        "MPI_Isend");
+    const base::SteadyClock clock;
+    const Seconds deadline =
+        clock.now() + (setup_timeout_ > Seconds(0) ? setup_timeout_ : default_start_limit);
+    for (base::Backoff backoff(base::BackoffLimits{});; backoff.wait_once()) {
+      int done = 0;
+      transport::mpi_check(MPI_Testall(2, requests.data(), &done, MPI_STATUSES_IGNORE), "MPI_Testall");
+      if (done != 0) return true;
+      if (clock.now() > deadline) break;
+    }
+    static_cast<void>(buffers.release());
+    skip_finalize();
+    return false;
+  }
+
   /// On the first rank of each node, returns the IP address at which MPI receives messages from another node.
   /// Empty if they do not come by TCP, as on InfiniBand. Collective.
   ///
   /// Each MPI library has its own options and files that select a network. So instead of reading these, this
   /// sends a message, and looks which socket of the process has received it.
-  std::string address_that_mpi_uses() const {
+  std::string address_that_mpi_uses() {
     constexpr int probe_bytes = 32 << 10;
     MPI_Comm leaders = MPI_COMM_NULL;
     const auto before = net::received_bytes_by_address();
     transport::mpi_check(MPI_Comm_split(world_, rank_ == node_leader() ? 0 : MPI_UNDEFINED, rank_, &leaders),
                          "MPI_Comm_split");
     if (leaders == MPI_COMM_NULL) return "";
-    int index = 0;
-    int nodes = 0;
-    MPI_Comm_rank(leaders, &index);
-    MPI_Comm_size(leaders, &nodes);
-    std::vector<char> probe(probe_bytes);
-    transport::mpi_check(MPI_Sendrecv_replace(probe.data(), probe_bytes, MPI_CHAR, (index + 1) % nodes, 0,
-                                              (index + nodes - 1) % nodes, 0, leaders, MPI_STATUS_IGNORE),
-                         "MPI_Sendrecv_replace");
+    if (!pass_around(leaders, 1))
+      throw TimeoutError(
+          fmt::format("{} cannot exchange a message with its neighbors by MPI; check the "
+                      "firewalls and the routes between the hosts",
+                      base::host_name()));
+    if (!pass_around(leaders, probe_bytes))
+      throw TimeoutError(fmt::format("on {}, {}", base::host_name(), large_messages_hang));
     MPI_Comm_free(&leaders);
     std::string busiest;
     std::uint64_t best_bytes = probe_bytes / 4;  // MPI may divide a message among its networks

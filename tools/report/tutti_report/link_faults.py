@@ -207,6 +207,10 @@ class Diagnosis:
         # On a slow link, the limit of a flow may not be reached.
         links = [link for link in links if link in capped or link in self._unexplained]
         if capped and len(capped) >= 0.8 * len(links):
+            # On a bond, the flows of a pair may happen to share a member.
+            self.faults = [
+                fault for fault in self.faults if fault.place != "pairs" or not capped.issuperset(fault.links)
+            ]
             self.faults.append(Fault("flows", "network", [link for link in links if link in capped]))
             return
         sent, received = (

@@ -115,7 +115,9 @@ class Search:
                 *(self.cluster.options.tutti, "bench", "--collective", "alltoall"),
                 *("-b", size, "-e", size, "-n", 1, "-w", 0),
             ]
-            self.results[names] = self.runner.run(command, timeout=self.probe_seconds)
+            # The ranks have nothing to save, so Open MPI need not wait for them after a failure.
+            variables = os.environ | {"OMPI_MCA_odls_base_sigkill_timeout": "0"}
+            self.results[names] = self.runner.run(command, env=variables, timeout=self.probe_seconds)
         return self.results[names]
 
     def outcome(self, hosts: Sequence[Host]) -> Outcome:
@@ -185,7 +187,7 @@ class Search:
         error = first_error(result).partition(". ")[0]  # its advice cannot know about the other hosts
         ending = "hangs" if result.timed_out else f"fails with exit status {result.status}"
         evidence = f"A job on {first.name} and {second.name} {f'fails: {error}' if error else ending}."
-        is_mtu = "large messages hang" in result.output
+        is_mtu = "large messages hang" in result.output  # see src/core/bootstrap/job.hpp
         controls = [host for host in self.cluster.hosts if host not in (first, second)][:MAX_CONTROLS]
         for control in controls:
             of_first, of_second = self.outcome([first, control]), self.outcome([control, second])
