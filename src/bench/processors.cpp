@@ -4,6 +4,7 @@
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <thread>
 
 #include "collectives/communicator/state.hpp"
@@ -29,25 +30,30 @@ double compute_for(const base::Clock& clock, Seconds duration) {
 }  // namespace
 
 std::vector<double> survey_processors(Rank nodes, Seconds budget, const MeasureSpeeds& measure) {
-  constexpr int max_turns = 24;
-  constexpr int max_turns_of_group = 5;
+  constexpr int max_turns = 30;
+  constexpr int max_turns_of_group = 10;
   constexpr double suspicious_share_of_speed = 0.85;
-  // A CPU quota applies to periods of 100 ms, so a turn should span several of them.
-  const Seconds duration = std::min(Seconds(0.25), budget / max_turns);
-  const Rank groups = std::min<Rank>(nodes, 8);
+  // A CPU quota applies to periods of 100 ms, so a turn should span two of them.
+  const Seconds duration = std::min(Seconds(0.2), budget / max_turns);
+  const auto groups = static_cast<std::size_t>(std::min<Rank>(nodes, 8));
   std::vector<double> speeds(static_cast<std::size_t>(nodes));
-  int turns = 0;
-  for (int pass = 0; pass < max_turns_of_group; ++pass) {
-    const double limit = pass == 0 ? HUGE_VAL : suspicious_share_of_speed * std::ranges::max(speeds);
-    for (Rank first = 0; first < groups && turns < max_turns; ++first) {
-      std::vector<Rank> group;
-      for (Rank node = first; node < nodes; node += groups) group.push_back(node);
-      const auto speed_of = [&](Rank node) -> double& { return speeds[static_cast<std::size_t>(node)]; };
-      if (std::ranges::none_of(group, [&](Rank node) { return speed_of(node) < limit; })) continue;
-      const std::vector<double> measured = measure(group, duration);
-      for (std::size_t i = 0; i < group.size(); ++i)
-        speed_of(group[i]) = std::max(speed_of(group[i]), measured[i]);
-      ++turns;
+  std::vector<int> turns(groups);
+  for (int turn = 0; turn < max_turns; ++turn) {
+    // A node that has not had a turn has the speed 0, so it comes first.
+    std::optional<std::size_t> slowest;
+    for (std::size_t node = 0; node < speeds.size(); ++node) {
+      if (turns[node % groups] < max_turns_of_group && (!slowest || speeds[node] < speeds[*slowest]))
+        slowest = node;
+    }
+    if (!slowest || speeds[*slowest] > suspicious_share_of_speed * std::ranges::max(speeds)) break;
+    ++turns[*slowest % groups];
+    std::vector<Rank> group;
+    for (std::size_t node = *slowest % groups; node < speeds.size(); node += groups)
+      group.push_back(static_cast<Rank>(node));
+    const std::vector<double> measured = measure(group, duration);
+    for (std::size_t i = 0; i < group.size(); ++i) {
+      double& best = speeds[static_cast<std::size_t>(group[i])];
+      best = std::max(best, measured[i]);
     }
   }
   return speeds;

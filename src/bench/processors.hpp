@@ -15,7 +15,7 @@ using MeasureSpeeds = std::function<std::vector<double>(const std::vector<Rank>&
 /// Returns the best speed of each node, after at most about `budget`.
 ///
 /// The nodes take turns in up to eight groups, because virtual nodes may share processors. Noise only lowers
-/// a speed, so the remaining turns go to the groups that have a slow node.
+/// a speed, so each of the remaining turns goes to the group with the slowest node.
 std::vector<double> survey_processors(Rank nodes, Seconds budget, const MeasureSpeeds& measure);
 
 /// Collective. Does the same for the nodes of `world`. All ranks of a node compute at the same time, and the

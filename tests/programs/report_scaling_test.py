@@ -226,11 +226,12 @@ def test_the_stated_price_in_convergence_is_that_of_the_linked_tables():
 
 
 def test_poor_scaling_is_a_finding_with_its_cause_and_cure():
-    # A step of 100 ms waits 14 s for 2 × 7/8 × 100 MB at 100 Mbit/s. Its forward pass takes a third.
+    # A step of 100 ms waits 14 s for 2 × 7/8 × 100 MB at 100 Mbit/s.
+    # For 90 %, it may wait a ninth of its compute time.
     [finding] = report_on(Cluster(slots=1, rate=12.5)).findings
     assert finding.title == "Weak scaling of training is poor: the efficiency on 8 hosts is 1 %"
-    assert "The cause is the bandwidth: at 100 Mbit/s, the links alone need 14 s." in finding.evidence
-    assert "a step computed for 21.1 s" in finding.advice and "the links had 21.1 Gbit/s" in finding.advice
+    assert "The cause is the bandwidth: at 100 Mbit/s, the allreduce needs 14 s." in finding.evidence
+    assert "a step computed for 126 s" in finding.advice and "the links had 126 Gbit/s" in finding.advice
     [finding] = report_on(Cluster(slots=1, rate=12.5), extra="# datatype: bf16\n").findings
     assert "47.7 MiB of gradients" in finding.evidence
 

@@ -125,7 +125,7 @@ TEST_CASE("a node whose processor was disturbed gets more turns, and a slow one 
         bench::survey_processors(nodes, Seconds(6), [&](const std::vector<Rank>& group, Seconds duration) {
           std::vector<double> measured;
           for (const Rank node : group)
-            measured.push_back(++turns[node] < 3 && node == 1 ? 10 : node == 2 ? 50 : 100);
+            measured.push_back(++turns[node] < 8 && node == 1 ? 10 : node == 2 ? 50 : 100);
           CHECK((nodes > 8 || group.size() == 1));
           spent += duration;
           return measured;

@@ -42,7 +42,7 @@ MAX_LATENCY_SHARE = 0.1  # of the limit, for a size that says something about ba
 MIN_BYTES_IN_MEMORY = 256 << 10  # such a size on one host
 MAX_SHARE = 1.2  # of the limit; a faster collective has paths that the measurement of the links has missed
 NEARLY_BEST = 0.9  # of the highest throughput
-BACKWARD_SHARE = 2 / 3  # of the compute time of the synthetic model
+GOOD_EFFICIENCY = 0.9  # at which the cures for poor scaling aim
 
 
 @dataclass
@@ -216,32 +216,30 @@ def cause_and_cure(run: ScalingRun, workload: Workload, result: Result) -> tuple
     row = result.rows[0]
     hosts = row.hosts
     gradient_bytes = workload.size * PARAMETER_BYTES.get(workload.datatype, 4)
-    # Only the backward pass can hide communication.
-    communication = result.time - (1 - BACKWARD_SHARE) * row.compute_time
+    exposed = result.time - row.compute_time
+    # The cures do not count on more overlap, because the last bucket is never hidden.
+    factor = exposed / row.compute_time / (1 / GOOD_EFFICIENCY - 1)
     cause = (
-        f"Each step computes for {duration(row.compute_time)}, and needs about {duration(communication)} for "
-        f"the allreduce of {size(gradient_bytes)} of gradients."
+        f"Each step computes for {duration(row.compute_time)}, and waits another {duration(exposed)} for the "
+        f"allreduce of {size(gradient_bytes)} of gradients."
     )
     cure = (
-        f"The backward pass would hide the allreduce if a step computed for "
-        f"{duration(communication / BACKWARD_SHARE)}, as with a larger batch or gradient accumulation"
+        f"The efficiency would be at least {percent(GOOD_EFFICIENCY)} if a step computed for "
+        f"{duration(factor * row.compute_time)}, as with a larger batch or gradient accumulation"
     )
     network = run.network if len(hosts) > 1 else None
     link_bytes = 2 * (1 - 1 / result.case.shape.hosts) * gradient_bytes
-    if network and (transfer := network.transfer_us(hosts, link_bytes)) >= communication / FAR_BELOW:
+    if network and (transfer := network.transfer_us(hosts, link_bytes)) >= exposed / FAR_BELOW:
         rate = link_bytes / transfer
-        needed = rate * communication / (BACKWARD_SHARE * row.compute_time)
         cause += (
-            f" The cause is the bandwidth: at {bit_rate(rate)}, the links alone need {duration(transfer)}."
+            f" The cause is the bandwidth: at {bit_rate(rate)}, the allreduce needs {duration(transfer)}."
         )
-        return cause, f"{cure}, or if the links had {bit_rate(needed)}."
-    if network and (waiting := 2 * least_latency(network, hosts)) >= communication / FAR_BELOW:
+        cure += f", or if the links had {bit_rate(factor * rate)}"
+    elif network and (waiting := 2 * least_latency(network, hosts)) >= exposed / FAR_BELOW:
         cause += f" The cause is the latency: the rounds of one allreduce alone take {duration(waiting)}."
     elif network or len(hosts) == 1:
-        cause += (
-            " The links do not explain this, so" if network else " On one host,"
-        ) + " the cause is the work of the processors and the memory."
-        return cause, f"{cure}. Also leave each rank a spare core for its communication."
+        cause += " The cause is the work of the processors and the memory, and not the network."
+        cure += ". A spare core for the communication of each rank helps too"
     else:
         cause += " The links were not measured; `--kinds links` would tell whether they are the cause."
     return cause, f"{cure}."
@@ -258,7 +256,7 @@ def poor_scaling(run: ScalingRun, workload: Workload) -> Iterator[Finding]:
         f"On {result.case.shape}, the throughput is {rounded(workload.speedup(result))} times that on "
         f"{counted(base.hosts, 'host') if base.hosts < result.case.shape.hosts else base}."
     )
-    if result.case.variant == "dense":
+    if result.case.variant == "dense" and result.rows[0].compute_time:
         cause, advice = cause_and_cure(run, workload, result)
         evidence += f" {cause}"
         if (choice := recommended(workload.on(result.case.shape))) is not result:
