@@ -290,6 +290,14 @@ def test_no_host_is_blamed_if_no_two_hosts_communicate():
     assert column("hosts", "train-weak") == ["a=0"]
 
 
+@pytest.mark.long("programs")
+def test_a_time_budget_ends_the_search_for_a_host_and_leaves_a_report():
+    on_hosts("abc")
+    command = [*with_report("echo report"), "--hostfile", "hosts", "--time-budget", "50s"]
+    assert "\nreport\n" in run(*command, status=1, env={"HALT": "1"})
+    assert "--time-budget has ended the search" in column("note", "failed")[0] and not column("hosts", "lost")
+
+
 def test_the_expected_bandwidth_can_be_stated_later():
     for options in [], ["--link-rate", "25gbit"], ["--link-rate", "25gbit"]:
         run(*on_hosts("ab"), *SELECTED, *options)

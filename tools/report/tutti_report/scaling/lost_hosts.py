@@ -9,6 +9,7 @@ import os
 import re
 import shlex
 import socket
+import time
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -38,6 +39,12 @@ class Outcome(IntEnum):
     WORKS = 0
     WARNS = 1  # MPI works, but tutti's own connections fail, as happens in one direction behind a firewall
     FAILS = 2
+
+
+def seconds_of_wait() -> float:
+    """A probe must end, even if the user has turned the timeout off."""
+    given = os.environ.get("TUTTI_TIMEOUT", "")
+    return float(given) if re.fullmatch(r"[1-9][0-9]*(\.[0-9]*)?", given) else WAIT_SECONDS
 
 
 def first_error(result: Result | Failure) -> str:
@@ -82,19 +89,19 @@ def lost_packet_size(host: str) -> int:
 
 
 class Search:
-    """One search for lost hosts. `start_seconds` is enough to start a job, and no job runs longer than
-    `probe_seconds`."""
+    """One search for lost hosts. `start_seconds` is enough to start a job. The search raises Failure at the
+    `deadline`, which is on the monotonic clock."""
 
-    def __init__(self, cluster: Cluster, runner: Runner, start_seconds: float, probe_seconds: float) -> None:
+    def __init__(self, cluster: Cluster, runner: Runner, start_seconds: float, deadline: float) -> None:
         self.cluster = cluster
         self.runner = runner
         self.start_seconds = start_seconds
-        self.probe_seconds = probe_seconds
+        self.deadline = deadline
         self.results: dict[tuple[str, ...], Result] = {}  # of the probes, by the names of their hosts
 
     def run(self, hosts: Sequence[Host]) -> list[LostHost] | None:
         """Returns some hosts that cannot take part; another search may find more. Returns an empty list if
-        the hosts work together, and None if they fail for a reason that no host explains."""
+        the hosts work together again, and None if all hosts fail alike."""
         if self.outcome(hosts) != Outcome.FAILS:
             return []
         self.runner.progress.print("A test job has failed; searching for the hosts that cannot take part.")
@@ -102,22 +109,33 @@ class Search:
         probed = self.cluster.hosts[: len(hosts) + 2]
         if silent := self.silent_hosts(probed):
             return None if silent == probed else self.explain_silence(silent, probed)
-        return self.blame(*pair) if len(hosts) > 1 and (pair := self.faulty_pair(hosts)) else None
+        return self.blame(*pair) if len(hosts) > 1 and (pair := self.faulty_pair(hosts)) else []
+
+    def execute(self, command: Sequence[object], seconds: float) -> Result:
+        # The ranks have nothing to save, so Open MPI need not wait for them after a failure.
+        variables = os.environ | {"OMPI_MCA_odls_base_sigkill_timeout": "0"}
+        result = self.runner.run(
+            command, env=variables, timeout=min(seconds, self.deadline - time.monotonic())
+        )
+        if result.timed_out and time.monotonic() >= self.deadline:
+            raise Failure(
+                "a test job hangs or fails, and --time-budget has ended the search for the faulty host"
+            )
+        return result
 
     def probe(self, hosts: Sequence[Host]) -> Result:
         """Lets one rank on each host send a message to every other."""
         names = tuple(host.name for host in hosts)
         if names not in self.results:
             size = PROBE_BYTES * len(hosts)
+            wait = seconds_of_wait()
             command = [
                 *self.cluster.launch_command(len(hosts), [replace(host, slots=1) for host in hosts]),
-                *("env", f"TUTTI_TIMEOUT={os.environ.get('TUTTI_TIMEOUT', WAIT_SECONDS)}"),
+                *("env", f"TUTTI_TIMEOUT={wait:g}"),
                 *(self.cluster.options.tutti, "bench", "--collective", "alltoall"),
                 *("-b", size, "-e", size, "-n", 1, "-w", 0),
             ]
-            # The ranks have nothing to save, so Open MPI need not wait for them after a failure.
-            variables = os.environ | {"OMPI_MCA_odls_base_sigkill_timeout": "0"}
-            self.results[names] = self.runner.run(command, env=variables, timeout=self.probe_seconds)
+            self.results[names] = self.execute(command, self.start_seconds + 2 * wait + len(hosts) / 10)
         return self.results[names]
 
     def outcome(self, hosts: Sequence[Host]) -> Outcome:
@@ -143,7 +161,7 @@ class Search:
             f"({shlex.join(map(str, command))} 2>&1 | grep '^tutti [0-9]' | sed 's/.*/{number}/') & "
             for number, command in enumerate(commands)
         )
-        answers = self.runner.run(["sh", "-c", f"{script}wait"], timeout=self.start_seconds).output.split()
+        answers = self.execute(["sh", "-c", f"{script}wait"], self.start_seconds).output.split()
         return [host for number, host in enumerate(hosts) if str(number) not in answers]
 
     def explain_silence(self, silent: Sequence[Host], probed: Sequence[Host]) -> list[LostHost]:

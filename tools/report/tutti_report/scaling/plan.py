@@ -1,6 +1,7 @@
 """Which jobs a scaling run has, in which order, and how long they may take."""
 
 import argparse
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -104,10 +105,14 @@ class Timetable:
             shortest = max(MIN_SECONDS, min(start_seconds, DEFAULT_SECONDS) / 2)
             self.unit = min(max(fitting, shortest), DEFAULT_SECONDS if has_commands else MAX_SECONDS)
         self.total_seconds = MARGIN * (starts + shares * self.unit) + REPORT_SECONDS
-        if budget is not None and jobs and budget < (least := min(map(self.expected, jobs)) + REPORT_SECONDS):
+        self.budget = budget
+        self.least_seconds = min(map(self.expected, jobs), default=-math.inf) + REPORT_SECONDS
+
+    def require_time_for_a_job(self) -> None:
+        if self.budget is not None and self.budget < self.least_seconds:
             raise Failure(
-                f"--time-budget leaves {duration(max(0, budget))}, but one job and the report need "
-                f"{duration(least)}, and all jobs {duration(self.total_seconds)}"
+                f"--time-budget leaves {duration(max(0, self.budget))}, but one job and the report need "
+                f"{duration(self.least_seconds)}, and all jobs {duration(self.total_seconds)}"
             )
 
     def measuring(self, job: Job) -> float:

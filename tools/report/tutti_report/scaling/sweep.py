@@ -21,7 +21,7 @@ from . import prediction, user_command
 from .arguments import read_options
 from .cluster import Cluster, doubling_to
 from .experiment import MODEL_BYTES_PER_PARAMETER, Experiment, requested_model
-from .lost_hosts import WAIT_SECONDS, Search, first_error
+from .lost_hosts import Search, first_error
 from .plan import ALGORITHMS, REPORT_SECONDS, UNPLANNED_SECONDS, Job, Timetable, jobs_of
 from .result_file import ResultFile
 
@@ -67,7 +67,9 @@ def print_plan(options: argparse.Namespace, cluster: Cluster) -> None:
     counts = cluster.rank_counts()
     jobs = jobs_of(options, counts, cluster.hosts[0].slots if cluster.hosts else counts[-1])
     start_seconds = 1 + counts[-1] / 100
-    print(announcement(options, cluster, jobs, Timetable(jobs, start_seconds, options.time_budget), 0))
+    timetable = Timetable(jobs, start_seconds, options.time_budget)
+    timetable.require_time_for_a_job()
+    print(announcement(options, cluster, jobs, timetable, 0))
     print(f"That assumes {duration(start_seconds)} for the start of a job, which a real run measures first.")
 
 
@@ -86,7 +88,7 @@ class Sweep:
         self.failed: list[Job] = []
         self.skipped: list[Job] = []
         self.lost: list[str] = []
-        self.may_find_lost_hosts = self.options.launcher != "none"  # until a search ends without a culprit
+        self.may_find_lost_hosts = self.options.launcher != "none"  # until a search has been in vain
 
     def run(self) -> None:
         begin, budget, all_hosts = time.monotonic(), self.options.time_budget, self.cluster.hosts
@@ -105,6 +107,9 @@ class Sweep:
         jobs, elapsed = self.remaining(), time.monotonic() - begin
         present = len(self.planned()) - len(jobs)
         timetable = Timetable(jobs, self.experiment.start_seconds, budget and budget - elapsed)
+        # If a search has used up the time, the jobs are skipped, and the report tells what it has found.
+        if not self.results.gaps:
+            timetable.require_time_for_a_job()
         if jobs:
             self.progress.print(announcement(self.options, self.cluster, jobs, timetable, elapsed))
         else:
@@ -185,8 +190,14 @@ class Sweep:
         if time.monotonic() + start_seconds > self.experiment.deadline:
             return False
         hosts = self.cluster.hosts_for(ranks)
-        probe_seconds = self.options.timeout or start_seconds + 2 * WAIT_SECONDS + len(hosts) / 10
-        lost = Search(self.cluster, self.experiment.runner, start_seconds, probe_seconds).run(hosts)
+        try:
+            lost = Search(self.cluster, self.experiment.runner, start_seconds, self.experiment.deadline).run(
+                hosts
+            )
+        except Failure as failure:
+            warn(failure)
+            self.fail(Job("search", "", ranks), failure)
+            lost = None
         self.may_find_lost_hosts = lost is not None
         for host in lost or []:
             self.progress.print(f"The run goes on without the host {host.name}. {host.evidence}")
