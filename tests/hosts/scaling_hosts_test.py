@@ -113,15 +113,29 @@ def test_a_scaling_run_names_a_host_behind_a_firewall_and_measures_the_others(la
         assert "firewall" in (hosts.folder / "scaling.html").read_text()
 
 
+def reject_connections(hosts, host):
+    hosts.filter_input(host, "ct state established,related accept; reject")
+
+
 @pytest.mark.long("clusters")
-def test_a_firewall_on_the_host_of_the_launcher_is_not_blamed_on_the_others():
+@pytest.mark.parametrize(
+    "plant, faulty, title",
+    [
+        (reject_connections, [2], "Other hosts cannot communicate with the host h2"),
+        (reject_connections, [4], "Other hosts cannot communicate with the host h4"),
+        (FAULTS["firewall"], [1], "The launcher on h1 cannot start tutti on any other host"),
+        (FAULTS["firewall"], [2, 3, 4], "No two of the tested hosts can communicate"),
+        (lose_large_packets, [1], "Small messages pass, but large messages hang between h1 and the hosts"),
+    ],
+)
+def test_other_firewalls_and_faults_of_the_whole_cluster_are_named(plant, faulty, title):
     with Hosts(4) as hosts:
-        FAULTS["firewall"](hosts, 1)
+        hosts.limit_links("100mbit")
+        for host in faulty:
+            plant(hosts, host)
         with scaling_run(hosts, "mpirun", 1, "--kinds", "links") as job:
             assert job.status(500) == 1, job.output
-        assert findings_in(job.output) == ["The launcher on h1 cannot start tutti on any other host"], (
-            job.output
-        )
+        assert [found[: len(title)] for found in findings_in(job.output)] == [title], job.output
 
 
 @pytest.mark.long("clusters")

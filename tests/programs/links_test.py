@@ -51,6 +51,11 @@ CASES = {
     ),
     "two paused": (Cluster(8, paused=both("h2", 1e6) | both("h7", 1e6)), *2 * ["Host h[27] is intermittent"]),
     "paused pair": (Cluster(4, paused=both("h1", 1e6, "h2")), "The link from h1 to h2 is intermittent"),
+    "short pauses": (
+        Cluster(4, paused=both("h3", 300e3) | both("h3", 700e3, "h2")),
+        "Host h3 is intermittent",
+    ),
+    "flows of a far host": (Cluster(4, latency_us=20e3, one_flow={("h2", "*"): 500}),),
     "retransmission": (Cluster(4, paused=both("h3", 220e3)),),
     "flows": (Cluster(8, one_flow={("*", "*"): 400}), "The network limits each flow: .* gets 400 Mbit/s"),
     "flows of a sender": (Cluster(4, one_flow={("h2", "*"): 500}), "Host h2 limits each flow when sending"),

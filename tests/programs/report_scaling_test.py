@@ -200,11 +200,11 @@ def test_the_plan_of_auto_can_be_pasted_unless_it_is_slower(factor, method, refe
     [setting] = report_on(Cluster(compute=400e3), factor=times(factor, variant=["auto"])).settings
     shell, python, cpp = setting.lines
     assert setting.reference == reference and shell.endswith(method[-4:])
-    assert f'method="{method}")' in python and f'{{.method = "{method}"}}' in cpp
+    assert f'method="{method}", steps=' in python and f'{{.method = "{method}", .steps = ' in cpp
     run(TUTTI, *shlex.split(shell)[1:], "--steps", 1)
     module = ast.parse((ROOT / "bridges/torch/python/tutti_torch/synchronizer.py").read_text())
     [function] = [node for node in module.body if f"tutti_torch.{getattr(node, 'name', '')}(" in python]
-    assert "method" in [argument.arg for argument in function.args.args]
+    assert {"method", "steps"} <= {argument.arg for argument in function.args.args + function.args.kwonlyargs}
 
 
 def test_the_stated_price_in_convergence_is_that_of_the_linked_tables():
@@ -256,6 +256,7 @@ def test_poor_scaling_is_blamed_on_the_links_only_if_they_explain_it(cluster, fa
         ("mtu", ["h8;h2"], "Small messages pass, but large messages hang between h2 and the host h8"),
         ("pair", ["h8;h2"], "Host h2 and host h8 cannot communicate"),
         ("unreachable", ["h7", "h8"], "Other hosts cannot communicate with the hosts h7 and h8"),
+        ("network", ["h7;h1", "h8;h1"], "No two of the tested hosts can communicate"),
         ("launcher", ["h7;h1", "h8;h1"], "The launcher on h1 cannot start tutti on any other host"),
     ],
 )
@@ -263,7 +264,7 @@ def test_a_lost_host_is_the_first_finding_and_its_partner_is_not_lost(variant, h
     lost = "".join(line_of(kind="lost", variant=variant, hosts=names, note="Why.") for names in hosts)
     report = report_on(fault=SLOW_HOST, extra=lost)
     assert titles(report)[0].startswith(title) and titles(report)[1].startswith("Host h3 is slow")
-    assert re.search("had to leave out (h7 and )?h8;", report.verdicts[0].text)
+    assert re.match("The run had to leave out (h7 and )?h8; host h3", report.verdicts[0].text)
 
 
 @pytest.mark.parametrize("rate, unit", [(6.25, "Mbit/s"), (1250, "Gbit/s")])
@@ -466,7 +467,7 @@ def test_the_page_begins_with_the_verdict_and_escapes_names():
     path.write_text(path.read_text().replace("local:", "<i>:"))
     assert main(["s.csv"]) == 0
     page = Path("report.html").read_text()
-    places = [page.index(text) for text in ("The links were not", "Findings", "<img ", "<pre>tutti train")]
+    places = [page.index(text) for text in ("the links were not", "Findings", "<img ", "<pre>tutti train")]
     assert places == sorted(places) and "<i>" not in page
 
 

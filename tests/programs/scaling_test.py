@@ -63,7 +63,9 @@ def fakes(folder):
           esac
           shift
         done
-        if [[ "$PLACES " =~ \ (${DEAD:-none})\  && ${#calls[@]} -ge ${DEATH:-0} ]]; then exit 255; fi
+        if [[ "$PLACES " =~ \ (${DEAD:-none})\  && ${#calls[@]} -ge ${DEATH:-0} ]]; then
+          echo Permission denied; exit 255
+        fi
         unset NCCL_IB_HCA  # as ssh does
         exec "$@" """,
     )
@@ -77,6 +79,10 @@ def fakes(folder):
             echo "tutti: error: ${ERROR:-no answer}"; exit 1
           fi
         done
+        if [ -n "${REJECTING:-}" ]; then  # as Open MPI behind a firewall that rejects connections
+          [[ $RANKS -gt 2 && "${places[*]}" == *$REJECTING* ]] && exit 1
+          [[ $RANKS = 2 && ${places[0]} = "$REJECTING" ]] && echo warning: cannot connect the ranks by TCP
+        fi
         case $* in
           ${FAILING:-none}) echo "tutti: error: ${ERROR:-out of memory, sorry}"; exit 1 ;;
           --version) echo tutti 1 ;;
@@ -283,11 +289,27 @@ def test_one_faulty_host_of_many_is_found_with_few_jobs():
     assert column("hosts", "lost") == ["n077"] and text_of("calls").count("alltoall") < 20
 
 
-def test_no_host_is_blamed_if_no_two_hosts_communicate():
-    blocked = " ".join(map(firewall, "abcd"))
-    run(*on_hosts("abcd"), "--kinds", "train", status=1, env={"BLOCKED": blocked})
-    assert not column("hosts", "lost") and column("note", "failed") == ["no answer"]
-    assert column("hosts", "train-weak") == ["a=0"]
+@pytest.mark.parametrize("host", "abcde")
+def test_a_host_that_fails_only_in_jobs_on_three_hosts_is_found(host):
+    run(*on_hosts("abcde"), *SELECTED, status=1, env={"REJECTING": host})
+    assert column("hosts", "lost") == [host] and ("bench", "selected", 4) in keys()
+
+
+def test_one_host_is_measured_if_no_two_hosts_communicate():
+    run(*on_hosts("abcd"), "--kinds", "train", status=1, env={"BLOCKED": " ".join(map(firewall, "abcd"))})
+    assert column("variant", "lost") == ["network"] and column("hosts", "lost") == ["b;a", "c;a", "d;a"]
+    assert column("hosts", "train-weak") == ["a=0"] and not column("note", "failed")
+
+
+def test_no_host_is_blamed_for_an_error_that_also_one_host_has():
+    run(*on_hosts("abc"), *SELECTED, status=1, env={"FAILING": "[bi]*"})
+    assert not column("hosts", "lost") and column("note", "failed") == ["out of memory, sorry"]
+
+
+def test_a_run_continues_after_ports_have_been_opened():
+    run(*on_hosts("abc"), *SELECTED, status=1, env={"BLOCKED": firewall("c")})
+    repair = {"OMPI_MCA_btl_tcp_port_min_v4": "5000", "SETTING": ',"TUTTI_PORTS":"6000-6100"'}
+    assert "2 jobs measured, 1 were there" in run(*on_hosts("abc"), *SELECTED, env=repair)
 
 
 @pytest.mark.long("programs")
@@ -308,6 +330,8 @@ def test_the_expected_bandwidth_can_be_stated_later():
 def test_every_job_has_a_timeout():
     output = run(*FAKE, *ONCE, "--timeout", "5s", "--kinds", "command-weak", "--", "sleep", 600, status=1)
     assert "did not end, and was stopped" in output and column("ranks", "failed") == ["2"]
+    run(*on_hosts("ab"), "--kinds", "links", "--timeout", "20s", "--output", "links.csv")
+    assert "--seconds 10 --links" in text_of("calls")
 
 
 def test_the_variant_auto_has_the_plan_for_the_measured_links():
@@ -322,13 +346,13 @@ def test_the_variant_auto_has_the_plan_for_the_measured_links():
     assert slow in text_of("calls")
 
 
-def test_a_broken_launcher_is_not_taken_for_lost_hosts_and_still_gets_a_report():
+def test_a_broken_launcher_gets_a_report_with_its_message():
     on_hosts("abc")
     command = [*with_report("echo report"), "--hostfile", "hosts", *SELECTED]
     broken = {"DEAD": "a|b|c"}
     output = run(*command, status=1, env=broken)
-    assert "no job starts" in output and "goes on without" not in output and "\nreport\n" in output
-    assert column("ranks", "failed") == ["3", "2", "1"]
+    assert "no job starts" in output and "\nreport\n" in output
+    assert column("variant", "lost") == ["launcher"] and "Permission denied" in column("note", "lost")[0]
     # The same command continues after the repair, and a second failure keeps its results.
     run(*command)
     measured = keys()

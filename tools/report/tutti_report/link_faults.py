@@ -26,6 +26,8 @@ LATE = 3  # times the typical latency
 STALLED = 0.1  # of the link's best rate; healthy links on a loaded machine have reached 0.46
 DIPPED = 0.5  # the same for a transfer that only helps to locate a stall
 PAUSED_US = 500e3  # between two heartbeats; a lost packet or a busy processor delays them by much less
+STEADY_US = 200e3  # a link with shorter pauses has not needed a retransmission timeout
+LONG_LINK_US = 2e3  # of latency
 CAPPED = 1.5  # times the rate of one flow, for several flows
 BELOW_EXPECTED = 2 / 3  # of the expected rate, of which the headers of TCP alone take 6 %
 SLOW_CPU = 0.75  # of the typical speed
@@ -186,14 +188,16 @@ class Diagnosis:
         """An outage also causes losses and slow transfers, so it explains all links of its host."""
         watched = [link for link in self._unexplained if link.pause_us]
         paused = [link for link in watched if link.pause_us > PAUSED_US + 4 * link.latency_us]
-        if len(paused) < len(watched):
-            steady_hosts = {host for link in watched if link not in paused for host in link.ends}
-            for host, count in Counter(host for link in paused for host in link.ends).items():
-                if count > 1 and host not in steady_hosts:
-                    self.faults.append(
-                        Fault("stalls", "host", [link for link in paused if host in link.ends], [host])
-                    )
-                    self._explain(self._links_of[host])
+        steady = [link for link in watched if link.pause_us < STEADY_US + 4 * link.latency_us]
+        # If no link is steady, no host stands out.
+        suspects = {host for link in paused for host in link.ends if steady}
+        suspects -= {host for link in steady for host in link.ends}
+        pauses = {host: [link.pause_us for link in watched if host in link.ends] for host in suspects}
+        for host in sorted(suspects, key=lambda host: (-min(pauses[host]), host)):
+            own = [link for link in paused if host in link.ends and link in self._unexplained]
+            if own and len(pauses[host]) > 1:
+                self.faults.append(Fault("stalls", "host", own, [host]))
+                self._explain(self._links_of[host])
         if pairs := [link for link in self._unexplained if link in paused]:
             self.faults.append(Fault("stalls", "pairs", pairs))
             ends = {link.ends for link in pairs}
@@ -213,6 +217,8 @@ class Diagnosis:
             ]
             self.faults.append(Fault("flows", "network", [link for link in links if link in capped]))
             return
+        if self.typical_latency_us > LONG_LINK_US:
+            return  # several flows also start faster, so chance decides which links gain
         sent, received = (
             {
                 host: way

@@ -411,6 +411,11 @@ def section_of(network: Network) -> Section:
         f"{counted(count * (count - 1) // 2, 'pair')} measured, from host memory. A typical link carries "
         f"{bit_rate(network.typical_rate)}, and the median latency is {duration(network.latency_us([]))}."
     ]
+    if any(link.pause_us for link in network.links):
+        notes.append(
+            "The links were watched for seconds. To find rarer outages, run `tutti bench --links "
+            "--format csv --seconds 1800` on all hosts, and pass its output to `tutti report`."
+        )
     if expected := network.diagnosis.expected_rate:
         notes[0] += f" The expected bandwidth is {bit_rate(expected)}."
     else:

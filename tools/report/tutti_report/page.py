@@ -39,7 +39,8 @@ ol { list-style: none; padding: 0; }
                                margin: .75rem 0; }
 .healthy { border-color: #009E73; background: #f3faf7; }
 .verdict { border-color: #0072B2; background: #f2f7fb; font-size: 1.2rem; max-width: none; }
-pre { font-size: .875rem; background: #f4f4f4; padding: .6rem 1rem; margin: .4rem 0 1rem; overflow-x: auto; }
+pre { font-size: .875rem; background: #f4f4f4; padding: .6rem 1rem; margin: .4rem 0 1rem;
+      white-space: pre-wrap; }
 .detail, figcaption { color: #555; font-size: .875rem; }
 .figures { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 26rem), 1fr));
            gap: 1.5rem 2rem; margin-top: 1rem; }

@@ -79,6 +79,7 @@ def parameter_count(text: str) -> int:
 
 
 def bandwidth(text: str) -> str:
+    text = text.lower()
     quantity(text, dict.fromkeys(("kbit", "mbit", "gbit"), 1), "a bandwidth such as 500mbit or 25gbit")
     return text
 

@@ -4,6 +4,7 @@ import argparse
 import itertools
 import math
 import os
+import re
 import shlex
 import signal
 import socket
@@ -23,6 +24,7 @@ from .result_file import ResultFile
 from .results import PARAMETER_BYTES, collective_of
 
 MODEL_BYTES_PER_PARAMETER = 32  # on a rank: parameters, gradients, and the state of `local` or a codec
+REPAIR_VARIABLES = "^TUTTI_TIMEOUT$|(?i:_ports?(_|$))"
 MIN_STEPS = 5  # that a job should have time for, including its warm-up
 
 
@@ -127,6 +129,10 @@ class Experiment:
         variables = dict(info["variables set"] or {})
         variables.pop("TUTTI_BUILD", None)  # selects the program, and is not a setting of it
         variables |= variables_matching(f"{NETWORK_VARIABLES}|(OMPI|PRTE)_MCA_")
+        # A run can continue after these have been changed to get through a firewall.
+        variables = {
+            name: value for name, value in variables.items() if not re.search(REPAIR_VARIABLES, name)
+        }
         settings: dict[str, object] = {
             "program": f"tutti {info['version']}, {info['build']}, checksum {checksum}",
             "MPI": info["MPI"],
@@ -181,9 +187,10 @@ class Experiment:
         may_be_long: bool = False,
     ) -> Result:
         """With `may_be_long`, the user has chosen a size, of which even one sample may take any time."""
+        seconds = min(timetable.measuring(job), (self.options.timeout or math.inf) / 2)
         command = [
             *(self.options.tutti, "bench", "--format", "csv", "--device", self.options.device),
-            *("--seconds", f"{timetable.measuring(job):.3g}", *arguments),
+            *("--seconds", f"{seconds:.3g}", *arguments),
         ]
         return self.launch(
             job.ranks, [*prefix, *command], UNPLANNED_SECONDS if may_be_long else timetable.timeout(job)

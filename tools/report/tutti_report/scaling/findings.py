@@ -194,12 +194,19 @@ def lost_hosts_finding(run: ScalingRun, gaps: Sequence[Gap]) -> Finding:
             advice = (
                 f"Check the routes and the filters of both hosts, and the switches between them. {firewall}"
             )
+        case "network":
+            title = "No two of the tested hosts can communicate"
+            advice = (
+                "Check the firewalls of all hosts (`nft list ruleset`), and that MPI uses a network that "
+                f"connects them (for Open MPI, `--mca btl_tcp_if_include`). {firewall} If the links have "
+                "less than 1 Mbit/s, raise `TUTTI_TIMEOUT`."
+            )
         case "launcher":
             title = f"The launcher on {partner} cannot start tutti on any other host"
             advice = (
                 f"Check that {partner} can log in to the other hosts, that they have tutti in the same path, "
                 f"and that they can connect back to {partner}. {firewall} To test {partner}, repeat the run "
-                "from another host."
+                "from another host. If a start takes longer than 15 s, raise `TUTTI_TIMEOUT`."
             )
         case _:
             title = f"The launcher cannot start tutti on the {hosts}"
@@ -356,7 +363,10 @@ def verdict_of(run: ScalingRun) -> list[str]:
         return ["Nothing was measured: these are the predictions of a model"]
     clauses = [links_clause(run)]
     if run.lost_hosts:
-        clauses[0] += f", but the run had to leave out {listed(run.lost_hosts)}"
+        clauses = [
+            f"The run had to leave out {listed(run.lost_hosts)}",
+            clauses[0][0].lower() + clauses[0][1:],
+        ]
     if sweeps := run.sweeps():
         clauses.append(collective_clause(run, sweeps[max(sweeps)]))
         if slow := [shortfall.sweep[-1].case.shape for shortfall in shortfalls_of(run)]:
@@ -393,18 +403,24 @@ def training_lines(options: str) -> list[str]:
     setting = "+".join(filter(None, (given.get("sync", "bsp"), given.get("codec"))))
     return [
         f"tutti train {options}",
-        f'sync = tutti_torch.synchronize(model, optimizer, method="{setting}")  # PyTorch',
-        f'tutti::Synchronizer sync(world, tensors, {{.method = "{setting}"}});  // C++',
+        f'sync = tutti_torch.synchronize(model, optimizer, method="{setting}", steps=steps)  # PyTorch',
+        f'tutti::Synchronizer sync(world, tensors, {{.method = "{setting}", .steps = steps}});  // C++',
     ]
 
 
 def price_of(options: str) -> tuple[str, str]:
     """Says what these options of `tutti train` cost in convergence, and where the table is."""
     if "--sync local" in options:
+        codec = options.partition("--codec ")[2].partition(":")[0]
+        others = (
+            "Longer periods"
+            if codec in ("", "bf16", "int8", "int4")
+            else f"Longer periods and {codec}, which that test does not cover,"
+        )
         return (
             "Local SGD changes the convergence. On our eight test tasks, periods of 4 and 32 steps with int4 "
-            "kept at least 74 % and 63 % of what synchronous SGD gains over a single rank. Longer periods "
-            "and sparse codecs can cost more, and a learning rate that is already high can diverge.",
+            "kept at least 74 % and 63 % of what synchronous SGD gains over a single rank. "
+            f"{others} can cost more, and a learning rate that is already high can diverge.",
             "results.md#kinds-of-models",
         )
     return (
@@ -436,6 +452,11 @@ def training_setting(run: ScalingRun, workload: Workload) -> Iterator[Setting]:
     options = choice.rows[0].note
     price, reference = price_of(options)
     reason += f". {price} Compare the loss of your model with that of a dense run."
+    if choice.case.variant == "auto":
+        reason += (
+            " The plan fits only this size and step time. For another model, use the method `auto` itself, "
+            "or repeat the run with `--parameters` and `--compute`."
+        )
     yield Setting(run.name, reason, training_lines(options), reference)
 
 

@@ -11,11 +11,12 @@ import shlex
 import socket
 import time
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 
 from ..command_line import Failure
+from ..content import listed
 from ..jobs import Result, Runner
 from .cluster import Cluster, Host
 from .results import Loss
@@ -25,6 +26,7 @@ WAIT_SECONDS = 15  # after which a rank of a probe gives up, unless the user has
 MAX_CONTROLS = 3  # other hosts with which the hosts of a faulty pair are tried
 # Each rank sends this much to every other rank, which is more than the largest MTU.
 PROBE_BYTES = 16 << 10
+OWN_CONNECTIONS_FAIL = "cannot connect the ranks by TCP"  # a warning of src/core/bootstrap/mpi_job.cpp
 
 
 @dataclass
@@ -99,17 +101,23 @@ class Search:
         self.deadline = deadline
         self.results: dict[tuple[str, ...], Result] = {}  # of the probes, by the names of their hosts
 
-    def run(self, hosts: Sequence[Host]) -> list[LostHost] | None:
-        """Returns some hosts that cannot take part; another search may find more. Returns an empty list if
-        the hosts work together again, and None if all hosts fail alike."""
+    def run(self, hosts: Sequence[Host]) -> list[LostHost]:
+        """Returns some hosts that cannot take part; another search may find more."""
         if self.outcome(hosts) != Outcome.FAILS:
+            if warning := re.search(f".*{OWN_CONNECTIONS_FAIL}.*", self.probe(hosts).output):
+                self.runner.progress.print(warning[0])
             return []
         self.runner.progress.print("A test job has failed; searching for the hosts that cannot take part.")
         # Two more hosts can show that the launcher itself works.
         probed = self.cluster.hosts[: len(hosts) + 2]
         if silent := self.silent_hosts(probed):
-            return None if silent == probed else self.explain_silence(silent, probed)
-        return self.blame(*pair) if len(hosts) > 1 and (pair := self.faulty_pair(hosts)) else []
+            return self.explain_silence(silent, [host.name for host in probed if host.name not in silent])
+        if self.outcome(hosts[:1]) == Outcome.FAILS:
+            return []  # the network is not at fault
+        first, last = self.suspects(hosts)
+        if self.outcome([first, last]) == Outcome.FAILS:
+            return self.blame(first, last)
+        return self.find_refusing_host([hosts[0], *([] if first is hosts[0] else [first]), last])
 
     def execute(self, command: Sequence[object], seconds: float) -> Result:
         # The ranks have nothing to save, so Open MPI need not wait for them after a failure.
@@ -142,51 +150,54 @@ class Search:
         result = self.probe(hosts)
         if result.status != 0 or result.timed_out:
             return Outcome.FAILS
-        return Outcome.WARNS if "cannot connect the ranks by TCP" in result.output else Outcome.WORKS
+        return Outcome.WARNS if OWN_CONNECTIONS_FAIL in result.output else Outcome.WORKS
 
-    def silent_hosts(self, hosts: Sequence[Host]) -> list[Host]:
-        """Returns the hosts on which the launcher cannot start tutti."""
-        lost = []
+    def silent_hosts(self, hosts: Sequence[Host]) -> dict[str, str]:
+        """Returns the hosts on which the launcher cannot start tutti, each with the launcher's message."""
+        lost: dict[str, str] = {}
         for first in range(0, len(hosts), LAUNCHES_AT_ONCE):
             # A host gets a second chance, since many launchers at once can get in each other's way.
             silent = self.silent_among(hosts[first : first + LAUNCHES_AT_ONCE])
-            lost += self.silent_among(silent) if silent else []
+            lost |= self.silent_among([host for host in hosts if host.name in silent]) if silent else {}
         return lost
 
-    def silent_among(self, hosts: Sequence[Host]) -> list[Host]:
+    def silent_among(self, hosts: Sequence[Host]) -> dict[str, str]:
         """Tries all hosts at the same time, so that dead ones cost one timeout together."""
-        tutti = self.cluster.options.tutti
-        commands = [[*self.cluster.launch_command(1, [host]), tutti, "--version"] for host in hosts]
-        script = "".join(
-            f"({shlex.join(map(str, command))} 2>&1 | grep '^tutti [0-9]' | sed 's/.*/{number}/') & "
-            for number, command in enumerate(commands)
-        )
-        answers = self.execute(["sh", "-c", f"{script}wait"], self.start_seconds).output.split()
-        return [host for number, host in enumerate(hosts) if str(number) not in answers]
+        logs = {host.name: self.cluster.folder / f"start-{number}" for number, host in enumerate(hosts)}
+        script = ""
+        for host in hosts:
+            command = [*self.cluster.launch_command(1, [host]), self.cluster.options.tutti, "--version"]
+            script += f"{shlex.join(map(str, command))} >{shlex.quote(str(logs[host.name]))} 2>&1 & "
+        self.execute(["sh", "-c", f"{script}wait"], self.start_seconds)
+        outputs = {name: log.read_text(errors="replace") for name, log in logs.items()}
+        return {
+            # Open MPI puts its messages between lines of dashes.
+            name: " ".join(re.split(r"^-{20,}$", text.strip("-\n"), flags=re.MULTILINE)[0].split())[:300]
+            for name, text in outputs.items()
+            if not re.search("^tutti [0-9]", text, re.MULTILINE)
+        }
 
-    def explain_silence(self, silent: Sequence[Host], probed: Sequence[Host]) -> list[LostHost]:
+    def explain_silence(self, silent: Mapping[str, str], answering: Sequence[str]) -> list[LostHost]:
         here = socket.gethostname()
-        answering = [host.name for host in probed if host not in silent]
-        is_isolated = len(silent) > 1 and [name.partition(".")[0] for name in answering] == [
+        # If no other host answers, the fault is probably at the launcher's end.
+        is_isolated = len(silent) > 1 and {name.partition(".")[0] for name in answering} <= {
             here.partition(".")[0]
-        ]
+        }
         lost = []
-        for number, host in enumerate(silent):
-            evidence = "The launcher cannot start tutti there."
-            mtu = lost_packet_size(host.name) if number < MAX_CONTROLS else 0
+        for number, (name, message) in enumerate(silent.items()):
+            if number < MAX_CONTROLS:  # each test can take seconds
+                mtu = lost_packet_size(name)
+            evidence = f"The launcher cannot start tutti on {name}"
+            evidence += f", and prints: {message.rstrip('.')}." if message else "."
             if mtu:
-                evidence += (
-                    f" Small packets from {here} arrive, but packets of its MTU, {mtu} bytes, are lost."
-                )
-            if is_isolated:
-                lost.append(LostHost(host.name, "launcher", evidence, answering[0]))
-            else:
-                lost.append(LostHost(host.name, "mtu" if mtu else "silent", evidence))
+                evidence += f" Small packets from {here} arrive, but those of its MTU, {mtu} bytes, do not."
+            loss: Loss = "mtu" if mtu else "launcher" if is_isolated else "silent"
+            lost.append(LostHost(name, loss, evidence, here if is_isolated else ""))
         return lost
 
-    def faulty_pair(self, hosts: Sequence[Host]) -> tuple[Host, Host] | None:
-        """Finds the first host that fails together with the hosts before it, and then the first of these with
-        which it fails. Both steps are binary searches."""
+    def suspects(self, hosts: Sequence[Host]) -> tuple[Host, Host]:
+        """Finds the first host that fails together with the hosts before it, and then how many of these hosts
+        the failure needs. Returns the last of them, and that first host. Both steps are binary searches."""
 
         def fails(some: Sequence[Host]) -> bool:
             return self.outcome(some) == Outcome.FAILS
@@ -195,10 +206,19 @@ class Search:
         first = bisect_left(
             range(last - 1), True, key=lambda index: fails([*hosts[: index + 1], hosts[last]])
         )
-        pair = hosts[first], hosts[last]
-        return pair if fails(pair) else None
+        return hosts[first], hosts[last]
 
-    def blame(self, first: Host, second: Host) -> list[LostHost] | None:
+    def find_refusing_host(self, suspects: Sequence[Host]) -> list[LostHost]:
+        """Behind a firewall that rejects connections, Open MPI works on two hosts, but not on three. tutti's
+        own connections go to rank 0, so each suspect gets that rank once."""
+        partners = [suspects[-1]] * (len(suspects) - 1) + [suspects[-2]]
+        refusing = [pair for pair in zip(suspects, partners) if self.outcome(pair) != Outcome.WORKS]
+        if len(refusing) != 1:
+            return []
+        [(host, partner)] = refusing
+        return [LostHost(host.name, "unreachable", f"{host.name} accepts no connection from {partner.name}.")]
+
+    def blame(self, first: Host, second: Host) -> list[LostHost]:
         """Replaces each host of a faulty pair by another host. The remaining host keeps its rank, because a
         firewall may block only the connections from lower ranks."""
         result = self.probe([first, second])
@@ -218,5 +238,8 @@ class Search:
                 break
         else:
             if controls:
-                return None  # no two hosts work together
+                loss: Loss = "mtu" if is_mtu else "network"
+                evidence += f" Neither host communicates with {listed(host.name for host in controls)}."
+                others = [host for host in self.cluster.hosts if host is not first]
+                return [LostHost(host.name, loss, evidence, first.name) for host in others]
         return [LostHost(second.name, "mtu" if is_mtu else "pair", evidence, first.name)]

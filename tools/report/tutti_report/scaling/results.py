@@ -33,7 +33,8 @@ LARGE_SIZES = 1 / 4  # of the largest size of a sweep; from there on, a size is 
 # Why a run has left out a host. This is the variant of a row of the kind "lost".
 Loss = Literal[
     "silent",  # the launcher cannot start tutti there
-    "launcher",  # that holds for all hosts but the launcher's own, which is the partner
+    "launcher",  # the same holds for all hosts, except perhaps the launcher's own, which is the partner
+    "network",  # no two hosts communicate; the partner is the only host that remains
     "unreachable",  # the host starts tutti, but cannot communicate with several other hosts
     "pair",  # the host cannot communicate with its partner, although both work with another host
     "mtu",  # small messages pass, but large messages hang; with a partner, only between these two

@@ -14,14 +14,14 @@ import time
 from collections.abc import Sequence
 
 from ..command_line import ROOT, Failure, Stopped, warn
-from ..content import counted, size
+from ..content import counted, listed, size
 from ..jobs import Runner, json_in
 from ..progress import Progress, duration
 from . import prediction, user_command
 from .arguments import read_options
 from .cluster import Cluster, doubling_to
 from .experiment import MODEL_BYTES_PER_PARAMETER, Experiment, requested_model
-from .lost_hosts import Search, first_error
+from .lost_hosts import Search, first_error, seconds_of_wait
 from .plan import ALGORITHMS, REPORT_SECONDS, UNPLANNED_SECONDS, Job, Timetable, jobs_of
 from .result_file import ResultFile
 
@@ -88,7 +88,6 @@ class Sweep:
         self.failed: list[Job] = []
         self.skipped: list[Job] = []
         self.lost: list[str] = []
-        self.may_find_lost_hosts = self.options.launcher != "none"  # until a search has been in vain
 
     def run(self) -> None:
         begin, budget, all_hosts = time.monotonic(), self.options.time_budget, self.cluster.hosts
@@ -132,18 +131,27 @@ class Sweep:
         starts."""
         while len(self.cluster.hosts) > 1 and self.drop_lost_hosts(self.cluster.rank_counts()[-1]):
             pass
-        while counts := set(self.cluster.rank_counts()) - self.unstartable.keys():
+        while counts := set(self.rank_counts()) - self.unstartable.keys():
             try:
                 self.experiment.info(max(counts))
                 return True
             except Failure as failure:
+                if time.monotonic() >= self.experiment.deadline:
+                    self.skip(Job("start", "", max(counts)))
+                    return False
                 if not self.is_due_to_lost_hosts(f"a job of {max(counts)} ranks", max(counts), failure):
                     self.unstartable[max(counts)] = failure
         warn("no job starts, for the reasons above")
         return False
 
+    def rank_counts(self) -> list[int]:
+        """Returns none if all hosts are lost."""
+        return self.cluster.rank_counts() if self.cluster.hosts or not self.lost else []
+
     def planned(self) -> list[Job]:
-        jobs = jobs_of(self.options, self.cluster.rank_counts(), self.experiment.node_ranks())
+        if not self.rank_counts():
+            return []
+        jobs = jobs_of(self.options, self.rank_counts(), self.experiment.node_ranks())
         # On GPUs, the ring and the tree are NCCL's.
         lacks_nccl = self.options.device == "cuda" and not self.experiment.has_library
         return [job for job in jobs if not (lacks_nccl and job.variant in ALGORITHMS)]
@@ -184,8 +192,8 @@ class Sweep:
 
     def drop_lost_hosts(self, ranks: int) -> bool:
         """Tests the hosts of a job of this size. Returns whether some of them are left out from now on."""
-        start_seconds = 15 + 2 * self.experiment.start_seconds
-        if not self.may_find_lost_hosts or len(self.cluster.hosts) < 2:
+        start_seconds = seconds_of_wait() + 2 * self.experiment.start_seconds
+        if self.options.launcher == "none" or len(self.cluster.hosts) < 2:
             return False
         if time.monotonic() + start_seconds > self.experiment.deadline:
             return False
@@ -197,10 +205,11 @@ class Sweep:
         except Failure as failure:
             warn(failure)
             self.fail(Job("search", "", ranks), failure)
-            lost = None
-        self.may_find_lost_hosts = lost is not None
-        for host in lost or []:
-            self.progress.print(f"The run goes on without the host {host.name}. {host.evidence}")
+            return False
+        if lost:
+            names = listed(host.name for host in lost)
+            self.progress.print(f"The run goes on without {names}. {lost[0].evidence}")
+        for host in lost:
             self.results.add_lost([host.name, *filter(None, [host.partner])], host.loss, host.evidence)
             self.cluster.hosts = [other for other in self.cluster.hosts if other.name != host.name]
             self.experiment.infos.clear()
