@@ -3,6 +3,7 @@
 #include <future>
 #include <latch>
 #include <list>
+#include <map>
 #include <mutex>
 #include <optional>
 #include <random>
@@ -731,4 +732,45 @@ TEST_CASE("auto returns to bsp with equal replicas, at whichever access to its t
   const Values first = members[0].get();
   CHECK(first == members[1].get());
   CHECK(std::abs(first[0] - (members[2].get().empty() ? 1.05F : 1.1F)) < 0.01F);
+}
+
+TEST_CASE("after a death and an arrival, all members have the same back-offs of auto") {
+  // Without returns to bsp, no measurement can change the back-offs that the members begin with.
+  ElasticRun run({.method = "auto:back-to-bsp=off"});
+  Arrival arrival{.step = 20};
+  std::mutex mutex;
+  std::vector<std::map<std::string, std::uint64_t>> replanners;
+  const auto record_replanner = [&](Process& process) {
+    const State saved = process.sync.save().part("method/replanner/");
+    const std::scoped_lock lock(mutex);
+    auto& fields = replanners.emplace_back();
+    for (const auto& [name, value] : saved.entries()) fields[name] = saved.integer(name);
+  };
+  std::atomic<std::uint64_t> started = 0;
+  run.start(3, [&](Process& process) {
+    State start;
+    start.set_integer("step", 1);
+    start.set_integer("ranks_differ", 0);
+    start.set("method/plan", std::string("local:period=2+int4"));
+    start.set_integer("method/replanner/reviews_to_return", 32);
+    start.set_integer("method/replanner/reviews_to_trust_bursts", 512);
+    // Members can differ, since a failure may interrupt a review on only some of them.
+    start.set_integer("method/replanner/reviews_to_try_codec", 16 + started++);
+    process.sync.restore(start);
+    process.train(40, [&](std::uint64_t step) {
+      if (step == 10 && process.members.generation() == 1 && process.members.rank() == 0) throw Dies{};
+      arrival.before_step(process, step);
+    });
+    record_replanner(process);
+  });
+  arrival.wait_until_due();
+  run.start(1, [&](Process& process) {
+    process.train(40);
+    record_replanner(process);
+  });
+  REQUIRE(run.models().size() == 3);
+  CHECK(replanners == std::vector(3, replanners.front()));
+  CHECK(replanners.front().at("reviews_to_return") == 32);
+  CHECK(replanners.front().at("reviews_to_trust_bursts") == 512);
+  CHECK(replanners.front().at("reviews_to_try_codec") >= 16);
 }

@@ -14,6 +14,7 @@
 #include "collectives/communicator/internal.hpp"
 #include "compressed_allreduce/device.hpp"
 #include "membership/download.hpp"
+#include "methods/policies/replanner.hpp"
 #include "synchronizer/lockstep/job_meter.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/saved_state.hpp"
@@ -24,10 +25,8 @@ namespace tutti::synchronizer {
 namespace {
 
 using methods::Plan;
+using methods::Replanner;
 using methods::ReplicaScope;
-
-/// A newcomer's link counts as this many times slower than it is, since it needs most of it to catch up.
-constexpr double newcomer_reserve = 3;
 
 /// Returns how many times larger this rank's second moments are than they would be if the last `local_steps`
 /// had been steps of bsp. Only those steps have added the noise of a single replica; see RateScaling.
@@ -104,31 +103,36 @@ void slow_down(const methods::GlobalModel& global_model, double divisor) {
   where.wait();
 }
 
-/// Runs the method `auto`: it chooses a *plan*, a setting of bsp or local, and passes all calls on to the
-/// stepper of that.
+/// Runs the method `auto`. The stepper chooses a *plan*, which is a setting of bsp or local SGD with a codec,
+/// and forwards all calls to the stepper of that plan.
 ///
 /// 1. **The first plan** needs the time of a step. So the first gradient is computed before there is a
 ///    stepper, while a probe measures the link, and is handed to the stepper afterwards.
-/// 2. Every few steps, a **review** gives all ranks the same description of the job; see JobMeter. So all
-///    find the same cheapest plan, without a vote.
-/// 3. **The plan changes** when two reviews in a row have found a clearly cheaper one. Only then do the ranks
-///    meet. They merge what is in flight, and keep global model, outer momentum and residuals. For **a return
-///    to bsp**, they average replicas and optimizers instead, on a link that is fast enough for that.
+/// 2. Every few steps, a **review** gives all ranks the same measurements; see JobMeter. From these, the
+///    Replanner of each rank makes the same decision.
+/// 3. Only if **the plan changes** do the ranks wait for each other. They merge the exchanges in flight, and
+///    keep the global model, the outer momentum and the residuals. For **a return to bsp**, they average
+///    replicas and optimizers instead, on a link that is fast enough for that.
 /// 4. A few steps after a return, the ranks **compare their replicas**. If these differ, the optimizer has
 ///    state that tutti does not know. bsp would never correct that, so the run takes local steps for good.
 ///
-/// Rank 0 logs each plan in the journal. A replay takes them from there, and measures nothing.
+/// Rank 0 logs each plan in the journal. A replay reads the plans from the journal, and measures nothing.
 ///
-/// **A newcomer** that downloads from a rank counts with its link already. So a slow one makes the run leave
-/// bsp, which has no global model to download, and choose exchanges that are small enough for it to catch up.
-/// It is held back until a review has done that.
+/// The link of **a newcomer** counts as soon as the newcomer downloads from a rank. A slow newcomer therefore
+/// makes the run leave bsp, which has no global model to download, and choose exchanges that are small enough
+/// for the newcomer to catch up. The newcomer is held back until the plan suits its link.
 class PlanningStepper final : public Stepper {
  public:
   PlanningStepper(Run& run, const methods::PlanningPolicy& policy)
-      : run_(run), policy_(policy), meter_(run), last_seen_step_(run.step), local_since_(run.step) {
+      : run_(run),
+        policy_(policy),
+        meter_(run),
+        replanner_(policy, membership::burst_bytes),
+        last_seen_step_(run.step),
+        local_since_(run.step) {
     first_payload_ = Array<float>(run.workspace());
     run.statistics.plan.clear();
-    admit_newcomers_up_to(0);
+    hold_back_slow_newcomers();
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
@@ -219,6 +223,7 @@ class PlanningStepper final : public Stepper {
     if (!stepper_) return;
     save_plan(common);
     meter_.save(common);
+    replanner_.save(common);
     stepper_->save_portable(common, own);
   }
 
@@ -229,6 +234,7 @@ class PlanningStepper final : public Stepper {
     stays_local_ = state.contains("stays_local");
     meter_.restore(state);
     create_stepper(fitted_to_job(state.text(plan_name)));
+    replanner_.restore(state);
     if (state.contains("compares_replicas")) await_comparison();
     stepper_->restore(state);
   }
@@ -267,7 +273,7 @@ class PlanningStepper final : public Stepper {
     run_.drift.expect_drift();
   }
 
-  /// It does not depend on time, so a replay does the same.
+  /// The result does not depend on time, so a replay does the same.
   void act_on_comparison(bool has_data) {
     stays_local_ = run_.max_over_shards(*run_.drift.has_drifted() ? 1 : 0) > 0;
     awaits_comparison_ = false;
@@ -283,11 +289,7 @@ class PlanningStepper final : public Stepper {
     make_replicas_equal(run_, has_data);
   }
 
-  // ---- The decision
-
-  bool may_return() const {
-    return !stays_local_ && policy_.may_return.value_or(!run_.optimizer.entries().empty());
-  }
+  // ---- Reviews
 
   void choose_first_plan(bool has_data) {
     if (!run_.replay) return change_plan(has_data, run_.replicas == Replicas::identical);
@@ -297,68 +299,16 @@ class PlanningStepper final : public Stepper {
     adopt(*plan, has_data, "as recorded");
   }
 
-  /// Returns the measured job, with the needs of the optimizer and of newcomers.
-  methods::Job current_job() const {
-    methods::Job job = meter_.job();
-    job.seconds_per_byte = trusted_seconds_per_byte();
-    if (run_.world.size() == 1) job.latency = job.seconds_per_byte = 0;
-    const double newcomer = newcomer_reserve * meter_.newcomer_seconds_per_byte();
-    job.seconds_per_byte = std::max(job.seconds_per_byte, newcomer);
-    if (!plan_.is_local) return job;
-    // Ranks that begin to share their gradients need the same loss scale, just as for a return to bsp.
-    for (const ReplicaScope scope : methods::replica_scopes) {
-      if (scope > plan_.replica && !policy_.may_return.value_or(true)) job.with(scope).count = 0;
-    }
-    // Both bsp and a shorter period would void a download. A lone member keeps its plan for those who return.
-    const bool expects_newcomer = meter_.has_newcomer() || (run_.elastic && run_.world.size() == 1);
-    if (expects_newcomer) job.min_period = plan_.schedule.period;
-    // A rank without data could not take part in the comparison after a return.
-    job.may_use_bsp = !expects_newcomer && may_return() && !meter_.has_idle_rank();
-    return job;
-  }
-
-  bool is_worth_a_change(const Plan& best, const methods::Job& job) const {
-    // A margin in one direction prevents going back and forth. So bsp keeps no needless codec, and its bonus
-    // does not grow by the margin.
-    const bool needs_margin = plan_.is_local || (!best.is_local && best.codec > plan_.codec);
-    const double uncertainty = 1 / static_cast<double>(meter_.timed_exchanges());
-    return methods::cost_of(best, job, policy_) * ((needs_margin ? 1.1 : 1) + uncertainty) <
-           methods::cost_of(plan_, job, policy_);
-  }
-
-  /// Traffic shaping lets short bursts pass at any rate. So as soon as a plan with small exchanges fits such
-  /// a link, the link seems much faster, and only a plan that overloads it again would show otherwise.
-  /// JobMeter sees through that only if the link was as slow at the start of the job.
-  bool may_see_bursts() const {
-    return plan_.is_local && methods::bytes_of_exchange(plan_, meter_.job()) < membership::burst_bytes &&
-           2 * meter_.job().seconds_per_byte < planned_seconds_per_byte_;
-  }
-
-  double trusted_seconds_per_byte() const {
-    const bool is_doubted = may_see_bursts() && reviews_with_bursts_ + 2 < reviews_to_trust_bursts_;
-    return is_doubted ? planned_seconds_per_byte_ : meter_.job().seconds_per_byte;
-  }
-
-  /// Returns how many reviews in a row must want a change to `best`.
-  std::uint64_t reviews_needed(const Plan& best, methods::Job job) const {
-    constexpr std::uint64_t usual = 2;
-    if (plan_.is_local) return best.is_local ? usual : reviews_to_return_;
-    if (!best.is_local || may_return()) return usual;
-    // There is no way back, and on a busy host, step times often differ for a while.
-    job.jitter = 0;
-    for (methods::ReplicaSet& each : job.replicas)
-      each.steps = methods::StepTimes::of(std::array{each.steps.slowest});
-    return methods::plan_for(job, policy_).is_local ? usual : 4 * usual;
-  }
-
-  /// If backward hides an exchange of bsp, the link may be much faster than it seems. Only a trial can tell.
-  void consider_denser_codec(methods::Job job, bool has_data) {
-    if (plan_.is_local || plan_.codec == Plan::dense || job.overlap == 0 || meter_.has_newcomer()) return;
-    const Plan denser{static_cast<Plan::Codec>(plan_.codec - 1)};
-    job.seconds_per_byte = std::min(job.seconds_per_byte, meter_.least_seconds_per_byte());
-    if (!is_worth_a_change(denser, job) || ++hopeful_reviews_ < reviews_to_try_ || !meet(has_data)) return;
-    adopt(methods::text_of(denser, job), has_data, "a trial, since backward hides the exchange");
-    is_trial_ = true;
+  methods::Review last_review() const {
+    return {.job = meter_.job(),
+            .least_seconds_per_byte = meter_.least_seconds_per_byte(),
+            .timed_exchanges = meter_.timed_exchanges(),
+            .has_idle_rank = meter_.has_idle_rank(),
+            .has_newcomer = meter_.has_newcomer(),
+            .newcomer_seconds_per_byte = meter_.newcomer_seconds_per_byte(),
+            .has_one_rank = run_.world.size() == 1,
+            .is_elastic = run_.elastic.has_value(),
+            .may_return = !stays_local_ && policy_.may_return.value_or(!run_.optimizer.entries().empty())};
   }
 
   void review(bool has_data) {
@@ -366,25 +316,16 @@ class PlanningStepper final : public Stepper {
       if (!meet(has_data)) return;
       if (plan_.is_local) meter_.measure_replicas(policy_.largest_replica);
     }
-    reviews_with_bursts_ = may_see_bursts() ? reviews_with_bursts_ + 1 : 0;
-    const methods::Job job = current_job();
-    const Plan best = methods::plan_for(job, policy_);
-    report_straggler(best, job);
-    if (!is_worth_a_change(best, job)) {
-      agreeing_reviews_ = 0;
-      admit_newcomers_up_to(job.seconds_per_byte);
-      return consider_denser_codec(job, has_data);
-    }
-    if (std::exchange(prefers_local_, best.is_local) != best.is_local) agreeing_reviews_ = 0;
-    const bool returns = plan_.is_local && !best.is_local;
-    const bool newcomer_waits = meter_.newcomer_seconds_per_byte() > newcomer_limit_;
-    if (++agreeing_reviews_ < reviews_needed(best, job) && !newcomer_waits) return;
-    agreeing_reviews_ = 0;
-    if (returns) reviews_to_return_ *= 4;  // each return loses the outer momentum
-    if (is_trial_ && best.codec > plan_.codec) reviews_to_try_ *= 4;
-    if (planned_seconds_per_byte_ > 0 && meter_.job().seconds_per_byte > 2 * planned_seconds_per_byte_)
-      reviews_to_trust_bursts_ = std::min<std::uint64_t>(32 * reviews_to_trust_bursts_, 512);
-    change_plan(has_data, returns || !plan_.is_local);
+    const Replanner before_review = replanner_;
+    const auto [action, job, cheapest] = replanner_.decide(plan_, last_review());
+    report_straggler(cheapest, job);
+    if (action == Replanner::Action::change_plan)
+      return change_plan_or_roll_back(has_data, !plan_.is_local || !cheapest.is_local, before_review);
+    hold_back_slow_newcomers();
+    if (action == Replanner::Action::keep_plan || !meet(has_data)) return;
+    adopt(methods::text_of(methods::with_denser_codec(plan_), job), has_data,
+          "a trial, since backward hides the exchange");
+    replanner_.note_trial();
   }
 
   /// Tells the user once if several reviews in a row find that a pace would pay, but the program has not
@@ -410,9 +351,8 @@ class PlanningStepper final : public Stepper {
                     meter_.slowest_rank(), steps.slowest / steps.fastest));
   }
 
-  void admit_newcomers_up_to(double seconds_per_byte) {
-    newcomer_limit_ = 2 * seconds_per_byte / newcomer_reserve;
-    if (run_.uploads() != nullptr) run_.uploads()->hold_back_slower_than(newcomer_limit_);
+  void hold_back_slow_newcomers() const {
+    if (run_.uploads() != nullptr) run_.uploads()->hold_back_slower_than(replanner_.newcomer_limit());
   }
 
   // ---- A change of plan
@@ -430,20 +370,32 @@ class PlanningStepper final : public Stepper {
 
   void change_plan(bool has_data, bool may_use_bsp) {
     if (!meet(has_data)) return;
-    methods::Job job = current_job();
+    methods::Job job = replanner_.job_to_plan_for(plan_, last_review());
     job.may_use_bsp = job.may_use_bsp && may_use_bsp;
     // Until now, an allreduce within a replica has counted as free. So a job that keeps to bsp needs no
     // further communicators, which cost memory on a GPU.
     if (methods::plan_for(job, policy_).is_local) meter_.measure_replicas(policy_.largest_replica);
-    job.replicas = current_job().replicas;
-    planned_seconds_per_byte_ = trusted_seconds_per_byte();
+    job.replicas = replanner_.job_to_plan_for(plan_, last_review()).replicas;
+    replanner_.note_planned_link(plan_, last_review());
     const methods::StepTimes& steps = job.with(ReplicaScope::rank).steps;
     const std::string reason = fmt::format(
         "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
         1e3 * steps.fastest, steps.has_straggler() ? fmt::format(" to {:.3g}", 1e3 * steps.slowest) : "",
         1e3 * (job.latency + job.seconds_per_byte * sizeof(float) * job.parameters), 1e3 * job.latency);
     adopt(methods::text_of(methods::plan_for(job, policy_), job), has_data, reason);
-    admit_newcomers_up_to(job.seconds_per_byte);
+    hold_back_slow_newcomers();
+  }
+
+  /// If the death of a member interrupts the change, the next generation goes on with the old plan. That
+  /// generation must not inherit the back-off for a change that has not happened.
+  void change_plan_or_roll_back(bool has_data, bool may_use_bsp, const Replanner& before_review) {
+    const std::string old_plan = run_.statistics.plan;
+    try {
+      change_plan(has_data, may_use_bsp);
+    } catch (...) {
+      if (run_.statistics.plan == old_plan) replanner_ = before_review;
+      throw;
+    }
   }
 
   void adopt(const std::string& plan, bool has_data, std::string_view reason) {
@@ -515,32 +467,22 @@ class PlanningStepper final : public Stepper {
     run_.statistics.plan = plan;
     plan_ = methods::plan_of(*lockstep_, run_.codec);
     meter_.begin_plan();
-    hopeful_reviews_ = reviews_with_bursts_ = 0;
-    is_trial_ = false;
+    replanner_.begin_plan();
   }
 
   Run& run_;
   const methods::PlanningPolicy& policy_;
   JobMeter meter_;
+  Replanner replanner_;
   Array<float> first_payload_;
   Plan plan_;
   std::optional<methods::LockstepPolicy> lockstep_;  ///< of the plan
   std::unique_ptr<Stepper> stepper_;                 ///< null before the first plan
   std::uint64_t last_seen_step_;
-  std::uint64_t local_since_;           ///< the step at which the run has left bsp
-  std::uint64_t agreeing_reviews_ = 0;  ///< in a row, that want a change and agree on `prefers_local_`
-  bool prefers_local_ = false;
-  std::uint64_t reviews_to_return_ = 2;
-  double planned_seconds_per_byte_ = 0;        ///< of the members' link; 0 for a restored plan
-  std::uint64_t reviews_with_bursts_ = 0;      ///< in a row
-  std::uint64_t reviews_to_trust_bursts_ = 2;  ///< grows with each plan that has overloaded the link
-  std::uint64_t hopeful_reviews_ = 0;          ///< of this plan, by which a denser codec might be better
-  std::uint64_t reviews_to_try_ = 4;           ///< grows with each trial that fails
-  std::uint64_t reviews_with_straggler_ = 0;   ///< in a row; see report_straggler()
-  bool is_trial_ = false;
+  std::uint64_t local_since_;                 ///< the step at which the run has left bsp
+  std::uint64_t reviews_with_straggler_ = 0;  ///< in a row; see report_straggler()
   bool awaits_comparison_ = false;  ///< from a return to bsp until the DriftCheck has compared the replicas
   bool stays_local_ = false;        ///< whether a comparison has failed
-  double newcomer_limit_ = 0;       ///< the plan suits newcomers that need up to this time for a byte
 };
 
 }  // namespace

@@ -1,0 +1,177 @@
+// Tests when auto changes its plan. A test makes up the reviews, so it needs neither ranks nor time.
+#include "methods/policies/replanner.hpp"
+
+#include "support/catch.hpp"
+
+using namespace tutti;
+using namespace tutti::methods;
+using Action = Replanner::Action;
+
+namespace {
+
+constexpr double burst_bytes = 256 << 10;
+constexpr int never = 600;  // more reviews than any back-off in these tests
+
+/// Links, as the number of steps that an uncompressed allreduce of the model takes.
+constexpr double fast_link = 0.001;
+constexpr double slow_link = 100;
+constexpr double very_slow_link = 1000;
+
+/// Describes three ranks that take a second for each step. The exchanges of local SGD fit into a burst.
+Review review_of(double link) {
+  constexpr double parameters = 1e5;
+  const double seconds_per_byte = link / (sizeof(float) * parameters);
+  return {.job = {.parameters = parameters,
+                  .replicas = {ReplicaSet{.count = 3, .steps = {1, 1, 1}}},
+                  .senders = 3,
+                  .seconds_per_byte = seconds_per_byte},
+          .least_seconds_per_byte = seconds_per_byte,
+          .timed_exchanges = 100,
+          .may_return = true};
+}
+
+/// Carries out the decisions of a Replanner, as the stepper of auto does.
+struct PlannedRun {
+  explicit PlannedRun(const Review& first) { change_plan(first); }
+
+  void change_plan(const Review& review) {
+    const Plan next = plan_for(replanner.job_to_plan_for(plan, review), {});
+    replanner.note_planned_link(plan, review);
+    plan = next;
+    replanner.begin_plan();
+  }
+
+  /// Repeats a review until the plan changes, and returns the number of reviews, or else `limit`.
+  int reviews_until_change(const Review& review, int limit = never) {
+    for (int reviews = 1; reviews <= limit; ++reviews) {
+      const Action action = replanner.decide(plan, review).action;
+      if (action == Action::change_plan) change_plan(review);
+      if (action == Action::try_denser_codec) {
+        plan = with_denser_codec(plan);
+        replanner.begin_plan();
+        replanner.note_trial();
+      }
+      if (action != Action::keep_plan) return reviews;
+    }
+    return limit;
+  }
+
+  void begin_generation() {
+    State state;
+    replanner.save(state);
+    replanner = Replanner({}, burst_bytes);
+    replanner.restore(state);
+  }
+
+  Replanner replanner{{}, burst_bytes};
+  Plan plan;
+};
+
+}  // namespace
+
+TEST_CASE("a plan changes after two reviews in a row have found a cheaper plan") {
+  PlannedRun run(review_of(fast_link));
+  REQUIRE_FALSE(run.plan.is_local);
+  for (int i = 0; i < 10; ++i) {
+    CHECK(run.replanner.decide(run.plan, review_of(slow_link)).action == Action::keep_plan);
+    CHECK(run.replanner.decide(run.plan, review_of(fast_link)).action == Action::keep_plan);
+  }
+  CHECK(run.reviews_until_change(review_of(slow_link)) == 2);
+  CHECK(run.plan.is_local);
+}
+
+TEST_CASE("a small gain, or a gain that few exchanges have shown, changes no plan") {
+  CHECK(PlannedRun(review_of(slow_link)).reviews_until_change(review_of(0.8 * slow_link)) == never);
+  Review review = review_of(fast_link);
+  review.timed_exchanges = 1;
+  CHECK(PlannedRun(review_of(slow_link)).reviews_until_change(review) == never);
+}
+
+TEST_CASE("each return to bsp needs four times as many reviews, also in a new generation") {
+  const bool has_generations = GENERATE(false, true);
+  const auto without_bursts = [](double link) {
+    Review review = review_of(link / 1e4);
+    review.job.parameters *= 1e4;
+    return review;
+  };
+  PlannedRun run(without_bursts(slow_link));
+  for (const int expected : {2, 8, 32}) {
+    CHECK(run.reviews_until_change(without_bursts(fast_link)) == expected);
+    CHECK_FALSE(run.plan.is_local);
+    CHECK(run.reviews_until_change(without_bursts(slow_link)) == 2);
+    if (has_generations) run.begin_generation();
+  }
+}
+
+TEST_CASE("the optimizer, an idle rank, a newcomer or a lone member prevents a return to bsp") {
+  std::vector reviews(4, review_of(fast_link));
+  reviews[0].may_return = false;
+  reviews[1].has_idle_rank = true;
+  reviews[2].has_newcomer = true;
+  reviews[3].has_one_rank = reviews[3].is_elastic = true;
+  for (const Review& review : reviews) {
+    PlannedRun run(review_of(slow_link));
+    const std::uint64_t period = run.plan.schedule.period;
+    run.reviews_until_change(review);
+    CHECK(run.plan.is_local);
+    if (review.has_newcomer || review.has_one_rank) CHECK(run.plan.schedule.period >= period);
+  }
+}
+
+TEST_CASE("without a way back, uneven step times need eight reviews to end bsp, and a slow link two") {
+  Review uneven = review_of(fast_link);
+  uneven.job.jitter = 2;
+  CHECK(PlannedRun(review_of(fast_link)).reviews_until_change(uneven) == 2);
+  Review slow = review_of(slow_link);
+  uneven.may_return = slow.may_return = false;
+  CHECK(PlannedRun(review_of(fast_link)).reviews_until_change(uneven) == 8);
+  CHECK(PlannedRun(review_of(fast_link)).reviews_until_change(slow) == 2);
+}
+
+TEST_CASE("each failed trial of a denser codec makes the next wait four times as long") {
+  const bool has_generations = GENERATE(false, true);
+  Review hidden = review_of(2);  // backward hides int8, but not an uncompressed exchange
+  hidden.job.overlap = 0.6;
+  hidden.least_seconds_per_byte = 0;
+  PlannedRun run(hidden);
+  for (const int expected : {4, 16, 64}) {
+    REQUIRE((!run.plan.is_local && run.plan.codec == Plan::int8));
+    CHECK(run.reviews_until_change(hidden) == expected);
+    CHECK(run.plan.codec == Plan::dense);
+    if (has_generations) run.begin_generation();
+    CHECK(run.reviews_until_change(hidden) == 2);
+  }
+  hidden.has_newcomer = true;
+  CHECK(run.reviews_until_change(hidden) == never);
+}
+
+TEST_CASE("after a plan has overloaded the link, a faster link is believed only after many reviews") {
+  const bool has_generations = GENERATE(false, true);
+  PlannedRun run(review_of(very_slow_link));
+  CHECK(run.reviews_until_change(review_of(slow_link)) == 2);
+  for (const int expected : {63, 511, 511}) {
+    CHECK(run.reviews_until_change(review_of(very_slow_link)) == 2);
+    // A new generation neither ends the wait nor restarts the wait.
+    const int before = run.reviews_until_change(review_of(slow_link), 30);
+    if (has_generations) run.begin_generation();
+    CHECK(before + run.reviews_until_change(review_of(slow_link)) == expected);
+  }
+}
+
+TEST_CASE("the slower link of a new generation does not count as an overload") {
+  PlannedRun run(review_of(slow_link));
+  run.begin_generation();
+  CHECK(run.reviews_until_change(review_of(very_slow_link)) == 2);
+  CHECK(run.reviews_until_change(review_of(slow_link)) == 2);
+}
+
+TEST_CASE("a slow newcomer changes the plan at the first review, and is held back until then") {
+  PlannedRun run(review_of(fast_link));
+  Review review = review_of(fast_link);
+  review.has_newcomer = true;
+  review.newcomer_seconds_per_byte = review_of(slow_link).job.seconds_per_byte;
+  CHECK(run.replanner.newcomer_limit() < review.newcomer_seconds_per_byte);
+  CHECK(run.reviews_until_change(review) == 1);
+  CHECK(run.plan.is_local);
+  CHECK(run.replanner.newcomer_limit() >= review.newcomer_seconds_per_byte);
+}
