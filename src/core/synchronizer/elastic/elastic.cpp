@@ -348,29 +348,29 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
                                             .exchanges = exchanges_,
                                             .has_data = has_data_});
   // An exchange that has failed here may have completed on other ranks.
-  if (std::exchange(has_dropped_exchange_, false) && transfer.exchanges.made == exchanges_.made)
-    warn_of_dropped_exchange(group, transfer);
-  exchanges_ = transfer.exchanges;
+  if (std::exchange(has_dropped_exchange_, false) && transfer.plan.exchanges.made == exchanges_.made)
+    warn_of_dropped_exchange(group, transfer.plan);
+  exchanges_ = transfer.plan.exchanges;
   driver_->set_exchanges(exchanges_);
   driver_->set_attendance(transfer.attendance);
   driver_->set_batch_size(own_samples, global_samples);
-  driver_->place_steppers(transfer.all_may_use_gpu);
+  driver_->place_steppers(transfer.plan.all_may_use_gpu);
   own.set_integer(run_id_name, member_.run_id());
   member_.resume_run(member_.run_id());
   past_statistics_.sent_bytes += transfer.sent_bytes;
   generation_ = members_.generation();
-  is_ending_ = transfer.is_ending;
+  is_ending_ = transfer.plan.is_ending;
   last_requested_ = own.integer("step");
   continue_from(own);
 }
 
-void Elastic::warn_of_dropped_exchange(Communicator& group, const Transfer& transfer) const {
+void Elastic::warn_of_dropped_exchange(Communicator& group, const TransferPlan& plan) const {
   std::string cause = members_.change();
-  if (has_timed_out_ && transfer.lag > 0)
+  if (has_timed_out_ && plan.lag > 0)
     cause = fmt::format(
         "{} has stalled for longer than the timeout, and skips {} steps. If it was evaluating or saving, "
         "raise TUTTI_TIMEOUT",
-        collectives::state_of(group).detector().transport().describe(transfer.straggler), transfer.lag);
+        collectives::state_of(group).detector().transport().describe(plan.straggler), plan.lag);
   collectives::log_of(group)(base::Level::warning,
                              "the exchange after step {} was dropped, and is repeated: {}",
                              exchanges_.last_due_step, cause);

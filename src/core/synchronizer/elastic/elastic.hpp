@@ -84,7 +84,7 @@ class Elastic : private base::NonCopyable {
   /// Leaves the generation, if there is one, and continues in the next.
   void regroup();
   void enter(Communicator& group, State& own, const LastMerge& last_merge, const PendingMerge& pending_merge);
-  void warn_of_dropped_exchange(Communicator& group, const Transfer& transfer) const;
+  void warn_of_dropped_exchange(Communicator& group, const TransferPlan& plan) const;
   /// Replaces the Driver by one without a state.
   void create_driver(Communicator& group);
   void drop_driver();

@@ -4,7 +4,6 @@
 #include <cmath>
 #include <optional>
 #include <string>
-#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -20,29 +19,6 @@
 
 namespace tutti::synchronizer {
 namespace {
-
-/// What a rank tells the others about its state.
-struct Summary {
-  std::uint64_t version = 0;
-  std::uint64_t version_of_record = Synchronizer::forever;  ///< to which its last record applies
-  std::uint64_t pending_version = Synchronizer::forever;    ///< PendingMerge::to_version
-  std::uint64_t step = 0;
-  std::uint64_t updates = 0;
-  std::uint64_t ranks_differ = 0;
-  std::uint64_t fingerprint = 0;   ///< equal on ranks that can go on together with their own replicas
-  double distance = 0;             ///< of its replica from its global model, if it has one
-  std::uint64_t counters = 0;      ///< hash of counters_of()
-  std::uint64_t global_model = 0;  ///< hash of its global model and outer momentum; 0 without a global model
-  std::uint64_t downloaded = 0;    ///< the same for those that it has downloaded
-  std::uint64_t samples = 1;
-  double pace = 0;             ///< 0 unless the pace follows the speed
-  std::uint64_t absences = 0;  ///< how many it has from earlier generations
-  ExchangeCounts exchanges = {};
-  std::uint64_t has_data = 0;
-  std::uint64_t is_assumed = 0;  ///< whether the arrays are still unread; see summary_of()
-  std::uint32_t is_ending = 0;
-  std::uint32_t may_use_gpu = 0;
-};
 
 /// Returns the distance of the replica from the global model in the state of a method.
 double distance_from_global_model(const Run& run, const State& method) {
@@ -65,29 +41,29 @@ State counters_of(const State& method) {
   return counters;
 }
 
-/// With `may_assume`, a large global model is not read. Its generation stands in for its hash, or else a
-/// number that no other rank has.
-Summary summary_of(const Run& run, const State& state, bool may_assume) {
+/// With `may_skip_hashing`, a large global model is not read. The number of its generation then replaces the
+/// hash. A state without a generation gets a number that no other rank has.
+StateSummary summary_of(const Run& run, const State& state, bool may_skip_hashing) {
   const State method = state.part(method_prefix);
-  Summary summary{.version = method.find_integer(version_name).value_or(0),
-                  .step = state.integer("step"),
-                  .updates = state.integer("updates"),
-                  .ranks_differ = state.integer("ranks_differ")};
+  StateSummary summary{.version = method.find_integer(version_name).value_or(0),
+                       .step = state.integer("step"),
+                       .updates = state.integer("updates"),
+                       .ranks_differ = state.integer("ranks_differ")};
   summary.pace = method.find_real(pace_name).value_or(0);
   if (const State arrays = global_model_in(method); !arrays.empty()) {
-    if (may_assume && is_worth_downloading(run)) {
-      summary.is_assumed = 1;
-      summary.global_model = base::mix(base::mix(
+    if (may_skip_hashing && is_worth_downloading(run)) {
+      summary.has_skipped_hashing = 1;
+      summary.global_model_hash = base::mix(base::mix(
           state.find_integer(generation_name).value_or(~static_cast<std::uint64_t>(run.world.rank()))));
     } else {
-      summary.global_model = hash_of_global_model(arrays, run.gpu.get());
+      summary.global_model_hash = hash_of_global_model(arrays, run.gpu.get());
       summary.distance = distance_from_global_model(run, method);
     }
   }
-  std::uint64_t hash = base::mix(summary.version) ^ summary.global_model;
+  std::uint64_t hash = base::mix(summary.version) ^ summary.global_model_hash;
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
-  // Around a global model, replicas may differ whatever a checkpoint says, since each member saves its own.
-  if (summary.ranks_differ == 0 && summary.global_model == 0) {
+  // With a global model, the replicas may differ whatever a checkpoint says, since each member saves its own.
+  if (summary.ranks_differ == 0 && summary.global_model_hash == 0) {
     hash = base::mix(hash + summary.step);
     for (const std::uint64_t tensor : run.parameters.hashes()) hash = base::mix(hash ^ tensor);
   }
@@ -95,46 +71,24 @@ Summary summary_of(const Run& run, const State& state, bool may_assume) {
   return summary;
 }
 
-/// Chooses the rank whose state the others copy. Among those with the newest version, it prefers replicas
-/// near the global model: if a diverged replica were copied, the ranks would agree, and none would be seen as
-/// an outlier.
-const Summary& choose_source(std::span<const Summary> all) {
-  const auto is_near = [&](const Summary& own) {
-    constexpr double max_distance_ratio = 8;
-    return std::isfinite(own.distance) && std::ranges::none_of(all, [&](const Summary& other) {
-             return other.version == own.version && other.distance > 0 &&
-                    own.distance > max_distance_ratio * other.distance;
-           });
-  };
-  return *std::ranges::max_element(all, {}, [&](const Summary& each) {
-    return std::tuple(each.version, each.step > 0, is_near(each), each.step);
-  });
-}
-
-/// Returns the counts of the rank that has seen most of the run. The source may have come from a checkpoint.
-ExchangeCounts exchanges_of(std::span<const Summary> all) {
-  const auto progress = [](const Summary& each) { return each.exchanges.made + each.exchanges.spoiled; };
-  const Summary newest = std::ranges::max(
-      all, {}, [&](const Summary& each) { return std::pair(progress(each), each.exchanges.due); });
-  ExchangeCounts counts = newest.exchanges;
-  for (const Summary& each : all) {
-    if (progress(each) == progress(newest))
-      counts.interrupted = std::max(counts.interrupted, each.exchanges.interrupted);
-  }
-  return counts;
-}
-
-/// Returns the attendance of all ranks if they keep their replicas, and continue at `step`. Collective.
-std::vector<Attendance> gather_attendance(Communicator& world, std::span<const Summary> all,
-                                          std::vector<base::Range> own_absences, std::uint64_t step) {
-  own_absences.resize(std::ranges::max(all, {}, &Summary::absences).absences);
+/// Returns the attendance of all ranks after the transfer. Collective.
+std::vector<Attendance> gather_attendance(Communicator& world, std::span<const StateSummary> all,
+                                          std::vector<base::Range> own_absences, const TransferPlan& plan) {
+  own_absences.resize(std::ranges::max(all, {}, &StateSummary::absence_count).absence_count);
   std::vector<base::Range> gathered(own_absences.size() * all.size());
   if (!gathered.empty()) world.allgather(own_absences, gathered, {.name = "state: absences"});
   std::vector<Attendance> attendance;
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
-    const auto earlier = std::span(gathered).subspan(rank * own_absences.size(), all[rank].absences);
+    const auto earlier = std::span(gathered).subspan(rank * own_absences.size(), all[rank].absence_count);
     attendance.push_back({all[rank].samples, {earlier.begin(), earlier.end()}});
-    if (all[rank].step < step) attendance.back().absences.push_back({all[rank].step, step});
+    if (all[rank].step < plan.step) attendance.back().absences.push_back({all[rank].step, plan.step});
+  }
+  // A copy of the source's replica lacks the same steps. A replica that begins at the global model lacks all.
+  for (std::size_t rank = 0; rank < all.size(); ++rank) {
+    if (plan.roles[rank] != TransferPlan::Role::receives_state) continue;
+    attendance[rank].absences = plan.payload == TransferPlan::Payload::replica
+                                    ? attendance[static_cast<std::size_t>(plan.source)].absences
+                                    : std::vector{base::Range{0, plan.step}};
   }
   return attendance;
 }
@@ -219,8 +173,8 @@ Received send_state(Communicator& group, const Run& run, const State& method, bo
   return received;
 }
 
-/// Gives the program the tensors of the source. Unless `method` is empty, the replica begins at its global
-/// model.
+/// Gives the program the tensors of the source. Unless `method` is empty, the replica begins at the global
+/// model in `method`.
 void write_received(const Run& run, const Received& received, const State& method) {
   if (!method.empty())
     run.parameters.write(0, method.array<float>(methods::global_model_name),
@@ -231,160 +185,174 @@ void write_received(const Run& run, const Received& received, const State& metho
     run.options.hooks.unpack_state({reinterpret_cast<const char*>(packed.data()), packed.size()});
 }
 
+/// One rank's part in transfer_state(). Only commit() changes the state and the tensors of the rank.
+class StateTransfer {
+ public:
+  StateTransfer(const Run& run, State& own, const Arrival& arrival)
+      : run_(run),
+        arrival_(arrival),
+        own_(own),
+        method_(transferable_method(own)),
+        counters_(counters_of(method_)),
+        global_model_(global_model_in(method_)),
+        downloaded_(arrival.downloaded != nullptr ? arrival.downloaded->global_model() : State()) {}
+
+  /// Returns the summaries of all ranks. Collective.
+  std::vector<StateSummary> gather_summaries() {
+    const auto gather = [this] { return run_.world.allgather_value(summary_, {.name = "state: summary"}); };
+    summary_ = summarize(true);
+    std::vector<StateSummary> all = gather();
+    if (needs_hashes(all)) {
+      if (summary_.has_skipped_hashing != 0) summary_ = summarize(false);
+      all = gather();
+    }
+    // An exchange may have completed on the source, and failed on other ranks.
+    const Rank source = choose_source(all);
+    source_ = all[static_cast<std::size_t>(source)];
+    if (std::ranges::none_of(all, [&](const auto& each) { return lacks_last_exchange(each, source_); }))
+      return all;
+    share_last_exchange(source);
+    return gather();
+  }
+
+  /// Sends the payload to the receivers. Returns the bytes sent outside of Run::world. Collective.
+  std::uint64_t send(const TransferPlan& plan) {
+    if (plan.payload == TransferPlan::Payload::nothing) return 0;
+    Communicator& world = run_.world;
+    for (const auto& [name, value] : global_model_.entries()) {
+      if (plan.payload == TransferPlan::Payload::small_state) method_.erase(name);
+    }
+    const bool with_replica = plan.payload == TransferPlan::Payload::replica;
+    if (plan.source == 0 && std::ranges::count(plan.roles, TransferPlan::Role::keeps_state) == 1) {
+      received_ = send_state(world, run_, method_, with_replica);
+      return 0;
+    }
+    // The link to a rank may be slow, so the ranks that need nothing stay out of the broadcast.
+    const bool takes_part = own_role(plan) != TransferPlan::Role::keeps_state || world.rank() == plan.source;
+    Communicator group = collectives::split_internally(world, takes_part ? 0 : 1, plan.source);
+    if (takes_part) received_ = send_state(group, run_, method_, with_replica);
+    const std::uint64_t sent_bytes = group.traffic().bytes;
+    world.barrier();
+    return sent_bytes;
+  }
+
+  /// Returns the counters of the source. Collective.
+  State share_counters(const TransferPlan& plan) const {
+    return plan.sends_counters ? collectives::broadcast_state(run_.world, counters_, plan.source) : counters_;
+  }
+
+  void commit(const TransferPlan& plan, const State& counters, const Attendance& attendance) {
+    const bool receives = own_role(plan) != TransferPlan::Role::keeps_state;
+    std::optional<LateMerge> late_merge;
+    if (own_role(plan) == TransferPlan::Role::merges_late)
+      late_merge.emplace(run_, arrival_.pending_merge, global_model_);
+    if (receives) {
+      own_ = state_of_receiver(plan);
+    } else {
+      for (const auto& [name, value] : counters_.entries()) own_.erase(std::string(method_prefix) + name);
+      own_.add(method_prefix, counters);
+    }
+    for (const char* const name : {"step", "batch"}) own_.set_integer(name, plan.step);
+    own_.set_integer("ranks_differ",
+                     source_.global_model_hash != 0 && run_.world.size() > 1 ? 1 : source_.ranks_differ);
+    if (plan.highest_pace > 0) rescale_pace(own_, plan.highest_pace);
+    State absences;
+    save_absences(absences, attendance.absences);
+    own_.add(method_prefix, absences);
+    if (!receives) return;
+
+    if (run_.uploads() != nullptr) run_.uploads()->invalidate();  // no record leads to this global model
+    // If a callback of the program throws, the tensors fit no state, and this rank is a newcomer again.
+    State complete = std::exchange(own_, {});
+    for (const char* const name : {"step", "updates", "ranks_differ"}) own_.set_integer(name, 0);
+    if (late_merge)
+      late_merge->move_replica(complete.part(method_prefix));
+    else
+      write_received(run_, received_,
+                     plan.payload == TransferPlan::Payload::replica ? State() : complete.part(method_prefix));
+    own_ = std::move(complete);
+  }
+
+ private:
+  TransferPlan::Role own_role(const TransferPlan& plan) const {
+    return plan.roles[static_cast<std::size_t>(run_.world.rank())];
+  }
+
+  StateSummary summarize(bool may_skip_hashing) const {
+    StateSummary summary = arrival_.counts ? summary_of(run_, own_, may_skip_hashing) : StateSummary{};
+    summary.counters_hash = base::hash_of(counters_);
+    if (!may_skip_hashing)
+      summary.downloaded_hash = hash_of_global_model(downloaded_, nullptr);
+    else if (!downloaded_.empty())
+      summary.has_skipped_hashing = 1;
+    summary.samples = arrival_.samples;
+    summary.absence_count = absences_in(method_).size();
+    summary.exchanges = arrival_.exchanges;
+    summary.has_data = arrival_.has_data ? 1 : 0;
+    summary.is_ending = arrival_.is_ending ? 1 : 0;
+    summary.may_use_gpu = run_.workspace().stream() ? 1 : 0;
+    if (!arrival_.last_merge.sum.empty()) summary.version_before_record = arrival_.last_merge.from_version;
+    summary.pending_version = arrival_.pending_merge.to_version;
+    return summary;
+  }
+
+  /// Broadcasts the record of the source's last exchange, and notes which global model this rank can compute
+  /// from the record. Collective.
+  void share_last_exchange(Rank source) {
+    std::string record = collectives::broadcast_string(
+        run_.world, run_.world.rank() == source ? record_of_sum(arrival_.last_merge.sum, run_.gpu.get()) : "",
+        source);
+    if (lacks_last_exchange(summary_, source_)) {
+      missed_.emplace(run_, std::move(record), global_model_);
+      summary_.downloaded_hash = summary_.global_model_hash + missed_->change_of_hash();
+    } else if (!downloaded_.empty()) {  // some parts may be from a rank that lacks the exchange
+      arrival_.downloaded->receive(std::move(record));
+      summary_.downloaded_hash = hash_of_global_model(downloaded_, nullptr);
+    }
+  }
+
+  State state_of_receiver(const TransferPlan& plan) {
+    const bool merges_late = own_role(plan) == TransferPlan::Role::merges_late;
+    const bool takes_optimizer = plan.payload == TransferPlan::Payload::replica && !merges_late;
+    State next;
+    next.set_integer("updates", takes_optimizer ? source_.updates : own_.integer("updates"));
+    next.add(method_prefix, received_.state.part(method_prefix));
+    if (merges_late) {  // these two entries describe the replica, which the rank keeps
+      next.erase(std::string(method_prefix) + absences_name);
+      next.set_integer(std::string(method_prefix) + last_own_step_name, method_.integer(last_own_step_name));
+    }
+    if (plan.payload == TransferPlan::Payload::small_state) {
+      const bool has_caught_up = summary_.downloaded_hash == source_.global_model_hash;
+      if (has_caught_up && missed_) missed_->commit();
+      next.add(method_prefix, has_caught_up && !missed_ ? downloaded_ : global_model_);
+    }
+    return next;
+  }
+
+  const Run& run_;
+  const Arrival& arrival_;
+  State& own_;
+  State method_;  ///< the part of `own_` that another rank can take over
+  const State counters_;
+  const State global_model_;
+  const State downloaded_;
+  StateSummary summary_;
+  StateSummary source_;
+  std::optional<MissedMerge> missed_;  ///< the source's last exchange, if this rank lacks it
+  Received received_;
+};
+
 }  // namespace
 
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
-  Communicator& world = run.world;
-  State method = transferable_method(own);
-  const State own_counters = counters_of(method);
-  const State downloaded = arrival.downloaded != nullptr ? arrival.downloaded->global_model() : State();
-  const auto summarize = [&](bool may_assume) {
-    Summary summary = arrival.counts ? summary_of(run, own, may_assume) : Summary{};
-    summary.counters = base::hash_of(own_counters);
-    if (!may_assume)
-      summary.downloaded = hash_of_global_model(downloaded, nullptr);
-    else if (!downloaded.empty())
-      summary.is_assumed = 1;
-    summary.samples = arrival.samples;
-    summary.absences = absences_in(method).size();
-    summary.exchanges = arrival.exchanges;
-    summary.has_data = arrival.has_data ? 1 : 0;
-    summary.is_ending = arrival.is_ending ? 1 : 0;
-    summary.may_use_gpu = run.workspace().stream() ? 1 : 0;
-    if (!arrival.last_merge.sum.empty()) summary.version_of_record = arrival.last_merge.from_version;
-    summary.pending_version = arrival.pending_merge.to_version;
-    return summary;
-  };
-  Summary own_summary = summarize(true);
-  std::vector<Summary> all = world.allgather_value(own_summary, {.name = "state: summary"});
-  // Ranks that have merged the same exchanges in the same generation have the same global model. That is the
-  // usual case after a failure, and only otherwise are the arrays worth reading. All ranks then read theirs
-  // at the same time.
-  const auto is_like_own = [&](const Summary& each) {
-    return each.step > 0 && each.fingerprint == own_summary.fingerprint;
-  };
-  if (std::ranges::any_of(all, &Summary::is_assumed) && !std::ranges::all_of(all, is_like_own)) {
-    if (own_summary.is_assumed != 0) own_summary = summarize(false);
-    all = world.allgather_value(own_summary, {.name = "state: summary"});
-  }
-  const auto source = static_cast<Rank>(&choose_source(all) - all.data());
-  const Summary newest = all[static_cast<std::size_t>(source)];
-  const State own_global_model = global_model_in(method);
-
-  // An exchange may have completed on the source and failed elsewhere. Its record is much smaller than the
-  // global model.
-  std::optional<MissedMerge> missed;
-  const auto lacks_last_merge = [&](const Summary& each) {
-    return each.global_model != 0 && each.version == newest.version_of_record;
-  };
-  if (std::ranges::any_of(all, lacks_last_merge)) {
-    std::string record = collectives::broadcast_string(
-        world, world.rank() == source ? record_of_sum(arrival.last_merge.sum, run.gpu.get()) : "", source);
-    if (lacks_last_merge(own_summary)) {
-      missed.emplace(run, std::move(record), own_global_model);
-      own_summary.downloaded = own_summary.global_model + missed->change_of_hash();
-    } else if (!downloaded.empty()) {  // some parts may be from a rank that lacks the exchange
-      arrival.downloaded->receive(std::move(record));
-      own_summary.downloaded = hash_of_global_model(downloaded, nullptr);
-    }
-    all = world.allgather_value(own_summary, {.name = "state: summary"});
-  }
-
-  const auto needs_state = [&](const Summary& each) {
-    return &each != &all[static_cast<std::size_t>(source)] &&
-           (each.step == 0 || each.fingerprint != newest.fingerprint);
-  };
-  const auto merges_late = [&](const Summary& each) {
-    return each.pending_version == newest.version && newest.global_model != 0 && each.step > newest.step;
-  };
-  const auto any = [&](const auto& condition) { return std::ranges::any_of(all, condition); };
-  const bool receives = needs_state(all[static_cast<std::size_t>(world.rank())]);
-  const bool with_replica = newest.global_model == 0 || !is_worth_downloading(run);
-  const bool with_global_model = with_replica || any([&](const Summary& each) {
-                                   return needs_state(each) && each.downloaded != newest.global_model &&
-                                          each.global_model != newest.global_model;
-                                 });
-
-  // The counters of the method decide which collectives a rank makes, so all ranks need those of the source.
-  const bool counters_differ =
-      any([&](const Summary& each) { return !needs_state(each) && each.counters != newest.counters; });
-  const State counters =
-      counters_differ ? collectives::broadcast_state(world, own_counters, source) : own_counters;
-
-  const std::uint64_t step = std::ranges::max(all, {}, &Summary::step).step;
-  Transfer transfer{.is_ending = any([](const Summary& each) { return each.is_ending != 0; }),
-                    .all_may_use_gpu = std::ranges::all_of(all, &Summary::may_use_gpu),
-                    .attendance = gather_attendance(world, all, absences_in(method), step),
-                    .exchanges = exchanges_of(all)};
-  const std::vector<base::Range> absences_of_receivers =
-      with_replica ? transfer.attendance[static_cast<std::size_t>(source)].absences
-                   : std::vector{base::Range{0, step}};
-  double highest_pace = 0;
-  for (std::size_t rank = 0; rank < all.size(); ++rank) {
-    if (!needs_state(all[rank]) && all[rank].has_data != 0)
-      highest_pace = std::max(highest_pace, all[rank].pace);
-    if (needs_state(all[rank]) && !merges_late(all[rank])) {
-      transfer.attendance[rank].absences = absences_of_receivers;
-    } else if (all[rank].has_data != 0 && step - all[rank].step > transfer.lag) {
-      transfer.straggler = static_cast<Rank>(rank);
-      transfer.lag = step - all[rank].step;
-    }
-  }
-  Received received;
-  if (any(needs_state)) {
-    for (const auto& [name, value] : own_global_model.entries()) {
-      if (!with_global_model) method.erase(name);
-    }
-    const bool takes_part = receives || world.rank() == source;
-    if (source == 0 && std::ranges::count_if(all, needs_state) == world.size() - 1) {
-      received = send_state(world, run, method, with_replica);
-    } else {
-      // The link to a rank may be slow, so those that need nothing get nothing.
-      Communicator group = collectives::split_internally(world, takes_part ? 0 : 1, source);
-      if (takes_part) received = send_state(group, run, method, with_replica);
-      transfer.sent_bytes = group.traffic().bytes;
-      world.barrier();
-    }
-  }
-
-  std::optional<LateMerge> late_merge;
-  if (merges_late(own_summary)) late_merge.emplace(run, arrival.pending_merge, own_global_model);
-  if (receives) {
-    State next;
-    next.set_integer("updates", with_replica && !late_merge ? newest.updates : own.integer("updates"));
-    next.add(method_prefix, received.state.part(method_prefix));
-    if (late_merge) {  // these two entries describe the replica
-      next.erase(std::string(method_prefix) + absences_name);
-      next.set_integer(std::string(method_prefix) + last_own_step_name, method.integer(last_own_step_name));
-    }
-    if (!with_global_model) {
-      const bool has_caught_up = own_summary.downloaded == newest.global_model;
-      if (has_caught_up && missed) missed->commit();
-      next.add(method_prefix, has_caught_up && !missed ? downloaded : own_global_model);
-    }
-    own = std::move(next);
-  } else {
-    for (const auto& [name, value] : own_counters.entries()) own.erase(std::string(method_prefix) + name);
-    own.add(method_prefix, counters);
-  }
-  for (const char* const name : {"step", "batch"}) own.set_integer(name, step);
-  own.set_integer("ranks_differ", newest.global_model != 0 && world.size() > 1 ? 1 : newest.ranks_differ);
-  if (highest_pace > 0) rescale_pace(own, highest_pace);
-  State absences;
-  save_absences(absences, transfer.attendance[static_cast<std::size_t>(world.rank())].absences);
-  own.add(method_prefix, absences);
-  if (!receives) return transfer;
-
-  if (run.uploads() != nullptr) run.uploads()->invalidate();  // no record leads to this global model
-  // If a callback of the program throws, the tensors fit no state, and this rank is a newcomer again.
-  State complete = std::exchange(own, {});
-  for (const char* const name : {"step", "updates", "ranks_differ"}) own.set_integer(name, 0);
-  if (late_merge)
-    late_merge->move_replica(complete.part(method_prefix));
-  else
-    write_received(run, received, with_replica ? State() : complete.part(method_prefix));
-  own = std::move(complete);
-  return transfer;
+  StateTransfer transfer(run, own, arrival);
+  const std::vector<StateSummary> all = transfer.gather_summaries();
+  TransferPlan plan = plan_transfer(all, is_worth_downloading(run));
+  const State counters = transfer.share_counters(plan);
+  std::vector attendance = gather_attendance(run.world, all, absences_in(own.part(method_prefix)), plan);
+  const std::uint64_t sent_bytes = transfer.send(plan);
+  transfer.commit(plan, counters, attendance[static_cast<std::size_t>(run.world.rank())]);
+  return {std::move(plan), std::move(attendance), sent_bytes};
 }
 
 void transfer_final_state(const Run& run) {

@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <vector>
 
+#include "synchronizer/elastic/transfer_plan.hpp"
 #include "synchronizer/stepper.hpp"
 
 namespace tutti::synchronizer {
@@ -25,22 +26,19 @@ struct Arrival {
 };
 
 struct Transfer {
-  std::uint64_t sent_bytes = 0;  ///< by this rank, on communicators other than Run::world
-  bool is_ending = false;        ///< on any rank
-  bool all_may_use_gpu = false;
-  std::vector<Attendance> attendance = {};
-  ExchangeCounts exchanges = {};  ///< of the run
-  Rank straggler = 0;  ///< of the ranks that have data and keep their replicas, the one with the lowest step
-  std::uint64_t lag = 0;  ///< the steps that the straggler skips
+  TransferPlan plan;
+  std::vector<Attendance> attendance;  ///< by rank
+  std::uint64_t sent_bytes = 0;        ///< by this rank, on communicators other than Run::world
 };
 
-/// Brings the ranks of a new generation to one state of the run. `own`, from Driver::save_portable(), and
-/// the tensors of `run` are this rank's state from before. They change only after the last message, so if it
-/// throws, they are still complete. The exception is a callback of the program that throws while the tensors
-/// are written: `own` then becomes the state of a newcomer.
+/// Brings the ranks of a new generation to one state of the run: gathers summaries, calls plan_transfer(),
+/// sends, and commits. `own`, from Driver::save_portable(), and the tensors of `run` are this rank's state
+/// from before. Both change only after the last message, so they are still complete if the function throws.
+/// The exception is a callback of the program that throws while the tensors are written: `own` then becomes
+/// the state of a newcomer.
 ///
-/// Collective. If no rank needs a state, it takes one round trip. It takes one more if the members have
-/// already changed in this period, and one if ranks have to compare the hashes of large global models.
+/// Collective. If no rank needs a state, the transfer takes one round trip. It takes one more if the members
+/// have already changed in this period, and one if ranks have to compare the hashes of large global models.
 ///
 /// The *source* is the rank with the highest Run::version, and among those the one with the highest
 /// step whose replica looks healthy. Ranks can differ in that, because a collective that fails on some of

@@ -1,0 +1,81 @@
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "synchronizer/run.hpp"
+
+/// Decides whose model a new generation continues from, and which ranks receive what. Nothing here
+/// communicates: all ranks compute the same plan from the same summaries, and transfer_state() carries it
+/// out.
+namespace tutti::synchronizer {
+
+/// What a rank tells the other ranks about its state. A rank without a usable state has version and step 0.
+struct StateSummary {
+  std::uint64_t version = 0;  ///< Run::version, which grows with each exchange that the rank has merged
+  /// The version before the rank's last exchange, if the rank has kept a record of that exchange.
+  std::uint64_t version_before_record = Synchronizer::forever;
+  std::uint64_t pending_version = Synchronizer::forever;  ///< PendingMerge::to_version
+  std::uint64_t step = 0;
+  std::uint64_t updates = 0;
+  std::uint64_t ranks_differ = 0;
+  std::uint64_t fingerprint = 0;    ///< equal on ranks that can go on together with their own replicas
+  double distance = 0;              ///< of the replica from the global model, if there is one
+  std::uint64_t counters_hash = 0;  ///< of the integers in the method's state that all ranks must agree on
+  std::uint64_t global_model_hash = 0;  ///< includes the outer momentum; 0 without a global model
+  /// The hash of the global model that the rank has downloaded, or has computed from a record.
+  std::uint64_t downloaded_hash = 0;
+  std::uint64_t samples = 1;
+  double pace = 0;                  ///< 0 unless the pace follows the speed
+  std::uint64_t absence_count = 0;  ///< of Attendance::absences from earlier generations
+  ExchangeCounts exchanges = {};
+  std::uint64_t has_data = 0;
+  std::uint64_t has_skipped_hashing = 0;  ///< if so, the two hashes of global models are placeholders
+  std::uint32_t is_ending = 0;
+  std::uint32_t may_use_gpu = 0;
+};
+
+struct TransferPlan {
+  enum class Role : std::uint8_t {
+    keeps_state,
+    receives_state,
+    merges_late,  ///< receives the state, but keeps its replica and optimizer; see transfer_state()
+  };
+
+  /// What the source sends to all receivers. Each payload includes the previous one.
+  enum class Payload : std::uint8_t {
+    nothing,       ///< there is no receiver
+    small_state,   ///< counters and buffers, since all receivers already have the global model
+    global_model,  ///< with the outer momentum
+    replica,       ///< with the state of the inner optimizer
+  };
+
+  Rank source = 0;
+  std::vector<Role> roles = {};  ///< by rank
+  Payload payload = Payload::nothing;
+  bool sends_counters = false;    ///< whether a rank that keeps its state has other counters than the source
+  std::uint64_t step = 0;         ///< at which the run continues
+  double highest_pace = 0;        ///< of the ranks that have data and keep their state
+  ExchangeCounts exchanges = {};  ///< of the run
+  Rank straggler = 0;  ///< of the ranks that have data and keep their replicas, the one with the lowest step
+  std::uint64_t lag = 0;   ///< the steps that the straggler skips
+  bool is_ending = false;  ///< on any rank
+  bool all_may_use_gpu = false;
+};
+
+/// Whether the ranks must hash their large global models after all, and share new summaries. That is needless
+/// in the usual case after a failure: all ranks have merged the same exchanges in the same generation.
+bool needs_hashes(std::span<const StateSummary> all);
+
+/// Returns the *source*, which is the rank whose state the others copy. The source has the newest version.
+Rank choose_source(std::span<const StateSummary> all);
+
+/// Whether a rank lacks only the source's last exchange, and can compute the global model from the record of
+/// that exchange. The record is much smaller than the global model.
+bool lacks_last_exchange(const StateSummary& rank, const StateSummary& source);
+
+/// The receivers of a large model get no replica, and no global model if all of them already have it.
+TransferPlan plan_transfer(std::span<const StateSummary> all, bool is_large_model);
+
+}  // namespace tutti::synchronizer
