@@ -148,7 +148,7 @@ def test_momentum_of_other_parameters_does_not_hide_a_later_one():
 
 def test_compress_warns_at_the_first_step_of_the_optimizer_of_its_model():
     def body(_):
-        mesh = init_device_mesh("cpu", (2,))
+        mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
         for wrap in (DistributedDataParallel, lambda model: fully_shard(model, mesh=mesh)):
             for codec, momentum, expected in (("dgc", 0.9, 1), ("dgc", 0, 0), ("int8", 0.9, 0)):
                 model, other = wrap(create()), create()

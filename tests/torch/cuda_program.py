@@ -317,8 +317,7 @@ def offloading():
             )
             != offload
         )
-    assert not is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8"), (2,))
-    assert is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8", offload=False), (2,))
+    assert not is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8", offload=True), (2, 1))
     assert is_on_gpu(lambda model, _: tutti_torch.compress(model, "int8"), (2, 1))
     assert not is_on_gpu(
         lambda model, _: tutti_torch.compress(model, "int8"),

@@ -94,7 +94,7 @@ def test_the_step_times_of_tests_gpu_run_are_measured():
     )
 
 
-def test_the_state_is_offloaded_on_request_and_where_it_would_undo_sharding():
+def test_the_state_is_offloaded_on_request_and_where_it_would_undo_cpu_offloading():
     result = launch(2, "cuda_program.py", "offloading")
     output_of(result)
     assert "through host memory instead of NCCL" in result.stderr

@@ -282,7 +282,7 @@ def test_ctrl_c_that_the_program_handles_leaves_the_group_alone(has_handler):
 # ---- compress()
 
 
-def create_sharded(dtype=torch.float32, codec=None, shape=(2,), **options):
+def create_sharded(dtype=torch.float32, codec=None, shape=(2, 2), **options):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(16, 33), nn.Linear(33, 33), nn.Linear(33, 5)).to(dtype)  # FSDP pads these
     model[2].bias.requires_grad_(False)
@@ -304,7 +304,18 @@ def train_sharded(model, steps):
     return torch.cat([parameter.full_tensor().flatten() for parameter in model.parameters()]).float().detach()
 
 
-def test_compress_with_fsdp2():
+def test_compress_refuses_plain_fsdp2_and_leaves_the_model_alone():
+    def body(_):
+        model, _ = create_sharded(shape=(2,))
+        with pytest.raises(ValueError, match=r"compress: plain FSDP2 .* use HSDP.* or pass across="):
+            tutti_torch.compress(model, "int8")
+        expected = train_sharded(create_sharded(shape=(2,))[0], range(2))
+        assert torch.equal(train_sharded(model, range(2)), expected)
+
+    run_ranks(2, body)
+
+
+def test_compress_with_hsdp():
     def body(_):
         start, exact = (train_sharded(create_sharded()[0], range(steps)) for steps in (0, 8))
         assert torch.equal(train_sharded(create_sharded(codec="topk:density=1")[0], range(8)), exact)
@@ -320,21 +331,21 @@ def test_compress_with_fsdp2():
         loaded.load_state_dict(state)
         for other in (
             {},
-            {"model": state["model"]},
-            {**create_sharded(codec="int4")[1].state_dict(), "model.1": {}},
+            {"model@0": state["model@0"]},
+            {**create_sharded(codec="int4")[1].state_dict(), "model.1@0": {}},
         ):
             with pytest.raises(ValueError):
                 loaded.load_state_dict(other)
         assert torch.equal(train_sharded(whole, range(3, 6)), train_sharded(resumed, range(3, 6)))
 
-    run_ranks(2, body)
+    run_ranks(4, body)
 
 
 def test_each_replica_of_hsdp_gets_its_own_state_back(tmp_path):
     def body(_):
         for way in ("from rank 0", "dcp"):
             (whole, saved), (resumed, loaded) = (
-                create_sharded(codec="topk:density=0.1", shape=(2, 2)) for _ in range(2)
+                create_sharded(codec="topk:density=0.1") for _ in range(2)
             )
             train_sharded(whole, range(2))
             resumed.load_state_dict(whole.state_dict())
@@ -351,7 +362,7 @@ def test_each_replica_of_hsdp_gets_its_own_state_back(tmp_path):
     run_ranks(4, body)
 
 
-def test_fsdp2_with_another_divisor_and_other_frozen_parameters():
+def test_hsdp_with_another_divisor_and_other_frozen_parameters():
     def trained(codec, change):
         model, _ = create_sharded(codec=codec)
         change(model)
@@ -371,7 +382,7 @@ def test_fsdp2_with_another_divisor_and_other_frozen_parameters():
         with pytest.warns(match="uncompressed"):
             assert torch.equal(trained("topk:density=1", swap), trained(None, swap))
 
-    run_ranks(2, body)
+    run_ranks(4, body)
 
 
 def test_compress_with_bf16_sparse_gradients_and_copies():

@@ -324,7 +324,6 @@ TRAININGS = {
         Setup("DDP", method=LOCAL, codec="int8", has_sites=True),
     ],
     "FSDP2 and its sites": [
-        Setup("FSDP2", codec="int8"),
         Setup("FSDP2", codec="int8", has_sites=True),
         Setup("FSDP2", method=STREAMING, codec="int4", has_sites=True),
     ],

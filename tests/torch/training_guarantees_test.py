@@ -238,23 +238,14 @@ def use_averaged_model(sync):
         pass
 
 
-def compress(group, width, shards):
-    model = create(width)
-    if shards:
-        torch.distributed.fsdp.fully_shard(
-            model,
-            mesh=distributed.DeviceMesh.from_group(group, tensor_device().type),
-            reshard_after_forward=False,
-        )
-    else:
-        model = DistributedDataParallel(model, process_group=group, init_sync=False)
+def compress(group, width):
+    model = DistributedDataParallel(create(width), process_group=group, init_sync=False)
     tutti_torch.compress(model, LOSSLESS)
     loss = loss_of(model, width)
     yield
     loss.backward()
     yield
-    gradient = next(model.parameters()).grad
-    require_mean(gradient.to_local() if shards else gradient, width)
+    require_mean(next(model.parameters()).grad, width)
 
 
 def symmetric_zeros(group, width):
@@ -300,8 +291,7 @@ ROWS = {
     "backward with HSDP": functools.partial(hsdp, compresses=False),
     "backward with compress() and HSDP": functools.partial(hsdp, compresses=True),
     "finish": functools.partial(synchronize, method="local:period=9", call=tutti_torch.Synchronizer.finish),
-    "backward with compress() and DDP": functools.partial(compress, shards=False),
-    "backward with compress() and FSDP2": functools.partial(compress, shards=True),
+    "backward with compress() and DDP": compress,
     "symmetric_zeros": symmetric_zeros,
 }
 

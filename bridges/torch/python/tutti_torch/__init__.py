@@ -4,7 +4,7 @@
     torch.distributed.init_process_group("tutti")
 
 `synchronize()` trains any model with the method `bsp`, `local` (or `diloco`) or `auto`; with a `Membership`,
-training continues while processes die and join. `compress()` compresses DDP and FSDP2 gradients. The
+training continues while processes die and join. `compress()` compresses DDP and HSDP gradients. The
 `operators` module describes `torch.ops.tutti.all_reduce_`, the call with the lowest latency. `network()` says
 how the ranks are connected.
 """

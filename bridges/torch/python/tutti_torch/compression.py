@@ -1,10 +1,9 @@
-"""Compression of the gradients of DistributedDataParallel and FSDP2 by the codecs of tutti."""
+"""Compression of the gradients of DistributedDataParallel and HSDP by the codecs of tutti."""
 
 import contextlib
 import dataclasses
 import math
 import warnings
-from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -12,7 +11,7 @@ from torch import distributed, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from . import advice, engine
-from ._backend.groups import assign, group_of_tutti, is_dtensor, local, ranks_of, tutti_backend
+from ._backend.groups import assign, is_dtensor, local, ranks_of, tutti_backend
 from ._backend.values import all_gather_values, broadcast_value
 from ._model.buffers import FLOATS
 from ._model.bypass import NarrowedDdp, NarrowedHsdp
@@ -301,38 +300,33 @@ class _Buckets(_Averager):
 
 
 class _Unit(_Averager):
-    """Averages the gradients of one unit of FSDP2, the parameters of one call of fully_shard().
+    """The allreduce hook of one unit of FSDP2, which has the parameters of one call of fully_shard().
 
-    Each call is a step.
+    It averages this rank's shards with the other replicas, after FSDP2 has reduced them inside its own. Each
+    call is a step.
     """
 
-    def __init__(
-        self,
-        unit: FsdpParameterGroup,
-        parallelism: Parallelism,
-        options: _Options,
-        group: distributed.ProcessGroup,
-        shards: int,
-    ) -> None:
-        """`shards` is the number of FSDP2 shards of each gradient that this rank averages."""
+    def __init__(self, unit: FsdpParameterGroup, parallelism: Parallelism, options: _Options) -> None:
+        rail = parallelism.across
+        assert rail
         self._unit = unit
-        self._shards = shards
         self._trained = unit.trained()
         parameters = [each.sharded for each in self._trained]
         mesh = max((each.device_mesh for each in parameters if is_dtensor(each)), key=lambda each: each.ndim)
-        self.other_dimensions = [each for each in mesh.get_all_groups() if ranks_of(each) != ranks_of(group)]
+        self.other_dimensions = [each for each in mesh.get_all_groups() if ranks_of(each) != ranks_of(rail)]
         self._shapes = [each.padded_shard_shape for each in self._trained]
+        self._sizes = [shape.numel() for shape in self._shapes]
         self._sharers = [parallelism.sharers(each) for each in parameters]
         names = {parameter: name for name, parameter in parallelism.trained().items()}
         gradients = []
-        own_rows = self._own_rows(self._split(torch.empty(shards, self._row_size(), device="meta")))
+        own_rows = self._own_rows(self._split(torch.empty(sum(self._sizes), device="meta")))
         for parameter, rows, shape in zip(parameters, own_rows, self._shapes):
             row_count = rows.numel() // max(math.prod(shape[1:]), 1)
             like = torch.empty(row_count, *shape[1:], dtype=parameter.dtype, device="meta")
             gradients.append(_Gradient(names[parameter], like, parameter not in options.skipped))
         offload = options.offload
-        if offload is None:  # the state would undo what sharding or CPU offloading saves
-            offload = shards > 1 or any(each.is_offloaded for each in self._trained)
+        if offload is None:  # the state would undo what CPU offloading saves
+            offload = any(each.is_offloaded for each in self._trained)
             if offload and unit.device.type == "cuda":
                 warnings.warn(
                     "compress: the gradients pass through host memory instead of NCCL, because the state of "
@@ -342,38 +336,32 @@ class _Unit(_Averager):
                 )
         # With CPU offloading, the gradients are reduced on another device than that of the shards.
         gpu = gpu_for([torch.empty(0, device=unit.device)], offload)
-        super().__init__(group, gradients, options, gpu)
+        super().__init__(rail, gradients, options, gpu)
 
-    def _row_size(self) -> int:
-        return sum(shape.numel() for shape in self._shapes)
+    def _split(self, shards: torch.Tensor) -> list[torch.Tensor]:
+        return [each.view(shape) for each, shape in zip(shards.view(-1).split(self._sizes), self._shapes)]
 
-    def _split(self, rows: torch.Tensor) -> Sequence[torch.Tensor]:
-        gradients = rows.split([shape.numel() for shape in self._shapes], dim=1)
-        if self._shards > 1:
-            return gradients
-        return [gradient.view(shape) for gradient, shape in zip(gradients, self._shapes)]
-
-    def _own_rows(self, gradients: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    def _own_rows(self, gradients: list[torch.Tensor]) -> list[torch.Tensor]:
         return [
             sharers.rows(gradient) if sharers else gradient
             for gradient, sharers in zip(gradients, self._sharers)
         ]
 
-    def _average(self, rows: torch.Tensor) -> bool:
-        """Each row has one shard of all gradients.
-
-        Returns false, and does nothing, if these are not the expected gradients.
-        """
+    def __call__(self, shards: torch.Tensor) -> None:
+        """`shards` has this rank's shard of each gradient, one after the other."""
         # FSDP leaves out parameters without a gradient, and does not tell which. Residuals must not go to
         # other ones.
-        if self._unit.trained() != self._trained or rows.shape[1] != self._row_size():
+        if self._unit.trained() != self._trained or shards.numel() != sum(self._sizes):
             warnings.warn(
                 "compress: a unit of FSDP2 is sent uncompressed, because a parameter has no gradient, or "
                 "has been frozen or unfrozen since compress()",
                 stacklevel=1,
             )
-            return False
-        gradients = self._split(rows)
+            on_cpu = shards.cpu()
+            distributed.all_reduce(on_cpu, distributed.ReduceOp.AVG, self.group)
+            shards.copy_(on_cpu)
+            return
+        gradients = self._split(shards)
         numbers = range(len(gradients))
         own_rows = self._own_rows(gradients)
         self.begin_step()
@@ -384,54 +372,6 @@ class _Unit(_Averager):
         for gradient, sharers in zip(gradients, self._sharers):
             if sharers:
                 sharers.all_gather(gradient)
-        return True
-
-
-class _AlongRail(_Unit):
-    """Averages this rank's shards with the other replicas, after FSDP2 has reduced them inside its own."""
-
-    def __init__(self, unit: FsdpParameterGroup, parallelism: Parallelism, options: _Options) -> None:
-        assert parallelism.across
-        super().__init__(unit, parallelism, options, parallelism.across, shards=1)
-
-    def __call__(self, shards: torch.Tensor) -> None:
-        if not self._average(shards.view(1, -1)):
-            on_cpu = shards.cpu()
-            distributed.all_reduce(on_cpu, distributed.ReduceOp.AVG, self.group)
-            shards.copy_(on_cpu)
-
-
-class _ReduceScatter(_Unit):
-    """Replaces the reduce-scatter of a unit. It averages the whole gradients, and keeps this rank's shard."""
-
-    def __init__(self, unit: FsdpParameterGroup, parallelism: Parallelism, options: _Options) -> None:
-        shard_group = unit.shard_group()
-        assert shard_group
-        group = group_of_tutti(shard_group)
-        super().__init__(unit, parallelism, options, group, shards=group.size())
-
-    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return torch.empty(*size, dtype=dtype, device=device)
-
-    def __call__(
-        self,
-        output_tensor: torch.Tensor,
-        input_tensor: torch.Tensor,
-        group: distributed.ProcessGroup,
-        op: Any,
-        async_op: bool = False,
-    ) -> distributed.Work | None:
-        rows = input_tensor.view(group.size(), -1)
-        if not self._average(rows):
-            return distributed.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
-        if op == distributed.ReduceOp.AVG:
-            factor = 1
-        elif op == distributed.ReduceOp.SUM:
-            factor = group.size()
-        else:  # PREMUL_SUM
-            factor = group.size() * op.factor
-        torch.mul(rows[group.rank()], factor, out=output_tensor)
-        return None
 
 
 def _compress_units(parallelism: Parallelism, options: _Options) -> dict[str, _Averager]:
@@ -441,21 +381,22 @@ def _compress_units(parallelism: Parallelism, options: _Options) -> dict[str, _A
             "compress: expected a model in DistributedDataParallel or sharded by fully_shard(), but got a "
             f"{type(parallelism.model).__name__}; synchronize() takes other models"
         )
+    if not parallelism.across:
+        raise ValueError(
+            "compress: plain FSDP2 has a single replica, and tutti compresses only the gradients that travel "
+            "between replicas; use HSDP, with a mesh such as init_device_mesh(device, (replicas, "
+            'ranks_per_replica), mesh_dim_names=("replicate", "shard")), or pass across= if other ranks hold '
+            "further replicas"
+        )
     averagers: dict[str, _Averager] = {}
     for unit, name in parallelism.fsdp_groups().items():
         if not unit.trained():
             continue
-        averager: _Averager
-        if parallelism.across:
-            averager = _AlongRail(unit, parallelism, options)
-            parallelism.units[name].set_all_reduce_hook(averager)
-        else:
-            averager = _ReduceScatter(unit, parallelism, options)
-            parallelism.units[name].set_custom_reduce_scatter(averager)  # type: ignore[arg-type]
+        averager = _Unit(unit, parallelism, options)
+        parallelism.units[name].set_all_reduce_hook(averager)
         averagers[f"model.{name}".rstrip(".") + _place_of(averager)] = averager
-    if parallelism.across:
-        NarrowedHsdp(parallelism)
-        _copy_first_replica(parallelism)
+    NarrowedHsdp(parallelism)
+    _copy_first_replica(parallelism)
     return averagers
 
 
@@ -557,20 +498,18 @@ def compress(
     """Compresses a model's gradients. Collective.
 
     Args:
-        model: Wrapped in DistributedDataParallel, or sharded by FSDP2 or HSDP, with float32, bfloat16 or
-            float16 parameters. Sparse gradients are sent uncompressed.
+        model: Wrapped in DistributedDataParallel, or sharded by HSDP, or by FSDP2 inside each replica of
+            `across`. Its parameters are float32, bfloat16 or float16. Sparse gradients are sent uncompressed.
         codec: Such as "int8", "topk:density=0.01" or `Int4(skip=[model.norm])`. If it must not be combined
             with the momentum of your optimizer, the first step warns.
         across: Who the other replicas are, as in `synchronize()`. Gradients are reduced uncompressed inside a
             replica, with its own backend, and each rank compresses its part of them. All start from the model
-            of replica 0. The default is DDP's group, or HSDP's replicate dimension. Plain FSDP2 has one
-            replica; its reduce-scatter is then compressed, and each rank keeps whole gradients and residuals
-            in float32.
-        offload: For a model on a GPU, whether those stay in host memory and are encoded there, as in
-            `synchronize()`. By default they do with plain FSDP2 and with CPU offloading.
+            of replica 0. The default is DDP's group, or HSDP's replicate dimension.
+        offload: For a model on a GPU, whether the codec's state stays in host memory, and the gradients are
+            encoded there, as in `synchronize()`. By default, that happens only with FSDP2's CPU offloading.
 
     Raises:
-        ValueError: If an argument is invalid.
+        ValueError: If an argument is invalid, or if the model uses plain FSDP2 without `across`.
         DistBackendError: If ranks disagree or fail.
     """
     return Compression(model, codec, across, offload)
