@@ -344,9 +344,7 @@ def test_compress_with_hsdp():
 def test_each_replica_of_hsdp_gets_its_own_state_back(tmp_path):
     def body(_):
         for way in ("from rank 0", "dcp"):
-            (whole, saved), (resumed, loaded) = (
-                create_sharded(codec="topk:density=0.1") for _ in range(2)
-            )
+            (whole, saved), (resumed, loaded) = (create_sharded(codec="topk:density=0.1") for _ in range(2))
             train_sharded(whole, range(2))
             resumed.load_state_dict(whole.state_dict())
             if way == "dcp":

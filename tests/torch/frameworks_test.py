@@ -335,7 +335,7 @@ def test_lightning_with_manual_optimization():
     run_ranks(2, body)
 
 
-def fit_lightning(*callbacks, validates=False, resume=None, logger=False):
+def fit_lightning(*callbacks, validates=False, resume=None, logger=False, **settings):
     module, loader = Module(), torch.utils.data.DataLoader(ROWS[:80], 4)
     saves = any(isinstance(each, lightning.callbacks.ModelCheckpoint) for each in callbacks)
     trainer = lightning.Trainer(
@@ -353,6 +353,7 @@ def fit_lightning(*callbacks, validates=False, resume=None, logger=False):
         enable_checkpointing=saves,
         num_sanity_val_steps=0,
         limit_val_batches=int(validates),
+        **settings,
     )
     trainer.fit(module, loader, loader, ckpt_path=resume)
     return module
@@ -390,6 +391,46 @@ def test_lightning(tmp_path):
         assert torch.equal(
             values(fit_lightning(tutti_torch.lightning_callback("bsp"), validates=True)), expected
         )
+
+    run_ranks(2, body)
+
+
+def test_lightning_refuses_a_membership(tmp_path):
+    def body(_):
+        with pytest.raises(ValueError, match=r"cannot be a Membership.* trainer_callback.* synchronize"):
+            tutti_torch.lightning_callback("local", across=tutti_torch.Membership(tmp_path))
+
+    run_ranks(1, body, join=lambda *_: None)
+
+
+@pytest.mark.parametrize("method", ["bsp", "diloco:period=4"])
+def test_lightning_saves_at_a_stop_and_resumes_there(tmp_path, method):
+    class Stop(lightning.Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if trainer.global_step == 6 and trainer.global_rank == 1:
+                trainer.callbacks[0].sync.request_stop()
+
+    class Watch(lightning.Callback):
+        def on_train_start(self, trainer, _):
+            self.first_step = trainer.global_step
+
+    def fit(other, **settings):
+        callback = tutti_torch.lightning_callback(method)
+        checkpoints = lightning.callbacks.ModelCheckpoint(
+            tmp_path, "{step}", every_n_train_steps=5, save_last=True
+        )
+        require_equal_replicas(fit_lightning(callback, other, checkpoints, **settings))
+        return callback.sync.step
+
+    def body(rank):
+        set_variables(rank)
+        warnings.filterwarnings("error", "synchronize|tutti")  # a checkpoint without tutti's state would warn
+        step = fit(Stop(), min_steps=15, min_epochs=3)  # a stop must not wait for these limits
+        assert 6 < step <= 8
+        assert {each.name for each in tmp_path.iterdir()} == {"step=5.ckpt", "last.ckpt", f"last-{step}.ckpt"}
+        distributed.barrier()
+        assert fit(watch := Watch(), resume="last") == 15
+        assert watch.first_step == step
 
     run_ranks(2, body)
 
@@ -602,46 +643,35 @@ def test_the_epochs_of_a_slow_trainer_end_with_the_schedule(tmp_path):
     assert sorted(run_ranks(2, body, join=lambda *_: None)) == [list(range(12)), [2, 5, 8, 11]]
 
 
-def test_a_scheduler_of_lightning_does_not_count_the_steps_that_a_scaler_skips(tmp_path):
-    class Module(lightning.LightningModule):
-        def __init__(self):
-            super().__init__()
-            self.layer = torch.nn.Linear(4, 1)
-
-        def training_step(self, x, number):
-            assert self.lr_schedulers().last_epoch == self.global_step
-            return self.layer(x).float().square().mean() * (torch.inf if number in (2, 3, 6) else 1)
-
-        def configure_optimizers(self):
-            optimizer = torch.optim.AdamW(self.parameters())
-            return [optimizer], [
-                {
-                    "scheduler": torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=10),
-                    "interval": "step",
-                }
-            ]
-
+def test_the_scheduler_of_an_elastic_trainer_counts_the_steps_that_a_scaler_skips(tmp_path):
     def body(_):
-        precision = lightning.plugins.MixedPrecision(
-            "16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=4.0)
-        )
-        callback = tutti_torch.lightning_callback("bsp", across=tutti_torch.Membership(tmp_path))
-        lightning.Trainer(
+        class Watch(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, lr_scheduler=None, **_):
+                counts.append(lr_scheduler.last_epoch)
+
+        counts = []
+        settings = transformers.TrainingArguments(
+            tmp_path / "output",
             max_steps=10,
-            accelerator="cpu",
-            logger=False,
-            enable_checkpointing=False,
-            enable_progress_bar=False,
-            plugins=[precision],
-            callbacks=[callback],
-        ).fit(Module(), torch.utils.data.DataLoader(torch.ones(20, 4)))
-        assert callback.sync.step == 10
+            use_cpu=True,
+            disable_tqdm=True,
+            report_to=[],
+            save_strategy="no",
+        )
+        callback = tutti_torch.trainer_callback("bsp", across=tutti_torch.Membership(tmp_path / "store"))
+        samples = [{"input_ids": row, "labels": row} for row in ROWS]
+        trainer = Trainer(gpt(), settings, train_dataset=samples, callbacks=[callback, Watch()])
+        # The Trainer has no GradScaler on a CPU. It leaves out the scheduler's step if Accelerate says this.
+        accelerate.Accelerator.optimizer_step_was_skipped = property(
+            lambda _: trainer.state.global_step in (2, 3, 6)
+        )
+        trainer.train()
+        assert counts == list(range(10)) and callback.sync.step == 10
 
-    run_ranks(1, body)
+    run_ranks(1, body, join=lambda *_: None)
 
 
-@pytest.mark.parametrize("framework", ["trainer", "lightning"])
-def test_a_site_of_two_ranks_joins_a_run_of_a_framework(tmp_path, framework):
+def test_a_site_of_two_ranks_joins_a_run_of_the_trainer(tmp_path):
     is_due, rates = PROCESSES.Event(), {}
 
     def before_step(members, step, optimizer):
@@ -674,39 +704,10 @@ def test_a_site_of_two_ranks_joins_a_run_of_a_framework(tmp_path, framework):
         trainer.train()
         return trainer.model, trainer.state.global_step
 
-    def with_lightning(members):
-        class Scheduled(Module):
-            def configure_optimizers(self):
-                optimizer = torch.optim.AdamW(self.parameters(), 0.014)
-                return [optimizer], [
-                    {"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 14), "interval": "step"}
-                ]
-
-            def on_train_batch_start(self, *_):
-                before_step(members, self.global_step, self.trainer.optimizers[0])
-
-        is_site = distributed.is_initialized()
-        trainer = lightning.Trainer(
-            accelerator="cpu",
-            devices=1 + is_site,
-            max_steps=14,
-            logger=False,
-            enable_progress_bar=False,
-            strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti") if is_site else "auto",
-            callbacks=[tutti_torch.lightning_callback(METHOD, across=members)],
-            enable_model_summary=False,
-            default_root_dir=tmp_path / str(is_site),
-            limit_val_batches=0,
-        )
-        trainer.fit(module := Scheduled(), torch.utils.data.DataLoader(ROWS[:32], 4))
-        return module, trainer.global_step
-
     def train():
         if distributed.is_initialized():
             set_variables(distributed.get_rank())
-        model, step = (with_trainer if framework == "trainer" else with_lightning)(
-            tutti_torch.Membership(tmp_path / "store")
-        )
+        model, step = with_trainer(tutti_torch.Membership(tmp_path / "store"))
         assert step == 14 and min(rates) == (6 if distributed.is_initialized() else 0)
         assert rates == pytest.approx({step: 0.001 * (14 - step) for step in rates})
         return values(model).tolist()

@@ -2,7 +2,6 @@
 
 import collections
 import contextlib
-import functools
 import itertools
 import json
 import os
@@ -18,7 +17,7 @@ from programs import TUTTI, execute
 from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
 from sites_test import start_site
 from torch import distributed
-from torch.utils.data import DataLoader, WeightedRandomSampler
+from torch.utils.data import DataLoader
 
 import tutti_torch
 from tutti_torch import Membership, synchronize
@@ -232,7 +231,7 @@ def test_a_worker_of_a_loader_and_its_subprocess_can_still_be_terminated(tmp_pat
     assert alone(1, body) == [(-signal.SIGTERM, 0)]
 
 
-# ---- The Trainer and Lightning
+# ---- The Trainer
 
 Life = collections.namedtuple("Life", "first_step last_step weight samples saves")
 SAMPLES = [{"x": torch.tensor(each)} for each in range(20_000)]
@@ -300,66 +299,8 @@ def fit_trainer(folder, members, method, has_notice, stop_step=None, adapt=lambd
     )
 
 
-def fit_lightning(
-    folder, members, method, has_notice, stop_step=None, adapt=lambda _: None, sampler=None, **settings
-):
-    """A validation calls has_notice() with the step and the number of its batch."""
-    import lightning.pytorch as lightning
-
-    class Module(lightning.LightningModule):
-        def training_step(self, batch, _):
-            steps.append(self.global_step)
-            samples.extend(batch["x"].tolist())
-            if steps[-1] == stop_step:
-                trainer.callbacks[0].sync.request_stop()
-            if has_notice(steps[-1]):
-                give_notice()
-            return self.ramp()
-
-        def validation_step(self, _, number):
-            if has_notice((self.global_step, number)):
-                give_notice()
-
-        def configure_optimizers(self):
-            return self.ramp.optimizer
-
-    steps = []
-    samples = []
-    lightning.seed_everything(1)
-    is_site = distributed.is_initialized()
-    module = Module()
-    module.ramp = Ramp()
-    checkpoints = lightning.callbacks.ModelCheckpoint(
-        folder, "{step:03}", every_n_train_steps=10, save_top_k=-1, save_on_exception=True
-    )
-    trainer = lightning.Trainer(
-        accelerator="cpu",
-        devices=2 if is_site else 1,
-        strategy=lightning.strategies.DDPStrategy(process_group_backend="tutti") if is_site else "auto",
-        min_steps=STEPS,  # neither a notice nor a stop may wait for it
-        max_steps=STEPS,
-        logger=False,
-        enable_progress_bar=False,
-        callbacks=[tutti_torch.lightning_callback(method, across=members), checkpoints],
-        **{"limit_val_batches": 0, **settings},
-    )
-    adapt(trainer)
-    loader = DataLoader(SAMPLES, 8, shuffle=not sampler, sampler=sampler, num_workers=1)
-    try:
-        with contextlib.suppress(Crash):
-            trainer.fit(
-                module, loader, DataLoader(SAMPLES), ckpt_path=max(folder.glob("*.ckpt"), default=None)
-            )
-    except SystemExit:
-        assert trainer.received_sigterm
-    first_step = min(steps, default=None)
-    return Life(
-        first_step, trainer.global_step, module.ramp.weight[0].item(), samples, len(os.listdir(folder))
-    )
-
-
-@pytest.fixture(params=[fit_trainer, fit_lightning])
-def fit(request, processes, tmp_path):
+@pytest.fixture
+def fit(processes, tmp_path):
     """Returns a function that runs two members with one script. has_notice(member, step) sends SIGTERM."""
     import frameworks_test  # noqa: F401 (imports the frameworks before the fork, or skips the test)
 
@@ -368,7 +309,7 @@ def fit(request, processes, tmp_path):
         members = Membership(tmp_path / "store", expected_ranks=2, host_timeout=600)
         folder = tmp_path / str(number)
         method = method.replace("local", "local:outer-momentum=0")  # so that the weight counts the steps
-        return request.param(folder, members, method, lambda step: has_notice(number, step), **options)
+        return fit_trainer(folder, members, method, lambda step: has_notice(number, step), **options)
 
     def run(method, has_notice=lambda *_: False, **options):
         for number in range(2):
@@ -378,7 +319,7 @@ def fit(request, processes, tmp_path):
     return run
 
 
-def test_the_script_of_a_framework_resumes_after_notices_with_new_samples(fit, tmp_path):
+def test_the_script_of_the_trainer_resumes_after_notices_with_new_samples(fit, tmp_path):
     first = fit("local:period=4", lambda number, step: step >= (12, 24)[number])
     assert [(each.last_step, each.weight) for each in first] == [(13, 13), (25, 25)]
     assert status(tmp_path / "store")["state"] == "stopped"
@@ -391,14 +332,13 @@ def test_the_script_of_a_framework_resumes_after_notices_with_new_samples(fit, t
     assert len(set(samples)) > 0.9 * len(samples)
 
 
-def test_a_framework_saves_at_a_stop_and_resumes_there(fit, tmp_path):
+def test_the_trainer_saves_at_a_stop_and_resumes_there(fit, tmp_path):
     first = fit("local:period=4", stop_step=13)
     assert [(each.last_step, each.weight) for each in first] == [(16, 16)] * 2
     assert status(tmp_path / "store")["state"] == "stopped"
     assert [(each.first_step, each.weight) for each in fit("local:period=4")] == [(16, STEPS)] * 2
 
 
-@pytest.mark.parametrize("fit", [fit_trainer], indirect=True)
 def test_a_trainer_with_its_own_flow_callback_follows_the_run(fit):
     import transformers
 
@@ -429,13 +369,11 @@ def test_a_run_that_has_crashed_after_its_last_checkpoint_ends_without_a_step(fi
     assert status(tmp_path / "store")["state"] == "complete"
 
 
-@pytest.mark.parametrize("fit", [fit_trainer], indirect=True)
 def test_a_checkpoint_of_the_trainer_that_looks_complete_has_the_state_of_tutti(fit):
     fit("local:period=4", adapt=lambda trainer: setattr(trainer.callback_handler, "on_save", crash))
     assert [each.first_step for each in fit("local:period=4")] == [10, 10]
 
 
-@pytest.mark.parametrize("fit", [fit_trainer], indirect=True)
 def test_a_trainer_saves_if_a_failed_step_has_used_up_its_last_batch(fit, tmp_path):
     def one_epoch(trainer):
         trainer.train_dataset = SAMPLES[: 8 * STEPS]
@@ -445,91 +383,24 @@ def test_a_trainer_saves_if_a_failed_step_has_used_up_its_last_batch(fit, tmp_pa
     assert tutti_torch.last_checkpoint(tmp_path / "0").endswith(f"checkpoint-{STEPS - 1}")
 
 
-@pytest.mark.parametrize("fit", [fit_lightning], indirect=True)
-def test_a_notice_waits_for_the_rest_of_an_accumulated_gradient(fit):
-    fit(
-        "local:period=4",
-        lambda _, step: step == 13,
-        accumulate_grad_batches=2,
-        val_check_interval=27,
-        limit_val_batches=3,
-    )
-    second = fit("local:period=4", accumulate_grad_batches=2)
-    assert [(each.first_step, each.weight) for each in second] == [(14, STEPS)] * 2
-
-
-@pytest.mark.parametrize("fit", [fit_lightning], indirect=True)
-def test_lightning_returns_from_a_run_that_is_complete(fit):
-    fit("local:period=4")
-    assert [each[:3] for each in fit("local:period=4")] == [(None, STEPS, STEPS)] * 2
-
-
-def test_a_framework_saves_as_often_on_a_slow_member(fit):
+def test_the_trainer_saves_as_often_on_a_slow_member(fit):
     slow, fast = sorted(fit("local:period=8:pace=1,0.25"), key=lambda each: len(each.samples))
     assert 4 * len(slow.samples) == len(fast.samples)
     assert slow.saves == fast.saves == STEPS // 10
 
 
-@pytest.mark.parametrize("fit_site", [fit_trainer, fit_lightning])
-def test_the_notice_of_one_rank_makes_its_site_save_and_leave(tmp_path, fit_site):
+def test_the_notice_of_one_rank_makes_its_site_save_and_leave(tmp_path):
     from frameworks_test import set_variables
 
     def body(rank):
         set_variables(rank)
         members = Membership(tmp_path / "store")
-        return fit_site(tmp_path / "site", members, "local", lambda step: rank == 1 and step == 6)
+        return fit_trainer(tmp_path / "site", members, "local", lambda step: rank == 1 and step == 6)
 
     lives = run_ranks(2, body)
     assert [each.last_step for each in lives] == [7, 7]
     assert lives[0].saves == 1 and not set(lives[0].samples) & set(lives[1].samples)
     assert [each["state"] for each in status(tmp_path / "store")["members"]] == ["left"]
-
-
-@pytest.mark.parametrize(
-    "notice, averages_weights, last_call, last_step",
-    [((0, 0), False, 0, 1), ((7, 2), False, (7, 2), 7), ((7, 2), True, (7, 4), 7), (6, True, (7, 4), 7)],
-)
-def test_a_notice_to_one_rank_of_lightning_around_a_validation(
-    tmp_path, notice, averages_weights, last_call, last_step
-):
-    from frameworks_test import set_variables
-    from lightning.pytorch.callbacks import WeightAveraging
-
-    def body(rank):
-        def has_notice(call):
-            calls.append(call)
-            return rank == 1 and call == notice
-
-        calls = []
-        set_variables(rank)
-        life = fit_lightning(
-            tmp_path / "site",
-            Membership(tmp_path / "store"),
-            "local",
-            has_notice,
-            adapt=lambda trainer: averages_weights and trainer.callbacks.insert(1, WeightAveraging()),
-            val_check_interval=7,
-            limit_val_batches=5,
-        )
-        return calls[-1], life.weight, life.saves
-
-    assert run_ranks(2, body) == [(last_call, last_step, 1)] * 2
-    assert status(tmp_path / "store")["findings"] == []
-
-
-def test_sites_of_lightning_draw_other_samples_from_a_custom_sampler(tmp_path):
-    from frameworks_test import set_variables
-
-    def body(rank, folder):
-        set_variables(rank)
-        sampler = WeightedRandomSampler([1] * len(SAMPLES), 160)
-        members = Membership(folder / "store")
-        return fit_lightning(
-            folder / "site", members, "local", lambda step: step == 8, sampler=sampler
-        ).samples
-
-    first, second = (run_ranks(2, functools.partial(body, folder=tmp_path / name)) for name in "ab")
-    assert len({*first[0], *first[1]} & {*second[0], *second[1]}) < 20
 
 
 def test_a_checkpoint_that_a_kill_has_cut_short_is_passed_over(tmp_path):

@@ -14,17 +14,14 @@ import json
 import math
 import os
 import pathlib
-import signal
-import threading
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-from torch.utils.data import DataLoader, IterableDataset
 
 from ._backend.values import all_gather_values
 from ._sync.shuffling import reshuffle
@@ -43,14 +40,17 @@ class _Training:
         framework: str,
         model: torch.nn.Module,
         optimizer: torch.optim.Optimizer,
-        schedulers: list[LRScheduler],
         first_step: int,
         last_step: int,
         saved: StateDict | None,
         arguments: dict[str, Any],
         scales_loss: bool,
+        schedulers: Sequence[LRScheduler] = (),
     ) -> None:
-        """`saved` is what state_dict() or state_of_first_replica() has returned at `first_step`."""
+        """`saved` is what state_dict() or state_of_first_replica() has returned at `first_step`.
+
+        In an elastic run, a newcomer receives the state of the framework's `schedulers`.
+        """
         # During local steps, each replica gets a loss scale of its own.
         if scales_loss and str(arguments["method"]).startswith("auto"):
             arguments = arguments | {"method": with_return(str(arguments["method"]), False)}
@@ -160,8 +160,6 @@ class _Training:
         Only the ranks of replica 0 communicate.
         """
         state = self.sync._lifecycle.state_dict(with_replica=False)
-        if self._run.membership:  # the first rank has all of it
-            return state
         outer = state.pop("outer optimizer")
         inside = self._run.parallelism.inside
         shards = all_gather_values(outer, inside) if inside and self.sync.replica == 0 else [outer]
@@ -211,7 +209,7 @@ class _Training:
         statistics = self.sync.statistics()
         return {"tutti/sent_bytes": statistics["sent_bytes"], "tutti/waiting_seconds": statistics["seconds"]}
 
-    def end(self, is_early: bool) -> None:
+    def end(self, is_early: bool = False) -> None:
         """`is_early` says that the framework was told to stop before the last step."""
         if is_early and self._run.membership and not self.sync.is_stopped:
             warnings.warn(
@@ -459,12 +457,12 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
                 "Trainer",
                 trainer.model_wrapped,
                 optimizer,
-                _schedulers_of(lr_scheduler),
                 first_step=state.global_step,
                 last_step=state.max_steps,
                 saved=_load_state(checkpoint) if checkpoint else None,
                 arguments={"method": method, "codec": codec, **options},
                 scales_loss=trainer.accelerator.scaler is not None,
+                schedulers=_schedulers_of(lr_scheduler),
             )
             self.sync = self._training.sync
             _adapt_trainer(self._training, trainer, args, is_elastic)
@@ -519,223 +517,92 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
 # ---- Lightning
 
 
-def _follow_run_in_lightning(training: _Training, trainer: Any) -> None:
-    configs = trainer.lr_scheduler_configs
-    schedulers = [each.scheduler for each in configs if each.interval == "step" and each.frequency == 1]
-    loop = trainer.fit_loop.epoch_loop
-    if trainer.lightning_module.automatic_optimization:
-        progress = loop.automatic_optimization.optim_progress.optimizer.step
-    else:
-        progress = loop.manual_optimization.optim_step_progress
-    progress.total.completed = training.follow_run(schedulers)  # this is global_step
-
-
 @contextlib.contextmanager
-def _saving_after_jumps(training: _Training, checkpoints: Any) -> Iterator[None]:
-    """Makes a ModelCheckpoint save after a stop, or a jump over a multiple of `every_n_train_steps`."""
-    interval = checkpoints._every_n_train_steps
-    if not training.has_passed_multiple_of(interval) and not training.sync.is_stopped:
-        yield
-        return
-    # The interval is also part of the key under which a checkpoint has the state of the callback.
-    vars(checkpoints)["_every_n_train_steps"] = _DividesAll(interval)
-    try:
-        yield
-    finally:
-        vars(checkpoints)["_every_n_train_steps"] = interval
+def _saving_after_stop(training: _Training, trainer: Any) -> Iterator[None]:
+    """Saves a checkpoint after request_stop(), under a name that fit(ckpt_path="last") finds."""
+    yield
+    if training.sync.is_stopped:
+        checkpoints = trainer.checkpoint_callback
+        name = f"{checkpoints.CHECKPOINT_NAME_LAST}-{trainer.global_step}"
+        trainer.save_checkpoint(checkpoints.format_checkpoint_name({}, name))
 
 
-class _DividesAll(int):
-    """An interval that is due at every step, but prints as the number that it replaces."""
-
-    def __rmod__(self, step: int) -> int:
-        return 0
-
-
-class _LightningNotice:
-    """Holds SIGTERM back from Lightning until all ranks of a member can save a checkpoint to resume from.
-
-    By itself, Lightning broadcasts inside its signal handler, which hangs unless all ranks get the signal at
-    once. It also stops with half of an accumulated gradient, or while an average of weights is swapped in.
-    """
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self._has_come = threading.Event()
-        self._interrupts_validation = False
-
-    def catch_signal(self) -> None:
-        """Call it once Lightning has installed its handler, which lasts until the end of fit()."""
-        handler: Any = signal.getsignal(signal.SIGTERM)
-        if hasattr(handler, "signal_handlers"):
-            handler.signal_handlers[0] = lambda *_: self._has_come.set()
-            if self._trainer.received_sigterm:
-                self._has_come.set()
-                self._trainer._signal_connector.received_sigterm = False
-
-    def between_steps(self, training: _Training) -> None:
-        trainer = self._trainer
-        if trainer.global_step < trainer.max_steps and not trainer.fit_loop.epoch_loop._should_accumulate():
-            trainer._signal_connector.received_sigterm = training.has_notice(self._has_come.is_set())
-
-    def before_validation(self) -> None:
-        """The ranks can agree after each batch only if they have equally many."""
-        self._interrupts_validation = not _averages_weights(self._trainer)
-        if not self._interrupts_validation:
-            self._trainer._signal_connector.received_sigterm = False
-        elif self._trainer.world_size > 1 and distributed.group.WORLD:
-            # A stream may end before its length, or before limit_val_batches.
-            loaders = self._trainer.fit_loop.epoch_loop.val_loop._combined_loader.flattened
-            is_exact = all(
-                isinstance(each, DataLoader) and not isinstance(each.dataset, IterableDataset)
-                for each in loaders
-            )
-            own = sum(self._trainer.num_val_batches) if is_exact else None
-            counts = set(all_gather_values(own, distributed.group.WORLD))
-            self._interrupts_validation = is_exact and len(counts) == 1
-
-    def after_validation_batch(self, training: _Training) -> None:
-        if self._interrupts_validation:
-            self.between_steps(training)
-
-
-def _averages_weights(trainer: Any) -> bool:
-    from lightning.pytorch import callbacks
-
-    return any(isinstance(each, getattr(callbacks, "WeightAveraging", ())) for each in trainer.callbacks)
-
-
-def _reshuffle_in_lightning(trainer: Any) -> None:
-    loaders = trainer.fit_loop._combined_loader.flattened
-    reshuffled = [each for each in loaders if reshuffle(each)]
-    has_restored_position = trainer.ckpt_path and any(hasattr(each, "load_state_dict") for each in loaders)
-    if reshuffled and has_restored_position and trainer.fit_loop.restarting:
-        warnings.warn(
-            "tutti: the loader continues in the order of its checkpoint, so no other member should start "
-            "from a copy of that checkpoint",
-            stacklevel=1,
-        )
-    elif reshuffled:
-        iter(trainer.fit_loop._data_fetcher)  # workers have already begun to load in the old order
-
-
-def _adapt_lightning(training: _Training, trainer: Any, is_elastic: bool) -> None:
+def _adapt_lightning(training: _Training, trainer: Any) -> None:
     """Replaces methods of Lightning's Trainer until the run ends."""
     from lightning.pytorch import callbacks
 
     loop = trainer.fit_loop.epoch_loop
-    if _averages_weights(trainer):
+    if any(isinstance(each, getattr(callbacks, "WeightAveraging", ())) for each in trainer.callbacks):
         # That callback swaps in each rank's own average of weights, whose mean must be evaluated.
         training.evaluate_between(loop.val_loop, "on_run_start", "on_run_end")
     else:
         training.wrap(loop.val_loop, "run", training.evaluating)
     training.wrap(trainer, "save_checkpoint", training.saving)
-    for each in trainer.checkpoint_callbacks:
-        if isinstance(each, callbacks.ModelCheckpoint):
-            training.wrap(each, "on_train_batch_end", functools.partial(_saving_after_jumps, training, each))
-    if not is_elastic and not training.is_bulk_synchronous and hasattr(loop, "_broadcast_sigterm_tensor"):
+    if isinstance(trainer.checkpoint_callback, callbacks.ModelCheckpoint):
+        # Lightning calls a ModelCheckpoint last, when the other callbacks have completed the step.
+        saving = functools.partial(_saving_after_stop, training, trainer)
+        training.wrap(trainer.checkpoint_callback, "on_train_batch_end", saving)
+    if not training.is_bulk_synchronous and hasattr(loop, "_broadcast_sigterm_tensor"):
         training.only_after_exchanges(loop, "_broadcast_sigterm_tensor")
 
 
-def _before_next_call(owner: object, name: str, function: Callable[[], None]) -> None:
-    original = getattr(owner, name)
+def _call_after_all_callbacks(trainer: Any, function: Callable[[], None]) -> None:
+    """Calls a function at the end of training, where Lightning calls the strategy after all callbacks."""
+    strategy = trainer.strategy
+    original = strategy.on_train_end
 
-    def call_both(*arguments: object) -> None:
-        vars(owner).pop(name, None)
+    def call_both() -> None:
+        vars(strategy).pop("on_train_end", None)
         function()
-        original(*arguments)
+        original()
 
-    setattr(owner, name, call_both)
-
-
-def _call_after_all_callbacks(trainer: Any, event: str, function: Callable[[], None]) -> None:
-    """At the end of training and after an exception, Lightning calls the strategy last."""
-    _before_next_call(trainer.strategy, event, function)
+    strategy.on_train_end = call_both
 
 
 def lightning_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
-    """Returns a callback for Lightning. Otherwise like `trainer_callback()`.
+    """Returns a callback for Lightning. It works like `trainer_callback()`, but only in a fixed job.
 
     A Lightning checkpoint is a single file that rank 0 writes. It gets the step and the outer optimizer, and
     nothing crosses the link for it. So all replicas resume from its model and optimizer, and not bit for bit.
 
+    After `sync.request_stop()`, the callback saves `last-STEP.ckpt` in the folder of the first
+    `ModelCheckpoint`. Resume from it with `fit(ckpt_path="last")`.
+
     Lightning broadcasts before every batch whether rank 0 has received SIGTERM. With local steps, it does so
     only after each exchange.
 
-    With a `Membership` as `across=`, give the Trainer `max_steps`. Its `global_step`, and schedulers with the
-    interval "step", then follow the run. After SIGTERM, the member leaves the run, and
-    `ModelCheckpoint(save_on_exception=True)` saves a checkpoint from which the run can resume. After any
-    other exception, the state of tutti cannot be saved, so the last complete checkpoint is kept instead.
+    Raises:
+        ValueError: If `across=` is a `Membership`.
     """
+    if isinstance(options.get("across"), Membership):
+        raise ValueError(
+            "lightning_callback: across= cannot be a Membership, since Lightning has no public way to follow "
+            "the steps of an elastic run; use trainer_callback() with the Hugging Face Trainer, or "
+            "synchronize() in your own training loop, or leave out across= for a fixed job"
+        )
     import lightning.pytorch as lightning
-    from lightning.pytorch.utilities.exceptions import SIGTERMException
-
-    is_elastic = isinstance(options.get("across"), Membership)
 
     class TuttiCallback(lightning.Callback):
         sync: Synchronizer | None = None
         _training: _Training | None = None
         _saved: StateDict | None = None  # from the loaded checkpoint, until training starts
-        _reshuffled_loader: object = None
-        _notice: _LightningNotice | None = None  # only with a membership
 
         def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: StateDict) -> None:
             self._saved = checkpoint.get("tutti")
 
-        def on_fit_start(self, trainer: Any, module: Any) -> None:
-            if is_elastic:
-                self._notice = _LightningNotice(trainer)
-                _before_next_call(trainer.fit_loop, "run", lambda: self._before_fit_loop(trainer))
-
-        def on_sanity_check_start(self, trainer: Any, module: Any) -> None:
-            if self._notice:
-                self._notice.catch_signal()
-
-        def _before_fit_loop(self, trainer: Any) -> None:
-            assert self._notice is not None
-            self._notice.catch_signal()
-            if trainer.ckpt_path and 0 < trainer.max_steps <= trainer.global_step:
-                self._finish_without_steps(trainer)
-
-        def _finish_without_steps(self, trainer: Any) -> None:
-            """Lightning skips all hooks of training if its checkpoint has the last step."""
-            try:
-                self._begin(trainer).end(is_early=False)
-            except distributed.DistBackendError as error:
-                if "the run is complete" not in str(error):
-                    raise
-                warnings.warn(
-                    "tutti: the run was complete already, so the model is that of this member's checkpoint, "
-                    "without the final averaging",
-                    stacklevel=1,
-                )
-            if self._training:
-                self._training.close()
-                self._training = None
-
         def on_train_start(self, trainer: Any, module: Any) -> None:
-            if distributed.is_initialized() or is_elastic:
-                self._begin(trainer)
-                self.on_train_epoch_start(trainer, module)  # Lightning omits it if it resumes within an epoch
-
-        def _begin(self, trainer: Any) -> _Training:
-            if is_elastic and trainer.max_steps < 0:
-                raise ValueError(
-                    "lightning_callback: with a membership, sites have different numbers of batches and "
-                    "epochs; give the Trainer max_steps"
-                )
+            if not distributed.is_initialized():
+                return
             if len(trainer.optimizers) != 1:
                 raise ValueError(
                     "tutti needs one optimizer to count steps by, but the module has "
                     f"{len(trainer.optimizers)}"
                 )
-            last_step = trainer.max_steps if is_elastic else trainer.estimated_stepping_batches
-            schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
+            last_step = trainer.estimated_stepping_batches
             self._training = _Training(
                 "Lightning",
                 trainer.strategy.model,
                 trainer.optimizers[0],
-                schedulers,
                 first_step=trainer.global_step,
                 last_step=int(last_step) if math.isfinite(last_step) else 0,
                 saved=self._saved,
@@ -743,16 +610,8 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                 scales_loss=getattr(trainer.precision_plugin, "scaler", None) is not None,
             )
             self.sync = self._training.sync
-            self._saved = self._reshuffled_loader = None
-            _adapt_lightning(self._training, trainer, is_elastic)
-            if is_elastic:
-                _follow_run_in_lightning(self._training, trainer)
-            return self._training
-
-        def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
-            if is_elastic and trainer.train_dataloader is not self._reshuffled_loader:
-                self._reshuffled_loader = trainer.train_dataloader
-                _reshuffle_in_lightning(trainer)
+            self._saved = None
+            _adapt_lightning(self._training, trainer)
 
         def on_train_batch_start(self, trainer: Any, module: Any, *_: object) -> None:
             if self._training:
@@ -761,30 +620,13 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
         def on_train_batch_end(self, trainer: Any, module: Any, *_: object) -> None:
             if not self._training:
                 return
-            if is_elastic:
-                _follow_run_in_lightning(self._training, trainer)
-            else:
-                self._training.end_step(trainer.global_step)
+            self._training.end_step(trainer.global_step)
             if self._training.sync.is_stopped:
                 trainer.should_stop = True
                 self._training.replace(trainer.fit_loop, "min_epochs", None)
                 self._training.replace(trainer.fit_loop.epoch_loop, "min_steps", None)
             metrics = {name: float(value) for name, value in self._training.metrics().items()}
             module.log_dict(metrics, batch_size=1)
-            if self._notice:
-                self._notice.between_steps(self._training)
-
-        def on_validation_start(self, trainer: Any, module: Any) -> None:
-            if self._training and self._notice:
-                self._notice.before_validation()
-
-        def on_validation_batch_end(self, trainer: Any, module: Any, *_: object) -> None:
-            if self._training and self._notice:
-                self._notice.after_validation_batch(self._training)
-
-        def on_validation_end(self, trainer: Any, module: Any) -> None:
-            if self._training and self._notice:
-                self._notice.between_steps(self._training)
 
         def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: StateDict) -> None:
             if self._training:
@@ -795,31 +637,15 @@ def lightning_callback(method: Method | str, codec: Codec | str | None = None, *
                 return
             training = self._training
             self._training = None
-            training.end(is_early=trainer.should_stop and trainer.global_step < trainer.max_steps)
+            training.end()
             training.close()
             # A later callback may put each rank's own average of weights into the model.
-            _call_after_all_callbacks(trainer, "on_train_end", training.keep_replicas_equal())
+            _call_after_all_callbacks(trainer, training.keep_replicas_equal())
 
         def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
             training = self._training
-            if not training:
-                return
-
-            def end_after_notice() -> None:
-                self._training = None
-                training.end(is_early=trainer.global_step < trainer.max_steps)
-                training.close()
-
-            if is_elastic and isinstance(exception, SIGTERMException):  # ModelCheckpoint has yet to save
-                _call_after_all_callbacks(trainer, "on_exception", end_after_notice)
-                return
             self._training = None
-            training.close()
-            if is_elastic:  # a checkpoint without the run's ID and outer state must not replace the last one
-                for each in trainer.checkpoint_callbacks:
-                    paths = [getattr(each, name, "") for name in ("best_model_path", "last_model_path")]
-                    if trainer.ckpt_path or any(paths):
-                        training.replace(each, "save_on_exception", False)
-                _call_after_all_callbacks(trainer, "on_exception", training.close)
+            if training:
+                training.close()
 
     return TuttiCallback()

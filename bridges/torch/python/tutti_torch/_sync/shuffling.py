@@ -1,6 +1,6 @@
-"""Gives each member of an elastic run its own order of the data, under the Trainer and Lightning.
+"""Gives each member of an elastic run its own order of the data, under the Hugging Face Trainer.
 
-Both frameworks seed their loader alike in every job, so members with the same script would train on the same
+The Trainer seeds its loader alike in every job, so members with the same script would train on the same
 batches, and each replacement would repeat the first ones. The order is new at every start, even from a
 checkpoint: that may be a copy of one whose member is still training.
 """
@@ -23,7 +23,6 @@ def _reseed(sampler: Any, offset: int) -> bool:
         if not sampler.shuffle or sampler.num_replicas != site_size:  # the program divides the data itself
             return False
         sampler.seed += offset
-        _reseed(getattr(sampler.dataset, "_sampler", None), offset)  # Lightning's wrapper of a custom sampler
     elif hasattr(sampler, "initial_seed"):  # Accelerate's SeedableRandomSampler
         sampler.initial_seed = (sampler.initial_seed + offset) % 2**63
     elif hasattr(sampler, "generator"):
@@ -42,8 +41,8 @@ def _inner_sampler(owner: object) -> Any:
     return getattr(owner, "sampler", None) if inner is None else inner
 
 
-def reshuffle(loader: object) -> bool:
-    """Changes the order of a loader at random, or else warns and returns false. Collective in a site."""
+def reshuffle(loader: object) -> None:
+    """Changes the order of a loader at random, or else warns. Collective in a site."""
     offset = secrets.randbits(31)
     if distributed.is_initialized() and distributed.group.WORLD:
         offset = broadcast_value(offset, 0, distributed.group.WORLD)
@@ -56,4 +55,3 @@ def reshuffle(loader: object) -> bool:
             "seed differ at every start, members train on the same batches",
             stacklevel=1,
         )
-    return sampler is not None
