@@ -27,7 +27,8 @@ from .version import __version__  # first, because it checks that the engine fit
 from . import catalog, engine
 from ._backend.launch import Network, network, read_launcher, start_mpi_if_whole_job
 from ._backend.views import pass_views_to_backend
-from .callbacks import last_checkpoint, lightning_callback, trainer_callback
+from .callbacks.hugging_face import last_checkpoint, trainer_callback
+from .callbacks.lightning import lightning_callback
 from .catalog import *  # noqa: F403
 from .compression import Compression, compress
 from .membership import Membership, host_of

@@ -1,0 +1,291 @@
+"""The callback for the Trainer of Hugging Face."""
+
+import contextlib
+import functools
+import inspect
+import json
+import os
+import pathlib
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import distributed
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from .._sync.shuffling import reshuffle
+from .._sync.state import StateDict
+from ..membership import Membership
+from ..settings import Codec, Method
+from ..synchronizer import Synchronizer
+from .training import Training
+
+
+def _calling_trainer(trainer_type: type) -> tuple[Any, str | None]:
+    """Returns the Trainer that has called a callback, and the checkpoint that it resumes.
+
+    Callbacks are given neither of them, nor the DistributedDataParallel that wraps the model, whose allreduce
+    must be turned off.
+    """
+    trainer = None
+    checkpoint = None
+    frame = inspect.currentframe()
+    while frame and not checkpoint:
+        if isinstance(frame.f_locals.get("self"), trainer_type):
+            trainer = frame.f_locals["self"]
+            checkpoint = frame.f_locals.get("resume_from_checkpoint")
+        frame = frame.f_back
+    return trainer, checkpoint
+
+
+def _state_file(checkpoint: str, rank: int | None = None) -> str:
+    if rank is None:
+        rank = distributed.get_rank() if distributed.is_initialized() else 0
+    return os.path.join(checkpoint, f"tutti_rank_{rank}.pt")
+
+
+@contextlib.contextmanager
+def _saving_state_first(training: Training, trainer: Any) -> Iterator[None]:
+    """By the time of on_save(), the checkpoint would look complete, and older ones would be deleted."""
+    if trainer.control.should_save and not trainer.args.save_only_model:  # otherwise a step may be under way
+        file = _state_file(os.path.join(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}"))
+        os.makedirs(os.path.dirname(file), exist_ok=True)
+        torch.save(training.sync.state_dict(), file + ".partial")
+        os.replace(file + ".partial", file)
+    yield
+
+
+def _load_state(checkpoint: str) -> StateDict | None:
+    """A rank that the saved job did not have takes the step and the outer optimizer from rank 0's file."""
+    own = _state_file(checkpoint)
+    if os.path.exists(own):
+        return torch.load(own, map_location="cpu")
+    first = _state_file(checkpoint, rank=0)
+    if not os.path.exists(first):
+        return None
+    warnings.warn(
+        f"tutti: {own} does not exist, so this rank continues from the averaged model. That is expected if "
+        "the job has more ranks than before; otherwise an earlier checkpoint may be complete",
+        stacklevel=1,
+    )
+    return torch.load(first, map_location="cpu")
+
+
+def last_checkpoint(folder: str | os.PathLike) -> str | None:
+    """Returns the newest complete checkpoint in the `output_dir` of a Hugging Face Trainer, or None.
+
+    The Trainer's own search also finds one whose writing was cut short, and then fails at every restart.
+    """
+    by_step = {}
+    for file in pathlib.Path(folder).glob("checkpoint-*/trainer_state.json"):  # the Trainer writes it last
+        with contextlib.suppress(ValueError):
+            by_step[json.loads(file.read_bytes())["global_step"]] = str(file.parent)
+    return by_step[max(by_step)] if by_step else None
+
+
+def _schedulers_of(lr_scheduler: Any) -> list[LRScheduler]:
+    scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # Accelerate wraps it
+    return [scheduler] if scheduler and not isinstance(scheduler, ReduceLROnPlateau) else []
+
+
+def _follow_run_in_trainer(training: Training, state: Any, lr_scheduler: Any) -> None:
+    state.global_step = training.follow_run(_schedulers_of(lr_scheduler))
+
+
+def _take_over_flow(training: Training, flow: Any) -> None:
+    """Makes the Trainer's DefaultFlowCallback log, evaluate, save and end by the step of an elastic run.
+
+    That callback comes first, so all others see the step of the run too.
+    """
+    original = flow.on_step_end
+
+    def on_step_end(args: Any, state: Any, control: Any, **others: Any) -> None:
+        _follow_run_in_trainer(training, state, others.get("lr_scheduler"))
+        original(args, state, control, **others)
+        is_due = training.has_passed_multiple_of
+        may_evaluate = args.eval_strategy == "steps" and args.eval_delay <= state.global_step
+        control.should_log |= args.logging_strategy == "steps" and is_due(state.logging_steps)
+        control.should_evaluate |= may_evaluate and is_due(state.eval_steps)
+        control.should_save |= args.save_strategy == "steps" and is_due(state.save_steps)
+
+    training.replace(flow, "on_step_end", on_step_end)
+
+
+def _take_over_notice(training: Training, jit: Any) -> None:
+    """Makes the callback of enable_jit_checkpoint ask for an ordinary checkpoint at the end of the step.
+
+    By itself, that callback saves in the middle of a step, without the state of tutti, and on each rank of a
+    site at another moment.
+    """
+    has_notice = False
+
+    def on_step_end(args: Any, state: Any, control: Any, **_: object) -> None:
+        nonlocal has_notice
+        has_notice = training.has_notice(jit.jit_manager.is_checkpoint_requested)
+        if has_notice:
+            jit.jit_manager.is_checkpoint_requested = False
+            control.should_save = control.should_training_stop = True
+            control.should_evaluate = False  # the machine has only seconds left
+
+    def on_epoch_end(args: Any, state: Any, control: Any, **_: object) -> None:
+        if has_notice:
+            control.should_save = control.should_evaluate = False
+
+    for event in ("on_step_begin", "on_pre_optimizer_step"):
+        training.replace(jit, event, lambda *_, **__: None)
+    training.replace(jit, "on_step_end", on_step_end)
+    training.replace(jit, "on_epoch_end", on_epoch_end)
+
+
+def _take_over_log(training: Training, trainer: Any, is_elastic: bool) -> None:
+    original = trainer.log
+    logged_step = trainer.state.global_step
+    logged_own_steps = 0
+
+    def log(logs: dict[str, float], *arguments: object, **keywords: object) -> object:
+        nonlocal logged_step, logged_own_steps
+        if "loss" in logs:
+            logs = {**logs, **training.metrics()}
+            own_steps = training.own_steps - logged_own_steps
+            if is_elastic and trainer.control.should_log and own_steps > 0:
+                # The Trainer has divided the sum of this member's losses by the steps of the run.
+                logs["loss"] *= (trainer.state.global_step - logged_step) / own_steps
+                logged_step = trainer.state.global_step
+                logged_own_steps = training.own_steps
+        return original(logs, *arguments, **keywords)
+
+    training.replace(trainer, "log", log)
+
+
+def _adapt_trainer(training: Training, trainer: Any, args: Any, is_elastic: bool) -> None:
+    """Replaces methods and settings of the Trainer until the run ends."""
+    from transformers import DefaultFlowCallback
+
+    for callback in trainer.callback_handler.callbacks if is_elastic else ():
+        if isinstance(callback, DefaultFlowCallback):
+            _take_over_flow(training, callback)
+        elif getattr(callback, "jit_manager", None):
+            _take_over_notice(training, callback)
+    has_local_steps = args.world_size > 1 and not training.is_bulk_synchronous and not is_elastic
+    if args.average_tokens_across_devices and has_local_steps:
+        training.replace(args, "average_tokens_across_devices", False)
+        warnings.warn(
+            "tutti: average_tokens_across_devices is off during training, since it would make the replicas "
+            "wait for each other in every step; set it to False to confirm that",
+            stacklevel=1,
+        )
+    if args.save_on_each_node:
+        # Transformers 5 would write the weights only on rank 0, so that other hosts could not resume.
+        training.replace(trainer.model, "should_save_on_this_rank", lambda is_main_process: is_main_process)
+    training.wrap(trainer, "evaluate", training.evaluating)
+    training.wrap(trainer, "predict", training.evaluating)
+    training.wrap(trainer, "save_model", training.saving)
+    training.wrap(trainer, "_save_checkpoint", functools.partial(_saving_state_first, training, trainer))
+    _take_over_log(training, trainer, is_elastic)
+
+
+def trainer_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
+    """Returns a callback for the Hugging Face Trainer.
+
+    The callback passes its arguments to `synchronize()`, and keeps the result in `sync`.
+
+    Evaluations use the averaged model, and so does a checkpoint of the same step. Other checkpoints have the
+    model of replica 0. Each rank adds its `sync.state_dict()` to the checkpoint folder, so a resumed run is
+    bit-identical to an uninterrupted one. The logs get `tutti/sent_bytes` and `tutti/waiting_seconds`, the
+    totals of the logging rank. In a single process, the callback does nothing.
+
+    With a `Membership` as `across=`, start each site separately, with its own `output_dir`. The Trainer's
+    step, learning rate and checkpoints then follow the run's step, and each start of a member shuffles the
+    data in a new order, whatever the seed. A member whose Trainer stops early leaves the run, as after
+    SIGTERM with `enable_jit_checkpoint`. A failed step still consumes its batch, so if the last epoch has
+    none to spare, the run stops that many steps early.
+    """
+    import transformers
+
+    is_elastic = isinstance(options.get("across"), Membership)
+
+    class TuttiCallback(transformers.TrainerCallback):
+        sync: Synchronizer | None = None
+        _training: Training | None = None
+
+        def on_train_begin(
+            self,
+            args: Any,
+            state: Any,
+            control: Any,
+            optimizer: Any = None,
+            lr_scheduler: Any = None,
+            train_dataloader: Any = None,
+            **_: object,
+        ) -> None:
+            if self._training:  # an earlier train() has ended with an exception
+                self._training.close()
+                self._training = None
+            if not distributed.is_initialized() and not is_elastic:
+                return
+            if is_elastic and args.load_best_model_at_end:
+                raise ValueError(
+                    "trainer_callback: load_best_model_at_end cannot be used with a membership, since each "
+                    "process has other checkpoints; load the best one of a single process after training"
+                )
+            trainer, checkpoint = _calling_trainer(transformers.Trainer)
+            self._training = Training(
+                "Trainer",
+                trainer.model_wrapped,
+                optimizer,
+                first_step=state.global_step,
+                last_step=state.max_steps,
+                saved=_load_state(checkpoint) if checkpoint else None,
+                arguments={"method": method, "codec": codec, **options},
+                scales_loss=trainer.accelerator.scaler is not None,
+                schedulers=_schedulers_of(lr_scheduler),
+            )
+            self.sync = self._training.sync
+            _adapt_trainer(self._training, trainer, args, is_elastic)
+            if is_elastic:
+                _follow_run_in_trainer(self._training, state, lr_scheduler)
+                reshuffle(train_dataloader)
+                if state.global_step >= state.max_steps:  # the Trainer would look only after one more step
+                    control.should_training_stop = True
+                    self._training.replace(trainer, "get_batch_samples", lambda *_: ([], None))
+
+        def on_step_begin(self, args: Any, state: Any, control: Any, **_: object) -> None:
+            if self._training:
+                self._training.begin_step()
+
+        def on_step_end(self, args: Any, state: Any, control: Any, **others: object) -> None:
+            if not self._training:
+                return
+            if not is_elastic:
+                self._training.end_step(state.global_step)
+            elif state.global_step != self._training.sync.step:  # the program has its own flow callback
+                _follow_run_in_trainer(self._training, state, others.get("lr_scheduler"))
+            if self._training.sync.is_stopped:
+                control.should_save = control.should_training_stop = True
+
+        def on_epoch_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
+            if not is_elastic or not self._training:
+                return
+            is_out_of_data = state.epoch >= state.num_train_epochs and not control.should_training_stop
+            if self._training.own_steps == 0:
+                control.should_save = False  # that would write over the checkpoint that was loaded
+            elif is_out_of_data and args.save_strategy != "no":
+                control.should_save = True  # the Trainer's own last save comes only at max_steps
+
+        def on_train_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
+            if not self._training:
+                return
+            # This keeps the best model, which the Trainer has loaded already.
+            self._training.end(is_early=control.should_training_stop and state.global_step < state.max_steps)
+            step = self._training.sync.step
+            if is_elastic and step < state.max_steps and state.epoch >= state.num_train_epochs:
+                warnings.warn(
+                    f"tutti: the run ends after step {step} of {state.max_steps}, since failed steps have "
+                    "used up batches of the last epoch",
+                    stacklevel=2,
+                )
+            self._training.close()
+            self._training = None
+
+    return TuttiCallback()
