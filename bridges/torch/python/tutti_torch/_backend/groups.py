@@ -1,11 +1,11 @@
-"""Small collectives and queries on process groups of any backend."""
+"""Small collectives and queries on process groups of any backend, and on their DTensors."""
 
 from collections.abc import Iterable, Sequence
 from typing import TypeGuard, TypeVar
 
 import torch
 from torch import distributed
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, Replicate, distribute_tensor
 
 from .. import _torch_private
 from ..engine import Backend
@@ -20,6 +20,22 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
 
 def is_dtensor(tensor: object) -> TypeGuard[DTensor]:
     return isinstance(tensor, DTensor)
+
+
+def whole(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns all of a DTensor, which is collective over its mesh, and any other tensor as it is."""
+    detached = tensor.detach()
+    return detached.full_tensor() if is_dtensor(detached) else tensor
+
+
+def placed_like(template: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
+    """Gives whole values the placements of `template`, if that is a DTensor. It does not communicate."""
+    if not is_dtensor(template):
+        return values
+    placements = template.placements
+    if values.shape != template.shape:
+        placements = (Replicate(),) * len(placements)
+    return distribute_tensor(values.to(template.device), template.device_mesh, placements, src_data_rank=None)
 
 
 def ranks_of(group: distributed.ProcessGroup) -> frozenset[int]:

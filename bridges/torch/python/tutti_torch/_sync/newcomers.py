@@ -11,13 +11,12 @@ from torch.amp import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 
 from .._backend.encoding import pack, unpack
-from .._backend.groups import assign, is_dtensor, local
+from .._backend.groups import assign, is_dtensor, local, placed_like, whole
 from .._backend.values import short_hash
 from .._model import optimizers
 from .._model.buffers import FLOATS
 from .._model.replica import Replica
 from .._torch_private import map_tensors
-from .site import placed_like, whole
 
 _CHECKED_STEPS = 4  # after joining
 _MAX_LAG = 8  # steps by which the rate that a newcomer has received may be out of date

@@ -20,7 +20,7 @@ import enum
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import distributed
@@ -33,37 +33,19 @@ from .._backend.groups import (
     is_dtensor,
     local,
     new_group_like,
+    placed_like,
     ranks_of,
     tutti_backend,
+    whole,
 )
 from .._backend.values import broadcast_value, short_hash
 from .._model.replica import Replica, flat
 from ..membership import Generation, Membership
+from .newcomers import Newcomers
 from .statistics import Statistics
-
-if TYPE_CHECKING:
-    from .newcomers import Newcomers
 
 _PATIENCE = 10  # seconds after which a rank that begins alone says so
 _BUCKET_BYTES = 25 << 20  # tensors share a broadcast up to this size, as in DDP
-
-
-def whole(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns all of a DTensor, which is collective over its mesh, and any other tensor as it is."""
-    detached = tensor.detach()
-    return detached.full_tensor() if is_dtensor(detached) else tensor
-
-
-def placed_like(template: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
-    """Gives whole values the placements of `template`, if that is a DTensor. It does not communicate."""
-    if not is_dtensor(template):
-        return values
-    from torch.distributed.tensor import Replicate, distribute_tensor
-
-    placements = template.placements
-    if values.shape != template.shape:
-        placements = (Replicate(),) * len(placements)
-    return distribute_tensor(values.to(template.device), template.device_mesh, placements, src_data_rank=None)
 
 
 def _whole_from_shard(template: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
@@ -185,7 +167,7 @@ class Site:
     _engine: engine.Synchronizer  # only on the leader, after attach()
 
     def __init__(
-        self, replica: Replica, membership: Membership, newcomers: "Newcomers", total_count: int
+        self, replica: Replica, membership: Membership, newcomers: Newcomers, total_count: int
     ) -> None:
         self._replica = replica
         self._membership = membership
