@@ -49,7 +49,8 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     std::function<std::string(bool)> pack_state, std::function<void(const pybind11::bytes&)> unpack_state,
     const std::string& journal, const std::string& replay, std::function<bool(std::size_t)> is_constant,
     std::optional<std::pair<double, double>> adam_betas,
-    std::function<std::vector<double>(std::vector<double>)> max_over_shards) {
+    std::function<std::vector<double>(std::vector<double>)> max_over_shards,
+    std::optional<bool> lists_optimizer_state) {
   const pybind11::gil_scoped_release unlocked;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
@@ -58,6 +59,7 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
                              .totals = totals,
                              .adam_betas = adam_betas,
                              .hooks = {.defers_broadcast = true,
+                                       .lists_optimizer_state = lists_optimizer_state,
                                        .is_constant = std::move(is_constant),
                                        .pack_state = std::move(pack_state)},
                              .research = {.replay = replay}};
@@ -227,6 +229,10 @@ void define_catalog(pybind11::module& module) {
   module.def("method_advice", [](const std::string& method) {
     return tutti::pytorch::with_errors_for_pytorch([&] { return tutti::method_advice(method); });
   });
+  module.def("may_return_to_bsp", [](const std::string& method, bool lists_optimizer_state) {
+    return tutti::may_return_to_bsp(
+        {.method = method, .hooks = {.lists_optimizer_state = lists_optimizer_state}});
+  });
 }
 
 /// Returns a function that calls a member of the Synchronizer behind a ModelSynchronizer.
@@ -256,7 +262,12 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("skips_steps", &tutti::SyncTraits::skips_steps)
       .def_readonly("remembers_model", &tutti::SyncTraits::remembers_model)
       .def_readonly("depends_on_gradients", &tutti::SyncTraits::depends_on_gradients)
-      .def_readonly("changes_momentum", &tutti::SyncTraits::changes_momentum);
+      .def_readonly("changes_momentum", &tutti::SyncTraits::changes_momentum)
+      .def_readonly("is_local_sgd", &tutti::SyncTraits::is_local_sgd)
+      .def_readonly("averages_second_moments", &tutti::SyncTraits::averages_second_moments)
+      .def_readonly("weights_replicas", &tutti::SyncTraits::weights_replicas)
+      .def_readonly("may_enable_pace", &tutti::SyncTraits::may_enable_pace)
+      .def_readonly("may_return_to_bsp", &tutti::SyncTraits::may_return_to_bsp);
   pybind11::class_<tutti::SyncStatistics>(module, "Statistics")
       .def_readonly("exchanges", &tutti::SyncStatistics::exchanges)
       .def_readonly("exchanges_due", &tutti::SyncStatistics::exchanges_due)
@@ -298,7 +309,8 @@ void define_synchronizer(pybind11::module& module) {
                      arg("codec"), arg("steps"), arg("seed"), arg("totals"), arg("uneven_data"),
                      arg("access"), arg("gpu"), arg("pack_state") = nullptr, arg("unpack_state") = nullptr,
                      arg("journal") = "", arg("replay") = "", arg("is_constant") = nullptr,
-                     arg("adam_betas") = pybind11::none(), arg("max_over_shards") = nullptr);
+                     arg("adam_betas") = pybind11::none(), arg("max_over_shards") = nullptr,
+                     arg("lists_optimizer_state") = pybind11::none());
   };
   define_constructor(&create_synchronizer<c10::intrusive_ptr<Backend>>);
   define_constructor(&create_synchronizer<c10::intrusive_ptr<ModelSynchronizer>>);

@@ -62,6 +62,11 @@ struct SyncOptions {
   ResearchOptions research = {};  ///< for experiments
 };
 
+/// Returns whether the method is `auto`, and neither its options nor SyncHooks::lists_optimizer_state rule
+/// out a return from local steps to `bsp`. A framework can ask this before it lists state that only a return
+/// needs. The result is false for an invalid method, which the constructor of Synchronizer reports.
+TUTTI_API bool may_return_to_bsp(const SyncOptions& options);
+
 /// Keeps the replicas of a model together while each rank trains on its own data.
 ///
 /// **Steps.** A step of the run is one batch for each rank. When begin() returns nothing, all ranks have

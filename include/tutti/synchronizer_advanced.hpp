@@ -19,6 +19,10 @@ struct SyncHooks {
   /// If true, the constructor leaves the tensors alone, so that the program can load weights later. Begin the
   /// run with restore(), which then broadcasts rank 0's model unless the state has per-rank entries.
   bool defers_broadcast = false;
+  /// Whether the listed tensors hold all state that affects the optimizer's steps, which may be none. `auto`
+  /// returns from local steps to `bsp` only if they do, unless its option back-to-bsp= says otherwise. By
+  /// default, tutti assumes that they do if any tensor has an optimizer's role.
+  std::optional<bool> lists_optimizer_state = {};
 
   /// Reads a tensor that has no `values`, for example because it is strided. The span starts at element
   /// `offset` of the tensor. Called only from within Synchronizer functions, on the caller's thread.
@@ -110,6 +114,14 @@ struct SyncTraits {
   bool has_phases = false;            ///< whether it changes at a planned step, as after a warm-up
   bool depends_on_gradients = false;  ///< whether their values decide in which steps ranks exchange
   bool changes_momentum = false;      ///< whether it writes to tensors with Role::momentum
+  /// Whether it is `local` or `diloco` without a warm-up, so that a codec compresses only deltas.
+  bool is_local_sgd = false;
+  bool averages_second_moments = false;  ///< whether it has the option second-moment=
+  /// Whether it weights replicas by Synchronizer::set_batch_size() at each exchange, as bsp, local and auto
+  /// do.
+  bool weights_replicas = false;
+  bool may_enable_pace = false;    ///< whether Synchronizer::enable_pace() would have an effect
+  bool may_return_to_bsp = false;  ///< see tutti::may_return_to_bsp()
 };
 
 }  // namespace tutti

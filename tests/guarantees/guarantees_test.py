@@ -53,7 +53,7 @@ WITHOUT_ROW = {
         "shards_of_rank name_of dtype_from op_from order_from why_no_gpu_kernels Communicator Work "
         "Reducer::gradient Reducer::buffer Reducer::clear Reducer::active_ranks "
         "Reducer::has_gradient Reducer::bucket_times Reducer::bucket_count Reducer::save_local "
-        "Reducer::restore_local"
+        "Reducer::restore_local may_return_to_bsp"
     )
     + "".join(
         f" Synchronizer::{name}"

@@ -165,6 +165,52 @@ def test_auto_keeps_to_local_steps_with_a_scaler_that_it_does_not_know(capfd):
     assert capfd.readouterr().err.count("the replicas differ after the return to bsp") == 1
 
 
+def test_the_engine_decides_from_facts_whether_auto_may_return_to_bsp():
+    def body(_):
+        scaler = torch.amp.GradScaler("cpu")
+        for method, make, facts, may_return, lists_step_counts in (
+            ("auto", torch.optim.AdamW, {}, True, True),
+            ("auto", torch.optim.SGD, {}, True, False),
+            ("auto", torch.optim.RMSprop, {}, False, False),
+            ("auto", torch.optim.AdamW, {"scaler": scaler}, False, False),
+            ("auto", torch.optim.AdamW, {"scales_loss": True}, False, False),
+            ("auto:back-to-bsp=auto", torch.optim.AdamW, {"scales_loss": True}, False, False),
+            ("auto:back-to-bsp=on", torch.optim.AdamW, {"scales_loss": True}, True, True),
+            ("auto:back-to-bsp=on", torch.optim.RMSprop, {}, True, False),
+            ("auto:back-to-bsp=off", torch.optim.AdamW, {}, False, False),
+            ("local", torch.optim.AdamW, {}, False, False),
+        ):
+            model = create()
+            with synchronize(model, make(model.parameters()), method, **facts) as sync:
+                run = sync._run
+                found = run.method, run.traits.may_return_to_bsp, bool(run.replica._step_counts)
+                assert found == (method, may_return, lists_step_counts), (make, facts)
+
+    run_ranks(2, body)
+
+
+def test_ranks_must_agree_on_whether_auto_may_return_to_bsp():
+    def body(rank):
+        model = create()
+        with pytest.raises(torch.distributed.DistBackendError, match="back-to-bsp"):
+            synchronize(model, torch.optim.SGD(model.parameters()), "auto", scales_loss=rank == 1)
+
+    run_ranks(2, body)
+
+
+def test_only_methods_that_weight_replicas_take_a_batch_size():
+    def body(_):
+        model = create()
+        optimizer = torch.optim.SGD(model.parameters())
+        for method in ("bsp", "local:warmup=2", "diloco", "auto"):
+            synchronize(model, optimizer, method, batch_size=4).finish()
+        for method in ("easgd", "gossip", "selsync"):
+            with pytest.raises(ValueError, match="does not weight replicas by batch_size="):
+                synchronize(model, optimizer, method, batch_size=4)
+
+    run_ranks(2, body)
+
+
 def test_auto_without_a_return_takes_members_with_and_without_a_scaler(tmp_path):
     def body(rank):
         model = create()

@@ -193,8 +193,20 @@ void require_accessible(const Tensors::Entry& entry, const SyncOptions& options)
       tensor.name);
 }
 
+std::optional<bool> may_return(const SyncOptions& options) {
+  try {
+    const auto phases = methods::make_phases(options.method, 0, 1, options.steps, 0);
+    const auto* const planning = std::get_if<methods::PlanningPolicy>(&phases.front().policy);
+    if (planning == nullptr) return false;
+    return planning->may_return.has_value() ? planning->may_return : options.hooks.lists_optimizer_state;
+  } catch (const InvalidArgument&) {
+    return false;  // checked_phases() reports the error on all ranks
+  }
+}
+
 base::Settings settings_of(const Run& run) {
   const SyncOptions& options = run.options;
+  const std::optional<bool> returns = may_return(options);
   return {{"method", fmt::format("'{}'", options.method)},
           {"codec", fmt::format("'{}'", options.reducer.codec)},
           {"steps", std::to_string(options.steps)},
@@ -204,6 +216,7 @@ base::Settings settings_of(const Run& run) {
           {"totals", std::to_string(options.totals)},
           {"uneven_data", options.uneven_data ? "on" : "off"},
           {"defers_broadcast", options.hooks.defers_broadcast ? "on" : "off"},
+          {"back-to-bsp", returns.has_value() ? (*returns ? "on" : "off") : "auto"},
           {"a journal of", fmt::format("{} bytes", options.research.replay.size())}};
 }
 
@@ -218,6 +231,8 @@ std::vector<methods::Phase> checked_phases(const Run& run) {
                   run.options.method, run.options.reducer.codec);
     phases = methods::make_phases(run.options.method, run.world.rank(), run.world.size(), run.options.steps,
                                   run.options.reducer.seed);
+    if (auto* const planning = std::get_if<methods::PlanningPolicy>(&phases.front().policy))
+      planning->may_return = may_return(run.options);
     require_valid_options(run.options, phases);
     require_valid_fragments(run, phases);
     if (run.elastic)

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -14,6 +15,10 @@ namespace tutti::synchronizer {
 
 /// Throws InvalidArgument unless Tensors can read and write a tensor.
 void require_accessible(const Tensors::Entry& entry, const SyncOptions& options);
+
+/// Returns PlanningPolicy::may_return for these options: the method's own option, or else what the program
+/// has said about its optimizer. The result is false for other methods than `auto`, including invalid ones.
+std::optional<bool> may_return(const SyncOptions& options);
 
 /// Returns the options that must be equal on all ranks, and that no Reducer is sure to compare.
 base::Settings settings_of(const Run& run);

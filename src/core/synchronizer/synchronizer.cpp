@@ -9,6 +9,7 @@
 #include "base/fork.hpp"
 #include "session/world.hpp"
 #include "synchronizer/checkpointer.hpp"
+#include "synchronizer/checks.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/elastic/elastic.hpp"
 #include "synchronizer/elastic/site.hpp"
@@ -319,24 +320,35 @@ bool Synchronizer::depends_on_time() const {
   return impl_->driver().depends_on_time();
 }
 
+bool may_return_to_bsp(const SyncOptions& options) {
+  return synchronizer::may_return(options).value_or(true);
+}
+
 SyncTraits Synchronizer::traits() const {
   const Driver& driver = impl_->driver();
   SyncTraits traits{.is_bulk_synchronous = methods::is_bsp(driver.phases()),
                     .is_lockstep = driver.is_lockstep(),
                     .skips_steps = std::ranges::any_of(driver.phases(), &methods::Phase::skips_steps),
-                    .has_phases = driver.phases().size() > 1};
+                    .has_phases = driver.phases().size() > 1,
+                    // The members of an elastic run differ in size, so its methods are those with weights.
+                    .weights_replicas = driver.phases().front().supports_membership,
+                    .may_return_to_bsp = may_return_to_bsp(driver.run().options)};
   const bool has_codec = !driver.run().options.reducer.codec.empty();
   for (const methods::Phase& phase : driver.phases()) {
     const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);
     traits.remembers_model |= lockstep == nullptr || lockstep->exchanges ||
                               lockstep->global_model.arrays() > 0 || lockstep->sends_deltas(has_codec);
-    const bool is_planned = methods::has<methods::PlanningPolicy>(phase);
+    const auto* const planning = std::get_if<methods::PlanningPolicy>(&phase.policy);
+    const bool is_planned = planning != nullptr;
     traits.averages_parameters |=
         is_planned || !phase.adds_gradients() || methods::has<methods::RegistryPolicy>(phase);
     traits.has_outer_momentum |= is_planned || (lockstep != nullptr && lockstep->global_model.has_momentum());
     traits.depends_on_gradients |= lockstep != nullptr && lockstep->vote;
     traits.changes_momentum |= phase.momentum != methods::MomentumPolicy::keep ||
                                (lockstep != nullptr && lockstep->momentum != methods::MomentumPolicy::keep);
+    traits.is_local_sgd |= !traits.has_phases && lockstep != nullptr && lockstep->drops_diverged_replicas;
+    traits.averages_second_moments |= lockstep != nullptr && lockstep->second_moment_interval > 0;
+    traits.may_enable_pace |= is_planned && !planning->may_skip_steps.has_value();
   }
   return traits;
 }

@@ -67,6 +67,7 @@ def why_no_gpu_kernels() -> str: ...
 def split_setting(setting: str, /) -> tuple[str, str]: ...
 def codec_advice(codec: str, /) -> Advice: ...
 def method_advice(method: str, /) -> Advice: ...
+def may_return_to_bsp(method: str, lists_optimizer_state: bool, /) -> bool: ...
 
 # The launcher's job
 
@@ -145,6 +146,11 @@ class Traits:
     remembers_model: Final[bool]
     depends_on_gradients: Final[bool]
     changes_momentum: Final[bool]
+    is_local_sgd: Final[bool]
+    averages_second_moments: Final[bool]
+    weights_replicas: Final[bool]
+    may_enable_pace: Final[bool]
+    may_return_to_bsp: Final[bool]
 
 class Statistics:
     exchanges: Final[int]
@@ -199,6 +205,7 @@ class Synchronizer:
         is_constant: Callable[[int], bool] | None = None,
         adam_betas: tuple[float, float] | None = None,
         max_over_shards: Callable[[list[float]], list[float]] | None = None,
+        lists_optimizer_state: bool | None = None,
     ) -> None: ...
     def next(self, until: int, /) -> Request | None: ...
     def next_without_data(self, until: int, /) -> Request | None: ...

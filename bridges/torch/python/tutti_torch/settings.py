@@ -200,20 +200,6 @@ def codec_string(call: str, codec: Codec | str | None) -> str:
     return str(codec or "")
 
 
-def parse_method(text: str) -> tuple[str, dict[str, str]]:
-    """Returns the name in a string such as "local:period=16", and the text of each option by its name."""
-    name, *options = text.split(":")
-    return name, dict(option.partition("=")[::2] for option in options)
-
-
-def with_return(method: str, may_return: bool) -> str:
-    """Tells "auto" whether it may return to bsp, unless the program has. Other methods stay as they are."""
-    name, options = parse_method(method)
-    if name != "auto" or options.get("back-to-bsp", "auto") != "auto":
-        return method
-    return f"{method.replace(':back-to-bsp=auto', '')}:back-to-bsp={'on' if may_return else 'off'}"
-
-
 def strings_of(method: Method | str, codec: Codec | str | None) -> tuple[str, str]:
     """Returns method and codec as the engine takes them. The codec is empty if there is none."""
     if not isinstance(method, (Method, str)):

@@ -14,7 +14,7 @@ import torch
 from torch import distributed
 from torch.distributed.device_mesh import DeviceMesh
 
-from . import advice
+from . import advice, engine
 from ._model import optimizers
 from ._model.parallelism import Parallelism
 from ._model.replica import Replica
@@ -29,32 +29,14 @@ from ._sync.state import State
 from ._sync.statistics import Statistics
 from ._sync.steps import Phase, Steps
 from .membership import Membership
-from .settings import Codec, Method, parse_method, strings_of, with_return
+from .settings import Codec, Method, strings_of
 
 _Batch = TypeVar("_Batch")
 
 
-def _check_batch_size(batch_size: int | None, method: str) -> None:
-    if batch_size is None:
-        return
-    if operator.index(batch_size) < 1:
-        raise ValueError(f"synchronize: batch_size={batch_size}; expected at least one sample")
-    if not method.startswith(("bsp", "local", "diloco", "auto")):
-        raise ValueError(
-            f"synchronize: {method!r} does not weight replicas by batch_size=; "
-            "use bsp, local, diloco or auto, or leave it out"
-        )
-
-
-def _prepare_return_to_bsp(method: str, replica: Replica, scaler: torch.amp.GradScaler | None) -> str:
-    """Returns the setting of "auto". State that tutti cannot merge would drive the replicas of bsp apart."""
-    if parse_method(method)[1].get("back-to-bsp") == "off":
-        return method
-    if (scaler and scaler.is_enabled()) or not all(map(optimizers.is_mergeable, replica.optimizers)):
-        return with_return(method, False)
-    replica.let_engine_merge_optimizers()
-    has_state = any(optimizers.state_keys(each).momentum for each in replica.optimizers)
-    return method if has_state else with_return(method, True)
+def _can_merge_optimizers(replica: Replica, scaler: torch.amp.GradScaler | None) -> bool:
+    """State that tutti cannot merge would drive the replicas apart after "auto" has returned to bsp."""
+    return not (scaler and scaler.is_enabled()) and all(map(optimizers.is_mergeable, replica.optimizers))
 
 
 class Synchronizer:
@@ -81,14 +63,13 @@ class Synchronizer:
             distributed_checkpoint.install()
             if not run.traits.is_bulk_synchronous and run.rail.size() > 1:
                 distributed_checkpoint.save_only_first_replica(replica.optimizers)
-        is_local_sgd = run.method.startswith(("local", "diloco")) and not run.traits.has_phases
         advice.watch(
             "synchronize",
             run.codec,
             run.parallelism.module,
             replica.optimizers,
             run.method,
-            compresses_gradients=not is_local_sgd,
+            compresses_gradients=not run.traits.is_local_sgd,
         )
 
         gradients = Gradients(run, checks)
@@ -337,6 +318,7 @@ def synchronize(
     steps: int = 0,
     scheduler: torch.optim.lr_scheduler.LRScheduler | None = None,
     scaler: torch.amp.GradScaler | None = None,
+    scales_loss: bool = False,
     seed: int = 0,
     journal: str | os.PathLike | None = None,
     replay: str | os.PathLike | None = None,
@@ -382,6 +364,9 @@ def synchronize(
         scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
         scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks
             exchange in the same iteration. Otherwise a loop with its own collectives could deadlock.
+        scales_loss: Whether a framework scales the loss with a GradScaler that is not passed as `scaler`.
+            Each replica then gets its own scale during local steps, so "auto" does not return to bsp. The
+            callbacks set this argument.
         seed: Seeds the random choices of the method and the codec.
         journal: A file to which rank 0 appends the decisions that depend on timing.
         replay: Such a file, which all ranks can read. The run repeats its decisions, and has the same bits if
@@ -398,14 +383,15 @@ def synchronize(
         DistBackendError: If ranks disagree or fail.
     """
     method_spec, codec_spec = strings_of(method, codec)
-    _check_batch_size(batch_size, method_spec)
+    if batch_size is not None and operator.index(batch_size) < 1:
+        raise ValueError(f"synchronize: batch_size={batch_size}; expected at least one sample")
     parallelism = Parallelism("synchronize", model, across)
     replica = Replica(parallelism, optimizer, method, codec, offload)
-    if parse_method(method_spec)[0] == "auto":
-        # The optimizer of Accelerate has a scaler of its own.
-        method_spec = _prepare_return_to_bsp(
-            method_spec, replica, scaler or getattr(optimizer, "scaler", None)
-        )
+    # The optimizer of Accelerate has a scaler of its own.
+    can_merge = _can_merge_optimizers(replica, scaler or getattr(optimizer, "scaler", None))
+    lists_optimizer_state = can_merge and not scales_loss
+    if can_merge and engine.may_return_to_bsp(method_spec, lists_optimizer_state):
+        replica.let_engine_merge_optimizers()
     options = Options(
         method=method_spec,
         codec=codec_spec,
@@ -417,5 +403,6 @@ def synchronize(
         journal=journal,
         replay=replay,
         batch_size=batch_size,
+        lists_optimizer_state=lists_optimizer_state,
     )
     return Synchronizer(replica, options)

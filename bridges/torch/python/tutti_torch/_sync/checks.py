@@ -26,7 +26,6 @@ from .._model import optimizers
 from .._model.bypass import refuse_lost_features
 from .._model.replica import sample_of
 from .._torch_private import all_process_groups
-from ..settings import parse_method
 from .run import Run
 
 _CHECKED_STEPS = 8
@@ -191,12 +190,11 @@ class Checks:
             )
         refuse_lost_features(run.parallelism)
         self._require_same_memory_formats()
-        _, options = parse_method(run.method)  # the engine has validated them
-        averages_second_moments = int(options.get("second-moment", 0)) > 0
         for optimizer in self._replica.optimizers:
             if traits.changes_momentum and not any(optimizers.state_keys(optimizer)):
                 self._refuse_momentum(optimizer)
-            if averages_second_moments and any(group.get("centered") for group in optimizer.param_groups):
+            is_centered = any(group.get("centered") for group in optimizer.param_groups)
+            if traits.averages_second_moments and is_centered:
                 raise ValueError(
                     f"synchronize: with centered=True, {type(optimizer).__name__} would subtract this rank's "
                     "squared mean gradient from the second moment of all ranks, which can give NaN; leave "

@@ -20,7 +20,6 @@ from .._model.buffers import FLOATS, checksum_of
 from .._model.replica import Replica, sample_of
 from ..engine import Synchronizer as Engine
 from ..membership import Membership
-from ..settings import parse_method
 from .newcomers import Newcomers
 from .site import Site
 
@@ -32,7 +31,7 @@ _T = TypeVar("_T")
 
 @dataclasses.dataclass(frozen=True)
 class Options:
-    """Arguments of synchronize(), which describes them."""
+    """Arguments of synchronize(), which describes them, and what it has found out about the optimizer."""
 
     method: str
     codec: str
@@ -44,6 +43,7 @@ class Options:
     journal: str | os.PathLike | None
     replay: str | os.PathLike | None
     batch_size: int | None
+    lists_optimizer_state: bool  # see tutti::SyncHooks
 
 
 def _weak(method: Callable[_P, _T]) -> Callable[_P, _T]:
@@ -96,8 +96,8 @@ class Run:
                 self.site = Site(replica, self.membership, self.newcomers, total_count)
 
         created = self._create_engine(options, total_count)
-        self._introduce_replica(created, options.batch_size)
         self.traits = created.traits()
+        self._introduce_replica(created, options.batch_size)
         self.depends_on_time = created.depends_on_time()
         if self.site:
             self.site.attach(created, self.method, self.codec)
@@ -128,6 +128,7 @@ class Run:
             unpack_state=_weak(packer.unpack) if packer else None,
             adam_betas=self._adam_betas(),
             max_over_shards=_weak(self._max_over_shards) if inside else None,
+            lists_optimizer_state=options.lists_optimizer_state,
         )
 
     @functools.cached_property
@@ -147,6 +148,11 @@ class Run:
 
     def _introduce_replica(self, created: Engine, batch_size: int | None) -> None:
         """Tells the engine how much this replica counts, and what other members must agree on."""
+        if batch_size and not self.traits.weights_replicas:
+            raise ValueError(
+                f"synchronize: {self.method!r} does not weight replicas by batch_size=; "
+                "use bsp, local, diloco or auto, or leave it out"
+            )
         if self.membership and self.newcomers:
             self.membership._engine.add_identity(self.newcomers.identity())
             self.membership._engine.add_identity(f"batch_size= {'set' if batch_size else 'not set'}")
@@ -163,9 +169,8 @@ class Run:
 
     def may_enable_pace(self) -> bool:
         """Whether the method is "auto", and the program has yet to choose whether ranks may skip steps."""
-        name, options = parse_method(self.method)
-        is_open = name == "auto" and options.get("pace", "default") == "default" and not self.steps_differ
-        return is_open and not self.parallelism.may_have_stages()  # stages would skip different steps
+        # The stages of a pipeline would skip different steps.
+        return self.traits.may_enable_pace and not self.parallelism.may_have_stages()
 
     def enable_pace(self) -> None:
         """All ranks call it at the same step, while no request is open."""

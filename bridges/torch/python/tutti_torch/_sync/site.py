@@ -194,7 +194,8 @@ class Site:
     def attach(self, created: engine.Synchronizer, method: str, codec: str) -> None:
         """Each rank has created an engine, to check the options. Only the leader's engine joins the run."""
         shapes = [(name, tuple(each.shape)) for name, each in self._replica.trained.items()]
-        own = short_hash([self._newcomers.identity(), shapes, self._replica.treatment, method, codec])
+        setting = [method, codec, created.traits().may_return_to_bsp]
+        own = short_hash([self._newcomers.identity(), shapes, self._replica.treatment, setting])
         identities = all_gather_numbers([int(own, 16)], self._group)
         for rank, identity in enumerate(identities):
             if identity != identities[0]:

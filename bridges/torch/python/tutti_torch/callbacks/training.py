@@ -12,7 +12,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from .._backend.values import all_gather_values
 from .._sync.state import StateDict
 from .._torch_private import sync_ddp_buffers
-from ..settings import with_return
 from ..synchronizer import synchronize
 
 
@@ -35,10 +34,7 @@ class Training:
 
         In an elastic run, a newcomer receives the state of the framework's `schedulers`.
         """
-        # During local steps, each replica gets a loss scale of its own.
-        if scales_loss and str(arguments["method"]).startswith("auto"):
-            arguments = arguments | {"method": with_return(str(arguments["method"]), False)}
-        sync = synchronize(model, optimizer, **{"steps": last_step, **arguments})
+        sync = synchronize(model, optimizer, **{"steps": last_step, "scales_loss": scales_loss, **arguments})
         self.sync = sync
         run = sync._run
         self._run = run
