@@ -3,26 +3,23 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <utility>
 
+#include "base/error.hpp"
 #include "membership/watcher.hpp"
 
 namespace tutti::membership {
 
-Admission::Admission(Ledger& ledger, Presence& presence, const Position& position, const Limits& limits,
-                     bool trusts_loopback)
-    : ledger_(ledger),
-      presence_(presence),
-      position_(position),
-      limits_(limits),
-      trusts_loopback_(trusts_loopback),
-      peers_(position.decision.ranks.size(), Peer{.last_sign = clock_.now()}),
-      interval_(limits.retry) {
+Admission::Admission(Ledger& ledger, Presence& presence, const Position& position, JoinAttempt attempt)
+    : ledger_(ledger), presence_(presence), position_(position), attempt_(std::move(attempt)) {
+  attempt_.began_at = clock_.now();
+  attempt_.peers.assign(position.decision.ranks.size(), {.last_sign_of_life = attempt_.began_at});
   for (const Entry& rank : position.decision.ranks) presence.open_for(rank);
   presence.forget();
 }
 
 void Admission::send_join_request() {
-  was_turned_away_ = is_turned_away();
+  attempt_.was_turned_away = attempt_.is_turned_away();
   presence_.follow_address(true);
   const std::string own = presence_.entry().encode();
   std::size_t number = join_request_ ? *join_request_ + 1 : 0;
@@ -31,131 +28,98 @@ void Admission::send_join_request() {
          ledger_.propose(position_.key(keys::join_request(number)), own) != own)
     ++number;
   join_request_ = number;
-  requested_at_ = clock_.now();
-  for (Peer& peer : peers_) peer.reaches_us.reset();
+  attempt_.requested_at = clock_.now();
+  for (JoinAttempt::Peer& peer : attempt_.peers) peer.reaches_us.reset();
   presence_.probe(position_.decision.ranks, Seconds(0), true);
 }
 
 Ledger::View Admission::poll() {
-  constexpr double max_slowdown = 16;
   const std::vector<Entry>& ranks = position_.decision.ranks;
-  const bool is_settled =
-      std::ranges::all_of(peers_, [this](const Peer& peer) { return peer.is_linked() || is_gone(peer); });
-  // A join request needs its time to be missed, or no rank could ever count as gone.
-  const bool is_awaited = std::ranges::any_of(peers_, [](const Peer& peer) { return !peer.reaches_us; }) &&
-                          clock_.now() < requested_at_ + 2 * limits_.refused;
-  if (is_settled) interval_ = limits_.retry;
-  if (!join_request_ || (!is_settled && !is_awaited && clock_.now() >= requested_at_ + interval_)) {
-    if (join_request_) interval_ = std::min(2 * interval_, max_slowdown * limits_.retry);
-    send_join_request();
-  }
-  presence_.probe(ranks, std::min((clock_.now() - requested_at_) / 4 + Seconds(0.05), limits_.retry));
+  if (!join_request_ || attempt_.should_repeat_request(clock_.now())) send_join_request();
+  presence_.probe(
+      ranks, std::min((clock_.now() - attempt_.requested_at) / 4 + Seconds(0.05), attempt_.retry_interval()));
 
   std::vector<std::string> wanted{position_.next_key(keys::entry(0))};
   for (std::size_t rank = 0; rank < ranks.size(); ++rank)
     wanted.push_back(position_.key(keys::reply(*join_request_, presence_.name(), rank)));
   std::vector<std::size_t> doubtful;
   for (std::size_t rank = 0; rank < ranks.size(); ++rank) {
-    if (peers_[rank].has_left || peers_[rank].finding.liveness == Liveness::alive) continue;
+    if (attempt_.peers[rank].has_left || attempt_.peers[rank].finding.liveness == Liveness::alive) continue;
     doubtful.push_back(rank);
     wanted.push_back(keys::departure(ranks[rank].name));
   }
   // The time is taken first. Otherwise an outage of the store would count as the silence of the ranks.
   const Seconds now = clock_.now();
   Ledger::View view = ledger_.look(position_, std::move(wanted));
-  const bool has_missed_polls = polled_at_ > Seconds(0) && now - polled_at_ > limits_.refused;
-  if (has_missed_polls) requested_at_ = now;
-  polled_at_ = now;
-  has_roll_call_ = view.values.front().has_value();
+  const bool has_missed_polls =
+      attempt_.polled_at > Seconds(0) && now - attempt_.polled_at > attempt_.reply_timeout();
+  if (has_missed_polls) attempt_.requested_at = now;
+  attempt_.polled_at = now;
+  attempt_.has_roll_call = view.values.front().has_value();
   for (std::size_t rank = 0; rank < ranks.size(); ++rank) {
-    Peer& peer = peers_[rank];
+    JoinAttempt::Peer& peer = attempt_.peers[rank];
     if (peer.has_left) continue;
     const std::optional<std::string>& reply = view.values[1 + rank];
     peer.finding = presence_.finding(ranks[rank].name);
     if (has_missed_polls || peer.finding.liveness == Liveness::alive || (reply && !peer.reaches_us))
-      peer.last_sign = now;
+      peer.last_sign_of_life = now;
     if (reply) peer.reaches_us = *reply == keys::reaches;
   }
   for (std::size_t i = 0; i < doubtful.size(); ++i) {
-    if (view.values[1 + ranks.size() + i]) peers_[doubtful[i]] = {.has_left = true};
+    if (view.values[1 + ranks.size() + i]) attempt_.peers[doubtful[i]] = {.has_left = true};
   }
   return view;
 }
 
-bool Admission::is_gone(const Peer& peer) const {
-  const Liveness liveness = peer.finding.liveness;
-  if (peer.has_left || (liveness == Liveness::ended && trusts_loopback_)) return true;
-  if (peer.reaches_us || liveness == Liveness::alive || liveness == Liveness::unknown) return false;
-  const bool is_refused = liveness == Liveness::ended || liveness == Liveness::refused;
-  return polled_at_ - requested_at_ >= limits_.refused &&
-         (is_refused || polled_at_ - peer.last_sign >= limits_.silent);
-}
-
-bool Admission::is_turned_away() const {
-  return std::ranges::all_of(peers_, [](const Peer& peer) {
-    return peer.finding.liveness == Liveness::alive && peer.reaches_us == false;
-  });
-}
-
-Admission::Verdict Admission::verdict() const {
-  const auto all = [this](const auto& condition) { return std::ranges::all_of(peers_, condition); };
-  if (all([this](const Peer& peer) { return is_gone(peer); })) return Verdict::vacant;
-  // One lost packet must not turn a process away.
-  if (was_turned_away_ && is_turned_away()) return Verdict::unreachable;
-  if (std::ranges::none_of(peers_, &Peer::is_linked)) return Verdict::undecided;
-  // A rank that is alive will deal with those that are not. During a roll call, it is doing so already.
-  const bool is_welcome = all([this](const Peer& peer) {
-    const Liveness liveness = peer.finding.liveness;
-    const bool is_absent =
-        has_roll_call_ && !peer.reaches_us && liveness != Liveness::alive && liveness != Liveness::unknown;
-    return peer.is_linked() || liveness == Liveness::ended || is_absent || is_gone(peer);
-  });
-  return is_welcome ? Verdict::welcome : Verdict::undecided;
-}
-
-bool Admission::is_live() const {
-  return std::ranges::any_of(
-      peers_, [](const Peer& peer) { return peer.finding.liveness == Liveness::alive || peer.reaches_us; });
+Opening Admission::act(JoinDownload& download, const base::Log& log) {
+  using Action = JoinAttempt::Action;
+  const Action action = attempt_.decide(download.state(), clock_.now());
+  if (action == Action::take_over) return Opening::without_ranks;
+  if (action == Action::answer) return Opening::beside_ranks;
+  if (action == Action::wait) return Opening::none;
+  if (action == Action::download) {
+    download.update_sources(position_.decision, reachable_ranks());
+    return download.state() == DownloadState::running ? Opening::none : Opening::beside_ranks;
+  }
+  const std::string obstacle = describe_obstacle();
+  base::require(action != Action::fail_unreachable, "this process cannot join the run: {}", obstacle);
+  if (warnings_.insert(obstacle).second) log(base::Level::warning, "waiting to join the run: {}", obstacle);
+  if (action == Action::fail_by_timeout)
+    base::fail<TimeoutError>("this process could not join the run within {:g} s: {}",
+                             attempt_.rules.max_wait.count(), obstacle);
+  return Opening::none;
 }
 
 std::vector<Entry> Admission::reachable_ranks() const {
   std::vector<std::size_t> order;
-  for (std::size_t rank = 0; rank < peers_.size(); ++rank) {
-    if (peers_[rank].is_linked()) order.push_back(rank);
+  for (std::size_t rank = 0; rank < attempt_.peers.size(); ++rank) {
+    if (attempt_.peers[rank].is_linked()) order.push_back(rank);
   }
-  std::ranges::stable_sort(order, {}, [this](std::size_t rank) { return peers_[rank].finding.duration; });
+  std::ranges::stable_sort(order, {},
+                           [this](std::size_t rank) { return attempt_.peers[rank].finding.duration; });
   std::vector<Entry> ranks;
   for (const std::size_t rank : order) ranks.push_back(position_.decision.ranks[rank]);
   return ranks;
 }
 
-std::string Admission::problem() const {
+std::string Admission::describe_obstacle() const {
   constexpr std::string_view advice =
       "All processes must be able to connect to each other: open TUTTI_PORTS in the firewalls, or behind NAT "
-      "use an overlay network "
-      "such as Nebula or WireGuard; see docs/elastic.md";
+      "use an overlay network such as Nebula or WireGuard; see docs/elastic.md";
   const auto addresses = [](const Entry& entry) {
     return fmt::format("{}, port {}", fmt::join(entry.contact.hosts, " or "), entry.presence.outside);
   };
-  for (std::size_t rank = 0; rank < peers_.size(); ++rank) {
-    const Entry& entry = position_.decision.ranks[rank];
-    const Peer& peer = peers_[rank];
-    const Liveness liveness = peer.finding.liveness;
-    if (peer.reaches_us == false)
-      return fmt::format("the process ({}) cannot connect to this one at {}. {}", entry.contact.location,
-                         addresses(presence_.entry()), advice);
-    if (polled_at_ - peer.last_sign < limits_.retry && liveness != Liveness::alive) continue;
-    if (liveness == Liveness::unreachable || (liveness == Liveness::refused && peer.reaches_us))
-      return fmt::format("cannot connect to the process ({}) at {}. {}", entry.contact.location,
-                         addresses(entry), advice);
-    if (!peer.reaches_us && (liveness == Liveness::alive || liveness == Liveness::mute) &&
-        polled_at_ - requested_at_ >= limits_.refused)
-      return fmt::format(
-          "the process ({}) does not reply through the store; it may be stopped, or unable to reach the "
-          "store",
-          entry.contact.location);
-  }
-  return "";
+  const auto [kind, rank] = attempt_.obstacle().value();
+  const Entry& entry = position_.decision.ranks[rank];
+  if (kind == JoinAttempt::Obstacle::Kind::cannot_reach_us)
+    return fmt::format("the process ({}) cannot connect to this one at {}. {}", entry.contact.location,
+                       addresses(presence_.entry()), advice);
+  if (kind == JoinAttempt::Obstacle::Kind::cannot_be_reached)
+    return fmt::format("cannot connect to the process ({}) at {}. {}", entry.contact.location,
+                       addresses(entry), advice);
+  return fmt::format(
+      "the process ({}) does not reply through the store; it may be stopped, or unable to reach the store",
+      entry.contact.location);
 }
 
 }  // namespace tutti::membership

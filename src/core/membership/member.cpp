@@ -18,9 +18,9 @@
 // On a long link, round trips are all that this costs. So each look at the store is one request, and probes
 // run beside these.
 //
-// A process outside G - 1 (a newcomer or a spare) would interrupt training by answering. It holds back until
-// its Admission has succeeded, there is room, and it has downloaded what it can. On each rank, a Watcher
-// looks for its answer.
+// A process outside G - 1 (a newcomer or a spare) would interrupt training by answering. So the process waits
+// until it and the ranks can reach each other, there is room, and it has downloaded what it can; see
+// JoinAttempt::decide(). On each rank, a Watcher looks for the answer of such a process.
 //
 // Invariants:
 // - Each generation has one decision. The end of the run is proposed under the same key, so a run cannot
@@ -39,8 +39,6 @@
 
 #include <algorithm>
 #include <chrono>
-#include <cmath>
-#include <tuple>
 #include <utility>
 
 #include "base/error.hpp"
@@ -49,7 +47,6 @@
 #include "base/wait.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
-#include "membership/admission.hpp"
 #include "net/handshake.hpp"
 #include "session/mpi_progress.hpp"
 #include "session/world.hpp"
@@ -157,6 +154,7 @@ Member::Member(std::shared_ptr<Store> store, const MembershipOptions& options)
       log_(base::Level::warning, fmt::format("{}, pid {}", base::host_name(), base::process_id())),
       presence_(store->host(), network_, log_),
       ledger_(std::move(store), presence_.credentials().key, log_),
+      download_(presence_, log_, network_.host_timeout / 2),
       watcher_(ledger_, presence_, network_.host_timeout / 20, events_of_watcher()) {
   base::raise_descriptor_limit();
   activity().update([this](Activity& own) {
@@ -371,94 +369,34 @@ void Member::require_same_run(const std::string& identity, std::uint64_t run_id)
 // ---- Processes outside of the generation
 
 /// Waits until this process should answer. Returns no opening if there is a new decision first.
-Member::Opening Member::await_admission() {
+Opening Member::await_admission() {
   if (decision().ranks.empty()) return Opening::without_ranks;
-  const Seconds host_timeout = network_.host_timeout;
-  const bool is_full = rules_.max_ranks > 0 && std::ssize(decision().ranks) >= rules_.max_ranks;
-  const bool is_spare = std::ranges::count(decision().spares, presence_.name(), &Entry::name) > 0;
-  // Whatever has kept it out of the last generations would do so again, and each attempt interrupts the
-  // ranks.
-  const Seconds not_before =
-      clock_.now() +
-      std::min(host_timeout / 20 * (std::exp2(std::max(0, exclusions_ - 1)) - 1), 3 * host_timeout);
   const bool can_connect = difference_in_handshake(decision().identity, network_).empty();
   // If the handshakes differ, a rejection is the only sign of life that no writer of the store can hide.
   const auto rejects_this_process = [&](const Entry& rank) {
     return !can_connect && presence_.finding(rank.name).has_other_handshake;
   };
   Admission admission(ledger_, presence_, position_,
-                      {.retry = host_timeout / 20, .refused = host_timeout / 4, .silent = rules_.max_wait},
-                      !has_remote_store_ && can_connect);
-  Seconds give_up_at = Seconds::max();
-  std::set<std::string> warnings;
+                      {.rules = rules_,
+                       .host_timeout = network_.host_timeout,
+                       .trusts_loopback = !has_remote_store_ && can_connect,
+                       .is_spare = std::ranges::count(decision().spares, presence_.name(), &Entry::name) > 0,
+                       .has_been_rank = has_been_rank_,
+                       .exclusions = exclusions_});
   for (base::Backoff backoff(poll_backoff);; call_on_wait(false)) {
     const Ledger::View view = with_retries([&] { return admission.poll(); });
     if (!view.is_intact || view.next) return Opening::none;
-    if (admission.is_live() || std::ranges::any_of(decision().ranks, rejects_this_process))
+    if (admission.is_run_alive() || std::ranges::any_of(decision().ranks, rejects_this_process))
       require_same_run(decision().identity, run_id());
-    const Admission::Verdict verdict = admission.verdict();
-    if (verdict == Admission::Verdict::vacant) return Opening::without_ranks;
-    if (is_spare && admission.has_roll_call()) return Opening::beside_ranks;
-    const std::string problem = admission.problem();
-    // A download fills the link, so probes may time out although they have succeeded before it.
-    const bool is_downloading = download_ && download_->has_sources() && !download_->has_caught_up();
-    base::require(verdict != Admission::Verdict::unreachable || has_been_rank_ || download_,
-                  "this process cannot join the run: {}", problem);
-    if (verdict == Admission::Verdict::welcome || is_downloading) give_up_at = Seconds::max();
-    if (verdict == Admission::Verdict::welcome) {
-      // If too few ranks are left, nobody trains, so there is nothing to interrupt or to follow.
-      const bool is_needed = std::ssize(admission.reachable_ranks()) <
-                             std::min<std::ptrdiff_t>(rules_.min_ranks, std::ssize(decision().ranks));
-      const bool has_room = !is_full || admission.has_roll_call();
-      if (is_needed || (has_room && clock_.now() >= not_before && has_downloaded(admission)))
-        return Opening::beside_ranks;
-    } else if (!problem.empty() && !is_downloading) {
-      if (warnings.insert(problem).second) log_(base::Level::warning, "waiting to join the run: {}", problem);
-      // A former rank waits for the end of a partition, however long it takes.
-      give_up_at = std::min(give_up_at, clock_.now() + rules_.max_wait);
-      if (!has_been_rank_ && admission.is_live() && clock_.now() > give_up_at)
-        base::fail<TimeoutError>("this process could not join the run within {:g} s: {}",
-                                 rules_.max_wait.count(), problem);
-    }
-    activity().update([&](Activity& own) {
-      own.phase = is_downloading ? Activity::Phase::downloading : Activity::Phase::joining;
-      std::tie(own.transferred_bytes, own.transfer_bytes) =
-          is_downloading ? download_->progress() : std::pair(0.0, 0.0);
-    });
-    // The answers of the store may share a thin link with the download.
-    const bool is_slow = is_downloading && download_->seconds_per_byte() > 0;
-    if (download_ && download_->has_sources())
-      download_->advance((is_slow ? 5 : 1) * poll_backoff.longest_sleep);
-    else
+    if (const Opening opening = admission.act(download_, log_); opening != Opening::none) return opening;
+    download_.report_activity();
+    if (!download_.advance(poll_backoff.longest_sleep))
       backoff.wait_once([&](Seconds sleep) { await_finding_and_advance_mpi(presence_, seen_, sleep); });
   }
 }
 
-/// Starts a download, or replaces sources that have failed. Returns whether there is no more to gain from it.
-bool Member::has_downloaded(const Admission& admission) {
-  if (!receive_) return true;
-  if (!download_)
-    download_.emplace(receive_, network_.host_timeout / 2,
-                      [this](const std::string& line) { log_(base::Level::warning, "{}", line); });
-  drop_departed_sources();
-  for (const Entry& source : admission.reachable_ranks()) {
-    if (!download_->wants_source(source.name)) continue;
-    net::Credentials credentials = presence_.credentials();
-    credentials.token = source.name;
-    download_->add_source(presence_.addresses_of(source), std::move(credentials));
-  }
-  return download_->has_caught_up() || !download_->has_sources();
-}
-
-void Member::drop_departed_sources() {
-  download_->keep_sources([this](const std::string& name) { return decision().rank_of(name).has_value(); });
-}
-
 void Member::complete_download() {
-  if (!download_) return;
-  drop_departed_sources();
-  if (download_->has_caught_up()) download_->complete([this] { collectives::note_work(*group_); });
-  download_.reset();
+  download_.complete(decision(), [this] { collectives::note_work(*group_); });
 }
 
 // ---- The roll call

@@ -14,7 +14,8 @@
 #include "base/fork.hpp"
 #include "base/non_copyable.hpp"
 #include "collectives/progress_monitor.hpp"
-#include "membership/download.hpp"
+#include "membership/admission.hpp"
+#include "membership/join_download.hpp"
 #include "membership/ledger.hpp"
 #include "membership/presence.hpp"
 #include "membership/roll_call.hpp"
@@ -26,8 +27,6 @@ class TcpConnections;
 }
 
 namespace tutti::membership {
-
-class Admission;
 
 /// Whether the error of a collective is the fault of another rank, so that the next generation may succeed.
 bool is_failure_of_peer(const std::exception& error, Rank own_rank);
@@ -97,7 +96,7 @@ class Member : private base::NonCopyable {
   SharedActivity& activity() { return presence_.activity(); }
 
   /// From now on, this process follows the nearest ranks before it interrupts a generation; see Download.
-  void download_before_joining(Download::Receiver receive) { receive_ = std::move(receive); }
+  void download_before_joining(Download::Receiver receive) { download_.set_receiver(std::move(receive)); }
 
   /// Receives the records that the sources have made in their last generation, and ends the download.
   void complete_download();
@@ -124,11 +123,7 @@ class Member : private base::NonCopyable {
   void require_progress() const;
   void require_same_run(const std::string& identity, std::uint64_t run_id) const;
 
-  /// The outcome of await_admission().
-  enum class Opening : std::uint8_t { none, beside_ranks, without_ranks };
   Opening await_admission();
-  bool has_downloaded(const Admission& admission);
-  void drop_departed_sources();
 
   Liveness await_probe(const Entry& process);
   std::vector<std::string> unreachable_ranks();
@@ -177,8 +172,7 @@ class Member : private base::NonCopyable {
 
   std::optional<collectives::ProgressTimeouts> progress_timeouts_;  ///< of the generation
 
-  Download::Receiver receive_;
-  std::optional<Download> download_;
+  JoinDownload download_;
 
   /// Guards the members below, which the watcher shares. Only the caller's thread changes them.
   std::mutex mutex_;
