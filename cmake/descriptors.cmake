@@ -1,4 +1,4 @@
-# tutti_descriptors(variable HEADER … TYPE … FUNCTION …) collects the codecs or methods of the current folder.
+# tutti_descriptors(variable HEADER … TYPE … FUNCTION …) collects the codecs or methods of the current folder and of papers/.
 #
 # Each NAME.cpp without a NAME.hpp defines `TYPE describe_NAME()`, in the namespace that has the folder's name. This generates
 # FUNCTION, which returns all descriptors in the order of their file names. The variable is set to the sources of the folder
@@ -6,11 +6,12 @@
 function(tutti_descriptors out)
   cmake_parse_arguments(arg "" "HEADER;TYPE;FUNCTION" "" ${ARGN})
   cmake_path(GET CMAKE_CURRENT_SOURCE_DIR FILENAME folder)
-  file(GLOB sources CONFIGURE_DEPENDS RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} *.cpp)  # sorted
+  file(GLOB sources CONFIGURE_DEPENDS RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} *.cpp papers/*.cpp)
+  list(TRANSFORM sources REPLACE "^papers/|\\.cpp$" "" OUTPUT_VARIABLE names)
+  list(SORT names)
   set(declarations "")
   set(calls "")
-  foreach(source IN LISTS sources)
-    cmake_path(GET source STEM name)
+  foreach(name IN LISTS names)
     if(NOT EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${name}.hpp)
       string(APPEND declarations "${arg_TYPE} describe_${name}();\n")
       string(APPEND calls "      describe_${name}(),\n")

@@ -35,6 +35,10 @@ set(TUTTI_LAYERS
 # base cannot be one of them: it compiles the precompiled header, and GCC 12 can crash if that was optimized less than its users.
 set(TUTTI_COLD_LAYERS bootstrap tracing session membership methods registry checkpoints synchronizer train prediction)
 
+# An #include begins with the name of a layer, which is in one of these folders.
+set(TUTTI_LAYER_ROOTS core compression sync trainer)
+list(TRANSFORM TUTTI_LAYER_ROOTS PREPEND ${PROJECT_SOURCE_DIR}/src/)
+
 function(tutti_layer_edges layer out)
   foreach(row IN LISTS TUTTI_LAYERS)
     if(row MATCHES "^${layer}:(.*)$")
@@ -52,8 +56,7 @@ function(tutti_layer layer)
   cmake_parse_arguments(arg "" "" "SOURCES;LIBRARIES" ${ARGN})
   add_library(tutti_${layer} STATIC ${arg_SOURCES})
   target_include_directories(tutti_${layer} PUBLIC
-    ${PROJECT_SOURCE_DIR}/include ${PROJECT_SOURCE_DIR}/src/core ${PROJECT_SOURCE_DIR}/src/trainer ${PROJECT_SOURCE_DIR}/src ${PROJECT_SOURCE_DIR}
-    ${PROJECT_BINARY_DIR}/generated)
+    ${PROJECT_SOURCE_DIR}/include ${TUTTI_LAYER_ROOTS} ${PROJECT_SOURCE_DIR}/src ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR}/generated)
   target_link_libraries(tutti_${layer} PUBLIC fmt::fmt Threads::Threads PRIVATE tutti_warnings ${arg_LIBRARIES})
   tutti_precompiled(tutti_${layer})
   if(layer IN_LIST TUTTI_COLD_LAYERS)

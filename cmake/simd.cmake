@@ -1,4 +1,4 @@
-# TUTTI_SIMD selects the instruction sets for which the vector loops in src/core/simd and src/core/codecs are compiled.
+# TUTTI_SIMD selects the instruction sets for which the vector loops in src/core/simd and src/compression/codecs are compiled.
 # The loops compute the same bits with each instruction set. No other code is compiled for one processor, because its
 # results would differ between machines.
 set(TUTTI_SIMD all CACHE STRING "Instruction sets of the vector loops. all: every one, chosen at run time; native: this machine's best one")

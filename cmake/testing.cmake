@@ -150,7 +150,7 @@ function(tutti_test name)
   endif()
 endfunction()
 
-# tutti_mpi_test_program(name SOURCES … LAYERS …) defines a Catch2 program for mpirun. tests/unit/mpi/suites_test.py runs it.
+# tutti_mpi_test_program(name SOURCES … LAYERS …) defines a Catch2 program for mpirun. tests/unit/core/mpi/suites_test.py runs it.
 function(tutti_mpi_test_program name)
   if(TUTTI_MPI_FLAVOUR)
     tutti_test_program(${name} MAIN tutti_catch_mpi_main ${ARGN})

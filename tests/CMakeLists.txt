@@ -1,8 +1,9 @@
-set(units base simd schedule transport collectives codecs compressed_allreduce reducer conformance session membership methods registry synchronizer)
+set(units core/base core/simd core/schedule core/transport core/collectives core/conformance core/session
+          compression/codecs compression/compressed_allreduce compression/reducer sync/membership sync/methods sync/registry sync/synchronizer)
 set(folders "")  # those with programs in C++
-set(python_folders source long c_api unit/simd)
+set(python_folders source long c_api unit/core/simd)
 if(TUTTI_PARTS STREQUAL "all")
-  list(APPEND units bench prediction model parallel data feed bits train cuda tools)
+  list(APPEND units bench prediction trainer/model trainer/parallel trainer/data trainer/feed bits trainer/train cuda tools)
   list(APPEND folders gpu/fakes gpu/simt gpu guarantees programs approval)
   list(APPEND python_folders programs hosts gpu docs consumer package)
   if(TUTTI_HAVE_CUDA)
@@ -12,8 +13,8 @@ if(TUTTI_PARTS STREQUAL "all")
   add_subdirectory(fuzz EXCLUDE_FROM_ALL)
 endif()
 if(TUTTI_MPI_FLAVOUR)
-  list(APPEND units mpi)
-  list(APPEND python_folders unit/mpi)
+  list(APPEND units core/mpi)
+  list(APPEND python_folders unit/core/mpi)
 endif()
 list(TRANSFORM units PREPEND unit/)
 foreach(folder support ${units} ${folders})
@@ -39,13 +40,13 @@ if(TARGET tutti_program)
   add_dependencies(quick_tests tutti_program tutti_fake_program gpu_selftest_with_fake_devices)
 endif()
 # The sanitizers run the programs of Catch2, and these.
-tutti_set_tests(LABELS unit gpu.selftests unit.simd.processor)
+tutti_set_tests(LABELS unit gpu.selftests unit.core.simd.processor)
 
 # A fresh build has no timings. The slowest tests must start first, or they would run alone at the end.
 tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults programs.scaling
                 programs.commands programs.mpi_failures consumer.installed gpu.ptx.ptx source.arm)
 # The ranks of this one compete for the cores, which takes far longer if other tests have one of them.
-tutti_set_tests(RUN_SERIAL TRUE unit.mpi.suites)
+tutti_set_tests(RUN_SERIAL TRUE unit.core.mpi.suites)
 # This one counts bytes, which depend on the speed of the link that a job measures when it starts.
 tutti_set_tests(RUN_SERIAL TRUE hosts.mpi)
 # This one looks for files that a job has left in /dev/shm.

@@ -26,7 +26,7 @@
 #include "tools/device.hpp"
 #include "tutti/session.hpp"
 #include "tutti/synchronizer.hpp"
-#include "unit/conformance/cases.hpp"
+#include "unit/core/conformance/cases.hpp"
 #include "unit/cuda/reducer_runs.hpp"
 
 using namespace tutti;

@@ -9,7 +9,10 @@ from programs import CACHE, CONFIG, ROOT, run, write_program
 
 pytestmark = [pytest.mark.skipif(not CONFIG.ptx, reason="needs nvcc"), pytest.mark.timeout(900)]
 KERNELS = sorted([*ROOT.glob("cuda/*.cu"), *ROOT.glob("src/**/*.cu")])
-FLAGS = ["-std=c++20", *(f"-I{ROOT / folder}" for folder in (".", "include", "src/core", "src/trainer"))]
+FLAGS = [
+    "-std=c++20",
+    *(f"-I{ROOT / folder}" for folder in (".", "include", "src/core", "src/compression", "src/trainer")),
+]
 
 
 def environment(name, *packages):

@@ -6,8 +6,8 @@
 #include <utility>
 
 #include "support/folder.hpp"
-#include "unit/conformance/reference.hpp"
-#include "unit/conformance/trial.hpp"
+#include "unit/core/conformance/reference.hpp"
+#include "unit/core/conformance/trial.hpp"
 
 namespace tutti::guarantees {
 namespace {

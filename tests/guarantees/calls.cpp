@@ -14,9 +14,9 @@
 #include "transport/transport.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/synchronizer.hpp"
-#include "unit/conformance/guarded_buffer.hpp"
-#include "unit/conformance/reference.hpp"
-#include "unit/conformance/trial.hpp"
+#include "unit/core/conformance/guarded_buffer.hpp"
+#include "unit/core/conformance/reference.hpp"
+#include "unit/core/conformance/trial.hpp"
 
 namespace tutti::guarantees {
 namespace {

@@ -10,7 +10,7 @@
 
 #include "base/non_copyable.hpp"
 #include "guarantees/paths.hpp"
-#include "unit/conformance/cases.hpp"
+#include "unit/core/conformance/cases.hpp"
 
 namespace tutti::guarantees {
 

@@ -60,7 +60,7 @@ WITHOUT_ROW = {
         for name in "gradient gradients totals set_batch_size set_learning_rate is_stopped step "
         "depends_on_time traits replicas statistics use_own_model enable_pace".split()
     ),
-    "they describe or implement codecs in one process; tests/unit/synchronizer/own_codec_test.cpp checks "
+    "they describe or implement codecs in one process; own_codec_test.cpp checks "
     "those on several ranks": " ".join(
         ["codec_advice method_advice list_codecs list_methods split_setting", *codec_interface()]
     ),
@@ -72,8 +72,8 @@ WITHOUT_ROW = {
     "Reducer::finish uses them": (
         "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows"
     ),
-    "they start and end a job, as tests/unit/session and tests/unit/mpi check": "Session join",
-    "they replace communicators, whose calls have rows, as tests/unit/membership checks": (
+    "they start and end a job, as tests/unit/core/session and tests/unit/core/mpi check": "Session join",
+    "they replace communicators, whose calls have rows, as tests/unit/sync/membership checks": (
         "open_store Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
     )
     + "".join(
@@ -83,8 +83,8 @@ WITHOUT_ROW = {
             "abort set_site_size"
         ).split()
     ),
-    "it needs a membership; tests/unit/synchronizer/elastic_test.cpp has its promises": "Synchronizer::leave",
-    "it is a column, and tests/unit/session checks that of Session": "abort",
+    "it needs a membership; tests/unit/sync/synchronizer has its promises": "Synchronizer::leave",
+    "it is a column, and tests/unit/core/session checks that of Session": "abort",
 }
 
 Column = namedtuple("Column", "backend ranks launcher variables")

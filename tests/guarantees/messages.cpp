@@ -7,7 +7,7 @@
 
 #include "guarantees/c_calls.hpp"
 #include "guarantees/promises.hpp"
-#include "unit/conformance/guarded_buffer.hpp"
+#include "unit/core/conformance/guarded_buffer.hpp"
 
 namespace tutti::guarantees::messages {
 namespace {

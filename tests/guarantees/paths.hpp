@@ -10,7 +10,7 @@
 
 #include "gpu/fakes/fake_device.hpp"
 #include "tutti/session.hpp"
-#include "unit/conformance/cases.hpp"
+#include "unit/core/conformance/cases.hpp"
 
 namespace tutti::guarantees {
 

@@ -9,8 +9,8 @@
 #include "base/random.hpp"
 #include "guarantees/promises.hpp"
 #include "tutti/communicator.hpp"
-#include "unit/conformance/reference.hpp"
-#include "unit/conformance/trial.hpp"
+#include "unit/core/conformance/reference.hpp"
+#include "unit/core/conformance/trial.hpp"
 
 namespace tutti::guarantees {
 namespace {

@@ -1,6 +1,6 @@
 """Tests the method auto on real links.
 
-tests/unit/synchronizer/auto_test.cpp has its timing, in virtual time.
+tests/unit/sync/synchronizer/auto_test.cpp has its timing, in virtual time.
 """
 
 import re

@@ -21,7 +21,8 @@ def test_a_loop_compiles_for_arm(source, folder):
     run(
         "ccache",
         COMPILER,
-        *"-std=c++20 -O1 -DNDEBUG -Wall -Werror -Wfatal-errors -Iinclude -Isrc/core -Isrc/trainer".split(),
+        *"-std=c++20 -O1 -DNDEBUG -Wall -Werror -Wfatal-errors -Iinclude".split(),
+        *(f"-Isrc/{folder}" for folder in ("core", "compression", "sync", "trainer")),
         *("-idirafter", "/usr/include", "-c", source, "-o", folder / "loops.o"),
         cwd=ROOT,
         timeout=290,

@@ -29,7 +29,7 @@ SOURCES = {
 
 def layer_of(path):
     """Returns the layer of a file, or None. The path starts at the root, or is written as in an #include."""
-    path = re.sub(r"^src/(core/|trainer/)?", "", path)
+    path = re.sub(r"^src/(core/|compression/|sync/|trainer/)?", "", path)
     nested = {"model/cuda": "model_cuda", "bench/prediction": "prediction"}
     layer = nested.get("/".join(path.split("/")[:2]), path.split("/")[0])
     return layer if layer in LAYERS else None
@@ -67,20 +67,20 @@ def upward_includes_in_collectives(sources):
 
 
 def includes_across_families(sources):
-    """Yields the includes that the README of src/core/synchronizer forbids."""
+    """Yields the includes that the README of src/sync/synchronizer forbids."""
     allowed = {("elastic", "lockstep"), ("synchronizer.cpp", "elastic")}
     for path, text in sources.items():
         if layer_of(path) != "synchronizer":
             continue
-        own = path.removeprefix("src/core/synchronizer/").split("/")[0]
+        own = path.removeprefix("src/sync/synchronizer/").split("/")[0]
         for used in re.findall(r'#include "synchronizer/(\w+)/', text):
             if used not in (own, "rounds") and (own, used) not in allowed:
-                yield f"{path} may not use synchronizer/{used}; see src/core/synchronizer/README.md"
+                yield f"{path} may not use synchronizer/{used}; see src/sync/synchronizer/README.md"
 
 
 def test_the_families_of_steppers_stay_apart():
     assert list(includes_across_families(SOURCES)) == []
-    planted = {"src/core/synchronizer/lockstep/auto.cpp": '#include "synchronizer/elastic/site.hpp"'}
+    planted = {"src/sync/synchronizer/lockstep/auto.cpp": '#include "synchronizer/elastic/site.hpp"'}
     assert len(list(includes_across_families(planted))) == 1
 
 
@@ -140,7 +140,11 @@ def test_the_library_contains_no_part_of_the_trainer():
         r"tutti_closure\(tutti_library_layers (.*)\)", (ROOT / "cmake/library.cmake").read_text()
     )[1].split()
     library = set().union(*(LAYERS[layer] for layer in top_layers))
-    assert library == {layer_of(path) for path in SOURCES if path.startswith(("src/core/", "cuda/"))}
+    assert library == {
+        layer_of(path)
+        for path in SOURCES
+        if path.startswith(("src/core/", "src/compression/", "src/sync/", "cuda/"))
+    }
 
 
 def test_the_trainer_does_not_look_inside_a_communicator():

@@ -13,7 +13,7 @@ BRIDGE = ROOT / "bridges/torch"
 WITH_LOCKS = ("operation_queue.cpp", "group.cpp", "interruptible_wait.cpp", "membership.cpp")
 
 
-def analyze(code, folder):
+def analyze(code, folders):
     if not shutil.which("clang++"):
         pytest.skip("clang++ is not installed")
     return execute(
@@ -22,7 +22,7 @@ def analyze(code, folder):
         "-fsyntax-only",
         "-Werror=thread-safety",
         f"-I{ROOT}/include",
-        f"-I{folder}",
+        *(f"-I{folder}" for folder in folders),
         "-xc++",
         "-",
         input=code,
@@ -30,13 +30,19 @@ def analyze(code, folder):
 
 
 def library_code():
-    files = [file for file in sorted((ROOT / "src/core").rglob("*.cpp")) if "base::Lock" in file.read_text()]
+    folders = [ROOT / "src" / name for name in ("core", "compression", "sync")]
+    files = [
+        file
+        for folder in folders
+        for file in sorted(folder.rglob("*.cpp"))
+        if "base::Lock" in file.read_text()
+    ]
     assert any(file.name == "progress_engine.cpp" for file in files)
-    return "".join(file.read_text() for file in files), ROOT / "src/core"
+    return "".join(file.read_text() for file in files), folders
 
 
 def bridge_code():
-    return "".join((BRIDGE / name).read_text() for name in WITH_LOCKS), BRIDGE
+    return "".join((BRIDGE / name).read_text() for name in WITH_LOCKS), [BRIDGE]
 
 
 @pytest.mark.parametrize("read_code", [library_code, bridge_code])
@@ -47,8 +53,8 @@ def test_locks_are_held(read_code):
 
 @pytest.mark.parametrize("read_code", [library_code, bridge_code])
 def test_a_missing_lock_is_found(read_code):
-    code, folder = read_code()
-    result = analyze(re.sub(r"const (base::)?Lock lock\(mutex_\);", "", code), folder)
+    code, folders = read_code()
+    result = analyze(re.sub(r"const (base::)?Lock lock\(mutex_\);", "", code), folders)
     assert result.returncode != 0 and "requires holding mutex" in result.stderr
 
 

@@ -1,4 +1,6 @@
-"""Own pace, diverged replicas and "auto" through PyTorch. tests/unit/synchronizer checks their arithmetic."""
+"""Own pace, diverged replicas and "auto" through PyTorch.
+
+tests/unit/sync/synchronizer checks their arithmetic."""
 
 import copy
 import itertools

@@ -1,4 +1,6 @@
-"""synchronize() with plain modules, DDP and FSDP2. tests/unit/synchronizer checks the methods themselves."""
+"""synchronize() with plain modules, DDP and FSDP2.
+
+tests/unit/sync/synchronizer checks the methods themselves."""
 
 import copy
 import io

@@ -4,7 +4,7 @@
 #include <cstring>
 
 #include "cuda/handles.hpp"
-#include "unit/conformance/cases.hpp"
+#include "unit/core/conformance/cases.hpp"
 
 namespace tutti::fakes {
 

@@ -3,7 +3,7 @@
 tutti_test(test_simt SOURCES simt.cpp emulator_test.cpp block_topk_test.cpp blocks_test.cpp copies_test.cpp lowrank_test.cpp topk_test.cpp LAYERS codecs ONLY_LONG)
 target_compile_options(test_simt PRIVATE -ffp-contract=off)
 # The kernels of reductions have many instances, which would take minutes to compile with sanitizers.
-tutti_test(test_simt_reduce NOT_QUICK SOURCES reduce_test.cpp ../../unit/simd/arrays.cpp ../../unit/simd/reference.cpp LAYERS codecs LIBRARIES tutti_fakes)
+tutti_test(test_simt_reduce NOT_QUICK SOURCES reduce_test.cpp ../../unit/core/simd/arrays.cpp ../../unit/core/simd/reference.cpp LAYERS codecs LIBRARIES tutti_fakes)
 target_compile_options(test_simt_reduce PRIVATE -ffp-contract=off)
 
 if(NOT TUTTI_SANITIZE)

@@ -9,7 +9,7 @@
 #include "simd/arithmetic/half.hpp"
 #include "simd/simd.hpp"
 #include "support/catch.hpp"
-#include "unit/simd/arrays.hpp"
+#include "unit/core/simd/arrays.hpp"
 
 using namespace tutti;
 using simt::DeviceMemory;

@@ -17,8 +17,8 @@
 #include "support/catch.hpp"
 #include "support/local.hpp"
 #include "support/skip.hpp"
-#include "unit/conformance/cases.hpp"
-#include "unit/conformance/mismatch.hpp"
+#include "unit/core/conformance/cases.hpp"
+#include "unit/core/conformance/mismatch.hpp"
 
 using namespace tutti;
 using conformance::Case;

@@ -14,7 +14,7 @@
 #include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "support/shapes.hpp"
-#include "unit/conformance/cases.hpp"
+#include "unit/core/conformance/cases.hpp"
 #include "unit/cuda/device_array.hpp"
 #include "unit/cuda/reducer_runs.hpp"
 

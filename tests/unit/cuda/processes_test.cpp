@@ -15,7 +15,7 @@
 #include "gpu/fakes/fake_nccl.hpp"
 #include "support/catch.hpp"
 #include "tutti/session.hpp"
-#include "unit/conformance/cases.hpp"
+#include "unit/core/conformance/cases.hpp"
 #include "unit/cuda/reducer_runs.hpp"
 
 using namespace tutti;

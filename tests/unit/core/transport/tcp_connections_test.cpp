@@ -1,0 +1,278 @@
+// Tests what is particular to TCP: connections on first use, parallel connections and TLS. The conformance
+// tests and the table of guarantees cover the messages themselves.
+#include "transport/tcp/tcp_connections.hpp"
+
+#include <linux/tcp.h>
+#include <netinet/in.h>
+#include <sys/socket.h>
+
+#include <filesystem>
+#include <future>
+#include <map>
+#include <memory>
+#include <numeric>
+#include <optional>
+#include <vector>
+
+#include "net/tls.hpp"
+#include "support/catch.hpp"
+#include "support/folder.hpp"
+#include "transport/setup_collectives.hpp"
+#include "transport/tcp/tcp_transport.hpp"
+#include "unit/core/transport/group.hpp"
+
+using namespace tutti;
+using transport::ControlMessage;
+using transport::eventually;
+
+namespace {
+
+using Transports = std::vector<std::unique_ptr<transport::Transport>>;
+
+Transports connect_transports(Rank size, const base::NetworkOptions& options = {},
+                              std::optional<std::uint64_t> shared_limit = {}) {
+  std::vector<std::shared_ptr<transport::ProcessWatch>> watches;
+  Transports all;
+  for (net::AddressBook& book : transport::form_group(size, options)) {
+    const auto connector = std::make_shared<transport::Connector>(std::move(book), options,
+                                                                  base::Log(base::Level::error, "test"));
+    watches.emplace_back(new transport::ProcessWatch(connector), [](transport::ProcessWatch* watch) {
+      watch->leave();
+      delete watch;
+    });
+    const auto connections = std::make_shared<transport::TcpConnections>(watches.back());
+    if (shared_limit) connections->use_shared_memory(*shared_limit);
+    all.push_back(make_tcp_transport(connections));
+  }
+  for (const auto& watch : watches) REQUIRE(watch->await_parent(Seconds(20)).empty());
+  return all;
+}
+
+std::ptrdiff_t open_descriptors() {
+  return std::distance(std::filesystem::directory_iterator("/proc/self/fd"), {});
+}
+
+/// Returns the bytes that the TCP sockets of this process have received.
+std::uint64_t bytes_in_sockets() {
+  std::uint64_t bytes = 0;
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd")) {
+    tcp_info info{};
+    socklen_t size = sizeof info;
+    if (getsockopt(std::stoi(entry.path().filename()), IPPROTO_TCP, TCP_INFO, &info, &size) == 0)
+      bytes += info.tcpi_bytes_received;
+  }
+  return bytes;
+}
+
+/// Runs `body` for all ranks at once. Returns whether it was true for each.
+template <class Body>
+bool on_all_ranks(const Transports& all, const Body& body) {
+  std::vector<std::future<bool>> results;
+  for (const auto& each : all) {
+    results.push_back(std::async(std::launch::async, [&] {
+      transport::SetupCollectives ranks(*each, {}, Seconds(30));
+      return body(ranks, each->rank());
+    }));
+  }
+  return std::ranges::all_of(results, [](auto& result) { return result.get(); });
+}
+
+}  // namespace
+
+TEST_CASE("the collectives of the set-up are right for any number of ranks, and connect few pairs",
+          "[slow]") {
+  for (const Rank size : {1, 2, 3, 6, 24}) {
+    INFO(size << " ranks");
+    const std::ptrdiff_t before = open_descriptors();
+    const Transports all = connect_transports(size);
+    CHECK(on_all_ranks(all, [size](transport::SetupCollectives& ranks, Rank rank) {
+      std::vector<Rank> expected(static_cast<std::size_t>(size));
+      std::iota(expected.begin(), expected.end(), 100);
+      std::vector<std::int64_t> values{rank + 5, -rank};
+      bool is_right = ranks.allgather(100 + rank) == expected && ranks.allreduce_min(values);
+      for (const Rank root : {0, size / 2, size - 1})
+        is_right = ranks.broadcast(std::to_string(rank), root) == std::to_string(root) && is_right;
+      return is_right && values == std::vector<std::int64_t>{5, 1 - size};
+    }));
+    // A rank has 3 descriptors of its own, 2 for the tree, and 2 for each of 5 distances. A mesh would
+    // take 23.
+    CHECK(eventually([&] { return open_descriptors() - before <= 15 * size; }));
+  }
+}
+
+TEST_CASE("ranks that call each other at once keep the order of each tag, with several connections and TLS") {
+  const Folder folder;
+  std::vector<base::NetworkOptions> settings{{}, {.connections = 5}};
+  if (net::PreSharedKey::available()) {
+    const std::string secret = folder.write("secret", std::string(32, 's'));
+    settings.push_back({.secret_file = secret, .connections = 2});
+    settings.push_back({.secret_file = secret, .encrypts = false});
+  }
+  for (const base::NetworkOptions& options : settings) {
+    const Transports all = connect_transports(4, options);
+    CHECK(on_all_ranks(all, [](transport::SetupCollectives& ranks, Rank rank) {
+      constexpr std::uint32_t messages = 21;
+      const auto content = [](Rank from, std::uint32_t i) {
+        return std::vector<std::uint32_t>(1 + i * i * i * 20, 100 * i + static_cast<std::uint32_t>(from));
+      };
+      std::vector<std::vector<std::uint32_t>> sent;
+      std::vector<std::vector<std::uint32_t>> received;
+      std::vector<std::vector<std::uint32_t>> expected;
+      for (std::uint32_t i = 0; i < messages; ++i) {
+        sent.push_back(content(rank, i));
+        for (Rank peer = 0; peer < 4; ++peer) {
+          if (peer == rank) continue;
+          expected.push_back(content(peer, i));
+          ranks.send(peer, std::as_bytes(std::span(sent.back())), i % 7);
+          ranks.receive(
+              peer, std::as_writable_bytes(std::span(received.emplace_back(expected.back().size()))), i % 7);
+        }
+      }
+      return ranks.wait() && received == expected;
+    }));
+  }
+}
+
+TEST_CASE("TLS uses AES-GCM only if both ends prefer it, and changes its key during a long transfer") {
+  if (!net::PreSharedKey::available()) return;
+  const bool client_prefers_aes = GENERATE(false, true);
+  const bool server_prefers_aes = GENERATE(false, true);
+  net::Tls client(net::Tls::Role::client, {}, client_prefers_aes);
+  net::Tls server(net::Tls::Role::server, {}, server_prefers_aes);
+  std::vector<std::byte> wire(1 << 16);
+  const auto pass = [&](net::Tls& from, net::Tls& to) {
+    const std::size_t count = from.take_output(wire);
+    to.add_input(std::span(wire).first(count));
+    return count;
+  };
+  client.handshake();
+  pass(client, server);
+  server.handshake();
+  pass(server, client);
+  // The cipher follows the session ID in the ServerHello; see RFC 8446, section 4.1.3 and appendix B.4.
+  constexpr std::size_t length_of_id = 5 + 4 + 2 + 32;
+  const int cipher =
+      std::to_integer<int>(wire[length_of_id + std::to_integer<std::size_t>(wire[length_of_id]) + 2]);
+  CHECK(cipher == (client_prefers_aes && server_prefers_aes ? 1 : 3));
+  REQUIRE(client.handshake());
+  pass(client, server);
+  REQUIRE(server.handshake());
+  std::map<std::size_t, int> writes_by_size;
+  for (std::uint32_t sent = 0; sent < 3000; ++sent) {
+    client.write(std::as_bytes(std::span(&sent, 1)));
+    ++writes_by_size[pass(client, server)];
+    std::uint32_t received = 0;
+    REQUIRE(
+        (server.read(std::as_writable_bytes(std::span(&received, 1))) == sizeof sent && received == sent));
+  }
+  CHECK(writes_by_size.rbegin()->second == 2);  // these had a KeyUpdate before them
+}
+
+TEST_CASE("a failure reaches all ranks of its communicator at once, and no others, without connections") {
+  Transports all = connect_transports(16);
+  std::vector<std::future<std::unique_ptr<transport::Transport>>> splits;
+  for (const auto& each : all)
+    splits.push_back(std::async(std::launch::async, [&] { return each->split(each->rank() % 3, 0); }));
+  Transports parts;
+  for (auto& split : splits) parts.push_back(split.get());
+  parts[3]->send_control({.kind = ControlMessage::Kind::timeout, .text = "the reason"});
+  for (const std::size_t process : {0, 6, 9, 12, 15}) {
+    std::optional<ControlMessage> heard;
+    REQUIRE(eventually([&] { return (heard = parts[process]->receive_control()).has_value(); }));
+    CHECK((heard->from == 1 && heard->text == "the reason"));
+  }
+  for (const std::size_t other : {1, 2, 8, 14}) CHECK_FALSE(parts[other]->receive_control());
+}
+
+TEST_CASE("a rank that was never connected learns that another one has closed, or has left", "[slow]") {
+  Transports all = connect_transports(3);
+  all[1]->send_control({.kind = ControlMessage::Kind::closed,
+                        .sequence = 7,
+                        .text = "too late",
+                        .cause = ControlMessage::Kind::timeout});
+  CHECK_FALSE(all[2]->has_left(1));
+  std::optional<ControlMessage> heard;
+  REQUIRE(eventually([&] { return (heard = all[2]->receive_control()).has_value(); }));
+  CHECK((heard->kind == ControlMessage::Kind::closed && heard->from == 1 && heard->sequence == 7));
+  CHECK((heard->cause == ControlMessage::Kind::timeout && heard->text == "too late"));
+  all[1].reset();
+  for (const std::size_t rank : {0, 2}) {
+    CHECK(eventually([&] { return all[rank]->has_left(1); }));
+    CHECK(all[rank]->lost_ranks().empty());
+    std::byte data{};
+    const transport::RequestId request = all[rank]->receive(1, {}, nullptr, &data, 1);
+    CHECK_THROWS_WITH(all[rank]->test(request), ContainsSubstring("has left the group"));
+  }
+}
+
+TEST_CASE("messages that need no receive are ignored if their sender is not in the communicator") {
+  using transport::TcpConnections;
+  std::vector<std::shared_ptr<TcpConnections>> connections;
+  Transports all;
+  for (net::AddressBook& book : transport::form_group(3)) {
+    const auto connector = std::make_shared<transport::Connector>(std::move(book), base::NetworkOptions{},
+                                                                  base::Log(base::Level::error, "test"));
+    connections.push_back(
+        std::make_shared<TcpConnections>(std::make_shared<transport::ProcessWatch>(connector)));
+    all.push_back(make_tcp_transport(connections.back()));
+  }
+  std::vector<std::future<std::unique_ptr<transport::Transport>>> splits;
+  for (const auto& each : all)
+    splits.push_back(std::async(std::launch::async, [&] { return each->split(each->rank() / 2, 0); }));
+  Transports parts;
+  for (auto& split : splits) parts.push_back(split.get());
+  const std::uint64_t key = (connections[0]->next_number() - 1) << 40U;
+  // The messages with the key 0 show that the others have arrived.
+  for (const std::uint64_t each : {key, std::uint64_t{0}}) {
+    for (const auto kind : {TcpConnections::Kind::user, TcpConnections::Kind::control})
+      connections[2]->send(0, {.key = each, .kind = kind}, nullptr);
+  }
+  REQUIRE(eventually([&] { return connections[0]->take(0, TcpConnections::Kind::control) != nullptr; }));
+  CHECK_FALSE(parts[0]->take_message());
+  CHECK_FALSE(parts[0]->receive_control());
+  // The same message from a rank of the communicator is delivered.
+  connections[1]->send(0, {.key = key, .kind = TcpConnections::Kind::user}, nullptr);
+  CHECK(eventually([&] { return parts[0]->take_message().has_value(); }));
+}
+
+TEST_CASE("a connection moves to shared memory if there is some, and its messages stay in order") {
+  const bool has_memory = GENERATE(true, false);
+  const Rank sender = GENERATE(0, 1);
+  Transports all = connect_transports(2, {}, has_memory ? 0 : 1000);
+  transport::Transport& from = *all[static_cast<std::size_t>(sender)];
+  transport::Transport& to = *all[static_cast<std::size_t>(1 - sender)];
+  constexpr std::size_t bytes = 300'000;
+  std::uint32_t sent = 0;
+  std::uint32_t received = 0;
+  const auto send = [&] {
+    transport::UserMessage message{to.rank(), sent, bytes, transport::allocate_payload(bytes)};
+    std::fill_n(message.data.get(), bytes, static_cast<std::byte>(sent++));
+    return from.send_message(std::move(message));
+  };
+  const auto receive = [&] {
+    while (const auto message = to.take_message()) {
+      REQUIRE(message->tag == received);
+      REQUIRE(std::count(message->data.get(), message->data.get() + bytes,
+                         static_cast<std::byte>(received++)) == bytes);
+    }
+    return received == sent;
+  };
+  const auto exchange = [&] {
+    for (int i = 0; i < 20; ++i) send();
+    REQUIRE(eventually([&] { return !from.take_message() && receive(); }));
+  };
+  exchange();  // the move happens between these messages, or soon after them
+  exchange();
+  const std::uint64_t before = bytes_in_sockets();
+  exchange();
+  CHECK((bytes_in_sockets() - before < bytes) == has_memory);
+
+  // A complete send is delivered after the end of its sender.
+  const transport::RequestId last = send();
+  REQUIRE(eventually([&] {
+    if (!has_memory) receive();  // a socket may be too small for it
+    return from.test(last);
+  }));
+  all[static_cast<std::size_t>(sender)].reset();
+  CHECK(eventually(receive));
+}
