@@ -22,7 +22,7 @@ double newcomer_limit_of(const Job& job) {
 Replanner::Decision Replanner::decide(const Plan& current, const Review& review) {
   reviews_with_bursts_ = may_see_bursts(current, review) ? reviews_with_bursts_ + 1 : 0;
   const Job job = job_to_plan_for(current, review);
-  const Plan cheapest = plan_for(job, policy_);
+  const Plan cheapest = plan_for(job, *policy_);
   if (!is_worth_a_change(current, cheapest, job, review)) {
     agreeing_reviews_ = 0;
     newcomer_limit_ = newcomer_limit_of(job);
@@ -47,7 +47,7 @@ Job Replanner::job_to_plan_for(const Plan& current, const Review& review) const 
   if (!current.is_local) return job;
   // Ranks that begin to share their gradients need the same loss scale, just as for a return to bsp.
   for (const ReplicaScope scope : replica_scopes) {
-    if (scope > current.replica && !policy_.may_return.value_or(true)) job.with(scope).count = 0;
+    if (scope > current.replica && !policy_->may_return.value_or(true)) job.with(scope).count = 0;
   }
   // Both bsp and a shorter period would invalidate a download. A lone member expects the others to rejoin.
   const bool expects_newcomer = review.has_newcomer || (review.is_elastic && review.has_one_rank);
@@ -88,8 +88,8 @@ bool Replanner::is_worth_a_change(const Plan& current, const Plan& next, const J
   // neither does leaving bsp, since cost_of() already favors bsp.
   const bool needs_margin = current.is_local || (!next.is_local && next.codec > current.codec);
   const double uncertainty = 1 / static_cast<double>(review.timed_exchanges);
-  return cost_of(next, job, policy_) * ((needs_margin ? 1.1 : 1) + uncertainty) <
-         cost_of(current, job, policy_);
+  return cost_of(next, job, *policy_) * ((needs_margin ? 1.1 : 1) + uncertainty) <
+         cost_of(current, job, *policy_);
 }
 
 /// Whether a denser codec would be better if the link is as fast as the measurements allow.
@@ -109,7 +109,7 @@ std::uint64_t Replanner::reviews_needed(const Plan& current, const Plan& next, J
   // if uneven step times are the only reason to leave.
   job.jitter = 0;
   for (ReplicaSet& each : job.replicas) each.steps = StepTimes::of(std::array{each.steps.slowest});
-  return plan_for(job, policy_).is_local ? usual_reviews : 4 * usual_reviews;
+  return plan_for(job, *policy_).is_local ? usual_reviews : 4 * usual_reviews;
 }
 
 void Replanner::extend_back_offs(const Plan& current, const Plan& next, const Review& review) {

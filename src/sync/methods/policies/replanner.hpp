@@ -48,8 +48,11 @@ class Replanner {
     Plan cheapest;  ///< for that job
   };
 
-  /// An exchange of less than `burst_bytes` may pass a traffic shaper as a burst.
-  Replanner(const PlanningPolicy& policy, double burst_bytes) : policy_(policy), burst_bytes_(burst_bytes) {}
+  /// An exchange of less than `burst_bytes` may pass a traffic shaper as a burst. `policy` must outlive this
+  /// object. It is not copied, because Synchronizer::enable_pace() changes it during a run.
+  Replanner(const PlanningPolicy& policy, double burst_bytes) : policy_(&policy), burst_bytes_(burst_bytes) {}
+
+  Replanner(PlanningPolicy&&, double) = delete;
 
   /// Call this function once for each review.
   Decision decide(const Plan& current, const Review& review);
@@ -86,7 +89,7 @@ class Replanner {
   std::uint64_t reviews_needed(const Plan& current, const Plan& next, Job job, const Review& review) const;
   void extend_back_offs(const Plan& current, const Plan& next, const Review& review);
 
-  PlanningPolicy policy_;
+  const PlanningPolicy* policy_;
   double burst_bytes_;
   double newcomer_limit_ = 0;
 

@@ -1,6 +1,8 @@
 // Tests when auto changes its plan. A test makes up the reviews, so it needs neither ranks nor time.
 #include "methods/policies/replanner.hpp"
 
+#include <array>
+
 #include "support/catch.hpp"
 
 using namespace tutti;
@@ -35,7 +37,7 @@ struct PlannedRun {
   explicit PlannedRun(const Review& first) { change_plan(first); }
 
   void change_plan(const Review& review) {
-    const Plan next = plan_for(replanner.job_to_plan_for(plan, review), {});
+    const Plan next = plan_for(replanner.job_to_plan_for(plan, review), policy);
     replanner.note_planned_link(plan, review);
     plan = next;
     replanner.begin_plan();
@@ -59,11 +61,12 @@ struct PlannedRun {
   void begin_generation() {
     State state;
     replanner.save(state);
-    replanner = Replanner({}, burst_bytes);
+    replanner = Replanner(policy, burst_bytes);
     replanner.restore(state);
   }
 
-  Replanner replanner{{}, burst_bytes};
+  PlanningPolicy policy;
+  Replanner replanner{policy, burst_bytes};
   Plan plan;
 };
 
@@ -174,4 +177,14 @@ TEST_CASE("a slow newcomer changes the plan at the first review, and is held bac
   CHECK(run.reviews_until_change(review) == 1);
   CHECK(run.plan.is_local);
   CHECK(run.replanner.newcomer_limit() >= review.newcomer_seconds_per_byte);
+}
+
+TEST_CASE("a pace that the program enables during the run counts from the next review") {
+  Review review = review_of(fast_link);
+  review.job.replicas[0].steps = StepTimes::of(std::array{1.0, 1.0, 10.0});
+  PlannedRun run(review);
+  CHECK(run.reviews_until_change(review) == never);
+  run.policy.may_skip_steps = true;
+  CHECK(run.reviews_until_change(review) == 2);
+  CHECK(run.plan.is_local);
 }
