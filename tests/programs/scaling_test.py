@@ -618,6 +618,14 @@ def test_predictions_continue_the_measured_points():
         (variant, ranks) for ranks in (2, 8, 32, 128) for variant in ("selected", "dense", "int8", "auto")
     ]
     assert float(rows["selected", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.05)
+    # At 50 Mbit/s, dense gradients send twice 102 MB in 33 s. The plan has local steps and a codec.
+    slow = "--output", "slow.csv", "--time-budget", "10h", "--parameters", 25_600_000
+    plan = "local:period=32+int4"
+    run(*command, *slow, env={"TUTTI_TUNING_FILE": "off", "RATE": 0.00625, "PLAN": plan})
+    steps = {
+        row["variant"]: float(row["time_us"]) for row in csv_rows("slow.model.csv") if row["ranks"] == "128"
+    }
+    assert steps["dense"] == pytest.approx(32.7e6, rel=0.03) and 200e3 < steps["auto"] < steps["dense"] / 50
     output = run(*command, "--output", "other.csv", "--kinds", "bench", "--bench", "-n3 all_gather_perf")
     assert "other.model.csv" not in output
 
