@@ -59,18 +59,28 @@ struct StreamEnd {
   }
 };
 
-std::optional<StreamEnd> own_stream_end(Communicator& world, std::span<const Transfer> transfers) {
+/// Returns the rank at the other end of this rank's stream, or nothing if this rank has none in `transfer`.
+std::optional<Rank> peer_in(Communicator& world, const Transfer& transfer) {
   const collectives::Topology& topology = collectives::state_of(world).topology();
-  const Rank node = topology.node_of[static_cast<std::size_t>(world.rank())];
-  const Rank stream = topology.local_rank_of[static_cast<std::size_t>(world.rank())];
+  const Rank node = world.node_of(world.rank());
+  const Rank stream = world.local_rank();
+  if ((node != transfer.sender && node != transfer.receiver) || stream >= transfer.streams) return {};
+  const Rank other = node == transfer.sender ? transfer.receiver : transfer.sender;
+  for (std::size_t peer = 0; peer < topology.node_of.size(); ++peer) {
+    if (topology.node_of[peer] == other && topology.local_rank_of[peer] == stream)
+      return static_cast<Rank>(peer);
+  }
+  return {};
+}
+
+bool sends_in(Communicator& world, const Transfer& transfer) {
+  return world.node_of(world.rank()) == transfer.sender;
+}
+
+std::optional<StreamEnd> own_stream_end(Communicator& world, std::span<const Transfer> transfers) {
   for (std::size_t index = 0; index < transfers.size(); ++index) {
-    const Transfer& transfer = transfers[index];
-    if ((node != transfer.sender && node != transfer.receiver) || stream >= transfer.streams) continue;
-    const Rank other = node == transfer.sender ? transfer.receiver : transfer.sender;
-    for (std::size_t peer = 0; peer < topology.node_of.size(); ++peer) {
-      if (topology.node_of[peer] == other && topology.local_rank_of[peer] == stream)
-        return StreamEnd{world, index, static_cast<Rank>(peer), node == transfer.sender, stream == 0};
-    }
+    if (const std::optional<Rank> peer = peer_in(world, transfers[index]))
+      return StreamEnd{world, index, *peer, sends_in(world, transfers[index]), world.local_rank() == 0};
   }
   return {};
 }
@@ -290,9 +300,9 @@ void measure_pauses(Communicator& world, const base::Clock& clock, std::span<Tra
   std::vector<Rank> receivers;
   std::vector<Listener> listeners;
   for (std::size_t i = 0; i < transfers.size(); ++i) {
-    const std::optional<StreamEnd> end = own_stream_end(world, transfers.subspan(i, 1));
-    if (!end || !end->is_first) continue;
-    end->is_sender ? receivers.push_back(end->peer) : listeners.push_back({end->peer, &pauses[i]});
+    const std::optional<Rank> peer = world.local_rank() == 0 ? peer_in(world, transfers[i]) : std::nullopt;
+    if (!peer) continue;
+    sends_in(world, transfers[i]) ? receivers.push_back(*peer) : listeners.push_back({*peer, &pauses[i]});
   }
   world.barrier();
   for (Listener& each : listeners) each.next = world.receive_async(each.is_last, each.peer);
