@@ -182,9 +182,10 @@ class SyntheticModel {
     const double codec_error = options_.codec.empty() ? 0 : codecs::find_codec(options_.codec).max_error;
     if (policy_.global_model.has_momentum() || policy_.global_model.options().rate != 1 || codec_error > 0.5)
       return HUGE_VAL;
-    // Each step rounds the parameters, and with bf16 also the gradients.
-    const double rounding = options_.type == DType::f32 ? 1e-7 : 0x1p-8;
-    return 1e-3 + rounding * static_cast<double>(sync_.step() + 1) + 3 * codec_error;
+    // Each step rounds the parameters. The mean of bf16 gradients is rounded too, by the same in every step.
+    const auto steps = static_cast<double>(sync_.step());
+    const double rounding = options_.type == DType::f32 ? 1e-7 * steps : 0x1p-8 * (steps + 1);
+    return 1e-3 + rounding + 3 * codec_error;
   }
 
   /// If time is short, a step during which nothing is sent is not slept through: its duration is known.

@@ -1,1 +1,1 @@
-tutti_test(test_bench SOURCES link_survey_test.cpp links_test.cpp measure_test.cpp pattern_test.cpp explain_test.cpp report_test.cpp sweep_test.cpp statistics_test.cpp tune_test.cpp LAYERS bench LIBRARIES tutti_test_support)
+tutti_test(test_bench SOURCES link_survey_test.cpp links_test.cpp measure_test.cpp pattern_test.cpp explain_test.cpp report_test.cpp sweep_test.cpp statistics_test.cpp synthetic_model_test.cpp tune_test.cpp LAYERS bench LIBRARIES tutti_test_support)
