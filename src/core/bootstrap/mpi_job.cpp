@@ -155,6 +155,17 @@ void advance_requests() {
   MPI_Request_free(&request);
 }
 
+/// Waits for the requests, and returns MPI's error code. Returns MPI_ERR_PENDING as soon as `stop` is true.
+int wait_unless(std::span<MPI_Request> requests, const std::function<bool()>& stop) {
+  for (base::Backoff backoff(base::BackoffLimits{});; backoff.wait_once()) {
+    int done = 0;
+    const int code =
+        MPI_Testall(static_cast<int>(requests.size()), requests.data(), &done, MPI_STATUSES_IGNORE);
+    if (code != MPI_SUCCESS || done != 0) return code;
+    if (stop()) return MPI_ERR_PENDING;
+  }
+}
+
 /// What is left to do for a session when MPI is finalized, by tutti or by the program. That is the only
 /// moment at which all ranks meet again, since a session may end without a collective call.
 struct Finalization {
@@ -182,6 +193,7 @@ struct Finalization {
 #ifdef MPICH
       // Before version 4.2, MPICH with UCX over TCP often hangs in MPI_Finalize if one rank begins to
       // disconnect while another is still in its last call (https://github.com/pmodels/mpich/pull/6596).
+      // This module also runs with other versions than the one that it was compiled for, so it always pauses.
       if (self->has_several_nodes) std::this_thread::sleep_for(std::chrono::milliseconds(100));
 #endif
       delete self;
@@ -319,17 +331,9 @@ class MpiJob final : public Job {
   bool barrier_unless(const std::function<bool()>& stop) const override {
     MPI_Request request = MPI_REQUEST_NULL;
     if (MPI_Ibarrier(world_, &request) != MPI_SUCCESS) return false;
-    base::Backoff backoff(base::BackoffLimits{});
-    for (;;) {
-      int done = 0;
-      if (MPI_Test(&request, &done, MPI_STATUS_IGNORE) != MPI_SUCCESS) return false;
-      if (done != 0) return true;
-      if (stop()) {
-        has_open_barrier_ = true;
-        return false;
-      }
-      backoff.wait_once();
-    }
+    const int code = wait_unless({&request, 1}, stop);
+    if (code == MPI_ERR_PENDING) has_open_barrier_ = true;
+    return code == MPI_SUCCESS;
   }
 
   void allreduce_min(std::span<std::int64_t> values) const override {
@@ -456,11 +460,10 @@ class MpiJob final : public Job {
     const base::SteadyClock clock;
     const Seconds deadline =
         clock.now() + (setup_timeout_ > Seconds(0) ? setup_timeout_ : default_start_limit);
-    for (base::Backoff backoff(base::BackoffLimits{});; backoff.wait_once()) {
-      int done = 0;
-      transport::mpi_check(MPI_Testall(2, requests.data(), &done, MPI_STATUSES_IGNORE), "MPI_Testall");
-      if (done != 0) return true;
-      if (clock.now() > deadline) break;
+    if (const int code = wait_unless(requests, [&] { return clock.now() > deadline; });
+        code != MPI_ERR_PENDING) {
+      transport::mpi_check(code, "MPI_Testall");
+      return true;
     }
     static_cast<void>(buffers.release());
     skip_finalize();
