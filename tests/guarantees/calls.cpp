@@ -1,6 +1,9 @@
 #include "guarantees/calls.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
+#include <cmath>
 #include <cstring>
 #include <numeric>
 #include <optional>
@@ -11,6 +14,7 @@
 #include "guarantees/c_calls.hpp"
 #include "support/difference.hpp"
 #include "support/folder.hpp"
+#include "synchronizer/replay.hpp"
 #include "transport/transport.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/synchronizer.hpp"
@@ -353,6 +357,10 @@ class SynchronizerSubject final : public Subject {
     nodes,
     pass,
     buffers,
+    statistic,
+    weights,
+    shards,
+    back_to_bsp,
     without_data,
     common,
     finish,
@@ -383,6 +391,7 @@ class SynchronizerSubject final : public Subject {
     if (kind == Kind::checkpoint || kind == Kind::resume) folder_.emplace();
     if (kind == Kind::reduce) gradient_.resize(test_.count);
     construct();
+    if (kind == Kind::weights) sync_->set_batch_size(batch_size_of(group.rank()), global_batch_size());
     const bool is_at_rest = is_between_exchanges() || kind == Kind::save;
     begin_step();
     if (is_at_rest) end_step();
@@ -398,7 +407,9 @@ class SynchronizerSubject final : public Subject {
         end_step();
         break;
       case Kind::common: sync_->use_averaged_model(); break;
+      case Kind::statistic:
       case Kind::finish: sync_->finish(); break;
+      case Kind::back_to_bsp: sync_->next(2); break;
       case Kind::save: state_ = sync_->save(true); break;
       case Kind::restore: sync_->restore(state_); break;
       case Kind::begin: sync_->begin(1); break;
@@ -424,12 +435,15 @@ class SynchronizerSubject final : public Subject {
     }
     if (kind_ == Kind::save || kind_ == Kind::restore || folder_) sync_->finish();
     if (kind_ == Kind::buffers && code_[0] != 1) return "the buffer is not that of rank 0";
+    if ((kind_ == Kind::statistic || kind_ == Kind::back_to_bsp) &&
+        !(std::abs(code_[0] - static_cast<float>(group_.size() + 1) / 2) < 1e-6F))
+      return "the statistic or momentum is not the mean over the ranks";
+    if (kind_ == Kind::back_to_bsp && sync_->statistics().plan != "bsp") return "the plan is not bsp";
     if (device_) copy(model_.as<float>(), values_.data());
-    Case mean = test_;
-    mean.op = Op::average;
-    const Rank contributors = group_.size() - (kind_ == Kind::without_data ? 1 : 0);
-    const std::vector<std::byte> expected = reduced_over(group_, mean, contributors);
-    const bool is_right = has_nodes() ? is_close_to(expected) : std::ranges::equal(model_.bytes(), expected);
+    const std::vector<std::byte> expected = kind_ == Kind::weights ? weighted_mean() : mean();
+    const bool is_right = has_nodes() || kind_ == Kind::weights
+                              ? is_close_to(expected)
+                              : std::ranges::equal(model_.bytes(), expected);
     return is_right && sync_->step() == 1 ? "" : "the model is not that of the reference";
   }
 
@@ -441,7 +455,45 @@ class SynchronizerSubject final : public Subject {
   bool has_nodes() const { return kind_ == Kind::nodes || kind_ == Kind::pass; }
 
   bool is_between_exchanges() const {
-    return kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::restore || folder_;
+    return kind_ == Kind::common || kind_ == Kind::finish || kind_ == Kind::statistic ||
+           kind_ == Kind::back_to_bsp || kind_ == Kind::restore || folder_;
+  }
+
+  Case averaging() const {
+    Case test = test_;
+    test.op = Op::average;
+    return test;
+  }
+
+  std::vector<std::byte> mean() const {
+    return reduced_over(group_, averaging(), group_.size() - (kind_ == Kind::without_data ? 1 : 0));
+  }
+
+  static std::uint64_t batch_size_of(Rank rank) { return static_cast<std::uint64_t>(rank) + 1; }
+
+  std::uint64_t global_batch_size() const {
+    return batch_size_of(group_.size() - 1) * batch_size_of(group_.size()) / 2;
+  }
+
+  std::vector<std::byte> weighted_mean() const {
+    std::vector<std::byte> bytes(test_.count * sizeof(float));
+    const std::span sums(reinterpret_cast<float*>(bytes.data()), test_.count);
+    for (Rank rank = 0; rank < group_.size(); ++rank) {
+      const auto own = conformance::contribution(averaging(), rank, test_.count);
+      for (std::size_t i = 0; i < sums.size(); ++i)
+        sums[i] += static_cast<float>(batch_size_of(rank)) * reinterpret_cast<const float*>(own.data())[i];
+    }
+    for (float& sum : sums) sum /= static_cast<float>(global_batch_size());
+    return bytes;
+  }
+
+  /// Returns a journal that makes `auto` take one local step, and then return to bsp.
+  std::string journal_of_return(const SyncOptions& options) const {
+    synchronizer::JournalHeader header = synchronizer::journal_header(0, options.method, "");
+    header.order = synchronizer::describe_order(group_, options.reducer.order, true);
+    return fmt::format("{}\n{}\n{}\n", synchronizer::journal_line(header),
+                       synchronizer::plan_journal_line(0, "local:period=9"),
+                       synchronizer::plan_journal_line(1, "bsp"));
   }
 
   void resume() {
@@ -451,10 +503,10 @@ class SynchronizerSubject final : public Subject {
 
   bool shares_gradients() const {
     return kind_ == Kind::reduce || kind_ == Kind::construct || kind_ == Kind::gradients ||
-           kind_ == Kind::save || has_nodes();
+           kind_ == Kind::save || kind_ == Kind::shards || has_nodes();
   }
 
-  /// The mean of the nodes' means is rounded twice.
+  /// The mean of the nodes' means is rounded twice, and so is a weighted mean.
   bool is_close_to(std::span<const std::byte> bytes) {
     const std::span expected(reinterpret_cast<const float*>(bytes.data()), test_.count);
     const float scale = std::max(1.0F, largest_magnitude(expected));
@@ -474,9 +526,21 @@ class SynchronizerSubject final : public Subject {
     if (kind_ == Kind::changes || kind_ == Kind::save) options.reducer.codec = "topk:density=1";
     if (kind_ == Kind::construct)
       options.steps = static_cast<std::uint64_t>(test_.op) + 2;  // for a disagreement
+    if (kind_ == Kind::shards) {
+      options.method = "auto:overhead=1e12";  // always bsp
+      options.hooks.max_over_shards = [this](std::span<double> values) { group_.allreduce(values, Op::max); };
+    }
+    if (kind_ == Kind::back_to_bsp) {
+      options.method = "auto";
+      options.research.replay = journal_of_return(options);
+    }
     std::vector<Synchronizer::Tensor> tensors{{std::string(test_.name), values_, gradient_}};
-    if (kind_ == Kind::buffers)
-      tensors.push_back({.name = "code", .values = code_, .role = Synchronizer::Role::buffer});
+    const auto add_code = [&](Synchronizer::Role role) {
+      tensors.push_back({.name = "code", .values = code_, .role = role});
+    };
+    if (kind_ == Kind::buffers) add_code(Synchronizer::Role::buffer);
+    if (kind_ == Kind::statistic) add_code(Synchronizer::Role::statistic);
+    if (kind_ == Kind::back_to_bsp) add_code(Synchronizer::Role::momentum);
     sync_.emplace(group_, tensors, options);
   }
 
@@ -484,9 +548,7 @@ class SynchronizerSubject final : public Subject {
     has_replica_ = (kind_ == Kind::reduce ? sync_->begin(1) : sync_->next(1)).value().replica_ranks > 1;
     if (is_idle()) return;
     code_[0] = static_cast<float>(group_.rank() + 1);
-    Case mean = test_;
-    mean.op = Op::average;
-    const auto own = conformance::contribution(mean, group_.rank(), test_.count);
+    const auto own = conformance::contribution(averaging(), group_.rank(), test_.count);
     if (kind_ == Kind::reduce)
       return static_cast<void>(std::ranges::copy(own, std::as_writable_bytes(std::span(gradient_)).begin()));
     if (!shares_gradients()) sync_->next(1);
@@ -619,9 +681,13 @@ std::vector<Call> list_calls() {
   add_step("next+nodes", Step::nodes, false);
   add_step("average_in_replica", Step::pass, false);
   add_step("next+buffers", Step::buffers, true);
+  add_step("next+weights", Step::weights, false);
+  add_step("next+shards", Step::shards, true);
+  add_step("next+back-to-bsp", Step::back_to_bsp, true);
   add_step("next_without_data", Step::without_data, false);
   add_step("use_averaged_model", Step::common, true);
   add_step("finish", Step::finish, true);
+  add_step("finish+statistic", Step::statistic, true);
   add_step("save", Step::save, false);
   add_step("restore", Step::restore, false);
   add_step("begin", Step::begin, true);
