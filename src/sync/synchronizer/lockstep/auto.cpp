@@ -89,7 +89,7 @@ void merge_optimizers(Run& run, std::uint64_t local_steps) {
 
 /// Divides the outer momentum. It is a distance for each period, so a shorter period would multiply its
 /// effect.
-void slow_down(const methods::GlobalModel& global_model, double divisor) {
+void divide_outer_momentum(const methods::GlobalModel& global_model, double divisor) {
   constexpr std::size_t chunk = std::size_t{1} << 20U;
   Workspace& where = global_model.workspace();
   const std::span<bfloat16> velocity = global_model.memory().automatic_velocity.span();
@@ -157,7 +157,7 @@ class PlanningStepper final : public Stepper {
     if (has_exchanged && awaits_comparison_ && run_.drift.has_drifted().has_value())
       act_on_comparison(has_data);
     if (run_.replay) {
-      if (const auto plan = run_.replay->plan(run_.step)) adopt(*plan, has_data, "as recorded");
+      if (const auto plan = run_.replay->plan(run_.step)) switch_to_plan(*plan, has_data, "as recorded");
     } else if (has_exchanged && stays_local_ && !plan_.is_local) {
       change_plan(has_data, false);
     } else if (has_exchanged && meter_.after_exchange(plan_, has_data)) {
@@ -262,7 +262,7 @@ class PlanningStepper final : public Stepper {
   /// True once after each step with an exchange. No rank skips that point, even without data.
   bool follows_exchange() {
     if (std::exchange(last_seen_step_, run_.step) == run_.step) return false;
-    return lockstep_->exchanges_in(run_.step - 1);
+    return plan_policy_->exchanges_in(run_.step - 1);
   }
 
   // ---- After a return to bsp
@@ -296,7 +296,7 @@ class PlanningStepper final : public Stepper {
     if (!collectives::on_any_rank(run_.world, has_data)) return;
     const std::optional<std::string> plan = run_.replay->plan(run_.step);
     base::require(plan.has_value(), "the journal has no plan for step {}; it is incomplete", run_.step);
-    adopt(*plan, has_data, "as recorded");
+    switch_to_plan(*plan, has_data, "as recorded");
   }
 
   methods::Review last_review() const {
@@ -313,7 +313,7 @@ class PlanningStepper final : public Stepper {
 
   void review(bool has_data) {
     if (!meter_.knows_latency()) {
-      if (!meet(has_data)) return;
+      if (!pause_and_measure(has_data)) return;
       if (plan_.is_local) meter_.measure_replicas(policy_.largest_replica);
     }
     const Replanner before_review = replanner_;
@@ -322,9 +322,9 @@ class PlanningStepper final : public Stepper {
     if (action == Replanner::Action::change_plan)
       return change_plan_or_roll_back(has_data, !plan_.is_local || !cheapest.is_local, before_review);
     hold_back_slow_newcomers();
-    if (action == Replanner::Action::keep_plan || !meet(has_data)) return;
-    adopt(methods::text_of(methods::with_denser_codec(plan_), job), has_data,
-          "a trial, since backward hides the exchange");
+    if (action == Replanner::Action::keep_plan || !pause_and_measure(has_data)) return;
+    switch_to_plan(methods::text_of(methods::with_denser_codec(plan_), job), has_data,
+                   "a trial, since backward hides the exchange");
     replanner_.note_trial();
   }
 
@@ -357,10 +357,10 @@ class PlanningStepper final : public Stepper {
 
   // ---- A change of plan
 
-  bool meet(bool has_data) {
+  bool pause_and_measure(bool has_data) {
     if (stepper_) stepper_->await();
     meter_.await();
-    return meter_.meet(plan_, has_data);
+    return meter_.measure_idle_link(plan_, has_data);
   }
 
   /// Makes newcomers begin again, since no record of an exchange leads to the new state.
@@ -369,7 +369,7 @@ class PlanningStepper final : public Stepper {
   }
 
   void change_plan(bool has_data, bool may_use_bsp) {
-    if (!meet(has_data)) return;
+    if (!pause_and_measure(has_data)) return;
     methods::Job job = replanner_.job_to_plan_for(plan_, last_review());
     job.may_use_bsp = job.may_use_bsp && may_use_bsp;
     // Until now, an allreduce within a replica has counted as free. So a job that keeps to bsp needs no
@@ -382,7 +382,7 @@ class PlanningStepper final : public Stepper {
         "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
         1e3 * steps.fastest, steps.has_straggler() ? fmt::format(" to {:.3g}", 1e3 * steps.slowest) : "",
         1e3 * (job.latency + job.seconds_per_byte * sizeof(float) * job.parameters), 1e3 * job.latency);
-    adopt(methods::text_of(methods::plan_for(job, policy_), job), has_data, reason);
+    switch_to_plan(methods::text_of(methods::plan_for(job, policy_), job), has_data, reason);
     hold_back_slow_newcomers();
   }
 
@@ -398,7 +398,7 @@ class PlanningStepper final : public Stepper {
     }
   }
 
-  void adopt(const std::string& plan, bool has_data, std::string_view reason) {
+  void switch_to_plan(const std::string& plan, bool has_data, std::string_view reason) {
     if (plan == run_.statistics.plan) return;
     State method;
     State residuals;
@@ -431,7 +431,7 @@ class PlanningStepper final : public Stepper {
           static_cast<double>(plan_.schedule.period) / static_cast<double>(next.schedule.period);
       if (ratio > 1) {
         invalidate_uploads();
-        slow_down(lockstep_->global_model, ratio);
+        divide_outer_momentum(plan_policy_->global_model, ratio);
       }
       stepper_->save_portable(method, method);
       method.erase(fragments_prefix);  // the new plan cuts the model elsewhere
@@ -458,14 +458,14 @@ class PlanningStepper final : public Stepper {
 
   void create_stepper(const std::string& plan) {
     stepper_.reset();
-    lockstep_.emplace(policy_of(plan));
+    plan_policy_.emplace(policy_of(plan));
     run_.codec = split_setting(plan).second;
     if (run_.workspace().stream())
       compressed_allreduce::require_kernels(run_.codec);  // a journal may name any
     run_.has_codec_state = run_.has_codec_state || !run_.codec.empty();
-    stepper_ = make_stepper(run_, *lockstep_);
+    stepper_ = make_stepper(run_, *plan_policy_);
     run_.statistics.plan = plan;
-    plan_ = methods::plan_of(*lockstep_, run_.codec);
+    plan_ = methods::plan_of(*plan_policy_, run_.codec);
     meter_.begin_plan();
     replanner_.begin_plan();
   }
@@ -476,8 +476,8 @@ class PlanningStepper final : public Stepper {
   Replanner replanner_;
   Array<float> first_payload_;
   Plan plan_;
-  std::optional<methods::LockstepPolicy> lockstep_;  ///< of the plan
-  std::unique_ptr<Stepper> stepper_;                 ///< null before the first plan
+  std::optional<methods::LockstepPolicy> plan_policy_;  ///< of the plan
+  std::unique_ptr<Stepper> stepper_;                    ///< null before the first plan
   std::uint64_t last_seen_step_;
   std::uint64_t local_since_;                 ///< the step at which the run has left bsp
   std::uint64_t reviews_with_straggler_ = 0;  ///< in a row; see report_straggler()

@@ -58,9 +58,9 @@ DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
 }
 
 /// Returns for each rank whether its delta is in the sum.
-std::vector<bool> senders_in(std::span<const Report> reports) {
+std::vector<bool> senders_in(std::span<const DeltaReport> reports) {
   std::vector<bool> has_sent;
-  for (const Report& report : reports) has_sent.push_back(report.size != Report::Size::outlier);
+  for (const DeltaReport& report : reports) has_sent.push_back(report.size != DeltaReport::Size::outlier);
   return has_sent;
 }
 
@@ -70,12 +70,12 @@ bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_h
 }
 
 /// Between exchanges, a slow rank cannot know that the faster ones have run out of data.
-void warn_of_untaken_steps(const Run& run, std::span<const Report> reports) {
+void warn_of_untaken_steps(const Run& run, std::span<const DeltaReport> reports) {
   float highest_pace = 0;
-  for (const Report& report : reports) {
+  for (const DeltaReport& report : reports) {
     if (report.idle_steps == 0) highest_pace = std::max(highest_pace, report.pace);
   }
-  if (highest_pace == 0 || highest_pace == std::ranges::max(reports, {}, &Report::pace).pace) return;
+  if (highest_pace == 0 || highest_pace == std::ranges::max(reports, {}, &DeltaReport::pace).pace) return;
   constexpr std::string_view advice = "give the fast ranks as many batches as the slow ones, or use no pace";
   collectives::log_of(run.world).once(base::Level::warning,
                                       "the fastest ranks have run out of data, so no rank has taken the "
@@ -193,9 +193,9 @@ std::span<float> DeltaExchange::read_delta(const Fragment& fragment, Array<float
   return delta;
 }
 
-Report DeltaExchange::report(std::size_t fragment, std::span<const float> delta) {
+DeltaReport DeltaExchange::report(std::size_t fragment, std::span<const float> delta) {
   const Fragment& part = fragments_[fragment];
-  Report own = check_.report(
+  DeltaReport own = check_.report(
       fragment, [&] { return workspace_.norm(delta); },
       policy_.global_model.values().subspan(part.range.first, delta.size()),
       own_steps_.last_with_data > part.sent_at);
@@ -203,7 +203,7 @@ Report DeltaExchange::report(std::size_t fragment, std::span<const float> delta)
   return own;
 }
 
-void DeltaExchange::apply_factor(std::span<float> delta, const Report& own) const {
+void DeltaExchange::apply_factor(std::span<float> delta, const DeltaReport& own) const {
   if (own.factor != 1) workspace_.scale(delta, own.factor);
 }
 
@@ -237,12 +237,12 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
   if (policy_.pace.follows_speed && own_report_.idle_steps == 0 && has_new_time &&
       timed_steps_ >= min_timed_steps)
     own_report_.step_seconds =
-        static_cast<float>((run_.timer.step_time() + own_steps_.sharing.step_time()).count());
+        static_cast<float>((run_.timer.step_time() + own_steps_.replica_allreduce.step_time()).count());
   // The shard that has waited least for the others within a step has the shortest time.
   if (policy_.pace.follows_speed)
     own_report_.step_seconds =
         static_cast<float>(-run_.max_over_shards(static_cast<double>(-own_report_.step_seconds)));
-  const bool withholds = own_report_.size == Report::Size::outlier;
+  const bool withholds = own_report_.size == DeltaReport::Size::outlier;
   if (withholds) workspace_.zero(delta);
   apply_factor(delta, own_report_);
   if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
@@ -259,13 +259,13 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
                    .scheduled = scheduled,
                    .sent_at = run_.step,
                    .due = due,
-                   .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
+                   .reports = std::vector<DeltaReport>(static_cast<std::size_t>(run_.world.size())),
                    .began = run_.call_began};
   collectives::CommunicatorState& state = collectives::state_of(run_.world);
   const auto gathering = state.start(state.prepare({.collective = schedule::Collective::allgather,
                                                     .input = &own_report_,
                                                     .output = flight_->reports.data(),
-                                                    .count = sizeof(Report),
+                                                    .count = sizeof(DeltaReport),
                                                     .type = DType::u8},
                                                    {.name = "sizes of deltas"}));
   flight_->gathering.emplace(gathering);
@@ -296,7 +296,7 @@ void DeltaExchange::await() {
     factors.push_back(has_sent[rank] ? flight_->reports[rank].factor : 0);
   sum.gather(sum_.span());
   sum.share_unsent(factors);
-  const std::vector<bool> is_healthy = judge(flight_->reports, run_.replica_map);
+  const std::vector<bool> is_healthy = find_healthy_ranks(flight_->reports, run_.replica_map);
   check_.require_recoverable(flight_->reports, is_healthy);
   if (is_spoiled(has_sent, is_healthy))
     sum.reset();
@@ -316,7 +316,7 @@ void DeltaExchange::merge() {
   }
   Fragment& part = fragments_[flight.fragment];
   const std::vector<bool> has_sent = senders_in(flight.reports);
-  const std::vector<bool> is_healthy = judge(flight.reports, run_.replica_map);
+  const std::vector<bool> is_healthy = find_healthy_ranks(flight.reports, run_.replica_map);
   const auto own = static_cast<std::size_t>(run_.world.rank());
   if (run_.has_rate_scaling) {
     // A diverged replica counts here, since it is back in the next period.
@@ -401,7 +401,8 @@ void DeltaExchange::adapt_pace(const Flight& flight) {
     return;
   }
   std::vector<double> seconds;
-  for (const Report& report : flight.reports) seconds.push_back(static_cast<double>(report.step_seconds));
+  for (const DeltaReport& report : flight.reports)
+    seconds.push_back(static_cast<double>(report.step_seconds));
   seconds = run_.replica_map.largest_of(seconds);
   double fastest = std::numeric_limits<double>::max();
   for (const double each : seconds) {
@@ -439,20 +440,20 @@ void DeltaExchange::adapt_first_steps() {
 
 // ---- The mean of all replicas
 
-DeltaExchange::Survey DeltaExchange::survey(Array<float>& buffer) {
+DeltaExchange::AllReports DeltaExchange::gather_reports(Array<float>& buffer) {
   const auto ranks = static_cast<std::size_t>(run_.world.size());
-  std::vector<Report> own;
+  std::vector<DeltaReport> own;
   for (std::size_t i = 0; i < fragments_.size(); ++i)
     own.push_back(report(i, read_delta(fragments_[i], buffer)));
-  const float largest = std::ranges::max(own, {}, &Report::largest_norm).largest_norm;
-  for (Report& each : own) each.largest_norm = largest;
-  std::vector<Report> all(own.size() * ranks);
+  const float largest = std::ranges::max(own, {}, &DeltaReport::largest_norm).largest_norm;
+  for (DeltaReport& each : own) each.largest_norm = largest;
+  std::vector<DeltaReport> all(own.size() * ranks);
   run_.world.allgather(own, all, {.name = "sizes of deltas"});
-  Survey found{.reports = std::vector<std::vector<Report>>(own.size()),
-               .is_healthy = std::vector(ranks, true)};
+  AllReports found{.reports = std::vector<std::vector<DeltaReport>>(own.size()),
+                   .is_healthy = std::vector(ranks, true)};
   for (std::size_t i = 0; i < all.size(); ++i) found.reports[i % own.size()].push_back(all[i]);
-  for (const std::vector<Report>& reports : found.reports) {
-    const std::vector<bool> is_healthy = judge(reports, run_.replica_map);
+  for (const std::vector<DeltaReport>& reports : found.reports) {
+    const std::vector<bool> is_healthy = find_healthy_ranks(reports, run_.replica_map);
     for (std::size_t rank = 0; rank < ranks; ++rank)
       found.is_healthy[rank] = found.is_healthy[rank] && is_healthy[rank];
   }
@@ -460,7 +461,7 @@ DeltaExchange::Survey DeltaExchange::survey(Array<float>& buffer) {
   return found;
 }
 
-void DeltaExchange::average(std::size_t fragment, const Survey& survey, std::span<float> delta,
+void DeltaExchange::average(std::size_t fragment, const AllReports& found, std::span<float> delta,
                             std::string_view codec) {
   const Fragment& part = fragments_[fragment];
   const std::unique_ptr<Codec> rounding =
@@ -471,7 +472,7 @@ void DeltaExchange::average(std::size_t fragment, const Survey& survey, std::spa
   sum.gather(delta);
   // If no rank has had data since the last exchange, only its compression error is left, so reuse its
   // divisor.
-  const Weights weights = weights_of(survey.reports[fragment], survey.is_healthy, run_.replica_map);
+  const Weights weights = weights_of(found.reports[fragment], found.is_healthy, run_.replica_map);
   workspace_.divide(delta, weights.ranks > 0 ? weights.divisor : part.divisor);
 }
 
@@ -480,7 +481,7 @@ void DeltaExchange::finish() {
   // Ranks that have restored one model, and have taken no step since, have nothing to average.
   if (run_.replicas == Replicas::identical && run_.world.size() > 1) return;
   check_.repair_all_buffers();
-  const Survey found = survey(sum_);
+  const AllReports found = gather_reports(sum_);
   const auto own = static_cast<std::size_t>(run_.world.rank());
   const bool is_healthy = found.is_healthy[own];
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
@@ -507,7 +508,7 @@ AveragedModel DeltaExchange::write_mean(const std::function<void()>& before_writ
   await();
   Array<float> scratch(workspace_);
   Array<float>& buffer = flight_ ? scratch : sum_;  // a fragment that is not due yet occupies `sum_`
-  const Survey found = survey(buffer);
+  const AllReports found = gather_reports(buffer);
   // Bad buffers are left out, since a repair at this step would change the run.
   const std::vector<bool> is_included = check_.with_healthy_buffers(found.is_healthy);
   const auto own = static_cast<std::size_t>(run_.world.rank());
@@ -534,19 +535,19 @@ AveragedModel DeltaExchange::write_mean(const std::function<void()>& before_writ
 
 // A replica that has none of the steps holds only what the codec has not sent. The others send that too, and
 // their factors already stand for all ranks.
-bool DeltaExchange::Survey::counts(std::size_t fragment, std::size_t rank) const {
+bool DeltaExchange::AllReports::counts(std::size_t fragment, std::size_t rank) const {
   return is_healthy[rank] && reports[fragment][rank].presence > 0;
 }
 
-bool DeltaExchange::Survey::is_unchanged(std::size_t fragment) const {
-  return std::ranges::all_of(reports[fragment], [](const Report& report) { return report.norm == 0; });
+bool DeltaExchange::AllReports::is_unchanged(std::size_t fragment) const {
+  return std::ranges::all_of(reports[fragment], [](const DeltaReport& report) { return report.norm == 0; });
 }
 
-bool DeltaExchange::Survey::are_equally_changed() const {
+bool DeltaExchange::AllReports::are_equally_changed() const {
   const bool is_changed = std::ranges::any_of(reports, [](const auto& all) { return all.front().norm != 0; });
-  return is_changed && std::ranges::all_of(reports, [](const std::vector<Report>& all) {
-           return std::ranges::all_of(all,
-                                      [&](const Report& report) { return report.norm == all.front().norm; });
+  return is_changed && std::ranges::all_of(reports, [](const std::vector<DeltaReport>& all) {
+           return std::ranges::all_of(
+               all, [&](const DeltaReport& report) { return report.norm == all.front().norm; });
          });
 }
 
@@ -621,7 +622,7 @@ void DeltaExchange::restore(const State& state) {
     flight_ = Flight{.fragment = i,
                      .sent_at = state.integer(name_in(i, "in_flight_since")),
                      .due = *due,
-                     .reports = std::vector<Report>(static_cast<std::size_t>(run_.world.size())),
+                     .reports = std::vector<DeltaReport>(static_cast<std::size_t>(run_.world.size())),
                      .stage = state.integer(name_in(i, "is_checked")) != 0 ? Flight::Stage::checked
                                                                            : Flight::Stage::received};
     run_.exchanges.add_due(flight_->sent_at);

@@ -33,7 +33,7 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
 ///
 /// The model is cut into fragments, of which at most one is in flight. With x for the replica,
 /// g for the global model, and R for the rounding of the program's tensors:
-/// 1. start() sends q, which is x - R(g) as the codec encodes it, and a Report. It leaves x alone.
+/// 1. start() sends q, which is x - R(g) as the codec encodes it, and a DeltaReport. It leaves x alone.
 /// 2. The program goes on training for `delay` steps.
 /// 3. merge() passes the weighted mean of all q (weights.hpp) to the outer optimizer, which
 ///    gives g'. Then x becomes x - q + R(g') - R(g).
@@ -43,7 +43,8 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
 /// outdated delta instead of repeating it. On several nodes, the deltas of each node or site are summed
 /// before compression, and the compression error is split among its ranks.
 ///
-/// start() must not block on the other ranks' reports, so it decides what to send from its own Report::size:
+/// start() must not block on the other ranks' reports, so it decides what to send from its own
+/// DeltaReport::size:
 ///
 ///     size      sent     if it is found healthy                    if it has diverged
 ///     usual     yes      it is merged                              (never)
@@ -129,7 +130,7 @@ class DeltaExchange : private base::NonCopyable {
     std::uint64_t scheduled = 0;
     std::uint64_t sent_at = 0;
     std::uint64_t due = 0;
-    std::vector<Report> reports = {};
+    std::vector<DeltaReport> reports = {};
     std::optional<Work> gathering = {};  ///< of the reports, until receive() has begun
     std::optional<Seconds> began = {};   ///< start time for the trace; empty after a restore
     Stage stage = Stage::in_transit;
@@ -143,9 +144,9 @@ class DeltaExchange : private base::NonCopyable {
   };
 
   /// What all ranks have found out about their whole replicas.
-  struct Survey {
-    std::vector<std::vector<Report>> reports;  ///< for each fragment
-    std::vector<bool> is_healthy;              ///< in all fragments
+  struct AllReports {
+    std::vector<std::vector<DeltaReport>> reports;  ///< for each fragment
+    std::vector<bool> is_healthy;                   ///< in all fragments
 
     /// Whether the delta of a rank belongs in the mean of a fragment.
     bool counts(std::size_t fragment, std::size_t rank) const;
@@ -163,9 +164,9 @@ class DeltaExchange : private base::NonCopyable {
                                float factor = 1, float* z = nullptr) const;
   /// Returns x - R(g) in `buffer`.
   std::span<float> read_delta(const Fragment& fragment, Array<float>& buffer) const;
-  Report report(std::size_t fragment, std::span<const float> delta);
+  DeltaReport report(std::size_t fragment, std::span<const float> delta);
   /// Multiplies this rank's delta by the factor in its report.
-  void apply_factor(std::span<float> delta, const Report& own) const;
+  void apply_factor(std::span<float> delta, const DeltaReport& own) const;
   /// Replaces q in `sent_` by x - R(g) - q, before the global model moves.
   void keep_unsent(base::Range range);
   /// Sets the replica to the new global model plus the remainder that keep_unsent() has left in `sent_`.
@@ -175,10 +176,10 @@ class DeltaExchange : private base::NonCopyable {
   void write_global_model(base::Range range, std::span<float> plus = {});
   void adapt_pace(const Flight& flight);
 
-  Survey survey(Array<float>& buffer);
+  AllReports gather_reports(Array<float>& buffer);
   /// Replaces this rank's weighted delta by the mean of all, which travels through `codec` if the run has a
   /// coarse one.
-  void average(std::size_t fragment, const Survey& survey, std::span<float> delta, std::string_view codec);
+  void average(std::size_t fragment, const AllReports& found, std::span<float> delta, std::string_view codec);
 
   void save_progress(State& own, const State& codecs) const;
 
@@ -195,7 +196,7 @@ class DeltaExchange : private base::NonCopyable {
   /// What this rank has sent of that fragment (q). It is empty if q is still x - R(g) at the merge.
   Array<float> sent_;
   Array<float> residuals_;  ///< see FragmentSum
-  Report own_report_;
+  DeltaReport own_report_;
   double fastest_seconds_ = 0;             ///< the shortest step time in the last reports; 0 if unknown
   bool was_fastest_ = false;               ///< whether the restored state had a pace of 1
   std::uint64_t timed_steps_ = 0;          ///< of Run::timer, at the last report

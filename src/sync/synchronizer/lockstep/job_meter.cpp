@@ -55,7 +55,7 @@ std::size_t probed_values(const Run& run) {
 }
 
 /// Extrapolates the time of an allreduce of all gradients from one of some milliseconds. Collective.
-double time_of_gradients(const Run& run, Communicator& ranks) {
+double time_gradient_allreduce(const Run& run, Communicator& ranks) {
   if (ranks.size() == 1) return 0;
   Array<float> values(run.workspace());
   const auto time_of = [&](std::size_t count) {
@@ -206,7 +206,7 @@ bool JobMeter::after_exchange(const methods::Plan& plan, bool has_data) {
 }
 
 void JobMeter::start_review(bool has_data) {
-  shared_ = own_;
+  reduced_ = own_;
   own_.samples = {};
   own_samples_ = 0;
   review_step_ = run_.step;
@@ -215,16 +215,16 @@ void JobMeter::start_review(bool has_data) {
       has_data ? static_cast<float>(own_step_.add(std::max(run_.timer.step_time().count(), 1e-9))) : 0;
   if (has_data) {
     const auto& steps = run_.timer.last_steps();
-    std::transform(steps.rbegin(), steps.rend(), shared_.last_steps.begin(), float_seconds);
-    shared_.negated_step_count = -static_cast<float>(run_.timer.steps());
+    std::transform(steps.rbegin(), steps.rend(), reduced_.last_steps.begin(), float_seconds);
+    reduced_.negated_step_count = -static_cast<float>(run_.timer.steps());
   }
   if (const membership::Uploads* const uploads = run_.uploads()) {
-    shared_.has_newcomer = uploads->has_readers() ? 1 : 0;
-    shared_.newcomer_seconds_per_byte = static_cast<float>(uploads->seconds_per_byte());
+    reduced_.has_newcomer = uploads->has_readers() ? 1 : 0;
+    reduced_.newcomer_seconds_per_byte = static_cast<float>(uploads->seconds_per_byte());
   }
-  shared_.buffer_bytes = static_cast<float>(run_.buffer_bytes);
-  shared_.lacks_progress_thread = has_progress_thread(run_) ? 0 : 1;
-  const std::span numbers(reinterpret_cast<float*>(&shared_), sizeof shared_ / sizeof(float));
+  reduced_.buffer_bytes = static_cast<float>(run_.buffer_bytes);
+  reduced_.lacks_progress_thread = has_progress_thread(run_) ? 0 : 1;
+  const std::span numbers(reinterpret_cast<float*>(&reduced_), sizeof reduced_ / sizeof(float));
   works_.push_back(run_.world.allreduce_async(numbers, Op::max, {.name = "review of the plan"}));
   works_.push_back(run_.world.allgather_async(own_step_seconds_, step_seconds_, {.name = "step times"}));
 }
@@ -236,27 +236,27 @@ void JobMeter::await() {
 bool JobMeter::read_review(const methods::Plan& plan) {
   await();
   works_.clear();
-  if (shared_.negated_step_count == absent) return false;
-  job_.latency = knows_latency() ? static_cast<double>(-shared_.negated_latency) : 0;
-  std::ranges::copy(shared_.codec_seconds, job_.codec_seconds.begin());
-  job_.buffer_bytes = static_cast<double>(shared_.buffer_bytes);
-  job_.gradient_bits = static_cast<double>(shared_.gradient_bits);
-  job_.may_delay = shared_.lacks_progress_thread == 0;
+  if (reduced_.negated_step_count == absent) return false;
+  job_.latency = knows_latency() ? static_cast<double>(-reduced_.negated_latency) : 0;
+  std::ranges::copy(reduced_.codec_seconds, job_.codec_seconds.begin());
+  job_.buffer_bytes = static_cast<double>(reduced_.buffer_bytes);
+  job_.gradient_bits = static_cast<double>(reduced_.gradient_bits);
+  job_.may_delay = reduced_.lacks_progress_thread == 0;
   read_steps(plan);
   read_exchanges(plan);
   agree_with_shards();
-  return plan_.timed > 0 && -shared_.negated_step_count >= 2;  // a rank's first step is often slow
+  return plan_.timed > 0 && -reduced_.negated_step_count >= 2;  // a rank's first step is often slow
 }
 
 void JobMeter::read_steps(const methods::Plan& plan) {
   std::vector<double> seconds(step_seconds_.begin(), step_seconds_.end());
   // First steps differ by chance, which is no reason to leave bsp.
-  const bool is_warm = -shared_.negated_step_count >= 7;
+  const bool is_warm = -reduced_.negated_step_count >= 7;
   if (!is_warm && !plan.is_local) std::ranges::fill(seconds, std::ranges::max(seconds));
   set_step_times(job_, collectives::state_of(run_.world).topology(), seconds);
   if (!is_warm) return;
   const double longest =
-      base::lower_median(std::vector<double>(shared_.last_steps.begin(), shared_.last_steps.end()));
+      base::lower_median(std::vector<double>(reduced_.last_steps.begin(), reduced_.last_steps.end()));
   job_.jitter = std::max(0.0, longest_step_.add(longest) - std::ranges::max(seconds));
 }
 
@@ -266,7 +266,7 @@ void JobMeter::read_exchanges(const methods::Plan& plan) {
     if (last.size() == remembered) last.erase(last.begin());
     last.push_back(static_cast<double>(value));
   };
-  for (const Sample& sample : shared_.samples) {
+  for (const Sample& sample : reduced_.samples) {
     if (sample.negated_wait == absent) continue;
     const float shortest = -sample.negated_wait;
     const float longest = std::max(shortest, sample.since_last_arrival - sample.computing);
@@ -327,7 +327,7 @@ void JobMeter::agree_with_shards() {
 
 // ---- Before a change of plan
 
-bool JobMeter::meet(const methods::Plan& plan, bool has_data) {
+bool JobMeter::measure_idle_link(const methods::Plan& plan, bool has_data) {
   if (!std::exchange(has_measured_codecs_, true)) {
     methods::Job own = job_;
     measure_codecs(own, run_.workspace().stream().has_value(), run_.clock);
@@ -357,7 +357,7 @@ void JobMeter::read_probe() {
   const auto own_count = static_cast<double>(std::exchange(probe_, nullptr)->values.size());
   const auto count = static_cast<std::size_t>(std::max(run_.max_over_shards(own_count), 1.0));
   const auto bytes = static_cast<double>(count * sizeof(bfloat16));
-  const auto seconds = static_cast<double>(-shared_.negated_probe_seconds);
+  const auto seconds = static_cast<double>(-reduced_.negated_probe_seconds);
   job_.seconds_per_byte = std::max(seconds - 2 * job_.latency, 0.1 * seconds) / bytes;
   const double least = bytes < membership::burst_bytes ? seconds_per_byte_at_start(run_, job_) : 0;
 
@@ -380,7 +380,7 @@ void JobMeter::measure_nccl() {
       collectives::state_of(run_.world).uses_nccl(value.assign_zeros(1))) {
     // A resumed run has made no probe.
     const double of_hosts = std::max(job_.seconds_per_byte, seconds_per_byte_at_start(run_, job_));
-    const double seconds = time_of_gradients(run_, run_.world);
+    const double seconds = time_gradient_allreduce(run_, run_.world);
     job_.seconds_per_byte =
         std::max(seconds - job_.latency, 0.1 * seconds) /
         static_cast<double>(sizeof(float) * std::max<std::size_t>(run_.parameters.size(), 1));
@@ -396,7 +396,7 @@ void JobMeter::measure_nccl() {
 void JobMeter::measure_replicas(ReplicaScope largest) {
   for (const ReplicaScope scope : {ReplicaScope::node, ReplicaScope::site}) {
     if (job_.with(scope).count == 0 || scope > largest) continue;
-    double seconds = time_of_gradients(run_, run_.ranks_of_replica(scope));
+    double seconds = time_gradient_allreduce(run_, run_.ranks_of_replica(scope));
     run_.world.allreduce(seconds, Op::max, {.name = "time within replicas"});
     double& known = job_.with(scope).allreduce_seconds;
     known = known > 0 ? std::min(known, seconds) : seconds;  // noise only lengthens it

@@ -39,7 +39,7 @@ void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock);
 /// **With NCCL**, the rate is that of NCCL. The probe has timed the network of the hosts, which a delayed
 /// exchange uses. Their ratio is kept, so that the time of any exchange updates both rates.
 ///
-/// **The latency** can be told from the rate only on an idle link, so meet() measures it.
+/// **The latency** can be told from the rate only on an idle link, so measure_idle_link() measures it.
 ///
 /// **Shards** of a model each have a JobMeter. After a review, all take the slowest link and the shortest
 /// steps that any has seen, so the invariant holds for them too. Longer steps only contain waits for another
@@ -49,7 +49,8 @@ class JobMeter : private base::NonCopyable {
   explicit JobMeter(Run& run);
   ~JobMeter();
 
-  /// Starts a short transfer, which gives the first meet() a rate. Further calls do nothing. Collective.
+  /// Starts a short transfer, which gives the first measure_idle_link() a rate. Further calls do nothing.
+  /// Collective.
   void start_probe();
 
   /// With bsp, the program has completed the gradient of a parameter.
@@ -65,8 +66,9 @@ class JobMeter : private base::NonCopyable {
 
   /// Updates job() before a change of plan, in four small blocking calls. Nothing but the probe may be in
   /// flight. Returns false if no rank has data. Collective.
-  bool meet(const methods::Plan& plan, bool has_data);
-  /// Times an allreduce within each node and site that may be a replica. Collective, after meet().
+  bool measure_idle_link(const methods::Plan& plan, bool has_data);
+  /// Times an allreduce within each node and site that may be a replica. Collective, after
+  /// measure_idle_link().
   void measure_replicas(methods::ReplicaScope largest);
   /// Forgets the exchanges of the previous plan.
   void begin_plan();
@@ -76,8 +78,9 @@ class JobMeter : private base::NonCopyable {
   /// job() assumes that the link is busy during all of Job::overlap. This is the other bound.
   double least_seconds_per_byte() const { return least_seconds_per_byte_; }
 
-  /// Whether any rank had the measurements of meet() in the review just read. A resumed job may have none.
-  bool knows_latency() const { return shared_.negated_latency != absent; }
+  /// Whether any rank had the measurements of measure_idle_link() in the review just read. A resumed job may
+  /// have none.
+  bool knows_latency() const { return reduced_.negated_latency != absent; }
 
   /// The exchanges of this plan on which job() is based.
   std::uint64_t timed_exchanges() const { return plan_.timed; }
@@ -90,12 +93,12 @@ class JobMeter : private base::NonCopyable {
   }
 
   /// Whether a newcomer downloads from any rank.
-  bool has_newcomer() const { return shared_.has_newcomer > 0; }
+  bool has_newcomer() const { return reduced_.has_newcomer > 0; }
 
   /// That of the slowest newcomer; 0 unless it is known.
-  double newcomer_seconds_per_byte() const { return static_cast<double>(shared_.newcomer_seconds_per_byte); }
+  double newcomer_seconds_per_byte() const { return static_cast<double>(reduced_.newcomer_seconds_per_byte); }
 
-  /// Hand what meet() has measured on to the next generation.
+  /// Hand what measure_idle_link() has measured on to the next generation.
   void save(State& common) const;
   void restore(const State& state);
 
@@ -111,7 +114,7 @@ class JobMeter : private base::NonCopyable {
     float overlap = 0;
   };
 
-  struct Review {
+  struct Measurements {
     std::array<Sample, review_interval> samples = {};
     std::array<float, StepTimer::remembered_steps> last_steps = {};  ///< seconds, the latest first
     float negated_step_count = absent;
@@ -133,7 +136,7 @@ class JobMeter : private base::NonCopyable {
     double count = 0;
   };
 
-  struct OfPlan {
+  struct PlanTimes {
     std::uint64_t started = 0;  ///< exchanges
     std::uint64_t timed = 0;
     std::vector<double> seconds = {};  ///< of the last timed exchanges
@@ -157,18 +160,18 @@ class JobMeter : private base::NonCopyable {
   methods::Job job_;
   double least_seconds_per_byte_ = 0;
   double weight_of_start_ = 1;  ///< see discount_bursts()
-  OfPlan plan_;
+  PlanTimes plan_;
   std::unique_ptr<Probe> probe_;
   bool has_measured_codecs_ = false;
   bool has_measured_nccl_ = false;
   std::optional<Seconds> first_ready_;  ///< in the current step
   Average own_step_;
   Average longest_step_;
-  Review own_;                     ///< for the next review
+  Measurements own_;               ///< for the next review
   std::size_t own_samples_ = 0;    ///< in `own_`
   std::uint64_t review_step_ = 0;  ///< at which the last review started
-  std::uint64_t review_due_ = 0;   ///< the value of OfPlan::started at which it is read
-  Review shared_;
+  std::uint64_t review_due_ = 0;   ///< the value of PlanTimes::started at which it is read
+  Measurements reduced_;
   float own_step_seconds_ = 0;       ///< 0 without data
   std::vector<float> step_seconds_;  ///< of all ranks
   std::vector<Work> works_;          ///< of the review in flight; destroyed first

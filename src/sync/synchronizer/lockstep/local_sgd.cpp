@@ -41,11 +41,12 @@ class ParameterStepper final : public LockstepStepper {
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     const bool is_taken = methods::takes_step(run_.statistics.pace, run_.step);
-    const bool replica_has_data = shared_ ? shared_->open_step(has_data, has_data && is_taken) : has_data;
+    const bool replica_has_data =
+        replica_gradient_ ? replica_gradient_->open_step(has_data, has_data && is_taken) : has_data;
     if (replica_has_data && !has_data) require_uneven_data();
     if (!open_step(until, replica_has_data)) return {};
     if (has_data && is_taken) {
-      Request request = gradient_request(policy_.vote || shared_);
+      Request request = gradient_request(policy_.vote || replica_gradient_);
       request.batch = run_.batch;
       request.replica_ranks = replica_ranks();
       return request;
@@ -57,20 +58,20 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   void ready(std::size_t parameter) override {
-    if (shared_) shared_->ready(parameter);
+    if (replica_gradient_) replica_gradient_->ready(parameter);
   }
 
   void average_in_replica() override {
     const Seconds began = run_.clock.now();
-    shared_->average();
-    own_steps_.sharing.add_computing(run_.clock.now() - began, false);
+    replica_gradient_->average();
+    own_steps_.replica_allreduce.add_computing(run_.clock.now() - began, false);
   }
 
-  bool is_sending() const override { return shared_ && shared_->is_sending(); }
+  bool is_sending() const override { return replica_gradient_ && replica_gradient_->is_sending(); }
 
   std::optional<Request> after_gradient(std::uint64_t until, bool /*is_computed*/) override {
     vote();
-    const float batch = shared_ ? share_gradient() : run_.relative_batch();
+    const float batch = replica_gradient_ ? complete_replica_step() : run_.relative_batch();
     own_steps_.last_with_data = run_.step + 1;
     has_stepped_ = true;
     check_.count_step();
@@ -138,12 +139,12 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   std::span<float> payload() override {
-    if (shared_) return shared_->payload();
+    if (replica_gradient_) return replica_gradient_->payload();
     return payload_.empty() ? payload_.assign_zeros(Payload::size_for(run_)) : payload_.span();
   }
 
   void set_payload(const Array<float>& computed) override {
-    if (shared_) return Stepper::set_payload(computed);
+    if (replica_gradient_) return Stepper::set_payload(computed);
     payload_ = computed;
     is_payload_temporary_ = true;
   }
@@ -207,7 +208,8 @@ class ParameterStepper final : public LockstepStepper {
       if (deltas_) deltas_->restore(state);
       if (scaling_) scaling_->restore(state);
     });
-    if (shared_) shared_->agree_on_pace();  // the ranks may have been replicas of their own
+    if (replica_gradient_)
+      replica_gradient_->agree_on_pace();  // the ranks may have been replicas of their own
     // The change of members may have cancelled a round of buffers.
     if (run_.elastic) buffers_.equalize_unchanged(!check_.has_bad_buffers());
   }
@@ -217,7 +219,7 @@ class ParameterStepper final : public LockstepStepper {
     run_.replica_map = run_.replicas_with(policy_.replica);
     if (!run_.replica_map.has_groups()) return;
     Communicator& ranks = run_.ranks_of_replica(policy_.replica);
-    if (ranks.size() > 1) shared_.emplace(run_, ranks).agree_on_pace();
+    if (ranks.size() > 1) replica_gradient_.emplace(run_, ranks).agree_on_pace();
     if (!policy_.pace.is_uneven || policy_.pace.follows_speed) return;
     run_.check([&] {
       base::require(run_.statistics.pace == policy_.pace.own,
@@ -228,10 +230,10 @@ class ParameterStepper final : public LockstepStepper {
   }
 
   /// Returns the result of ReplicaGradient::complete_step().
-  float share_gradient() {
+  float complete_replica_step() {
     const Seconds began = run_.clock.now();
-    const float batch = shared_->complete_step();
-    own_steps_.sharing.add_computing(run_.clock.now() - began, true);
+    const float batch = replica_gradient_->complete_step();
+    own_steps_.replica_allreduce.add_computing(run_.clock.now() - began, true);
     return batch;
   }
 
@@ -372,8 +374,8 @@ class ParameterStepper final : public LockstepStepper {
   std::uint64_t last_exchange_;  ///< the last step after which an exchange was started
   bool has_stepped_ = false;     ///< whether this rank has taken the current step
   ReplicaCheck check_;
-  std::uint64_t drops_before_buffers_ = 0;  ///< when their last round started
-  std::optional<ReplicaGradient> shared_;   ///< only if the replica has several ranks
+  std::uint64_t drops_before_buffers_ = 0;           ///< when their last round started
+  std::optional<ReplicaGradient> replica_gradient_;  ///< only if the replica has several ranks
   std::optional<DeltaExchange> deltas_;
   std::optional<RateScaling> scaling_;  ///< only with `deltas_`
 };

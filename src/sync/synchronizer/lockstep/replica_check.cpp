@@ -32,24 +32,24 @@ constexpr std::uint8_t max_drops = 3;
 constexpr std::size_t max_sample = 256;
 
 /// Whether a report tells how large the deltas of a healthy rank are.
-bool is_reference(const Report& report) {
+bool is_reference(const DeltaReport& report) {
   return report.steps > 0 && report.presence > 0 && report.largest_norm > 0 &&
          std::isfinite(report.largest_norm);
 }
 
 /// Returns the norm that the other replicas lead one to expect of a rank's delta. Empty if none has taken a
 /// step.
-std::optional<double> expected_norm(std::size_t own_rank, std::span<const Report> reports,
+std::optional<double> expected_norm(std::size_t own_rank, std::span<const DeltaReport> reports,
                                     const std::vector<bool>& is_healthy, const ReplicaMap& replicas) {
-  const Report& own = reports[own_rank];
+  const DeltaReport& own = reports[own_rank];
   std::vector<double> others;
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-    const Report& other = reports[rank];
+    const DeltaReport& other = reports[rank];
     if (replicas.replica_of(rank) == replicas.replica_of(own_rank)) continue;
     if (!is_healthy[rank] || !is_reference(other)) continue;
     const double more_steps =
         std::max({1.0, 1.0 * own.steps / other.steps, static_cast<double>(own.presence / other.presence)});
-    if (own.size == Report::Size::familiar && more_steps > 1) continue;
+    if (own.size == DeltaReport::Size::seen_before && more_steps > 1) continue;
     others.push_back(static_cast<double>(other.largest_norm) * more_steps);
   }
   return others.empty() ? std::nullopt : std::optional(base::median(std::move(others)));
@@ -62,11 +62,11 @@ float to_float(double norm) {
              : std::numeric_limits<float>::infinity();
 }
 
-std::string reason_to_drop(std::size_t rank, std::span<const Report> reports,
+std::string reason_to_drop(std::size_t rank, std::span<const DeltaReport> reports,
                            const std::vector<bool>& is_healthy, const ReplicaMap& replicas) {
-  const Report& own = reports[rank];
+  const DeltaReport& own = reports[rank];
   if (!std::isfinite(own.norm)) return "or its optimizer state is not finite";
-  if (own.size == Report::Size::usual) return "has diverged on another of its ranks";
+  if (own.size == DeltaReport::Size::usual) return "has diverged on another of its ranks";
   const std::optional<double> expected = expected_norm(rank, reports, is_healthy, replicas);
   if (!expected || static_cast<double>(own.norm) <= max_ratio * *expected)
     return "has moved far more than before";
@@ -75,17 +75,17 @@ std::string reason_to_drop(std::size_t rank, std::span<const Report> reports,
 
 }  // namespace
 
-std::vector<bool> judge(std::span<const Report> reports, const ReplicaMap& replicas) {
+std::vector<bool> find_healthy_ranks(std::span<const DeltaReport> reports, const ReplicaMap& replicas) {
   std::vector<bool> is_healthy(reports.size(), true);
   // A bad rank must not serve as a reference, so repeat the test without it until nothing changes.
-  for (std::vector<bool> witnesses; witnesses != is_healthy;) {
-    witnesses = is_healthy;
+  for (std::vector<bool> references; references != is_healthy;) {
+    references = is_healthy;
     for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-      const Report& own = reports[rank];
-      if (own.size == Report::Size::usual || !is_healthy[rank]) continue;
-      const std::optional<double> expected = expected_norm(rank, reports, witnesses, replicas);
+      const DeltaReport& own = reports[rank];
+      if (own.size == DeltaReport::Size::usual || !is_healthy[rank]) continue;
+      const std::optional<double> expected = expected_norm(rank, reports, references, replicas);
       is_healthy[rank] = expected ? static_cast<double>(own.norm) <= max_ratio * *expected
-                                  : own.size != Report::Size::outlier;
+                                  : own.size != DeltaReport::Size::outlier;
     }
   }
   // The gradients of a bad rank are in the optimizer of its whole replica.
@@ -140,30 +140,30 @@ bool ReplicaCheck::has_frozen_optimizer() {
          std::ssize(sample);
 }
 
-Report ReplicaCheck::report(std::size_t fragment, const std::function<double()>& measure,
-                            std::span<const float> global_model, bool has_data) {
+DeltaReport ReplicaCheck::report(std::size_t fragment, const std::function<double()>& measure,
+                                 std::span<const float> global_model, bool has_data) {
   sample_optimizer();
   const double norm = measure();
   constexpr float max_steps = std::numeric_limits<std::uint8_t>::max();
-  Report own{.norm = has_frozen_optimizer() ? std::numeric_limits<float>::infinity() : to_float(norm),
-             .pace = static_cast<float>(run_.statistics.pace),
-             .steps = static_cast<std::uint8_t>(std::min(fragments_[fragment].steps, max_steps)),
-             .has_data = has_data,
-             .drops = static_cast<std::uint8_t>(recent_drops_)};
+  DeltaReport own{.norm = has_frozen_optimizer() ? std::numeric_limits<float>::infinity() : to_float(norm),
+                  .pace = static_cast<float>(run_.statistics.pace),
+                  .steps = static_cast<std::uint8_t>(std::min(fragments_[fragment].steps, max_steps)),
+                  .has_data = has_data,
+                  .drops = static_cast<std::uint8_t>(recent_drops_)};
   own.largest_norm = own.norm;
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
     if (i != fragment) own.largest_norm = std::max(own.largest_norm, fragments_[i].norm);
   }
   const auto usual = static_cast<double>(usual_norm_);
   if (!std::isfinite(own.norm)) {
-    own.size = Report::Size::outlier;
+    own.size = DeltaReport::Size::outlier;
   } else if (drops_ && run_.replica_map.count() > 1 && norm > max_ratio * usual) {
     const double model = run_.workspace().norm(global_model);
     const double reference = usual > 0 ? static_cast<double>(peak_norm_) : model;
     const bool is_outlier = reference > 0 && norm > max_ratio * reference;
     if (norm <= negligible * model) return own;
-    own.size = own.norm <= peak_norm_ ? Report::Size::familiar : Report::Size::unknown;
-    if (is_outlier) own.size = Report::Size::outlier;
+    own.size = own.norm <= peak_norm_ ? DeltaReport::Size::seen_before : DeltaReport::Size::unknown;
+    if (is_outlier) own.size = DeltaReport::Size::outlier;
   }
   return own;
 }
@@ -173,7 +173,7 @@ void ReplicaCheck::require_any_healthy(const std::vector<bool>& is_healthy) cons
   if (bad == std::ssize(is_healthy) || (bad > 0 && !drops_)) throw_divergence(run_);
 }
 
-void ReplicaCheck::require_recoverable(std::span<const Report> reports,
+void ReplicaCheck::require_recoverable(std::span<const DeltaReport> reports,
                                        const std::vector<bool>& is_healthy) const {
   require_any_healthy(is_healthy);
   const auto stays_bad = [&](std::size_t rank) {
@@ -198,13 +198,13 @@ void ReplicaCheck::require_recoverable(std::span<const Report> reports,
   if (!own_error.empty()) throw DivergedAlone(own_error);
 }
 
-void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
+void ReplicaCheck::record(std::size_t fragment, std::span<const DeltaReport> reports,
                           const std::vector<bool>& is_healthy) {
   const auto rank = static_cast<std::size_t>(run_.world.rank());
-  const Report& own = reports[rank];
+  const DeltaReport& own = reports[rank];
   if (run_.elastic) {
     std::vector<double> of_deltas;
-    for (const Report& each : reports)
+    for (const DeltaReport& each : reports)
       of_deltas.push_back(each.steps > 0 ? static_cast<double>(each.norm) : 0);
     run_.elastic->same_data.compare(run_.world, of_deltas);
   }
@@ -229,7 +229,8 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
   }
   std::vector<double> norms;
   for (std::size_t i = 0; i < reports.size(); ++i) {
-    if (is_healthy[i] && is_reference(reports[i]) && (i == rank || reports[i].size != Report::Size::outlier))
+    if (is_healthy[i] && is_reference(reports[i]) &&
+        (i == rank || reports[i].size != DeltaReport::Size::outlier))
       norms.push_back(static_cast<double>(reports[i].largest_norm));
   }
   if (norms.empty()) return;
@@ -241,7 +242,7 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const Report> reports,
   usual_norm_ = std::max(usual_norm_, own.norm);
 }
 
-void ReplicaCheck::warn_of_diverged(std::span<const Report> reports, const std::vector<bool>& is_healthy,
+void ReplicaCheck::warn_of_diverged(std::span<const DeltaReport> reports, const std::vector<bool>& is_healthy,
                                     std::uint64_t step) {
   const Rank own = run_.world.rank();
   for (Rank rank = 0; rank < run_.world.size(); ++rank) {

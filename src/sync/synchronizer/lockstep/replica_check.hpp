@@ -11,13 +11,13 @@
 namespace tutti::synchronizer {
 
 /// What a rank tells all others about its delta of one fragment.
-struct Report {
+struct DeltaReport {
   /// How the delta compares with those of earlier exchanges.
   enum class Size : std::uint8_t {
     usual,
-    unknown,  ///< there is no earlier exchange, or it is larger than all, but not far larger than old ones
-    outlier,  ///< far larger, or not finite; it is bad unless the other ranks have changed as much
-    familiar  ///< far larger than recent ones, but no larger than an old one
+    unknown,     ///< there is no earlier exchange, or it is larger than all, but not far larger than old ones
+    outlier,     ///< far larger, or not finite; it is bad unless the other ranks have changed as much
+    seen_before  ///< far larger than recent ones, but no larger than an old one
   };
 
   float norm = 0;
@@ -35,7 +35,7 @@ struct Report {
 };
 
 /// Returns for each rank whether its delta is healthy; see ReplicaCheck.
-std::vector<bool> judge(std::span<const Report> reports, const ReplicaMap& replicas);
+std::vector<bool> find_healthy_ranks(std::span<const DeltaReport> reports, const ReplicaMap& replicas);
 
 /// The entry of a saved state that counts a replica's drops. A newcomer does not inherit it.
 inline constexpr const char* drops_name = "drops";
@@ -76,19 +76,20 @@ class ReplicaCheck {
 
   /// Describes this rank's delta, whose norm `measure` returns after waiting for Run::workspace().
   /// `global_model` is what that is measured from.
-  Report report(std::size_t fragment, const std::function<double()>& measure,
-                std::span<const float> global_model, bool has_data);
+  DeltaReport report(std::size_t fragment, const std::function<double()>& measure,
+                     std::span<const float> global_model, bool has_data);
 
   /// Throws on all ranks if no replica is healthy. Collective if it throws.
   void require_any_healthy(const std::vector<bool>& is_healthy) const;
   /// Also throws if a replica stays bad. In an elastic run only its rank does, and the others go on.
-  void require_recoverable(std::span<const Report> reports, const std::vector<bool>& is_healthy) const;
+  void require_recoverable(std::span<const DeltaReport> reports, const std::vector<bool>& is_healthy) const;
 
   /// Records a completed exchange of a fragment.
-  void record(std::size_t fragment, std::span<const Report> reports, const std::vector<bool>& is_healthy);
+  void record(std::size_t fragment, std::span<const DeltaReport> reports,
+              const std::vector<bool>& is_healthy);
 
   /// Warns about the replicas that are not healthy.
-  void warn_of_diverged(std::span<const Report> reports, const std::vector<bool>& is_healthy,
+  void warn_of_diverged(std::span<const DeltaReport> reports, const std::vector<bool>& is_healthy,
                         std::uint64_t step);
   /// Counts a drop of this rank's replica, and clears its optimizer. The caller replaces the parameters.
   void restart();

@@ -13,7 +13,7 @@ bool has_step(const Attendance& replica, std::size_t step) {
 
 }  // namespace
 
-void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since) {
+void set_weight(DeltaReport& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since) {
   report.factor = own_steps.weight(run) * report.pace * report.pace;
   if (!run.elastic || since >= run.step) return;
   const std::vector<Attendance>& all = run.elastic->attendance;
@@ -48,7 +48,7 @@ void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::
   if (steps_of_any > 0) report.presence = static_cast<float>(present / steps_of_any);
 }
 
-Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts,
+Weights weights_of(std::span<const DeltaReport> reports, const std::vector<bool>& is_included,
                    const ReplicaMap& replicas) {
   std::vector<float> norms;
   float highest_pace = 0;
@@ -57,9 +57,9 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
   float most_own_steps = 0;
   bool lacks_steps = false;
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-    const Report& report = reports[rank];
+    const DeltaReport& report = reports[rank];
     if (report.presence == 0) continue;
-    if (!counts[rank] || !report.has_data) {
+    if (!is_included[rank] || !report.has_data) {
       lacks_steps = true;
       if (report.has_data) highest_pace_left_out = std::max(highest_pace_left_out, report.pace);
       continue;
@@ -78,8 +78,8 @@ Weights weights_of(std::span<const Report> reports, const std::vector<bool>& cou
   const auto longest_norm = static_cast<double>(norms.back());
   Weights weights{.ranks = static_cast<Rank>(norms.size())};
   for (std::size_t rank = 0; rank < reports.size(); ++rank) {
-    const Report& report = reports[rank];
-    if (!counts[rank] || (!report.has_data && report.norm == 0)) continue;
+    const DeltaReport& report = reports[rank];
+    if (!is_included[rank] || (!report.has_data && report.norm == 0)) continue;
     const double pace = std::min(1.0, static_cast<double>(report.pace) / static_cast<double>(highest_pace));
     const auto presence = static_cast<double>(std::min(1.0F, report.presence / full_presence));
     const auto norm = static_cast<double>(report.norm);

@@ -41,7 +41,7 @@ struct OwnSteps {
   std::uint64_t last_with_data = 0;  ///< even if the rank has skipped that step
   float batch =
       0;  ///< a moving average of Run::relative_batch() over about a period; 0 before the first step
-  StepTimer sharing = {};  ///< of the waits for the gradient of a replica with several ranks
+  StepTimer replica_allreduce = {};  ///< of the waits for the gradient of a replica with several ranks
 
   /// The weight that the replica has for its samples. It is positive.
   float weight(const Run& run) const {
@@ -53,7 +53,7 @@ struct OwnSteps {
 
 /// Sets the factor and the presence in this rank's report, which must already have its pace. They describe
 /// the steps after `since`. Steps that no replica has, since their members have left, do not count.
-void set_weight(Report& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since);
+void set_weight(DeltaReport& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since);
 
 /// The weight of some ranks in an exchange.
 struct Weights {
@@ -65,7 +65,7 @@ struct Weights {
 };
 
 /// `counts` says for each rank whether it is included. All is 0 if none of these has had data.
-Weights weights_of(std::span<const Report> reports, const std::vector<bool>& counts,
+Weights weights_of(std::span<const DeltaReport> reports, const std::vector<bool>& is_included,
                    const ReplicaMap& replicas);
 
 }  // namespace tutti::synchronizer

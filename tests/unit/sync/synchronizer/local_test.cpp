@@ -635,7 +635,7 @@ TEST_CASE("a fragment that only the data of one rank touch makes no replica bad"
 TEST_CASE("a rank without data counts by the size of its remainder") {
   const auto [remainder, divisor] =
       GENERATE(table<float, double>({{0.0F, 1}, {2.0F, 1.5}, {4.0F, 2}, {9.0F, 2}}));
-  const std::vector<synchronizer::Report> reports{{.norm = 4, .has_data = true}, {.norm = remainder}};
+  const std::vector<synchronizer::DeltaReport> reports{{.norm = 4, .has_data = true}, {.norm = remainder}};
   CHECK(synchronizer::weights_of(reports, {true, true}, synchronizer::ReplicaMap(2)).divisor == divisor);
 }
 
