@@ -28,8 +28,9 @@ using methods::Plan;
 using methods::Replanner;
 using methods::ReplicaScope;
 
-/// Returns how many times larger this rank's second moments are than they would be if the last `local_steps`
-/// had been steps of bsp. Only those steps have added the noise of a single replica; see RateScaling.
+/// Estimates how many times larger this rank's second moments are than they would be if its last
+/// `local_steps` steps had been synchronous. In a local step, Adam sees the gradient of one replica, which is
+/// noisier than the mean over all replicas; see RateScaling.
 double excess_of_second_moments(const Run& run, std::uint64_t local_steps) {
   if (!run.options.adam_betas || run.updates == 0) return 1;
   const auto weight_of = [beta2 = run.options.adam_betas->second](std::uint64_t steps) {
@@ -39,10 +40,11 @@ double excess_of_second_moments(const Run& run, std::uint64_t local_steps) {
   return 1 + local_weight * (run.replica_map.count() - 1);
 }
 
-/// Divides Adam's second moments, but not below the squares of the first ones. The divisor is a mean over the
-/// model, and would lengthen the steps of a parameter whose gradient has no noise.
+/// Divides Adam's second moments by `divisor`, but not below the squares of the first moments. The divisor
+/// assumes that gradients are dominated by noise. Without the lower bound, a parameter with a noise-free
+/// gradient would get updates that are too large.
 void shrink_second_moments(const Run& run, double divisor) {
-  constexpr std::size_t chunk = std::size_t{1} << 24U;  // large, since a site gathers a tensor for each
+  constexpr std::size_t chunk = std::size_t{1} << 24U;  // large, since a site gathers a tensor per chunk
   const auto [beta1, beta2] = *run.options.adam_betas;
   const auto steps = static_cast<double>(run.updates);
   const double bias = (1 - std::pow(beta2, steps)) / std::pow(1 - std::pow(beta1, steps), 2);
@@ -61,13 +63,15 @@ void shrink_second_moments(const Run& run, double divisor) {
   }
 }
 
-/// Gives all ranks the same optimizer state, close to the one that bsp would have reached. Collective.
+/// Gives all ranks the same optimizer state, close to the state that bsp would have reached. Collective.
 ///
-/// A member may die after any chunk, and the others then train on with what they have. A first moment must
-/// never contain a gradient that the second one lacks, or Adam would divide it by almost 0. So the second
-/// moments go first, and a rank that is left out of the mean clears its first moments before that.
+/// A member may die after any chunk of the allreduce, and the other members then continue with a partly
+/// averaged state. A first moment must never contain a gradient that the second moment lacks, because Adam
+/// would divide it by almost 0. The second moments are therefore averaged first, and a rank that is excluded
+/// from the mean clears its first moments beforehand.
 void merge_optimizers(Run& run, std::uint64_t local_steps) {
-  // The moments of a much younger optimizer, as on a newcomer, are still far too small.
+  // Exclude optimizers that have taken far fewer steps, as on a newcomer. Their moments are still much too
+  // small.
   constexpr std::uint64_t mature = 1000;
   const std::uint64_t own_age = is_finite(run.optimizer) ? std::min(run.updates, mature) : 0;
   const auto age = static_cast<std::uint64_t>(-run.max_over_shards(-static_cast<double>(own_age)));
@@ -87,8 +91,8 @@ void merge_optimizers(Run& run, std::uint64_t local_steps) {
   if (without_betas == 0 && excess > ranks) shrink_second_moments(run, excess / ranks);
 }
 
-/// Divides the outer momentum. It is a distance for each period, so a shorter period would multiply its
-/// effect.
+/// The outer momentum is a displacement per period. When the period shrinks, the momentum is applied more
+/// often, so it must be divided by the ratio of the periods.
 void divide_outer_momentum(const methods::GlobalModel& global_model, double divisor) {
   constexpr std::size_t chunk = std::size_t{1} << 20U;
   Workspace& where = global_model.workspace();
@@ -103,24 +107,28 @@ void divide_outer_momentum(const methods::GlobalModel& global_model, double divi
   where.wait();
 }
 
-/// Runs the method `auto`. The stepper chooses a *plan*, which is a setting of bsp or local SGD with a codec,
-/// and forwards all calls to the stepper of that plan.
+/// Runs the method `auto`. This stepper chooses a *plan*, which is a configuration of bsp or of local SGD
+/// together with a codec, and forwards all calls to the stepper of that plan. JobMeter takes the
+/// measurements, methods::Replanner makes the decisions, and this class carries them out.
 ///
-/// 1. **The first plan** needs the time of a step. So the first gradient is computed before there is a
-///    stepper, while a probe measures the link, and is handed to the stepper afterwards.
-/// 2. Every few steps, a **review** gives all ranks the same measurements; see JobMeter. From these, the
-///    Replanner of each rank makes the same decision.
-/// 3. Only if **the plan changes** do the ranks wait for each other. They merge the exchanges in flight, and
-///    keep the global model, the outer momentum and the residuals. For **a return to bsp**, they average
-///    replicas and optimizers instead, on a link that is fast enough for that.
-/// 4. A few steps after a return, the ranks **compare their replicas**. If these differ, the optimizer has
-///    state that tutti does not know. bsp would never correct that, so the run takes local steps for good.
+/// 1. **The first plan** depends on the step time. The first gradient is therefore computed before any plan
+///    exists, while a probe measures the link. That gradient is then handed to the stepper of the plan.
+/// 2. Every few steps, a **review** gives all ranks the same measurements. From these, the Replanner of each
+///    rank makes the same decision.
+/// 3. The ranks block only when **the plan changes**. They merge the exchange in flight, and pass the global
+///    model, the outer momentum and the residuals on to the new plan. For **a return to bsp**, they instead
+///    average their replicas and optimizer states. That is affordable, because bsp is chosen only on a fast
+///    link.
+/// 4. A few steps after a return to bsp, the ranks **compare their replicas**. If the replicas differ, the
+///    optimizer has state that tutti does not know about and has not averaged. bsp would never correct the
+///    difference, so the run switches to local SGD permanently.
 ///
 /// Rank 0 logs each plan in the journal. A replay reads the plans from the journal, and measures nothing.
 ///
-/// The link of **a newcomer** counts as soon as the newcomer downloads from a rank. A slow newcomer therefore
-/// makes the run leave bsp, which has no global model to download, and choose exchanges that are small enough
-/// for the newcomer to catch up. The newcomer is held back until the plan suits its link.
+/// The plan takes the link of **a newcomer** into account as soon as the newcomer starts to download. A slow
+/// newcomer therefore makes the run leave bsp, which has no global model to download, and choose exchanges
+/// that are small enough for the newcomer to catch up. The newcomer is held back until the plan suits its
+/// link.
 class PlanningStepper final : public Stepper {
  public:
   PlanningStepper(Run& run, const methods::PlanningPolicy& policy)
@@ -146,7 +154,7 @@ class PlanningStepper final : public Stepper {
                      .step = run_.step};
     }
     if (!stepper_) {
-      first_payload_.release();  // of a request that the program has withdrawn
+      first_payload_.release();  // allocated for a request that the program has withdrawn
       choose_first_plan(false);
     }
     if (!stepper_) {
@@ -163,7 +171,7 @@ class PlanningStepper final : public Stepper {
     } else if (has_exchanged && meter_.after_exchange(plan_, has_data)) {
       review(has_data);
     }
-    if (run_.stopped) return {};  // a change of plan has read a stop request
+    if (run_.stopped) return {};  // a change of plan may have read a stop request
     return stepper_->begin_step(until, has_data);
   }
 
@@ -227,7 +235,7 @@ class PlanningStepper final : public Stepper {
     stepper_->save_portable(common, own);
   }
 
-  // A state without a plan is that of another method, or of a run that had not begun.
+  // A state has no plan if another method saved it, or if it was saved before the first step.
   void restore(const State& state) override {
     if (!state.contains(plan_name)) return;
     local_since_ = std::min(run_.step, state.find_integer("local_since").value_or(run_.step));
@@ -247,7 +255,8 @@ class PlanningStepper final : public Stepper {
     if (awaits_comparison_) common.set_integer("compares_replicas", 1);
   }
 
-  /// A saved plan may be of a job with other nodes or sites, or of a program that let ranks skip steps.
+  /// Adapts a saved plan to this job. The plan may come from a job with other nodes or sites, or from a
+  /// program that allowed ranks to skip steps.
   std::string fitted_to_job(const std::string& saved) const {
     Plan plan = methods::plan_of(policy_of(saved), split_setting(saved).second);
     const bool replica_fits =
@@ -259,7 +268,8 @@ class PlanningStepper final : public Stepper {
     return methods::text_of(plan, meter_.job());
   }
 
-  /// True once after each step with an exchange. No rank skips that point, even without data.
+  /// Returns true once after each step with an exchange. Every rank reaches that point, even without data, so
+  /// collectives can safely start there.
   bool follows_exchange() {
     if (std::exchange(last_seen_step_, run_.step) == run_.step) return false;
     return plan_policy_->exchanges_in(run_.step - 1);
@@ -267,13 +277,14 @@ class PlanningStepper final : public Stepper {
 
   // ---- After a return to bsp
 
-  /// A new codec and a new generation make the replicas equal, so they postpone the comparison.
+  /// Asks the DriftCheck to compare the replicas. A change of codec or a new generation makes the replicas
+  /// equal again, so the comparison must then start over.
   void await_comparison() {
     awaits_comparison_ = true;
     run_.drift.expect_drift();
   }
 
-  /// The result does not depend on time, so a replay does the same.
+  /// The result of the comparison does not depend on timing, so a replay takes the same action.
   void act_on_comparison(bool has_data) {
     stays_local_ = run_.max_over_shards(*run_.drift.has_drifted() ? 1 : 0) > 0;
     awaits_comparison_ = false;
@@ -328,8 +339,8 @@ class PlanningStepper final : public Stepper {
     replanner_.note_trial();
   }
 
-  /// Tells the user once if several reviews in a row find that a pace would pay, but the program has not
-  /// chosen whether ranks may skip steps.
+  /// Reports a straggler once, if several reviews in a row find that letting it skip steps would be faster.
+  /// There is no report if the program has explicitly allowed or forbidden skipping.
   void report_straggler(const Plan& best, const methods::Job& job) {
     constexpr std::uint64_t reviews_to_report = 4;
     constexpr double least_speedup = 1.2;
@@ -357,13 +368,15 @@ class PlanningStepper final : public Stepper {
 
   // ---- A change of plan
 
+  /// Waits for all collectives in flight, and then measures the idle link. Returns false if no rank has data.
   bool pause_and_measure(bool has_data) {
     if (stepper_) stepper_->await();
     meter_.await();
     return meter_.measure_idle_link(plan_, has_data);
   }
 
-  /// Makes newcomers begin again, since no record of an exchange leads to the new state.
+  /// Makes newcomers restart their download. They follow the global model by replaying exchanges, which
+  /// cannot reproduce a change that is made outside an exchange.
   void invalidate_uploads() const {
     if (run_.uploads() != nullptr) run_.uploads()->invalidate();
   }
@@ -372,8 +385,8 @@ class PlanningStepper final : public Stepper {
     if (!pause_and_measure(has_data)) return;
     methods::Job job = replanner_.job_to_plan_for(plan_, last_review());
     job.may_use_bsp = job.may_use_bsp && may_use_bsp;
-    // Until now, an allreduce within a replica has counted as free. So a job that keeps to bsp needs no
-    // further communicators, which cost memory on a GPU.
+    // An allreduce within a node or site counts as free until it has been measured. Measure it only if local
+    // SGD wins under that assumption, because the measurement creates communicators, which cost GPU memory.
     if (methods::plan_for(job, policy_).is_local) meter_.measure_replicas(policy_.largest_replica);
     job.replicas = replanner_.job_to_plan_for(plan_, last_review()).replicas;
     replanner_.note_planned_link(plan_, last_review());
@@ -386,7 +399,7 @@ class PlanningStepper final : public Stepper {
     hold_back_slow_newcomers();
   }
 
-  /// If the death of a member interrupts the change, the next generation goes on with the old plan. That
+  /// If the death of a member interrupts the change, the next generation continues with the old plan. That
   /// generation must not inherit the back-off for a change that has not happened.
   void change_plan_or_roll_back(bool has_data, bool may_use_bsp, const Replanner& before_review) {
     const std::string old_plan = run_.statistics.plan;
@@ -421,8 +434,9 @@ class PlanningStepper final : public Stepper {
     run_.inform_user("auto", fmt::format("from step {} on, the method is {} ({})", run_.step, plan, reason));
   }
 
-  /// Returns the state for the next plan. A failure may leave replicas and optimizers partly averaged, with
-  /// which the old plan can go on. The divisions, which must not be repeated, follow the last collective.
+  /// Ends a plan of local SGD, and returns the state for the next plan. A failure may leave the replicas and
+  /// optimizers partly averaged, and the old plan can continue from such a state. Dividing the outer momentum
+  /// or the second moments must not happen twice, so those divisions come after the last collective.
   State end_local_plan(const Plan& next, bool has_data) {
     stepper_->drain();
     State method;
@@ -434,7 +448,7 @@ class PlanningStepper final : public Stepper {
         divide_outer_momentum(plan_policy_->global_model, ratio);
       }
       stepper_->save_portable(method, method);
-      method.erase(fragments_prefix);  // the new plan cuts the model elsewhere
+      method.erase(fragments_prefix);  // the new plan may have other fragments
       return method;
     }
     invalidate_uploads();
@@ -461,7 +475,7 @@ class PlanningStepper final : public Stepper {
     plan_policy_.emplace(policy_of(plan));
     run_.codec = split_setting(plan).second;
     if (run_.workspace().stream())
-      compressed_allreduce::require_kernels(run_.codec);  // a journal may name any
+      compressed_allreduce::require_kernels(run_.codec);  // a replayed journal may name any codec
     run_.has_codec_state = run_.has_codec_state || !run_.codec.empty();
     stepper_ = make_stepper(run_, *plan_policy_);
     run_.statistics.plan = plan;
@@ -476,13 +490,13 @@ class PlanningStepper final : public Stepper {
   Replanner replanner_;
   Array<float> first_payload_;
   Plan plan_;
-  std::optional<methods::LockstepPolicy> plan_policy_;  ///< of the plan
+  std::optional<methods::LockstepPolicy> plan_policy_;  ///< the policy of the current plan
   std::unique_ptr<Stepper> stepper_;                    ///< null before the first plan
   std::uint64_t last_seen_step_;
-  std::uint64_t local_since_;                 ///< the step at which the run has left bsp
+  std::uint64_t local_since_;                 ///< the step at which the run last left bsp
   std::uint64_t reviews_with_straggler_ = 0;  ///< in a row; see report_straggler()
   bool awaits_comparison_ = false;  ///< from a return to bsp until the DriftCheck has compared the replicas
-  bool stays_local_ = false;        ///< whether a comparison has failed
+  bool stays_local_ = false;        ///< whether the replicas have ever differed after a return to bsp
 };
 
 }  // namespace

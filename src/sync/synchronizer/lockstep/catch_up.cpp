@@ -22,7 +22,8 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// A newcomer that is this many fp32 models behind will not catch up, and must not fill the source's memory.
+/// A newcomer whose backlog of records exceeds this many fp32 models will not catch up. The limit keeps the
+/// backlog from filling the memory of the source.
 constexpr std::uint64_t max_backlog_in_models = 5;
 
 base::Range elements_of(base::Range parts, std::size_t parameters) {
@@ -30,7 +31,7 @@ base::Range elements_of(base::Range parts, std::size_t parameters) {
           base::part_of(parameters, parts.last, membership::model_parts).first};
 }
 
-/// Returns the elements of the model that a message is about.
+/// Returns the range of the model that a snapshot or record covers.
 base::Range range_in(const State& message, std::size_t parameters = std::numeric_limits<std::size_t>::max()) {
   const std::uint64_t first = message.integer("first");
   const std::uint64_t count = message.integer("count");
@@ -43,7 +44,7 @@ void set_range(State& message, base::Range range) {
   message.set_integer("count", range.size());
 }
 
-/// Returns an entry that is only read, and shares some elements of another one while that exists.
+/// Returns a read-only view of `count` elements of the array `whole`. The view is valid while `whole` exists.
 State::Array lent_slice(const State::Value& whole, std::size_t first, std::size_t count, Workspace* gpu) {
   const auto& array = std::get<State::Array>(whole);
   const std::byte* const data = array.bytes().data() + first * size_of(array.type);
@@ -51,8 +52,8 @@ State::Array lent_slice(const State::Value& whole, std::size_t first, std::size_
               home_of(whole, gpu));
 }
 
-/// Returns what the encoded pieces of a record say about its sum, and zeros elsewhere. The first and the last
-/// piece may reach beyond the record, by less than a block.
+/// Decodes the pieces of a record into an estimate of its sum. Elements outside the pieces are zero. The
+/// first and the last piece may extend beyond the record's range, by less than one codec block.
 Array<float> estimate_in(const State& record) {
   const base::Range range = range_in(record);
   Array<float> estimate;
@@ -81,7 +82,7 @@ Array<float> estimate_in(const State& record) {
   return estimate.part(range.first - padded.first, range.size());
 }
 
-/// Returns the record for some elements of a sum that has not passed through a codec.
+/// Returns the record for a range of an uncompressed sum.
 std::string plain_record(State merged, base::Range range, Workspace* gpu) {
   const State::Value whole = merged.entries().at("sum");
   merged.set("sum", lent_slice(whole, range.first - range_in(merged).first, range.size(), gpu));
@@ -89,7 +90,7 @@ std::string plain_record(State merged, base::Range range, Workspace* gpu) {
   return encode_lent(merged, gpu);
 }
 
-/// Returns the record for some elements of a sum that has passed through a codec.
+/// Returns the record for a range of a sum that has passed through a codec.
 std::string compressed_record(const State& merged, base::Range range, Workspace* gpu) {
   const std::unique_ptr<Codec> codec =
       merged.contains("codec") ? codecs::make_codec(merged.text("codec")) : nullptr;
@@ -113,7 +114,7 @@ std::string compressed_record(const State& merged, base::Range range, Workspace*
     for (std::size_t i = 0; i < owned.size(); i += 2) {
       base::Range piece = base::overlap_of({owned[i], owned[i + 1]}, range);
       if (piece.size() == 0) continue;
-      // Only the owner's blocks give the same values again.
+      // Align the piece with the blocks that its owner used, or encoding would not reproduce the same values.
       piece.first -= (piece.first - owned[i]) % block;
       piece.last = std::min(owned[i + 1], piece.first + base::ceil_div(piece.size(), block) * block);
       bounds.insert(bounds.end(), {piece.first, piece.last});
@@ -135,7 +136,8 @@ std::string compressed_record(const State& merged, base::Range range, Workspace*
   return record.encode();
 }
 
-/// Sends each newcomer the record for those elements of a merge that it has from this rank.
+/// Sends each newcomer the record of an exchange, limited to the parts that the newcomer downloads from this
+/// rank.
 void upload_records(const Run& run, const State& merged) {
   const auto record_of = [&](base::Range parts) {
     const base::Range range = base::overlap_of(range_in(merged), elements_of(parts, run.parameters.size()));
@@ -150,7 +152,7 @@ bool is_followed(const Run& run, const methods::GlobalModel& global_model) {
   return run.uploads() != nullptr && run.uploads()->has_readers() && !global_model.values().empty();
 }
 
-/// Returns an entry that is only read, and only while `values` exist.
+/// Returns a read-only view of `values` as an entry of a State. The view is valid while `values` exists.
 State::Array lent_view(std::span<const float> values, const Workspace& where) {
   return lent({std::shared_ptr<void>(), const_cast<float*>(values.data())}, DType::f32, values.size(), where);
 }
@@ -172,7 +174,8 @@ methods::GlobalModel::Options options_in(const State& record) {
   return {numbers[0], numbers[1], numbers[2] != 0, numbers[3], record.integer("automatic_period")};
 }
 
-/// Returns the sum in a decoded record. Without a codec, that is the record's own memory.
+/// Returns the sum in a decoded record. If the record has the plain sum, the result shares the record's
+/// memory.
 Array<float> sum_in(const State& record) {
   const std::size_t count = record.integer("count");
   if (record.contains("sum")) {
@@ -184,8 +187,8 @@ Array<float> sum_in(const State& record) {
   return sum;
 }
 
-/// Applies all or a part of the sum in a record to a global model, from its element `first` on. It overwrites
-/// the sum.
+/// Runs the outer optimizer on `global_model`, starting at element `first`. `sum` is all or a part of the sum
+/// in `record`, and is overwritten.
 void apply_sum(const State& record, const Array<float>& sum, methods::GlobalModel& global_model,
                std::size_t first) {
   const std::span<float> values = sum.span();
@@ -220,8 +223,9 @@ void upload_snapshots(const Run& run, const State& method) {
 void upload_deltas(Run& run, const methods::GlobalModel& global_model, const FragmentSum& fragment,
                    std::span<const float> sum, double divisor,
                    const methods::GlobalModel::Exchange& exchange) {
-  // Of two ranks, no pair survives a failure, but a newcomer may interrupt them. Without a codec, a record is
-  // no smaller than the fragment.
+  // The sum is kept for ranks on which this exchange fails; see MissedMerge. That helps only if two ranks
+  // remain afterwards, so it takes three ranks, or two and a newcomer that may interrupt them. It also takes
+  // a codec, because an uncompressed record is as large as the fragment itself.
   const bool has_newcomer = is_followed(run, global_model);
   const bool is_kept = run.elastic && run.world.size() + (has_newcomer ? 1 : 0) > 2 && !run.codec.empty() &&
                        is_worth_downloading(run);
@@ -243,7 +247,8 @@ void upload_deltas(Run& run, const methods::GlobalModel& global_model, const Fra
   merged.set("sum", lent_view(sum, where));
   if (has_newcomer) upload_records(run, merged);
   if (!is_kept) return;
-  // A record costs as much as the exchange, and is rarely needed. So only the sum is kept, where it is.
+  // Building a record takes as much work as the exchange, and the record is rarely needed. So keep only a
+  // copy of the sum, in the same workspace.
   Array<float>& kept = run.elastic->last_sum;
   if (&kept.workspace() != &where) kept = Array<float>(where);
   where.copy(kept.resize(sum.size()), sum);
@@ -259,7 +264,7 @@ std::uint64_t hash_of_global_model(const State& arrays, Workspace* gpu, std::siz
   std::uint64_t hash = 0;
   for (const auto& [name, value] : arrays.entries()) {
     const auto& array = std::get<State::Array>(value);
-    // Each array has positions of its own.
+    // The name offsets the positions, so that equal values in different arrays have different hashes.
     hash += home_of(value, gpu)
                 .hash({array.data.get(), array.type}, array.count(), base::hash_string(name, 0) + first);
   }

@@ -10,52 +10,61 @@
 #include "methods/policies/policy.hpp"
 #include "synchronizer/stepper.hpp"
 
-/// Lets a newcomer to a run with local steps get the global model without stopping the others.
+/// Lets a newcomer to a local SGD run obtain the global model while the other members continue to train. This
+/// serves the same purpose as torchft's live recovery, but happens before the newcomer joins.
 ///
-/// Ranks that go on training send it snapshots of parts of the global model and the outer momentum, and then
-/// a record of each exchange that changes those parts; membership/download.hpp carries these. The outer
-/// optimizer treats each element by itself, so the newcomer can apply the records to any parts, and gets the
-/// same bits. When it joins, a hash confirms that, and otherwise transfer_state() sends the arrays again. So
-/// all of this saves time, but nothing depends on it.
+/// The members first send *snapshots* of parts of the global model and of the outer momentum. For each later
+/// exchange that changes those parts, they send a *record*, which contains the sum of the deltas and the
+/// settings of the outer optimizer. membership/download.hpp transports both kinds of message. The outer
+/// optimizer is elementwise, so the newcomer can replay a record on any part, and gets a bit-identical
+/// result.
 ///
-/// A record must be about as small as the exchange was, or a newcomer on a slow link would fall ever further
-/// behind. The sum that an owner has encoded consists of values that its codec can represent. So a record
-/// encodes it again, and adds a correction for the bits that differ; see correction.hpp. A sparse sum without
-/// owners needs only the correction.
+/// When the newcomer joins, the ranks compare a hash of the global model. If the hash differs,
+/// transfer_state() sends the arrays again. Catching up thus saves time, but correctness does not depend on
+/// it.
+///
+/// A record must be about as small as the compressed exchange, or a newcomer on a slow link would fall
+/// further and further behind. If the owners of a codec have encoded the sum, the codec can represent its
+/// values. The record therefore encodes the sum again, and adds a correction for any bits that differ; see
+/// correction.hpp. For a sparse codec without owners, the record contains only the correction.
 namespace tutti::synchronizer {
 
 class FragmentSum;
 
-/// Whether a model is large enough that sending all of its state would hold up the others on a slow link.
+/// Whether the model is so large that sending its whole state at a join would stall the other members on a
+/// slow link.
 inline bool is_worth_downloading(const Run& run) {
   return run.parameters.size() > std::size_t{1} << 17U;  // 2 MB with Adam
 }
 
-/// The source's side. `method` is the state of the method. If that has no global model, as in a plan of
-/// `auto` with bsp, snapshots have the parameters, only so that the newcomer's link is measured.
+/// Sends snapshots to the newcomers that wait for them. `method` is the saved state of the method. That state
+/// has no global model while `auto` runs bsp. The snapshots then contain the parameters, and serve only to
+/// measure the newcomer's link.
 void upload_snapshots(const Run& run, const State& method);
-/// Call it before GlobalModel::move_by(). `sum` is the result of `fragment`, and not yet divided. It makes a
-/// record only if a newcomer follows this rank, and sets ElasticRun::last_merge.
+/// Sends the record of an exchange to the newcomers that download from this rank, and updates
+/// ElasticRun::last_merge. `sum` is the result of `fragment`, not yet divided by `divisor`. Call this
+/// function before GlobalModel::move_by().
 void upload_deltas(Run& run, const methods::GlobalModel& global_model, const FragmentSum& fragment,
                    std::span<const float> sum, double divisor,
                    const methods::GlobalModel::Exchange& exchange);
 
-/// Returns the record of LastMerge::sum.
+/// Builds the record for a LastMerge::sum.
 std::string record_of_sum(const State& sum, Workspace* gpu);
 
-/// Returns a hash of the entries of lend_global_model(), computed where they are; 0 if there are none. The
-/// arrays may be a fragment from the element `first` on. The hashes of all fragments add up to that of the
-/// whole.
+/// Returns a hash of the entries of lend_global_model(), or 0 if there are none. Each array is hashed on the
+/// device that holds it. The arrays may be a fragment that starts at element `first`. The hashes of all
+/// fragments add up to the hash of the whole model.
 std::uint64_t hash_of_global_model(const State& arrays, Workspace* gpu, std::size_t first = 0);
 
-/// Applies a record to a copy of the one fragment that it changes, on a rank on which that exchange has
-/// failed.
+/// Repairs the global model of a rank on which an exchange failed although other ranks merged it. The
+/// constructor applies the record of that exchange to a copy of the affected fragment, so the caller can
+/// check the resulting hash before commit().
 class MissedMerge {
  public:
   /// `global_model` has the entries of lend_global_model(). Throws InvalidArgument if the record is damaged.
   MissedMerge(const Run& run, std::string record, const State& global_model);
 
-  /// What commit() will add to hash_of_global_model().
+  /// The amount by which commit() will change hash_of_global_model().
   std::uint64_t change_of_hash() const { return change_of_hash_; }
 
   /// Writes the fragment to the global model.
@@ -68,19 +77,20 @@ class MissedMerge {
   std::uint64_t change_of_hash_ = 0;
 };
 
-/// The newcomer's side.
+/// Rebuilds the global model on a newcomer, from snapshots and records.
 class CatchUp {
  public:
   explicit CatchUp(std::size_t parameters);
 
-  /// Takes a snapshot or a record. A record leaves the parts alone that have its exchange already. Throws
-  /// InvalidArgument if the message is damaged.
+  /// Applies a snapshot or a record. A record is skipped for the parts whose snapshot already includes its
+  /// exchange. Throws InvalidArgument if the message is damaged.
   void receive(std::string message);
 
-  /// Returns the entries that lend_global_model() would return on the sources, or none. They are lent.
+  /// Returns the entries that lend_global_model() returns on the sources, or an empty state before the first
+  /// snapshot. The entries share the memory of this object.
   const State& global_model() const { return global_model_; }
 
-  /// Returns all that has arrived, and forgets it.
+  /// Returns everything that has been received, and resets this object.
   CatchUp release() { return std::exchange(*this, CatchUp(parameters_)); }
 
  private:
@@ -88,7 +98,7 @@ class CatchUp {
 
   std::size_t parameters_;
   State global_model_;
-  /// For each part, the lowest Run::version from which an exchange can still be missing.
+  /// For each part, the Run::version that the part has reached. Records with a lower version are skipped.
   std::vector<std::uint64_t> versions_;
 };
 

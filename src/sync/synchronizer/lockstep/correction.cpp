@@ -80,9 +80,10 @@ class BitReader {
   unsigned used_ = 0;
 };
 
-/// The move-to-front list. A magnitude that it lacks has the place `size`.
+/// The move-to-front list of error magnitudes. place_of() returns `size` for a magnitude that is not in the
+/// list.
 struct RecentMagnitudes {
-  static constexpr std::size_t size = 13;  ///< the most whose places have codes of up to 6 bits
+  static constexpr std::size_t size = 13;  ///< the longest list whose places fit in 6-bit codes
 
   std::size_t place_of(std::uint32_t magnitude) const {
     return static_cast<std::size_t>(std::ranges::find(list, magnitude) - list.begin());
@@ -118,7 +119,7 @@ std::optional<std::vector<std::uint32_t>> correction_of(std::span<const float> e
                                                         std::span<const float> values) {
   std::size_t wrong = 0;
   for_each_misprediction(estimate, values, [&](std::size_t, std::uint32_t) { ++wrong; });
-  if (5 * wrong > 4 * values.size()) return std::nullopt;  // each takes up to 40 bits
+  if (5 * wrong > 4 * values.size()) return std::nullopt;  // each misprediction takes up to about 40 bits
   BitWriter out;
   RecentMagnitudes recent;
   std::size_t next = 0;

@@ -20,12 +20,12 @@ namespace {
 
 using workspace::Formula;
 
-/// Steps to time before the median step time is trusted, since the warm-up steps are slow.
+/// The first steps are slow, so the median step time is trusted only after this many steps.
 constexpr std::uint64_t min_timed_steps = 5;
 
-/// Returns where a fragment begins. Unless the program has chosen that, it is at the fragment's share of the
-/// elements, or else at the start of the row that contains that element, so that codecs such as powersgd see
-/// matrices.
+/// Returns the first element of a fragment. The program may assign tensors to fragments. Otherwise the model
+/// is split into equal parts, and each boundary is moved back to the start of a matrix row, so that codecs
+/// such as powersgd see whole rows.
 std::size_t start_of_fragment(const Tensors& parameters, std::size_t fragment, std::size_t fragments) {
   if (parameters.entries().back().tensor.fragment > 0) {
     const auto first = std::ranges::find(parameters.entries(), fragment,
@@ -57,19 +57,20 @@ DType stored_type(const Tensors& parameters, const Tensors::Entry& entry) {
   return stored == as_fp16 || stored == 1 + 0x1p-9F ? DType::f16 : DType::f32;
 }
 
-/// Returns for each rank whether its delta is in the sum.
+/// Returns for each rank whether its delta is in the sum. A rank whose delta is an outlier has sent zeros.
 std::vector<bool> senders_in(std::span<const DeltaReport> reports) {
   std::vector<bool> has_sent;
   for (const DeltaReport& report : reports) has_sent.push_back(report.size != DeltaReport::Size::outlier);
   return has_sent;
 }
 
-/// Whether a bad delta is in the sum.
+/// Whether the sum contains the delta of a diverged replica.
 bool is_spoiled(const std::vector<bool>& has_sent, const std::vector<bool>& is_healthy) {
   return !std::ranges::equal(has_sent, is_healthy, [](bool sent, bool healthy) { return !sent || healthy; });
 }
 
-/// Between exchanges, a slow rank cannot know that the faster ones have run out of data.
+/// Warns if the fastest ranks have run out of data while slower ranks continue. A slow rank learns of this
+/// only at an exchange, so it keeps skipping steps that no other rank takes.
 void warn_of_untaken_steps(const Run& run, std::span<const DeltaReport> reports) {
   float highest_pace = 0;
   for (const DeltaReport& report : reports) {
@@ -83,7 +84,7 @@ void warn_of_untaken_steps(const Run& run, std::span<const DeltaReport> reports)
                                       advice);
 }
 
-/// All deltas were finite, but their sum is not. Collective.
+/// Throws the error for a sum that is not finite although all deltas were. Collective.
 [[noreturn]] void throw_overflow(const Run& run, const Codec* codec) {
   if (codec == nullptr || !codecs::has_small_range(*codec)) throw_divergence(run);
   throw base::AgreedAs<DivergenceError>(
@@ -107,7 +108,7 @@ std::string completed_name() {
   return fmt::format("{}completed_until", fragments_prefix);
 }
 
-/// Identifies how the ranks are divided into top-level groups.
+/// Returns a hash of the assignment of ranks to top-level groups (sites, or else nodes).
 std::uint64_t hash_of_top_groups(const Run& run) {
   const collectives::Topology& topology = collectives::state_of(run.world).topology();
   std::uint64_t hash = 1;
@@ -116,7 +117,7 @@ std::uint64_t hash_of_top_groups(const Run& run) {
   return hash;
 }
 
-/// The fragment of the exchange that a policy has after so many steps.
+/// Returns the fragment that the policy exchanges after `steps` steps.
 std::size_t fragment_after(const methods::LockstepPolicy& policy, std::uint64_t steps) {
   return policy.fragment ? policy.fragment(steps - 1) : 0;
 }
@@ -165,7 +166,8 @@ DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, ReplicaC
   }
 }
 
-// The rounding error of the global model would otherwise count as a delta of every replica.
+// The global model is rounded to the dtype of each tensor. Otherwise the rounding error of a bf16 model would
+// appear in the delta of every replica.
 void DeltaExchange::apply_with_global_model(std::size_t first, Formula formula, std::span<float> y,
                                             float factor, float* z) const {
   const std::size_t last = first + y.size();
@@ -216,7 +218,8 @@ std::uint64_t DeltaExchange::oldest_exchange() const {
 void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
   const std::size_t fragment = fragment_after(policy_, scheduled);
   check_.repair_buffers();
-  // Each fragment is sent once in any `period` consecutive steps.
+  // Second moments are averaged in every n-th period. A period sends each fragment once, and so covers all
+  // moments.
   if (moments_ && (scheduled - 1) / policy_.schedule.period % policy_.second_moment_interval == 0)
     moments_->start(fragment, sum_);
   for (std::size_t i = 0; i < fragments_.size(); ++i) {
@@ -230,7 +233,8 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
   if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
   const std::span<float> delta = sum_.resize(part.range.size());
   const bool has_new_time = std::exchange(timed_steps_, run_.timer.steps()) != run_.timer.steps();
-  // A straggler that a new generation has moved ahead has not run out of data.
+  // A straggler that a new generation has moved ahead also lacks recent steps, but it has not run out of
+  // data.
   if (own_report_.presence == 1)
     own_report_.idle_steps =
         static_cast<std::uint32_t>(scheduled - std::min(scheduled, own_steps_.last_with_data));
@@ -238,7 +242,8 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
       timed_steps_ >= min_timed_steps)
     own_report_.step_seconds =
         static_cast<float>((run_.timer.step_time() + own_steps_.replica_allreduce.step_time()).count());
-  // The shard that has waited least for the others within a step has the shortest time.
+  // The step time of a shard includes its waits for the other shards, so the shortest time is the most
+  // accurate.
   if (policy_.pace.follows_speed)
     own_report_.step_seconds =
         static_cast<float>(-run_.max_over_shards(static_cast<double>(-own_report_.step_seconds)));
@@ -288,7 +293,7 @@ void DeltaExchange::receive() {
 void DeltaExchange::await() {
   receive();
   if (!flight_ || flight_->stage == Flight::Stage::checked) return;
-  flight_->stage = Flight::Stage::in_transit;  // after an error below, receive() refuses to go on
+  flight_->stage = Flight::Stage::in_transit;  // if the code below throws, the next receive() throws too
   FragmentSum& sum = *fragments_[flight_->fragment].sum;
   const std::vector<bool> has_sent = senders_in(flight_->reports);
   std::vector<float> factors;
@@ -319,7 +324,7 @@ void DeltaExchange::merge() {
   const std::vector<bool> is_healthy = find_healthy_ranks(flight.reports, run_.replica_map);
   const auto own = static_cast<std::size_t>(run_.world.rank());
   if (run_.has_rate_scaling) {
-    // A diverged replica counts here, since it is back in the next period.
+    // Diverged replicas count here, because they train again in the next period.
     const std::vector<bool> everyone(has_sent.size(), true);
     replicas_ = std::max(1.0, weights_of(flight.reports, everyone, run_.replica_map).replicas);
   }
@@ -348,7 +353,7 @@ void DeltaExchange::merge() {
     part.sent_at = flight.sent_at;
     run_.count_exchange({}, distance, ExchangeStart{flight.sent_at, flight.began.value_or(run_.call_began)});
   }
-  // The moments of a dropped replica are in the mean, and cannot be trusted either.
+  // The mean of the second moments includes the dropped replica, so the mean cannot be trusted either.
   if (moments_ && std::ranges::count(is_healthy, false) > 0) moments_->discard();
   if (moments_) moments_->merge(sum_);
   ++part.exchanges;
@@ -392,7 +397,7 @@ void DeltaExchange::write_global_model(base::Range range, std::span<float> plus)
   run_.parameters.overwrite(range, write, workspace_);
 }
 
-// Every rank needs only its own pace. Rank 0 computes all, for the journal.
+// Each rank needs only its own pace. Rank 0 also computes the paces of the other ranks, for the journal.
 void DeltaExchange::adapt_pace(const Flight& flight) {
   const auto own = static_cast<std::size_t>(run_.world.rank());
   if (run_.replay) {
@@ -409,7 +414,7 @@ void DeltaExchange::adapt_pace(const Flight& flight) {
     if (each > 0) fastest = std::min(fastest, each);
   }
   if (fastest < std::numeric_limits<double>::max()) fastest_seconds_ = fastest;
-  std::vector<double> new_paces(flight.reports.size());  // 0 where it stays
+  std::vector<double> new_paces(flight.reports.size());  // 0 means unchanged
   for (std::size_t rank = 0; rank < new_paces.size(); ++rank) {
     if (seconds[rank] == 0 || (rank != own && own != 0)) continue;
     const auto current = static_cast<double>(flight.reports[rank].pace);
@@ -470,15 +475,15 @@ void DeltaExchange::average(std::size_t fragment, const AllReports& found, std::
   sum.start(delta, {}, 0);
   sum.wait();
   sum.gather(delta);
-  // If no rank has had data since the last exchange, only its compression error is left, so reuse its
-  // divisor.
+  // If no rank has had data since the last exchange, the deltas hold only the compression error of that
+  // exchange, so reuse its divisor.
   const Weights weights = weights_of(found.reports[fragment], found.is_healthy, run_.replica_map);
   workspace_.divide(delta, weights.ranks > 0 ? weights.divisor : part.divisor);
 }
 
 void DeltaExchange::finish() {
   merge();
-  // Ranks that have restored one model, and have taken no step since, have nothing to average.
+  // If all ranks have restored the same model and have taken no step since, there is nothing to average.
   if (run_.replicas == Replicas::identical && run_.world.size() > 1) return;
   check_.repair_all_buffers();
   const AllReports found = gather_reports(sum_);
@@ -507,9 +512,10 @@ void DeltaExchange::finish() {
 AveragedModel DeltaExchange::write_mean(const std::function<void()>& before_writing) {
   await();
   Array<float> scratch(workspace_);
-  Array<float>& buffer = flight_ ? scratch : sum_;  // a fragment that is not due yet occupies `sum_`
+  Array<float>& buffer = flight_ ? scratch : sum_;  // a fragment in flight occupies `sum_`
   const AllReports found = gather_reports(buffer);
-  // Bad buffers are left out, since a repair at this step would change the run.
+  // Ranks with bad model buffers are excluded instead of repaired, because an evaluation must not change the
+  // run.
   const std::vector<bool> is_included = check_.with_healthy_buffers(found.is_healthy);
   const auto own = static_cast<std::size_t>(run_.world.rank());
   const AveragedModel common{.has_parameters = true,
@@ -533,8 +539,8 @@ AveragedModel DeltaExchange::write_mean(const std::function<void()>& before_writ
   return common;
 }
 
-// A replica that has none of the steps holds only what the codec has not sent. The others send that too, and
-// their factors already stand for all ranks.
+// A newcomer that was present for none of the steps holds only compression error. The other ranks send that
+// error too, and their factors already add up to the number of all ranks, so the newcomer is excluded.
 bool DeltaExchange::AllReports::counts(std::size_t fragment, std::size_t rank) const {
   return is_healthy[rank] && reports[fragment][rank].presence > 0;
 }
@@ -597,9 +603,11 @@ void DeltaExchange::save(State& own) {
 }
 
 void DeltaExchange::restore(const State& state) {
-  // Sums are divided by about the number of ranks, so this keeps the weight of a residual if that changes.
+  // A sum is divided by roughly the number of ranks. If that number has changed, scale the residuals so that
+  // their effect on the mean stays the same.
   const double growth = run_.world.size() / state.find_real("ranks").value_or(run_.world.size());
-  // `tutti train` passes the state of a single rank on to all of a larger job. The replica has its deltas.
+  // `tutti train` can give the state of one rank to all ranks of a larger job. Ignore the state of the
+  // exchange in that case; the replica still contains the unmerged deltas.
   if (growth != 1 && !run_.elastic) return;
   fastest_seconds_ = state.find_real(fastest_seconds_name).value_or(0);
   replicas_ = state.find_real("effective_replicas").value_or(replicas_);
@@ -614,7 +622,7 @@ void DeltaExchange::restore(const State& state) {
     if (!sent_at && run_.elastic && state.contains(methods::global_model_name))
       part.sent_at = last_scheduled(policy_, i, run_.step);
     part.exchanges = state.find_integer(name_in(i, "exchanges")).value_or(0);
-    // The divisor must match on all ranks. In an elastic job they may restore different states, so skip it.
+    // The divisor must be equal on all ranks, but members of an elastic run may restore different states.
     if (!run_.elastic) part.divisor = state.find_real(name_in(i, "divisor")).value_or(part.divisor);
     part.sum->restore(codecs, static_cast<float>(growth), sent_at && !run_.elastic);
     const std::optional<std::uint64_t> due = state.find_integer(name_in(i, "due"));
@@ -631,7 +639,8 @@ void DeltaExchange::restore(const State& state) {
     std::memcpy(flight_->reports.data(), reports.data(), reports.size());
     load_array(state, name_in(i, "sum_of_deltas"), sum_.resize(part.range.size()), workspace_);
     if (const std::optional<std::uint64_t> groups = state.find_integer(name_in(i, "shared_among"))) {
-      // Each rank has saved only its share. If the ranks have moved, the others may be on any node now.
+      // Each rank has saved only its share of the sum. If the placement of the ranks has changed, the other
+      // shares may now be on any node.
       Communicator& ranks =
           *groups == hash_of_top_groups(run_) ? collectives::state_of(run_.world).top_group() : run_.world;
       compressed_allreduce::gather_shares(ranks, sum_.span(), workspace_.stream());

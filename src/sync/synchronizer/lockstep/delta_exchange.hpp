@@ -18,86 +18,93 @@
 
 namespace tutti::synchronizer {
 
-/// The entry of a saved state that has a measured pace. A newcomer does not inherit it.
+/// The key under which a saved state has the measured pace. A newcomer does not inherit this entry.
 inline constexpr const char* pace_name = "pace";
-/// The entry that has the step time of the fastest rank.
+/// The key under which a saved state has the step time of the fastest rank.
 inline constexpr const char* fastest_seconds_name = "fastest_seconds";
 
-/// The step after which a policy has last had an exchange of a fragment, up to `step`; 0 if never. The state
-/// of a fixed job or of another plan does not say which steps its global model lacks, and so which a newcomer
-/// has missed.
+/// Returns the latest step, up to `step`, after which the policy schedules an exchange of `fragment`, or 0 if
+/// there is none. A state from a non-elastic job or from another plan does not record that step. An elastic
+/// run needs it to know which steps the global model lacks, because a newcomer has missed those steps.
 std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t fragment, std::uint64_t step);
 
-/// Averages replicas by exchanging their deltas, the differences from the global model. Deltas are small
-/// and add up, so a codec can compress them, which it cannot do with parameters.
+/// The outer step of local SGD and DiLoCo: averages the replicas by exchanging their deltas. A *delta* is the
+/// replica minus the global model, which is the negative of DiLoCo's pseudo-gradient. Unlike parameters,
+/// deltas are small and accumulate over time, so a lossy codec can compress them.
 ///
-/// The model is cut into fragments, of which at most one is in flight. With x for the replica,
-/// g for the global model, and R for the rounding of the program's tensors:
-/// 1. start() sends q, which is x - R(g) as the codec encodes it, and a DeltaReport. It leaves x alone.
-/// 2. The program goes on training for `delay` steps.
-/// 3. merge() passes the weighted mean of all q (weights.hpp) to the outer optimizer, which
-///    gives g'. Then x becomes x - q + R(g') - R(g).
+/// As in Streaming DiLoCo (Douillard et al., 2025), the model is split into *fragments* that are exchanged in
+/// turn, and an exchange may overlap with the next `delay` steps. At most one fragment is in flight. Let x be
+/// the replica, g the global model, and R(g) the global model rounded to the dtype of the program's tensors:
+/// 1. start() sends q, which is the delta x - R(g) after compression, together with a DeltaReport. The
+///    replica is not modified.
+/// 2. The program continues to train for `delay` steps.
+/// 3. merge() passes the weighted mean of all q (see weights.hpp) to the outer optimizer, which computes the
+///    new global model g'. The replica then becomes x - q + R(g') - R(g).
 ///
-/// So the steps since start() stay in the replica, and so does all that the codec has not sent. That takes
-/// the place of error feedback, as in CSER (Xie et al., 2020). It saves an array, and later steps correct an
+/// The replica thus keeps the steps that it took during the delay, whereas Streaming DiLoCo interpolates
+/// between the replica and the global model. The replica also keeps the compression error. This replaces
+/// error feedback, as in CSER (Xie et al., 2020): it needs no residual array, and later steps correct an
 /// outdated delta instead of repeating it. On several nodes, the deltas of each node or site are summed
 /// before compression, and the compression error is split among its ranks.
 ///
-/// start() must not block on the other ranks' reports, so it decides what to send from its own
-/// DeltaReport::size:
+/// Whether a replica has diverged is known only when the reports of all ranks have arrived; see ReplicaCheck.
+/// start() must not wait for them, so it decides what to send from its own DeltaReport::size:
 ///
-///     size      sent     if it is found healthy                    if it has diverged
-///     usual     yes      it is merged                              (never)
-///     unknown   yes      it is merged                              the sum is discarded, the replica reset
-///     outlier   zeros    it stays in the replica until next time   the replica is reset
+///     size          sends       if the replica is healthy        if the replica has diverged
+///     usual         the delta   the delta is merged              (only if another of its ranks has)
+///     unknown,      the delta   the delta is merged              the whole sum is discarded,
+///     seen_before                                                and the replica is reset
+///     outlier       zeros       the next exchange sends it       the replica is reset
 ///
-/// All arrays are in Run::workspace(). If that is a GPU, the host waits for it twice: in start() for the size
-/// of the delta, and in await() to learn that the sum is finite.
+/// All arrays are in Run::workspace(). If that is a GPU, the host waits for the GPU twice per exchange: in
+/// start() for the norm of the delta, and in await() to check that the sum is finite.
 ///
-/// Invariant: all ranks have the same global model, since it is computed from reduced values only.
-///
-/// Fragments and delay are those of Streaming DiLoCo (Douillard et al., 2025), which mixes the global model
-/// with the replica instead of keeping the steps.
+/// Invariant: all ranks have the same global model, because it is computed only from allreduced values.
 class DeltaExchange : private base::NonCopyable {
  public:
-  /// The global model of `policy` must be stored, and be started before the first exchange. The caller
-  /// keeps `own_steps` up to date. Collective.
+  /// The global model of `policy` must be stored (GlobalModel::is_stored()), and must be initialized before
+  /// the first exchange. The caller keeps `own_steps` up to date. Collective.
   DeltaExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check, const OwnSteps& own_steps);
 
-  /// Starts the exchange that the schedule has after `scheduled` steps, which is now unless it is overdue. It
-  /// is to be merged after the step `due`. Collective.
+  /// Starts the exchange that is scheduled after `scheduled` steps. That is the current step, unless a
+  /// failure has made the exchange overdue. The caller must call merge() after step `due`. Collective.
   void start(std::uint64_t scheduled, std::uint64_t due);
 
-  /// All exchanges that the schedule has up to this step are complete.
+  /// Returns the step up to which all scheduled exchanges have been completed.
   std::uint64_t completed_until() const { return completed_until_; }
 
-  /// Weights::replicas of the last exchange, or before that the number of replicas. It includes diverged
-  /// replicas, on which the shards of a model may disagree.
+  /// Returns the effective number of replicas in the last exchange (Weights::replicas), or the actual number
+  /// before the first exchange. Diverged replicas are included, because the shards of a model may disagree on
+  /// which replicas have diverged.
   double replicas() const { return replicas_; }
 
-  /// The global model has all steps up to this one, in every fragment.
+  /// Returns the step up to which every fragment of the global model contains the progress of the replicas.
   std::uint64_t oldest_exchange() const;
 
-  /// The step after which the fragment in flight is to be merged. Empty if there is none.
+  /// Returns the step after which the fragment in flight must be merged, or nothing if none is in flight.
   std::optional<std::uint64_t> due() const { return flight_ ? std::optional(flight_->due) : std::nullopt; }
 
-  /// Waits for the fragment in flight, if there is one, without merging it. It may make blocking calls, so
-  /// all ranks must call it before they start any other collective. Throws the errors of ReplicaCheck.
+  /// Waits for the fragment in flight, if there is one, without merging it. The function may run blocking
+  /// collectives, so all ranks must call it before they start any other collective. Throws the errors of
+  /// ReplicaCheck.
   void await();
-  /// Merges the fragment in flight, if there is one. After await(), it does not communicate.
+  /// Merges the fragment in flight, if there is one. If await() has been called, merge() does not
+  /// communicate.
   void merge();
 
-  /// Call it after each optimizer step. It sets the pace of a rank that has just entered a generation.
+  /// Call this function after each optimizer step. In the first steps of a generation, it adapts this rank's
+  /// pace without waiting for an exchange.
   void adapt_first_steps();
 
-  /// Merges what is in flight, and then moves the global model to the mean of the replicas, without the outer
-  /// optimizer. With a codec, that is one exchange of all values and residuals as int8. Collective.
+  /// Ends the training: merges the fragment in flight, and then sets the global model and all replicas to the
+  /// mean of the replicas, bypassing the outer optimizer. If the run has a low-precision codec, this last
+  /// exchange sends all deltas and residuals as int8. Collective.
   void finish();
-  /// See Stepper::write_averaged_parameters(). It computes the mean as finish() does, but as int4 and without
-  /// the residuals, and changes no state.
+  /// Implements Stepper::write_averaged_parameters(). The mean is computed as in finish(), but with int4 and
+  /// without the residuals. The global model and the state of the exchanges do not change.
   AveragedModel write_mean(const std::function<void()>& before_writing);
 
-  /// Not collective.
+  /// Saves all state, including a fragment in flight. Not collective.
   void save(State& own);
   /// See Stepper::save_portable(). The replica still contains the delta of a fragment in flight, so only the
   /// owners' residual of that fragment is lost.
@@ -108,9 +115,9 @@ class DeltaExchange : private base::NonCopyable {
   struct Fragment {
     base::Range range;
     std::unique_ptr<FragmentSum> sum;
-    std::uint64_t sent_at = 0;  ///< the step after which its last merged exchange started
+    std::uint64_t sent_at = 0;  ///< the step after which the last merged exchange was started
     std::uint64_t exchanges = 0;
-    double divisor = 1;  ///< of that exchange
+    double divisor = 1;  ///< the Weights::divisor of that exchange
   };
 
   struct Timing {
@@ -119,6 +126,7 @@ class DeltaExchange : private base::NonCopyable {
     std::optional<EndTime> sum = {};
   };
 
+  /// The state of the exchange that has been started but not yet merged.
   struct Flight {
     enum class Stage : std::uint8_t {
       in_transit,
@@ -131,54 +139,58 @@ class DeltaExchange : private base::NonCopyable {
     std::uint64_t sent_at = 0;
     std::uint64_t due = 0;
     std::vector<DeltaReport> reports = {};
-    std::optional<Work> gathering = {};  ///< of the reports, until receive() has begun
+    std::optional<Work> gathering = {};  ///< the allgather of the reports; receive() clears it
     std::optional<Seconds> began = {};   ///< start time for the trace; empty after a restore
     Stage stage = Stage::in_transit;
     std::optional<Timing> timing = {};  ///< only under the method `auto`
   };
 
-  /// Consecutive parameters that the program holds in one type.
+  /// A range of consecutive parameters that the program stores in the same dtype.
   struct Rounding {
     base::Range range;
     DType type;
   };
 
-  /// What all ranks have found out about their whole replicas.
+  /// The reports of all ranks for all fragments, as needed to average the whole model.
   struct AllReports {
-    std::vector<std::vector<DeltaReport>> reports;  ///< for each fragment
-    std::vector<bool> is_healthy;                   ///< in all fragments
+    std::vector<std::vector<DeltaReport>> reports;  ///< indexed by fragment, then by rank
+    std::vector<bool> is_healthy;                   ///< for each rank, over all fragments
 
     /// Whether the delta of a rank belongs in the mean of a fragment.
     bool counts(std::size_t fragment, std::size_t rank) const;
     /// Whether all replicas equal the global model in a fragment.
     bool is_unchanged(std::size_t fragment) const;
-    /// Whether all replicas differ from the global model, and by the same distance in each fragment.
+    /// Whether the replicas differ from the global model, and their deltas have equal norms in every
+    /// fragment. That suggests that the replicas are identical.
     bool are_equally_changed() const;
   };
 
-  /// The part of await() that starts no collective, so that one rank alone may call it.
+  /// The part of await() that starts no collective. One rank may therefore call it alone.
   void receive();
 
-  /// Computes a formula for some elements, with R(g) as its x. `y` and `z` begin at the element `first`.
+  /// Applies a workspace formula whose operand x is R(g). `y` and `z` correspond to the parameters from
+  /// element `first` on.
   void apply_with_global_model(std::size_t first, workspace::Formula formula, std::span<float> y,
                                float factor = 1, float* z = nullptr) const;
-  /// Returns x - R(g) in `buffer`.
+  /// Computes the delta x - R(g) of a fragment in `buffer`, and returns it.
   std::span<float> read_delta(const Fragment& fragment, Array<float>& buffer) const;
   DeltaReport report(std::size_t fragment, std::span<const float> delta);
   /// Multiplies this rank's delta by the factor in its report.
   void apply_factor(std::span<float> delta, const DeltaReport& own) const;
-  /// Replaces q in `sent_` by x - R(g) - q, before the global model moves.
+  /// Replaces q in `sent_` by x - R(g) - q, the part of the delta that was not sent. Call it before the outer
+  /// optimizer changes g.
   void keep_unsent(base::Range range);
   /// Sets the replica to the new global model plus the remainder that keep_unsent() has left in `sent_`.
   void move_replica(base::Range range);
   void restart_replica();
-  /// Sets a range of the replica to R(g), to which `plus` is added unless it is empty.
+  /// Sets a range of the replica to R(g) + `plus`. An empty `plus` counts as zero.
   void write_global_model(base::Range range, std::span<float> plus = {});
   void adapt_pace(const Flight& flight);
 
+  /// Allgathers the reports for all fragments. `buffer` is scratch space. Collective.
   AllReports gather_reports(Array<float>& buffer);
-  /// Replaces this rank's weighted delta by the mean of all, which travels through `codec` if the run has a
-  /// coarse one.
+  /// Replaces this rank's weighted delta by the mean over all ranks. The delta is compressed with `codec` if
+  /// the run has a low-precision codec, and is sent uncompressed otherwise.
   void average(std::size_t fragment, const AllReports& found, std::span<float> delta, std::string_view codec);
 
   void save_progress(State& own, const State& codecs) const;
@@ -192,16 +204,17 @@ class DeltaExchange : private base::NonCopyable {
   double replicas_ = run_.replica_map.count();
   std::vector<Rounding> roundings_;  ///< they cover all parameters, in order
   std::unique_ptr<Codec> codec_;
-  Array<float> sum_;  ///< of the fragment in flight; scratch space between exchanges
-  /// What this rank has sent of that fragment (q). It is empty if q is still x - R(g) at the merge.
+  Array<float> sum_;  ///< the sum for the fragment in flight; scratch space between exchanges
+  /// What this rank has sent (q) for the fragment in flight. It is empty if there is neither a delay nor a
+  /// compression error to keep, because q then still equals x - R(g) at the merge.
   Array<float> sent_;
   Array<float> residuals_;  ///< see FragmentSum
   DeltaReport own_report_;
   double fastest_seconds_ = 0;             ///< the shortest step time in the last reports; 0 if unknown
   bool was_fastest_ = false;               ///< whether the restored state had a pace of 1
-  std::uint64_t timed_steps_ = 0;          ///< of Run::timer, at the last report
+  std::uint64_t timed_steps_ = 0;          ///< Run::timer.steps() at the last report
   bool is_flushed_ = false;                ///< true from finish() until the next exchange starts
-  std::vector<Fragment> fragments_;        ///< destroyed before the buffers that its calls use
+  std::vector<Fragment> fragments_;        ///< destroyed before the arrays that its collectives use
   std::optional<MomentExchange> moments_;  ///< started and awaited together with `flight_`
   std::optional<Flight> flight_;
 };

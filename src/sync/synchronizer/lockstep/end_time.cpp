@@ -24,7 +24,7 @@ class EndWatch final : public collectives::Operation {
 
   bool speaks_for_waiting_ranks() const override { return false; }
 
-  // There is nothing to undo, but this keeps the handle from waiting in its destructor.
+  // There is nothing to cancel. Returning a function keeps the destructor of the Work from blocking.
   std::function<void()> withdrawal() override {
     return [] {};
   }

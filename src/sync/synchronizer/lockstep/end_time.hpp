@@ -11,13 +11,14 @@ namespace tutti::synchronizer {
 
 using AsyncCalls = std::vector<std::shared_ptr<collectives::AsyncOperation>>;
 
-/// Notes when some asynchronous calls end, which may be steps before anybody waits for them. The progress
-/// engine polls it like a call, so calls that nobody times need not read the clock.
+/// Records the time at which a set of asynchronous collectives completes, which may be several steps before
+/// the caller waits for them. The progress engine polls a separate operation for this purpose, so collectives
+/// that nobody times never read the clock.
 class EndTime {
  public:
   EndTime(Communicator& world, AsyncCalls calls);
 
-  /// Call it after waiting for the calls.
+  /// Returns the time of completion. Wait for the collectives first.
   Seconds get() const;
 
  private:

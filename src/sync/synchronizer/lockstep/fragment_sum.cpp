@@ -21,7 +21,7 @@ using compressed_allreduce::UseOfNccl;
 using reducer::add_scaled;
 using reducer::residual_of;
 
-/// Returns a state without its residual. A CodecState cannot release an array by itself.
+/// Returns a copy of `state` without the residual. A CodecState has no function to free a single array.
 CodecState without_residual(const CodecState& state) {
   CodecState rest(state.size());
   for (const auto& [name, values] : state.arrays()) {
@@ -31,7 +31,8 @@ CodecState without_residual(const CodecState& state) {
   return rest;
 }
 
-/// The name of a saved entry: PLACE/FIRST/KEY, where the place is `local`, `owner` or `leftover`.
+/// The parsed name of a saved entry, PLACE/FIRST/KEY. PLACE is `local`, `owner` or `leftover N`, and FIRST is
+/// the first element of the parameters that the entry covers.
 struct Label {
   explicit Label(std::string_view name) {
     const std::size_t begin = std::min(name.find('/'), name.size() - 1) + 1;
@@ -77,13 +78,14 @@ void FragmentSum::upload_states() {
     reducer::DeviceStates::Content& content = contents.emplace_back();
     if (piece.is_encoded) content.kept = codecs::device_arrays(*codec_, piece.range.size(), piece.rows);
     content.residual = {0, piece.range.size()};
-    // Without feedback, a residual is a part of the codec's own state, as for dgc, and is not handed back.
+    // With error feedback, the sender's residual goes back to the replica, so it needs no GPU array of its
+    // own. Other codecs, such as dgc, keep a residual as a part of their state.
     if (codec_->has_feedback())
       std::erase_if(content.kept,
                     [](const codecs::DeviceArray& array) { return array.name == residual_name; });
     if (piece.is_owned && codec_->has_feedback()) content.owner_residual = {0, piece.range.size()};
   }
-  // A restored residual is that of a sum in flight, and stays in host memory until resume().
+  // A restored sender's residual belongs to a sum in flight, and stays in host memory until resume().
   std::vector<CodecState> senders;
   for (const Piece& piece : pieces_) {
     if (codec_->has_feedback()) senders.push_back(piece.state.local);
@@ -102,7 +104,8 @@ void FragmentSum::lend_residuals() {
   auto piece = pieces_.begin();
   for (std::size_t next = 0; const compressed_allreduce::Chunk& chunk : chunks_) {
     const base::Range range = chunk.range();
-    // Chunks can share memory, since each gives its residuals back before the stream begins another.
+    // Chunks can reuse the same memory, because each chunk returns its residuals before the stream starts the
+    // next.
     if (returns_early()) next = 0;
     for (; piece != pieces_.end() && piece->range.first < range.last; ++piece)
       offsets.push_back(std::exchange(next, next + (piece->is_encoded ? piece->range.size() : 0)));
@@ -123,9 +126,9 @@ std::span<const float> FragmentSum::unsent_of(const Piece& piece) const {
 }
 
 void FragmentSum::cut_into_pieces() {
-  std::vector<Reducer::Parameter> tensors;  // their parts in this fragment
+  std::vector<Reducer::Parameter> tensors;  // the part of each compressed tensor in this fragment
   std::vector<ParameterSlice> runs;
-  // A chunk has consecutive elements, so each uncompressed tensor ends a span of compressed ones.
+  // A chunk must consist of consecutive elements, so no chunk may extend across an uncompressed tensor.
   std::vector<std::size_t> ends_of_spans;
   for (const Tensors::Entry& entry : run_.parameters.entries()) {
     const std::size_t first = std::max(range_.first, entry.first);
@@ -150,7 +153,8 @@ void FragmentSum::cut_into_pieces() {
   ends_of_spans.push_back(runs.size());
   const collectives::Topology& topology = collectives::state_of(run_.world).topology();
   reducer::Chunker chunker(*codec_, topology, is_in_levels_);
-  // Fragments have about equal sizes, and take the rails in turn.
+  // Rotate the rails from fragment to fragment, to spread the load. Fragments have about equal sizes, so the
+  // index of this fragment can be estimated from its position.
   const std::size_t earlier_fragments =
       (range_.first + range_.size() / 2) / std::max<std::size_t>(range_.size(), 1);
   chunker.skip_rails(earlier_fragments * chunker.rails_for(range_.size()));
@@ -196,8 +200,9 @@ void FragmentSum::cut_into_pieces() {
 AsyncCalls FragmentSum::start(std::span<float> values, std::span<float> sent, std::uint64_t number) {
   AsyncCalls calls;
   if (values.empty()) return calls;  // the fragment is then empty on all ranks
-  // What the codec does not send of a leftover goes to the replica, divided by the square of its pace; see
-  // weights.hpp. A slow replica would thus get a multiple of the error, so it gives up most of a leftover.
+  // The compression error of a leftover returns to the replica, divided by the square of the pace; see
+  // weights.hpp. That would amplify the error on a slow replica, so such a replica scales its leftovers down
+  // by the same factor.
   const auto pace = static_cast<float>(run_.statistics.pace);
   add_leftovers(values, is_compressed(number) && codec_->has_feedback() ? pace * pace : 1);
   CallOptions options = run_.sum_of("deltas", workspace_, is_delayed_);

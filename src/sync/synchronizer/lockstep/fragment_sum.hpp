@@ -18,59 +18,72 @@
 
 namespace tutti::synchronizer {
 
-/// Adds up the deltas of one fragment over all ranks, exactly or through a codec.
+/// Allreduces the deltas of one fragment, either uncompressed or through a codec.
 ///
-/// Unlike a Reducer, it keeps no array of the fragment's size between calls. The sender's residual is handed
-/// back to the caller, who leaves it in the replica. An owner keeps only the residual of its own slices:
-/// each slice is a *piece*, which the codec sees as a parameter of its own.
+/// Unlike a Reducer, this class keeps no residual of the fragment's size between exchanges. The sender's
+/// compression error is handed back to the caller, which leaves it in the replica. Many codecs compress a
+/// second time, when the *owner* of a slice has summed that slice and sends the result to all ranks. An owner
+/// keeps the residual of this second compression, but only for its own slices.
 ///
-/// On a GPU, the codec's state is there too, and the pieces have copies of it only while it is saved or
-/// restored. Kernels cannot allocate the sender's residual as they go, so all fragments share an array for
+/// The fragment is split into *pieces*, each of which the codec treats as a separate parameter. A piece is a
+/// slice if the codec has owners, and otherwise the part of one tensor that lies in the fragment.
+///
+/// On a GPU, the state of the codec lives in device memory, and is copied to the host only to be saved or
+/// restored. Kernels cannot allocate the sender's residual on demand, so all fragments share one array for
 /// it.
 class FragmentSum : private base::NonCopyable {
  public:
-  /// `range` has the fragment's elements among the parameters. `codec` is null for exact sums, and must
-  /// outlive this object, as must `residuals`. That is the shared array, and all values are in its workspace.
-  /// `is_delayed` says that steps are taken between start() and wait(). Not collective.
+  /// `range` gives the fragment's elements among all parameters. `codec` is null for uncompressed sums.
+  /// `residuals` is the array that all fragments share, and the values to be summed must be in its workspace.
+  /// `codec` and `residuals` must outlive this object. `is_delayed` is true if training continues between
+  /// start() and wait(). Not collective.
   FragmentSum(const Run& run, base::Range range, Codec* codec, std::uint64_t seed, Array<float>& residuals,
               bool is_delayed = false);
 
-  /// Starts replacing `values` by their sum. `number` counts the exchanges of this fragment. `sent` is empty,
-  /// or a copy of `values` from which wait() will have subtracted what the codec has not sent. Collective.
-  /// The result is only for an EndTime.
+  /// Starts an in-place allreduce of `values`. `number` is the number of earlier exchanges of this fragment.
+  /// `sent` is either empty or a copy of `values`. After wait() and share_unsent(), the compression error has
+  /// been subtracted from that copy, so it holds what was actually sent. Returns the started collectives,
+  /// which are needed only for an EndTime. Collective.
   AsyncCalls start(std::span<float> values, std::span<float> sent, std::uint64_t number);
   void wait();
 
-  /// Whether `values` has only this rank's share of the sum so far; see compressed_allreduce::start_chunks().
+  /// Whether `values` so far contains only this rank's share of the sum; see
+  /// compressed_allreduce::start_chunks().
   bool needs_gathering() const { return shared_among_ != nullptr; }
 
-  /// Completes the sum in that case. Collective, after wait(), which a rank may call alone.
+  /// Gathers the other shares of the sum if needs_gathering() is true. Call it after wait(). This function is
+  /// collective, whereas one rank may call wait() alone.
   void gather(std::span<float> values);
-  /// Takes the place of start() and wait() for a sum that was saved after wait(). Call it after restore().
+  /// Replaces start() and wait() for a sum that was saved after wait(). Call it after restore().
   void resume(std::span<float> sent, std::uint64_t number);
 
-  /// In levels, the codec has encoded the sum of a node or site. This divides what it has not sent among
-  /// the ranks there, in proportion to their `weights`. Collective, after wait().
+  /// With hierarchical compression, the codec encodes the sum of a whole node or site. This function splits
+  /// the compression error of that sum among the ranks of the node or site, in proportion to their `weights`.
+  /// Call it after wait(). Collective.
   void share_unsent(std::span<const float> weights);
 
   /// The fragment's elements among the parameters.
   base::Range range() const { return range_; }
 
-  /// Returns the parts of the fragment whose sums an owner has encoded. Empty for other codecs.
+  /// Returns the ranges of the fragment that are encoded by an owner, on any rank. The result is empty if the
+  /// codec has no owners.
   std::vector<base::Range> owned_pieces() const;
 
-  /// Adds the residuals that are kept here to `values`, and clears them.
+  /// Adds all residuals that this object keeps to `values`, and clears them.
   void flush_residuals(std::span<float> values);
   /// Clears the state of the codec.
   void reset();
 
-  /// Adds this rank's codec state. Entries are named by their elements among all parameters.
+  /// Saves this rank's codec state. Each entry is named after its position among all parameters, so that a
+  /// run with other fragments can restore it.
   void save(State& codecs);
-  /// Adds only the residuals, and lends them. The entries are valid until the next call that is not a save.
+  /// Saves only the residuals, without copying them. The entries are valid until the next call other than a
+  /// save.
   void save_portable(State& codecs);
-  /// Takes the entries that lie in this fragment. Residuals are multiplied by `weight`. Those that this rank
-  /// no longer owns, since fragments, top-level groups or the codec have changed, are added to its next
-  /// values. Other state is restored only for the same pieces, and only with `is_same_run`.
+  /// Restores the entries that lie in this fragment, and multiplies the residuals by `weight`. If the
+  /// fragments, the top-level groups or the codec have changed, a residual may no longer match a piece of
+  /// this rank. It then becomes a Leftover. Codec state other than residuals is restored only if
+  /// `is_same_run` is true and the piece still exists.
   void restore(const State& codecs, float weight, bool is_same_run);
 
  private:
@@ -82,11 +95,11 @@ class FragmentSum : private base::NonCopyable {
     compressed_allreduce::ParameterCodecState state;
   };
 
-  /// A residual that belongs to no piece of this rank.
+  /// A restored residual that matches no piece of this rank. It is added to the values of the next exchange.
   struct Leftover {
     std::size_t first;  ///< within the fragment
     Array<float> values;
-    float weight;  ///< not yet applied, since restore() must leave lent entries as they are
+    float weight;  ///< applied later, because restore() must not modify the memory of a lent entry
   };
 
   bool is_compressed(std::uint64_t number) const {
@@ -113,7 +126,7 @@ class FragmentSum : private base::NonCopyable {
   void lend_residuals();
   /// Returns the sender's residual of a piece, in the workspace. It may be empty.
   std::span<const float> unsent_of(const Piece& piece) const;
-  /// Returns the residuals of all ranks of the top-level group for a chunk, in `buffer`. Collective.
+  /// Gathers the residuals of a chunk from all ranks of the top-level group into `buffer`. Collective.
   std::span<const float> gather_unsent(const compressed_allreduce::Chunk& chunk, std::span<float> buffer);
 
   const Run& run_;
@@ -127,7 +140,7 @@ class FragmentSum : private base::NonCopyable {
   Communicator* shared_among_ = nullptr;
   std::vector<compressed_allreduce::Chunk> chunks_;
   std::vector<base::Range> exact_;  ///< the elements of the fragment that skip the codec
-  /// Shared with the entries that lend their residuals in host memory.
+  /// Ownership is shared with the entries of save_portable(), which point to the residuals of the pieces.
   const std::shared_ptr<std::vector<Piece>> shared_pieces_ = std::make_shared<std::vector<Piece>>();
   std::vector<Piece>& pieces_ = *shared_pieces_;
   std::vector<compressed_allreduce::ParameterCodecState*> states_;  ///< those of the pieces

@@ -27,7 +27,8 @@ void GradientSum::send(std::size_t parameter, const Control& own) {
     ++passes_;
   }
   const std::span<float> gradient = payload.subspan(entry.first, entry.tensor.count);
-  // Shards divide the data already.
+  // With fixed micro-batches (`shards`), ranks have different data by construction, so the check is not
+  // needed.
   if (run_.elastic && ranks_.size() > 1 && run_.options.reducer.shards == 0 &&
       run_.elastic->same_data.is_due())
     norm_ = norm_.value_or(0) + run_.workspace().norm(gradient);
@@ -48,19 +49,20 @@ void GradientSum::finish(const Control& own) {
   }
   passes_ = 0;
   if (run_.options.reducer.stream) {
-    // Reducer::finish() does not wait for the GPU. If a rank died now, the program would apply wrong sums to
-    // its model.
+    // Reducer::finish() does not wait for the GPU. Without this wait, the death of another rank could go
+    // unnoticed, and the program would apply an incomplete sum to its model.
     reducer_->start_all();
-    ranks_.wait_all();  // all checks precede the last bucket, so they are complete too
+    ranks_.wait_all();  // the finiteness checks precede the last bucket, so they are complete too
   }
   report_if_not_finite();
   reducer_->finish();
-  await_gpu_collectives(ranks_, run_.workspace());  // a node or site may have gathered its shares
+  await_gpu_collectives(ranks_, run_.workspace());  // a node or site may still be gathering the sum
   collectives::monitor_of(ranks_)->expect(0);
 }
 
-// The sum does not tell where a NaN came from, and one step later all ranks have it. So each rank checks its
-// own gradient. With loss scaling, overflows are routine, and warnings become rarer with each one.
+// The sum does not show which rank produced a NaN, and one step later the NaN is on all ranks. Each rank
+// therefore checks its own gradient. Overflows are routine with loss scaling, so only the 1st, 2nd, 4th, 8th,
+// ... bad step gives a warning.
 void GradientSum::report_if_not_finite() {
   const std::optional<std::uint32_t> parameter = finite_.take();
   if (!parameter || !std::has_single_bit(++bad_steps_) || !is_finite(run_.parameters)) return;
@@ -92,7 +94,7 @@ Announcement& ReplicaGradient::announce(bool has_gradient) {
 bool ReplicaGradient::open_step(bool has_data, bool computes) {
   has_data_ = has_data;
   announcement_.reset();
-  // A rank that runs out of data between two passes stays in the step.
+  // If a rank runs out of data between two passes, its step continues, so keep the result of the last pass.
   if (has_data) mean_batch_.reset();
   return computes || announce(false).wait().has_data > 0;
 }
@@ -110,7 +112,8 @@ void ReplicaGradient::make_pass(bool has_gradient) {
   const Control all = announcement_->wait();
   announcement_.reset();
   mean_batch_ = all.weight / static_cast<float>(ranks_.size());
-  // With Op::sum, the step is the mean of those that Payload::scale_for_own_step() would give.
+  // With Op::sum, scale the result to the mean of the local steps that the ranks would take on their own; see
+  // Payload::scale_for_own_step().
   const float fraction =
       sum_.has_batch_means() ? *mean_batch_ : all.vote / static_cast<float>(run_.world.size());
   if (fraction != 1) gradient.scale_for_fraction(fraction);

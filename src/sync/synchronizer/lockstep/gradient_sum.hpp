@@ -12,15 +12,17 @@
 
 namespace tutti::synchronizer {
 
-/// Reduces the Payload of a step over a communicator, bucket by bucket while backward continues.
+/// Allreduces the Payload of a step over a communicator. As in DDP, each bucket is sent as soon as it is
+/// ready, while backward continues.
 class GradientSum : private base::NonCopyable {
  public:
-  /// `reducer` is a result of make_gradient_reducer() for `ranks`.
+  /// `reducer` must come from make_gradient_reducer() for the same `ranks`.
   GradientSum(const Run& run, Communicator& ranks, std::unique_ptr<Reducer> reducer);
 
   Reducer& reducer() { return *reducer_; }
 
-  /// Whether a gradient is the mean over its rank's batch. It is then multiplied by Control::weight.
+  /// Whether each rank's gradient is the mean over its own batch. If so, send() multiplies the gradient by
+  /// Control::weight, to account for unequal batch sizes.
   bool has_batch_means() const {
     return run_.options.reducer.op == Op::average && run_.options.reducer.shards == 0;
   }
@@ -33,8 +35,8 @@ class GradientSum : private base::NonCopyable {
   /// Sends the remaining gradients, and waits until the reduction has succeeded. Collective.
   void finish(const Control& own);
 
-  /// After finish() of a step in which a SameDataCheck is due: the sum of the norms of this rank's own
-  /// gradients.
+  /// Returns the sum of the norms of this rank's own gradients, if a SameDataCheck was due in this step. Call
+  /// it after finish().
   std::optional<double> take_norm() { return std::exchange(norm_, std::nullopt); }
 
  private:
@@ -43,33 +45,36 @@ class GradientSum : private base::NonCopyable {
   const Run& run_;
   Communicator& ranks_;
   std::unique_ptr<Reducer> reducer_;
-  /// Which gradients of the current backward pass are ready. With shards, a step has several passes.
+  /// Which gradients of the current backward pass are ready. With fixed micro-batches (`shards`), a step has
+  /// several passes.
   std::vector<bool> is_ready_;
   std::size_t ready_count_ = 0;
   std::size_t passes_ = 0;         ///< backward passes of this step that have begun to send gradients
-  workspace::FiniteCheck finite_;  ///< of this rank's gradients
+  workspace::FiniteCheck finite_;  ///< checks this rank's gradients before they are reduced
   std::uint64_t bad_steps_ = 0;
   std::optional<double> norm_;
 };
 
-/// Makes the ranks of a node or site one replica of local SGD, by averaging their gradients in each step.
+/// Makes the ranks of a node or site act as one replica of local SGD, by averaging their gradients in every
+/// step. This corresponds to running DDP inside each DiLoCo worker.
 ///
-/// A step consists of *passes*, each of which averages one gradient. It has several if the program calls
-/// Synchronizer::average_in_replica() more than once.
+/// A step consists of *passes*, each of which averages one gradient. There are several passes if the program
+/// calls Synchronizer::average_in_replica() more than once.
 ///
-/// 1. Each pass has an Announcement within the replica, whose `vote` counts the ranks that bring a gradient.
-///    These ranks make it with their first send, since the program may still withdraw the request.
-/// 2. A rank without data, or one that has completed its own passes, waits for the announcement and adds
+/// 1. Each pass has an Announcement within the replica, whose `vote` counts the ranks that contribute a
+///    gradient. These ranks announce only when they send their first gradient, because the program may
+///    withdraw the request until then.
+/// 2. A rank that has no data, or has completed its own passes, waits for the announcement and contributes
 ///    zeros.
-/// 3. An announcement without a vote ends the step. All ranks then take the optimizer step with the result of
-///    the last pass, as long as any of them has data.
+/// 3. An announcement without any vote ends the step. If any rank of the replica has data, all of its ranks
+///    then take the optimizer step with the result of the last pass.
 ///
-/// Invariant: the ranks of a replica have the same pace, and so skip the same steps.
+/// Invariant: the ranks of a replica have the same pace, so they skip the same steps.
 ///
-/// They need not have the same bits. Each rank still sends its own delta, so an exchange removes differences
-/// between their parameters, and the same gradients soon give them the same optimizer state. A run can thus
-/// regroup its ranks without a transfer, and all of them keep their share of the codec's work and of the
-/// links.
+/// The ranks of a replica need not be bit-identical. Each rank still sends its own delta, so an exchange
+/// removes any difference between their parameters, and their optimizer states converge because they see the
+/// same gradients. A run can therefore regroup its ranks without transferring state, and every rank keeps its
+/// share of the compression work and of the network traffic.
 class ReplicaGradient : private base::NonCopyable {
  public:
   /// Collective over `ranks`.
@@ -79,18 +84,18 @@ class ReplicaGradient : private base::NonCopyable {
 
   bool is_sending() const { return sum_.is_sending(); }
 
-  /// Returns whether any rank of the replica has data. `computes` is whether this one gets a request for a
-  /// gradient.
+  /// Begins a step, and returns whether any rank of the replica has data. `computes` is true if this rank
+  /// will be asked for a gradient.
   bool open_step(bool has_data, bool computes);
   void ready(std::size_t parameter);
 
-  /// Makes a pass with the gradient in payload(), and leaves the mean there.
+  /// Averages the gradient in payload() over the replica, in place. This is one pass.
   void average() { make_pass(true); }
 
-  /// Makes the remaining passes of the step, and leaves its gradient in payload(). Returns the mean
-  /// Run::relative_batch() of the replica's ranks.
+  /// Runs the remaining passes of the step, and leaves the averaged gradient in payload(). Returns the mean
+  /// of Run::relative_batch() over the ranks of the replica.
   float complete_step();
-  /// Gives all ranks the lowest pace that any of them has.
+  /// Sets the pace of all ranks of the replica to the lowest pace among them.
   void agree_on_pace();
 
  private:
@@ -102,10 +107,10 @@ class ReplicaGradient : private base::NonCopyable {
   Run& run_;
   Communicator& ranks_;
   GradientSum sum_;
-  bool has_data_ = true;                      ///< this rank, in the current step
+  bool has_data_ = true;                      ///< whether this rank has data in the current step
   std::optional<Announcement> announcement_;  ///< of the next pass
   std::optional<float> mean_batch_;           ///< of the last pass; empty before the first pass of a step
-  std::uint64_t counted_bytes_;               ///< the traffic of `ranks_` that the statistics include
+  std::uint64_t counted_bytes_;               ///< bytes sent on `ranks_` that the statistics already include
 };
 
 }  // namespace tutti::synchronizer

@@ -9,9 +9,11 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Adds up the gradients of all ranks in the steps that have an exchange.
+/// Runs methods that exchange gradients, such as bsp (synchronous SGD). In each step with an exchange, the
+/// stepper allreduces the gradients of all ranks.
 ///
-/// If ranks cannot run out of data, these steps need no announcement, since the Payload has the Control.
+/// The Payload carries the Control, so these steps usually need no announcement. begin_exchange() has the
+/// exceptions.
 class GradientStepper final : public LockstepStepper {
  public:
   GradientStepper(Run& run, methods::LockstepPolicy& policy)
@@ -49,11 +51,11 @@ class GradientStepper final : public LockstepStepper {
     const bool is_last = run_.step + 1 == until;
     if (!has_exchange_) {
       mark_replicas_different();
-      // At `until`, ranks must agree on stop requests, and no gradient has carried them.
+      // At `until`, the ranks must agree on stop requests, and this step had no exchange to carry them.
       if ((is_last || buffers_.is_first_step(run_.step)) && !is_announced_) announce();
     }
     run_.batch = ++run_.step;
-    // Until its optimizer step, a program may still use what it has counted in a buffer.
+    // Buffers are overwritten only now, because the program may read its own values until the optimizer step.
     if (buffers_.is_first_step(run_.step - 1)) {
       buffers_.equalize(true);
     } else if (has_exchange_) {
@@ -68,7 +70,7 @@ class GradientStepper final : public LockstepStepper {
 
   void restore(const State& state) override {
     LockstepStepper::restore(state);
-    // The ranks may have changed their buffers in a step that a failure has cancelled.
+    // A step that was cancelled by a failure may have changed the buffers differently on each rank.
     if (run_.elastic) buffers_.equalize_unchanged(true);
   }
 
@@ -84,7 +86,8 @@ class GradientStepper final : public LockstepStepper {
 
   void begin_exchange() {
     run_.exchanges.add_due(run_.step + 1);
-    // The host cannot write the Control into a payload on a GPU, so it is announced instead.
+    // A separate announcement is needed if ranks without data wait for one, if the payload is on a GPU, where
+    // the host cannot write the Control, or if BufferExchange needs its flag.
     if (!is_announced_ && (may_run_out_ || run_.options.reducer.stream || buffers_.is_enabled())) announce();
   }
 

@@ -31,20 +31,22 @@ bool has_progress_thread(const Run& run) {
   return collectives::state_of(run.world).runtime().progress->has_thread();
 }
 
-/// Returns the slowest link as the communicator knows it from its start, or else a free one.
+/// Returns the cost of the slowest link, as measured when the communicator was created. On one node, the cost
+/// is zero.
 schedule::LinkCost link_at_start(const Run& run) {
   const collectives::CommunicatorState& state = collectives::state_of(run.world);
   if (state.topology().nodes() == 1) return {.latency_s = 0, .seconds_per_byte = 0};
   return state.runtime().slowest_link(state.topology().sites);
 }
 
-/// The Job::seconds_per_byte of that link.
+/// Converts the cost of that link to a Job::seconds_per_byte, which is the cost of an allreduce.
 double seconds_per_byte_at_start(const Run& run, const methods::Job& job) {
   return 2 * (1 - 1.0 / job.senders) * link_at_start(run).seconds_per_byte;
 }
 
-/// A probe is no larger than the sparsest exchange of the model. On a link that is known to be thin, it takes
-/// only long enough to stand out from the latency.
+/// Returns the number of values in the probe. The probe is about as small as the most compressed exchange of
+/// the model. On a link that is known to have low bandwidth, it is only large enough for its transfer time to
+/// stand out from the latency.
 std::size_t probed_values(const Run& run) {
   constexpr double fewest = 4 << 10;
   constexpr double most = 2 << 20;
@@ -54,7 +56,8 @@ std::size_t probed_values(const Run& run) {
   return std::min(run.parameters.size(), static_cast<std::size_t>(std::clamp(values, fewest, most)));
 }
 
-/// Extrapolates the time of an allreduce of all gradients from one of some milliseconds. Collective.
+/// Estimates the seconds of an allreduce of all gradients, by extrapolating from a smaller allreduce that
+/// takes some milliseconds. Collective.
 double time_gradient_allreduce(const Run& run, Communicator& ranks) {
   if (ranks.size() == 1) return 0;
   Array<float> values(run.workspace());
@@ -86,7 +89,8 @@ methods::Job job_on(const collectives::Topology& topology, bool in_levels, doubl
                    .rails = in_levels ? static_cast<double>(topology.shares()) : 1,
                    .bytes_per_rail = static_cast<double>(collectives::efficient_message_bytes) * senders};
   job.with(ReplicaScope::rank).count = topology.ranks();
-  // Without levels, the results must not depend on the placement of the ranks.
+  // Without hierarchical compression, results must not depend on the placement of the ranks, so nodes and
+  // sites cannot be replicas.
   if (!in_levels) return job;
   for (const collectives::Grouping& level : topology.inner)
     job.with(level.is_of_nodes ? ReplicaScope::node : ReplicaScope::site).count =
@@ -104,8 +108,9 @@ void set_step_times(methods::Job& job, const collectives::Topology& topology,
 }
 
 void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock) {
-  // This estimate for an H100 comes from counted bytes. It has the kernels, and the fp32 sums of a node.
-  // Every GPU of the node makes those for the whole model, so the rails do not share this time.
+  // This time per parameter is an estimate for an H100, from the number of bytes moved. It covers the kernels
+  // and the fp32 sums within a node. Every GPU of the node computes those sums for the whole model, so more
+  // rails do not shorten the time.
   constexpr double seconds_on_gpu = 50e-12;
   job.codec_seconds = {};
   if (on_gpu) job.rails = 1;
@@ -119,7 +124,8 @@ void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock) {
   }
 }
 
-/// It has a codec, since a short dense allreduce may send more than the minimum to save rounds.
+/// A small allreduce that measures the bandwidth before the first plan. It uses a codec, because a small
+/// uncompressed allreduce may choose an algorithm that sends extra bytes to save rounds.
 struct JobMeter::Probe {
   explicit Probe(const Run& run)
       : values(probed_values(run)),
@@ -195,12 +201,12 @@ bool JobMeter::after_exchange(const methods::Plan& plan, bool has_data) {
   }
   ++own_samples_;
   if (++plan_.started == review_due_ && !works_.empty()) return read_review(plan);
-  // A new plan is reviewed as often as possible, since it may rest on a wrong guess.
+  // A new plan is reviewed as often as possible, because it may be based on a wrong estimate.
   const bool is_due = run_.step >= review_step_ + review_interval || plan_.started <= 6;
   const bool has_times = plan.schedule.delay == 0 || plan_.started > 2;
   if (!works_.empty() || !is_due || !has_times) return false;
   start_review(has_data);
-  // The review queues behind a delayed exchange, but ends before the following one does.
+  // The review queues behind a delayed exchange, so it is certain to be complete only one exchange later.
   review_due_ = plan_.started + (plan.schedule.delay > 0 ? 2 : 1);
   return false;
 }
@@ -210,7 +216,7 @@ void JobMeter::start_review(bool has_data) {
   own_.samples = {};
   own_samples_ = 0;
   review_step_ = run_.step;
-  // A simulated step may take no time at all.
+  // A simulated step may take no time at all, but 0 would mean that the rank has no data.
   own_step_seconds_ =
       has_data ? static_cast<float>(own_step_.add(std::max(run_.timer.step_time().count(), 1e-9))) : 0;
   if (has_data) {
@@ -250,7 +256,8 @@ bool JobMeter::read_review(const methods::Plan& plan) {
 
 void JobMeter::read_steps(const methods::Plan& plan) {
   std::vector<double> seconds(step_seconds_.begin(), step_seconds_.end());
-  // First steps differ by chance, which is no reason to leave bsp.
+  // The times of the first steps vary randomly. Treat all ranks as equally fast, so that this noise does not
+  // make the run leave bsp.
   const bool is_warm = -reduced_.negated_step_count >= 7;
   if (!is_warm && !plan.is_local) std::ranges::fill(seconds, std::ranges::max(seconds));
   set_step_times(job_, collectives::state_of(run_.world).topology(), seconds);
@@ -282,15 +289,17 @@ void JobMeter::read_exchanges(const methods::Plan& plan) {
   methods::Job without_overlap = job_;
   without_overlap.overlap = 0;
   least_seconds_per_byte_ = methods::seconds_per_byte_from(seconds, plan, without_overlap);
-  // Memory does not become slower. There, a long exchange has waited for a processor, and no codec helps.
+  // Shared memory does not lose bandwidth. A slow exchange there has waited for a CPU, and no codec would
+  // help.
   if (!shares_memory(run_) || job_.seconds_per_byte == 0 || found < job_.seconds_per_byte)
     job_.seconds_per_byte = found;
   if (plan.is_local && methods::bytes_of_exchange(plan, job_) < membership::burst_bytes) discount_bursts();
 }
 
-// A small exchange may have passed a traffic shaper as a burst, whereas the start of the job has timed long
-// messages. Links do become faster, so that bound fades, but so slowly that a plan overloads the link only
-// slightly before the true rate shows again.
+// A traffic shaper may let a small exchange through as a burst, which makes the link look faster than it is.
+// The measurement at the start of the job used long messages, so its bandwidth serves as an upper bound.
+// Links can really become faster, so the bound is relaxed in each review. That happens slowly enough that a
+// plan overloads the link only slightly before the true bandwidth becomes visible again.
 void JobMeter::discount_bursts() {
   constexpr double kept_by_review = 0.995;
   const double at_start = seconds_per_byte_at_start(run_, job_) / job_.slowdown_of_delay;
@@ -340,7 +349,7 @@ bool JobMeter::measure_idle_link(const methods::Plan& plan, bool has_data) {
     own_.negated_probe_seconds = float_seconds(probe_->began - probe_->end.get());
   }
   if (!collectives::on_any_rank(run_.world, has_data)) return false;
-  // A single call would take no time on a rank that has left the previous one late.
+  // Time two barriers, because a single one would take no time on the rank that arrives last.
   const Seconds began = run_.clock.now();
   run_.world.barrier();
   run_.world.barrier();
@@ -353,7 +362,7 @@ bool JobMeter::measure_idle_link(const methods::Plan& plan, bool has_data) {
 }
 
 void JobMeter::read_probe() {
-  // The probe of a small shard has waited behind those of the others.
+  // The probes of all shards share the link, so use the size of the largest probe.
   const auto own_count = static_cast<double>(std::exchange(probe_, nullptr)->values.size());
   const auto count = static_cast<std::size_t>(std::max(run_.max_over_shards(own_count), 1.0));
   const auto bytes = static_cast<double>(count * sizeof(bfloat16));
@@ -361,7 +370,8 @@ void JobMeter::read_probe() {
   job_.seconds_per_byte = std::max(seconds - 2 * job_.latency, 0.1 * seconds) / bytes;
   const double least = bytes < membership::burst_bytes ? seconds_per_byte_at_start(run_, job_) : 0;
 
-  // On a fast link, the probe has mostly waited for a processor, and a blocking one costs next to nothing.
+  // On a fast link, the background probe has mostly measured waits for a CPU. A blocking allreduce is more
+  // accurate, and costs almost nothing there.
   constexpr double short_time = 0.01;
   if (shares_memory(run_) || std::max(seconds, least * bytes) < short_time) {
     std::vector<float> values(2 * count);
@@ -378,14 +388,15 @@ void JobMeter::measure_nccl() {
   Array<float> value(run_.workspace());
   if (run_.workspace().stream() && run_.algorithm() != "mpi" &&
       collectives::state_of(run_.world).uses_nccl(value.assign_zeros(1))) {
-    // A resumed run has made no probe.
+    // A resumed run has not run the probe, so fall back to the measurement at the start of the job.
     const double of_hosts = std::max(job_.seconds_per_byte, seconds_per_byte_at_start(run_, job_));
     const double seconds = time_gradient_allreduce(run_, run_.world);
     job_.seconds_per_byte =
         std::max(seconds - job_.latency, 0.1 * seconds) /
         static_cast<double>(sizeof(float) * std::max<std::size_t>(run_.parameters.size(), 1));
-    // The first plan cannot know how much of an exchange backward hides. It should not give up NCCL's exact
-    // sums for a time that DDP would hide too, so it assumes half a step until a review has measured it.
+    // Before the first plan, it is unknown how much of the allreduce overlaps with backward. Assume half a
+    // step until a review has measured it, so that the run does not give up uncompressed NCCL for a cost that
+    // DDP would hide too.
     if (plan_.timed == 0) job_.overlap = job_.with(ReplicaScope::rank).steps.slowest / 2;
     if (run_.algorithm().empty() && job_.seconds_per_byte > 0)
       job_.slowdown_of_delay = std::max(1.0, of_hosts / job_.seconds_per_byte);
@@ -399,7 +410,7 @@ void JobMeter::measure_replicas(ReplicaScope largest) {
     double seconds = time_gradient_allreduce(run_, run_.ranks_of_replica(scope));
     run_.world.allreduce(seconds, Op::max, {.name = "time within replicas"});
     double& known = job_.with(scope).allreduce_seconds;
-    known = known > 0 ? std::min(known, seconds) : seconds;  // noise only lengthens it
+    known = known > 0 ? std::min(known, seconds) : seconds;  // noise only adds time
   }
   agree_with_shards();
 }

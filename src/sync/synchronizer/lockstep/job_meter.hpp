@@ -13,107 +13,116 @@
 
 namespace tutti::synchronizer {
 
-/// Describes a job without its times. `in_levels` is whether the ranks of a top-level group encode together.
+/// Returns a Job with the sizes and the topology filled in, but without any times. `in_levels` is true for
+/// hierarchical compression, where each node or site sums its values before encoding them.
 methods::Job job_on(const collectives::Topology& topology, bool in_levels, double parameters);
-/// Sets the step times of all kinds of replicas. `seconds` has the usual time of each rank, or 0 if the rank
-/// is out of data.
+/// Sets the step times for each kind of replica: rank, node and site. `seconds` has the typical step time of
+/// each rank, or 0 if the rank is out of data.
 void set_step_times(methods::Job& job, const collectives::Topology& topology,
                     std::span<const double> seconds);
-/// Sets Job::codec_seconds, which takes some hundredths of a second. For GPUs it sets an estimate instead.
+/// Measures Job::codec_seconds, which takes some tens of milliseconds. For GPUs it sets an estimate instead.
 void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock);
 
-/// Measures a job for the method `auto` while it trains. Each rank times its own steps and exchanges. A
-/// *review* shares these times in the background, in 150 bytes and 4 more for each rank.
+/// Measures step times, bandwidth and latency for the method `auto`, while training continues. Each rank
+/// times its own steps and exchanges. Every few steps, a *review* shares these times among all ranks in the
+/// background. A review sends about 150 bytes, plus 4 bytes per rank.
 ///
-/// Invariant: job() is the same on all ranks, since it depends only on the results of reviews.
+/// Invariant: job() is the same on all ranks, because it is computed only from values that all ranks have
+/// shared.
 ///
-/// **The link's rate** follows from the time between the last rank's arrival at an exchange and its end.
-/// Ranks have no common clock, but the last one has waited for nobody, so the shortest time of any rank
-/// counts. That time is too short if the exchange has a single round, in which the last rank finds the
-/// others' messages waiting. So there is a second estimate:
-/// - With local steps, a rank learns of the last arrival from the reports, which travel ahead of the deltas.
-///   The longest time since then counts too.
-/// - With bsp, ranks that leave an exchange early wait that much longer in the next one. So the shortest wait
-///   is averaged with the excess of the longest step over the longest computation.
+/// **Bandwidth** is derived from the time between the arrival of the last rank at an exchange and the end of
+/// that exchange. Ranks have no common clock. But the last rank has waited for nobody, so the shortest
+/// duration on any rank estimates this time. The estimate is too low if the exchange has a single round,
+/// because the last rank then finds the messages of the other ranks already waiting. A second estimate
+/// corrects this:
+/// - Under local SGD, the reports are sent ahead of the deltas, so their arrival tells each rank when the
+///   last rank arrived. The longest time from then to the end of the exchange is used if it exceeds the first
+///   estimate.
+/// - Under bsp, a rank that leaves one exchange early waits that much longer in the next. The second estimate
+///   is therefore the longest whole step minus the longest computation, and the two estimates are averaged.
 ///
-/// **With NCCL**, the rate is that of NCCL. The probe has timed the network of the hosts, which a delayed
-/// exchange uses. Their ratio is kept, so that the time of any exchange updates both rates.
+/// **With NCCL**, job() has the bandwidth of NCCL. Delayed exchanges use MPI or TCP instead, whose bandwidth
+/// the probe has measured. The ratio of the two is kept in Job::slowdown_of_delay, so the time of any
+/// exchange updates both bandwidths.
 ///
-/// **The latency** can be told from the rate only on an idle link, so measure_idle_link() measures it.
+/// **Latency** can be separated from bandwidth only on an idle link, so measure_idle_link() measures it.
 ///
-/// **Shards** of a model each have a JobMeter. After a review, all take the slowest link and the shortest
-/// steps that any has seen, so the invariant holds for them too. Longer steps only contain waits for another
-/// shard.
+/// **Sharded models** have one JobMeter per shard. After a review, all shards adopt the slowest link and the
+/// shortest step times that any of them has seen, so the invariant holds across shards too. A longer step
+/// time on one shard only reflects waiting for another shard.
 class JobMeter : private base::NonCopyable {
  public:
   explicit JobMeter(Run& run);
   ~JobMeter();
 
-  /// Starts a short transfer, which gives the first measure_idle_link() a rate. Further calls do nothing.
-  /// Collective.
+  /// Starts a short transfer in the background, from which the first measure_idle_link() estimates the
+  /// bandwidth. Further calls do nothing. Collective.
   void start_probe();
 
-  /// With bsp, the program has completed the gradient of a parameter.
+  /// Under bsp, call this function whenever the gradient of a parameter is ready.
   void note_ready();
-  /// This rank has waited for the exchange of bsp since `began`.
+  /// Under bsp, call this function after waiting for the gradient allreduce. The wait started at `began`.
   void note_wait(Seconds began);
 
-  /// Call it when an exchange of `plan` has started. It starts or reads a review if one is due, and returns
-  /// whether job() has news. Collective.
+  /// Call this function after each exchange of `plan` has been started. It starts or reads a review if one is
+  /// due. Returns true if job() has new measurements to decide on. Collective.
   bool after_exchange(const methods::Plan& plan, bool has_data);
   /// Waits for the review in flight, if there is one, without reading it.
   void await();
 
-  /// Updates job() before a change of plan, in four small blocking calls. Nothing but the probe may be in
-  /// flight. Returns false if no rank has data. Collective.
+  /// Measures the latency and updates job() before a change of plan, with a few small blocking collectives.
+  /// Nothing except the probe may be in flight. Returns false if no rank has data. Collective.
   bool measure_idle_link(const methods::Plan& plan, bool has_data);
-  /// Times an allreduce within each node and site that may be a replica. Collective, after
-  /// measure_idle_link().
+  /// Times an allreduce within each node and site that may become a replica. Call it after
+  /// measure_idle_link(). Collective.
   void measure_replicas(methods::ReplicaScope largest);
   /// Forgets the exchanges of the previous plan.
   void begin_plan();
 
   const methods::Job& job() const { return job_; }
 
-  /// job() assumes that the link is busy during all of Job::overlap. This is the other bound.
+  /// Job::seconds_per_byte assumes that the link was busy during all of Job::overlap. This lower bound
+  /// assumes that the link was idle until backward ended.
   double least_seconds_per_byte() const { return least_seconds_per_byte_; }
 
-  /// Whether any rank had the measurements of measure_idle_link() in the review just read. A resumed job may
-  /// have none.
+  /// Whether the last review contained a result of measure_idle_link() from any rank. A resumed job may have
+  /// none.
   bool knows_latency() const { return reduced_.negated_latency != absent; }
 
-  /// The exchanges of this plan on which job() is based.
+  /// The number of exchanges of the current plan that have been timed.
   std::uint64_t timed_exchanges() const { return plan_.timed; }
 
-  /// Whether any rank was out of data.
+  /// Whether any rank was out of data in the last review.
   bool has_idle_rank() const { return std::ranges::min(step_seconds_) == 0; }
 
   Rank slowest_rank() const {
     return static_cast<Rank>(std::ranges::max_element(step_seconds_) - step_seconds_.begin());
   }
 
-  /// Whether a newcomer downloads from any rank.
+  /// Whether a newcomer is downloading the global model from any rank.
   bool has_newcomer() const { return reduced_.has_newcomer > 0; }
 
-  /// That of the slowest newcomer; 0 unless it is known.
+  /// The seconds per byte of the slowest newcomer's download; 0 if unknown.
   double newcomer_seconds_per_byte() const { return static_cast<double>(reduced_.newcomer_seconds_per_byte); }
 
-  /// Hand what measure_idle_link() has measured on to the next generation.
+  /// These functions carry the latency and the codec times to the next generation of an elastic run.
   void save(State& common) const;
   void restore(const State& state);
 
  private:
   static constexpr std::size_t review_interval = 4;  ///< steps
-  static constexpr float absent = -1e30F;            ///< loses against the value of any other rank
+  static constexpr float absent = -1e30F;            ///< marks a missing value; ignored by a maximum
 
-  /// The seconds of one exchange. Ranks share maxima, so a time whose minimum is wanted is negated.
+  /// The times of one exchange, in seconds. A review is an allreduce with Op::max, so a value is stored
+  /// negated if its minimum is needed.
   struct Sample {
     float negated_wait = absent;
-    float since_last_arrival = 0;  ///< with bsp, since the end of the previous exchange
-    float computing = 0;           ///< with bsp, the part of that before the wait
+    float since_last_arrival = 0;  ///< under bsp, the time since the previous exchange ended
+    float computing = 0;           ///< under bsp, the part of that time before the wait began
     float overlap = 0;
   };
 
+  /// What a review allreduces. All fields must be floats.
   struct Measurements {
     std::array<Sample, review_interval> samples = {};
     std::array<float, StepTimer::remembered_steps> last_steps = {};  ///< seconds, the latest first
@@ -128,7 +137,7 @@ class JobMeter : private base::NonCopyable {
     float lacks_progress_thread = 0;
   };
 
-  /// A moving average, which starts anew after a jump that is too large for noise.
+  /// A moving average that restarts after a jump that is too large to be noise.
   struct Average {
     double add(double value);
 
@@ -136,13 +145,14 @@ class JobMeter : private base::NonCopyable {
     double count = 0;
   };
 
+  /// The measurements that are valid only for the current plan.
   struct PlanTimes {
-    std::uint64_t started = 0;  ///< exchanges
+    std::uint64_t started = 0;  ///< the number of started exchanges
     std::uint64_t timed = 0;
-    std::vector<double> seconds = {};  ///< of the last timed exchanges
+    std::vector<double> seconds = {};  ///< the durations of the last timed exchanges
     std::vector<double> overlaps = {};
     Average average = {};
-    std::optional<Seconds> last_end = {};  ///< of a wait of bsp
+    std::optional<Seconds> last_end = {};  ///< when the last wait for a bsp allreduce ended
   };
 
   struct Probe;
@@ -167,10 +177,10 @@ class JobMeter : private base::NonCopyable {
   std::optional<Seconds> first_ready_;  ///< in the current step
   Average own_step_;
   Average longest_step_;
-  Measurements own_;               ///< for the next review
-  std::size_t own_samples_ = 0;    ///< in `own_`
-  std::uint64_t review_step_ = 0;  ///< at which the last review started
-  std::uint64_t review_due_ = 0;   ///< the value of PlanTimes::started at which it is read
+  Measurements own_;               ///< this rank's input to the next review
+  std::size_t own_samples_ = 0;    ///< the number of samples in `own_`
+  std::uint64_t review_step_ = 0;  ///< the step at which the last review started
+  std::uint64_t review_due_ = 0;   ///< the value of PlanTimes::started at which the review is read
   Measurements reduced_;
   float own_step_seconds_ = 0;       ///< 0 without data
   std::vector<float> step_seconds_;  ///< of all ranks

@@ -19,8 +19,12 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Every step is a local one, which a slow rank may skip. After those that have an exchange, the ranks
-/// average their replicas: with all others or with their peers, and as parameters or as deltas.
+/// Runs local SGD, DiLoCo and the other methods that exchange parameters. Every step is a local optimizer
+/// step, which a slow rank may skip. After a step with an exchange, the replicas are averaged in one of three
+/// ways:
+/// - as deltas, by a DeltaExchange (local, diloco, and any method with a codec);
+/// - as parameters, with the neighbors in a graph (gossip);
+/// - as parameters, with all ranks (the remaining methods).
 class ParameterStepper final : public LockstepStepper {
  public:
   ParameterStepper(Run& run, methods::LockstepPolicy& policy)
@@ -90,11 +94,12 @@ class ParameterStepper final : public LockstepStepper {
     const bool is_last = run_.step + 1 == until;
     mark_replicas_different();
     if (std::exchange(is_payload_temporary_, false)) payload_.release();
-    // A slow rank keeps the batch of a step that it skips, or it might skip the same ones in every epoch.
+    // A skipped step does not consume a batch. Otherwise a slow rank might skip the same batches in every
+    // epoch.
     if (has_stepped_ || !has_data_) ++run_.batch;
     if (std::exchange(has_stepped_, false) && deltas_) deltas_->adapt_first_steps();
-    // Count the step before any collective. After a failure, the next generation would otherwise repeat a
-    // step that the replica already has.
+    // Count the step before any collective can fail. Otherwise the next generation would repeat a step that
+    // the replica has already taken.
     const bool merges = is_merge_due();
     ++run_.step;
     if (has_exchange_) run_.exchanges.add_due(run_.step);
@@ -102,8 +107,8 @@ class ParameterStepper final : public LockstepStepper {
     merge_buffers_after(run_.step);
     const bool equalizes_buffers = buffers_.is_first_step(run_.step - 1);
 
-    // A mean over all ranks may take its divisor from the announcement; gossip needs one only for ranks
-    // without data. At `until`, ranks must agree on stop requests.
+    // An average over all ranks may need the announcement for its divisor. Gossip needs an announcement only
+    // if ranks can run out of data. At `until`, the ranks must agree on stop requests.
     const bool announces_exchange = has_exchange_ && (may_run_out_ || !policy_.graph);
     if (!is_announced_ && (announces_exchange || is_last || equalizes_buffers)) announce();
     const bool is_first_fragment = !policy_.fragment || policy_.fragment(run_.step - 1) == 0;
@@ -117,9 +122,10 @@ class ParameterStepper final : public LockstepStepper {
     close_step(is_last);
   }
 
-  // An overdue exchange gets its delay again, so that a slow link stops nobody, but only once. After that, no
-  // rank takes a step until the exchange has succeeded. So a run that cannot exchange ends at the
-  // membership's limit on generations without a step.
+  // An exchange that a failure has interrupted is repeated with its delay, so that training can continue on a
+  // slow link. The extra delay is granted only once. After that, no rank takes a step until the exchange has
+  // succeeded. A run that can never complete an exchange thus ends when it reaches the membership's limit on
+  // generations without a step.
   void make_overdue_exchanges() override {
     const std::uint64_t delay = policy_.schedule.delay;
     const std::uint64_t completed = deltas_ ? deltas_->completed_until() : last_exchange_;
@@ -131,7 +137,7 @@ class ParameterStepper final : public LockstepStepper {
       while (due < latest && !policy_.exchanges_in(due - 1)) ++due;  // only one fragment can be in flight
       run_.exchanges.add_due(scheduled);
       has_data_ = has_changed();
-      announce();  // stop requests were lost with the exchange
+      announce();  // the stop requests were lost with the failed exchange
       exchange_replicas(scheduled, due);
       close_step(true);
     }
@@ -156,7 +162,7 @@ class ParameterStepper final : public LockstepStepper {
   void finish() override {
     if (deltas_) return deltas_->finish();
     if (!may_run_out_ || policy_.graph) return;
-    // The final model is the mean of the replicas. Those without data since the last exchange are left out.
+    // The final model is the mean of the replicas that have had data since the last exchange.
     Announcement changed(run_.world, Control{.has_data = has_changed() ? 1.0F : 0.0F,
                                              .weight = has_changed() ? own_steps_.weight(run_) : 0});
     const Control& all = changed.wait();
@@ -188,29 +194,30 @@ class ParameterStepper final : public LockstepStepper {
       run_.check([&] { start_global_model(state); });
     else
       begin();
-    // If the earlier run had no global model, this one has started it from each rank's own replica.
+    // If the saved state has no global model, each rank has just initialized it from its own replica, so
+    // average the copies.
     if (stores_global_model() && !state.contains(methods::global_model_name) &&
         run_.replicas == Replicas::parameters_differ)
       run_.add_up(policy_.global_model.values(), "global model", Op::average);
     LockstepStepper::restore(state);
     own_steps_.last_with_data = state.find_integer(last_own_step_name).value_or(run_.step);
-    // The mean batch of other members means nothing in a new generation.
+    // The saved batch size is relative to the mean over the old members, so it is invalid in a new
+    // generation.
     if (!run_.elastic) own_steps_.batch = static_cast<float>(state.find_real("relative_batch").value_or(0));
     if (const std::optional<std::uint64_t> saved = state.find_integer("last_exchange"))
       last_exchange_ = *saved;
     else if (run_.elastic && state.contains(methods::global_model_name))
       last_exchange_ = last_scheduled(policy_, 0, run_.step);
     else if (!run_.elastic && run_.replicas == Replicas::parameters_differ)
-      last_exchange_ = 0;  // each replica has steps of its own, even if it takes no more
+      last_exchange_ = 0;  // the replicas differ, so all count as changed
     if (run_.elastic) own_absences() = absences_in(state);
     run_.check([&] {
       check_.restore(state);
       if (deltas_) deltas_->restore(state);
       if (scaling_) scaling_->restore(state);
     });
-    if (replica_gradient_)
-      replica_gradient_->agree_on_pace();  // the ranks may have been replicas of their own
-    // The change of members may have cancelled a round of buffers.
+    if (replica_gradient_) replica_gradient_->agree_on_pace();  // each rank may have been a separate replica
+    // The change of members may have cancelled an exchange of model buffers.
     if (run_.elastic) buffers_.equalize_unchanged(!check_.has_bad_buffers());
   }
 
@@ -229,7 +236,7 @@ class ParameterStepper final : public LockstepStepper {
     });
   }
 
-  /// Returns the result of ReplicaGradient::complete_step().
+  /// Calls ReplicaGradient::complete_step(), records how long that takes, and returns its result.
   float complete_replica_step() {
     const Seconds began = run_.clock.now();
     const float batch = replica_gradient_->complete_step();
@@ -243,7 +250,7 @@ class ParameterStepper final : public LockstepStepper {
 
   bool stores_global_model() const { return policy_.global_model.is_stored(deltas_.has_value()); }
 
-  /// Continues with the global model of a state, or else with a copy of the replica.
+  /// Takes the global model from `state`, or copies the replica if the state has no global model.
   void start_global_model(const State& state) {
     const std::size_t count = stores_global_model() ? run_.parameters.size() : 0;
     policy_.global_model.release();
@@ -253,7 +260,7 @@ class ParameterStepper final : public LockstepStepper {
     if (run_.step > 0) check_.assume_earlier_deltas(state, policy_.global_model.values());
   }
 
-  /// Saves all but the state of `deltas_`.
+  /// Saves everything except the state of `deltas_` and of the model buffers.
   void save_progress(State& common, State& own) {
     save_policy(common, own);
     own.set_integer(last_own_step_name, own_steps_.last_with_data);
@@ -324,7 +331,7 @@ class ParameterStepper final : public LockstepStepper {
     run_.parameters.update(run_.parameters.all(), merge_part, workspace_);
   }
 
-  /// Returns the sum of the replicas, each multiplied by the factor that its rank passes.
+  /// Allreduces the parameters of all ranks, each multiplied by that rank's `factor`, and returns the sum.
   std::span<float> sum_of(float factor) {
     const std::span<float> sum = mean_.resize(run_.parameters.size());
     if (factor > 0)
@@ -337,16 +344,17 @@ class ParameterStepper final : public LockstepStepper {
     return sum;
   }
 
-  /// Returns the mean of the replicas that have changed; the others would only hold it back. By default, the
-  /// sum of their weights is read from the latest announcement, which travels beside the replicas.
+  /// Returns the weighted mean of the replicas that have had data since the last exchange. Including the
+  /// unchanged replicas would only dilute the progress. `weights` is the sum of the weights, which by default
+  /// comes from the latest announcement.
   std::span<const float> mean_of_changed(std::optional<float> weights = {}) {
     const std::span<float> mean = sum_of(has_changed() ? own_steps_.weight(run_) : 0);
     workspace_.divide(mean, static_cast<double>(weights ? *weights : latest_announcement().weight));
     return mean;
   }
 
-  /// Returns the mean of this replica and those of its peers. They are added in rank order, so both ranks of
-  /// a pair get the same bits.
+  /// Returns the mean of this replica and its gossip neighbors. The replicas are added in rank order, so both
+  /// ranks of a pair get bit-identical results.
   std::span<const float> mean_with_peers() {
     const methods::Peers peers = policy_.graph(run_.step);
     const auto models = std::make_shared<NeighborModels>();
@@ -365,16 +373,17 @@ class ParameterStepper final : public LockstepStepper {
     return mean;
   }
 
-  Workspace& workspace_;  ///< the host if there is a graph
+  Workspace& workspace_;  ///< always the host for gossip
   Array<float> payload_;  ///< allocated only if the program asks for it
-  bool is_payload_temporary_ =
-      false;  ///< whether it is from set_payload(), so the program may not need it again
+  /// True if `payload_` came from set_payload(). It is then freed after the step, because the program may
+  /// never ask for it again.
+  bool is_payload_temporary_ = false;
   Array<float> mean_;
   OwnSteps own_steps_;
   std::uint64_t last_exchange_;  ///< the last step after which an exchange was started
   bool has_stepped_ = false;     ///< whether this rank has taken the current step
   ReplicaCheck check_;
-  std::uint64_t drops_before_buffers_ = 0;           ///< when their last round started
+  std::uint64_t drops_before_buffers_ = 0;           ///< check_.seen_drops() when the buffers were last sent
   std::optional<ReplicaGradient> replica_gradient_;  ///< only if the replica has several ranks
   std::optional<DeltaExchange> deltas_;
   std::optional<RateScaling> scaling_;  ///< only with `deltas_`

@@ -20,7 +20,8 @@ bool LockstepStepper::open_step(std::uint64_t until, bool has_data) {
   has_data_ = has_data;
   is_announced_ = false;
   if (has_data) {
-    // A vote needs the gradient, and only then is it known whether this step has an exchange.
+    // If the policy votes, the vote depends on the gradient, so vote() decides later whether this step has an
+    // exchange.
     has_exchange_ = !policy_.vote && policy_.exchanges_in(run_.step);
     return true;
   }
@@ -58,7 +59,7 @@ void LockstepStepper::vote() {
 }
 
 Request LockstepStepper::local_update(bool blocks, Rank replica_ranks) {
-  // Check the op first, since payload() may allocate a buffer that the program never uses.
+  // Test the op first, because payload() may allocate a buffer that the program would never use.
   if (run_.options.reducer.op == Op::sum && replica_ranks == 1) Payload(run_, payload()).scale_for_own_step();
   return {.shares_gradient = replica_ranks > 1,
           .blocks = blocks || buffers_.is_first_step(run_.step),
@@ -123,7 +124,7 @@ const Control& LockstepStepper::latest_announcement() {
 }
 
 std::size_t LockstepStepper::lag() const {
-  // Through its peers, a rank is at most this many exchanges ahead of any other.
+  // Gossip ranks wait only for their neighbors, so a rank can be up to this many exchanges ahead of another.
   if (policy_.graph) return static_cast<std::size_t>(run_.world.size());
   return policy_.schedule.delay > 0 ? 1 : 0;
 }

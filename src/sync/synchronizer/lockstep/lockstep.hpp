@@ -12,10 +12,11 @@
 
 namespace tutti::synchronizer {
 
-/// An asynchronous allreduce of all ranks' Controls.
+/// A small asynchronous allreduce that sums the Control of all ranks. It tells each rank whether any rank
+/// still has data or wants to stop, and the total weight of the contributions.
 class Announcement : private base::NonCopyable {
  public:
-  /// Either all ranks or none pass `changed_buffers`; see BufferExchange.
+  /// Either all ranks pass `changed_buffers`, or none does; see BufferExchange.
   Announcement(Communicator& world, const Control& own, std::optional<bool> changed_buffers = {})
       : sum_{own, changed_buffers.value_or(false) ? 1.0F : 0.0F},
         work_(world.allreduce_async(
@@ -41,22 +42,25 @@ class Announcement : private base::NonCopyable {
   Work work_;
 };
 
-/// All ranks pass through the same steps, and the policy says after which ones they combine gradients or
-/// replicas.
+/// The base class for methods in which all ranks count the same steps and communicate at the same steps, such
+/// as synchronous SGD and DiLoCo. The policy decides which steps have an exchange. This class implements the
+/// outline of a step and the announcements. GradientStepper adds the exchange of gradients, and
+/// ParameterStepper adds the exchange of parameters or deltas.
 ///
-/// **Announcements.** Before an exchange, each rank starts an allreduce of its Control. Ranks with data
-/// continue at once. A rank without data waits for the sum. If any rank still has data, it skips ahead to
-/// that exchange and takes part; otherwise all ranks synchronize. A policy's vote travels in an announcement,
-/// and a step that ends at `until` has one too, as has the first step of a model with buffers.
+/// **Uneven data.** A rank that has run out of data must still join the collectives of the other ranks, as
+/// with PyTorch's Join. Before each exchange, every rank therefore starts an Announcement. Ranks with data
+/// continue without waiting for the result, while a rank without data waits. If any rank still has data, the
+/// waiting rank skips ahead to the step of that exchange and takes part. Otherwise all ranks have reached a
+/// synchronization point.
 ///
-/// Invariant: all ranks call the same collectives in the same order, with or without data.
+/// A step also has an announcement if the policy votes, if the step ends at `until`, or if it is the first
+/// step of a model with buffers.
 ///
-/// Announcements also carry stop requests. They are read lag() announcements later, so that they do not turn
-/// a gossip or delayed exchange into a barrier. The lag is the same everywhere, so all ranks stop after the
-/// same step.
+/// **Stop requests** travel in the announcements too. A rank reads each announcement only after lag() further
+/// announcements, because reading it at once would turn a gossip exchange or a delayed exchange into a
+/// barrier. All ranks use the same lag, so they stop after the same step.
 ///
-/// This class has what does not depend on the payload: the course of a step, and the announcements. One
-/// derived class exchanges gradients, and the other parameters.
+/// Invariant: all ranks call the same collectives in the same order, whether or not they have data.
 class LockstepStepper : public Stepper {
  public:
   void await() override;
@@ -78,24 +82,25 @@ class LockstepStepper : public Stepper {
   /// Returns Control::weight of this rank in the current step.
   virtual float weight() const = 0;
 
-  /// Waits for an exchange that an earlier step has left in flight, so that another collective may start.
+  /// Waits for an exchange that an earlier step has left in flight. The next collective may start afterwards.
   virtual void await_exchange() {}
 
-  /// Skips steps without an exchange, in which this rank has no data.
+  /// Advances a rank without data to `step`. The skipped steps must have no exchange.
   virtual void skip_to(std::uint64_t step);
 
-  /// Begins a step. A rank without data skips ahead to the next announced step. Returns false if no rank has
-  /// data; they have then met.
+  /// Begins a step. A rank without data skips ahead to the next step with an announcement. Returns false if
+  /// no rank has data, in which case all ranks are at a synchronization point.
   bool open_step(std::uint64_t until, bool has_data);
-  /// Throws unless this rank may be without data while others have some.
+  /// Throws unless the options allow this rank to run out of data before the other ranks.
   void require_uneven_data() const;
-  /// `shares` is whether other ranks wait for the gradient.
+  /// Returns a request for a gradient. `shares` is true if other ranks wait for that gradient.
   Request gradient_request(bool shares) const;
-  /// If the policy votes, lets the gradients of all ranks decide whether this step has an exchange.
+  /// If the policy votes, as selsync does, each rank votes on its own gradient, and the votes decide whether
+  /// this step has an exchange.
   void vote();
-  /// Asks for an optimizer step with the gradient of this rank's replica.
+  /// Returns a request for a local optimizer step, which uses only the gradient of this rank's replica.
   Request local_update(bool blocks, Rank replica_ranks = 1);
-  /// Reads the announcements that are due after a step. At `until`, that is all of them.
+  /// Reads the announcements that are due after a step. If the step ends at `until`, all of them are due.
   void close_step(bool is_last);
 
   Control own_control() const;
@@ -103,9 +108,9 @@ class LockstepStepper : public Stepper {
   /// Waits for the latest announcement, and returns its sum.
   const Control& latest_announcement();
 
-  /// Waits for the round of buffers in transit, if there is one. It belongs to the latest announcement.
+  /// Waits for the exchange of model buffers that was started with the latest announcement, if there is one.
   void receive_buffers();
-  /// Merges the round of buffers if it is due after `step` steps; see BufferExchange::merge().
+  /// Applies the received model buffers if they are due after `step` steps; see BufferExchange::merge().
   void merge_buffers(std::uint64_t step, bool is_healthy = true, bool are_all_healthy = true);
 
   void mark_replicas_different();
@@ -122,13 +127,16 @@ class LockstepStepper : public Stepper {
   bool is_announced_ = false;
 
  private:
-  /// Returns the first step from the current one on that has an exchange, ends at `until`, or equalizes
-  /// buffers.
+  /// Returns the next step that has an exchange, ends at `until`, or broadcasts the model buffers for the
+  /// first time. That may be the current step.
   std::uint64_t next_announced_step(std::uint64_t until) const;
+  /// Returns how many announcements may remain unread at the end of a step.
   std::size_t lag() const;
-  /// Reads all announcements but the last `kept`. A stop request stops the run, and then all are read.
+  /// Reads all announcements except the last `kept`. If one contains a stop request, the function stops the
+  /// run and reads the remaining announcements too.
   void read_announcements(std::size_t kept);
-  /// No rank has data. They may have run out in different steps since the last exchange.
+  /// Call this function when no rank has data. The ranks may have run out in different steps since the last
+  /// exchange, so they all advance to the highest step of any rank.
   void reach_sync_point();
 
   std::deque<Announcement> unread_;  ///< oldest first

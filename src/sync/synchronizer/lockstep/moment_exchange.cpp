@@ -15,15 +15,15 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Moments are squares, so this allows gradients that are 100 times those of the median rank.
+/// Second moments are squares, so this limit allows gradients 100 times as large as those of the median rank.
 constexpr double max_ratio_of_moments = 1e4;
 /// Ranks whose optimizer step counts are within this factor of each other are treated as having the same Adam
 /// bias correction.
 constexpr double max_ratio_of_updates = 1.1;
-/// From this many optimizer steps on, the bias correction is below 6 % for β₂ ≤ 0.999.
+/// After this many optimizer steps, the bias correction is below 6 % for β₂ ≤ 0.999.
 constexpr std::uint64_t updates_without_bias = 3000;
 
-/// Returns a rank whose norm is not finite, or far above the median of those that are not zero.
+/// Returns a rank whose norm is not finite, or is far above the median of the nonzero norms.
 std::optional<Rank> find_outlier(const std::vector<double>& norms) {
   std::vector<double> usable;
   std::ranges::copy_if(norms, std::back_inserter(usable),

@@ -12,7 +12,8 @@ namespace tutti::synchronizer {
 float RateScaling::next_factor(double replicas, double relative_batch) {
   constexpr double max_factor = 2;
   if (run_.step >= methods::GlobalModel::ramp_steps) return 1;
-  // A large batch has less noise. A small one gets no more than the others, or its replica might diverge.
+  // A replica with a large batch has less gradient noise, and needs a smaller factor. A replica with a small
+  // batch gets no larger factor than the others, because it might diverge.
   const double noise_ratio = replicas / std::max(1.0, relative_batch);
   const double gain = methods::GlobalModel::automatic_gain({.replicas = replicas, .step = run_.step});
   const double factor = std::clamp(std::sqrt(noise_ratio) / gain, 1.0, max_factor);
@@ -30,7 +31,7 @@ float RateScaling::next_factor(double replicas, double relative_batch) {
   return is_applied ? static_cast<float>(factor) : 1;
 }
 
-// The count is a real number too, since an elastic run makes the integers of all members equal.
+// The step count is saved as a real number, because an elastic run makes saved integers equal on all members.
 void RateScaling::save(State& own) const {
   own.set_real("rate_scaling/steps", steps_);
   own.set_real("rate_scaling/excess", excess_);

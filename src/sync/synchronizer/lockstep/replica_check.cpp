@@ -22,23 +22,25 @@
 namespace tutti::synchronizer {
 namespace {
 
+/// A delta is suspicious if its norm exceeds the norm that it is compared with by this factor.
 constexpr double max_ratio = 30;
-/// A delta below this fraction of the model's norm does no harm. Without this bound, the rounding of bf16
-/// or one hard sample late in training would stand out among deltas that are nearly 0.
+/// A delta below this fraction of the model's norm is harmless. Late in training, deltas are nearly 0.
+/// Without this bound, a bf16 rounding error or one hard sample would then look like a divergence.
 constexpr double negligible = 1.0 / 64;
-/// A replica that is dropped this often stays bad, unless it was healthy for two periods in between.
+/// This many drops of one replica are an error. Two healthy periods reset the count.
 constexpr std::uint8_t max_drops = 3;
-/// Values of the optimizer's state that are checked in an exchange.
+/// The number of second moments that are checked in each exchange.
 constexpr std::size_t max_sample = 256;
 
-/// Whether a report tells how large the deltas of a healthy rank are.
+/// Whether a report can serve as a reference for the norm of a healthy delta.
 bool is_reference(const DeltaReport& report) {
   return report.steps > 0 && report.presence > 0 && report.largest_norm > 0 &&
          std::isfinite(report.largest_norm);
 }
 
-/// Returns the norm that the other replicas lead one to expect of a rank's delta. Empty if none has taken a
-/// step.
+/// Returns the norm that the delta of `own_rank` should have, judging by the other replicas: the median of
+/// their norms, each scaled up if that replica took fewer steps. Returns nothing if no other replica can
+/// serve as a reference.
 std::optional<double> expected_norm(std::size_t own_rank, std::span<const DeltaReport> reports,
                                     const std::vector<bool>& is_healthy, const ReplicaMap& replicas) {
   const DeltaReport& own = reports[own_rank];
@@ -55,7 +57,7 @@ std::optional<double> expected_norm(std::size_t own_rank, std::span<const DeltaR
   return others.empty() ? std::nullopt : std::optional(base::median(std::move(others)));
 }
 
-/// Saturates at infinity.
+/// Converts a norm to float. NaN and values that are too large become infinity.
 float to_float(double norm) {
   return norm <= static_cast<double>(std::numeric_limits<float>::max())
              ? static_cast<float>(norm)
@@ -77,7 +79,8 @@ std::string reason_to_drop(std::size_t rank, std::span<const DeltaReport> report
 
 std::vector<bool> find_healthy_ranks(std::span<const DeltaReport> reports, const ReplicaMap& replicas) {
   std::vector<bool> is_healthy(reports.size(), true);
-  // A bad rank must not serve as a reference, so repeat the test without it until nothing changes.
+  // A diverged rank must not serve as a reference, so repeat the test without such ranks until the result no
+  // longer changes.
   for (std::vector<bool> references; references != is_healthy;) {
     references = is_healthy;
     for (std::size_t rank = 0; rank < reports.size(); ++rank) {
@@ -88,7 +91,8 @@ std::vector<bool> find_healthy_ranks(std::span<const DeltaReport> reports, const
                                   : own.size != DeltaReport::Size::outlier;
     }
   }
-  // The gradients of a bad rank are in the optimizer of its whole replica.
+  // The gradients of a diverged rank have reached the optimizers of all ranks of its replica, so drop them
+  // all.
   std::vector<double> is_bad;
   for (const bool healthy : is_healthy) is_bad.push_back(healthy ? 0 : 1);
   is_bad = replicas.largest_of(is_bad);
@@ -104,7 +108,7 @@ ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
       sample_check_(sample_.workspace()) {}
 
 void ReplicaCheck::assume_earlier_deltas(const State& restored, std::span<const float> global_model) {
-  constexpr double fraction_of_model = 1.0 / 8;  // early in training, a period may change this much
+  constexpr double fraction_of_model = 1.0 / 8;  // early in training, a delta may be this large
   if (drops_ && !restored.contains("peak_norm"))
     peak_norm_ = to_float(fraction_of_model * run_.workspace().norm(global_model));
 }
@@ -121,8 +125,9 @@ void ReplicaCheck::set_norm(std::size_t fragment, double norm) {
   fragments_[fragment].norm = std::isfinite(to_float(norm)) ? to_float(norm) : 0;
 }
 
-// One huge gradient makes Adam's second moment infinite, and the replica then stands still for ever. That
-// hits nearly all values, so a sample finds it.
+// One huge gradient makes Adam's second moments infinite. All later updates are then zero, so the delta looks
+// harmless although the replica has stopped learning. Nearly all values are affected, so a small sample is
+// enough.
 void ReplicaCheck::sample_optimizer() {
   if (!drops_) return;
   const std::span<const Tensors::Entry> moments = run_.second_moments.entries();
@@ -210,7 +215,8 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const DeltaReport> rep
   }
   const auto exchanges_per_period = static_cast<float>(fragments_.size());
   Fragment& part = fragments_[fragment];
-  // Steps since the report belong to the next exchange. If it has saturated, their number is unknown.
+  // Steps taken since the report count towards the next exchange. If the count in the report has saturated,
+  // their number is unknown.
   part.steps = own.steps == std::numeric_limits<std::uint8_t>::max()
                    ? 0
                    : std::max(0.0F, part.steps - static_cast<float>(own.steps));
@@ -220,8 +226,8 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const DeltaReport> rep
     if (is_healthy[i]) peak_norm_ = std::max(peak_norm_, reports[i].norm);
   }
 
-  // With no other rank's update to compare with, a large norm may just mean a higher learning rate. Raise the
-  // outlier threshold, so that this does not end the run.
+  // If there is no other replica to compare with, a large norm may just mean that the learning rate has
+  // risen. Raise the threshold, so that repeated drops do not end the run.
   if (!is_healthy[rank] && std::isfinite(own.norm) &&
       !expected_norm(rank, reports, is_healthy, run_.replica_map)) {
     usual_norm_ *= static_cast<float>(max_ratio);
@@ -293,7 +299,7 @@ std::vector<bool> ReplicaCheck::with_healthy_buffers(const std::vector<bool>& is
   return std::ranges::max(all) == 0 ? is_healthy : std::vector<bool>(all.begin(), all.end());
 }
 
-// Integers must be equal on all ranks of an elastic run, so the counts of a rank are floats.
+// An elastic run makes saved integers equal on all ranks, so per-rank counts are saved as floats.
 void ReplicaCheck::save(State& common, State& own) const {
   common.set_real("peak_norm", static_cast<double>(peak_norm_));
   for (std::size_t i = 0; i < fragments_.size(); ++i)

@@ -10,103 +10,114 @@
 
 namespace tutti::synchronizer {
 
-/// What a rank tells all others about its delta of one fragment.
+/// What a rank tells all other ranks about its delta of one fragment. The reports are allgathered with each
+/// exchange. Checkpoints store them as raw bytes, so the layout is a part of the saved format.
 struct DeltaReport {
-  /// How the delta compares with those of earlier exchanges.
+  /// How the norm of the delta compares with earlier exchanges. A rank computes this without communication.
   enum class Size : std::uint8_t {
     usual,
-    unknown,     ///< there is no earlier exchange, or it is larger than all, but not far larger than old ones
-    outlier,     ///< far larger, or not finite; it is bad unless the other ranks have changed as much
-    seen_before  ///< far larger than recent ones, but no larger than an old one
+    unknown,     ///< far above recent deltas, and somewhat above all earlier ones; or there are none yet
+    outlier,     ///< far above all earlier deltas, or not finite; healthy only if other replicas are similar
+    seen_before  ///< far above recent deltas, but no larger than some earlier delta
   };
 
   float norm = 0;
-  /// The largest norm among this rank's fragments, as last measured. Its data may not touch this one.
+  /// The largest norm among all fragments of this rank, as last measured. Ranks are compared with this norm,
+  /// because a rank's data may hardly affect the current fragment.
   float largest_norm = 0;
   float pace = 1;
-  float factor = 1;  ///< by which the delta is multiplied in the sum; see weights.hpp
+  float factor = 1;  ///< the weight of the delta in the sum; see weights.hpp
   float presence = 1;
-  float step_seconds = 0;        ///< 0 unless the pace follows it, and there is a new measurement
-  std::uint32_t idle_steps = 0;  ///< of the run, since the rank has run out of data
-  std::uint8_t steps = 0;        ///< own steps since the fragment's last exchange; it saturates
-  bool has_data = false;   ///< whether the rank has had data since then, even if it has skipped the steps
-  std::uint8_t drops = 0;  ///< how often the replica has recently been dropped
+  float step_seconds = 0;        ///< the newly measured step time under pace=auto; otherwise 0
+  std::uint32_t idle_steps = 0;  ///< steps of the run since this rank ran out of data
+  std::uint8_t steps = 0;        ///< optimizer steps since the fragment's last exchange, at most 255
+  bool has_data = false;         ///< whether the rank has had data since then, even if it skipped all steps
+  std::uint8_t drops = 0;        ///< how often the replica has recently been dropped
   Size size = Size::usual;
 };
 
-/// Returns for each rank whether its delta is healthy; see ReplicaCheck.
+/// Returns for each rank whether its replica is healthy, by the rules of ReplicaCheck.
 std::vector<bool> find_healthy_ranks(std::span<const DeltaReport> reports, const ReplicaMap& replicas);
 
-/// The entry of a saved state that counts a replica's drops. A newcomer does not inherit it.
+/// The key under which a saved state counts the drops of a replica. A newcomer does not inherit this entry.
 inline constexpr const char* drops_name = "drops";
 
-/// Finds diverged replicas, such as one whose GPU has produced a NaN or a huge value, and keeps them out of
-/// the global model.
+/// Detects diverged replicas, such as one whose GPU has produced a NaN or a huge value, and keeps their
+/// deltas out of the global model.
 ///
-/// A delta is bad if it is not finite, or if its norm is more than 30 times both
-/// - that of recent exchanges, which a rank checks by itself, and
-/// - the median of the ranks of other replicas that have taken a step, scaled up if they have taken fewer.
+/// A replica has diverged if its delta is not finite, or if the norm of its delta is more than 30 times as
+/// large as both of these references:
+/// - the norm of recent deltas, which each rank checks on its own;
+/// - the median norm of the other replicas, scaled up for replicas that have taken fewer steps.
 ///
-/// Both refer to the fragment that changes most, since the data of some ranks may not touch an embedding or
-/// an expert. Healthy runs reach a factor of about 13, with very uneven paces and data. A delta that is tiny
-/// beside the model is never bad. Without another rank to compare with, neither is one of a size that the run
-/// has had before, as at a warm restart of the learning rate. A rank with fewer steps may not have felt such
-/// a restart yet, so it is no witness against a familiar delta. All ranks judge the same Reports, so they
-/// agree without another message.
+/// Healthy runs reach a ratio of about 13 if their paces and data are very uneven. Both references use the
+/// fragment that changes most, because the data of some ranks may never touch an embedding or an expert.
 ///
-/// A diverged replica restarts from the global model, with a cleared optimizer. This stops accidents, but
-/// neither a slow divergence nor an adversary.
+/// Three exceptions prevent false alarms:
+/// - A delta that is tiny compared with the model is always healthy.
+/// - If there is no other replica to compare with, a finite delta is healthy unless it is far larger than all
+///   earlier deltas of the run. This allows warm restarts of the learning rate.
+/// - A replica that has taken fewer steps may not have reached such a restart yet. It is therefore not used
+///   as a reference for a delta of Size::seen_before.
+///
+/// All ranks apply these rules to the same reports, so they agree without further communication.
+///
+/// A diverged replica is *dropped*: its delta is excluded, and it restarts from the global model with a
+/// cleared optimizer state. The check protects against accidents, but not against a slow divergence or an
+/// adversary.
 class ReplicaCheck {
  public:
-  /// Unless it `drops`, deltas of any size are accepted, and one that is not finite is an error.
+  /// If `drops` is false, finite deltas of any size are accepted, and a delta that is not finite is an error.
   ReplicaCheck(Run& run, std::size_t fragments, bool drops);
 
   bool drops() const { return drops_; }
 
-  /// The run has taken steps. Unless `restored` has the size of their deltas, this estimates it from
-  /// `global_model`, which has all parameters.
+  /// Call this function when local SGD starts in the middle of a run. If `restored` does not record the norm
+  /// of earlier deltas, the function estimates that norm from `global_model`, which holds all parameters.
   void assume_earlier_deltas(const State& restored, std::span<const float> global_model);
 
-  /// This rank has taken an optimizer step.
+  /// Call this function for each optimizer step of this rank.
   void count_step();
 
   /// Whether the norm of a fragment's delta has never been measured, although this rank has taken a step.
   bool lacks_norm(std::size_t fragment) const;
   void set_norm(std::size_t fragment, double norm);
 
-  /// Describes this rank's delta, whose norm `measure` returns after waiting for Run::workspace().
-  /// `global_model` is what that is measured from.
+  /// Returns the report for this rank's delta of a fragment. `measure` must wait for Run::workspace() and
+  /// return the norm of the delta. `global_model` is the same fragment of the global model.
   DeltaReport report(std::size_t fragment, const std::function<double()>& measure,
                      std::span<const float> global_model, bool has_data);
 
-  /// Throws on all ranks if no replica is healthy. Collective if it throws.
+  /// Throws on all ranks if no replica is healthy, or if any has diverged and drops() is false. Collective if
+  /// it throws.
   void require_any_healthy(const std::vector<bool>& is_healthy) const;
-  /// Also throws if a replica stays bad. In an elastic run only its rank does, and the others go on.
+  /// Like require_any_healthy(), but also throws if a replica diverges repeatedly. In an elastic run, only
+  /// the rank of that replica throws, and the other members continue.
   void require_recoverable(std::span<const DeltaReport> reports, const std::vector<bool>& is_healthy) const;
 
-  /// Records a completed exchange of a fragment.
+  /// Updates the reference norms and the counters after an exchange of a fragment has been merged.
   void record(std::size_t fragment, std::span<const DeltaReport> reports,
               const std::vector<bool>& is_healthy);
 
-  /// Warns about the replicas that are not healthy.
+  /// Logs a warning for each dropped replica, and notes that its model buffers need a repair.
   void warn_of_diverged(std::span<const DeltaReport> reports, const std::vector<bool>& is_healthy,
                         std::uint64_t step);
-  /// Counts a drop of this rank's replica, and clears its optimizer. The caller replaces the parameters.
+  /// Counts a drop of this rank's replica, and clears its optimizer state. The caller resets the parameters.
   void restart();
 
-  /// Gives replicas that were dropped the buffers of a healthy one, since a NaN stays in a running mean
-  /// forever. Collective. It cannot run in warn_of_diverged(): ranks without data call that later, so
-  /// collectives would be mismatched.
+  /// Copies the model buffers of a healthy replica to the dropped replicas, because a NaN would stay in a
+  /// running mean forever. Collective. This cannot be a part of warn_of_diverged(): ranks without data call
+  /// that function at a later point, so the collectives would not match.
   void repair_buffers();
-  /// The same, also for a restart that the other ranks have not learned of yet.
+  /// Like repair_buffers(), but also covers a restart that the other ranks do not know about yet.
   void repair_all_buffers();
-  /// Returns for each rank whether it is healthy, and has no buffers that await a repair. If no rank is like
-  /// that, it returns `is_healthy`. Collective.
+  /// Returns for each rank whether it is healthy and its model buffers need no repair. If no rank meets both
+  /// conditions, returns `is_healthy`. Collective.
   std::vector<bool> with_healthy_buffers(const std::vector<bool>& is_healthy) const;
 
   bool has_bad_buffers() const { return has_bad_buffers_; }
 
-  /// How often this object has seen the replica of any rank dropped.
+  /// The number of drops, of any rank, that this object has seen.
   std::uint64_t seen_drops() const { return seen_drops_; }
 
   void save(State& common, State& own) const;
@@ -114,7 +125,7 @@ class ReplicaCheck {
 
  private:
   struct Fragment {
-    float steps = 0;  ///< of this rank, since the last exchange
+    float steps = 0;  ///< this rank's optimizer steps since the last exchange
     float norm = -1;  ///< of this rank's last delta; negative if it was never measured
   };
 
@@ -128,11 +139,11 @@ class ReplicaCheck {
   std::vector<Fragment> fragments_;
   Array<float> sample_;
   workspace::FiniteCheck sample_check_;
-  float usual_norm_ = 0;  ///< of recent exchanges; 0 if there was none
-  float peak_norm_ = 0;   ///< of all exchanges so far; the same on all ranks
+  float usual_norm_ = 0;  ///< the typical norm of recent deltas; 0 before the first exchange
+  float peak_norm_ = 0;   ///< the largest norm of any healthy delta so far; the same on all ranks
   std::uint64_t seen_drops_ = 0;
   float recent_drops_ = 0;
-  float healthy_exchanges_ = 0;   ///< with own steps, since the last drop
+  float healthy_exchanges_ = 0;   ///< exchanges since the last drop for which this rank took steps
   bool has_bad_buffers_ = false;  ///< on this rank
   bool needs_repair_ = false;     ///< on any rank
 };

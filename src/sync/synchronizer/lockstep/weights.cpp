@@ -19,7 +19,7 @@ void set_weight(DeltaReport& report, const Run& run, const OwnSteps& own_steps, 
   const std::vector<Attendance>& all = run.elastic->attendance;
   const Attendance& own = all[static_cast<std::size_t>(run.world.rank())];
   const base::Range steps{since, run.step};
-  std::set<std::size_t> ends{steps.last};  // of the stretches in which the same replicas were present
+  std::set<std::size_t> ends{steps.last};  // the same replicas were present between two consecutive ends
   double all_samples = 0;
   for (const Attendance& replica : all) {
     all_samples += static_cast<double>(replica.samples);
@@ -70,8 +70,8 @@ Weights weights_of(std::span<const DeltaReport> reports, const std::vector<bool>
     most_own_steps = std::max(most_own_steps, report.presence * report.pace);
   }
   if (norms.empty()) return {};
-  // A replica that is left out may be the only one with some steps. The others must not be stretched to
-  // replace those.
+  // An excluded replica may be the only one that was present for some steps. The deltas of the other replicas
+  // must not be scaled up to make up for those steps.
   const float full_presence = lacks_steps ? longest_presence : 1;
   std::ranges::sort(norms);
   const auto full_norm = static_cast<double>(norms[norms.size() / 2]);
@@ -95,8 +95,9 @@ Weights weights_of(std::span<const DeltaReport> reports, const std::vector<bool>
     }
     weights.divisor += static_cast<double>(report.factor) * progress;
   }
-  // The sum also has what the owners of a codec have left over from the deltas of faster replicas that are
-  // now left out. The small factors of slow replicas alone would multiply that by 1 / pace².
+  // With a codec, the sum also contains the owners' residuals from earlier exchanges. If the fastest replicas
+  // are now excluded, dividing by the small factors of the slow replicas alone would amplify those residuals
+  // by 1 / pace².
   const auto slowness = static_cast<double>(std::max(1.0F, highest_pace_left_out / highest_pace));
   weights.divisor *= slowness * slowness;
   return weights;

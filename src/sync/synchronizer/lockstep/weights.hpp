@@ -6,44 +6,46 @@
 
 #include "synchronizer/lockstep/replica_check.hpp"
 
-/// How much a replica counts in an exchange. The mean of the deltas is
+/// The weight of each replica in the average of the deltas. DiLoCo uses a plain mean. Here, replicas may have
+/// different batch sizes, may skip steps, and may join or leave between two exchanges, so the average is
 ///
 ///     Σ factor · delta  /  Σ factor · presence
 ///
-/// - The *factor* is the replica's part of the samples in the steps that it was present for, times the number
-///   of ranks, times the square of its pace. So it is 1 in a fixed job with equal batches and paces. A rank
-///   multiplies its delta by it before sending.
-/// - The *presence* is the fraction of the steps since the last exchange that the replica was there for. A
-///   newcomer that begins at the global model lacks the earlier steps, and a straggler those that a new
-///   generation has jumped over.
+/// - The *factor* is the replica's share of the samples, in the steps for which it was present, times the
+///   number of ranks, times the square of its pace. It is 1 in a job with fixed members, equal batch sizes
+///   and no skipped steps. Each rank multiplies its delta by its factor before sending.
+/// - The *presence* is the fraction of the steps since the last exchange for which the replica was present.
+///   It is below 1 for a newcomer, which starts from the global model in the middle of a period, and for a
+///   straggler that a new generation has moved ahead to the step of the other members.
 ///
-/// So each step of the run counts once, and the replicas that were present share it by their samples, as in
-/// bsp. Dividing by the presences alone would give the same distance. But it would multiply the first few
-/// steps of n newcomers by up to n, and those steps are the longest.
+/// **Presence.** With these weights, each step of the run counts once, and the replicas that were present in
+/// a step share it in proportion to their samples, as in synchronous SGD. Dividing the plain sum by the sum
+/// of the presences would move the model equally far if all steps were equally long. But the first steps of a
+/// newcomer are its longest, and with n newcomers that formula would amplify them up to n times.
 ///
-/// With equal weights, the short deltas of slow replicas would dilute the steps of fast ones. Stretching them
-/// instead would overshoot along directions of high curvature, where every replica reaches the minimum within
-/// a few steps. The square of the pace avoids both, but gives little weight to data that only a slow replica
-/// has.
+/// **Pace.** A slow replica takes fewer steps, so its delta is shorter. With equal weights, such deltas would
+/// dilute the progress of the fast replicas. Scaling them up would overshoot in directions of high curvature,
+/// where every replica reaches the minimum within a few steps. Weighting by the square of the pace avoids
+/// both problems. The price is that data which only a slow replica sees gets little weight.
 ///
-/// A replica that lacks steps may have reached such a minimum too. The squared norm of a random walk grows
-/// with its steps, so a delta counts as at least the steps that its norm implies. Its presence is raised, up
-/// to 1, until
+/// **Overshoot.** A replica with a low presence may also have reached such a minimum, and then its delta is
+/// longer than its presence suggests. The squared norm of a random walk is proportional to its number of
+/// steps, so the norm of a delta implies a number of steps. The presence is raised, to at most 1, until
 ///
 ///     presence · pace  ≥  (norm / largest norm)² · the largest presence · pace of any replica
 ///
-/// Equally long deltas thus get their plain weighted mean. That matters in the last exchange of a run, whose
-/// overshoot nothing corrects.
+/// Deltas of equal length thus get their ordinary weighted mean. This matters most in the last exchange of a
+/// run, because no later exchange corrects an overshoot.
 namespace tutti::synchronizer {
 
 /// What a rank knows about its own recent steps.
 struct OwnSteps {
-  std::uint64_t last_with_data = 0;  ///< even if the rank has skipped that step
-  float batch =
-      0;  ///< a moving average of Run::relative_batch() over about a period; 0 before the first step
-  StepTimer replica_allreduce = {};  ///< of the waits for the gradient of a replica with several ranks
+  std::uint64_t last_with_data = 0;  ///< the last step with data, even if the rank skipped it
+  /// A moving average of Run::relative_batch() over about one period; 0 before the first step.
+  float batch = 0;
+  StepTimer replica_allreduce = {};  ///< times the gradient allreduce within a replica of several ranks
 
-  /// The weight that the replica has for its samples. It is positive.
+  /// Returns the weight that this replica gets for its batch size. The weight is always positive.
   float weight(const Run& run) const {
     if (run.has_weighted_steps()) return 1;
     if (batch > 0) return batch;
@@ -51,20 +53,21 @@ struct OwnSteps {
   }
 };
 
-/// Sets the factor and the presence in this rank's report, which must already have its pace. They describe
-/// the steps after `since`. Steps that no replica has, since their members have left, do not count.
+/// Sets the factor and the presence in this rank's report, for the steps after `since`. The report must
+/// already contain the pace. Steps for which no current member was present are ignored.
 void set_weight(DeltaReport& report, const Run& run, const OwnSteps& own_steps, std::uint64_t since);
 
-/// The weight of some ranks in an exchange.
+/// The combined weight of the ranks that are included in an exchange.
 struct Weights {
-  Rank ranks = 0;       ///< those of them that have had data
-  double replicas = 0;  ///< how many of their replicas have taken an average step
-  /// The denominator of the formula. A rank without data counts by the size of what its codec has left to
-  /// send, relative to the median delta.
+  Rank ranks = 0;       ///< the included ranks that have had data
+  double replicas = 0;  ///< the effective number of replicas, each counted as presence · pace
+  /// The denominator of the formula above. A rank without data may still send what its codec has held back.
+  /// Such a rank counts by the norm of that remainder, relative to the median delta.
   double divisor = 0;
 };
 
-/// `counts` says for each rank whether it is included. All is 0 if none of these has had data.
+/// Combines the reports of the ranks for which `is_included` is true. All fields of the result are 0 if none
+/// of these ranks has had data.
 Weights weights_of(std::span<const DeltaReport> reports, const std::vector<bool>& is_included,
                    const ReplicaMap& replicas);
 
