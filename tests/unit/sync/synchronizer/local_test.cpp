@@ -10,6 +10,7 @@
 #include "support/codecs.hpp"
 #include "support/heap.hpp"
 #include "support/shapes.hpp"
+#include "support/standard_error.hpp"
 #include "synchronizer/lockstep/weights.hpp"
 #include "unit/sync/synchronizer/toy.hpp"
 
@@ -223,6 +224,27 @@ TEST_CASE("slow ranks that go on alone take their own steps at full length") {
     return program.w;
   });
   CHECK(largest_difference(models[0], alone) < 2e-6F);
+}
+
+TEST_CASE("there is one warning about untaken steps if all of the fastest ranks have run out of data") {
+  const auto row = GENERATE(table<std::string, Rank, bool>({{"1,0.25,0.25", 0, true},
+                                                            {"0.25,0.5,1", 2, true},
+                                                            {"1,1,0.25", 0, false},
+                                                            {"1,1,0.25", 2, false},
+                                                            {"1,0.25,0.25", -1, false}}));
+  const std::string method = "local:period=8:pace=" + std::get<0>(row);
+  const Rank runs_out = std::get<1>(row);
+  const std::string log = standard_error_of([&] {
+    run_local(3, local_options(), [&](Communicator& world) {
+      Program program(world, {.method = method});
+      program.train_batches(world.rank() == runs_out ? 1 : 1000, 40);
+      program.sync.finish();
+    });
+  });
+  CAPTURE(method, runs_out, log);
+  constexpr std::string_view warning = "the fastest ranks have run out of data";
+  CHECK((log.find(warning) != std::string::npos) == std::get<2>(row));
+  CHECK(log.find(warning) == log.rfind(warning));
 }
 
 TEST_CASE("what a codec has not sent stays in the replicas, in every shape", "[slow]") {
@@ -637,6 +659,13 @@ TEST_CASE("a rank without data counts by the size of its remainder") {
       GENERATE(table<float, double>({{0.0F, 1}, {2.0F, 1.5}, {4.0F, 2}, {9.0F, 2}}));
   const std::vector<synchronizer::DeltaReport> reports{{.norm = 4, .has_data = true}, {.norm = remainder}};
   CHECK(synchronizer::weights_of(reports, {true, true}, synchronizer::ReplicaMap(2)).divisor == divisor);
+}
+
+TEST_CASE("the divisor keeps the scale of the fastest replica if only slower ones are included") {
+  const float pace = GENERATE(1.0F, 0.5F, 0.125F);
+  const std::vector<synchronizer::DeltaReport> reports{
+      {.norm = 1, .has_data = true}, {.norm = 1, .pace = pace, .factor = pace * pace, .has_data = true}};
+  CHECK(synchronizer::weights_of(reports, {false, true}, synchronizer::ReplicaMap(2)).divisor == 1);
 }
 
 TEST_CASE("what ranks without data have not sent keeps its weight") {
