@@ -132,7 +132,7 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
   return step;
 }
 
-DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check,
+DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, DivergenceCheck& check,
                              const OwnSteps& own_steps)
     : run_(run),
       workspace_(run.workspace()),

@@ -10,9 +10,9 @@
 
 #include "base/range.hpp"
 #include "methods/policies/policy.hpp"
+#include "synchronizer/lockstep/divergence_check.hpp"
 #include "synchronizer/lockstep/fragment_sum.hpp"
 #include "synchronizer/lockstep/moment_exchange.hpp"
-#include "synchronizer/lockstep/replica_check.hpp"
 #include "synchronizer/lockstep/weights.hpp"
 #include "synchronizer/stepper.hpp"
 
@@ -47,8 +47,9 @@ std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t 
 /// outdated delta instead of repeating it. On several nodes, the deltas of each node or site are summed
 /// before compression, and the compression error is split among its ranks.
 ///
-/// Whether a replica has diverged is known only when the reports of all ranks have arrived; see ReplicaCheck.
-/// start() must not wait for them, so it decides what to send from its own DeltaReport::size:
+/// Whether a replica has diverged is known only when the reports of all ranks have arrived (see
+/// DivergenceCheck). start() must not wait for them, so it decides what to send from its own
+/// DeltaReport::size:
 ///
 ///     size          sends       if the replica is healthy        if the replica has diverged
 ///     usual         the delta   the delta is merged              (only if another of its ranks has)
@@ -64,7 +65,7 @@ class DeltaExchange : private base::NonCopyable {
  public:
   /// The global model of `policy` must be stored (GlobalModel::is_stored()), and must be initialized before
   /// the first exchange. The caller keeps `own_steps` up to date. Collective.
-  DeltaExchange(Run& run, methods::LockstepPolicy& policy, ReplicaCheck& check, const OwnSteps& own_steps);
+  DeltaExchange(Run& run, methods::LockstepPolicy& policy, DivergenceCheck& check, const OwnSteps& own_steps);
 
   /// Starts the exchange that is scheduled after `scheduled` steps. That is the current step, unless a
   /// failure has made the exchange overdue. The caller must call merge() after step `due`. Collective.
@@ -86,7 +87,7 @@ class DeltaExchange : private base::NonCopyable {
 
   /// Waits for the fragment in flight, if there is one, without merging it. The function may run blocking
   /// collectives, so all ranks must call it before they start any other collective. Throws the errors of
-  /// ReplicaCheck.
+  /// DivergenceCheck.
   void await();
   /// Merges the fragment in flight, if there is one. If await() has been called, merge() does not
   /// communicate.
@@ -198,7 +199,7 @@ class DeltaExchange : private base::NonCopyable {
   Run& run_;
   Workspace& workspace_;
   methods::LockstepPolicy& policy_;
-  ReplicaCheck& check_;
+  DivergenceCheck& check_;
   const OwnSteps& own_steps_;
   std::uint64_t completed_until_;
   double replicas_ = run_.replica_map.count();

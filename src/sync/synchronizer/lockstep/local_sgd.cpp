@@ -382,7 +382,7 @@ class ParameterStepper final : public LockstepStepper {
   OwnSteps own_steps_;
   std::uint64_t last_exchange_;  ///< the last step after which an exchange was started
   bool has_stepped_ = false;     ///< whether this rank has taken the current step
-  ReplicaCheck check_;
+  DivergenceCheck check_;
   std::uint64_t drops_before_buffers_ = 0;           ///< check_.seen_drops() when the buffers were last sent
   std::optional<ReplicaGradient> replica_gradient_;  ///< only if the replica has several ranks
   std::optional<DeltaExchange> deltas_;

@@ -4,7 +4,7 @@
 #include <span>
 #include <vector>
 
-#include "synchronizer/lockstep/replica_check.hpp"
+#include "synchronizer/lockstep/divergence_check.hpp"
 
 /// The weight of each replica in the average of the deltas. DiLoCo uses a plain mean. Here, replicas may have
 /// different batch sizes, may skip steps, and may join or leave between two exchanges, so the average is

@@ -36,7 +36,7 @@ struct DeltaReport {
   Size size = Size::usual;
 };
 
-/// Returns for each rank whether its replica is healthy, by the rules of ReplicaCheck.
+/// Returns for each rank whether its replica is healthy, by the rules of DivergenceCheck.
 std::vector<bool> find_healthy_ranks(std::span<const DeltaReport> reports, const ReplicaMap& replicas);
 
 /// The key under which a saved state counts the drops of a replica. A newcomer does not inherit this entry.
@@ -65,10 +65,10 @@ inline constexpr const char* drops_name = "drops";
 /// A diverged replica is *dropped*: its delta is excluded, and it restarts from the global model with a
 /// cleared optimizer state. The check protects against accidents, but not against a slow divergence or an
 /// adversary.
-class ReplicaCheck {
+class DivergenceCheck {
  public:
   /// If `drops` is false, finite deltas of any size are accepted, and a delta that is not finite is an error.
-  ReplicaCheck(Run& run, std::size_t fragments, bool drops);
+  DivergenceCheck(Run& run, std::size_t fragments, bool drops);
 
   bool drops() const { return drops_; }
 

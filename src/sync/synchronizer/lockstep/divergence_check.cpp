@@ -1,4 +1,4 @@
-#include "synchronizer/lockstep/replica_check.hpp"
+#include "synchronizer/lockstep/divergence_check.hpp"
 
 #include <fmt/format.h>
 
@@ -100,35 +100,35 @@ std::vector<bool> find_healthy_ranks(std::span<const DeltaReport> reports, const
   return is_healthy;
 }
 
-ReplicaCheck::ReplicaCheck(Run& run, std::size_t fragments, bool drops)
+DivergenceCheck::DivergenceCheck(Run& run, std::size_t fragments, bool drops)
     : run_(run),
       drops_(drops),
       fragments_(fragments),
       sample_(run.optimizer.home().stream() ? run.workspace() : workspace::host(), max_sample),
       sample_check_(sample_.workspace()) {}
 
-void ReplicaCheck::assume_earlier_deltas(const State& restored, std::span<const float> global_model) {
+void DivergenceCheck::assume_earlier_deltas(const State& restored, std::span<const float> global_model) {
   constexpr double fraction_of_model = 1.0 / 8;  // early in training, a delta may be this large
   if (drops_ && !restored.contains("peak_norm"))
     peak_norm_ = to_float(fraction_of_model * run_.workspace().norm(global_model));
 }
 
-void ReplicaCheck::count_step() {
+void DivergenceCheck::count_step() {
   for (Fragment& fragment : fragments_) ++fragment.steps;
 }
 
-bool ReplicaCheck::lacks_norm(std::size_t fragment) const {
+bool DivergenceCheck::lacks_norm(std::size_t fragment) const {
   return drops_ && fragments_[fragment].norm < 0 && fragments_[fragment].steps > 0;
 }
 
-void ReplicaCheck::set_norm(std::size_t fragment, double norm) {
+void DivergenceCheck::set_norm(std::size_t fragment, double norm) {
   fragments_[fragment].norm = std::isfinite(to_float(norm)) ? to_float(norm) : 0;
 }
 
 // One huge gradient makes Adam's second moments infinite. All later updates are then zero, so the delta looks
 // harmless although the replica has stopped learning. Nearly all values are affected, so a small sample is
 // enough.
-void ReplicaCheck::sample_optimizer() {
+void DivergenceCheck::sample_optimizer() {
   if (!drops_) return;
   const std::span<const Tensors::Entry> moments = run_.second_moments.entries();
   if (moments.empty()) return;
@@ -138,15 +138,15 @@ void ReplicaCheck::sample_optimizer() {
   sample_check_.add(sample_.span());
 }
 
-bool ReplicaCheck::has_frozen_optimizer() {
+bool DivergenceCheck::has_frozen_optimizer() {
   if (!sample_check_.take()) return false;
   const std::vector<float> sample = sample_.workspace().download(sample_.span());
   return 2 * std::ranges::count_if(sample, [](float value) { return !std::isfinite(value); }) >
          std::ssize(sample);
 }
 
-DeltaReport ReplicaCheck::report(std::size_t fragment, const std::function<double()>& measure,
-                                 std::span<const float> global_model, bool has_data) {
+DeltaReport DivergenceCheck::report(std::size_t fragment, const std::function<double()>& measure,
+                                    std::span<const float> global_model, bool has_data) {
   sample_optimizer();
   const double norm = measure();
   constexpr float max_steps = std::numeric_limits<std::uint8_t>::max();
@@ -173,13 +173,13 @@ DeltaReport ReplicaCheck::report(std::size_t fragment, const std::function<doubl
   return own;
 }
 
-void ReplicaCheck::require_any_healthy(const std::vector<bool>& is_healthy) const {
+void DivergenceCheck::require_any_healthy(const std::vector<bool>& is_healthy) const {
   const auto bad = std::ranges::count(is_healthy, false);
   if (bad == std::ssize(is_healthy) || (bad > 0 && !drops_)) throw_divergence(run_);
 }
 
-void ReplicaCheck::require_recoverable(std::span<const DeltaReport> reports,
-                                       const std::vector<bool>& is_healthy) const {
+void DivergenceCheck::require_recoverable(std::span<const DeltaReport> reports,
+                                          const std::vector<bool>& is_healthy) const {
   require_any_healthy(is_healthy);
   const auto stays_bad = [&](std::size_t rank) {
     return !is_healthy[rank] && reports[rank].drops + 1 >= max_drops;
@@ -203,8 +203,8 @@ void ReplicaCheck::require_recoverable(std::span<const DeltaReport> reports,
   if (!own_error.empty()) throw DivergedAlone(own_error);
 }
 
-void ReplicaCheck::record(std::size_t fragment, std::span<const DeltaReport> reports,
-                          const std::vector<bool>& is_healthy) {
+void DivergenceCheck::record(std::size_t fragment, std::span<const DeltaReport> reports,
+                             const std::vector<bool>& is_healthy) {
   const auto rank = static_cast<std::size_t>(run_.world.rank());
   const DeltaReport& own = reports[rank];
   if (run_.elastic) {
@@ -248,8 +248,8 @@ void ReplicaCheck::record(std::size_t fragment, std::span<const DeltaReport> rep
   usual_norm_ = std::max(usual_norm_, own.norm);
 }
 
-void ReplicaCheck::warn_of_diverged(std::span<const DeltaReport> reports, const std::vector<bool>& is_healthy,
-                                    std::uint64_t step) {
+void DivergenceCheck::warn_of_diverged(std::span<const DeltaReport> reports,
+                                       const std::vector<bool>& is_healthy, std::uint64_t step) {
   const Rank own = run_.world.rank();
   for (Rank rank = 0; rank < run_.world.size(); ++rank) {
     if (is_healthy[static_cast<std::size_t>(rank)]) continue;
@@ -265,7 +265,7 @@ void ReplicaCheck::warn_of_diverged(std::span<const DeltaReport> reports, const 
   }
 }
 
-void ReplicaCheck::restart() {
+void DivergenceCheck::restart() {
   ++run_.statistics.drops;
   ++recent_drops_;
   healthy_exchanges_ = 0;
@@ -278,7 +278,7 @@ void ReplicaCheck::restart() {
   run_.updates = 0;
 }
 
-void ReplicaCheck::repair_buffers() {
+void DivergenceCheck::repair_buffers() {
   if (!needs_repair_) return;
   const Rank source = collectives::lowest_rank_with(run_.world, !has_bad_buffers_) % run_.world.size();
   std::vector<TensorValues> received;
@@ -287,12 +287,12 @@ void ReplicaCheck::repair_buffers() {
   needs_repair_ = has_bad_buffers_ = false;
 }
 
-void ReplicaCheck::repair_all_buffers() {
+void DivergenceCheck::repair_all_buffers() {
   if (run_.buffers.size() > 0) needs_repair_ = collectives::on_any_rank(run_.world, has_bad_buffers_);
   repair_buffers();
 }
 
-std::vector<bool> ReplicaCheck::with_healthy_buffers(const std::vector<bool>& is_healthy) const {
+std::vector<bool> DivergenceCheck::with_healthy_buffers(const std::vector<bool>& is_healthy) const {
   if (run_.buffers.size() == 0) return is_healthy;
   const bool own = is_healthy[static_cast<std::size_t>(run_.world.rank())] && !has_bad_buffers_;
   const std::vector<int> all = run_.world.allgather_value(own ? 1 : 0, {.name = "health of buffers"});
@@ -300,7 +300,7 @@ std::vector<bool> ReplicaCheck::with_healthy_buffers(const std::vector<bool>& is
 }
 
 // An elastic run makes saved integers equal on all ranks, so per-rank counts are saved as floats.
-void ReplicaCheck::save(State& common, State& own) const {
+void DivergenceCheck::save(State& common, State& own) const {
   common.set_real("peak_norm", static_cast<double>(peak_norm_));
   for (std::size_t i = 0; i < fragments_.size(); ++i)
     own.set_array(fmt::format("{}{}/change", fragments_prefix, i),
@@ -311,7 +311,7 @@ void ReplicaCheck::save(State& common, State& own) const {
   own.set_integer("needs_repair", needs_repair_ ? 1 : 0);
 }
 
-void ReplicaCheck::restore(const State& state) {
+void DivergenceCheck::restore(const State& state) {
   const auto load = [&](std::string_view name, float& first, float& second) {
     std::array values{first, second};
     if (state.contains(name)) load_array<float>(state, name, values);
