@@ -11,12 +11,13 @@
 namespace tutti::synchronizer {
 namespace {
 
-// A comparison is an allreduce with Op::max of these fields, followed by each hash and its complement.
+// A comparison is an allreduce with Op::max. Its buffer has the two fields below, followed by each hash and
+// the complement of that hash, whose maximum gives the smallest hash.
 constexpr std::size_t candidate_field = 0;
-constexpr std::size_t fit_source_field = 1;  ///< 1 if the planned source is healthy, and has been training
+constexpr std::size_t fit_source_field = 1;  ///< 1 if the planned source is healthy and has trained
 constexpr std::size_t first_hash_field = 2;
 
-/// The lowest bits of a packed Candidate count the ranks down from this number.
+/// The lowest bits of a packed Candidate hold this mask minus the rank, so that the lowest rank wins a tie.
 constexpr std::uint64_t candidate_rank_mask = (1U << 20U) - 1;
 
 std::vector<std::uint64_t> comparison_of(const BufferHashes& hashes, const Candidate& own, Rank rank,
@@ -72,7 +73,7 @@ Candidate candidate_of(const Run& run, bool is_healthy) {
 }
 
 AveragedModel recent_trainers(Communicator& world, const Candidate& own) {
-  constexpr std::int64_t max_age = 8;  // steps; about the memory of batch normalization
+  constexpr std::int64_t max_age = 8;  // in steps; about as long as batch normalization remembers
   const std::int64_t last_step = own.is_healthy ? static_cast<std::int64_t>(own.last_gradient_step) : -1;
   const std::vector<std::int64_t> all = world.allgather_value(last_step, {.name = "last steps"});
   const std::int64_t newest = std::ranges::max(all);
@@ -96,7 +97,7 @@ BufferPlan compare_buffers(Communicator& world, const BufferHashes& hashes, cons
 
 BufferPlan equalize_buffers(Communicator& world, const BufferHashes& hashes, const Candidate& own) {
   BufferPlan plan = compare_buffers(world, hashes, own);
-  // Nothing is written until all has arrived, so a failure leaves no mixture of two ranks' buffers.
+  // Write only after everything has arrived, so that a failure cannot leave a mix of two ranks' buffers.
   std::vector<TensorValues> received;
   broadcast_to_copies(world, hashes.buffers(), plan.ranges_in(hashes.buffers()), received, plan.source);
   std::ranges::for_each(received, &TensorValues::write);
@@ -105,7 +106,7 @@ BufferPlan equalize_buffers(Communicator& world, const BufferHashes& hashes, con
 
 // ---- Rounds
 
-// A generation of an elastic run begins with equalize(), so only the first step of the whole run is special.
+// Each generation of an elastic run begins with equalize(), so only step 0 counts as a first step there.
 BufferExchange::BufferExchange(Run& run)
     : run_(run), hashes_(run.copied_buffers, run.options), first_step_(run.elastic ? 0 : run.step) {
   if (is_enabled()) hashes_.update();
@@ -176,7 +177,7 @@ void BufferExchange::write(const Round& round, const BufferPlan& needed) const {
 void BufferExchange::warn_if_large(std::size_t values) const {
   constexpr std::size_t negligible_bytes = 1 << 18;
   const std::size_t bytes = values * sizeof(float);
-  // Most codecs send at most a byte for each parameter.
+  // Most codecs send at most one byte per parameter.
   const std::size_t model_bytes = run_.parameters.size() * (run_.codec.empty() ? sizeof(float) : 1);
   if (run_.world.rank() != 0 || bytes <= std::max(model_bytes, negligible_bytes)) return;
   collectives::log_of(run_.world)

@@ -11,7 +11,7 @@
 
 namespace tutti::synchronizer {
 
-/// Key prefix for the state of a BufferExchange, within that of a method.
+/// The key prefix of a BufferExchange's entries in the saved state of a method.
 inline constexpr std::string_view buffers_prefix = "buffers/";
 
 /// Hashes of this rank's tensors with Role::buffer.
@@ -20,8 +20,8 @@ class BufferHashes {
   /// Both arguments must outlive this object.
   BufferHashes(const Tensors& buffers, const SyncOptions& options) : buffers_(buffers), options_(options) {}
 
-  /// Hashes the buffers, and returns whether any has changed since the last call. After the first call, it
-  /// skips those for which SyncHooks::is_constant returns true.
+  /// Hashes the buffers, and returns whether any of them has changed since the previous call. Buffers for
+  /// which SyncHooks::is_constant returns true are hashed only in the first call.
   bool update();
 
   const Tensors& buffers() const { return buffers_; }
@@ -37,8 +37,9 @@ class BufferHashes {
   bool has_nan_ = false;
 };
 
-/// What qualifies a rank as the *source*, whose buffers all others take. The fields are compared in this
-/// order, and among equals the lowest rank wins. A rank with a NaN in its buffers counts as not healthy.
+/// How well a rank is suited to be the *source*, the rank whose buffers all others copy. Candidates are
+/// compared field by field, and a tie goes to the lowest rank. A rank with a NaN in its buffers is not
+/// healthy.
 struct Candidate {
   bool is_healthy = true;
   std::uint64_t last_gradient_step = 0;
@@ -47,11 +48,11 @@ struct Candidate {
 
 Candidate candidate_of(const Run& run, bool is_healthy);
 
-/// Returns the ranks whose statistics count: the healthy ones that have trained lately. The statistics of the
-/// others belong to older parameters. Collective.
+/// Finds the ranks whose statistics (Role::statistic) go into the averaged model: the healthy ranks that have
+/// computed a gradient recently. The statistics of the other ranks describe outdated parameters. Collective.
 AveragedModel recent_trainers(Communicator& world, const Candidate& own);
 
-/// Which buffers are to be sent, and by whom.
+/// Which buffers must be broadcast, and from which rank.
 struct BufferPlan {
   Rank source = 0;
   std::vector<std::uint64_t> buffers = {};  ///< ascending indices into Tensors::entries()
@@ -59,37 +60,41 @@ struct BufferPlan {
   std::vector<base::Range> ranges_in(const Tensors& tensors) const;
 };
 
-/// Finds the buffers that differ between ranks, and their source. `hashes` must be up to date. Collective and
-/// blocking.
+/// Finds the buffers that differ between ranks, and chooses the source. `hashes` must be up to date.
+/// Collective and blocking.
 BufferPlan compare_buffers(Communicator& world, const BufferHashes& hashes, const Candidate& own);
-/// Also broadcasts those buffers.
+/// Calls compare_buffers(), and then broadcasts the buffers that differ.
 BufferPlan equalize_buffers(Communicator& world, const BufferHashes& hashes, const Candidate& own);
 
-/// Gives all ranks of a lockstep method the buffers of one rank, as PyTorch's DDP does before each forward
-/// pass. A mean would not do: entry 7 of a codebook is another code on each rank.
+/// Copies the model buffers of one rank to all ranks of a lockstep method, as PyTorch's DDP does before each
+/// forward pass. Averaging would corrupt a VQ-VAE codebook, for example, whose entries differ in meaning
+/// between ranks.
 ///
-/// A *round* runs beside an exchange of the method, and is merged with that exchange:
-/// 1. As long as no rank has changed a buffer, the rounds are *idle*, and send no message. A flag in the
-///    announcement of the exchange reports the first change.
-/// 2. From then on, start() compares the hashes and Candidates of all ranks. Waiting for the result would
-///    cost a round trip, so start() also broadcasts what the previous comparison has asked for.
-/// 3. merge() writes the received buffers, unless they were equal on all ranks: a delayed round must not set
-///    a step counter back. If another source or further buffers are needed, a delayed round leaves that to
-///    the next one, and any other round calls equalize().
+/// Each exchange of the method is accompanied by a *round* of this class, and both are merged in the same
+/// step:
+/// 1. Until some rank changes a buffer, rounds are *idle* and send no messages. The first change is reported
+///    by a flag in the announcement of an exchange.
+/// 2. From then on, start() launches a comparison of the hashes and Candidates of all ranks. Waiting for its
+///    result would cost a round trip, so start() also broadcasts the buffers that differed in the previous
+///    comparison, from the source of that comparison.
+/// 3. merge() writes the received buffers. It skips those that were already equal on all ranks, because a
+///    delayed round would otherwise set back a buffer such as a step counter. The comparison may show that
+///    the source was wrong, or that more buffers differ. A delayed round leaves the correction to the next
+///    round, and a round without a delay calls equalize().
 ///
-/// The first step always ends with equalize(), since models initialize buffers from their first batch.
+/// The first step always ends with equalize(), since some models initialize buffers from their first batch.
 ///
-/// Invariant: all ranks have the same plan, and agree on whether rounds are idle.
+/// Invariant: all ranks have the same BufferPlan, and agree on whether rounds are idle.
 class BufferExchange : private base::NonCopyable {
  public:
   explicit BufferExchange(Run& run);
 
-  /// Whether there are buffers, and other ranks. Otherwise no function does anything.
+  /// Whether the model has buffers and the job has several ranks. If not, the other functions do nothing.
   bool is_enabled() const { return run_.copied_buffers.size() > 0 && run_.world.size() > 1; }
 
   bool is_first_step(std::uint64_t step) const { return is_enabled() && step == first_step_; }
 
-  /// Returns this rank's flag for an announcement.
+  /// Returns whether this rank has changed a buffer. The caller sends this flag in its next announcement.
   bool reports_change();
 
   /// Starts a round that is to be merged `delay` steps after Run::step. Collective.
@@ -99,15 +104,16 @@ class BufferExchange : private base::NonCopyable {
 
   bool is_due(std::uint64_t step) const { return round_ && round_->due <= step; }
 
-  /// Waits for the round in transit. `any_change` is the flag of its announcement. Not collective.
+  /// Waits for the round in transit. `any_change` says whether any rank has reported a change in the
+  /// announcement of the exchange. Not collective.
   void receive(bool any_change);
-  /// Ends a received round. Its values are discarded if the exchange has found any diverged replica.
-  /// Collective, unless the round is delayed.
+  /// Writes the buffers of a received round, unless the exchange has found a diverged replica. Collective,
+  /// unless the round is delayed.
   void merge(bool is_healthy, bool are_all_healthy);
 
-  /// Gives all ranks the current buffers of the source. Collective and blocking.
+  /// Copies the current buffers of the source to all ranks. Collective and blocking.
   void equalize(bool is_healthy);
-  /// The same without reading the buffers again, directly after the constructor has.
+  /// Like equalize(), but reuses the hashes from the constructor. The buffers must not have changed since.
   void equalize_unchanged(bool is_healthy);
 
   /// Call receive() first if a delayed round is in transit.
@@ -120,7 +126,7 @@ class BufferExchange : private base::NonCopyable {
     bool is_delayed = false;
     bool is_received = false;
     std::vector<std::uint64_t> comparison = {};  ///< empty in an idle round
-    std::vector<float> values = {};              ///< of the buffers in `plan_`
+    std::vector<float> values = {};              ///< the contents of the buffers in `plan_`
     std::vector<Work> works = {};
   };
 
@@ -131,13 +137,14 @@ class BufferExchange : private base::NonCopyable {
   BufferHashes hashes_;
   std::uint64_t first_step_;
   std::uint64_t last_start_ = 0;  ///< the step at which the last round started
-  bool has_changed_ = false;      ///< on this rank
+  bool has_changed_ = false;      ///< whether this rank has changed a buffer
   bool is_idle_ = true;
   BufferPlan plan_;
   std::optional<Round> round_;
 };
 
-/// Warns if buffers change under a method that has no exchange among all ranks, and so no BufferExchange.
+/// Warns if the model's buffers change under a method that cannot keep them equal. Such a method, gossip for
+/// example, has no exchange among all ranks, and therefore no BufferExchange.
 class BufferDriftCheck {
  public:
   explicit BufferDriftCheck(const Run& run);

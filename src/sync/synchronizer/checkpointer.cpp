@@ -33,11 +33,11 @@ using Job = Checkpointer::Job;
 constexpr std::string_view sync_prefix = "sync/";
 constexpr std::string_view program_prefix = "program/";
 constexpr std::string_view elastic_suffix = " in an elastic run";
-/// On a node that does not see the checkpoint, this file has a Pointer to it.
+/// On a node that cannot see the checkpoint, this file holds a Pointer to the checkpoint.
 constexpr std::string_view pointer_name = "checkpoint-elsewhere.txt";
-/// The previous checkpoint stays, in case the newest one is damaged later.
+/// The previous checkpoint is kept in case the newest one turns out to be damaged.
 constexpr std::size_t kept_checkpoints = 2;
-/// After this time without a write, a temporary file belongs to a writer that was killed.
+/// A temporary file that has not been written for this long is assumed to be left over from a killed process.
 constexpr Seconds abandoned_after{3600};
 
 // ---- Tensors
@@ -48,7 +48,8 @@ struct NamedTensor {
   const Tensors& group;
   const Tensors::Entry& entry;
 
-  /// Returns the values in this type. They are borrowed if that is possible and `may_borrow` is set.
+  /// Returns the values as `type`. With `may_borrow`, the result refers to the tensor's own memory if
+  /// possible.
   State::Array read(DType type, bool may_borrow) const {
     const Synchronizer::Values& values = entry.tensor.values;
     if (may_borrow && !entry.has_callbacks() && !entry.home->stream() && values.type == type)
@@ -72,7 +73,7 @@ std::vector<NamedTensor> tensors_of(const Run& run) {
   return all;
 }
 
-/// Returns a hash for each of tensors_of().
+/// Returns a hash of each tensor, in the order of tensors_of().
 std::vector<std::uint64_t> hashes_of(const Run& run) {
   std::vector<std::uint64_t> all;
   for (const Tensors* const group : {&run.parameters, &run.buffers, &run.optimizer})
@@ -110,7 +111,7 @@ void require_same_tensors(const State& found, const Run& run) {
   }
 }
 
-/// Writes the tensors, after checking that the state has them all.
+/// Writes the tensors of a checkpoint to the program, after checking that none is missing.
 void load_tensors(const State& found, const Run& run) {
   const std::vector<NamedTensor> tensors = tensors_of(run);
   std::vector<const State::Array*> arrays;
@@ -129,8 +130,8 @@ void load_tensors(const State& found, const Run& run) {
                               workspace::host());
 }
 
-/// Returns the common tensors on rank 0, and adds the tensors of this rank that differ from them to `own`.
-/// Collective.
+/// Returns the tensors that all ranks share, on rank 0 only. Adds the tensors of this rank that differ from
+/// the shared ones to `own`. Collective.
 State collect_tensors(const Job& job, State& own) {
   const std::vector<NamedTensor> tensors = tensors_of(job.run);
   const bool is_writer = job.ranks.rank() == 0;
@@ -139,7 +140,8 @@ State collect_tensors(const Job& job, State& own) {
   std::vector<std::uint64_t> common_hashes = is_writer && !job.run.elastic ? hashes_of(job.run) : own_hashes;
   job.ranks.broadcast(common_hashes, 0, {.name = "hashes of tensors"});
   State common;
-  std::exception_ptr lack;  // the ranks agree on it once they have their own replicas again
+  // Rethrown on all ranks below, after they have switched back to their own replicas.
+  std::exception_ptr lack;
   try {
     for (std::size_t i = 0; is_writer && i < tensors.size(); ++i)
       common.set(tensors[i].name,
@@ -159,7 +161,8 @@ State collect_tensors(const Job& job, State& own) {
 
 // ---- Other jobs
 
-/// Describes all that the entries of single ranks depend on, except for the number of ranks.
+/// Describes the method, the codec and the kind of job. The per-rank entries of a checkpoint are valid only
+/// for the same setting and the same number of ranks.
 std::string setting_of(const Run& run) {
   const std::string& codec = run.options.reducer.codec;
   return fmt::format("the method '{}{}{}'{}", run.options.method, codec.empty() ? "" : "+", codec,
@@ -179,7 +182,8 @@ void warn_of_lost_program_states(const State& checkpoint, const Job& job) {
       "selects the data, as a random number generator does, derive it from the step and the rank instead");
 }
 
-/// Replaces the entries of single ranks that this job cannot use. Returns a remark for the user.
+/// Removes or replaces the per-rank entries if they were saved with another setting or number of ranks.
+/// Returns a remark to append to the log message.
 std::string adapt_to_job(State& checkpoint, const Job& job) {
   const std::string setting = checkpoint.text("setting");
   const std::uint64_t ranks = checkpoint.integer("replicas");
@@ -216,7 +220,7 @@ fs::path folder_of(const std::string& directory) {
   return (fs::absolute(directory, error) / "").lexically_normal().parent_path();
 }
 
-/// Where the newest checkpoint is.
+/// Says which node has the newest checkpoint.
 struct Pointer {
   std::uint64_t step = 0;  ///< 0 if the directory has no pointer
   std::string host;
@@ -229,8 +233,8 @@ Pointer read_pointer(const fs::path& folder) {
   return pointer;
 }
 
-/// Leaves a pointer on each node that does not see the new checkpoint. Without one, a later job that lacks
-/// the node of rank 0 would take the run for new. Collective.
+/// Writes a Pointer on each node that cannot see the new checkpoint. Otherwise, a later job without the node
+/// of rank 0 would find nothing, and silently start from scratch. Collective.
 void point_to_checkpoint(Communicator& ranks, const fs::path& folder, std::uint64_t step,
                          std::uint64_t run_id) {
   const std::string text =
@@ -252,7 +256,7 @@ void point_to_checkpoint(Communicator& ranks, const fs::path& folder, std::uint6
   }
 }
 
-/// Throws if a directory shows that the run has come further than the step that is resumed.
+/// Throws if the directory shows that a newer checkpoint exists than the one that is being resumed.
 void require_nothing_newer(const fs::path& folder, std::optional<std::uint64_t> resumed_step) {
   const auto [step, host, run_id] = read_pointer(folder);
   base::require(
@@ -294,20 +298,21 @@ void write(const fs::path& folder, const State& checkpoint, const base::Streamed
   try {
     attempt();
   } catch (const SystemError&) {
-    // Another member may have pruned the file. Otherwise, the disk may have room without the older
-    // checkpoint.
+    // In an elastic run, another member may have written a newer checkpoint and deleted this member's file.
+    // Otherwise the disk may be full, so try again without the older checkpoint.
     if (is_elastic && has_checkpoint_from(folder, checkpoints::position_of(checkpoint))) return;
     if (!is_intact(folder / checkpoints::newest_name) || !checkpoints::remove_older(folder, 0)) throw;
     attempt();
   }
 }
 
-/// Whether a member of an elastic run has anything to save. Collective over its site.
+/// Whether a member of an elastic run should save: its replica is finite, and no other member has already
+/// saved this step or a later one. Collective over the member's site.
 bool is_worth_saving(const Job& job, const fs::path& folder, std::uint64_t run_number) {
   bool is_worth = false;
   collectives::agreed(job.ranks, [&] {
     if (job.ranks.rank() != 0 || has_checkpoint_from(folder, {run_number, job.run.step})) return;
-    // The next exchange resets a diverged replica, so that is no reason to end the process.
+    // The next exchange resets a diverged replica, so a warning is enough.
     is_worth = is_finite(job.run.parameters);
     if (!is_worth)
       collectives::log_of(job.run.world)(base::Level::warning,
@@ -325,7 +330,8 @@ std::uint64_t new_run_id() {
 }  // namespace
 
 void Checkpointer::require_own_directory(const Job& job, const fs::path& folder) const {
-  // A store can outlive its processes, so the ID of an elastic run does not prove that it has kept its model.
+  // A store can outlive all processes of a run. A restarted run then has the old ID but an untrained model,
+  // so the ID alone does not entitle it to overwrite the checkpoints.
   base::require(
       !job.run.elastic || has_resumed_,
       "checkpoint() in an elastic run that has not called resume(); call that before the first step, so "
@@ -352,7 +358,8 @@ void Checkpointer::require_own_directory(const Job& job, const fs::path& folder)
       folder.string());
 }
 
-/// A fixed job may save after it has resumed from an earlier checkpoint than the newest one in the directory.
+/// A fixed job may have resumed from an older checkpoint than the newest one in the directory. This function
+/// then raises the run number, so that the job's next checkpoint counts as the newest.
 void Checkpointer::follow_later_checkpoint(const Job& job, const fs::path& folder) {
   const auto newest = checkpoints::newest_position(folder);
   if (!newest || *newest <= checkpoints::CheckpointPosition{run_number_, job.run.step}) return;
@@ -383,7 +390,8 @@ State Checkpointer::collect(const Job& job, const State& program_state, State& o
 void Checkpointer::save(const Job& job, const std::string& directory, const State& program_state) {
   if (job.run.elastic && job.run.elastic->id != 0) run_id_ = job.run.elastic->id;
   if (run_id_ == 0) run_id_ = new_run_id();
-  job.ranks.broadcast(run_id_, 0, {.name = "checkpoint()"});  // names the call if only some ranks make it
+  // The name appears in the error message if only some ranks call checkpoint().
+  job.ranks.broadcast(run_id_, 0, {.name = "checkpoint()"});
   fs::path folder;
   collectives::agreed(job.ranks, [&] {
     folder = folder_of(directory);
@@ -465,7 +473,7 @@ std::optional<State> Checkpointer::resume(const Job& job, const std::string& dir
     collectives::log_of(job.ranks)(base::Level::warning, "{}; an older checkpoint is used instead",
                                    search.damage);
   if (job.ranks.rank() == 0) job.run.inform_user("checkpoint", news);
-  // A copy, since the entries would otherwise keep the whole file in memory.
+  // Return a copy, since the entries would otherwise keep the whole file in memory.
   return State::decode(common.part(program_prefix).encode(), "the program state of the checkpoint");
 }
 

@@ -11,28 +11,33 @@
 
 namespace tutti::synchronizer {
 
-/// Implements Synchronizer::checkpoint() and resume(), on top of save(), restore() and the layer
-/// `checkpoints`.
+/// Implements Synchronizer::checkpoint() and resume() with Synchronizer::save(), Synchronizer::restore() and
+/// the layer `checkpoints`. A checkpoint has these entries:
 ///
-/// | entries of a checkpoint | |
-/// |---|---|
-/// | `step`, `replicas` | completed steps; the number of ranks that have saved together |
-/// | `run_id` | a random number that a run keeps when it is resumed; only that run may write to the directory
-/// | | `run_number` | grows when a run goes back to an earlier step, so that its later checkpoints count as
-/// newer | | `setting`, `tensors` | the method, the codec and the kind of job; a line for each tensor | |
-/// `model/NAME`, `buffer/INDEX` | the averaged model, in the types of the program | | `optimizer/INDEX` | the
-/// optimizer state of rank 0 | | `sync/…` | the common entries of save() | | `rank/R/sync/…`,
-/// `rank/R/program/…` | the other entries of save() on rank R, and its program state | | `rank/R/model/NAME`
-/// and so on | the tensors of rank R that differ from the common ones, in fp32 |
+///     step                 the number of completed steps
+///     replicas             the number of ranks that have saved together
+///     run_id               a random number that identifies the run, also after it is resumed
+///     run_number           grows when the run goes back to an earlier step
+///     setting              the method, the codec, and whether the run is elastic
+///     tensors              one line that describes each tensor
+///     model/NAME           the parameters of the averaged model, in the program's types
+///     buffer/INDEX         the buffers of the averaged model
+///     optimizer/INDEX      the optimizer state of rank 0
+///     sync/…               the entries of save() that are common to all ranks
+///     rank/R/sync/…        the other entries of save() on rank R
+///     rank/R/program/…     the program state of rank R
+///     rank/R/model/NAME …  the tensors of rank R that differ from the common ones, in fp32
 ///
-/// So the file has the model only once under bsp, and any job can continue from the common entries.
+/// Under bsp, the file therefore holds the model only once. A job with another method or number of ranks
+/// resumes from the common entries. Only the run with the same `run_id` may write to the directory again.
+/// Checkpoints are ordered by `run_number` first, so those written after going back count as newer.
 class Checkpointer {
  public:
   /// The ranks that save together, and what they save.
   struct Job {
     Synchronizer& sync;
     const Run& run;
-    Communicator& ranks;  ///< in an elastic run, those of this member
+    Communicator& ranks;  ///< in an elastic run, only the ranks of this member
   };
 
   void save(const Job& job, const std::string& directory, const State& program_state);
@@ -44,10 +49,10 @@ class Checkpointer {
   State collect(const Job& job, const State& program_state, State& own) const;
 
   std::uint64_t run_id_ = 0;      ///< 0 before the first checkpoint, unless the run was resumed
-  std::uint64_t run_number_ = 0;  ///< only that of rank 0 counts
+  std::uint64_t run_number_ = 0;  ///< only the value on rank 0 is used
   bool has_resumed_ = false;      ///< whether resume() has returned, with or without a checkpoint
-  /// The directories that this Synchronizer has resumed from or written to, with the position that their
-  /// checkpoint.tutti then had on this rank. Another position shows that a second job writes there.
+  /// The directories that this Synchronizer has resumed from or written to, each with the position of its
+  /// newest checkpoint at that time. If the position has changed since, another job writes to the directory.
   std::map<std::filesystem::path, std::optional<checkpoints::CheckpointPosition>> known_;
 };
 

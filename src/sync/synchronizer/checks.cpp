@@ -50,7 +50,8 @@ void require_same_settings(const Run& run) {
 
 /// `state` is a result of State::for_rank().
 std::uint64_t checksum_of(State state, const Run& run) {
-  // A gathered state has a checksum of its own, and ranks may pass it with or without its arrays.
+  // A gathered codec state has its own checksum, and a rank may pass it with or without the arrays. So only
+  // its header is hashed here.
   const State gathered = reducer::header_of(state.part(gathered_codec_prefix));
   state.erase(gathered_codec_prefix);
   state.add(gathered_codec_prefix, gathered);
@@ -221,7 +222,8 @@ base::Settings settings_of(const Run& run) {
 }
 
 std::vector<methods::Phase> checked_phases(const Run& run) {
-  if (!run.elastic) require_same_settings(run);  // a membership has compared them before the roll call
+  // In an elastic run, the Membership has already compared the settings before the roll call.
+  if (!run.elastic) require_same_settings(run);
   std::vector<methods::Phase> phases;
   run.check([&] {
     require_valid_tensors(run);

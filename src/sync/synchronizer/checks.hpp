@@ -16,26 +16,28 @@ namespace tutti::synchronizer {
 /// Throws InvalidArgument unless Tensors can read and write a tensor.
 void require_accessible(const Tensors::Entry& entry, const SyncOptions& options);
 
-/// Returns PlanningPolicy::may_return for these options: the method's own option, or else what the program
-/// has said about its optimizer. The result is false for other methods than `auto`, including invalid ones.
+/// Returns whether `auto` may go back to bsp (PlanningPolicy::may_return). The option of the method takes
+/// precedence over SyncHooks::lists_optimizer_state, and the result is empty if neither is set. Returns false
+/// for any other method, even an invalid one.
 std::optional<bool> may_return(const SyncOptions& options);
 
-/// Returns the options that must be equal on all ranks, and that no Reducer is sure to compare.
+/// Returns the options that must be equal on all ranks. Some options of the Reducer are included, since not
+/// every method creates a Reducer that would compare them.
 base::Settings settings_of(const Run& run);
 
-/// Returns the phases of the method. Throws MismatchError if ranks have different tensors or options, and
-/// InvalidArgument if they are invalid. Collective.
+/// Validates the tensors and options, and returns the phases of the method. Throws MismatchError if they
+/// differ between ranks, and InvalidArgument if they are invalid. Collective.
 std::vector<methods::Phase> checked_phases(const Run& run);
 
 /// Returns a hash of the names, sizes and roles of tensors.
 std::uint64_t hash_of_layout(const Tensors& tensors);
 
-/// Adds the entries by which require_restorable() recognizes a state. They cover the current parameters if
-/// `with_parameters` is true.
+/// Adds the hashes that require_restorable() verifies to a state. With `with_parameters`, they include a hash
+/// of the current parameter values.
 void seal(State& state, const Run& run, bool with_parameters);
 
-/// Throws InvalidArgument on every rank unless each has a state that fits it, and all are of the same step.
-/// Collective.
+/// Throws InvalidArgument on all ranks unless every rank has a state that matches its rank, model and
+/// options, and all states were saved at the same step. Collective.
 void require_restorable(const State& state, const Run& run, bool with_parameters);
 
 }  // namespace tutti::synchronizer

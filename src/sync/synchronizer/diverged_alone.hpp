@@ -4,7 +4,7 @@
 
 namespace tutti::synchronizer {
 
-/// This rank's model has diverged, and the other ranks do not know it.
+/// Thrown when this rank's model has diverged and the other ranks do not know about it.
 class DivergedAlone : public DivergenceError {
  public:
   using DivergenceError::DivergenceError;

@@ -13,9 +13,9 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// The optimizer steps in which a mistake of the program can show in the parameters.
+/// The number of optimizer steps before the comparison, which gives a bug time to show in the parameters.
 constexpr std::uint64_t steps_before_comparison = 3;
-/// A few units in the last place of fp32, relative to the parameters.
+/// The relative rounding error of one step: a few units in the last place of fp32.
 constexpr double rounding_of_a_step = 5e-7;
 
 std::uint64_t hash_of_replica(const Tensors& parameters) {

@@ -20,7 +20,8 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// At the end of a run of unknown length, warns if its rate should have been scaled; see RateScaling.
+/// A run of unknown length gets no RateScaling. At the end of such a run, this function warns if the run was
+/// so short that its learning rate should have been scaled.
 void warn_of_short_steps(const Run& run) {
   constexpr double tolerated = 1.2;
   const bool is_affected = run.options.steps == 0 && run.step < methods::GlobalModel::ramp_steps &&
@@ -75,7 +76,7 @@ void Driver::require_own_model(std::string_view call) const {
 
 void Driver::require_checkpointable(std::string_view call) {
   base::require(!is_finished_, "{} after finish(); save the last checkpoint before that call", call);
-  if (!run_.elastic) usable(call);  // a member saves alone, so it can do that after a failure
+  if (!run_.elastic) usable(call);  // an elastic member saves alone, so it can save after a failure
   require_own_model(call);
   base::require(run_.elastic ? is_between_steps() || has_failed_ : !request_,
                 "{} while a request is open; call it after next() has returned nothing", call);
@@ -263,7 +264,8 @@ void Driver::close() {
   stepper_.reset();
   run_.replica_communicators.clear();
   is_finished_ = true;
-  // Programs go on to evaluate or generate, and keep the Synchronizer for its statistics.
+  // Free the large arrays now, since programs often keep the Synchronizer for its statistics while they
+  // evaluate or generate.
   for (methods::Phase& phase : phases_) {
     if (auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy))
       lockstep->global_model.release();
@@ -284,7 +286,7 @@ std::pair<State, State> Driver::save_run() {
   if (run_.elastic) own_method.set_integer(version_name, run_.version);
   if (stepper_ && run_.elastic) stepper_->save_portable(common_method, own_method);
   if (stepper_ && !run_.elastic) stepper_->save(common_method, own_method);
-  // Each phase begins its rounds of buffers anew.
+  // The next phase starts with a new BufferExchange, so it must not restore the state of this one.
   if (phase_ != &methods::phase_at(phases_, run_.step)) own_method.erase(buffers_prefix);
   State common;
   common.set_integer("step", run_.step);
@@ -306,7 +308,7 @@ Reducer* Driver::reducer_with_state() {
 State Driver::save_portable() {
   auto [state, own] = save_run();
   state.add("", own);
-  // A step that has failed leaves residuals that are half updated.
+  // A failed step may have left the residuals half updated, so they are dropped after a failure.
   if (Reducer* const reducer = has_failed_ ? nullptr : reducer_with_state())
     state.add(codec_prefix, reducer->save_local());
   return state;
@@ -335,8 +337,8 @@ State Driver::save(bool gathers_codec) {
   }
   state.add(State::prefix_of(run_.state_owner()), own);
   state = copied_to_host(state, run_.gpu.get());
-  // A member may be a site whose ranks must all take part in SyncHooks::read, but any of them may save
-  // alone.
+  // If the member is a site, SyncHooks::read may be collective over its ranks, while any rank may call save()
+  // alone. The parameters are therefore not hashed in that case.
   const bool may_be_site =
       run_.elastic && std::ranges::any_of(run_.parameters.entries(), &Tensors::Entry::has_callbacks);
   seal(state, run_, is_lockstep() && !may_be_site);
@@ -372,7 +374,8 @@ void Driver::restore(const State& saved) {
     run_.replay.reset();
     has_begun_ = false;
     may_be_overdue_ = run_.elastic.has_value();
-    if (!run_.elastic) {  // the run may go back, and an exchange in flight belongs to the replaced model
+    // The restored step may be an earlier one, and an exchange in flight belongs to the replaced model.
+    if (!run_.elastic) {
       run_.exchanges.due = run_.exchanges.made + run_.exchanges.spoiled;
       run_.exchanges.last_due_step = 0;
     }
@@ -392,7 +395,8 @@ void Driver::restore_codec(const State& gathered, const State& local) {
   if (!gathered.empty()) {
     reducer->restore(gathered);
   } else if (run_.elastic && run_.has_codec_state) {
-    // Codecs depend on their step, so it must be the same on ranks with and without residuals.
+    // A codec's output depends on its step counter, so ranks with and without residuals need the same
+    // counter.
     reducer->restore_local(reducer::adopt_residuals(local, run_.step, run_.world, run_.options.reducer.op));
   } else if (!local.empty()) {
     reducer->restore_local(local);
@@ -529,7 +533,8 @@ void Driver::create_stepper(bool may_begin_phase) {
   phase_ = &methods::phase_at(phases_, run_.step);
   set_boundary();
   if (may_begin_phase && run_.step > 0 && run_.step == phase_->first_step) {
-    // A step with the gradient of one rank is not comparable to one with the average of all.
+    // The momentum was built up by another kind of step: with one rank's gradient instead of the mean of all
+    // ranks, or the other way around.
     if (phase_->momentum == methods::MomentumPolicy::reset) scale_momentum(run_, 0);
     if (phase_->momentum == methods::MomentumPolicy::rescale)
       scale_momentum(run_, 1.0F / static_cast<float>(run_.world.size()));
@@ -540,7 +545,7 @@ void Driver::create_stepper(bool may_begin_phase) {
   if (lets_buffers_drift && run_.world.rank() == 0 && run_.world.size() > 1) buffer_drift_.emplace(run_);
   std::visit(
       [this](auto& policy) {
-        // checked_phases() has refused the policies that have no stepper here.
+        // checked_phases() has already rejected the policies that have no make_stepper().
         if constexpr (requires { make_stepper(run_, policy); }) stepper_ = make_stepper(run_, policy);
       },
       phase_->policy);

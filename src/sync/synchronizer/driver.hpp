@@ -26,26 +26,31 @@ inline constexpr std::string_view finish_too_early =
     "finish() while other ranks go on, whose gradients this rank must apply; first take the optimizer steps "
     "that next_without_data() asks for, until it returns nothing";
 
-/// Implements Synchronizer for one communicator: drives the current phase's stepper, replaces it when the
-/// next phase begins, and checks that the program calls in a valid order.
+/// Implements Synchronizer on one communicator. The Driver runs the stepper of the current phase, replaces
+/// the stepper when the next phase begins, and checks that the program makes its calls in a valid order.
 ///
-/// At most one request is open. next() takes it as answered, and runs the stepper until it has another one.
-/// If next() returns nothing, the ranks have *met*: the run has reached `until`, was stopped, or is out of
-/// data, and the program may call its own collectives. Elastic runs differ; see limit().
+/// A *request* asks the program for a gradient or for an optimizer step, and at most one request is open at a
+/// time. next() assumes that the program has answered the open request, and runs the stepper until it
+/// produces the next one. If next() returns nothing, the ranks are at a *synchronization point*: the run has
+/// reached `until`, was stopped, or is out of data. The program may then call its own collectives. In an
+/// elastic run, `until` is not a synchronization point; see limit().
 class Driver {
  public:
-  /// With `is_elastic`, the communicator is a generation, and each rank keeps its own model; see Elastic.
+  /// With `is_elastic`, the communicator is one generation of an elastic run, and the constructor does not
+  /// broadcast the model of rank 0; see Elastic.
   Driver(Communicator& communicator, const std::vector<Synchronizer::Tensor>& tensors,
          const SyncOptions& options, bool is_elastic);
 
-  /// Returns this object for a call that may communicate.
+  /// Returns this object, or throws if `call` may not communicate: in a forked child, after an error, or
+  /// after finish().
   Driver& usable(std::string_view call);
 
   /// Throws Error in a forked child.
   void require_owner(std::string_view call) const { process_.require_owner(call); }
 
+  /// Throws while the tensors hold the averaged model instead of this rank's replica.
   void require_own_model(std::string_view call) const;
-  /// Throws unless the tensors and the state are those between two steps.
+  /// Throws unless the run is between two steps, where its tensors and state can be saved.
   void require_checkpointable(std::string_view call);
 
   std::optional<Request> next(std::uint64_t until, bool has_data);
@@ -70,20 +75,23 @@ class Driver {
 
   const Run& run() const { return run_; }
 
-  /// Moves the exchanges from the GPU to the host unless every rank can compute on a GPU, since the two send
-  /// different messages. It warns of that once the ranks have agreed. Those of a fixed job agree in the
-  /// constructor's call. To save a round trip, those of an elastic run agree in transfer_state(), and must
-  /// pass the result here before restore().
+  /// Decides whether the steppers compute on the GPU or on the host; see Run::workspace(). The two send
+  /// different messages, so the GPU is used only if every rank can use it. A fallback to the host causes a
+  /// warning once the ranks have agreed on it.
+  ///
+  /// The constructor calls this function without a value, and the ranks of a fixed job agree in that call.
+  /// The ranks of an elastic run agree in transfer_state() to save a round trip, and must pass the result to
+  /// this function before restore().
   void place_steppers(std::optional<bool> all_may_use_gpu);
 
   void set_uploads(membership::Uploads& uploads) { run_.elastic->uploads = &uploads; }
 
-  /// Takes over what the ranks of a generation have agreed on. Call it before restore().
+  /// Sets the attendance that transfer_state() has returned. Call it before restore().
   void set_attendance(std::vector<Attendance> attendance) {
     run_.elastic->attendance = std::move(attendance);
   }
 
-  /// Continues the counts of an earlier generation.
+  /// Continues counting exchanges from the counts of an earlier generation.
   void set_exchanges(const ExchangeCounts& counts) { run_.exchanges = counts; }
 
   bool depends_on_time() const { return std::ranges::any_of(phases_, &methods::Phase::depends_on_time); }
@@ -99,26 +107,27 @@ class Driver {
   State save(bool gathers_codec);
   void restore(const State& saved);
 
-  /// The two parts of finish() that follow the last synchronization point. The first is collective, and can
-  /// be repeated in another generation.
+  /// The two parts of finish() that follow the last synchronization point. make_final_model() is collective,
+  /// and can be repeated in the next generation if it fails.
   void make_final_model();
   void close();
 
   /// See Stepper::drain(). Call it between steps.
   void drain();
-  /// Returns what this rank takes from one generation of an elastic run to the next. The entries have no
-  /// owner and no checksum, so they can be restored on any rank of any group. It also works after an error.
-  /// The large arrays of local SGD are lent; see lent_arrays.hpp.
+  /// Returns the *portable state*, which this rank carries from one generation of an elastic run to the next.
+  /// Its entries have no owner and no checksum, so any rank of any group can restore them. The function also
+  /// works after an error. The large arrays of local SGD are lent instead of copied; see lent_arrays.hpp.
   State save_portable();
-  /// Returns only the method's part of that state, which spares the copy of the reducer's residuals.
+  /// Returns only the method's part of the portable state, and so avoids copying the Reducer's residuals.
   State lend_method();
 
  private:
   static constexpr std::size_t none = ~std::size_t{0};
-  /// Marks a state of the first step of a phase whose change of momentum has been applied.
+  /// The key that marks a state saved at the first step of a phase, after the phase has reset or rescaled the
+  /// optimizer's momentum. A restore must not do that again.
   static constexpr const char* phase_has_begun = "phase_has_begun";
 
-  /// Values of this rank that the averaged model has replaced.
+  /// This rank's own values of the tensors, kept while the tensors hold the averaged model.
   using OwnModel = std::vector<TensorValues>;
 
   /// Runs `body`. If it throws, later calls fail too, since the ranks' collectives may no longer match.
@@ -130,36 +139,38 @@ class Driver {
     has_failed_ = false;
   }
 
-  /// Counts the time since the last call as the program's work on the open request.
+  /// Adds the time since the previous call to Run::timer, as time that the program has spent computing.
   void time_work(bool completes_step);
-  /// Records the program's work on the previous request, and the call of next() that followed.
+  /// Traces the program's work on the previous request and the current call, and notes when the call returns.
   void time_call(const std::optional<Request>& previous_request);
   void trace_call(const std::optional<Request>& previous_request, Seconds now);
 
-  /// Whether the program has its gradients on the GPU, but the stepper in host memory.
+  /// Whether the program's gradients are on the GPU while the stepper computes in host memory.
   bool stages_gradients() const { return has_gpu_gradients_ && !run_.options.reducer.stream; }
 
-  /// Whether the stepper reads the gradient of this request, or has written it.
+  /// Whether the stepper reads or writes the gradient of this request. A plain local step does neither.
   bool uses_gradient(const Request& request) const;
-  /// Brings the gradients that ready() has not passed on from the program's buffers to the stepper.
+  /// Copies the gradients that ready() has not yet copied from the program's buffers to the stepper.
   void take_gradients();
-  /// Brings the stepper's result to the program's buffers.
+  /// Copies the stepper's result back to the program's gradient buffers.
   void return_gradients();
   std::span<float> staged_payload();
   /// Copies a range of the GPU gradient buffer to the stepper, and blocks until it has arrived.
   void download(base::Range range);
   void download_parameter(std::size_t parameter);
-  /// Copies everything that download_parameter() has not, since those gradients may already be in flight.
+  /// Copies the rest of the GPU gradient buffer. It skips the parameters that download_parameter() has
+  /// copied, since their reduction may already be in flight.
   void download_rest();
   /// If this call is going to block anyway, synchronizes the stream first, and counts that as compute time.
   void time_gpu();
   std::size_t parameter_of(std::size_t tensor) const;
 
-  /// The step at which ranks synchronize. In an elastic run they do not synchronize at `until`, which a
-  /// newcomer cannot know.
+  /// The step of the next synchronization point. The ranks of an elastic run do not synchronize at the
+  /// program's `until`, because a newcomer cannot know the value that the other members have passed.
   std::uint64_t limit() const { return run_.elastic ? run_.boundary : std::min(until_, run_.boundary); }
 
-  /// Returns the counters of the run, and the state of the method. Its own entries are in the second.
+  /// Returns the run's counters and the method's state: first the entries that are common to all ranks, and
+  /// second those of this rank.
   std::pair<State, State> save_run();
   /// The Reducer of the gradients if it may have codec state, otherwise null.
   Reducer* reducer_with_state();
@@ -168,10 +179,10 @@ class Driver {
   std::optional<Request> advance(bool has_data);
   void set_boundary();
 
-  /// Moves Run::boundary on, and creates a new stepper if a phase begins here. Collective.
+  /// Advances Run::boundary, and creates a new stepper if a phase begins at this step. Collective.
   void cross_boundary(bool has_data);
 
-  /// `may_begin_phase` is false if the first step of the phase has been prepared before a checkpoint.
+  /// `may_begin_phase` is false if a restored state has the key `phase_has_begun`.
   void create_stepper(bool may_begin_phase);
   void begin_journal();
 
@@ -192,17 +203,17 @@ class Driver {
   /// GPU gradient buffer for the program while the stepper runs on the host. Allocated on first use.
   Array<float> staged_payload_;
   std::set<std::size_t> downloaded_;  ///< the parameters that ready() has copied in this request
-  bool times_calls_;                  ///< for the trace or for Run::timer
+  bool times_calls_;                  ///< whether the trace or Run::timer needs times
   methods::Phase* phase_ = nullptr;   ///< the phase that `stepper_` runs
   std::unique_ptr<Stepper> stepper_;
   std::optional<BufferDriftCheck> buffer_drift_;
   Seconds returned_at_{0};                       ///< if calls are timed, when next() last returned
-  std::optional<Request> request_;               ///< the open one
+  std::optional<Request> request_;               ///< the open request
   std::uint64_t until_ = Synchronizer::forever;  ///< argument of the last next()
-  bool had_data_ = true;                         ///< false if that call was next_without_data()
+  bool had_data_ = true;                         ///< false if the last call was next_without_data()
   bool is_given_up_ = false;                     ///< whether is_late() has returned true for the open request
   bool has_begun_ = false;
-  bool may_be_overdue_ = false;  ///< from restore() in an elastic run until the first next()
+  bool may_be_overdue_ = false;  ///< true from an elastic restore() until the first next()
   bool has_met_ = false;         ///< whether next() last returned nothing
   bool has_failed_ = false;
   bool is_finished_ = false;

@@ -35,7 +35,7 @@ bool GradientBuffers::is_on_gpu() const {
 }
 
 void GradientBuffers::pack(std::size_t parameter, std::span<float> flat) {
-  if (packed_ == is_packed_.size()) begin_pass();  // with shards, a step has several
+  if (packed_ == is_packed_.size()) begin_pass();  // with shards, a step has several backward passes
   if (is_packed_[parameter]) return;
   is_packed_[parameter] = true;
   ++packed_;

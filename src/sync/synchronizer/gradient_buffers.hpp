@@ -8,31 +8,33 @@
 
 namespace tutti::synchronizer {
 
-/// Copies between the gradient buffers that the trainer has named with Tensor::gradient, and the buffer of
-/// Synchronizer::gradients(), which is `flat` in the functions below. Other parameters are left alone.
+/// Copies gradients between the program's own buffers (Tensor::gradient) and the flat buffer of
+/// Synchronizer::gradients(), which the functions below call `flat`. Parameters without their own gradient
+/// buffer are skipped.
 class GradientBuffers {
  public:
-  /// `flat_home` is the workspace of `flat`. The other arguments are those of Tensors.
+  /// `flat_home` is the workspace that holds `flat`. The other arguments are passed to Tensors.
   GradientBuffers(std::span<const Synchronizer::Tensor> tensors, const SyncOptions& options,
                   Communicator& world, Workspace* gpu, Workspace& flat_home);
 
-  /// Whether the trainer has named no buffer.
+  /// Whether no parameter has its own gradient buffer.
   bool empty() const { return is_empty_; }
 
-  /// Whether a named buffer is in GPU memory.
+  /// Whether any of the program's gradient buffers is in GPU memory.
   bool is_on_gpu() const;
 
-  /// `parameter` counts only parameters, not other tensors.
+  /// Copies one gradient to `flat`. `parameter` is an index among the parameters, not among all tensors.
   void pack(std::size_t parameter, std::span<float> flat);
-  /// Copies the gradients that pack() has not copied in this backward pass. The others may be in flight.
+  /// Copies the gradients that pack() has not copied in this backward pass. The reduction of the other
+  /// gradients may already be in flight.
   void pack_rest(std::span<float> flat);
   void unpack(std::span<const float> flat) const;
 
-  /// Forgets the calls of pack().
+  /// Starts a new backward pass, in which no gradient has been copied yet.
   void begin_pass();
 
  private:
-  const Tensors buffers_;  ///< one for each parameter; those that the trainer has not named have no values
+  const Tensors buffers_;  ///< one entry per parameter, without values if it has no gradient buffer
   Workspace& flat_home_;
   const bool is_empty_;
   std::vector<bool> is_packed_;

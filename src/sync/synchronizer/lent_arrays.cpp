@@ -9,7 +9,8 @@ namespace {
 
 using workspace::Workspace;
 
-/// The deleter of State::Array::data, by which a lent entry is recognized under any name, in any State.
+/// The deleter of a lent entry's State::Array::data. Its type identifies the entry as lent, even after the
+/// entry has been renamed or moved to another State.
 struct Loan {
   std::shared_ptr<void> memory;
   bool is_on_gpu;

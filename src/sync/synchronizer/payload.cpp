@@ -10,13 +10,14 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Whether the gradients of bf16 parameters travel as bf16 in a run without a codec. That halves the traffic
-/// between nodes, and rounds the mean to the precision that it has under PyTorch's DDP. A named algorithm
-/// is one of the uncompressed allreduce, so the gradients then stay in fp32.
+/// Whether a run without a codec may send the gradients of bf16 parameters as bf16. This halves the traffic
+/// between nodes, and gives the mean the same precision as under PyTorch's DDP. If the user has named an
+/// algorithm, the gradients stay in fp32, since the name refers to the uncompressed allreduce.
 bool may_send_bf16(const Run& run, Communicator& ranks, std::string_view algorithm) {
   const collectives::CommunicatorState& state = collectives::state_of(ranks);
   const ReducerOptions& options = run.options.reducer;
-  // NCCL adds bf16 within a node too. A fixed order of additions promises the bits of the host instead.
+  // NCCL also benefits from bf16 within a node. With a fixed reduction order, however, the result must be
+  // bit-identical to the host's, which uses fp32 there.
   const bool is_for_nccl =
       options.stream && ranks.size() > 1 && state.order_on_gpus(options.order) == Order::any;
   return (state.topology().nodes() > 1 || is_for_nccl) &&
@@ -27,8 +28,9 @@ bool is_compressible_bf16(const Tensors::Entry& entry) {
   return entry.type() == DType::bf16 && entry.tensor.compress;
 }
 
-/// Each change of type ends a bucket. Within a node, the further calls take longer than the saved bytes,
-/// unless the stretches of bf16 parameters are long, or few. `as_bf16` has an entry for each parameter.
+/// Whether sending bf16 pays off, given that each change of type starts a new bucket. Within a node, the
+/// extra calls cost more time than the smaller messages save, unless the stretches of consecutive bf16
+/// parameters are long or few. `as_bf16` has one element per parameter.
 bool is_worth_separate_buckets(const Run& run, Communicator& ranks, std::span<const std::uint8_t> as_bf16) {
   constexpr std::size_t long_stretch = 4 << 20;  // values
   std::size_t values = 0;
@@ -90,13 +92,14 @@ std::unique_ptr<Reducer> make_gradient_reducer(const Run& run, Communicator& com
   if (codec.empty() && may_send_bf16(run, communicator, algorithm)) {
     std::vector<std::uint8_t> as_bf16(parameters.size());
     std::ranges::transform(run.parameters.entries(), as_bf16.begin(), is_compressible_bf16);
-    communicator.allreduce(as_bf16, Op::min, {.name = "types of parameters"});  // ranks may differ in them
+    // Ranks may hold a parameter in different types, and it is sent as bf16 only if all of them have bf16.
+    communicator.allreduce(as_bf16, Op::min, {.name = "types of parameters"});
     if (is_worth_separate_buckets(run, communicator, as_bf16)) {
       codec = "bf16";
       for (std::size_t i = 0; i < as_bf16.size(); ++i) parameters[i].compress = as_bf16[i] != 0;
     }
   }
-  // The last parameter is reduced first, which suits values that are known before backward.
+  // The Reducer sends the last parameter first, which suits the totals, since they are known before backward.
   parameters.push_back({.name = "(totals)", .count = run.options.totals + Control::size, .compress = false});
   ReducerOptions options = run.options.reducer;
   options.codec = codec;

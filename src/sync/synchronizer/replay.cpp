@@ -181,7 +181,7 @@ void Replay::add_round(const base::Json& json) {
   for (std::size_t rank = 0; rank < contributions_.size(); ++rank) {
     const bool in_time = participants[rank] != 0;
     const Contribution made{.round = round, .batch = batches[rank], .in_time = in_time};
-    // An older version belongs to an earlier round, whose line contains that contribution.
+    // A late contribution with an older version has already been recorded by the line of an earlier round.
     if (in_time)
       contributions_[rank][versions[rank]] = made;
     else if (versions[rank] + 1 == round)

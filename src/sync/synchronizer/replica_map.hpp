@@ -24,7 +24,7 @@ class ReplicaMap {
 
   Rank replica_of(std::size_t rank) const { return replica_of_[rank]; }
 
-  /// The number of ranks in the replica of a rank.
+  /// The number of ranks in the replica that contains `rank`.
   Rank size_around(std::size_t rank) const { return sizes_[static_cast<std::size_t>(replica_of(rank))]; }
 
   /// Takes a value for each rank, and returns for each rank the largest value in its replica.

@@ -61,8 +61,8 @@ void Run::check(const std::function<void()>& body) const {
 void Run::add_up(std::span<float> values, std::string_view name, Op op) const {
   world.allreduce(values, op, sum_of(name, workspace()));
   await_gpu_collectives(world, workspace());
-  // On a slow link, the last bytes stay in the socket for seconds. If this member exited meanwhile, the
-  // others would lose the whole sum.
+  // On a low-bandwidth link, the last bytes can stay in the socket for seconds after the allreduce has
+  // returned here. If this member exited in that time, the allreduce would fail on the other members.
   if (elastic && values.size_bytes() >= collectives::large_call_bytes) world.barrier();
 }
 
@@ -79,7 +79,8 @@ Communicator& Run::ranks_of_replica(methods::ReplicaScope scope) {
   collectives::CommunicatorState& whole = collectives::state_of(world);
   const ReplicaMap map(whole.topology(), scope);
   if (map.count() == 1) return world;
-  // The exchanges on GPUs have this communicator already, and each one that uses NCCL costs GPU memory.
+  // On GPUs, reuse the communicator that the exchanges already have, since each NCCL communicator costs GPU
+  // memory.
   if (workspace().stream() && map.count() == whole.topology().top_groups()) return whole.top_group();
   const Rank replica = map.replica_of(static_cast<std::size_t>(world.rank()));
   return replica_communicators.emplace(scope, whole.split_linked(replica)).first->second;
@@ -129,7 +130,7 @@ bool Run::has_weighted_steps() const {
 void Run::count_exchange(std::optional<double> staleness, std::optional<double> distance,
                          std::optional<ExchangeStart> delayed) {
   ++exchanges.made;
-  exchanges.due = std::max(exchanges.due, exchanges.made);  // methods that do not wait have no schedule
+  exchanges.due = std::max(exchanges.due, exchanges.made);  // asynchronous methods have no schedule
   if (trace != nullptr)
     trace->add(
         {base::TraceCategory::exchange, "exchange", delayed ? delayed->time : call_began, clock.now(),

@@ -8,25 +8,28 @@
 
 namespace tutti::synchronizer {
 
-/// Warns a member of an elastic run that trains on the same batches as another one, and so adds nothing.
-/// Members are started one by one, usually with the same script, and no launcher gives them different seeds.
+/// Warns if a member of an elastic run trains on the same batches as another member, and so contributes
+/// nothing. This mistake is easy to make: members usually run the same script, and no launcher gives them
+/// different seeds.
 ///
-/// Equal models and batches give gradients and deltas with equal norms. Among many members, two norms can be
-/// equal by chance, so only the same pair in several comparisons in a row counts.
+/// With equal models and batches, gradients and deltas have equal norms. Among many members, two norms can
+/// also be equal by chance, so the same two members must match in several consecutive comparisons.
 class SameDataCheck {
  public:
-  /// Whether bsp compares the gradients of the current step. That costs a pass over them and a round
-  /// trip, so it becomes rare. Local SGD has the norms anyway, in each exchange.
+  /// Whether bsp should compare the gradient norms in the current step. A comparison costs a pass over the
+  /// gradients and a round trip, so the intervals double. Local SGD compares in every exchange, since it has
+  /// the norms anyway.
   bool is_due() const;
 
   void count_step() { ++step_; }
 
-  /// `norms` has one for each rank of `group`. The higher rank of a pair warns, once in a generation.
+  /// `norms` has one element per rank of `group`. The higher rank of a matching pair warns, at most once per
+  /// generation.
   void compare(Communicator& group, std::span<const double> norms);
 
  private:
-  std::uint64_t step_ = 1;    ///< of bsp in this generation
-  std::vector<int> matches_;  ///< in a row, with each lower rank
+  std::uint64_t step_ = 1;    ///< counts the steps of bsp in this generation
+  std::vector<int> matches_;  ///< for each lower rank, the number of consecutive matches
   bool has_warned_ = false;
 };
 

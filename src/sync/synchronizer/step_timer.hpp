@@ -11,25 +11,27 @@
 
 namespace tutti::synchronizer {
 
-/// Measures how long a rank computes in a step: the time in which the program answers its requests.
+/// Measures a rank's compute time per step, which is the time that the program takes to answer requests.
 class StepTimer {
  public:
   static constexpr std::size_t remembered_steps = 9;
 
-  /// The program has worked on a request for this long. An optimizer step completes its step.
+  /// Adds the time that the program has spent on a request. `completes_step` is true for an optimizer step.
   void add_computing(Seconds time, bool completes_step) {
     open_step_ += time;
     if (!completes_step) return;
     ++steps_;
-    // A rank with a low pace would need many periods to outvote the steps of a slow spell, so two much faster
-    // ones in a row end it. A single one may be the short last batch of an epoch.
+    // After a slow spell, a rank with a low pace takes so few steps that the median would need many periods
+    // to recover. Two consecutive steps that are much faster therefore discard the older ones. One is not
+    // enough, since it may be the short last batch of an epoch.
     if (!last_steps_.empty() && 3 * std::max(open_step_, last_steps_.back()) < step_time())
       last_steps_.erase(last_steps_.begin(), last_steps_.end() - 1);
     last_steps_.push_back(std::exchange(open_step_, Seconds(0)));
     if (last_steps_.size() > remembered_steps) last_steps_.pop_front();
   }
 
-  /// Adds the time by which the GPU lagged behind the host in the steps since the previous call.
+  /// Adds the time that the host has waited for queued GPU work. It is spread over the steps since the
+  /// previous call.
   void add_backlog(Seconds time) {
     const std::uint64_t steps = steps_ - std::exchange(steps_at_backlog_, steps_);
     if (steps == 0) open_step_ += time;
@@ -39,11 +41,11 @@ class StepTimer {
 
   std::uint64_t steps() const { return steps_; }
 
-  /// The oldest comes first.
+  /// The times of the most recent steps, oldest first.
   const std::deque<Seconds>& last_steps() const { return last_steps_; }
 
-  /// The median of the last steps, so that a checkpoint or a warm-up does not count. During the first step it
-  /// is the time so far, and before that 0.
+  /// Returns the median of the recent steps, which ignores outliers such as a checkpoint or a warm-up. Until
+  /// the first step is complete, it returns the time spent in that step so far.
   Seconds step_time() const {
     if (last_steps_.empty()) return open_step_;
     std::vector<Seconds> sorted(last_steps_.begin(), last_steps_.end());

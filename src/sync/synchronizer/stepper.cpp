@@ -18,7 +18,7 @@ void make_replicas_equal(const Run& run, bool has_data) {
 std::size_t max_queued_rounds(const Run& run) {
   constexpr std::size_t fewest = 4;
   constexpr std::size_t most = 32;
-  constexpr std::size_t small_queue_bytes = 32 << 20;  // not worth reading the files that describe memory
+  constexpr std::size_t small_queue_bytes = 32 << 20;  // a queue this small needs no check of free memory
   const std::size_t result_bytes = Payload::size_for(run) * sizeof(float);
   std::size_t bytes = run.options.research.max_queued_bytes.value_or(small_queue_bytes);
   if (!run.options.research.max_queued_bytes && most * result_bytes > bytes) {
@@ -31,7 +31,7 @@ std::size_t max_queued_rounds(const Run& run) {
 
 void scale_momentum(const Run& run, float factor) {
   for (const Tensors::Entry& entry : run.optimizer.entries()) {
-    // Steps are divided by a second moment, so they would become far too large if it shrank.
+    // Second moments stay as they are. Adam divides by them, so shrinking them would inflate its steps.
     if (entry.tensor.role != Tensors::Role::momentum) continue;
     Workspace& home = *entry.home;
     const auto scale = [&](std::size_t, std::span<float> values) {
@@ -46,8 +46,8 @@ void throw_divergence(const Run& run) {
   const bool is_known = collectives::on_any_rank(run.world, is_own);
   collectives::agree_on_error(run.world, std::string(is_own || !is_known ? divergence : ""),
                               collectives::ErrorKind::divergence);
-  throw DivergenceError(
-      std::string(divergence));  // not reached, since at least one rank has passed a message
+  // Not reached: at least one rank has passed a message, so agree_on_error() throws.
+  throw DivergenceError(std::string(divergence));
 }
 
 }  // namespace tutti::synchronizer

@@ -13,31 +13,35 @@
 
 namespace tutti::synchronizer {
 
-/// How the replicas make up the averaged model.
+/// Which replicas go into the averaged model.
 struct AveragedModel {
-  bool has_parameters = false;  ///< whether the stepper has written them; otherwise they are to be averaged
+  /// True if the stepper has written the mean; false if the Driver must average.
+  bool has_parameters = false;
   bool includes_this_rank = true;
-  Rank left_out = 0;  ///< number of diverged replicas
+  Rank left_out = 0;  ///< the number of ranks that are excluded, such as diverged ones
 };
 
-/// Runs the policy of one phase. A step has at most one gradient and then at most one update, so
-/// Synchronizer::next() cuts it into three calls:
+/// Carries out the policy of one phase of a method. A step has at most one gradient computation, followed by
+/// at most one optimizer update. The program does both, so the stepper's part of a step is split into three
+/// calls:
 ///
 ///     begin_step()  →  [program computes]  →  after_gradient()  →  [program updates]  →  after_update()
 ///
-/// Each of the first two may return any request, or nothing if the step is over. When `run.step` reaches
-/// `until`, or `run.stopped` or `run.out_of_data` is set, that must be so on all ranks, and none may need
-/// another call.
+/// begin_step() and after_gradient() return the next request for the program, or nothing if the step is over.
+///
+/// The Driver stops calling when `run.step` reaches `until`, or when `run.stopped` or `run.out_of_data` is
+/// set. A stepper must ensure that this happens on all ranks together, and that no rank then depends on a
+/// further call on another rank.
 class Stepper : private base::NonCopyable {
  public:
   virtual ~Stepper() = default;
 
-  /// Begins at the current parameters. Either this or restore() is the first call.
+  /// Starts from the current parameters. The first call of a stepper is either begin() or restore().
   virtual void begin() {}
 
   /// A rank without data is never asked for a gradient.
   virtual std::optional<Request> begin_step(std::uint64_t until, bool has_data) = 0;
-  /// `is_computed` is false if the program has given the gradient up, after is_late().
+  /// `is_computed` is false if the program has abandoned the gradient because is_late() returned true.
   virtual std::optional<Request> after_gradient(std::uint64_t until, bool is_computed) = 0;
   virtual void after_update(std::uint64_t until) = 0;
 
@@ -49,23 +53,24 @@ class Stepper : private base::NonCopyable {
     computed.workspace().copy_and_wait<float>(payload().data(), computed.span());
   }
 
-  /// `parameter` counts only parameters, not other tensors.
+  /// See Synchronizer::ready(). `parameter` is an index among the parameters, not among all tensors.
   virtual void ready(std::size_t /*parameter*/) {}
 
   /// See Synchronizer::average_in_replica(). Only for a request whose `replica_ranks` exceeds 1.
   virtual void average_in_replica() {}
 
-  /// Whether gradients of the open step are being reduced already, so that it cannot be withdrawn.
+  /// Whether the reduction of this step's gradients has begun. The request can then no longer be withdrawn.
   virtual bool is_sending() const { return false; }
 
-  /// See Synchronizer::is_late(). Empty if no gradient is ever given up; it has not waited then.
+  /// See Synchronizer::is_late(). A method that never abandons a gradient returns nothing, without waiting.
   virtual std::optional<bool> is_late(Seconds /*wait*/) { return {}; }
 
-  /// Passes Run::stop_requested on, if the other ranks can learn it before the next exchange.
+  /// Called after Run::stop_requested is set, for methods that can tell the other ranks before the next
+  /// exchange.
   virtual void request_stop() {}
 
-  /// Finds the replicas that count for the averaged model. If the method has a way of its own to average
-  /// their parameters, it writes that mean, and calls `before_writing` first. Collective, at a
+  /// Determines which replicas go into the averaged model. A method that has its own way to average the
+  /// parameters calls `before_writing`, and then writes the mean to the tensors. Collective, at a
   /// synchronization point.
   virtual AveragedModel write_averaged_parameters(const std::function<void()>& /*before_writing*/) {
     return {};
@@ -82,25 +87,26 @@ class Stepper : private base::NonCopyable {
   /// another thread uses it.
   virtual Reducer* gradient_reducer() { return nullptr; }
 
-  /// Adds the state of the method: what all ranks have in `common`, and what this one has on its `own`.
-  /// Entries may be lent; see lent_arrays.hpp.
+  /// Saves the state of the method. Entries that are equal on all ranks go to `common`, and the others to
+  /// `own`. Entries may be lent; see lent_arrays.hpp.
   virtual void save(State& /*common*/, State& /*own*/) {}
 
-  /// Loads what save() has added to both states. Any entry may be missing. Collective.
+  /// Loads the entries that save() has written to `common` and `own`. Any entry may be missing. Collective.
   virtual void restore(const State& /*state*/) {}
 
-  /// Waits for all that is in flight, without merging it. Only for lockstep methods.
+  /// Waits for all communication in flight, without merging its results. Only for lockstep methods.
   virtual void await() {}
 
-  /// Waits for the exchange in flight, and merges it before it is due. Only for lockstep methods.
+  /// Waits for the exchange in flight, and merges it now, even if its delay has not passed. Only for lockstep
+  /// methods.
   virtual void drain() {}
 
   /// Makes the exchanges that were due in an earlier generation of an elastic run, but were not completed.
   /// Collective, after restore().
   virtual void make_overdue_exchanges() {}
 
-  /// Like save(), but it waits for nobody, so it also works after a failure. An exchange in flight counts as
-  /// not sent. All large entries are lent. Only for lockstep methods.
+  /// Like save(), but does not wait for other ranks, so it also works after a failure. An exchange in flight
+  /// is saved as if it had not been started. All large entries are lent. Only for lockstep methods.
   virtual void save_portable(State& /*common*/, State& /*own*/) {}
 };
 
@@ -111,24 +117,24 @@ std::unique_ptr<Stepper> make_stepper(Run& run, methods::BackgroundPolicy& polic
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::RegistryPolicy& policy);
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::PlanningPolicy& policy);
 
-/// Gives all ranks the parameters of the first one with data, or else of rank 0, before they become a global
-/// model. The program may have made them differ, for example by clipping the common gradient only on ranks
-/// with data. Collective.
+/// Broadcasts the parameters of the lowest rank with data, or of rank 0 if no rank has data. Call it before
+/// the parameters become a global model, which must be equal on all ranks. They can differ even after steps
+/// of bsp, for example if the program clips the averaged gradient only on ranks with data. Collective.
 void make_replicas_equal(const Run& run, bool has_data);
 
-/// Returns how many results of rounds a slow rank may leave in its queue; see
-/// ResearchOptions::max_queued_bytes. It may read the available memory from /proc, so a stepper calls it only
-/// once.
+/// Returns how many round results may be queued on a straggler; see ResearchOptions::max_queued_bytes. The
+/// function may read the available memory from /proc, so a stepper should call it only once.
 std::size_t max_queued_rounds(const Run& run);
 
-/// Sets the momentum of the optimizer to `factor` times its value.
+/// Multiplies the momentum of the program's optimizer by `factor`.
 void scale_momentum(const Run& run, float factor);
 
 /// The error for parameters that have become infinite or NaN.
 inline constexpr std::string_view divergence =
     "parameters are not finite any more; try a smaller learning rate";
 
-/// Throws `divergence` on all ranks, and names a rank whose own parameters are not finite. Collective.
+/// Throws a DivergenceError on all ranks. Its message names a rank whose parameters are not finite.
+/// Collective.
 [[noreturn]] void throw_divergence(const Run& run);
 
 }  // namespace tutti::synchronizer

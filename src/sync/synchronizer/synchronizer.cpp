@@ -41,8 +41,8 @@ class Synchronizer::Impl {
 
   Driver& driver() { return site_ ? site_->driver() : elastic_ ? elastic_->driver() : *fixed_; }
 
-  /// Null unless a site is the member. Its ranks other than the first have no Driver that takes part in the
-  /// run.
+  /// Null unless the member is a site of several ranks. Only the Driver of a site's leader takes part in the
+  /// run, so calls on the other ranks must go through the Site.
   Site* site() { return site_ ? &*site_ : nullptr; }
 
   synchronizer::Payload payload() {
@@ -50,7 +50,7 @@ class Synchronizer::Impl {
     return site_ ? site_->payload() : driver().payload();
   }
 
-  /// Returns call(site), call(elastic) or call(driver), for the functions that a membership changes.
+  /// Passes the active implementation, which is a Site, an Elastic or a Driver, to `call`.
   template <class Call>
   auto visit(const Call& call) {
     return site_ ? call(*site_) : elastic_ ? call(*elastic_) : call(*fixed_);
@@ -70,7 +70,7 @@ class Synchronizer::Impl {
     site_ ? site_->leave() : elastic_->leave();
   }
 
-  /// Returns the next request. `call` is the public function, for errors.
+  /// Returns the next request. `call` is the name of the public function, for error messages.
   std::optional<Request> next(std::string_view call, std::uint64_t until, bool has_data) {
     visit([&](auto& self) { self.usable(call); });
     start = std::max(start, has_data ? Start::with_data : Start::without_data);
@@ -108,16 +108,16 @@ class Synchronizer::Impl {
     return {};
   }
 
-  /// Completes the optimizer step that reduce() has asked for, for a call that belongs between two steps. The
-  /// next begin() would do that too late.
+  /// Completes the step whose optimizer update reduce() has requested. Normally the next begin() does that,
+  /// but a call such as save() needs the step to be complete earlier.
   void complete_step(std::string_view call) {
     if (loop_.stage != Stage::update) return;
     require_same_steps(call);
     hold(next(call, loop_.request->step + 1, true));
   }
 
-  /// Also takes back a step that has only begun, as in a loop that evaluates at its top. continue_step() or
-  /// begin() opens that step again.
+  /// Like complete_step(), but also withdraws a step that begin() has just opened, as in a loop that
+  /// evaluates at the top of its body. continue_step() or begin() reopens that step.
   void pause(std::string_view call) {
     complete_step(call);
     if (!loop_.request) return;
@@ -133,7 +133,7 @@ class Synchronizer::Impl {
     if (loop_.is_paused) begin(until_);
   }
 
-  /// Returns call(checkpointer, job) for the ranks that save together.
+  /// Brings the run to a point between two steps, and returns call(checkpointer, job).
   template <class Call>
   auto with_checkpointer(Synchronizer& sync, std::string_view name, const Call& call) {
     process_.require_owner(name);
@@ -150,25 +150,26 @@ class Synchronizer::Impl {
   enum class Start : std::uint8_t { none, without_data, with_data };
 
   Start start = Start::none;
-  bool has_early_batch_size = false;  ///< whether it has set the batch size before its first step with data
-  bool uses_flat_gradients = false;   ///< whether it has asked for gradient() or gradients()
+  bool has_early_batch_size = false;  ///< whether set_batch_size() came before the first step with data
+  bool uses_flat_gradients = false;   ///< whether the program has called gradient() or gradients()
 
  private:
   enum class Stage : std::uint8_t {
     idle,      ///< no request is open or held
     gradient,  ///< the program computes the gradient, and must then call reduce()
     update,    ///< the program takes the optimizer step
-    held       ///< the following begin() must return the request, which is empty for a stop
+    held       ///< the next begin() must return `request`, which is empty after a stop
   };
 
-  /// The state of the loop of begin() and reduce(). Every call of next() resets it.
+  /// The state of a training loop that uses begin() and reduce(). Every call of next() resets it.
   struct Loop {
     Stage stage = Stage::idle;
     std::optional<Request> request = {};
-    bool is_paused = false;  ///< whether pause() has taken back the step of begin()
+    bool is_paused = false;  ///< whether pause() has withdrawn the step that begin() had opened
   };
 
-  /// Returns the name of a parameter whose gradient the program must write to gradient().
+  /// Returns the name of the first parameter without Tensor::gradient, if any. The program must write the
+  /// gradient of such a parameter to Synchronizer::gradient().
   static std::optional<std::string> first_without_buffer(const std::vector<Tensor>& tensors) {
     for (const Tensor& tensor : tensors) {
       if (tensor.role == Role::parameter && tensor.gradient.count == 0 &&
@@ -185,19 +186,20 @@ class Synchronizer::Impl {
                   call);
   }
 
-  /// Records a result of next() that the program gets now, and returns it.
+  /// Records a result of next() that is passed to the program now, and returns it.
   std::optional<Request> open(const std::optional<Request>& request) {
     if (request) loop_ = {request->wants_gradient ? Stage::gradient : Stage::update, request};
     return request;
   }
 
-  /// Keeps a result of next() that the following begin() must return.
+  /// Keeps a result of next() for the following begin() to return.
   void hold(const std::optional<Request>& request) {
     if (request || visit([](auto& self) { return self.is_stopped(); })) loop_ = {Stage::held, request};
   }
 
-  /// Returns Request::rank and ranks. The data are divided among the members first, and then within a site,
-  /// so that sites of different sizes do not overlap.
+  /// Returns Request::rank and Request::ranks, which select this process's share of the data. The data is
+  /// divided among the members first and then within each site, so shares do not overlap even if sites differ
+  /// in size.
   std::pair<Rank, Rank> share_of_data() {
     if (fixed_) return {fixed_->run().world.rank(), fixed_->run().world.size()};
     const Rank members = members_->size();
@@ -330,7 +332,7 @@ SyncTraits Synchronizer::traits() const {
                     .is_lockstep = driver.is_lockstep(),
                     .skips_steps = std::ranges::any_of(driver.phases(), &methods::Phase::skips_steps),
                     .has_phases = driver.phases().size() > 1,
-                    // The members of an elastic run differ in size, so its methods are those with weights.
+                    // Members differ in size, so the elastic methods are those that weight replicas.
                     .weights_replicas = driver.phases().front().supports_membership,
                     .may_return_to_bsp = may_return_to_bsp(driver.run().options)};
   const bool has_codec = !driver.run().options.reducer.codec.empty();
@@ -354,7 +356,7 @@ SyncTraits Synchronizer::traits() const {
 }
 
 Synchronizer::Replicas Synchronizer::replicas() const {
-  // All ranks of a site must get the same answer, and only its first knows the other members.
+  // All ranks of a site must get the same answer, but only the leader knows about the other members.
   return impl_->site() ? Replicas::parameters_differ : impl_->driver().run().replicas;
 }
 

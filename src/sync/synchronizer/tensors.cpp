@@ -13,12 +13,12 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Elements that are staged at once for SyncHooks::read and write: few enough to stay in the cache, and
-/// enough to hide the cost of a call into Python.
+/// The number of elements staged at once for SyncHooks::read and write: few enough to stay in the cache, and
+/// enough to amortize a call into Python.
 constexpr std::size_t staged_elements = std::size_t{1} << 18U;
 /// Elements staged at once on a GPU: enough to amortize a kernel launch or a stream synchronization.
 constexpr std::size_t staged_elements_of_gpu = std::size_t{1} << 22U;
-/// Elements in one collective of the functions below, which bounds their memory.
+/// The maximum number of elements in one collective of the functions below, which bounds their memory use.
 constexpr std::size_t sent_elements = std::size_t{1} << 24U;
 
 /// Consecutive elements that are sent or copied at once.
@@ -35,7 +35,8 @@ std::vector<DType> types_of(const Tensors& tensors) {
   return types;
 }
 
-/// Cuts ranges into chunks of one type. `types` has one element for each tensor, or none for fp32.
+/// Splits ranges into chunks that each have one type. `types` has one element per tensor, or is empty if
+/// everything is fp32.
 std::vector<TypedRange> chunks_of(const Tensors& tensors, std::span<const base::Range> ranges,
                                   std::span<const DType> types = {}) {
   std::vector<TypedRange> runs;  // of tensors with equal types
@@ -55,8 +56,8 @@ std::vector<TypedRange> chunks_of(const Tensors& tensors, std::span<const base::
   return chunks;
 }
 
-/// Returns the chunks of a broadcast. Ranks may hold a tensor in different types, so the root tells its own.
-/// Collective.
+/// Returns the chunks of a broadcast. Ranks may hold a tensor in different types, so the root first
+/// broadcasts its types. Collective.
 std::vector<TypedRange> chunks_from(Rank root, Communicator& world, const Tensors& tensors,
                                     std::span<const base::Range> ranges) {
   std::size_t elements = 0;
@@ -67,7 +68,7 @@ std::vector<TypedRange> chunks_from(Rank root, Communicator& world, const Tensor
   return chunks_of(tensors, ranges, types);
 }
 
-/// Calls send(chunk) for each chunk, and reports the progress of the whole.
+/// Calls send(chunk) for each chunk. The progress monitor reports all chunks as one transfer.
 template <class Send>
 void for_each_chunk(Communicator& world, std::span<const TypedRange> chunks, const Send& send) {
   std::size_t bytes = 0;
@@ -99,7 +100,8 @@ std::byte* address_of(const Tensors::Entry& entry, std::size_t offset) {
   return static_cast<std::byte*>(entry.tensor.values.data) + offset * size_of(entry.tensor.values.type);
 }
 
-/// Returns some elements of a tensor if they are fp32 in memory, and otherwise none.
+/// Returns a view of `count` elements of a tensor, or an empty span unless the tensor is fp32 and directly
+/// accessible.
 std::span<float> floats_of(const Tensors::Entry& entry, std::size_t offset, std::size_t count) {
   if (entry.has_callbacks() || entry.tensor.values.type != DType::f32) return {};
   return {reinterpret_cast<float*>(address_of(entry, offset)), count};

@@ -16,12 +16,12 @@ namespace tutti::synchronizer {
 using workspace::Array;
 using workspace::Workspace;
 
-/// Up to this size, a further round trip or kernel launch costs more than the bytes that it could save.
+/// For a tensor of up to this size, an extra round trip or kernel launch costs more than the bytes it saves.
 inline constexpr std::size_t small_tensor_elements = std::size_t{1} << 14U;
 
-/// Returns the workspace in which a program has its gradients or some of its tensors, or null if all is in
-/// host memory. Without ReducerOptions::stream, it has the default stream. `world` must outlive it. It is
-/// also null if there is a stream but no GPU, which checked_phases() reports.
+/// Returns a GPU workspace if the program has its gradients or any tensor on a GPU, and null otherwise. The
+/// workspace uses ReducerOptions::stream, or else the default stream, and `world` must outlive it. If a
+/// stream is set but there is no GPU, the result is null, and checked_phases() reports the error.
 std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const Synchronizer::Tensor> tensors,
                                           const SyncOptions& options);
 
@@ -29,35 +29,36 @@ std::unique_ptr<Workspace> gpu_of_program(Communicator& world, std::span<const S
 /// call or Work::wait() only orders the CUDA stream after the collective, and does not block the host.
 void await_gpu_collectives(Communicator& world, const Workspace& where);
 
-/// Some tensors of the program, addressed as one flat array of fp32 values. It hides their types, and whether
-/// they are in host memory, on a GPU or behind SyncHooks::read and write.
+/// A subset of the program's tensors, addressed as one flat array of fp32 values. The class hides the types
+/// of the tensors, and whether they are in host memory, on a GPU, or behind SyncHooks::read and write.
 ///
-/// The caller's arrays are in the workspace `where`, which is the host or the program's GPU. Values cross
-/// PCIe, and the host waits for that, only if a tensor is in the other one.
+/// The argument `where` is the workspace of the caller's arrays: the host or the program's GPU. If a tensor
+/// is in the other workspace, its values are copied over PCIe, and the call blocks until they have arrived.
 class Tensors {
  public:
   using Role = Synchronizer::Role;
 
   struct Entry {
     Synchronizer::Tensor tensor;  ///< its `count` is always set
-    std::size_t index = 0;        ///< in the list of the program
+    std::size_t index = 0;        ///< in the program's list of tensors
     std::size_t first = 0;        ///< offset in the flat array
-    Workspace* home = nullptr;    ///< where its values are, or the spans of `read` and `write`
+    Workspace* home = nullptr;    ///< holds its values, or the spans passed to the hooks
 
     base::Range range() const { return {first, first + tensor.count}; }
 
     bool has_callbacks() const { return tensor.values.count < tensor.count; }
 
-    /// A type that holds its values exactly. Behind callbacks, that is fp32 unless the program declares less.
+    /// A type that can hold the tensor's values exactly. For a tensor behind callbacks, it is fp32 unless the
+    /// program has declared a half type.
     DType type() const { return is_half(tensor.values.type) ? tensor.values.type : DType::f32; }
   };
 
-  /// Selects the tensors with these roles. `gpu` is the result of gpu_of_program(). It and `options` must
-  /// outlive this object.
+  /// Selects the tensors that have one of `roles`. `gpu` is the result of gpu_of_program(). `gpu` and
+  /// `options` must outlive this object.
   Tensors(std::span<const Synchronizer::Tensor> all, std::initializer_list<Role> roles,
           const SyncOptions& options, Communicator& world, Workspace* gpu);
 
-  /// The GPU if all elements are there, and otherwise the host.
+  /// Returns the GPU workspace if all tensors are on the GPU, and the host workspace otherwise.
   Workspace& home() const;
 
   std::span<const Entry> entries() const { return entries_; }
@@ -70,7 +71,7 @@ class Tensors {
   void read(std::size_t first, std::span<float> to, Workspace& where = workspace::host()) const;
   std::vector<float> read_all() const;
   void write(std::size_t first, std::span<const float> from, Workspace& where = workspace::host()) const;
-  /// The same for an array of fp32, bf16 or fp16.
+  /// Like read() and write(), for an array of fp32, bf16 or fp16.
   void read_as(base::Range range, simd::Target to, Workspace& where) const;
   void write_as(base::Range range, simd::Source from, Workspace& where) const;
 
@@ -83,20 +84,20 @@ class Tensors {
   /// Like update(), for a `visit` that sets all values without reading them.
   void overwrite(base::Range range, const Visitor& visit, Workspace& where) const;
 
-  /// Returns the Workspace::hash() of each tensor, which is computed where the tensor is.
+  /// Returns the Workspace::hash() of each tensor. A tensor on a GPU is hashed there.
   std::vector<std::uint64_t> hashes() const;
 
  private:
   template <class Visit>
   void for_each_part(base::Range range, const Visit& visit) const;
   void visit_chunks(base::Range range, const Visitor& visit, Workspace& where, bool loads, bool stores) const;
-  /// These two access a part of a tensor through an array in its own workspace.
+  /// load() and store() access a part of one tensor. The array must be in the same workspace as the tensor.
   void load(const Entry& entry, std::size_t offset, std::span<float> to) const;
   void store(const Entry& entry, std::size_t offset, std::span<const float> from) const;
   /// Copies bytes of a tensor to an array in `where`, or back.
   void copy_between(const Entry& entry, Workspace& where, std::byte* to,
                     std::span<const std::byte> from) const;
-  /// Calls visit(offset in the part, array) with arrays in the workspace `where` that cover `count` elements.
+  /// Splits `count` elements into chunks, and calls visit(offset, staging array in `where`) for each chunk.
   template <class Visit>
   void for_each_staged(const Entry& entry, std::size_t count, Workspace& where, const Visit& visit) const;
 
@@ -109,7 +110,7 @@ class Tensors {
   std::size_t size_ = 0;
 };
 
-/// Values in host memory for some consecutive elements of tensors, which are to be written later.
+/// A copy in host memory of a range of Tensors, which can be written back later.
 struct TensorValues {
   const Tensors* tensors;
   base::Range range;
@@ -121,7 +122,8 @@ struct TensorValues {
   void write() const { tensors->write_as(range, {values.get(), type}, workspace::host()); }
 };
 
-/// Appends copies of ranges, in the types of their tensors.
+/// Copies `ranges` of the tensors to host memory in the tensors' own types, and appends the copies to
+/// `copies`.
 void append_copies(const Tensors& tensors, std::span<const base::Range> ranges,
                    std::vector<TensorValues>& copies);
 
@@ -131,27 +133,28 @@ void append_range(std::vector<base::Range>& ranges, base::Range range);
 /// Returns the ranges of the tensors whose values differ between ranks. Only hashes are sent. Collective.
 std::vector<base::Range> differing_ranges(Communicator& world, const Tensors& tensors);
 
-/// Replaces ranges by their mean over all ranks, with the bits of one allreduce of the whole. It runs in the
-/// workspace `where`. Collective.
+/// Replaces `ranges` by their mean over all ranks, computed in the workspace `where`. The ranges are reduced
+/// in chunks, but the result is bit-identical to a single allreduce. Collective.
 void average(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
              const CallOptions& options, Workspace& where = workspace::host());
-/// Does the same over the `count` ranks that are included. Collective.
+/// Like average(), but only over the ranks that pass `is_included`, of which there are `count`. All ranks
+/// receive the result. Collective.
 void average_of_some(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                      const CallOptions& options, bool is_included, Rank count);
-/// Replaces ranges by the values of `root`, which travel in the types that its tensors have. Collective.
+/// Replaces `ranges` by the values of `root`. They are sent in the types of the root's tensors. Collective.
 void broadcast(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                std::string_view name, Rank root = 0, Workspace& where = workspace::host());
 
-/// Like broadcast(), but the other ranks leave their tensors alone, and append what they receive
-/// to `received`. Collective.
+/// Like broadcast(), but the receivers append the values to `received` instead of writing their tensors.
+/// Collective.
 void broadcast_to_copies(Communicator& world, const Tensors& tensors, std::span<const base::Range> ranges,
                          std::vector<TensorValues>& received, Rank root = 0);
 
 /// Whether no value of the tensors is infinite or NaN.
 bool is_finite(const Tensors& tensors);
 
-/// Returns |values - reference| for the values from element `first` on. `reference` is in the workspace of
-/// `scratch`, which only a GPU uses.
+/// Returns the Euclidean distance between `reference` and the values from element `first` on. `reference`
+/// must be in the same workspace as `scratch`, whose memory is used only on a GPU.
 double distance(const Tensors& tensors, std::size_t first, std::span<const float> reference,
                 Array<float>& scratch);
 

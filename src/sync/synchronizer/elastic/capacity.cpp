@@ -12,22 +12,23 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Returns the bytes for each parameter that training needs with any number of members. `auto` may leave bsp
-/// at any step, so it needs those of its smallest plan with local steps.
+/// Returns a lower bound on the bytes per parameter that training needs, whatever the number of members.
+/// `auto` may switch from bsp to local SGD at any step, so it needs the memory of its smallest local plan.
 double least_memory(std::span<const methods::Phase> phases, const Codec* codec) {
   if (std::ranges::any_of(phases, methods::has<methods::PlanningPolicy>)) {
     constexpr std::uint64_t fragments = methods::max_planned_fragments;
     const methods::Plan smallest{.is_local = true, .schedule = {.period = fragments, .fragments = fragments}};
     return least_memory(methods::make_phases(methods::text_of(smallest, {}), 0, 1, 0, 0), nullptr);
   }
-  // Two members keep no last sum, and many have negligible shares of the owners' residuals.
+  // The minimum is at one of the extremes. Two members need no copy of the last sum (LastMerge), and with
+  // many members, each one's share of the owners' residuals is negligible.
   constexpr Rank many = 1024;
   return std::min(methods::memory_per_parameter(phases, codec, 2).least,
                   methods::memory_per_parameter(phases, codec, many).least);
 }
 
-/// Returns how many of the `wanted` bytes can be allocated, to within 1 %. The free memory that CUDA reports
-/// would omit the cache of the program's allocator, and ignore its limit.
+/// Finds out by trial how many of the `wanted` bytes can be allocated, to within 1 %. The free memory that
+/// CUDA reports would not include the cache of the program's allocator, nor respect that allocator's limit.
 std::size_t allocatable_bytes(Workspace& gpu, std::size_t wanted) {
   std::vector<std::shared_ptr<void>> blocks;
   std::size_t found = 0;

@@ -22,7 +22,8 @@ namespace {
 
 constexpr std::string_view reason_to_abort = "it has left the generation";
 
-/// The settings that a newcomer must share to be admitted. A later mismatch would fail all ranks.
+/// Returns the settings that a newcomer must share with the run to be admitted. If a mismatch were found only
+/// after the newcomer has joined, it would fail all ranks.
 std::string identity_of(const Run& run) {
   const ReducerOptions& reducer = run.options.reducer;
   // The store keeps this text for every process, so a hash stands in for the list of tensors.
@@ -60,8 +61,8 @@ Elastic::Elastic(Membership& members, std::vector<Synchronizer::Tensor> tensors,
 }
 
 Elastic::~Elastic() {
-  // Without the abort, the Driver would wait for its exchanges. After a synchronization point it has none,
-  // and an abort could fail the collective of that synchronization point on a slower rank.
+  // Abort, so that the Driver's destructor does not wait for exchanges in flight. After a synchronization
+  // point there are none, and an abort could make that point's collective fail on a slower rank.
   if (!sync_point_) members_.abort(reason_to_abort);
 }
 
@@ -76,7 +77,7 @@ bool Elastic::survives(const Body& body) {
     member_.leave_for_good("its replica has diverged");
     throw;
   } catch (const Error& error) {
-    // A full disk or a lack of descriptors ends only the process that has it.
+    // A local fault, such as a full disk or a lack of file descriptors, ends only the affected process.
     const auto* const agreed = dynamic_cast<const base::Agreed*>(&error);
     if (agreed != nullptr && agreed->faulty_rank == members_.rank()) {
       if (collectives::kind_of(error) == collectives::ErrorKind::memory) throw OutOfMemoryError(error.what());
@@ -181,9 +182,9 @@ std::optional<Request> Elastic::follow(std::uint64_t until) {
 
 bool Elastic::leaves_before(const Request& request) {
   if (!request.wants_gradient) return false;
-  // A rank leaves only directly after a step. Otherwise a process that tries to join again and again could
-  // keep the others from their steps, and a program that withdraws a request to save could see its model
-  // change.
+  // A rank leaves only directly after it has completed a step. Otherwise, a process that keeps trying to join
+  // could prevent all progress, and a program that withdraws a request in order to save could find its model
+  // changed.
   const bool follows_step = request.step > std::exchange(last_requested_, request.step);
   const bool someone_waits = members_.someone_waits();
   if (!request.shares_gradient) return follows_step && (someone_waits || member_.has_lost_rank());
@@ -197,8 +198,8 @@ void Elastic::serve_newcomers() {
 
 Elastic::SyncPoint Elastic::reach_sync_point() {
   const Run& run = driver_->run();
-  // A request that came after the last exchange has not caused this synchronization point, and is left for
-  // the next one.
+  // A stop request that came after the last exchange has not caused this synchronization point. It stays
+  // pending until the next one.
   const bool has_caused_stop = wants_stop_ && run.stopped;
   const bool ends_in_stop = wants_stop_ || stopped_at_ == run.step;
   std::array<int, 3> any{has_caused_stop ? 1 : 0, is_finishing_ ? 0 : 1, ends_in_stop ? 1 : 0};
@@ -250,8 +251,8 @@ void Elastic::finish() {
   try {
     while (!try_to_finish()) has_failed_ = true;  // makes the next attempt regroup
   } catch (const PeerLostError&) {
-    // The run has ended. If it did so in the generation that gave this rank the final model, only the last
-    // barrier has failed here.
+    // The run has ended without this rank. That is no error if the run ended in the generation in which this
+    // rank received the final model, since then only the last barrier has failed here.
     const bool has_final_model = final_generation_ != 0 && members_.generation() == final_generation_ + 1;
     if (!has_final_model) throw;
   } catch (...) {
@@ -306,8 +307,8 @@ void Elastic::regroup() {
       waiting_state_ = &own;
       Communicator* const group = members_.next(own.integer("step"));
       waiting_state_ = nullptr;
-      // MembershipOptions::on_wait may have created a Driver through driver(), and left the averaged model in
-      // place.
+      // MembershipOptions::on_wait may have created a Driver through driver(), and called
+      // use_averaged_model() on it.
       if (driver_) driver_->use_own_model();
       drop_driver();
       if (group == nullptr)
@@ -335,7 +336,8 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
   CatchUp downloaded = catch_up_ ? catch_up_->release() : CatchUp(0);
   create_driver(group);
   driver_->set_uploads(member_.uploads());
-  // If the program states the global batch, its own part is that of the last generation, or not known yet.
+  // If the program has set a global batch size, this member's share of it is outdated or not yet known. The
+  // number of its ranks then serves as its weight.
   const auto [own_samples, global_samples] = batch_size_;
   const std::uint64_t samples = global_samples == 0 ? std::max<std::uint64_t>(own_samples, 1) : ranks_;
   const Transfer transfer = transfer_state(driver_->run(), own,
@@ -347,7 +349,7 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
                                             .samples = samples,
                                             .exchanges = exchanges_,
                                             .has_data = has_data_});
-  // An exchange that has failed here may have completed on other ranks.
+  // An exchange that has failed on this rank may have completed on others, and is not dropped in that case.
   if (std::exchange(has_dropped_exchange_, false) && transfer.plan.exchanges.made == exchanges_.made)
     warn_of_dropped_exchange(group, transfer.plan);
   exchanges_ = transfer.plan.exchanges;

@@ -53,7 +53,7 @@ Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Te
     if (is_leader()) elastic_.check_capacity();
   });
   if (!is_leader()) member_.leave_for_good("");
-  // The first call gives all ranks the tensors of the leader.
+  // Mark all tensors as written, so that the first call broadcasts the leader's tensors to the site.
   written_.clear();
   for (const Tensors::Entry& entry : tensors_.entries()) written_.push_back(entry.range());
 }
@@ -125,12 +125,13 @@ std::span<float> Site::gradient(std::size_t tensor) {
 }
 
 void Site::set_batch_size(std::uint64_t own, std::uint64_t global) {
-  driver().set_batch_size(own, global);  // checks them
+  driver().set_batch_size(own, global);  // validates the arguments
   batch_size_ = {own, global};
 }
 
 Site::WithData Site::reach_sync_point(bool has_data, bool finishes) {
-  // Until its optimizer step, a program may still use what it has counted in a buffer.
+  // Buffers are not made equal between the gradient and the optimizer step, because the program may still
+  // need the values that its own forward pass has written.
   const bool is_before_update = !finishes && outcome_.has_request && outcome_.request.wants_gradient;
   if (is_before_update && has_data) last_gradient_step_ = outcome_.request.step + 1;
   std::array<std::uint64_t, 5> sums{has_data ? 1U : 0U, has_data ? batch_size_.own : 0,
@@ -180,7 +181,8 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
   driver().require_own_model("next()");
   const auto wants_gradient = [this] { return outcome_.has_request && outcome_.request.wants_gradient; };
   guarded([&] {
-    // A rank without data adds zeros to the gradients of the others, and takes the optimizer steps with them.
+    // A rank without data contributes zeros to the gradient, and takes the same optimizer steps as the
+    // others.
     do {
       const WithData with_data = reach_sync_point(has_data, false);
       if (with_data.ranks > 0 && wants_gradient()) reduce_gradient(has_data, with_data);
@@ -214,7 +216,8 @@ void Site::finish() {
 void Site::leave() {
   if (has_left_ || is_finished_) return;
   if (is_leader()) elastic_.leave();
-  // A rank that has called next() instead gets an error here, and does not wait for the leader.
+  // If another rank has called next() instead of leave(), the mismatch with this barrier gives it an error.
+  // It would otherwise wait for the leader forever.
   guarded([&] { steps_.barrier(); });
   has_left_ = true;
 }

@@ -16,22 +16,23 @@
 
 namespace tutti::synchronizer {
 
-/// Makes the ranks of a communicator one member of an elastic run.
+/// Makes all ranks of a communicator act as one member of an elastic run, like a replica group in torchft.
 ///
-/// Rank 0, the *leader*, has the Elastic that joins the run. To the other members, it is a single process.
-/// Each call that may communicate has three parts:
-/// 1. The ranks agree on the call. The site has data if any of them has, and reduces a gradient that they
-///    have computed.
-/// 2. The leader makes the call, and notes which parts of which tensors that has written. The other ranks
-///    wait without a timeout, since the leader's own waits have limits.
-/// 3. The leader broadcasts the result, the new values, and the gradient if the call has changed it.
+/// Only rank 0, the *leader*, joins the run with its Elastic, so the other members see a single process. Each
+/// call that may communicate has three parts:
+/// 1. The ranks of the site agree on the call, and reduce the gradient if they have computed one. The site
+///    has data if any of its ranks has.
+/// 2. The leader makes the call on its Elastic, and records which ranges of the tensors the call writes. The
+///    other ranks wait without a timeout, since the leader's own waits have timeouts.
+/// 3. The leader broadcasts the result of the call, the written ranges, and the gradient if it has changed.
 ///
-/// Invariant: between calls, all ranks have the same tensors, as long as they take the same optimizer steps.
-/// Only those with Role::statistic may differ, until finish() averages them. Buffers are those of the first
-/// rank with data.
+/// Invariant: between calls, all ranks have the same tensors, provided that they take the same optimizer
+/// steps. Buffers are copied from the first rank with data. Only tensors with Role::statistic may differ,
+/// until finish() averages them.
 ///
-/// Nothing is repaired inside a site. After any error, the leader leaves the run for good, and aborts the
-/// site. The other ranks have an Elastic too, but it never joins, and only answers questions about options.
+/// A site does not recover from its own failures. After any error, the leader leaves the run for good and
+/// aborts the site's communicators. The other ranks also have an Elastic, but it never joins, and only
+/// provides the options and the layout of the tensors.
 class Site : private base::NonCopyable {
  public:
   Site(Membership& members, Communicator& site, std::vector<Synchronizer::Tensor> tensors,
@@ -48,7 +49,7 @@ class Site : private base::NonCopyable {
   Payload payload();
   std::span<float> gradient(std::size_t tensor);
 
-  /// The gradient is reduced as a whole, so this only checks its argument.
+  /// A site reduces the whole gradient at once, so this function only checks its argument.
   void ready(std::size_t tensor) { gradient(tensor); }
 
   void set_batch_size(std::uint64_t own, std::uint64_t global);
@@ -66,13 +67,13 @@ class Site : private base::NonCopyable {
   void restore(const State& state);
 
  private:
-  /// What the leader tells the others after a call.
+  /// The result of a call, which the leader broadcasts to the other ranks of the site.
   struct Outcome {
     Request request = {};
     bool has_request = false;
     bool is_stopped = false;
     bool is_complete = false;
-    bool has_news = false;  ///< whether a State with writes, unpacked bytes or strings follows
+    bool has_news = false;  ///< whether changed tensors, program state or status texts follow
     Rank rank = 0;
     Rank size = 1;
     std::uint64_t generation = 0;
@@ -91,18 +92,18 @@ class Site : private base::NonCopyable {
 
   SyncOptions options_for_leader();
   std::vector<Synchronizer::Tensor> tensors_for_leader() const;
-  /// Runs `body`, and ends the site's part in the run if it throws.
+  /// Runs `body`. If it throws, the site leaves the run.
   template <class Body>
   void guarded(const Body& body);
 
-  /// The ranks of the site that have data in a call.
+  /// The number of the site's ranks that have data in a call, and the sum of their batch sizes.
   struct WithData {
     std::uint64_t ranks = 0;
     std::uint64_t samples = 0;
   };
 
-  /// Agrees on the call with an allreduce within the site.
-  /// If any rank has changed a buffer, it also makes the buffers equal.
+  /// Agrees on the call with an allreduce within the site. If any rank has changed a buffer, it also makes
+  /// the buffers equal.
   WithData reach_sync_point(bool has_data, bool finishes);
   void reduce_gradient(bool has_data, WithData all);
   /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
@@ -118,15 +119,15 @@ class Site : private base::NonCopyable {
 
   membership::Member& member_;
   const SyncOptions options_;
-  Communicator steps_;     ///< has the timeout of the site
-  Communicator outcomes_;  ///< has none
+  Communicator steps_;     ///< has the timeout of the site's communicator
+  Communicator outcomes_;  ///< has no timeout
   collectives::ProgressTimeouts progress_timeouts_{collectives::monitor_of(steps_)};
   const std::unique_ptr<Workspace> gpu_;  ///< see gpu_of_program()
-  Workspace& workspace_;                  ///< of the gradients, and of the spans of SyncHooks::read and write
-  const Tensors tensors_;                 ///< all of them, in the order of the program
+  Workspace& workspace_;                  ///< holds the gradients, and the spans passed to the hooks
+  const Tensors tensors_;                 ///< all tensors, in the program's order
   const Tensors buffers_;
   BufferHashes buffer_hashes_;
-  std::vector<base::Range> written_;  ///< for each tensor, on the leader
+  std::vector<base::Range> written_;  ///< on the leader, the range of each tensor to broadcast
   std::optional<std::string> unpacked_;
   Elastic elastic_;
   GradientBuffers own_gradients_;
@@ -135,7 +136,7 @@ class Site : private base::NonCopyable {
   Outcome outcome_;
   std::string plan_;
   BatchSize batch_size_;                  ///< the arguments of set_batch_size()
-  std::uint64_t last_gradient_step_ = 0;  ///< of this rank; see Run
+  std::uint64_t last_gradient_step_ = 0;  ///< this rank's Run::last_gradient_step
   bool wants_stop_ = false;
   bool has_left_ = false;
   bool is_finished_ = false;

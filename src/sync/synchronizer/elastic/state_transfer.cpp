@@ -41,8 +41,9 @@ State counters_of(const State& method) {
   return counters;
 }
 
-/// With `may_skip_hashing`, a large global model is not read. The number of its generation then replaces the
-/// hash. A state without a generation gets a number that no other rank has.
+/// Summarizes a portable state. With `may_skip_hashing`, a large global model is not read, and the number of
+/// the state's generation stands in for its hash. A state without a generation gets a number that no other
+/// rank has.
 StateSummary summary_of(const Run& run, const State& state, bool may_skip_hashing) {
   const State method = state.part(method_prefix);
   StateSummary summary{.version = method.find_integer(version_name).value_or(0),
@@ -62,7 +63,8 @@ StateSummary summary_of(const Run& run, const State& state, bool may_skip_hashin
   }
   std::uint64_t hash = base::mix(summary.version) ^ summary.global_model_hash;
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
-  // With a global model, the replicas may differ whatever a checkpoint says, since each member saves its own.
+  // The parameters must match only under bsp. With a global model, replicas may differ even if `ranks_differ`
+  // is 0, since each member may have restored its own checkpoint.
   if (summary.ranks_differ == 0 && summary.global_model_hash == 0) {
     hash = base::mix(hash + summary.step);
     for (const std::uint64_t tensor : run.parameters.hashes()) hash = base::mix(hash ^ tensor);
@@ -83,7 +85,8 @@ std::vector<Attendance> gather_attendance(Communicator& world, std::span<const S
     attendance.push_back({all[rank].samples, {earlier.begin(), earlier.end()}});
     if (all[rank].step < plan.step) attendance.back().absences.push_back({all[rank].step, plan.step});
   }
-  // A copy of the source's replica lacks the same steps. A replica that begins at the global model lacks all.
+  // A copy of the source's replica inherits the source's absences. A replica that starts from the global
+  // model has been absent for all steps so far.
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
     if (plan.roles[rank] != TransferPlan::Role::receives_state) continue;
     attendance[rank].absences = plan.payload == TransferPlan::Payload::replica
@@ -93,7 +96,8 @@ std::vector<Attendance> gather_attendance(Communicator& world, std::span<const S
   return attendance;
 }
 
-/// Returns the state of the method that another rank can take over.
+/// Returns the part of the method's state that another rank can adopt. Residuals, drops and the pace describe
+/// only this rank, and are removed.
 State transferable_method(State state) {
   erase_codecs(state);
   State method = state.part(method_prefix);
@@ -101,8 +105,8 @@ State transferable_method(State state) {
   return method;
 }
 
-/// Makes the pace in a rank's state relative to the fastest rank that still trains. If a faster one has left,
-/// all ranks would otherwise skip most steps of the run.
+/// Rescales the pace in a rank's state, so that the fastest rank that still trains has the pace 1. Otherwise,
+/// after the fastest rank has left, all remaining ranks would keep skipping steps.
 void rescale_pace(State& own, double highest_pace) {
   const auto rescale = [&](const char* name, double limit) {
     const std::string key = std::string(method_prefix) + name;
@@ -113,8 +117,9 @@ void rescale_pace(State& own, double highest_pace) {
   rescale(fastest_seconds_name, HUGE_VAL);
 }
 
-/// Completes a delayed exchange that has failed on this rank: the replica moves with the global model, and
-/// loses the delta that this rank has sent. If the codec had not yet returned its residual, that is lost too.
+/// Completes a delayed exchange that has failed on this rank but succeeded on the source. The change of the
+/// global model is added to the replica, and the delta that this rank has sent is subtracted. If the codec
+/// had not yet returned its residual to the replica, that residual is lost.
 class LateMerge {
  public:
   /// `method` must still have this rank's own global model.
@@ -149,12 +154,14 @@ class LateMerge {
 /// The state of the source, on a rank that has received it.
 struct Received {
   std::vector<TensorValues> tensors;
-  State state;  ///< that of the method, and the bytes of SyncHooks::pack_state
+  State state;  ///< the method's state, and the bytes from SyncHooks::pack_state
 };
 
 constexpr const char* packed_name = "program";
 
-/// Sends the state of rank 0 of `group`, of which `method` is a part. Only tensors that differ are sent.
+/// Broadcasts the state of rank 0 of `group`: `method`, the program's packed state, and the buffers. With
+/// `with_replica`, it also sends the parameters and the optimizer state. Tensors that are equal on all ranks
+/// are skipped.
 Received send_state(Communicator& group, const Run& run, const State& method, bool with_replica) {
   const auto& pack_state = run.options.hooks.pack_state;
   Received received;
@@ -173,8 +180,8 @@ Received send_state(Communicator& group, const Run& run, const State& method, bo
   return received;
 }
 
-/// Gives the program the tensors of the source. Unless `method` is empty, the replica begins at the global
-/// model in `method`.
+/// Writes the received tensors and packed state to the program. If `method` is not empty, the parameters are
+/// set to its global model.
 void write_received(const Run& run, const Received& received, const State& method) {
   if (!method.empty())
     run.parameters.write(0, method.array<float>(methods::global_model_name),
@@ -227,7 +234,7 @@ class StateTransfer {
       received_ = send_state(world, run_, method_, with_replica);
       return 0;
     }
-    // The link to a rank may be slow, so the ranks that need nothing stay out of the broadcast.
+    // Links may be slow, so the ranks that need nothing stay out of the broadcast.
     const bool takes_part = own_role(plan) != TransferPlan::Role::keeps_state || world.rank() == plan.source;
     Communicator group = collectives::split_internally(world, takes_part ? 0 : 1, plan.source);
     if (takes_part) received_ = send_state(group, run_, method_, with_replica);
@@ -261,8 +268,10 @@ class StateTransfer {
     own_.add(method_prefix, absences);
     if (!receives) return;
 
-    if (run_.uploads() != nullptr) run_.uploads()->invalidate();  // no record leads to this global model
-    // If a callback of the program throws, the tensors fit no state, and this rank is a newcomer again.
+    // Newcomers that are downloading from this rank cannot follow this jump of its global model.
+    if (run_.uploads() != nullptr) run_.uploads()->invalidate();
+    // If a callback of the program throws below, the tensors match neither the old nor the new state. So
+    // until they are written, `own_` is the state of a newcomer.
     State complete = std::exchange(own_, {});
     for (const char* const name : {"step", "updates", "ranks_differ"}) own_.set_integer(name, 0);
     if (late_merge)
@@ -296,8 +305,8 @@ class StateTransfer {
     return summary;
   }
 
-  /// Broadcasts the record of the source's last exchange, and notes which global model this rank can compute
-  /// from the record. Collective.
+  /// Broadcasts the record of the source's last exchange. Sets `summary_.downloaded_hash` to the hash of the
+  /// global model that this rank can compute with the record. Collective.
   void share_last_exchange(Rank source) {
     std::string record = collectives::broadcast_string(
         run_.world, run_.world.rank() == source ? record_of_sum(arrival_.last_merge.sum, run_.gpu.get()) : "",
@@ -305,7 +314,7 @@ class StateTransfer {
     if (lacks_last_exchange(summary_, source_)) {
       missed_.emplace(run_, std::move(record), global_model_);
       summary_.downloaded_hash = summary_.global_model_hash + missed_->change_of_hash();
-    } else if (!downloaded_.empty()) {  // some parts may be from a rank that lacks the exchange
+    } else if (!downloaded_.empty()) {  // the download may have parts from a rank that missed it
       arrival_.downloaded->receive(std::move(record));
       summary_.downloaded_hash = hash_of_global_model(downloaded_, nullptr);
     }
@@ -332,7 +341,7 @@ class StateTransfer {
   const Run& run_;
   const Arrival& arrival_;
   State& own_;
-  State method_;  ///< the part of `own_` that another rank can take over
+  State method_;  ///< the part of `own_` that another rank can adopt
   const State counters_;
   const State global_model_;
   const State downloaded_;

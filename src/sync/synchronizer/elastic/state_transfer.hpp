@@ -10,13 +10,13 @@ namespace tutti::synchronizer {
 
 class CatchUp;
 
-/// The entry of a portable state that has the generation in which this rank has trained with it, if any.
+/// The key, in a portable state, of the last generation in which this rank has trained. It may be missing.
 inline constexpr const char* generation_name = "generation";
 
 /// What a rank brings to a new generation, besides its state.
 struct Arrival {
-  bool counts = true;      ///< false if its state is from elsewhere, so that it is a newcomer
-  bool is_ending = false;  ///< whether it is in Synchronizer::finish(), or knows of a rank that is
+  bool counts = true;      ///< false if the roll call has rejected its state, as from another run
+  bool is_ending = false;  ///< whether this rank is in finish(), or knows that another is
   CatchUp* downloaded = nullptr;
   LastMerge last_merge = {};
   PendingMerge pending_merge = {};
@@ -28,35 +28,42 @@ struct Arrival {
 struct Transfer {
   TransferPlan plan;
   std::vector<Attendance> attendance;  ///< by rank
-  std::uint64_t sent_bytes = 0;        ///< by this rank, on communicators other than Run::world
+  std::uint64_t sent_bytes = 0;        ///< by this rank, outside of Run::world
 };
 
-/// Brings the ranks of a new generation to one state of the run: gathers summaries, calls plan_transfer(),
-/// sends, and commits. `own`, from Driver::save_portable(), and the tensors of `run` are this rank's state
-/// from before. Both change only after the last message, so they are still complete if the function throws.
-/// The exception is a callback of the program that throws while the tensors are written: `own` then becomes
-/// the state of a newcomer.
+/// Brings all ranks of a new generation to one state of the run, like live recovery in torchft. The function
+/// gathers a StateSummary from each rank, calls plan_transfer(), sends the state, and commits it. Collective.
 ///
-/// Collective. If no rank needs a state, the transfer takes one round trip. It takes one more if the members
-/// have already changed in this period, and one if ranks have to compare the hashes of large global models.
+/// This rank's previous state consists of `own`, from Driver::save_portable(), and the tensors of `run`. Both
+/// change only after the last message has arrived, so they are intact if the function throws. The one
+/// exception is a callback of the program that throws while the tensors are being written. `own` is then
+/// reset to the state of a newcomer.
 ///
-/// The *source* is the rank with the highest Run::version, and among those the one with the highest
-/// step whose replica looks healthy. Ranks can differ in that, because a collective that fails on some of
-/// them may complete on others. A rank keeps its own replica, optimizer and residuals if it has merged what
-/// the source has merged. In bsp, that means the same parameters. All other ranks, such as newcomers, receive
-/// the state of the source. The run continues at the highest step of any rank, so the step of a program never
-/// goes back. Steps that a replica lacks after all this are its absences, and it gets no weight for them.
+/// **Who sends.** Ranks can arrive with different models, because a collective that fails on some ranks may
+/// complete on others. The *source* is the rank with the highest Run::version. Among such ranks, it is the
+/// one with the highest step whose replica looks healthy.
 ///
-/// There is one exception. A rank on which a delayed exchange has failed may be ahead of the source, which
-/// has merged that exchange. No other replica has the latest steps of such a rank. It therefore receives the
-/// global model, but keeps its replica and optimizer, and merges the exchange late.
+/// **Who receives.** A rank keeps its replica, optimizer state and residuals if it has merged the same
+/// exchanges as the source. Under bsp, this means that it has the same parameters. All other ranks, such as
+/// newcomers, receive the state of the source, except in a *late merge*: a rank on which a delayed exchange
+/// has failed may have taken more steps than the source, which has merged that exchange. No other replica
+/// contains those steps. The rank therefore receives the global model, but keeps its replica and optimizer
+/// state, and completes the merge itself.
 ///
-/// If the source has a global model and the model is large, the receivers get neither its replica nor its
-/// optimizer state, which are three quarters of the bytes with Adam. They begin at the global model, which
-/// they may have downloaded, or can compute from the record of the one exchange that they lack.
+/// **What is sent.** If the source has a global model and the model is large, the receivers start from the
+/// global model. They get neither the source's replica nor its optimizer state, which with Adam would be
+/// three quarters of the bytes. Even the global model is not sent if all receivers have downloaded it, or can
+/// compute it from the record of the one exchange that they have missed.
+///
+/// The run continues at the highest step of any rank, so a program never sees its step go back. The steps
+/// that a replica has not taken up to there become its absences, which lower its weight in the next exchange.
+///
+/// If no rank needs a state, the transfer takes one round trip. It takes one more if the members have already
+/// changed in this period, and one more if the ranks must compare the hashes of large global models.
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival);
 
-/// Gives all ranks what SyncHooks::pack_state returns for the final model of rank 0. Collective.
+/// Calls SyncHooks::pack_state for the final model on rank 0, and unpack_state with the result on all other
+/// ranks. Collective.
 void transfer_final_state(const Run& run);
 
 }  // namespace tutti::synchronizer

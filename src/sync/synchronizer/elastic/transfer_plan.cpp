@@ -8,7 +8,8 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Returns the counts of the rank that has seen most of the run. The source may have come from a checkpoint.
+/// Returns the exchange counts of the rank that has seen the most exchanges. That need not be the source,
+/// which may have restored its state from a checkpoint.
 ExchangeCounts exchanges_of(std::span<const StateSummary> all) {
   const auto progress = [](const StateSummary& each) { return each.exchanges.made + each.exchanges.spoiled; };
   const StateSummary newest = std::ranges::max(
@@ -78,7 +79,7 @@ TransferPlan plan_transfer(std::span<const StateSummary> all, bool is_large_mode
     const StateSummary& each = all[rank];
     const TransferPlan::Role role = plan.roles.emplace_back(role_of(each, source));
     if (role == TransferPlan::Role::keeps_state) {
-      // The counters decide which collectives a rank makes, so all ranks need the counters of the source.
+      // The counters determine which collectives a rank calls, so all ranks need the counters of the source.
       if (each.counters_hash != source.counters_hash) plan.sends_counters = true;
       if (each.has_data != 0) plan.highest_pace = std::max(plan.highest_pace, each.pace);
     } else {

@@ -20,15 +20,15 @@ struct StateSummary {
   std::uint64_t step = 0;
   std::uint64_t updates = 0;
   std::uint64_t ranks_differ = 0;
-  std::uint64_t fingerprint = 0;    ///< equal on ranks that can go on together with their own replicas
+  std::uint64_t fingerprint = 0;    ///< equal on ranks that can continue together without a transfer
   double distance = 0;              ///< of the replica from the global model, if there is one
   std::uint64_t counters_hash = 0;  ///< of the integers in the method's state that all ranks must agree on
   std::uint64_t global_model_hash = 0;  ///< includes the outer momentum; 0 without a global model
   /// The hash of the global model that the rank has downloaded, or has computed from a record.
   std::uint64_t downloaded_hash = 0;
   std::uint64_t samples = 1;
-  double pace = 0;                  ///< 0 unless the pace follows the speed
-  std::uint64_t absence_count = 0;  ///< of Attendance::absences from earlier generations
+  double pace = 0;                  ///< 0 unless the pace adapts to the measured speed
+  std::uint64_t absence_count = 0;  ///< the number of Attendance::absences from earlier generations
   ExchangeCounts exchanges = {};
   std::uint64_t has_data = 0;
   std::uint64_t has_skipped_hashing = 0;  ///< if so, the two hashes of global models are placeholders
@@ -54,18 +54,20 @@ struct TransferPlan {
   Rank source = 0;
   std::vector<Role> roles = {};  ///< by rank
   Payload payload = Payload::nothing;
-  bool sends_counters = false;    ///< whether a rank that keeps its state has other counters than the source
-  std::uint64_t step = 0;         ///< at which the run continues
-  double highest_pace = 0;        ///< of the ranks that have data and keep their state
+  bool sends_counters = false;    ///< whether some rank keeps its state, but needs the source's counters
+  std::uint64_t step = 0;         ///< the step at which the run continues
+  double highest_pace = 0;        ///< among the ranks that have data and keep their state
   ExchangeCounts exchanges = {};  ///< of the run
-  Rank straggler = 0;  ///< of the ranks that have data and keep their replicas, the one with the lowest step
+  /// Among the ranks that have data and keep their replicas, the rank with the lowest step.
+  Rank straggler = 0;
   std::uint64_t lag = 0;   ///< the steps that the straggler skips
-  bool is_ending = false;  ///< on any rank
+  bool is_ending = false;  ///< whether any rank has set Arrival::is_ending
   bool all_may_use_gpu = false;
 };
 
-/// Whether the ranks must hash their large global models after all, and share new summaries. That is needless
-/// in the usual case after a failure: all ranks have merged the same exchanges in the same generation.
+/// Whether the ranks must hash their large global models, which the first summaries skip, and gather the
+/// summaries again. This is not needed in the usual case after a failure, where all ranks have merged the
+/// same exchanges in the same generation.
 bool needs_hashes(std::span<const StateSummary> all);
 
 /// Returns the *source*, which is the rank whose state the others copy. The source has the newest version.
@@ -75,7 +77,8 @@ Rank choose_source(std::span<const StateSummary> all);
 /// that exchange. The record is much smaller than the global model.
 bool lacks_last_exchange(const StateSummary& rank, const StateSummary& source);
 
-/// The receivers of a large model get no replica, and no global model if all of them already have it.
+/// Decides which ranks receive the state of the source, and which parts of the state are sent. For a large
+/// model, the receivers get no replica, and they get no global model either if all of them already have it.
 TransferPlan plan_transfer(std::span<const StateSummary> all, bool is_large_model);
 
 }  // namespace tutti::synchronizer

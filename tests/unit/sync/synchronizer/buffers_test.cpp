@@ -1,4 +1,4 @@
-// Tests whose buffers a rank has in each step. tests/torch/like_ddp_test.py compares them with DDP's.
+// Tests from which rank the model buffers come in each step. tests/torch/like_ddp_test.py compares with DDP.
 #include <latch>
 #include <map>
 

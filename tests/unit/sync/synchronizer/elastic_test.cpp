@@ -1,4 +1,4 @@
-// Tests a Synchronizer with a Membership. Processes are threads; one that throws Dies has died.
+// Tests a Synchronizer with a Membership. Each process is a thread, which simulates a crash by throwing Dies.
 #include <atomic>
 #include <future>
 #include <latch>
@@ -165,7 +165,7 @@ TEST_CASE("with shards, an elastic Synchronizer has the undisturbed bits after a
   arrival.wait_until_due();
   run.start(1, [](Process& process) {
     std::ranges::fill(process.w, 7.0F);
-    // A newcomer passes through the top of its loop, and the others know nothing of its `until`.
+    // A newcomer starts at the top of its loop, and the other members do not know which `until` it passes.
     for (std::uint64_t until = 3; until <= 30; until += 3) {
       process.train(until);
       process.sync.use_averaged_model();
@@ -230,7 +230,7 @@ TEST_CASE("failures at random moments change no bit with shards, and local SGD s
 }
 
 TEST_CASE("when a process joins, no residual is lost or gains weight") {
-  // All gradients are 0 from step 8 on, so what the codec has held back until then must arrive afterwards.
+  // All gradients are 0 from step 8 on, so any later change comes from the residuals of the codec.
   const auto [method, codec] = GENERATE(table<std::string, std::string>(
       {{"bsp", "onebit"}, {"local:period=2", "onebit"}, {"local:period=2:fragments=2", "topk:density=0.1"}}));
   CAPTURE(method, codec);

@@ -1,4 +1,4 @@
-// What makes large models affordable: state stays where it is, and tensors travel in their own type.
+// Tests that large models are cheap: their state is not copied, and tensors are sent in their own type.
 #include <bit>
 #include <numeric>
 #include <set>
@@ -267,7 +267,7 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
 
   struct Case {
     std::string codec;
-    double bits;  ///< for each value, in the messages that a third member would need to learn the sum
+    double bits;  ///< per value, in the messages that a third member would need to learn the sum
     bool is_on_gpu = false;
   };
 
@@ -299,7 +299,7 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
     std::optional<Driver> driver(std::in_place, group, walker.tensors(), options, true);
     membership::Uploads& uploads = sources[static_cast<std::size_t>(group.rank())].uploads();
     if (!is_newcomer) driver->set_uploads(uploads);
-    // The first snapshots are of different steps.
+    // The first snapshots were taken at different steps.
     for (std::uint64_t step = 0; !collectives::on_any_rank(world, is_newcomer && download.has_caught_up());) {
       if (is_newcomer) {
         expect(download.has_sources(), "the download has failed");

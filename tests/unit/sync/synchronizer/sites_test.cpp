@@ -25,8 +25,7 @@ void await_condition(const std::function<bool()>& condition) {
   while (!condition()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
 }
 
-/// A model whose weights should become `target`, with momentum. The gradients of a site's ranks average to
-/// that.
+/// A model that is trained with momentum. The mean gradient of a site's ranks moves its weights to `target`.
 struct SiteRank {
   SiteRank(const std::string& store, Communicator& site_ranks, std::size_t count, const SyncOptions& options,
            const MembershipOptions& membership)
@@ -327,7 +326,7 @@ TEST_CASE("a rank on which the last exchange has failed gets its record, and not
     global_models[static_cast<std::size_t>(world.rank())].assign(global_model.begin(), global_model.end());
   });
   CHECK(all_equal(global_models));
-  CHECK(bytes < 2 * large_model);  // global model and momentum have 8 bytes for each parameter
+  CHECK(bytes < 2 * large_model);  // global model and momentum have 8 bytes per parameter
 }
 
 TEST_CASE("the ranks of a site may have unequal data and buffers") {

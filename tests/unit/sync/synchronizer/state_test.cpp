@@ -1,4 +1,4 @@
-// Saving, resuming and the averaged model change no result.
+// Tests that saving, resuming and evaluating the averaged model do not change the result of a run.
 #include "unit/sync/synchronizer/toy.hpp"
 
 using namespace tutti;

@@ -136,7 +136,7 @@ inline std::vector<methods::Method> offered_methods() {
   return offered;
 }
 
-/// Those with their defaults, and the settings that take other paths.
+/// Those methods with their default options, and further settings that take other code paths.
 inline std::vector<SyncOptions> all_settings(std::uint64_t steps) {
   std::vector<SyncOptions> all;
   const auto add = [&](std::string_view method, const char* codec = "") {
