@@ -206,20 +206,21 @@ class StateTransfer {
 
   /// Returns the summaries of all ranks. Collective.
   std::vector<StateSummary> gather_summaries() {
-    const auto gather = [this] { return run_.world.allgather_value(summary_, {.name = "state: summary"}); };
     summary_ = summarize(true);
-    std::vector<StateSummary> all = gather();
-    if (needs_hashes(all)) {
-      if (summary_.has_skipped_hashing != 0) summary_ = summarize(false);
-      all = gather();
-    }
-    // An exchange may have completed on the source, and failed on other ranks.
-    const Rank source = choose_source(all);
+    std::vector<StateSummary> all = allgather_summary();
+    if (!needs_hashes(all)) return all;
+    if (summary_.has_skipped_hashing != 0) summary_ = summarize(false);
+    return allgather_summary();
+  }
+
+  /// Adopts `source` as the source of the transfer. If its last exchange has failed on other ranks, the
+  /// source shares the record of that exchange, and the downloaded hashes in `all` are updated. Collective.
+  void catch_up_with(Rank source, std::vector<StateSummary>& all) {
     source_ = all[static_cast<std::size_t>(source)];
     if (std::ranges::none_of(all, [&](const auto& each) { return lacks_last_exchange(each, source_); }))
-      return all;
+      return;
     share_last_exchange(source);
-    return gather();
+    all = allgather_summary();
   }
 
   /// Sends the payload to the receivers. Returns the bytes sent outside of Run::world. Collective.
@@ -285,6 +286,10 @@ class StateTransfer {
  private:
   TransferPlan::Role own_role(const TransferPlan& plan) const {
     return plan.roles[static_cast<std::size_t>(run_.world.rank())];
+  }
+
+  std::vector<StateSummary> allgather_summary() const {
+    return run_.world.allgather_value(summary_, {.name = "state: summary"});
   }
 
   StateSummary summarize(bool may_skip_hashing) const {
@@ -355,8 +360,10 @@ class StateTransfer {
 
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   StateTransfer transfer(run, own, arrival);
-  const std::vector<StateSummary> all = transfer.gather_summaries();
-  TransferPlan plan = plan_transfer(all, is_worth_downloading(run));
+  std::vector<StateSummary> all = transfer.gather_summaries();
+  const Rank source = choose_source(all);
+  transfer.catch_up_with(source, all);
+  TransferPlan plan = plan_transfer(all, source, is_worth_downloading(run));
   const State counters = transfer.share_counters(plan);
   std::vector attendance = gather_attendance(run.world, all, absences_in(own.part(method_prefix)), plan);
   const std::uint64_t sent_bytes = transfer.send(plan);

@@ -68,13 +68,13 @@ bool lacks_last_exchange(const StateSummary& rank, const StateSummary& source) {
   return rank.global_model_hash != 0 && rank.version == source.version_before_record;
 }
 
-TransferPlan plan_transfer(std::span<const StateSummary> all, bool is_large_model) {
-  TransferPlan plan{.source = choose_source(all),
+TransferPlan plan_transfer(std::span<const StateSummary> all, Rank source_rank, bool is_large_model) {
+  TransferPlan plan{.source = source_rank,
                     .step = std::ranges::max(all, {}, &StateSummary::step).step,
                     .exchanges = exchanges_of(all),
                     .is_ending = std::ranges::any_of(all, &StateSummary::is_ending),
                     .all_may_use_gpu = std::ranges::all_of(all, &StateSummary::may_use_gpu)};
-  const StateSummary& source = all[static_cast<std::size_t>(plan.source)];
+  const StateSummary& source = all[static_cast<std::size_t>(source_rank)];
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
     const StateSummary& each = all[rank];
     const TransferPlan::Role role = plan.roles.emplace_back(role_of(each, source));

@@ -79,6 +79,7 @@ bool lacks_last_exchange(const StateSummary& rank, const StateSummary& source);
 
 /// Decides which ranks receive the state of the source, and which parts of the state are sent. For a large
 /// model, the receivers get no replica, and they get no global model either if all of them already have it.
-TransferPlan plan_transfer(std::span<const StateSummary> all, bool is_large_model);
+/// `source_rank` is the result of choose_source().
+TransferPlan plan_transfer(std::span<const StateSummary> all, Rank source_rank, bool is_large_model);
 
 }  // namespace tutti::synchronizer

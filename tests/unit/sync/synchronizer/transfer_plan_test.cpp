@@ -58,9 +58,13 @@ Summaries possible_summaries(bool has_global_model) {
   return all;
 }
 
+TransferPlan plan_for(const Summaries& all, bool is_large_model) {
+  return plan_transfer(all, choose_source(all), is_large_model);
+}
+
 /// Carries out the plan on hashes, and returns the first promise that the result breaks.
 std::string_view broken_promise(const Summaries& all, bool is_large_model) {
-  const TransferPlan plan = plan_transfer(all, is_large_model);
+  const TransferPlan plan = plan_for(all, is_large_model);
   const StateSummary& source = all.at(static_cast<std::size_t>(plan.source));
   if (plan.roles.at(static_cast<std::size_t>(plan.source)) != TransferRole::keeps_state)
     return "the source keeps its state";
@@ -123,13 +127,13 @@ TEST_CASE("the newest model survives, whatever states up to three ranks bring to
 TEST_CASE("a transfer sends no more than the receivers lack") {
   const StateSummary member = trained_member(8, 9);
   const auto payload_for = [&](const StateSummary& other, bool is_large_model) {
-    return plan_transfer(Summaries{member, other}, is_large_model).payload;
+    return plan_for(Summaries{member, other}, is_large_model).payload;
   };
   CHECK(payload_for(trained_member(8, 10), true) == TransferPayload::nothing);
   CHECK(payload_for({.downloaded_hash = hash_of_version(8)}, true) == TransferPayload::small_state);
   CHECK(payload_for({.downloaded_hash = hash_of_version(4)}, true) == TransferPayload::global_model);
   CHECK(payload_for({}, false) == TransferPayload::replica);
-  CHECK_FALSE(plan_transfer(Summaries{member, member, {}}, true).sends_counters);
+  CHECK_FALSE(plan_for(Summaries{member, member, {}}, true).sends_counters);
 }
 
 TEST_CASE("large models are hashed only if the ranks differ, and a record is sent only if it helps") {
@@ -150,7 +154,7 @@ TEST_CASE("large models are hashed only if the ranks differ, and a record is sen
 TEST_CASE("a rank that is ahead of the source keeps its steps, and the source becomes the straggler") {
   StateSummary ahead = trained_member(4, 11);
   ahead.pending_version = 8;
-  const TransferPlan plan = plan_transfer(Summaries{ahead, trained_member(8, 9), {.has_data = 1}}, true);
+  const TransferPlan plan = plan_for(Summaries{ahead, trained_member(8, 9), {.has_data = 1}}, true);
   CHECK(plan.roles ==
         std::vector{TransferRole::merges_late, TransferRole::keeps_state, TransferRole::receives_state});
   CHECK(plan.step == 11);
