@@ -59,6 +59,9 @@ class Driver {
 
   bool may_run_out() const { return run_.options.uneven_data; }
 
+  /// Whether the stepper exchanges or scales the gradient of this request. Otherwise, the gradient need not
+  /// be copied to payload(), which allocates its memory on first use.
+  bool uses_gradient(const Request& request) const;
   std::span<float> gradient(std::size_t tensor);
   Payload payload();
   void ready(std::size_t tensor);
@@ -148,8 +151,6 @@ class Driver {
   /// Whether the program's gradients are on the GPU while the stepper computes in host memory.
   bool stages_gradients() const { return has_gpu_gradients_ && !run_.options.reducer.stream; }
 
-  /// Whether the stepper reads or writes the gradient of this request. A plain local step does neither.
-  bool uses_gradient(const Request& request) const;
   /// Copies the gradients that ready() has not yet copied from the program's buffers to the stepper.
   void take_gradients();
   /// Copies the stepper's result back to the program's gradient buffers.

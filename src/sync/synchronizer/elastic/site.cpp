@@ -165,11 +165,7 @@ void Site::reduce_gradient(bool has_data, WithData all) {
   await_gpu_collectives(steps_, workspace_);
   drift_.after_sum(replicas(), has_data);
   if (averages) workspace_.divide(payload().gradients(), static_cast<double>(all.ranks));
-  if (is_leader() && driver_needs_gradient()) copy(driver().payload(), payload());
-}
-
-bool Site::driver_needs_gradient() const {
-  return outcome_.request.shares_gradient || options_.reducer.op == Op::sum;
+  if (is_leader() && driver().uses_gradient(outcome_.request)) copy(driver().payload(), payload());
 }
 
 void Site::copy(const Payload& to, const Payload& from) {
@@ -250,7 +246,8 @@ void Site::share(const std::optional<Request>& request) {
   if (!is_leader())
     member_.set_status(
         {outcome_.rank, outcome_.size, outcome_.generation, member_.status().change, outcome_.is_complete});
-  if (!outcome_.has_request || outcome_.request.wants_gradient || !driver_needs_gradient()) return;
+  if (!outcome_.has_request || outcome_.request.wants_gradient || !driver().uses_gradient(outcome_.request))
+    return;
   if (is_leader()) copy(payload(), driver().payload());
   steps_.broadcast(payload_.span(), 0, {.name = "gradients of all sites", .stream = workspace_.stream()});
   await_gpu_collectives(steps_, workspace_);

@@ -111,9 +111,6 @@ class Site : private base::NonCopyable {
   /// Broadcasts the tensors and the application state that the site leader's last call has modified to the
   /// other ranks of the site.
   void share_news();
-  /// Whether the leader's Driver exchanges or scales the gradient of the open request. If it never does, the
-  /// Driver allocates no payload.
-  bool driver_needs_gradient() const;
   /// Copies gradients and totals between the payloads of the site and of the leader's Driver.
   void copy(const Payload& to, const Payload& from);
 
