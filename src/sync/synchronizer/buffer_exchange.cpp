@@ -72,7 +72,7 @@ Candidate candidate_of(const Run& run, bool is_healthy) {
   return {is_healthy, run.last_gradient_step, run.statistics.pace};
 }
 
-AveragedModel recent_trainers(Communicator& world, const Candidate& own) {
+AveragedModel recently_trained_ranks(Communicator& world, const Candidate& own) {
   constexpr std::int64_t max_age = 8;  // in steps; about as long as batch normalization remembers
   const std::int64_t last_step = own.is_healthy ? static_cast<std::int64_t>(own.last_gradient_step) : -1;
   const std::vector<std::int64_t> all = world.allgather_value(last_step, {.name = "last steps"});

@@ -50,7 +50,7 @@ Candidate candidate_of(const Run& run, bool is_healthy);
 
 /// Finds the ranks whose statistics (Role::statistic) go into the averaged model: the healthy ranks that have
 /// computed a gradient recently. The statistics of the other ranks describe outdated parameters. Collective.
-AveragedModel recent_trainers(Communicator& world, const Candidate& own);
+AveragedModel recently_trained_ranks(Communicator& world, const Candidate& own);
 
 /// Which buffers must be broadcast, and from which rank.
 struct BufferPlan {

@@ -141,17 +141,17 @@ State collect_tensors(const Job& job, State& own) {
   job.ranks.broadcast(common_hashes, 0, {.name = "hashes of tensors"});
   State common;
   // Rethrown on all ranks below, after they have switched back to their own replicas.
-  std::exception_ptr lack;
+  std::exception_ptr read_error;
   try {
     for (std::size_t i = 0; is_writer && i < tensors.size(); ++i)
       common.set(tensors[i].name,
                  tensors[i].read(tensors[i].entry.type(), common_hashes[i] == own_hashes[i]));
   } catch (const std::exception&) {
-    lack = std::current_exception();
+    read_error = std::current_exception();
   }
   if (!job.run.elastic) job.sync.use_own_model();
   collectives::agreed(job.ranks, [&] {
-    if (lack) std::rethrow_exception(lack);
+    if (read_error) std::rethrow_exception(read_error);
     for (std::size_t i = 0; i < tensors.size(); ++i) {
       if (own_hashes[i] != common_hashes[i]) own.set(tensors[i].name, tensors[i].read(DType::f32, true));
     }
@@ -444,14 +444,15 @@ std::optional<State> Checkpointer::resume(const Job& job, const std::string& dir
   }
 
   State checkpoint;
-  std::string news;
+  std::string message;
   collectives::agreed(job.ranks, [&] {
     if (job.ranks.rank() != source) return;
     checkpoint = std::move(search.found->checkpoint);
     require_same_tensors(checkpoint, job.run);
-    news = fmt::format("resuming after step {} from '{}'{}", checkpoint.integer("step"), search.found->path,
-                       source == 0 ? "" : fmt::format(" on rank {} ({})", source, base::host_name()));
-    news += adapt_to_job(checkpoint, job);
+    message =
+        fmt::format("resuming after step {} from '{}'{}", checkpoint.integer("step"), search.found->path,
+                    source == 0 ? "" : fmt::format(" on rank {} ({})", source, base::host_name()));
+    message += adapt_to_job(checkpoint, job);
   });
   State common = collectives::broadcast_state(job.ranks, checkpoint.common(), source);
   const State own = checkpoints::receive_state(job.ranks, checkpoint, source);
@@ -468,11 +469,11 @@ std::optional<State> Checkpointer::resume(const Job& job, const std::string& dir
   run_id_ = common.integer(run_id_name);
   run_number_ = common.integer("run_number");
 
-  news = collectives::broadcast_string(job.ranks, news, source);
+  message = collectives::broadcast_string(job.ranks, message, source);
   if (job.ranks.rank() == 0 && !search.damage.empty())
     collectives::log_of(job.ranks)(base::Level::warning, "{}; an older checkpoint is used instead",
                                    search.damage);
-  if (job.ranks.rank() == 0) job.run.inform_user("checkpoint", news);
+  if (job.ranks.rank() == 0) job.run.inform_user("checkpoint", message);
   // Return a copy, since the entries would otherwise keep the whole file in memory.
   return State::decode(common.part(program_prefix).encode(), "the program state of the checkpoint");
 }

@@ -257,7 +257,7 @@ std::uint64_t hash_of_layout(const Tensors& tensors) {
   return hash;
 }
 
-void seal(State& state, const Run& run, bool with_parameters) {
+void add_checksums(State& state, const Run& run, bool with_parameters) {
   const std::string own = State::prefix_of(run.state_owner());
   state.set_integer("model_hash", hash_of_layout(run.parameters));
   if (with_parameters) state.set_integer(own + "parameter_hash", hash_of_values(run.parameters));

@@ -34,7 +34,7 @@ std::uint64_t hash_of_layout(const Tensors& tensors);
 
 /// Adds the hashes that require_restorable() verifies to a state. With `with_parameters`, they include a hash
 /// of the current parameter values.
-void seal(State& state, const Run& run, bool with_parameters);
+void add_checksums(State& state, const Run& run, bool with_parameters);
 
 /// Throws InvalidArgument on all ranks unless every rank has a state that matches its rank, model and
 /// options, and all states were saved at the same step. Collective.

@@ -52,7 +52,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
   run_.has_rate_scaling =
       phases_.back().may_scale_rate && options.adam_betas && options.steps < methods::GlobalModel::ramp_steps;
   if (is_elastic) enable_pace();  // the loop of an elastic run must handle jumps of the step anyway
-  place_steppers(std::nullopt);
+  choose_workspace(std::nullopt);
   sent_before_ = communicator.traffic().bytes;
   if (!is_elastic && !options.hooks.defers_broadcast) broadcast_model();
 }
@@ -111,7 +111,7 @@ std::optional<Request> Driver::next(std::uint64_t until, bool has_data) {
     if (request_ && !request_->wants_gradient) return_gradients();
   });
   if (run_.stopped) run_.stop_requested = false;
-  has_met_ = !request_;
+  is_at_sync_point_ = !request_;
   if (times_calls_) time_call(previous_request);
   return request_;
 }
@@ -242,10 +242,10 @@ void Driver::use_own_model() {
 void Driver::finish() {
   use_own_model();
   // With uneven data, other ranks may still be training, and this one must join their exchanges.
-  bool has_all_met = has_met_ && !may_run_out();
-  while (!has_all_met) {
+  bool is_final_sync_point = is_at_sync_point_ && !may_run_out();
+  while (!is_final_sync_point) {
     base::require(!next(request_ ? until_ : Synchronizer::forever, false), "{}", finish_too_early);
-    has_all_met = run_.out_of_data || run_.stopped || !may_run_out();
+    is_final_sync_point = run_.out_of_data || run_.stopped || !may_run_out();
   }
   make_final_model();
   close();
@@ -341,7 +341,7 @@ State Driver::save(bool gathers_codec) {
   // alone. The parameters are therefore not hashed in that case.
   const bool may_be_site =
       run_.elastic && std::ranges::any_of(run_.parameters.entries(), &Tensors::Entry::has_callbacks);
-  seal(state, run_, is_lockstep() && !may_be_site);
+  add_checksums(state, run_, is_lockstep() && !may_be_site);
   if (run_.trace != nullptr)
     run_.trace->add({base::TraceCategory::pause, "checkpoint", began, run_.clock.now()});
   return state;
@@ -403,7 +403,7 @@ void Driver::restore_codec(const State& gathered, const State& local) {
   }
 }
 
-void Driver::place_steppers(std::optional<bool> all_may_use_gpu) {
+void Driver::choose_workspace(std::optional<bool> all_may_use_gpu) {
   const auto has_kernels = [](const methods::Phase& phase) {
     const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);
     return lockstep != nullptr ? !lockstep->vote && !lockstep->graph : phase.is_lockstep();
@@ -585,7 +585,7 @@ void Driver::average_model(OwnModel* own) {
   if (!is_finite(run_.parameters)) throw_divergence(run_);
   if (!run_.averaged_buffers.entries().empty())
     average_differing(run_.averaged_buffers,
-                      recent_trainers(run_.world, candidate_of(run_, common.includes_this_rank)));
+                      recently_trained_ranks(run_.world, candidate_of(run_, common.includes_this_rank)));
   BufferHashes hashes(run_.copied_buffers, run_.options);
   hashes.update();
   const BufferPlan plan = compare_buffers(run_.world, hashes, candidate_of(run_, common.includes_this_rank));

@@ -85,7 +85,7 @@ class Driver {
   /// The constructor calls this function without a value, and the ranks of a fixed job agree in that call.
   /// The ranks of an elastic run agree in transfer_state() to save a round trip, and must pass the result to
   /// this function before restore().
-  void place_steppers(std::optional<bool> all_may_use_gpu);
+  void choose_workspace(std::optional<bool> all_may_use_gpu);
 
   void set_uploads(membership::Uploads& uploads) { run_.elastic->uploads = &uploads; }
 
@@ -214,8 +214,8 @@ class Driver {
   bool had_data_ = true;                         ///< false if the last call was next_without_data()
   bool is_given_up_ = false;                     ///< whether is_late() has returned true for the open request
   bool has_begun_ = false;
-  bool may_be_overdue_ = false;  ///< true from an elastic restore() until the first next()
-  bool has_met_ = false;         ///< whether next() last returned nothing
+  bool may_be_overdue_ = false;    ///< true from an elastic restore() until the first next()
+  bool is_at_sync_point_ = false;  ///< whether next() last returned nothing
   bool has_failed_ = false;
   bool is_finished_ = false;
   std::optional<OwnModel> own_model_;  ///< set while the tensors hold the averaged model

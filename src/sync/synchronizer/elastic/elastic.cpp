@@ -156,7 +156,7 @@ std::optional<Request> Elastic::advance(std::uint64_t until, bool has_data) {
     }
     std::optional<Request> request;
     const bool has_survived = survives([&] {
-      request = has_data ? driver_->next(until, true) : follow(until);
+      request = has_data ? driver_->next(until, true) : next_without_data(until);
       const bool is_sync_point = !request && (driver_->run().stopped || driver_->run().out_of_data);
       sync_point_ = is_sync_point ? std::optional(reach_sync_point()) : std::nullopt;
     });
@@ -172,7 +172,7 @@ std::optional<Request> Elastic::advance(std::uint64_t until, bool has_data) {
   }
 }
 
-std::optional<Request> Elastic::follow(std::uint64_t until) {
+std::optional<Request> Elastic::next_without_data(std::uint64_t until) {
   for (const Run& run = driver_->run();; serve_newcomers()) {
     report_activity(membership::Activity::Phase::finishing);
     const std::optional<Request> request = driver_->next(std::min(until, run.step + 1), false);
@@ -317,7 +317,7 @@ void Elastic::regroup() {
             members_.is_complete() ? "the run is complete, so take the result from another process, or use a "
                                      "new store for a new run"
                                    : "the run was stopped, so start its members again to resume it");
-      has_entered = survives([&] { enter(*group, own, last_merge, pending_merge); });
+      has_entered = survives([&] { enter_generation(*group, own, last_merge, pending_merge); });
     }
   } catch (...) {
     // Keep the state in a solo Driver, so that the program can still save a checkpoint.
@@ -329,8 +329,8 @@ void Elastic::regroup() {
   }
 }
 
-void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge,
-                    const PendingMerge& pending_merge) {
+void Elastic::enter_generation(Communicator& group, State& own, const LastMerge& last_merge,
+                               const PendingMerge& pending_merge) {
   member_.activity().begin(membership::Activity::Phase::regrouping);
   member_.complete_download();
   CatchUp downloaded = catch_up_ ? catch_up_->release() : CatchUp(0);
@@ -341,7 +341,7 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
   const auto [own_samples, global_samples] = batch_size_;
   const std::uint64_t samples = global_samples == 0 ? std::max<std::uint64_t>(own_samples, 1) : ranks_;
   const Transfer transfer = transfer_state(driver_->run(), own,
-                                           {.counts = member_.state_counts(),
+                                           {.has_valid_state = member_.state_counts(),
                                             .is_ending = is_ending_,
                                             .downloaded = &downloaded,
                                             .last_merge = last_merge,
@@ -356,7 +356,7 @@ void Elastic::enter(Communicator& group, State& own, const LastMerge& last_merge
   driver_->set_exchanges(exchanges_);
   driver_->set_attendance(transfer.attendance);
   driver_->set_batch_size(own_samples, global_samples);
-  driver_->place_steppers(transfer.plan.all_may_use_gpu);
+  driver_->choose_workspace(transfer.plan.all_may_use_gpu);
   own.set_integer(run_id_name, member_.run_id());
   member_.resume_run(member_.run_id());
   past_statistics_.sent_bytes += transfer.sent_bytes;

@@ -88,7 +88,8 @@ class Elastic : private base::NonCopyable {
 
   /// Leaves the current generation, if any, and enters the next one.
   void regroup();
-  void enter(Communicator& group, State& own, const LastMerge& last_merge, const PendingMerge& pending_merge);
+  void enter_generation(Communicator& group, State& own, const LastMerge& last_merge,
+                        const PendingMerge& pending_merge);
   void warn_of_dropped_exchange(Communicator& group, const TransferPlan& plan) const;
   /// Replaces the Driver with a new one, which has no state yet.
   void create_driver(Communicator& group);
@@ -98,7 +99,7 @@ class Elastic : private base::NonCopyable {
   void create_solo_driver();
   /// Driver::next() for a rank without data. Such a rank may stay in this call for the rest of the run, so
   /// the function advances step by step, and serves the downloads of newcomers in between.
-  std::optional<Request> follow(std::uint64_t until);
+  std::optional<Request> next_without_data(std::uint64_t until);
   /// Whether this rank should leave the generation now, before it computes the gradient of this request.
   bool leaves_before(const Request& request);
   SyncPoint reach_sync_point();

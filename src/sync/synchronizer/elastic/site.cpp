@@ -129,7 +129,7 @@ void Site::set_batch_size(std::uint64_t own, std::uint64_t global) {
   batch_size_ = {own, global};
 }
 
-Site::WithData Site::reach_sync_point(bool has_data, bool finishes) {
+Site::WithData Site::agree_on_call(bool has_data, bool finishes) {
   // Buffers are not made equal between the gradient and the optimizer step, because the program may still
   // need the values that its own forward pass has written.
   const bool is_before_update = !finishes && outcome_.has_request && outcome_.request.wants_gradient;
@@ -180,9 +180,9 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
     // A rank without data contributes zeros to the gradient, and takes the same optimizer steps as the
     // others.
     do {
-      const WithData with_data = reach_sync_point(has_data, false);
+      const WithData with_data = agree_on_call(has_data, false);
       if (with_data.ranks > 0 && wants_gradient()) reduce_gradient(has_data, with_data);
-      share(is_leader() ? elastic_.next(until, with_data.ranks > 0) : std::nullopt);
+      broadcast_outcome(is_leader() ? elastic_.next(until, with_data.ranks > 0) : std::nullopt);
       if (!drift_.has_begun()) drift_.begin(outcome_.step);
       if (wants_gradient()) drift_.before_step(replicas());
     } while (!has_data && wants_gradient());
@@ -194,17 +194,18 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
 void Site::finish() {
   driver().use_own_model();
   guarded([&] {
-    reach_sync_point(false, true);
+    agree_on_call(false, true);
     drift_.report(replicas(), /*is_final=*/true);
     const Run& run = driver().run();
     if (run.averaged_buffers.size() > 0) {
-      const AveragedModel recent = recent_trainers(steps_, {.last_gradient_step = last_gradient_step_});
+      const AveragedModel recent =
+          recently_trained_ranks(steps_, {.last_gradient_step = last_gradient_step_});
       average_of_some(steps_, run.averaged_buffers, differing_ranges(steps_, run.averaged_buffers),
                       run.sum_of("buffers of a site"), recent.includes_this_rank,
                       steps_.size() - recent.left_out);
     }
     if (is_leader()) elastic_.finish();
-    share({});
+    broadcast_outcome({});
   });
   is_finished_ = true;
 }
@@ -218,18 +219,18 @@ void Site::leave() {
   has_left_ = true;
 }
 
-void Site::share(const std::optional<Request>& request) {
+void Site::broadcast_outcome(const std::optional<Request>& request) {
   if (is_leader()) {
     const membership::Member::Status& status = member_.status();
     const SyncStatistics statistics = elastic_.statistics();
-    const bool has_news = !written_.empty() || unpacked_ || status.generation != outcome_.generation ||
-                          statistics.plan != plan_;
+    const bool has_changes = !written_.empty() || unpacked_ || status.generation != outcome_.generation ||
+                             statistics.plan != plan_;
     plan_ = statistics.plan;
     outcome_ = {.request = request.value_or(Request{}),
                 .has_request = request.has_value(),
                 .is_stopped = elastic_.is_stopped(),
                 .is_complete = status.is_complete,
-                .has_news = has_news,
+                .has_changes = has_changes,
                 .rank = status.rank,
                 .size = status.size,
                 .generation = status.generation,
@@ -242,7 +243,7 @@ void Site::share(const std::optional<Request>& request) {
                 .shortfall = statistics.shortfall};
   }
   outcomes_.broadcast(outcome_, 0, {.name = "request of a site"});
-  if (outcome_.has_news) share_news();
+  if (outcome_.has_changes) broadcast_changes();
   if (!is_leader())
     member_.set_status(
         {outcome_.rank, outcome_.size, outcome_.generation, member_.status().change, outcome_.is_complete});
@@ -253,28 +254,28 @@ void Site::share(const std::optional<Request>& request) {
   await_gpu_collectives(steps_, workspace_);
 }
 
-void Site::share_news() {
-  State news;
+void Site::broadcast_changes() {
+  State changes;
   std::vector<std::uint64_t> bounds;
   for (const base::Range& range : std::exchange(written_, {})) {
     if (range.size() > 0) bounds.insert(bounds.end(), {range.first, range.last});
   }
-  news.set_array("written", std::move(bounds));
-  news.set("change", member_.status().change);
-  news.set("plan", plan_);
+  changes.set_array("written", std::move(bounds));
+  changes.set("change", member_.status().change);
+  changes.set("plan", plan_);
   if (const auto bytes = std::exchange(unpacked_, std::nullopt))
-    news.set_array("unpacked", std::vector<std::uint8_t>(bytes->begin(), bytes->end()));
-  news = collectives::broadcast_state(steps_, news, 0);
+    changes.set_array("unpacked", std::vector<std::uint8_t>(bytes->begin(), bytes->end()));
+  changes = collectives::broadcast_state(steps_, changes, 0);
 
   std::vector<base::Range> ranges;
-  const std::span<const std::uint64_t> written = news.array<std::uint64_t>("written");
+  const std::span<const std::uint64_t> written = changes.array<std::uint64_t>("written");
   for (std::size_t i = 0; i + 1 < written.size(); i += 2) ranges.push_back({written[i], written[i + 1]});
   broadcast(steps_, tensors_, ranges, "tensors of a site", 0, workspace_);
   if (is_leader()) return;
-  plan_ = news.text("plan");
-  member_.set_status({.change = news.text("change")});
-  if (!news.contains("unpacked")) return;
-  const std::span<const std::uint8_t> bytes = news.array<std::uint8_t>("unpacked");
+  plan_ = changes.text("plan");
+  member_.set_status({.change = changes.text("change")});
+  if (!changes.contains("unpacked")) return;
+  const std::span<const std::uint8_t> bytes = changes.array<std::uint8_t>("unpacked");
   options_.hooks.unpack_state({reinterpret_cast<const char*>(bytes.data()), bytes.size()});
 }
 

@@ -73,7 +73,7 @@ class Site : private base::NonCopyable {
     bool has_request = false;
     bool is_stopped = false;
     bool is_complete = false;
-    bool has_news = false;  ///< whether changed tensors, program state or status texts follow
+    bool has_changes = false;  ///< whether changed tensors, program state or status texts follow
     Rank rank = 0;
     Rank size = 1;
     std::uint64_t generation = 0;
@@ -104,13 +104,13 @@ class Site : private base::NonCopyable {
 
   /// Agrees on the call with an allreduce within the site. If any rank has changed a buffer, it also makes
   /// the buffers equal.
-  WithData reach_sync_point(bool has_data, bool finishes);
+  WithData agree_on_call(bool has_data, bool finishes);
   void reduce_gradient(bool has_data, WithData all);
   /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
-  void share(const std::optional<Request>& request);
+  void broadcast_outcome(const std::optional<Request>& request);
   /// Broadcasts the tensors and the application state that the site leader's last call has modified to the
   /// other ranks of the site.
-  void share_news();
+  void broadcast_changes();
   /// Copies gradients and totals between the payloads of the site and of the leader's Driver.
   void copy(const Payload& to, const Payload& from);
 

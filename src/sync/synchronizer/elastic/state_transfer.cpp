@@ -293,7 +293,8 @@ class StateTransfer {
   }
 
   StateSummary summarize(bool may_skip_hashing) const {
-    StateSummary summary = arrival_.counts ? summary_of(run_, own_, may_skip_hashing) : StateSummary{};
+    StateSummary summary =
+        arrival_.has_valid_state ? summary_of(run_, own_, may_skip_hashing) : StateSummary{};
     summary.counters_hash = base::hash_of(counters_);
     if (!may_skip_hashing)
       summary.downloaded_hash = hash_of_global_model(downloaded_, nullptr);

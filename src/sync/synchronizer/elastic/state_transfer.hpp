@@ -15,7 +15,9 @@ inline constexpr const char* generation_name = "generation";
 
 /// What a rank brings to a new generation, besides its state.
 struct Arrival {
-  bool counts = true;      ///< false if the roll call has rejected its state, as from another run
+  /// False if the roll call has rejected the state as that of another run. The rank then counts as a
+  /// newcomer.
+  bool has_valid_state = true;
   bool is_ending = false;  ///< whether this rank is in finish(), or knows that another is
   CatchUp* downloaded = nullptr;
   LastMerge last_merge = {};
