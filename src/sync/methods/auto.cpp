@@ -3,18 +3,19 @@
 namespace tutti::methods {
 namespace {
 
-/// Reads an option that is on or off. Returns nothing for its default value, which is called `unset`.
+/// Reads an option with the values on, off and `unset`, which is the default. Returns nothing for `unset`.
 std::optional<bool> optional_flag(OptionParser& options, const char* name, const char* unset) {
   const std::string choice = options.choice(name, {unset, "on", "off"});
   return choice == unset ? std::nullopt : std::optional(choice == "on");
 }
 
-/// Measures steps, codecs and link, and runs the setting of bsp or local that plan_for() chooses for them. It
-/// adapts to the link and to the speed of the ranks, never to the loss.
+/// Measures the step times, the speed of the codecs and the bandwidth, and runs the setting of bsp or local
+/// SGD that plan_for() chooses for these measurements. The choice never depends on the loss.
 ///
-/// With pace=on, slow ranks may skip steps. A program that has its own collectives between steps would then
-/// deadlock, so by default they do that only in an elastic run or after Synchronizer::enable_pace(). With a
-/// huge `overhead`, the plan is always plain bsp. `replica` is the largest replica that a plan may have.
+/// With pace=on, stragglers may skip steps. That would deadlock a program that calls its own collectives
+/// between steps, so by default ranks skip steps only in an elastic run or after Synchronizer::enable_pace().
+/// With a huge `overhead`, the plan is always plain bsp. The option `replica` limits the size of the replicas
+/// that a plan may use.
 std::vector<Phase> make_auto(Setup& setup) {
   return {{.policy = PlanningPolicy{.overhead = setup.options.real("overhead", 0.1, 0.001, 1e12),
                                     .may_skip_steps = optional_flag(setup.options, "pace", "default"),

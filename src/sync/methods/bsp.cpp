@@ -9,8 +9,8 @@ namespace {
 /// gradients and take the same step, like DistributedDataParallel in PyTorch. With payload=parameters each
 /// rank takes a local step, and then the replicas are averaged.
 ///
-/// For SGD, also with momentum, both give the same results except for rounding. In its neutral setting, every
-/// other method gives exactly the results of one of the two.
+/// For SGD with or without momentum, the two payloads give the same results up to rounding. Every other
+/// method has a neutral setting in which it reproduces one of the two; see Method::neutral.
 std::vector<Phase> make_bsp(Setup& setup) {
   if (setup.options.choice("payload", {"gradient", "parameters"}) == "gradient")
     return {{.policy = LockstepPolicy{}}};

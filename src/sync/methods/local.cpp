@@ -12,7 +12,8 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
                                           const OuterDefaults& defaults) {
   const auto rate = static_cast<float>(options.real("outer-lr", defaults.rate, 0, 100));
   const bool nesterov = options.flag("nesterov", defaults.nesterov);
-  // The automatic momentum is a whole outer optimizer, so it is not the default beside a part of another one.
+  // The automatic momentum is a complete outer optimizer. So it is not the default if the user has configured
+  // a part of another outer optimizer.
   const bool has_own_rate = options.is_given("outer-lr");
   const std::string momentum = options.text(
       "outer-momentum", defaults.momentum == "auto" && (has_own_rate || nesterov) ? "0" : defaults.momentum);
@@ -30,23 +31,25 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
 
 }  // namespace
 
-/// Local SGD: each rank takes `period` local steps, and then the replicas are averaged. The first
-/// `warmup` steps are those of bsp (post-local SGD).
+/// Local SGD: each rank takes `period` local steps, and then the replicas are averaged. The first `warmup`
+/// steps use bsp instead (post-local SGD).
 ///
-/// By default, the global model moves with the automatic outer momentum that GlobalModel describes.
-/// outer-momentum=0 is textbook periodic averaging. With numbers for outer-lr and outer-momentum, the mean of
-/// the replicas defines the direction of an outer step from the global model x:
-/// u = outer-momentum · u + (mean - x), x += outer-lr · u. This is SlowMo, and with nesterov=on the outer
-/// step of DiLoCo.
+/// By default, the outer optimizer is the automatic momentum that GlobalModel describes. outer-momentum=0
+/// gives textbook periodic averaging. With numbers for outer-lr and outer-momentum, the outer optimizer is
+/// SGD with momentum on the global model x: u = outer-momentum · u + (mean - x), x += outer-lr · u. This is
+/// SlowMo, and with nesterov=on it is the outer step of DiLoCo.
 ///
-/// With `fragments`, the model is cut into that many parts. Each is exchanged once in a period, and they take
-/// turns at even intervals, which lowers the peak bandwidth. With `delay`, an exchange runs behind that many
-/// further steps. Both are from Streaming DiLoCo, and results still do not depend on time.
+/// `fragments` and `delay` come from Streaming DiLoCo. The model is cut into `fragments` parts. Each part is
+/// exchanged once per period, and the parts take turns at even intervals, which lowers the peak bandwidth. An
+/// exchange overlaps with the next `delay` steps. It is always merged after exactly that many steps, so the
+/// results stay deterministic.
 ///
-/// With `pace`, slow ranks skip steps; see pace.hpp. second-moment=N also averages Adam's second moments, in
-/// one of N periods; see MomentExchange. scale-rate=off keeps the automatic momentum from scaling Adam's
-/// learning rate in a short run; see RateScaling.
-/// With replica=node or replica=site, those ranks take their local steps together; see ReplicaGradient.
+/// The remaining options are explained elsewhere:
+/// - `pace` lets stragglers skip steps; see pace.hpp.
+/// - second-moment=N also averages Adam's second moments, once in N periods; see MomentExchange.
+/// - scale-rate=off keeps tutti from scaling Adam's learning rate in a short run; see RateScaling.
+/// - replica=node or replica=site makes the ranks of a node or site one replica, which averages its gradients
+///   in every step; see ReplicaGradient.
 std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
   constexpr std::uint64_t max_fragments = 1024;
@@ -70,7 +73,8 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
                 "local SGD: fragments and delay need optimizer-state=keep, since there is no step after "
                 "which all of the model is merged");
   if (fragments > 1) {
-    // The fragments that have been due after some steps: one more at each period / fragments, rounded up.
+    // Counts the exchanges that have started after `steps` steps. One starts every period / fragments steps,
+    // rounded up to a whole step.
     const auto due = [=](std::uint64_t steps) { return (steps - warmup) * fragments / period; };
     policy.exchanges = [=](const StepInfo& info) { return due(info.step + 1) > due(info.step); };
     policy.fragment = [=](std::uint64_t step) { return due(step) % fragments; };

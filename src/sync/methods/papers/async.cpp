@@ -4,14 +4,14 @@ namespace tutti::methods {
 namespace {
 
 /// Asynchronous SGD without a parameter server. As soon as `quorum` ranks have a gradient, these gradients
-/// are added up. Every replica applies the sum when it is ready. This is K-async SGD with K = quorum. No rank
-/// waits for a slow one, whose gradients are then computed from older parameters.
+/// are added up, and every replica applies the sum. This is K-async SGD with K = quorum. No rank waits for a
+/// straggler, whose gradients are therefore stale: they were computed from older parameters.
 ///
 /// With merge=sum, a gradient changes the model as much as it would in a step of all ranks. This corresponds
 /// to the learning rate of a single worker. With quorum = all ranks, it gives exactly the results of bsp.
 ///
-/// Each round is an allreduce and an optimizer step on all ranks, so for the same samples they do ranks / K
-/// times as much of both as with bsp. The default of half the ranks bounds that factor by 2.
+/// Each round costs an allreduce and an optimizer step on all ranks. For the same number of samples, that is
+/// ranks / K times the cost under bsp. The default quorum of half the ranks limits this factor to 2.
 std::vector<Phase> make_async(Setup& setup) {
   const auto all = static_cast<std::uint64_t>(setup.ranks);
   const auto quorum = static_cast<Rank>(setup.options.number("quorum", (all + 1) / 2, 1, all));

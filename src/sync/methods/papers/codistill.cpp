@@ -6,8 +6,8 @@
 namespace tutti::methods {
 namespace {
 
-/// Codistillation: each group of ranks trains a model of its own, as bsp does, on its part of every batch.
-/// Groups also learn from each other's outputs. Every `period` steps they exchange their parameters.
+/// Codistillation: each group of ranks trains its own model with bsp, on its part of every batch. The groups
+/// also learn from each other's outputs, for which they exchange their parameters every `period` steps.
 ///
 /// The loss of group i has a second term, alpha / (n - 1) · Σ D(f_i(x), f_j(x)) over the latest known models
 /// of the other groups. D is the Kullback-Leibler divergence (loss=kl) or the squared difference (loss=mse,
@@ -17,9 +17,9 @@ namespace {
 /// With decay=falls, weight decay is divided by 10 after 18/45 of the run and is 0 after 38/45, since
 /// codistillation itself regularizes. The paper reduces its learning rate at these points.
 ///
-/// Loss and weight decay are the paper's. Different initial values in each group, `lag`, and direction and
-/// scale of D (see model/loss.hpp) are ours. The model of group 0 is tested, and is the result of
-/// training. groups=1 gives exactly the results of bsp.
+/// The loss and the weight decay follow the paper. Our own choices are the different initialization of each
+/// group, `lag`, and the direction and scale of D (see model/loss.hpp). The model of group 0 is evaluated,
+/// and is the result of training. groups=1 gives exactly the results of bsp.
 std::vector<Phase> make_codistill(Setup& setup) {
   const auto ranks = static_cast<std::uint64_t>(setup.ranks);
   DistillationPolicy policy;

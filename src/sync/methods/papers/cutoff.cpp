@@ -20,8 +20,8 @@ struct CutoffOptions {
   std::uint64_t seed;
 };
 
-/// Passes the time of each gradient to the predictor once, and also the times so far of ranks that are
-/// unusually slow.
+/// The QuorumRule of `cutoff`. It passes the compute time of each finished gradient to the predictor once.
+/// For a gradient that is taking unusually long, it passes the time so far.
 class CutoffRule {
  public:
   CutoffRule(const CutoffOptions& options, std::size_t ranks)
@@ -31,7 +31,7 @@ class CutoffRule {
         min_ranks_(static_cast<std::size_t>(std::ceil(options.min_fraction * static_cast<double>(ranks)))) {}
 
   RoundLimit operator()(const StepInfo& /*info*/, std::span<const RankProgress> progress) {
-    // It is created here, so that copies of this object do not share it.
+    // The predictor is created on first use, so that copies of this rule do not share one predictor.
     if (!predictor_ && options_.predictor != "deadline")
       predictor_ = make_predictor(options_.predictor, progress.size(), options_.window, options_.seed);
     const auto all = static_cast<Rank>(progress.size());
@@ -84,8 +84,8 @@ class CutoffRule {
   std::vector<std::uint64_t> gradients_seen_;  ///< gradients of each rank that the predictor has seen
   std::vector<double> expected_;
   std::size_t min_ranks_;
-  std::shared_ptr<Predictor> predictor_;  ///< null for the deadline
-  std::deque<double> times_;              ///< for the deadline: last times of all ranks, in seconds
+  std::shared_ptr<Predictor> predictor_;  ///< null with predictor=deadline
+  std::deque<double> times_;              ///< with predictor=deadline: recent compute times in seconds
   std::deque<double> latencies_;          ///< max latency to rank 0 in each recent round, in seconds
 };
 

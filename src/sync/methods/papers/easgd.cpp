@@ -3,12 +3,13 @@
 namespace tutti::methods {
 namespace {
 
-/// Elastic averaging: replicas and a common center move towards each other. Every `period` steps, the center
-/// moves to the mean of the replicas by the fraction `beta`, and then each replica to the center by `alpha`.
+/// Elastic averaging SGD: the replicas and the global model, which the paper calls the center, move towards
+/// each other. Every `period` steps, the center moves towards the mean of the replicas by the fraction
+/// `beta`, and then each replica moves towards the center by the fraction `alpha`.
 ///
-/// This is the synchronous form of section 3, with a copy of the center on every rank. There, beta = ranks ·
-/// alpha, and replicas move to the center as it was before. With alpha=1, beta=1 and period=1, it gives
-/// exactly the results of bsp with payload=parameters.
+/// This is the synchronous variant from section 3 of the paper, with a copy of the center on every rank. In
+/// the paper, beta = ranks · alpha, and the replicas move towards the center as it was before its update.
+/// With alpha=1, beta=1 and period=1, the method gives exactly the results of bsp with payload=parameters.
 std::vector<Phase> make_easgd(Setup& setup) {
   const std::uint64_t period = setup.options.number("period", 4, 1, 1'000'000'000);
   const auto alpha = static_cast<float>(setup.options.real("alpha", 0.5, 1e-6, 1));

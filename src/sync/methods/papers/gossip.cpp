@@ -12,7 +12,7 @@ namespace {
 
 /// Describes how fast replicas approach their mean.
 std::string note_on(const std::string& graph, std::uint64_t seed, Rank ranks) {
-  // With more ranks, the simulation would take too long for a note.
+  // With more ranks, the simulation would noticeably delay the start of the run.
   constexpr Rank max_ranks = 128;
   if (ranks > max_ranks) return "";
   return fmt::format("each gossip round multiplies the distance of the replicas from their mean by {:.2f}",
@@ -41,8 +41,8 @@ std::vector<Phase> make_gossip(Setup& setup) {
   Graph graph;
   if (name != "all") {
     if (setup.rank == 0) phase.note = note_on(name, setup.seed, setup.ranks);
-    // With wait=on, rounds are numbered by steps. Division by the period makes sure that the graph skips none
-    // of its rounds.
+    // With wait=on, the number of a round is its step. Dividing by the period gives the graph consecutive
+    // numbers, so that it uses all of its edges.
     //
     // With wait=off, empty rounds can recur at a fixed interval, for example before each checkpoint. If the
     // exponential graph chose its hop distance round-robin, one distance could always fall on an empty

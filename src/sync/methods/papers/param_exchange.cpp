@@ -5,10 +5,10 @@
 namespace tutti::methods {
 namespace {
 
-/// The global model is the mean of the latest parameters of every rank. A rank takes a step from there on
-/// its own data, and the result replaces its previous parameters in the mean. So slow ranks have the same
-/// weight as fast ones. If each gradient uses all data of its rank, the limit is that of synchronous gradient
-/// descent, whatever the delays.
+/// The global model is the mean of every rank's latest parameters. A rank takes one step from the global
+/// model on its own data, and the result replaces that rank's previous parameters in the mean. So stragglers
+/// have the same weight as fast ranks. If each gradient uses all data of its rank, the method converges to
+/// the same point as synchronous gradient descent, whatever the delays.
 ///
 /// By default, a new mean needs new parameters of three quarters of the ranks. With quorum=1, which is fully
 /// asynchronous, a step may start from a mean that is many rounds old. With any quorum, a starved rank

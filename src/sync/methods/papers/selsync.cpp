@@ -7,7 +7,7 @@
 namespace tutti::methods {
 namespace {
 
-/// Decides by the change of gradients whether ranks synchronize; see make_selsync().
+/// Tracks how fast the gradient norm changes, and decides when the ranks synchronize; see make_selsync().
 struct GradientChange {
   float delta;
   std::uint64_t window;
@@ -41,13 +41,13 @@ struct GradientChange {
   }
 };
 
-/// Selective synchronization: ranks combine their results only in steps in which the gradient of any rank
-/// changes much. With n = smoothed norm of the gradient, the condition is that the smoothed value of |n - n'|
-/// / n' is at least `delta`.
+/// Selective synchronization: the ranks synchronize only in steps in which the gradient of some rank is
+/// changing quickly. Let n be the smoothed gradient norm, and n' its previous value. A rank asks to
+/// synchronize if the smoothed value of |n - n'| / n' is at least `delta`.
 ///
-/// Ranks also synchronize in the first `window` steps, and after at most `max-interval` steps alone; 0 means
-/// no limit. They average either replicas or gradients. In the second case, replicas that have become
-/// different stay different.
+/// The ranks also synchronize in the first `window` steps, and after at most `max-interval` local steps; 0
+/// means no limit. They average either their replicas or their gradients. If they average gradients, replicas
+/// that have drifted apart stay apart.
 ///
 /// The authors' code averages before the local step, so that replicas are never equal; here it is done after
 /// the step. Their code also adds up per-layer norms where we take one norm, and has other defaults and no

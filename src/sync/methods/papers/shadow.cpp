@@ -34,11 +34,13 @@ std::vector<Phase> make_shadow(Setup& setup) {
   if (merge == "bmuf") center.momentum = static_cast<float>(setup.options.real("block", 0.5, 0, 0.9999));
   BackgroundPolicy policy{.global_model = GlobalModel(center)};
   policy.max_staleness = setup.options.number("max-staleness", 16, 0, 1'000'000'000);
-  // A round for each single step would keep the processor busy, and replicas would follow one rank.
+  // If a single rank could start a round, the rounds would keep the processors busy, and each round would
+  // pull all replicas towards one rank.
   policy.quorum = policy.max_staleness == 0 ? setup.ranks : (setup.ranks + 1) / 2;
-  // The participants of a round merge it after their current step, and offer again after the next. If the
-  // others began without them, two halves would take turns, and every offer would wait for two rounds. This
-  // wait must not use up the staleness that is meant for the network.
+  // The participants of a round merge its result after their current step, and offer their replicas again one
+  // step later. If the next round began without them, two halves of the ranks would take turns, and every
+  // offer would wait for two rounds. So a round waits for about that long, but only for a fraction of the
+  // staleness bound, which is meant to cover the network.
   policy.patience = std::min(2.5, static_cast<double>(policy.max_staleness) / 4);
   return {{.policy = std::move(policy)}};
 }

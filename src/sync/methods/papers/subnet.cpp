@@ -16,19 +16,20 @@ namespace {
 /// by=block, ranks have some blocks of a residual model; with by=neuron, some hidden units of dense layers.
 /// All ranks have the remaining parameters.
 ///
-/// Masks and update are the paper's. The choice of units, the random choice of ranks and the way to combine
-/// the parts are our reconstruction, since the paper's were not available. Here, every other hidden layer is
-/// divided, with all weights into and out of its units. So no weight connects units that are never on the
-/// same rank.
+/// The masks and the update follow the paper. The choice of units, their random assignment to ranks and the
+/// way to combine the subnetworks are our reconstruction, since the paper's details were not available. Here,
+/// every second hidden layer is divided, together with all weights into and out of its units. So no weight
+/// connects two units that are never on the same rank.
 ///
-/// With masking=forward, a rank computes r of `ranks` terms of a sum over parts. The whole model, which is
-/// tested and saved, has all terms. Its weights that lead out of a part are therefore multiplied by r /
-/// ranks, as after dropout (Srivastava et al., 2014).
+/// With masking=forward, the layer after a divided layer sees only the fraction r / ranks of its inputs
+/// during training. The whole model, which is evaluated and saved, has all of these inputs. Its weights out
+/// of the divided layers are therefore multiplied by r / ranks, as after training with dropout (Srivastava et
+/// al., 2014).
 ///
-/// A rank allocates only its part, except while the whole model is tested or saved; with masking=backward, it
-/// always has all parameters. journal.jsonl contains the number of bytes. If few ranks have a parameter, its
-/// gradient is computed from few samples, and the learning rate may have to be smaller. coverage=1 gives
-/// exactly the results of bsp.
+/// A rank allocates only its subnetwork, except while the whole model is evaluated or saved. With
+/// masking=backward, it always has all parameters. journal.jsonl records the allocated bytes. If few ranks
+/// have a parameter, its gradient is computed from few samples, and the learning rate may have to be smaller.
+/// coverage=1 gives exactly the results of bsp.
 std::vector<Phase> make_subnet(Setup& setup) {
   const double coverage = setup.options.real("coverage", 0.5, 0, 1);
   SubnetworkPolicy policy{.seed = setup.seed};

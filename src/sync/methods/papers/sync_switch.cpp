@@ -13,7 +13,7 @@
 namespace tutti::methods {
 namespace {
 
-/// Reaction to ranks that are slow for a while, during the synchronous part of the run.
+/// The reaction to transient stragglers during the synchronous part of the run.
 enum class StragglerPolicy : std::uint8_t {
   none,     ///< wait for them
   elastic,  ///< take steps without them
@@ -32,8 +32,8 @@ Rank slow_ranks(std::span<const RankProgress> progress) {
   return median > Seconds(0) ? static_cast<Rank>(std::ranges::count_if(progress, slow)) : 0;
 }
 
-/// Quorum rule of a run that reacts to slow ranks. It counts synchronous steps, since greedy steps are not
-/// among them.
+/// The QuorumRule of a run that reacts to stragglers. It counts the synchronous steps itself, because the
+/// asynchronous steps of the greedy policy do not count towards the synchronous part.
 class StragglerPolicyRule {
  public:
   StragglerPolicyRule(StragglerPolicy policy, std::uint64_t together)

@@ -102,8 +102,8 @@ double contraction_factor(std::string_view graph, std::uint64_t seed, Rank ranks
       values = after_round(values, graph, seed, start * rounds + round);
     after += distance_of(values);
   }
-  // Distances are squared sums over `rounds` rounds, hence the exponent. Below the limit, only rounding
-  // errors remain.
+  // The distances are sums of squares, and `rounds` rounds lie between them, which explains the exponent.
+  // Below the threshold, only rounding errors remain.
   return after < 1e-20 * before ? 0 : std::pow(after / before, 0.5 / rounds);
 }
 

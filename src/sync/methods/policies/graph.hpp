@@ -6,7 +6,8 @@
 
 #include "methods/policies/policy.hpp"
 
-/// Graphs of gossip methods, in which each rank exchanges its replica with a few others only.
+/// The communication graphs of gossip methods, in which each rank exchanges its replica with only a few
+/// peers.
 namespace tutti::methods {
 
 /// Names of the graphs.
@@ -19,15 +20,16 @@ namespace tutti::methods {
 ///   al., Stochastic gradient push, ICML 2019).
 inline constexpr std::array<std::string_view, 5> graph_names{"pairs", "pull", "push", "ring", "exponential"};
 
-/// Returns from whom a rank receives in a round, and to whom it sends. All ranks compute the same random
-/// numbers, so their answers match. Throws InvalidArgument for an unknown graph.
+/// Returns the peers from which a rank receives and to which it sends in a round. All ranks draw the same
+/// random numbers, so every send has a matching receive. Throws InvalidArgument for an unknown graph.
 Peers peers_of(std::string_view graph, std::uint64_t seed, std::uint64_t round, Rank rank, Rank ranks);
 
-/// Estimates by simulation how fast replicas approach their mean. Returns the factor by which their distance
-/// from it shrinks in one round: 0 means that they are equal at once, 1 that they never approach it.
+/// Estimates by simulation how fast the replicas converge to their mean. Returns the factor by which one
+/// round multiplies their distance from the mean: 0 means that one round makes them equal, and 1 that they
+/// never converge.
 ///
-/// For a graph that does not change, this is close to the second largest eigenvalue of its mixing matrix. The
-/// time grows with the square of the number of ranks.
+/// For a static graph, the factor is close to the second largest eigenvalue of the mixing matrix. The cost of
+/// the simulation is quadratic in the number of ranks.
 double contraction_factor(std::string_view graph, std::uint64_t seed, Rank ranks);
 
 }  // namespace tutti::methods

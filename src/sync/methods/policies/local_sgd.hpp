@@ -15,7 +15,7 @@ struct OuterDefaults {
   bool nesterov = false;
 };
 
-/// Defined and described in methods/local.cpp.
+/// Creates the phases of `local` or `diloco`. methods/local.cpp describes the options.
 std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults);
 
 }  // namespace tutti::methods

@@ -9,12 +9,13 @@ namespace {
 
 constexpr double fp32_bytes = sizeof(float);
 
-/// The buffers of messages for each value in flight. On a slow link, all chunks are in flight at once.
+/// Returns the bytes of message buffers per value in flight. On a low-bandwidth link, all chunks are in
+/// flight at once.
 double message_memory(const Codec* codec, Rank replicas) {
   if (codec == nullptr || codec->aggregation() == Aggregation::allreduce) return 0;
   constexpr std::size_t count = 1 << 18;
   const double encoding = static_cast<double>(codec->max_bytes(count)) / count;
-  // With owners, a rank has its own encoding, the contributions to its slice, and the result.
+  // With owners, a rank holds its own encoding, the contributions to its slice, and the encoded result.
   return encoding * (codec->aggregation() == Aggregation::by_owner ? 3 : replicas + 1);
 }
 
@@ -22,13 +23,14 @@ bool has_owner_residuals(const Codec* codec) {
   return codec != nullptr && codec->has_feedback() && codec->aggregation() == Aggregation::by_owner;
 }
 
-/// A Reducer has the gradients. The residuals of sender and owner each have the size of whole tensors.
+/// The memory of a Reducer: the gradient buffer, and with error feedback one model-sized residual each for
+/// the rank's roles as sender and as owner.
 EngineMemory memory_for_gradients(const Codec* codec, Rank replicas) {
   double residuals = has_owner_residuals(codec) ? fp32_bytes : 0;
   if (codec != nullptr && codec->has_feedback()) residuals += fp32_bytes;
   const double held = fp32_bytes + residuals;
   const double messages = message_memory(codec, replicas);
-  // On a GPU, an owner has the residual only of its own slices.
+  // On a GPU, an owner stores the residual only for its own slices.
   const double not_owned = has_owner_residuals(codec) ? fp32_bytes - fp32_bytes / replicas : 0;
   return {
       .training = held + messages, .peak = held + std::max(messages, residuals), .least = held - not_owned};
@@ -55,13 +57,14 @@ EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replic
   const auto fragments = static_cast<double>(policy->schedule.fragments);
   const double residual = has_owner_residuals(codec) ? fp32_bytes / replicas : 0;
   const double messages = message_memory(codec, replicas) / fragments;
-  // An evaluation keeps the own replica, and averages one fragment at a time. That needs a further buffer
-  // only beside a fragment in flight.
+  // An evaluation saves this rank's replica, and averages one fragment at a time. It needs an extra buffer
+  // only if a delayed exchange occupies the usual one.
   const double evaluation =
       weight_bytes + (policy->schedule.delay > 0 ? fp32_bytes / fragments : 0) + messages;
   // With a delay, a saved state also has the buffers of the fragment in flight.
   const double checkpoint = residual + (policy->schedule.delay > 0 ? arrays : snapshot);
-  // Three or more members of an elastic run keep the last sum, for a member that misses it.
+  // With three or more members, an elastic run keeps the result of the last exchange, in case a member has
+  // missed it.
   const double last_sum = codec != nullptr && replicas > 2 ? fp32_bytes / fragments : 0;
   const double download = snapshot + messages + last_sum;
   const double held = arrays + residual;
@@ -78,7 +81,7 @@ EngineMemory memory_per_parameter(std::span<const Phase> phases, const Codec* co
     const auto* const policy = std::get_if<LockstepPolicy>(&phase.policy);
     if (policy != nullptr && policy->replica != ReplicaScope::rank) {
       for (double* const bytes : {&one.training, &one.peak, &one.least})
-        *bytes += fp32_bytes;  // the gradient
+        *bytes += fp32_bytes;  // the replica's gradient buffer
     }
     most = {.training = std::max(most.training, one.training),
             .peak = std::max(most.peak, one.peak),

@@ -17,8 +17,8 @@ double steps_taken(double pace, std::uint64_t steps) {
   return std::floor(static_cast<double>(steps) * pace + 1e-9);
 }
 
-/// Simulates the fastest rank and a slow one on a link without delay. Returns the time that the fast one
-/// needs for a step on average, which is 1 if it never waits.
+/// Simulates the fastest rank and a straggler, with exchanges that take no time. Returns the average step
+/// time of the fastest rank, which is 1 if that rank never waits.
 double time_per_step(double pace, double slowness, const ExchangeSchedule& schedule) {
   double fast = 0;  // the clocks of both ranks
   double slow = 0;

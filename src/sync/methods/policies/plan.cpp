@@ -12,20 +12,21 @@ namespace {
 
 constexpr std::uint64_t usual_block = 8192;
 
-/// Among more than two senders, each needs a few sparse blocks of a fragment, or the links of some would
-/// carry most of it.
+/// Returns the block size of the sparse codec. With more than two senders, each sender should own several
+/// blocks of a fragment. Otherwise the links of a few senders would carry most of the traffic.
 std::uint64_t sparse_block(const Plan& plan, const Job& job) {
   constexpr std::uint64_t min_block = 256;
   const auto slice = static_cast<std::uint64_t>(job.parameters / job.senders) / plan.schedule.fragments;
   return job.senders <= 2 ? usual_block : std::clamp(std::bit_floor(slice / 4), min_block, usual_block);
 }
 
-/// Between two senders, owners would select a second time, and save no bytes.
+/// Whether every sender adds up all sparse encodings itself. With only two senders, a reduction by owners
+/// would apply top-k a second time without saving any bytes.
 bool sums_everywhere(const Plan& plan, const Job& job) {
   return plan.codec == Plan::sparse && job.senders == 2;
 }
 
-/// What one exchange of a plan needs.
+/// The size of one exchange of a plan, and the time that it takes apart from the transfer.
 struct ExchangeNeeds {
   ExchangeNeeds(const Plan& plan, const Job& job) {
     constexpr double header_bytes = 48;  // for each sender, including its report
@@ -40,13 +41,13 @@ struct ExchangeNeeds {
   }
 
   double bytes;
-  double work;   ///< seconds of the codec
-  double fixed;  ///< seconds that do not depend on the rate of the link
+  double work;   ///< seconds to encode and decode
+  double fixed;  ///< seconds that do not depend on the bandwidth: latency and `work`
 };
 
-/// The steps that a plan needs for one step of bsp. The formula was fitted with two to eight replicas of a
-/// small transformer, so it is not extrapolated far. Other tasks lose more by any local step, which is why
-/// bsp gets a bonus.
+/// Returns how many steps a plan needs for the progress of one bsp step. The formula was fitted to a small
+/// transformer with two to eight replicas, so the number of replicas is clamped. Other tasks lose more than
+/// that transformer as soon as they take local steps, so bsp gets a bonus.
 double steps_needed(const Plan& plan, const Job& job, const PlanningPolicy& policy) {
   if (!plan.is_local)
     return (1 + 0.4 * policy.overhead * static_cast<double>(plan.codec)) / (1 + policy.overhead_of_bsp());
@@ -62,15 +63,16 @@ double seconds_of_bsp_step(const Plan& plan, const Job& job) {
          job.buffer_bytes * job.seconds_per_byte;
 }
 
-/// The times of local steps, with the allreduce within a replica. Its ranks wait for each other, but for
-/// fewer ranks than with bsp. No overlap with backward is assumed, since a program need not call ready().
+/// Returns the times of a local step, including the allreduce within a replica. The ranks of a replica wait
+/// for each other, but they are fewer than under bsp, so only half of the jitter counts. The allreduce is
+/// assumed not to overlap with the backward pass, because a program need not call ready().
 StepTimes local_steps(const Plan& plan, const Job& job) {
   const auto& [count, steps, allreduce] = job.with(plan.replica);
   const double added = plan.replica == ReplicaScope::rank ? 0 : allreduce + job.jitter / 2;
   return {steps.fastest + added, steps.slowest + added, steps.mean + added};
 }
 
-/// The times of a plan with local steps, for any delay.
+/// The time model of a local SGD plan. The delay is an argument, so that a search can try several delays.
 class LocalTimes {
  public:
   LocalTimes(const Plan& plan, const Job& job)
@@ -88,7 +90,8 @@ class LocalTimes {
     // Taking deltas and merging them costs about as many passes over the model as int8 does.
     work_ = fragments_ * needs.work + job.parameters * job.codec_seconds[Plan::int8];
     if (!plan.is_paced) return;
-    // A slow replica must fit a whole step between a merge and the next one, unless it adds almost nothing.
+    // A straggler must be able to complete a step between two merges, unless it is so slow that it hardly
+    // contributes.
     constexpr double max_slowness = 16;
     const double slow_step = steps.slowest <= max_slowness * step_ ? steps.slowest : step_;
     exchange_ += std::max(step_, 1.25 * slow_step - period_ / fragments_ * step_);
@@ -97,7 +100,7 @@ class LocalTimes {
 
   double steps_of_exchange() const { return (exchange_ + added_by_delay_) / step_; }
 
-  /// The seconds for the samples of one step of all replicas.
+  /// Returns the time in which the replicas together process one global batch.
   double seconds_of_step(std::uint64_t delay) const {
     const double excess = exchange_ + (delay > 0 ? added_by_delay_ : 0) - static_cast<double>(delay) * step_;
     const double waiting = (fragments_ - 1) * std::max(0.0, excess) +
@@ -111,14 +114,15 @@ class LocalTimes {
   double period_;
   double fragments_;
   double jitter_;          ///< between replicas
-  double step_;            ///< seconds of computing in a step of the run
-  double exchange_;        ///< seconds
-  double added_by_delay_;  ///< the further seconds of a delayed exchange
-  double work_;            ///< seconds in a period
+  double step_;            ///< compute time per step, in seconds
+  double exchange_;        ///< duration of an exchange, in seconds
+  double added_by_delay_;  ///< extra seconds if the exchange is delayed
+  double work_;            ///< seconds per period for the codec and the merges
   double taken_ = 1;       ///< the mean pace
 };
 
-/// An exchange needs several copies of its fragment, for which a large model leaves little memory.
+/// An exchange holds several copies of its fragment, so a large model must be cut into fragments to fit in
+/// memory.
 std::uint64_t fewest_fragments(const Job& job) {
   constexpr double large_model = 1 << 26;
   return job.parameters >= large_model ? 4 : 1;
@@ -146,7 +150,7 @@ struct PlanSearch {
       if (period > std::max(cap, job.min_period + fewest_fragments(job) - 1) ||
           steps_needed(plan, job, policy) * local_steps(plan, job).mean >= least_cost)
         return;
-      // A long delay harms more than the formula says if it exceeds half the period.
+      // A delay of more than half the period hurts convergence more than steps_needed() predicts.
       const std::uint64_t longest =
           job.may_delay ? std::min(interval, std::max<std::uint64_t>(2, period / 2)) : 0;
       const auto filled =
@@ -161,10 +165,11 @@ struct PlanSearch {
   void consider_local_plans(ReplicaScope scope) {
     const StepTimes& steps = job.with(scope).steps;
     const bool may_pace = policy.may_skip_steps.value_or(false) && steps.has_straggler();
-    constexpr double min_slice = 512;  // parameters for each sender; in fewer, headers outweigh the values
+    // The fewest parameters of a fragment per sender. In smaller slices, the headers outweigh the values.
+    constexpr double min_slice = 512;
     const auto slices = static_cast<std::uint64_t>(job.parameters / min_slice / job.senders);
     const std::uint64_t fewest = fewest_fragments(job);
-    // More fragments come first, since they need less memory.
+    // Plans with more fragments need less memory. They are tried first, so that they win ties.
     for (auto fragments = std::clamp(slices, fewest, max_planned_fragments); fragments >= fewest;
          --fragments) {
       for (const Plan::Codec codec : {Plan::int4, Plan::sparse}) {
@@ -213,7 +218,8 @@ double bytes_of_exchange(const Plan& plan, const Job& job) {
 
 double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Job& job) {
   const ExchangeNeeds needs(plan, job);
-  // If latency and codec explain nearly all of the time, the rest is noise, and must not make bytes free.
+  // If the latency and the codec explain nearly all of the time, the remainder is noise. The lower bound
+  // keeps that noise from suggesting an infinite bandwidth.
   const double transfer = std::max(exchange_seconds - needs.fixed, 0.1 * exchange_seconds);
   if (!plan.is_local) return (transfer + job.overlap) / needs.bytes;
   const double slowdown = plan.schedule.delay > 0 ? job.slowdown_of_delay : 1;

@@ -32,7 +32,7 @@ Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
           .replicas = static_cast<double>(ranks)};
 }
 
-/// That of the largest plan: local SGD with one fragment.
+/// Returns the footprint of the most demanding plan, which is local SGD with one fragment.
 Footprint space_of(const PlanningPolicy& /*policy*/, Rank ranks, bool /*has_codec*/) {
   return space_of(
       LockstepPolicy{.payload = Payload::parameters, .global_model = GlobalModel({.automatic_period = 1})},
@@ -55,12 +55,12 @@ Footprint space_of(const RegistryPolicy& policy, Rank ranks, bool /*has_codec*/)
   return {.models = 2, .replicas = policy.ranks_are_clients ? static_cast<double>(ranks) : 0};
 }
 
-/// The whole model is in memory while it is tested.
+/// The whole model is in memory during an evaluation.
 Footprint space_of(const SubnetworkPolicy& policy, Rank ranks, bool /*has_codec*/) {
   return {.models = 2, .replicas = policy.owners < ranks ? static_cast<double>(policy.owners) : 0};
 }
 
-/// Each rank has the models of all groups twice, and a checkpoint contains them besides the replicas.
+/// Each rank holds two copies of every group's model. A checkpoint contains these copies and the replicas.
 Footprint space_of(const DistillationPolicy& policy, Rank /*ranks*/, bool /*has_codec*/) {
   if (policy.groups == 1) return {};
   return {.models = 2 + 2.0 * policy.groups, .replicas = 3.0 * policy.groups};

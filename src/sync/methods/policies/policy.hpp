@@ -18,42 +18,44 @@
 #include "tutti/types.hpp"
 #include "workspace/workspace.hpp"
 
-/// Synchronization methods keep the replicas of a model together. A method is a function from options to
-/// phases. The policy of a phase decides what ranks combine, and merges it. It never communicates and reads
-/// no clock, so a run can be replayed from a journal.
+/// A synchronization method decides when and how the replicas of a model are combined. A method turns its
+/// options into a list of phases, and each phase has a policy. A policy never communicates and never reads a
+/// clock, so a run can be replayed from its journal. The steppers in src/sync/synchronizer carry out the
+/// policies.
 namespace tutti::methods {
 
 using workspace::Array;
 using workspace::Workspace;
 
-/// The results that ranks combine.
+/// What the ranks exchange: gradients as in DDP, or parameters as in local SGD.
 enum class Payload : std::uint8_t {
   gradient,   ///< gradients are added up, and all ranks take the same step
   parameters  ///< each rank takes a local step, and then the replicas are averaged
 };
 
-/// Treatment of a gradient whose round has ended without it.
+/// What happens to a straggler's gradient that arrives after its round has ended.
 enum class LatePolicy : std::uint8_t {
-  drop,   ///< it is not used
-  carry,  ///< it is added to the next gradient of its rank, which is then used in the next possible round
-  stale   ///< it is used in the next round
+  drop,   ///< discard the gradient
+  carry,  ///< add it to the rank's next gradient, and use the sum in the next possible round
+  stale   ///< use it in the next round, although it was computed from older parameters
 };
 
-/// Treatment of the optimizer's momentum when replicas are averaged: each rank keeps its own, has the
-/// average, or is reset. When a phase begins, momentum can also be divided by the number of ranks.
+/// What happens to the state of the inner optimizer when replicas are averaged: each rank keeps its own
+/// state, the states are averaged, or they are reset. `rescale` divides the momentum by the number of ranks,
+/// and applies only at the start of a phase.
 enum class MomentumPolicy : std::uint8_t { keep, average, reset, rescale };
 
-/// The ranks that are one replica of local SGD, and so average their gradients in each step.
+/// Which ranks form one replica of local SGD. The ranks of a replica average their gradients in every step.
 enum class ReplicaScope : std::uint8_t { rank, node, site };
 inline constexpr std::array replica_scopes{ReplicaScope::rank, ReplicaScope::node, ReplicaScope::site};
 
-/// The state of a run on which decisions depend. It is the same on all ranks.
+/// The input of a policy's decisions in one step. All ranks see the same values.
 struct StepInfo {
   std::uint64_t step = 0;  ///< number of completed steps
   bool vote = false;       ///< whether any rank has voted to combine results in this step
 };
 
-/// The ranks that this one exchanges models with in a round, in ascending order.
+/// The ranks with which this rank exchanges models in a round of gossip, in ascending order.
 struct Peers {
   std::vector<Rank> from = {};  ///< ranks whose models it receives
   std::vector<Rank> to = {};    ///< ranks to which it sends its model
@@ -73,76 +75,81 @@ inline constexpr std::string_view global_model_name = "center";
 inline constexpr std::string_view velocity_name = "velocity of the center";
 inline constexpr std::string_view automatic_velocity_name = "automatic velocity of the center";
 
-/// Merges a replica with the mean of all replicas. The replica moves towards the global model g, which
-/// follows the mean:
+/// The global model g and its outer optimizer, in the terms of DiLoCo. The difference mean - g between the
+/// mean of the replicas and the global model is the mean delta, which is the negative of DiLoCo's
+/// pseudo-gradient. An exchange takes one outer step, and then moves the replica towards the new global
+/// model:
 /// - velocity = momentum · velocity + (mean - g)
 /// - g += rate · velocity, or with Nesterov momentum, rate · (momentum · velocity + mean - g)
 /// - replica += pull · (g - replica)
 ///
-/// By default, the replica becomes the mean.
+/// With the default options, this is plain averaging: the replica becomes the mean.
 ///
 /// **Automatic momentum** replaces the first two lines. With n replicas, a period H and h = H / (H + 32):
 /// - velocity = (1 - h / √n) · velocity + h · (1 - 1 / n) · min(1, step / 500) · (mean - g)
 /// - g = mean + velocity
 ///
-/// The mean of n replicas has less noise than one, so it can take a longer step. This rule lengthens only
-/// directions that last, by 1 + √n · (1 - 1 / n), and remembers them for about √n · (H + 32) steps. Nesterov
-/// momentum also amplifies the noise, which ruins runs with a short period or a constant learning rate. The
-/// constants were chosen on two small tasks; docs/methods.md has the results on others.
+/// The mean of n replicas is less noisy than a single replica, so the global model can take a larger step.
+/// The rule amplifies only the directions that persist over many exchanges, by a factor of 1 + √n · (1 - 1 /
+/// n), and remembers them for about √n · (H + 32) steps. Nesterov momentum amplifies the noise as well, which
+/// ruins runs with a short period or a constant learning rate. The constants were tuned on two small tasks;
+/// docs/methods.md has the results on other tasks.
 class GlobalModel {
  public:
   struct Options {
-    float rate = 1;
+    float rate = 1;  ///< the outer learning rate
     float momentum = 0;
     bool nesterov = false;
-    float pull = 1;
+    float pull = 1;  ///< how far a replica moves towards the global model; below 1 as in EASGD
     std::uint64_t automatic_period = 0;  ///< H if the momentum is automatic, otherwise 0
 
     bool operator==(const Options&) const = default;
   };
 
-  /// What automatic momentum knows about an exchange.
+  /// The inputs of the automatic momentum in one exchange.
   struct Exchange {
-    double replicas = 1;  ///< n, in which a slow rank counts by its pace
+    double replicas = 1;  ///< the n of the formulas; a slow replica counts as less than one
     std::uint64_t step = 0;
   };
 
-  /// All arrays. Those that the options do not need are empty.
+  /// The global model and the outer momentum. An array is empty if the options do not need it.
   struct Memory {
     Array<float> values = Array<float>();
     Array<float> velocity = Array<float>();
-    /// A small part of each step, so its precision hardly matters.
+    /// Stored as bf16, because this velocity is only a small part of each outer step.
     Array<bfloat16> automatic_velocity = Array<bfloat16>();
   };
 
-  /// Automatic momentum rises over so many steps: early deltas are large, and their directions do not last.
+  /// The automatic momentum warms up over this many steps, because early deltas are large and soon change
+  /// their direction.
   static constexpr std::uint64_t ramp_steps = 500;
 
-  /// Returns the factor by which automatic momentum lengthens a direction that lasts.
+  /// Returns the factor by which the automatic momentum amplifies a persistent direction.
   static double automatic_gain(const Exchange& exchange);
 
   GlobalModel() = default;
 
   explicit GlobalModel(const Options& options) : options_(options) {}
 
-  /// Whether the global model has an array. If it is always the mean, it has one only with `is_kept`.
+  /// Whether the global model needs an array of its own. With plain averaging, the global model is just the
+  /// latest mean, and is stored only if the caller asks for it with `is_kept`.
   bool is_stored(bool is_kept) const { return is_kept || arrays() > 0; }
 
-  /// Allocates the global model, and returns it; see is_stored(). The caller sets it to the parameters with
-  /// which all ranks begin. All arrays of the other functions are in the same workspace.
+  /// Allocates the global model in `where` and returns it; see is_stored(). The caller must fill it with the
+  /// initial parameters. Arrays that are passed to the other functions must be in the same workspace.
   std::span<float> start(std::size_t count, bool is_kept = false,
                          Workspace& where = tutti::workspace::host());
-  /// Continues in the memory of these arrays. A velocity that the options need and that is empty begins at 0.
+  /// Takes over existing arrays without copying them. A velocity that is needed but empty starts at 0.
   void resume(Memory memory);
 
   /// Frees all arrays.
   void release() { *this = GlobalModel(options_); }
 
-  /// Merges a part of the model, which begins at element `first`.
+  /// Takes the outer step and updates the replica, for the part of the model that begins at element `first`.
   void merge(std::span<float> replica, std::span<const float> mean, std::size_t first = 0);
 
-  /// Moves a global model that is stored, and leaves the replica to the caller. `delta` is mean - global
-  /// model.
+  /// Takes the outer step for the part of the model that begins at element `first`, but leaves the replica to
+  /// the caller. `delta` is the mean minus the global model. The global model must be stored.
   void move_by(std::size_t first, std::span<const float> delta, const Exchange& exchange);
 
   /// Empty unless the global model is stored.
@@ -158,46 +165,49 @@ class GlobalModel {
 
   bool has_momentum() const { return is_automatic() || options_.momentum > 0; }
 
-  /// Number of arrays with the size of the model. With a rate of 1 and no momentum, the global model is the
-  /// mean.
+  /// Returns the number of model-sized fp32 arrays that the outer optimizer needs. Plain averaging needs
+  /// none.
   std::size_t arrays() const { return options_.momentum > 0 ? 2 : options_.rate == 1 ? 0 : 1; }
 
-  /// The arrays in fp32.
+  /// Returns the fp32 arrays for a checkpoint. They do not include the automatic velocity, which is bf16.
   std::vector<StateArray> state();
 
   const Memory& memory() const { return memory_; }
 
  private:
-  /// Moves a part of a global model that has a velocity. `x` is the delta, or with `is_mean` the mean.
+  /// Takes an outer step with momentum. `x` is the mean if `is_mean` is true, and otherwise the delta.
   void accelerate(std::size_t first, std::span<const float> x, bool is_mean);
 
   Options options_;
   Memory memory_;
 };
 
-/// All ranks pass through the same steps, and wait for each other when they combine results.
+/// The policy of bsp and local SGD. All ranks go through the same sequence of steps, and wait for each other
+/// at every exchange.
 struct LockstepPolicy {
   Payload payload = Payload::gradient;
-  /// Returns whether ranks combine their results in a step. Otherwise each takes a local step. If it is
-  /// null, they combine them in every step. Without `vote` it must be a pure function of the step: it is
-  /// called repeatedly, and for future steps.
+  /// Returns whether a step ends with an exchange; otherwise the step is local. If this function is null,
+  /// every step has an exchange. Unless `vote` is set, the function must depend only on the step number,
+  /// because it is called repeatedly and also for future steps.
   std::function<bool(const StepInfo&)> exchanges = {};
-  /// Returns this rank's vote, which depends on its gradient; see StepInfo::vote. If it is null, ranks
-  /// do not vote.
+  /// Returns whether this rank asks for an exchange, given its gradient; see StepInfo::vote. If this function
+  /// is null, the ranks do not vote.
   std::function<bool(std::span<const float> gradient)> vote = {};
   MomentumPolicy momentum = MomentumPolicy::keep;
   GlobalModel global_model = {};
-  Graph graph = {};                         ///< if it is null, replicas are averaged over all ranks
-  std::vector<StateArray> vote_state = {};  ///< the only captured state that checkpoints restore
-  /// Each exchange sends one fragment of the model. The delay is at most the distance to the next exchange.
+  Graph graph = {};  ///< if it is null, replicas are averaged over all ranks
+  /// The state of `vote` and `exchanges`. Checkpoints restore these arrays, but no other captured variable.
+  std::vector<StateArray> vote_state = {};
+  /// Each exchange sends one fragment of the model, and must be merged before the next exchange starts.
   ExchangeSchedule schedule = {};
-  /// Returns the fragment that the first exchange from this step on sends. If it is null, there is only one.
+  /// Returns the index of the fragment that the next exchange sends, at or after the given step. If this
+  /// function is null, the whole model is one fragment.
   std::function<std::size_t(std::uint64_t step)> fragment = {};
   Pace pace = {};
-  /// Whether a replica that is not finite, or far from the others, is left out. Otherwise the first is an
-  /// error.
+  /// Whether an exchange leaves out a replica that has infinities or NaNs, or is far from the other replicas.
+  /// If false, infinities and NaNs are an error.
   bool drops_diverged_replicas = false;
-  /// The second moments of the optimizer are averaged in one of this many periods; 0 for never.
+  /// Adam's second moments are averaged once in this many periods; 0 means never.
   std::uint64_t second_moment_interval = 0;
   ReplicaScope replica = ReplicaScope::rank;
 
@@ -212,55 +222,64 @@ struct LockstepPolicy {
     return payload == Payload::parameters && !graph && (has_codec || drops_diverged_replicas);
   }
 
-  /// Whether an exchange of deltas needs a copy of what this rank has sent, to keep the rest in the replica.
+  /// Whether a rank must keep a copy of the delta that it has sent. The merge needs the copy to preserve what
+  /// was not sent: the compression error, and the progress during a delayed exchange.
   bool keeps_sent_delta(bool has_codec) const { return has_codec || schedule.delay > 0; }
 };
 
-/// Lockstep policies follow each other, as measurements of the job suggest; see plan_for().
+/// The policy of `auto`. The run measures itself, and switches between settings of bsp and local SGD, which
+/// are called plans. See plan_for() and Replanner.
 struct PlanningPolicy {
-  /// Scales the time that bsp may lose to communication, as a fraction of a step, before it gets a codec or
-  /// gives way to local steps.
+  /// The tolerance for communication time, as a fraction of a step. With a larger value, bsp spends more time
+  /// on communication before it gets a codec or is replaced by local SGD.
   double overhead = 0.1;
-  /// Whether slow ranks may get a pace below 1. It is empty until the program has chosen, and no rank skips
-  /// steps in the meantime; see Synchronizer::enable_pace().
+  /// Whether stragglers may skip steps; see pace.hpp. The value is empty until the program has chosen, and no
+  /// rank skips steps until then; see Synchronizer::enable_pace().
   std::optional<bool> may_skip_steps = {};
-  /// Whether the run may go from local steps back to bsp, for which tutti must know all state of the
-  /// optimizer. By default it may if the program lists any such state.
+  /// Whether the run may return from local SGD to bsp. A return averages the optimizer state, so tutti must
+  /// know all of that state. If the value is empty, a return is allowed if the program has registered any
+  /// optimizer state.
   std::optional<bool> may_return = {};
   ReplicaScope largest_replica = ReplicaScope::site;
-  std::uint64_t steps = 0;  ///< of the run; 0 if unknown
+  std::uint64_t steps = 0;  ///< the length of the run; 0 if unknown
 
-  /// bsp learns more in a step than local SGD, so it is kept up to this overhead.
+  /// bsp makes more progress per step than local SGD, so bsp is preferred until its steps are slower by this
+  /// fraction.
   double overhead_of_bsp() const { return 3 * overhead; }
 };
 
-/// When a round ends: when `quorum` ranks have contributed, or after `deadline` if at least one has.
+/// The condition that ends a round: `quorum` ranks have contributed, or `deadline` has passed and at least
+/// one rank has contributed.
 struct RoundLimit {
   Rank quorum = std::numeric_limits<Rank>::max();  ///< by default, all ranks
   Seconds deadline{0};                             ///< longest duration of a round; 0 for no limit
-  Seconds patience{0};  ///< a quorum ends the round only after this time, unless no rank is missing
+  /// Until a round is this old, it waits for the remaining ranks, even if it already has its quorum.
+  Seconds patience{0};
 };
 
 /// The progress of a rank when a round begins, as far as rank 0 knows it.
 struct RankProgress {
   std::uint64_t computed = 0;  ///< number of gradients that it has computed
-  Seconds last_duration{0};    ///< time that the last one took
-  Seconds elapsed{0};          ///< time spent on the next one, according to the last report
+  Seconds last_duration{0};    ///< compute time of its latest gradient
+  Seconds elapsed{0};          ///< time spent on its current gradient, according to its last report
   /// When rank 0 received this rank's "gradient ready" message, relative to the start of the previous round;
   /// 0 if there was no such message.
   Seconds arrival{0};
 };
 
-/// Returns when the next round ends. `progress` has one element for each rank. Only rank 0 uses it, on the
-/// rounds thread. A copy begins with the state of the original.
+/// Returns the limit of the next round. `progress` has one element for each rank. Only the rounds thread of
+/// rank 0 calls the rule. A rule may have state, and a copy of the rule starts with the state of the
+/// original.
 using QuorumRule = std::function<RoundLimit(const StepInfo& info, std::span<const RankProgress> progress)>;
 
-/// Rank 0 ends a round when enough ranks have contributed. All replicas take the same steps.
+/// The policy of backup workers and asynchronous SGD. Rank 0 ends a round when enough ranks have contributed,
+/// and all replicas apply the result of every round. This quorum is a number of contributions to one
+/// reduction; unlike torchft's quorum, it has nothing to do with membership.
 struct QuorumPolicy {
   Payload payload = Payload::gradient;
   LatePolicy late = LatePolicy::drop;
-  /// Whether a step with the gradients of K ranks has K / ranks of the learning rate. Otherwise it has all of
-  /// it. Gradients are averaged over the samples that were used.
+  /// Whether the learning rate is multiplied by K / ranks in a step that has the gradients of only K ranks.
+  /// In either case, the gradient is the average over the samples that were used.
   bool sum = false;
   QuorumRule rule = {};
 };
@@ -271,13 +290,14 @@ struct BackgroundPolicy {
   Graph graph = {};  ///< if it is null, replicas are averaged over all ranks
   /// True for sparse topologies such as a ring, where updates reach some ranks only over multiple hops.
   bool needs_relays = false;
-  Rank quorum = 1;      ///< number of ranks with new steps that start a round
-  double patience = 0;  ///< see RoundLimit::patience; in steps of the median rank
-  /// Number of own steps after which a rank waits for its last contribution to be merged.
+  Rank quorum = 1;      ///< a round needs new replicas from this many ranks
+  double patience = 0;  ///< see RoundLimit::patience; in units of the median step time
+  /// The staleness bound: after this many local steps, a rank waits until its last contribution is merged.
   std::uint64_t max_staleness = std::numeric_limits<std::uint64_t>::max();
 };
 
-/// Ranks or whole jobs train independently, and exchange models with a registry. See registry::MergeOptions.
+/// Ranks or whole jobs train independently, and exchange models with a parameter server, which is called a
+/// registry. See registry::MergeOptions.
 struct RegistryPolicy {
   std::string registry;           ///< HOST:PORT; if it is empty, this job has a registry of its own
   std::string secret_file;        ///< file with the secret of that registry
@@ -289,27 +309,29 @@ struct RegistryPolicy {
   double proximal = 0;
 };
 
-/// All ranks take the same steps, each with a part of the model. The parts do not change during a run.
+/// All ranks take the same steps, but each rank trains only a subnetwork. The subnetworks are fixed for the
+/// whole run.
 struct SubnetworkPolicy {
   Rank owners = 1;      ///< number of ranks that train the same parameter
-  bool blocks = false;  ///< whether blocks of a residual model are divided; otherwise hidden units
-  /// Whether a rank computes with its part only. Otherwise it uses the whole model in the forward pass, and
-  /// trains only its part.
+  bool blocks = false;  ///< whether the ranks divide the residual blocks, or else the hidden units
+  /// Whether the forward pass uses only the rank's subnetwork. Otherwise the forward pass uses the whole
+  /// model, and only the gradient is masked.
   bool forward = true;
   std::uint64_t seed = 0;  ///< selects which rank trains which part
 };
 
-/// Each group of ranks takes the steps of bsp with a model of its own, and learns from those of the others.
+/// Codistillation: each group of ranks trains its own model with bsp, and also learns from the outputs of the
+/// other groups' models.
 struct DistillationPolicy {
   Rank groups = 1;
   std::uint64_t period = 1;  ///< steps between exchanges of parameters
   std::uint64_t lag = 0;     ///< steps from an exchange until its models are used
-  float alpha = 1;           ///< weight of the distance to the others' outputs in the loss
-  bool squared = false;  ///< whether that is the squared distance; otherwise the Kullback-Leibler divergence
-  bool decay_falls = false;  ///< whether weight decay ends before the run does
+  float alpha = 1;           ///< weight of the distillation term in the loss
+  bool squared = false;      ///< whether that term is the squared error, or else the KL divergence
+  bool decay_falls = false;  ///< whether weight decay is reduced to 0 during the run
 };
 
-/// The way to take steps, with one alternative for each kind of stepper.
+/// Each alternative is carried out by its own kind of stepper.
 using Policy = std::variant<LockstepPolicy, PlanningPolicy, QuorumPolicy, BackgroundPolicy, RegistryPolicy,
                             SubnetworkPolicy, DistillationPolicy>;
 
@@ -320,14 +342,17 @@ struct Footprint {
   double replicas = 0;       ///< number of models with optimizer state in a checkpoint
 };
 
-/// A part of a run in which steps are taken in the same way. It ends when the next one begins.
+/// A range of steps with one policy, such as the bsp warm-up of local SGD. A phase ends where the next
+/// begins.
 struct Phase {
   std::uint64_t first_step = 0;  ///< number of steps before the phase
   Policy policy = {};
-  MomentumPolicy momentum = MomentumPolicy::keep;  ///< treatment of the previous phase's momentum
-  std::string note = {};                           ///< information for the user before the run
-  bool supports_membership = false;                ///< that of its Method
-  bool may_scale_rate = false;                     ///< in a short run; see synchronizer::RateScaling
+  MomentumPolicy momentum = MomentumPolicy::keep;  ///< applied to the optimizer when the phase begins
+  /// `tutti train` prints this before the run
+  std::string note = {};
+  bool supports_membership = false;  ///< a copy of Method::supports_membership
+  /// Whether Adam's learning rate may be raised in a short run; see synchronizer::RateScaling.
+  bool may_scale_rate = false;
 
   /// Whether ranks add up gradients in some steps. Otherwise only parameters are sent.
   bool adds_gradients() const;
@@ -335,9 +360,9 @@ struct Phase {
   bool sends_deltas(bool has_codec) const;
   /// Whether results depend on the speed of ranks and network.
   bool depends_on_time() const;
-  /// Whether ranks exchange at agreed steps of the run, and wait for each other there.
+  /// Whether the ranks exchange at fixed steps, and wait for each other there.
   bool is_lockstep() const;
-  /// Whether slow ranks may skip some of the steps in between.
+  /// Whether stragglers may skip some of the steps between two exchanges.
   bool skips_steps() const;
   Footprint footprint(Rank ranks, bool has_codec) const;
 };
@@ -354,22 +379,24 @@ Phase& phase_at(std::span<Phase> phases, std::uint64_t step);
 /// Whether the phases are those of plain bsp.
 bool is_bsp(std::span<const Phase> phases);
 
-/// Whether a run with this codec, which may be empty, can compress anything. Second moments count,
-/// since they travel as bf16.
+/// Whether a run may send anything in compressed form. `codec` may be empty. Averaged second moments count as
+/// compressed, because they are sent as bf16.
 bool may_compress(std::span<const Phase> phases, std::string_view codec);
 
-/// Throws InvalidArgument if a pace is given for more ranks than a job has. An elastic run may get them
-/// later.
+/// Throws InvalidArgument if the option `pace` has more values than the job has ranks. An elastic run does
+/// not call this function, because more members may join later.
 void require_pace_of_known_ranks(std::span<const Phase> phases, Rank ranks);
 
-/// These functions say why a method cannot be combined with something. They return nothing if it can. Errors
-/// of the Synchronizer and the table of conflicts of `tutti train` use them.
+/// Each of these functions returns the reason why a method cannot be combined with a feature, or an empty
+/// string if it can. The reasons appear in errors of the Synchronizer and in the table of conflicts of `tutti
+/// train`.
 std::string_view why_no_codec(std::span<const Phase> phases);
 std::string_view why_no_replay(std::span<const Phase> phases);
 std::string_view why_no_uneven_data(std::span<const Phase> phases);
-std::string_view why_only_built_in(std::span<const Phase> phases);  ///< the model of another program
+/// Returns why the method can train only the built-in models of `tutti train`.
+std::string_view why_only_built_in(std::span<const Phase> phases);
 
-/// The input of a method.
+/// The arguments from which a method creates its phases.
 struct Setup {
   OptionParser& options;
   Rank rank;
@@ -382,19 +409,21 @@ struct Setup {
 /// papers, and need not support every feature.
 inline constexpr std::array<std::string_view, 4> main_methods{"bsp", "local", "diloco", "auto"};
 
-/// Everything that tutti knows about a method, apart from what follows from its phases.
+/// The descriptor of a method. Properties that can be derived from the phases are functions of Phase instead.
 struct Method {
   std::string_view name;
   std::string_view summary;
   std::string_view source;  ///< the paper, or "our reconstruction of ..." if its algorithm was not available
   std::vector<Phase> (*make)(Setup& setup);  ///< returns the phases, of which the first begins at step 0
-  /// Options with which the method gives the bits of bsp, with the same payload. A method that sends deltas
-  /// rounds differently. # stands for the number of ranks.
+  /// Options with which the method is bit-identical to bsp with the same payload, which a test checks.
+  /// Methods that send deltas match only up to rounding. The character # stands for the number of ranks.
   std::string_view neutral;
-  /// For tests: options that run other code than the defaults. They must be valid for any number of ranks.
+  /// For tests: option strings that cover code which the defaults do not reach. They must be valid for any
+  /// number of ranks.
   std::vector<std::string_view> variants = {};
   Advice advice = {};
-  /// Whether an elastic run can transfer its state, and continue from any step with other ranks.
+  /// Whether the method works in an elastic run. Its state must be transferable to a newcomer, and it must be
+  /// able to continue from any step with a different set of ranks.
   bool supports_membership = false;
 
   bool is_main() const;
@@ -408,7 +437,8 @@ const Method& find_method(std::string_view spec, std::string_view label = "metho
 /// Returns the name and the neutral options of a method, for this number of ranks.
 std::string neutral_spec(const Method& method, Rank ranks);
 
-/// Some defaults depend on the number of ranks. Listings show those for this number.
+/// Some defaults depend on the number of ranks. Listings of the methods show the defaults for this many
+/// ranks.
 inline constexpr Rank listed_ranks = 4;
 /// Returns a function that reads the options of a method, for listings.
 base::ReadOptions options_reader(const Method& method, Rank ranks = listed_ranks);
@@ -422,7 +452,7 @@ std::vector<Phase> make_phases(std::string_view text, Rank rank, Rank ranks, std
 
 /// Returns a function for LockstepPolicy::exchanges that is true in every period-th step.
 std::function<bool(const StepInfo&)> every(std::uint64_t period, std::uint64_t first_step = 0);
-/// Returns a rule for rounds that always end in the same way.
+/// Returns a rule that gives every round the same limit.
 QuorumRule always(const RoundLimit& limit);
 
 /// The advice for methods whose ranks compute with parameters that are several steps old.

@@ -13,7 +13,8 @@
 namespace tutti::methods {
 namespace {
 
-/// The last times of each rank. If a rank has been busy for longer than its last time, only that time counts.
+/// A sliding window of the compute times of each rank. If a rank's current gradient has already taken longer
+/// than its previous one, the time so far replaces the rank's whole window.
 class Window {
  public:
   Window(std::size_t ranks, std::size_t size) : size_(size), times_(ranks), unfinished_(ranks) {}
@@ -30,7 +31,7 @@ class Window {
   }
 
   std::vector<double> times_of(std::size_t rank) const {
-    // Something has changed, so earlier times do not predict this one.
+    // The rank has slowed down, so its earlier times are no longer a good prediction.
     if (unfinished_[rank] > 0) return {unfinished_[rank]};
     return {times_[rank].begin(), times_[rank].end()};
   }
@@ -40,7 +41,7 @@ class Window {
  private:
   std::size_t size_;
   std::vector<std::deque<double>> times_;
-  /// For each rank, time since it started if that is unusually long; otherwise 0.
+  /// For each rank, the time spent on its current gradient if that time is unusually long; otherwise 0.
   std::vector<double> unfinished_;
 };
 
@@ -157,9 +158,9 @@ class Kalman final : public Predictor {
   }
 
  private:
-  /// Number of standard deviations from which a difference counts as a sudden change.
+  /// A measurement counts as a sudden change if it is off by more than this many standard deviations.
   static constexpr double jump = 4;
-  /// Standard deviation after the first measurement, relative to it.
+  /// The initial standard deviation, as a fraction of the first measurement.
   static constexpr double first_noise = 0.1;
 
   struct State {
@@ -167,7 +168,7 @@ class Kalman final : public Predictor {
     double level_variance = 0;     ///< variance of the estimate
     double noise_variance = 0;     ///< variance of the measurements around the mean
     std::size_t measurements = 0;  ///< number of measurements since the last sudden change
-    double unfinished = 0;  ///< time since the rank started if that is longer than its level; otherwise 0
+    double unfinished = 0;         ///< time spent on the current gradient if it exceeds `level`; otherwise 0
   };
 
   std::vector<State> ranks_;

@@ -13,7 +13,8 @@
 
 namespace tutti::methods {
 
-/// Predicts how long the ranks will need for their next gradients. Used on rank 0 by one thread.
+/// Predicts how long the ranks will need for their next gradients, for the method `cutoff`. Only one thread
+/// of rank 0 uses a predictor.
 class Predictor : private base::NonCopyable {
  public:
   virtual ~Predictor() = default;
@@ -41,14 +42,14 @@ std::unique_ptr<Predictor> make_predictor(std::string_view name, std::size_t ran
 /// gives the highest throughput.
 std::size_t best_quorum(std::span<const double> expected, std::size_t min_quorum);
 
-/// Median, and median absolute deviation times 1.4826. For normally distributed values the latter estimates
-/// the standard deviation, but single outliers do not change it.
+/// The median of a sample, and its median absolute deviation (MAD) times 1.4826. The scaled MAD estimates the
+/// standard deviation of a normal distribution, and is robust to outliers.
 struct Spread {
   double median;
   double deviation;
 };
 
-/// Computes both. For an empty list they are 0.
+/// Returns zeros for an empty list.
 Spread spread_of(std::vector<double> values);
 
 /// Inverse of the standard normal distribution function, by Acklam's approximation with a relative error of

@@ -45,11 +45,13 @@ Job Replanner::job_to_plan_for(const Plan& current, const Review& review) const 
   if (review.has_one_rank) job.latency = job.seconds_per_byte = 0;
   job.seconds_per_byte = std::max(job.seconds_per_byte, newcomer_reserve * review.newcomer_seconds_per_byte);
   if (!current.is_local) return job;
-  // Ranks that begin to share their gradients need the same loss scale, just as for a return to bsp.
+  // A larger replica makes more ranks share their gradients. Those ranks need the same loss scale, as for a
+  // return to bsp, so a policy that forbids the return also forbids larger replicas.
   for (const ReplicaScope scope : replica_scopes) {
     if (scope > current.replica && !policy_->may_return.value_or(true)) job.with(scope).count = 0;
   }
-  // Both bsp and a shorter period would invalidate a download. A lone member expects the others to rejoin.
+  // A return to bsp or a shorter period would force a newcomer to restart its download. A member that is
+  // alone in an elastic run expects the other members to rejoin.
   const bool expects_newcomer = review.has_newcomer || (review.is_elastic && review.has_one_rank);
   if (expects_newcomer) job.min_period = current.schedule.period;
   // A rank without data could not take part in the comparison of replicas that follows a return.
@@ -69,30 +71,33 @@ void Replanner::begin_plan() {
 
 // ---- The rules
 
-/// Whether the link seems much faster than planned, while the exchanges are small enough to be bursts. The
-/// measurement itself corrects for bursts only if the link was already slow at the start of the job.
+/// Whether the link seems much faster than planned, but the exchanges are small enough to be bursts. JobMeter
+/// also corrects for bursts, but only if the link was already slow at the start of the job.
 bool Replanner::may_see_bursts(const Plan& current, const Review& review) const {
   return current.is_local && bytes_of_exchange(current, review.job) < burst_bytes_ &&
          2 * review.job.seconds_per_byte < planned_seconds_per_byte_;
 }
 
+/// Returns the measured time per byte, or the planned time while the back-off for bursts distrusts the
+/// measurement.
 double Replanner::trusted_seconds_per_byte(const Plan& current, const Review& review) const {
   const bool is_doubted =
       may_see_bursts(current, review) && reviews_with_bursts_ + usual_reviews < reviews_to_trust_bursts_;
   return is_doubted ? planned_seconds_per_byte_ : review.job.seconds_per_byte;
 }
 
+/// Whether `next` is cheaper than `current` by a margin, which shrinks as more exchanges are measured.
 bool Replanner::is_worth_a_change(const Plan& current, const Plan& next, const Job& job,
                                   const Review& review) const {
-  // A margin in one direction is enough to prevent oscillation. Dropping a codec of bsp needs no margin, and
-  // neither does leaving bsp, since cost_of() already favors bsp.
+  // A fixed margin in one direction is enough to prevent oscillation. So a denser codec for bsp needs no
+  // fixed margin, and neither does leaving bsp, since cost_of() already favors bsp.
   const bool needs_margin = current.is_local || (!next.is_local && next.codec > current.codec);
   const double uncertainty = 1 / static_cast<double>(review.timed_exchanges);
   return cost_of(next, job, *policy_) * ((needs_margin ? 1.1 : 1) + uncertainty) <
          cost_of(current, job, *policy_);
 }
 
-/// Whether a denser codec would be better if the link is as fast as the measurements allow.
+/// Whether bsp would be cheaper with a denser codec under the optimistic estimate of the link.
 bool Replanner::may_gain_from_denser_codec(const Plan& current, Job job, const Review& review) const {
   if (current.is_local || current.codec == Plan::dense || job.overlap == 0 || review.has_newcomer)
     return false;
@@ -105,13 +110,14 @@ std::uint64_t Replanner::reviews_needed(const Plan& current, const Plan& next, J
                                         const Review& review) const {
   if (current.is_local) return next.is_local ? usual_reviews : reviews_to_return_;
   if (!next.is_local || review.may_return) return usual_reviews;
-  // The run could never return to bsp. On a busy host, step times often differ for a while, so wait longer
-  // if uneven step times are the only reason to leave.
+  // The run could never return to bsp. On a busy node, step times often differ for a while, so wait longer if
+  // uneven step times are the only reason to leave bsp.
   job.jitter = 0;
   for (ReplicaSet& each : job.replicas) each.steps = StepTimes::of(std::array{each.steps.slowest});
   return plan_for(job, *policy_).is_local ? usual_reviews : 4 * usual_reviews;
 }
 
+/// Lengthens the back-offs that apply to a change from `current` to `next`, which has just been decided.
 void Replanner::extend_back_offs(const Plan& current, const Plan& next, const Review& review) {
   const bool returns_to_bsp = current.is_local && !next.is_local;
   const bool has_trial_failed = is_trial_ && next.codec > current.codec;
@@ -139,8 +145,8 @@ void Replanner::for_each_saved_field(Self& self, const Visit& visit) {
 
 void Replanner::save(State& state) const {
   for_each_saved_field(*this, [&](const char* name, std::uint64_t field) { state.set_integer(name, field); });
-  // The back-off for bursts needs the planned rate. Without that back-off, the rate is left out, so that the
-  // slower link of a new member is not mistaken for an overload.
+  // Only the back-off for bursts needs the planned bandwidth. Until that back-off applies, the bandwidth is
+  // not saved, so that the slower link of a new member is not mistaken for an overload.
   if (reviews_to_trust_bursts_ > usual_reviews)
     state.set_integer(planned_link_name, std::bit_cast<std::uint64_t>(planned_seconds_per_byte_));
 }

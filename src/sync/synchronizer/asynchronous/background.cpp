@@ -25,8 +25,9 @@ float& step_in(std::span<float> offer) {
   return offer.back();
 }
 
-/// Rounds are numbered from 1 again after a restore. If the graph began again too, a run that is resumed
-/// often would always use the same few edges, which need not connect all ranks.
+/// Offsets the round numbers of a graph by `first_step`. Rounds are numbered from 1 again after a restore.
+/// Without the offset, a run that is resumed often would always use the same few edges, which might not
+/// connect all ranks.
 methods::Graph graph_from_step(const methods::Graph& graph, std::uint64_t first_step) {
   if (!graph) return {};
   return [graph, first_step](std::uint64_t round) { return graph(first_step + round); };
@@ -39,26 +40,30 @@ Seconds median_step(std::span<const RankReport> reports) {
   return Seconds(base::lower_median(std::move(steps)));
 }
 
-/// Ranks take local steps while their replicas are averaged in rounds in the background.
+/// Carries out a BackgroundPolicy: the ranks take local steps while a background thread averages their
+/// replicas, round after round.
 ///
-/// The run is divided into intervals, each of which ends at an `until`. An interval has a budget of as many
-/// local steps as lockstep would take, and fast ranks take more of them. After a step, a rank offers its
-/// replica unless its last offer is still open, and merges the results that have arrived. It waits only if
-/// more than `max_staleness` of its steps have not been merged. Only offered replicas are averaged, since
-/// older ones would hold the others back.
+/// The run is divided into intervals, each of which ends at a step `until` where the program evaluates or
+/// saves. In an interval, the ranks share a budget of as many local steps as they would take under bsp, and
+/// fast ranks take a larger share. After each step, a rank offers its replica for the next round, unless its
+/// previous offer is still open, and merges the results that have arrived. A rank waits only if more than
+/// `max_staleness` of its steps have not been merged. A round averages only the replicas that were offered,
+/// since older replicas would hold the mean back.
 ///
-/// A mean is stale when it arrives, and merging it into the replica would partly undo the latest local
-/// updates. So, as in DaSGD (Zhou et al., 2020), it is merged into the base: the replica without the local
-/// updates since this rank's last merged offer. Those updates are then applied again. They are computed as
-/// replica minus base, so a step without an offer or a merge touches no parameter.
+/// A mean is already stale when it arrives, and merging it directly into the replica would partly undo the
+/// latest local updates. So, as in DaSGD (Zhou et al., 2020), the mean is merged into the *base*, which is
+/// the replica without the local updates since this rank's last merged offer. Those updates are then applied
+/// again. They are computed as replica minus base, so a step without an offer or a merge needs no extra pass
+/// over the parameters.
 ///
-/// Pending offers are discarded at the end of an interval. So a rank can starve if intervals are shorter than
-/// a round or than its own step. If that lasts more than `max_staleness` steps, the next interval starts with
-/// a full round: a synchronous one that includes every rank.
+/// Open offers are discarded at the end of an interval. So a rank can starve if the intervals are shorter
+/// than a round or than the rank's own step. If a rank starves for more than `max_staleness` steps, the next
+/// interval starts with a *full round*, which waits for every rank.
 ///
-/// The mean of the offers' step counts lets a straggler follow the others' learning rate schedule. Until the
-/// interval ends, Run::step is only this estimate. It stays below `until`, so that no rank leaves the
-/// interval before all have agreed in end_interval().
+/// Each offer includes its rank's step count. The mean of these counts estimates the progress of the run, and
+/// lets a straggler follow the learning rate schedule of the other ranks. During an interval, Run::step is
+/// this estimate. The estimate stays below `until`, so that no rank leaves the interval before all ranks have
+/// agreed in end_interval().
 class BackgroundStepper final : public Stepper {
  public:
   BackgroundStepper(Run& run, methods::BackgroundPolicy& policy)
@@ -125,7 +130,7 @@ class BackgroundStepper final : public Stepper {
     rounds_.reset();
   }
 
-  /// Each rank merges at its own pace, so each has its own global model.
+  /// The ranks merge at different times, so each rank saves its own global model.
   void save(State& /*common*/, State& own) override { save_arrays(own, policy_.global_model.state()); }
 
   void restore(const State& state) override {
@@ -136,7 +141,8 @@ class BackgroundStepper final : public Stepper {
   }
 
  private:
-  /// Returns false if a replay has come to the end of its journal. Collective.
+  /// Starts the rounds of an interval. Returns false if a replay has reached the end of its journal.
+  /// Collective.
   bool begin_interval(std::uint64_t until) {
     if (run_.replay && run_.rounds >= run_.replay->last_round()) {
       run_.stopped = true;
@@ -199,12 +205,13 @@ class BackgroundStepper final : public Stepper {
     if (is_interval_over()) end_interval(until);
   }
 
-  /// `step` is the number of steps that the run has completed. A replay offers what was used the first time.
+  /// Offers the replica for the next round. `step` is the number of steps that the run has completed. A
+  /// replay makes only those offers that the recorded run has used.
   void offer(std::uint64_t step) {
     if (run_.replay) {
       const auto recorded = run_.replay->contribution(run_.world.rank(), run_.batch);
       if (!recorded || !recorded->in_time) return;
-      // The previous offer must have reached its round, or this one would replace it.
+      // Wait until a round has taken the previous offer, which the new offer would otherwise replace.
       while (!rounds_->await_participants(round_of_offer_, Seconds(1))) {
       }
       round_of_offer_ = recorded->round;
@@ -309,7 +316,7 @@ class BackgroundStepper final : public Stepper {
   const methods::Graph graph_;
   const std::size_t offer_size_;
   const std::size_t max_queued_;
-  std::vector<float> own_payload_;  ///< allocated only if the program asks for it
+  std::vector<float> own_payload_;  ///< allocated on the first call of payload()
   std::vector<float> base_;
   std::vector<float> offered_;
   bool is_offered_ = false;          ///< whether the last offer has not been merged yet

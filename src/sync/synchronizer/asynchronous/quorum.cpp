@@ -26,7 +26,8 @@ std::vector<methods::RankProgress> progress_of(std::span<const RankReport> repor
   return progress;
 }
 
-/// Returns the mean age of the contributions to a round. Empty except on rank 0, which has the reports.
+/// Returns the mean staleness of a round's contributions, in rounds. Only rank 0 has the reports, so the
+/// other ranks return nothing.
 std::optional<double> mean_staleness(const Round& round) {
   if (round.reports.empty()) return {};
   double sum = 0;
@@ -37,8 +38,9 @@ std::optional<double> mean_staleness(const Round& round) {
   return sum / static_cast<double>(round.count);
 }
 
-/// Adds up the payloads of rounds through a Reducer, so that they get the codec, the residuals and the bits
-/// of lockstep. It has a private communicator, since the rounds thread uses it.
+/// Reduces the payloads of rounds through a Reducer, so that the codec and the error feedback work as under
+/// bsp, with bit-identical results. The Reducer has a private communicator, because it runs on the rounds
+/// thread.
 class CompressedRounds {
  public:
   explicit CompressedRounds(const Run& run)
@@ -52,7 +54,7 @@ class CompressedRounds {
     try {
       reducer_->finish();
     } catch (const base::Agreed& error) {
-      // Ranks take this round at different times, so none may wait for the others.
+      // Ranks reach this round at different times, so the error must not claim that all throw it together.
       throw DivergenceError(error.what());
     }
     std::ranges::copy(reducer_->buffer(), payload.begin());
@@ -73,7 +75,8 @@ class CompressedRounds {
   std::uint64_t sent_bytes_ = 0;
 };
 
-/// All replicas apply the results of the same rounds in the same order, but not at the same time.
+/// Carries out a QuorumPolicy. All replicas apply the results of the same rounds in the same order, but not
+/// at the same time.
 ///
 /// Each rank repeats this cycle, while QuorumRounds sums the offers in the background:
 /// 1. Compute a contribution from the current replica: a gradient, or the parameters after a local step.
@@ -81,12 +84,13 @@ class CompressedRounds {
 /// 3. Apply the results of rounds, one per call, until the offer is settled (see settle_offer()) and the
 ///    replica is recent enough for a new contribution to be in time.
 ///
-/// A round with K participants counts as K / ranks of a step, so a run uses as many gradients as in lockstep.
+/// A round with K participants counts as K / ranks of a step, so a run uses as many gradients as under bsp.
 /// Run::step is derived from the rounds alone, so all ranks reach `until` after the same round.
 ///
-/// Rounds normally go on across `until`, where all ranks have applied the same ones. In two cases they end
-/// there instead, and unused contributions are lost: with uneven data, because flag_done cannot be withdrawn,
-/// and with codec state, which cannot be saved while the rounds thread may change it.
+/// At the step `until`, all ranks have applied the same rounds, and the program may evaluate or save. The
+/// rounds normally keep running in the background meanwhile. In two cases they end at `until` instead, and
+/// unused contributions are lost: with uneven data, because flag_done cannot be withdrawn, and with a codec,
+/// whose state cannot be saved while the rounds thread may change it.
 class QuorumStepper final : public Stepper {
  public:
   QuorumStepper(Run& run, const methods::QuorumPolicy& policy)
@@ -161,7 +165,7 @@ class QuorumStepper final : public Stepper {
  private:
   bool sends_gradients() const { return policy_.payload == methods::Payload::gradient; }
 
-  /// Returns false if a replay has come to the end of its journal. Collective.
+  /// Starts the rounds thread. Returns false if a replay has reached the end of its journal. Collective.
   bool start_rounds(std::uint64_t until) {
     if (run_.replay && run_.rounds >= run_.replay->last_round()) {
       run_.stopped = true;
@@ -182,7 +186,8 @@ class QuorumStepper final : public Stepper {
     return true;
   }
 
-  /// Contributions until `last_step_` or the end of a replayed journal, whichever is first; 0 for no limit.
+  /// Returns the number of contributions that remain until `last_step_` or the end of a replayed journal,
+  /// whichever comes first. 0 means no limit.
   std::uint64_t remaining_contributions() const {
     const bool is_bounded = last_step_ < Synchronizer::forever / ranks_;
     const std::uint64_t planned = is_bounded ? last_step_ * ranks_ - contributions_ : 0;
@@ -264,7 +269,7 @@ class QuorumStepper final : public Stepper {
     }
   }
 
-  /// Waits for the next round. Returns the optimizer step with its gradient, if it has one.
+  /// Waits for the next round. If the round has summed gradients, returns the request for an optimizer step.
   std::optional<Request> take_round() {
     Round& round = round_.emplace(rounds_->take());
     run_.rounds = round.number;
@@ -309,8 +314,8 @@ class QuorumStepper final : public Stepper {
     run_.step = contributions_ / ranks_;
     if (!round.last) return;
     rounds_.reset();
-    // Only ranks without data leave a round empty. Otherwise, rounds end early only at a stop request,
-    // which a replay knows by the end of its journal.
+    // A round is empty only if all ranks are out of data. The only other reason for an early end is a stop
+    // request, which a replay recognizes by the end of its journal.
     run_.out_of_data = round.count == 0;
     run_.stopped = round.stopped || (round.count > 0 && run_.step < last_step_);
   }
@@ -319,14 +324,14 @@ class QuorumStepper final : public Stepper {
   const methods::QuorumPolicy& policy_;
   const std::uint64_t ranks_;
   const std::size_t max_queued_;
-  std::uint64_t last_step_ = 0;      ///< at which the current rounds end
+  std::uint64_t last_step_ = 0;      ///< the step at which the current rounds end
   std::uint64_t contributions_ = 0;  ///< number applied so far; `ranks_` of them make one step
   std::vector<float> own_payload_;
   std::vector<float> carried_;  ///< late gradient, to be added to the next one (late=carry)
   bool has_data_ = true;
   bool is_offered_ = false;
   bool was_late_ = false;       ///< in a replay: whether the current contribution missed its round
-  std::optional<Round> round_;  ///< the one that is being applied
+  std::optional<Round> round_;  ///< the round that is being applied
   std::optional<CompressedRounds> compressed_;
   std::optional<QuorumRounds> rounds_;  ///< destroyed first, since its thread uses `compressed_`
 };

@@ -22,8 +22,9 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// The registry of a job that names none. Its threads write the log. A token keeps the other users of the
-/// machine out.
+/// A registry that runs inside rank 0, for a job that was given no registry address. The server's threads
+/// append log lines, which take_lines() collects. A random token keeps other users of the node from
+/// connecting.
 class OwnRegistry {
  public:
   explicit OwnRegistry(const methods::RegistryPolicy& policy)
@@ -51,7 +52,7 @@ class OwnRegistry {
   registry::Server server_;
 };
 
-/// The connection of a rank to the registry. A visit pushes the replica, and replaces it by the merged model.
+/// A rank's connection to the registry, which is a parameter server.
 class RegistryLink {
  public:
   /// Connects each rank if the policy makes them clients, and otherwise only rank 0. Collective.
@@ -77,8 +78,8 @@ class RegistryLink {
 
   bool has_unsent_steps() const { return samples_ > 0; }
 
-  /// Applies the proximal term after an optimizer step: x -= rate · proximal · (x - last model of the
-  /// registry).
+  /// Counts the samples of an optimizer step, and applies the proximal term, as in FedProx: x -= learning
+  /// rate · proximal · (x - the last model pulled from the registry).
   void after_update() {
     samples_ += std::max<std::uint64_t>(run_.batch_size.global, 1);
     if (policy_.proximal == 0) return;
@@ -92,7 +93,8 @@ class RegistryLink {
     });
   }
 
-  /// Does nothing but forget the samples on a rank that is not a client.
+  /// Pushes the replica to the registry, and replaces the replica by the merged model. A rank that is not a
+  /// client only resets its count of samples.
   void visit() {
     const std::uint64_t samples = std::exchange(samples_, 0);
     if (!client_) return;
@@ -119,8 +121,8 @@ class RegistryLink {
   }
 
  private:
-  /// Starts a registry on rank 0, and returns how to reach it. Rank 0 names only a port of this machine.
-  /// Collective.
+  /// Starts a registry on rank 0, and returns the options for connecting to it. Rank 0 sends only a port and
+  /// a token, so it cannot direct the other ranks to another node. Collective.
   registry::ClientOptions start_own_registry() {
     collectives::agreed(run_.world, [&] {
       base::require(
@@ -145,12 +147,12 @@ class RegistryLink {
   std::optional<OwnRegistry> own_registry_;
   std::optional<registry::Client> client_;
   std::uint64_t version_ = 0;
-  std::uint64_t samples_ = 0;  ///< since the last visit
-  std::vector<float> pulled_;  ///< only for the proximal term
+  std::uint64_t samples_ = 0;  ///< processed since the last push
+  std::vector<float> pulled_;  ///< the last pulled model; kept only for the proximal term
 };
 
-/// The whole job is one client. Its ranks take the steps of bsp, and rank 0 visits the registry for all of
-/// them: after each period, and whenever next() is about to return nothing.
+/// The whole job is one client of the registry. Its ranks run bsp, and rank 0 pushes and pulls for all of
+/// them: after each period, and whenever Synchronizer::next() is about to return nothing.
 class JobClientStepper final : public Stepper {
  public:
   JobClientStepper(Run& run, const methods::RegistryPolicy& policy)
@@ -195,12 +197,13 @@ class JobClientStepper final : public Stepper {
   std::unique_ptr<Stepper> steps_;
 };
 
-/// Each rank is a client. It takes local steps and visits the registry after each period.
+/// Each rank is a client of the registry. It takes local steps, and pushes and pulls after each period.
 ///
-/// The version of the registry counts the visits of all clients, which tells each of them how far the run has
-/// come. So all together take as many steps as in lockstep, and fast ones take more. When the run reaches
-/// `until`, the ranks synchronize and all take the model of the registry. A client that would not visit
-/// before then knows only its own steps, and takes them all.
+/// The version of the registry's model counts the pushes of all clients, so each client can estimate how far
+/// the run has come. The clients together take as many steps as under bsp, and fast clients take a larger
+/// share. When the run reaches `until`, the ranks meet at a synchronization point, and all adopt the
+/// registry's model. If the interval up to `until` is not longer than a period, a client learns nothing about
+/// the other clients, and takes every step of the interval itself.
 class RankClientStepper final : public Stepper {
  public:
   RankClientStepper(Run& run, const methods::RegistryPolicy& policy)
@@ -212,8 +215,8 @@ class RankClientStepper final : public Stepper {
     begin_interval();
   }
 
-  /// If this rank leaves in the middle of an interval, the others reach a synchronization point, whose error
-  /// names it.
+  /// If this rank leaves in the middle of an interval, it sends the other ranks to the synchronization point.
+  /// Their collective then fails with an error that names this rank.
   ~RankClientStepper() override {
     try {
       if (has_begun_interval_) signal_stop();
@@ -256,8 +259,8 @@ class RankClientStepper final : public Stepper {
   }
 
  private:
-  /// The registry lives in the Synchronizer of rank 0, so it ends if that rank fails. This rank then goes to
-  /// the synchronization point, whose error names the rank that failed first.
+  /// The registry runs inside the Synchronizer of rank 0, so it disappears if rank 0 fails. This rank then
+  /// goes to the synchronization point, to get an error that names the rank that failed first.
   void visit(std::uint64_t until) {
     try {
       link_.visit();
@@ -267,8 +270,9 @@ class RankClientStepper final : public Stepper {
     }
   }
 
-  /// Clients hear nothing of each other until they synchronize, so one that stops early sends a message to
-  /// all. Its tag is the number of the interval, so that a late one does no harm.
+  /// Clients do not communicate with each other between synchronization points, so a client that stops early
+  /// must send a message to all others. This function posts the receive for that message. The tag is the
+  /// number of the interval, so that a late message cannot stop the next interval.
   void begin_interval() {
     first_step_ = run_.step;
     first_batch_ = run_.batch;
@@ -287,7 +291,7 @@ class RankClientStepper final : public Stepper {
     }
   }
 
-  /// Returns the steps of this interval, as far as the registry knows them.
+  /// Estimates the steps that the run has taken in this interval, from the version of the registry's model.
   std::uint64_t steps_in_registry() const {
     const std::uint64_t local_steps = (link_.version() - first_version_) * policy_.buffer * policy_.period;
     return local_steps / static_cast<std::uint64_t>(run_.world.size());
@@ -297,7 +301,8 @@ class RankClientStepper final : public Stepper {
     return std::min(first_step_ + steps_in_registry(), until - 1);
   }
 
-  /// `step` is how far the run has come in the view of this rank.
+  /// Waits for all ranks, agrees on the step, and adopts the registry's model. `step` is this rank's estimate
+  /// of how far the run has come. Collective.
   void reach_sync_point(std::uint64_t step, std::uint64_t until) {
     if (run_.stop_requested) signal_stop();
     std::array<std::uint64_t, 2> step_and_stop{step, run_.stop_requested ? 1U : 0U};
@@ -315,7 +320,7 @@ class RankClientStepper final : public Stepper {
   RegistryLink link_;
   Communicator signals_;
   Work stop_signal_;
-  std::vector<float> own_payload_;  ///< allocated only if the program asks for it
+  std::vector<float> own_payload_;  ///< allocated on the first call of payload()
 
   // The interval of the run since the ranks last met.
   std::uint32_t interval_ = 0;

@@ -18,8 +18,8 @@ struct NeighborModels {
 /// Starts an exchange of models between neighbors. It sends `models->own` to each rank in `peers.to`, and
 /// receives one model from each rank in `peers.from` into `models->received`. All models have the same size.
 ///
-/// Every rank of the communicator must call it, also without peers, but only peers wait for each other. If
-/// rank a sends to rank b, then a must be in peers.from of b.
+/// Every rank of the communicator must call this function, even a rank without peers, but only peers wait for
+/// each other. If rank a sends to rank b, then a must be in `peers.from` of b.
 std::shared_ptr<collectives::AsyncOperation> start_neighbor_exchange(
     collectives::CommunicatorState& communicator, std::uint64_t round, methods::Peers peers,
     std::shared_ptr<NeighborModels> models);

@@ -17,7 +17,7 @@ using collectives::Status;
 constexpr std::uint8_t to_rank_0 = 0;
 constexpr std::uint8_t from_rank_0 = 1;
 
-/// Buffers of messages. They outlive the operation if it is cancelled while MPI still uses them.
+/// The message buffers. They outlive the operation if it is cancelled while MPI still uses them.
 struct MessageBuffers {
   std::vector<RankReport> reports;     ///< on rank 0, one for each rank; on others, only their own
   std::vector<std::uint8_t> decision;  ///< a DecisionHeader, then one byte for each rank
@@ -88,7 +88,7 @@ class Participant final : public ParticipantDecision {
     }
     bool moved = decision_->advance();
     if (!report_) {
-      // There is only one report per round, so hold it back while an offer could still make it in.
+      // A rank sends only one report per round, so it waits as long as an offer could still join the round.
       const RankReport now = current_report();
       const bool will_not_offer = (now.flags & (flag_leave | flag_done)) != 0;
       const bool is_report_due = now.has_offer != 0 || will_not_offer || decision_->complete();
@@ -200,7 +200,8 @@ class Coordinator final : public ParticipantDecision {
       if (may_still_offer(static_cast<std::size_t>(rank))) return false;
     }
 
-    // Only a decision tells a straggler that the budget is spent, and rank 0 may have nothing more to offer.
+    // A straggler learns that the budget is spent only from a decision. Do not wait for a quorum then,
+    // because rank 0 may have nothing more to offer.
     if (skips_sum()) return true;
 
     // The quorum shrinks as ranks finish. Once all are done, the round closes without participants.
@@ -208,7 +209,7 @@ class Coordinator final : public ParticipantDecision {
     const Seconds elapsed = clock_.now() - start_time_;
     if (offers == possible_offers || (offers >= limit.quorum && elapsed >= limit.patience)) return true;
 
-    // An empty round is the last one, so the deadline must not produce one.
+    // A round without participants ends all rounds, so the deadline applies only once there is an offer.
     const bool is_deadline_armed = offers > 0 && limit.deadline > Seconds(0);
     return is_deadline_armed && elapsed >= limit.deadline;
   }
@@ -222,7 +223,8 @@ class Coordinator final : public ParticipantDecision {
     return computed >= request_.budget;
   }
 
-  /// Ranks stop once the budget is spent, so nobody would use the sum, unless every round needs all ranks.
+  /// Whether this round gets no participants. The ranks stop once the budget is spent, so no rank would use
+  /// the sum. The exception is a quorum of all ranks, for which every rank waits for the sum.
   bool skips_sum() const { return request_.limit.quorum < ranks_ && is_budget_spent(); }
 
   void decide() {

@@ -14,9 +14,10 @@ namespace tutti::synchronizer {
 
 /// Identifies the parameters and the batch of a contribution, so that a replay can compute it again.
 struct ContributionId {
-  /// Number of rounds that the parameters contain. The default means that there is no contribution.
+  /// The version of the parameters from which the contribution was computed: the number of rounds that had
+  /// been applied to them. The default value means that there is no contribution.
   std::uint64_t version = ~std::uint64_t{0};
-  std::uint64_t batch = 0;  ///< number among the batches of this rank
+  std::uint64_t batch = 0;  ///< index of the batch among those of this rank
   friend bool operator==(const ContributionId&, const ContributionId&) = default;
 };
 
@@ -42,9 +43,10 @@ enum RoundFlag : std::uint32_t {
 
 /// Hands contributions from the training thread to the threads that run the rounds.
 ///
-/// Invariant: a round sums exactly the offer that was reported to rank 0, since the journal records that
-/// report. So commit() reserves the offer, and a newer one waits in `next_offer_`. The reservation ends in
-/// take() if the rank became a participant, and otherwise with its first report for the next round.
+/// An *offer* is a finished contribution that is waiting for a round. Invariant: a round sums exactly the
+/// offer that was reported to rank 0, since the journal records that report. So commit() reserves the offer,
+/// and a newer offer waits in `next_offer_`. The reservation ends in take() if the rank became a participant,
+/// and otherwise with the rank's first report for the next round.
 class ContributionSlot {
  public:
   ContributionSlot(std::size_t count, const base::Clock& clock) : clock_(clock) {
@@ -56,16 +58,16 @@ class ContributionSlot {
   /// Like begin(), but does nothing and returns false if the contribution would already be late: the round
   /// after contribution.version has closed.
   bool begin_in_time(const ContributionId& contribution);
-  /// Offers a contribution for the next round. If the previous one is still unused, this one replaces it. If
-  /// `never_expires` is true, later rounds may use it, too.
+  /// Offers a contribution for the next round, replacing the previous offer if that is still unused. If
+  /// `never_expires` is true, later rounds may also use the contribution.
   void offer(std::span<const float> values, bool never_expires = false);
   /// Counts a computed contribution towards the budget without offering it.
   void withhold();
   /// Sets bits of RoundFlag in the next reports.
   void raise_flag(std::uint32_t bits);
 
-  /// Returns this rank's state for a round. If `accepts_stale` is true, contributions with older
-  /// parameters count, too.
+  /// Returns this rank's report for a round. If `accepts_stale` is true, a contribution that was computed
+  /// from older parameters also counts as an offer.
   RankReport report(std::uint64_t round, bool accepts_stale);
   /// Like report(), but also reserves the offered contribution for this round: later offers do not replace it
   /// before the round has ended. `closed` says that the participants of the round are decided.
@@ -113,13 +115,14 @@ struct RoundParticipants {
 /// `budget`, `computed`, `flags` and `overdue`.
 struct RoundParticipantsRequest {
   std::uint64_t round = 0;
-  bool accepts_stale = false;  ///< whether contributions with older parameters count, too
+  bool accepts_stale = false;  ///< whether the round accepts contributions computed from older parameters
   methods::RoundLimit limit;   ///< when the round ends
   const std::vector<std::uint8_t>*
       replayed_participants;  ///< prescribed participants in a replay; otherwise null
   std::shared_ptr<ContributionSlot> slot;
-  std::uint64_t budget = 0;             ///< see RoundsOptions::budget
-  std::vector<std::uint64_t> computed;  ///< number of contributions of each rank in its last report
+  std::uint64_t budget = 0;  ///< see RoundsOptions::budget
+  /// RankReport::computed of each rank's last report
+  std::vector<std::uint64_t> computed;
   std::shared_ptr<RoundParticipants> result;
   std::uint32_t flags = 0;         ///< RoundFlag bits that arrived too late for the previous round
   std::vector<Rank> overdue = {};  ///< ranks that the round waits for, regardless of `limit`
@@ -135,8 +138,8 @@ struct RoundParticipantsRequest {
 /// Invariant: in each round, every other rank sends one report and receives one decision. No message is left
 /// over, and no receive has to be cancelled.
 ///
-/// The progress thread replies while a straggler computes, so it delays nobody. `clock` must outlive the
-/// operation.
+/// A straggler's progress thread sends the reply while the training thread computes, so the straggler delays
+/// no other rank. `clock` must outlive the operation.
 std::shared_ptr<collectives::AsyncOperation> start_participant_decision(
     collectives::CommunicatorState& communicator, const RoundParticipantsRequest& request,
     const base::Clock& clock);

@@ -219,7 +219,7 @@ void QuorumRounds::add_up(Round& round) {
     return;
   }
   const std::span<float> values = buffer_.span();
-  // If there is an initial contribution, its vector goes on to hold this rank's latest one.
+  // The vector of the initial contribution is reused to hold this rank's latest contribution.
   std::vector<float>& latest = options_.initial_contribution;
   if (round.is_participant)
     slot_->take(latest.empty() ? values : std::span(latest));

@@ -42,23 +42,26 @@ struct RoundRule {
 
 struct RoundsOptions {
   std::size_t count = 0;       ///< number of floats in a contribution
-  bool accepts_stale = false;  ///< whether contributions with older parameters count, too
-  /// If this is not empty, a rank without a new contribution adds its last one again, or this one before its
-  /// first. After `flag_done` it adds the last mean instead, so that it does not hold the others back. If
-  /// this is empty, such a rank adds nothing.
+  bool accepts_stale = false;  ///< whether a round accepts contributions computed from older parameters
+  /// If this vector is empty, a rank without a new contribution adds zeros. Otherwise such a rank repeats its
+  /// latest contribution, and this vector serves as the latest until the rank has made one. After
+  /// `flag_done`, the rank adds the latest mean instead, so that its old parameters do not hold the mean
+  /// back.
   std::vector<float> initial_contribution = {};
-  /// Each rank gets the sum over the participants among its peers in this graph, without its own
-  /// contribution. If it is null, all ranks get the sum over all. It cannot be used with
-  /// `initial_contribution`.
+  /// The gossip graph. Each rank gets the sum over those of its peers that are participants, without its own
+  /// contribution. If the graph is null, every rank gets the sum over all participants. A graph cannot be
+  /// combined with `initial_contribution`.
   methods::Graph graph = {};
   std::uint64_t first = 1;  ///< number of the first round
   /// Number of contributions after which the rounds end. If it is 0, they end when all ranks have set
   /// flag_done.
   std::uint64_t max_contributions = 0;
-  /// Number of computed contributions after which await_budget() returns true on every rank. Unused ones
-  /// count, too. 0 means never. If a round does not need all ranks, the one after them has no participants.
+  /// Once the ranks together have computed this many contributions, used or not, await_budget() returns true
+  /// on every rank. 0 means no budget. The next round then has no participants and is the last, unless its
+  /// quorum is all ranks.
   std::uint64_t budget = 0;
-  /// Max number of results that a rank may leave untaken. Beyond that, all ranks wait for it.
+  /// The number of results that may wait in a rank's queue for take(). If its queue is full, all ranks wait
+  /// for that rank.
   std::size_t max_queued = 32;
   /// If false, rounds eventually wait for a straggler that keeps missing them; see QuorumRounds.
   bool allows_starvation = true;
@@ -94,14 +97,14 @@ struct RoundsOptions {
 ///   frequent evaluations or checkpoints could discard all of a straggler's work.
 /// `allows_starvation` disables the last two cases.
 ///
-/// Sums are in canonical order, so a round with all ranks has the bits of an allreduce. The partial allreduce
-/// of eager-SGD and the SyncReplicasOptimizer of TensorFlow serve the same purpose.
+/// A round is reduced by an ordinary allreduce, so a round with all ranks is bit-identical to that allreduce.
+/// The partial allreduce of eager-SGD and TensorFlow's SyncReplicasOptimizer serve the same purpose.
 ///
 /// Only one thread may use an object. take() throws the error of any rank on every rank.
 class QuorumRounds : private base::NonCopyable {
  public:
-  /// Collective. `world` must outlive the object, and its progress engine provides the clock, the thread and
-  /// all waits. Throws InvalidArgument if operations cannot advance in the background.
+  /// Collective. `world` must outlive the object. Throws InvalidArgument if the process has no background
+  /// progress thread.
   QuorumRounds(Communicator& world, RoundsOptions options);
   /// If take() has not returned the final round, notifies the peers that this rank is leaving. If they do not
   /// reply within `world`'s timeout (one second after a TimeoutError), aborts the private communicator.
