@@ -5,7 +5,7 @@ namespace {
 
 /// Local SGD whose outer optimizer is SGD with Nesterov momentum, with the constants of the paper.
 std::vector<Phase> make_diloco(Setup& setup) {
-  return make_local_sgd(setup, {.rate = 0.7, .momentum = "0.9", .nesterov = true});
+  return make_local_sgd(setup, {.learning_rate = 0.7, .momentum = "0.9", .nesterov = true});
 }
 
 }  // namespace

@@ -10,13 +10,13 @@ namespace {
 
 GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t period,
                                           const OuterDefaults& defaults) {
-  const auto rate = static_cast<float>(options.real("outer-lr", defaults.rate, 0, 100));
+  const auto rate = static_cast<float>(options.real("outer-lr", defaults.learning_rate, 0, 100));
   const bool nesterov = options.flag("nesterov", defaults.nesterov);
   // The automatic momentum is a complete outer optimizer. So it is not the default if the user has configured
   // a part of another outer optimizer.
-  const bool has_own_rate = options.is_given("outer-lr");
+  const bool has_outer_lr = options.is_given("outer-lr");
   const std::string momentum = options.text(
-      "outer-momentum", defaults.momentum == "auto" && (has_own_rate || nesterov) ? "0" : defaults.momentum);
+      "outer-momentum", defaults.momentum == "auto" && (has_outer_lr || nesterov) ? "0" : defaults.momentum);
   if (momentum == "auto") {
     base::require(rate == 1 && !nesterov,
                   "outer-momentum=auto is a whole outer optimizer; use the method local, and omit outer-lr "

@@ -15,8 +15,9 @@ namespace {
 std::vector<Phase> make_async(Setup& setup) {
   const auto all = static_cast<std::uint64_t>(setup.ranks);
   const auto quorum = static_cast<Rank>(setup.options.number("quorum", (all + 1) / 2, 1, all));
-  return {{.policy = QuorumPolicy{
-               .late = LatePolicy::stale, .sum = merges_by_sum(setup.options), .rule = always({quorum})}}};
+  return {{.policy = QuorumPolicy{.late = LatePolicy::stale,
+                                  .scales_learning_rate = merges_by_sum(setup.options),
+                                  .rule = always({quorum})}}};
 }
 
 }  // namespace

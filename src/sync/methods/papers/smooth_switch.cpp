@@ -25,7 +25,7 @@ std::vector<Phase> make_smooth_switch(Setup& setup) {
     const std::uint64_t risen = std::min(all - from, info.step / every);
     return RoundLimit{static_cast<Rank>(reverse ? all - risen : from + risen)};
   };
-  return {{.policy = QuorumPolicy{.late = LatePolicy::stale, .sum = sum, .rule = rule}}};
+  return {{.policy = QuorumPolicy{.late = LatePolicy::stale, .scales_learning_rate = sum, .rule = rule}}};
 }
 
 }  // namespace

@@ -22,7 +22,7 @@ enum class StragglerPolicy : std::uint8_t {
 
 /// Counts the ranks whose last or current gradient takes more than twice the median time. This is our
 /// reconstruction of the paper's straggler detection, which was not available.
-Rank slow_ranks(std::span<const RankProgress> progress) {
+Rank count_stragglers(std::span<const RankProgress> progress) {
   std::vector<Seconds> durations;
   for (const RankProgress& rank_progress : progress) durations.push_back(rank_progress.last_duration);
   const Seconds median = base::median(durations);
@@ -36,14 +36,14 @@ Rank slow_ranks(std::span<const RankProgress> progress) {
 /// asynchronous steps of the greedy policy do not count towards the synchronous part.
 class StragglerPolicyRule {
  public:
-  StragglerPolicyRule(StragglerPolicy policy, std::uint64_t together)
-      : policy_(policy), synchronous_steps_(together) {}
+  StragglerPolicyRule(StragglerPolicy policy, std::uint64_t synchronous_steps)
+      : policy_(policy), synchronous_steps_(synchronous_steps) {}
 
   RoundLimit operator()(const StepInfo& info, std::span<const RankProgress> progress) {
     constexpr Rank all = std::numeric_limits<Rank>::max();
     if (synchronous_done_ == 0) synchronous_done_ = info.step;  // after a restart
     if (synchronous_done_ >= synchronous_steps_) return {1};
-    const Rank slow = slow_ranks(progress);
+    const Rank slow = count_stragglers(progress);
     if (policy_ == StragglerPolicy::greedy && slow > 0) return {1};
     ++synchronous_done_;
     return {slow == 0 ? all : std::max(static_cast<Rank>(progress.size()) - slow, 1)};
@@ -75,7 +75,7 @@ std::vector<Phase> make_sync_switch(Setup& setup) {
   const std::size_t policy = setup.options.index("policy", reactions);
   base::require(policy == 0 || (!reverse && momentum == MomentumPolicy::keep),
                 "sync-switch: policy={} requires reverse=off and optimizer-state=keep", reactions[policy]);
-  QuorumPolicy async{.late = LatePolicy::stale, .sum = true, .rule = always({1})};
+  QuorumPolicy async{.late = LatePolicy::stale, .scales_learning_rate = true, .rule = always({1})};
   if (policy != 0) {
     async.rule = StragglerPolicyRule(static_cast<StragglerPolicy>(policy), step);
     return {{.policy = std::move(async)}};

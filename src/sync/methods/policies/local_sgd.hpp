@@ -10,7 +10,7 @@ namespace tutti::methods {
 /// The defaults of the options outer-lr, outer-momentum and nesterov. Only these distinguish `diloco` from
 /// `local`.
 struct OuterDefaults {
-  double rate = 1;
+  double learning_rate = 1;
   std::string_view momentum = "auto";
   bool nesterov = false;
 };

@@ -95,7 +95,7 @@ class LocalTimes {
     constexpr double max_slowness = 16;
     const double slow_step = steps.slowest <= max_slowness * step_ ? steps.slowest : step_;
     exchange_ += std::max(step_, 1.25 * slow_step - period_ / fragments_ * step_);
-    taken_ = step_ / steps.mean;
+    mean_pace_ = step_ / steps.mean;
   }
 
   double steps_of_exchange() const { return (exchange_ + added_by_delay_) / step_; }
@@ -106,7 +106,7 @@ class LocalTimes {
     const double waiting = (fragments_ - 1) * std::max(0.0, excess) +
                            std::max(0.0, excess + job_.buffer_bytes * job_.seconds_per_byte);
     const double jitter = jitter_ / std::sqrt(period_ / fragments_ + static_cast<double>(delay));
-    return (step_ + jitter + (waiting + work_) / period_) / taken_;
+    return (step_ + jitter + (waiting + work_) / period_) / mean_pace_;
   }
 
  private:
@@ -118,7 +118,7 @@ class LocalTimes {
   double exchange_;        ///< duration of an exchange, in seconds
   double added_by_delay_;  ///< extra seconds if the exchange is delayed
   double work_;            ///< seconds per period for the codec and the merges
-  double taken_ = 1;       ///< the mean pace
+  double mean_pace_ = 1;
 };
 
 /// An exchange holds several copies of its fragment, so a large model must be cut into fragments to fit in

@@ -19,7 +19,7 @@ double ramp_at(std::uint64_t step) {
   return std::min(1.0, static_cast<double>(step) / static_cast<double>(GlobalModel::ramp_steps));
 }
 
-Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
+Footprint footprint_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
   const bool sends_deltas = policy.sends_deltas(has_codec);
   const double global_models =
@@ -33,35 +33,35 @@ Footprint space_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
 }
 
 /// Returns the footprint of the most demanding plan, which is local SGD with one fragment.
-Footprint space_of(const PlanningPolicy& /*policy*/, Rank ranks, bool /*has_codec*/) {
-  return space_of(
+Footprint footprint_of(const PlanningPolicy& /*policy*/, Rank ranks, bool /*has_codec*/) {
+  return footprint_of(
       LockstepPolicy{.payload = Payload::parameters, .global_model = GlobalModel({.automatic_period = 1})},
       ranks, true);
 }
 
 /// Besides the buffers of a round, a slow rank queues at least four results.
-Footprint space_of(const QuorumPolicy& policy, Rank ranks, bool /*has_codec*/) {
+Footprint footprint_of(const QuorumPolicy& policy, Rank ranks, bool /*has_codec*/) {
   return {.models = 9, .replicas = policy.payload == Payload::parameters ? static_cast<double>(ranks) : 0};
 }
 
-Footprint space_of(const BackgroundPolicy& policy, Rank ranks, bool /*has_codec*/) {
+Footprint footprint_of(const BackgroundPolicy& policy, Rank ranks, bool /*has_codec*/) {
   const auto global_models = static_cast<double>(policy.global_model.arrays());
   return {.models = 11 + global_models,
           .global_models = global_models * ranks,
           .replicas = static_cast<double>(ranks)};
 }
 
-Footprint space_of(const RegistryPolicy& policy, Rank ranks, bool /*has_codec*/) {
+Footprint footprint_of(const RegistryPolicy& policy, Rank ranks, bool /*has_codec*/) {
   return {.models = 2, .replicas = policy.ranks_are_clients ? static_cast<double>(ranks) : 0};
 }
 
 /// The whole model is in memory during an evaluation.
-Footprint space_of(const SubnetworkPolicy& policy, Rank ranks, bool /*has_codec*/) {
+Footprint footprint_of(const SubnetworkPolicy& policy, Rank ranks, bool /*has_codec*/) {
   return {.models = 2, .replicas = policy.owners < ranks ? static_cast<double>(policy.owners) : 0};
 }
 
 /// Each rank holds two copies of every group's model. A checkpoint contains these copies and the replicas.
-Footprint space_of(const DistillationPolicy& policy, Rank /*ranks*/, bool /*has_codec*/) {
+Footprint footprint_of(const DistillationPolicy& policy, Rank /*ranks*/, bool /*has_codec*/) {
   if (policy.groups == 1) return {};
   return {.models = 2 + 2.0 * policy.groups, .replicas = 3.0 * policy.groups};
 }
@@ -171,7 +171,7 @@ bool Phase::depends_on_time() const {
 }
 
 Footprint Phase::footprint(Rank ranks, bool has_codec) const {
-  return std::visit([=](const auto& one) { return space_of(one, ranks, has_codec); }, policy);
+  return std::visit([=](const auto& one) { return footprint_of(one, ranks, has_codec); }, policy);
 }
 
 bool is_bsp(std::span<const Phase> phases) {

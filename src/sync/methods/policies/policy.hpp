@@ -280,7 +280,7 @@ struct QuorumPolicy {
   LatePolicy late = LatePolicy::drop;
   /// Whether the learning rate is multiplied by K / ranks in a step that has the gradients of only K ranks.
   /// In either case, the gradient is the average over the samples that were used.
-  bool sum = false;
+  bool scales_learning_rate = false;
   QuorumRule rule = {};
 };
 

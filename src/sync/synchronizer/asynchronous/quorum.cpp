@@ -303,7 +303,7 @@ class QuorumStepper final : public Stepper {
     const bool is_partial_batch = std::cmp_less(round.count, ranks_) && fraction > 0;
     if (is_partial_batch) {
       sum.scale_for_fraction(fraction);
-      if (policy_.sum) request.rate_factor = fraction;
+      if (policy_.scales_learning_rate) request.rate_factor = fraction;
     }
     return request;
   }

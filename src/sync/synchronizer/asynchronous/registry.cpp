@@ -95,7 +95,7 @@ class RegistryLink {
 
   /// Pushes the replica to the registry, and replaces the replica by the merged model. A rank that is not a
   /// client only resets its count of samples.
-  void visit() {
+  void push_and_pull() {
     const std::uint64_t samples = std::exchange(samples_, 0);
     if (!client_) return;
     client_->push(run_.parameters.read_all(), version_, samples);
@@ -160,7 +160,7 @@ class JobClientStepper final : public Stepper {
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     const std::optional<Request> request = steps_->begin_step(until, has_data);
-    if (run_.out_of_data && link_.has_unsent_steps()) visit();
+    if (run_.out_of_data && link_.has_unsent_steps()) push_and_pull();
     return request;
   }
 
@@ -173,7 +173,7 @@ class JobClientStepper final : public Stepper {
   void after_update(std::uint64_t until) override {
     steps_->after_update(until);
     link_.after_update();
-    if (run_.step == until || run_.stopped || run_.step % period_ == 0) visit();
+    if (run_.step == until || run_.stopped || run_.step % period_ == 0) push_and_pull();
   }
 
   std::span<float> payload() override { return steps_->payload(); }
@@ -185,8 +185,8 @@ class JobClientStepper final : public Stepper {
   Reducer* gradient_reducer() override { return steps_->gradient_reducer(); }
 
  private:
-  void visit() {
-    collectives::agreed(run_.world, [&] { link_.visit(); });
+  void push_and_pull() {
+    collectives::agreed(run_.world, [&] { link_.push_and_pull(); });
     link_.share_from_rank_0();
   }
 
@@ -229,7 +229,7 @@ class RankClientStepper final : public Stepper {
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
     has_begun_interval_ = true;
     if (has_data) return Request{.wants_gradient = true, .batch = run_.batch, .step = run_.step};
-    if (link_.has_unsent_steps()) visit(until);
+    if (link_.has_unsent_steps()) push_and_pull(until);
     reach_sync_point(estimated_step(until), until);
     return {};
   }
@@ -246,7 +246,7 @@ class RankClientStepper final : public Stepper {
     const bool shares_steps = policy_.period < length;
     const bool has_taken_all = !shares_steps && run_.batch - first_batch_ >= length;
     const bool stops = run_.stop_requested || stop_signal_.test();
-    if (has_taken_all || stops || run_.batch % policy_.period == 0) visit(until);
+    if (has_taken_all || stops || run_.batch % policy_.period == 0) push_and_pull(until);
     run_.step = estimated_step(until);
     if (has_taken_all || (shares_steps && steps_in_registry() >= length))
       return reach_sync_point(until, until);
@@ -261,9 +261,9 @@ class RankClientStepper final : public Stepper {
  private:
   /// The registry runs inside the Synchronizer of rank 0, so it disappears if rank 0 fails. This rank then
   /// goes to the synchronization point, to get an error that names the rank that failed first.
-  void visit(std::uint64_t until) {
+  void push_and_pull(std::uint64_t until) {
     try {
-      link_.visit();
+      link_.push_and_pull();
     } catch (const PeerLostError&) {
       reach_sync_point(run_.step, until);
       throw;
