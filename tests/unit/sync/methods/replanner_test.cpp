@@ -1,4 +1,12 @@
-// Tests when auto changes its plan. A test makes up the reviews, so it needs neither ranks nor time.
+// Tests when `auto` changes its plan. The tests make up their measurements, so they need neither ranks nor a
+// clock. Run them with `scripts/test -R test_methods`.
+//
+// To test a new rule:
+// 1. Start a PlannedRun with review_of() a link. On `fast_link` it begins with bsp, and on `slow_link` with
+//    local SGD.
+// 2. Make another Review, and set the fields that the rule reads.
+// 3. Pass that review to apply() once, or to reviews_until_change() repeatedly. Check the result and `plan`.
+// 4. If the rule has a counter, check that the counter survives begin_generation().
 #include "methods/policies/replanner.hpp"
 
 #include <array>
@@ -12,14 +20,16 @@ using Action = Replanner::Action;
 namespace {
 
 constexpr double burst_bytes = 256 << 10;
-constexpr int never = 600;  // more reviews than any back-off in these tests
+/// The result of reviews_until_change() if the plan stays. No back-off in these tests takes so many reviews.
+constexpr int never = 600;
 
-/// Links, as the number of steps that an uncompressed allreduce of the model takes.
+/// A link is given as the time of an uncompressed allreduce of the model, divided by the time of a step.
 constexpr double fast_link = 0.001;
 constexpr double slow_link = 100;
 constexpr double very_slow_link = 1000;
 
-/// Describes three ranks that take a second for each step. The exchanges of local SGD fit into a burst.
+/// Returns the measurements of three ranks on `link`, whose steps take one second. The model is so small that
+/// the exchanges of local SGD count as bursts.
 Review review_of(double link) {
   constexpr double parameters = 1e5;
   const double seconds_per_byte = link / (sizeof(float) * parameters);
@@ -32,7 +42,8 @@ Review review_of(double link) {
           .may_return = true};
 }
 
-/// Carries out the decisions of a Replanner, as the stepper of auto does.
+/// Carries out the decisions of a Replanner, as the stepper of `auto` does. The run begins with the cheapest
+/// plan for its first review.
 struct PlannedRun {
   explicit PlannedRun(const Review& first) { change_plan(first); }
 
@@ -43,21 +54,27 @@ struct PlannedRun {
     replanner.begin_plan();
   }
 
+  /// Passes one review to the replanner, and carries out the decision.
+  Action apply(const Review& review) {
+    const Action action = replanner.decide(plan, review).action;
+    if (action == Action::change_plan) change_plan(review);
+    if (action == Action::try_denser_codec) {
+      plan = with_denser_codec(plan);
+      replanner.begin_plan();
+      replanner.note_trial();
+    }
+    return action;
+  }
+
   /// Repeats a review until the plan changes, and returns the number of reviews, or else `limit`.
   int reviews_until_change(const Review& review, int limit = never) {
     for (int reviews = 1; reviews <= limit; ++reviews) {
-      const Action action = replanner.decide(plan, review).action;
-      if (action == Action::change_plan) change_plan(review);
-      if (action == Action::try_denser_codec) {
-        plan = with_denser_codec(plan);
-        replanner.begin_plan();
-        replanner.note_trial();
-      }
-      if (action != Action::keep_plan) return reviews;
+      if (apply(review) != Action::keep_plan) return reviews;
     }
     return limit;
   }
 
+  /// Simulates a change of members in an elastic run, after which only the saved state remains.
   void begin_generation() {
     State state;
     replanner.save(state);
@@ -76,8 +93,8 @@ TEST_CASE("a plan changes after two reviews in a row have found a cheaper plan")
   PlannedRun run(review_of(fast_link));
   REQUIRE_FALSE(run.plan.is_local);
   for (int i = 0; i < 10; ++i) {
-    CHECK(run.replanner.decide(run.plan, review_of(slow_link)).action == Action::keep_plan);
-    CHECK(run.replanner.decide(run.plan, review_of(fast_link)).action == Action::keep_plan);
+    CHECK(run.apply(review_of(slow_link)) == Action::keep_plan);
+    CHECK(run.apply(review_of(fast_link)) == Action::keep_plan);
   }
   CHECK(run.reviews_until_change(review_of(slow_link)) == 2);
   CHECK(run.plan.is_local);
