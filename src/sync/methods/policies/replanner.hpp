@@ -37,7 +37,7 @@ inline Plan with_denser_codec(const Plan& plan) {
 /// 1. Which plans are allowed, and which measurements are trusted? job_to_plan_for() adjusts the measured
 ///    job. A rule that forbids a plan must be here, because the caller chooses the new plan from this job.
 /// 2. Is the cheapest plan clearly cheaper than the current plan? is_worth_a_change() applies a margin. If
-///    the answer is no, may_gain_from_denser_codec() may propose a trial instead.
+///    the answer is no, may_gain_from_denser_codec() may propose a trial, which skips questions 3 and 4.
 /// 3. Have enough consecutive reviews asked for a change? reviews_needed() usually demands two. A newcomer
 ///    that is too slow for the current plan overrides this wait.
 /// 4. Should this change make later changes harder? extend_back_offs() lengthens the waits.

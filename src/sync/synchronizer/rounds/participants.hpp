@@ -14,8 +14,9 @@ namespace tutti::synchronizer {
 
 /// Identifies the parameters and the batch of a contribution, so that a replay can compute it again.
 struct ContributionId {
-  /// The version of the parameters from which the contribution was computed: the number of rounds that had
-  /// been applied to them. The default value means that there is no contribution.
+  /// The version of the parameters from which the contribution was computed. It counts the applied rounds
+  /// under a QuorumPolicy, and this rank's local steps under a BackgroundPolicy. The default value means that
+  /// there is no contribution.
   std::uint64_t version = ~std::uint64_t{0};
   std::uint64_t batch = 0;  ///< index of the batch among those of this rank
   friend bool operator==(const ContributionId&, const ContributionId&) = default;
@@ -121,7 +122,7 @@ struct RoundParticipantsRequest {
       replayed_participants;  ///< prescribed participants in a replay; otherwise null
   std::shared_ptr<ContributionSlot> slot;
   std::uint64_t budget = 0;  ///< see RoundsOptions::budget
-  /// RankReport::computed of each rank's last report
+  /// For each rank, RankReport::computed of its last report.
   std::vector<std::uint64_t> computed;
   std::shared_ptr<RoundParticipants> result;
   std::uint32_t flags = 0;         ///< RoundFlag bits that arrived too late for the previous round

@@ -57,8 +57,8 @@ struct RoundsOptions {
   /// flag_done.
   std::uint64_t max_contributions = 0;
   /// Once the ranks together have computed this many contributions, used or not, await_budget() returns true
-  /// on every rank. 0 means no budget. The next round then has no participants and is the last, unless its
-  /// quorum is all ranks.
+  /// on every rank. The next round then has no participants and is the last, unless its quorum is all ranks.
+  /// 0 means no budget.
   std::uint64_t budget = 0;
   /// The number of results that may wait in a rank's queue for take(). If its queue is full, all ranks wait
   /// for that rank.
