@@ -247,8 +247,9 @@ void QuorumRounds::add_peers(Round& round) {
   Work(start_neighbor_exchange(collectives::state_of(communicator_), round.number, std::move(peers), models))
       .wait();
   round.sum.assign(options_.count, 0.0F);
-  for (std::size_t i = 0; i < models->received.size(); ++i)
-    round.sum[i % options_.count] += models->received[i];
+  for (std::size_t first = 0; first < models->received.size(); first += options_.count) {
+    for (std::size_t i = 0; i < round.sum.size(); ++i) round.sum[i] += models->received[first + i];
+  }
 }
 
 void QuorumRounds::publish(Round round) {
