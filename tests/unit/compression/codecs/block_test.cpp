@@ -3,7 +3,6 @@
 #include "codecs/arithmetic/block.hpp"
 
 #include <algorithm>
-#include <bit>
 #include <cmath>
 #include <cstring>
 #include <limits>
@@ -17,6 +16,7 @@
 #include "support/awkward.hpp"
 #include "support/catch.hpp"
 #include "support/difference.hpp"
+#include "support/same_bits.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -138,10 +138,6 @@ Outcome specify(const BlockShape& shape, const RandomKey& draws, std::uint64_t f
   return outcome;
 }
 
-bool same(std::span<const float> a, std::span<const float> b) {
-  return a.size() == b.size() && (a.empty() || std::memcmp(a.data(), b.data(), a.size_bytes()) == 0);
-}
-
 void check_against_specification(const BlockShape& shape, bool feedback, std::size_t count, std::size_t shift,
                                  std::uint64_t first) {
   const RandomKey draws{.seed = 0x123456789ABCULL, .step = 0x700000003ULL, .parameter = 5, .rank = 2};
@@ -161,18 +157,18 @@ void check_against_specification(const BlockShape& shape, bool feedback, std::si
   CHECK((bytes == 0 || std::memcmp(out.data() + shift, expected.bytes.data(), bytes) == 0));
   CHECK(std::all_of(out.begin() + static_cast<std::ptrdiff_t>(shift + bytes), out.end(),
                     [](std::byte b) { return b == std::byte{0xA5}; }));
-  if (feedback) CHECK(same(std::span(kept).subspan(shift % 16, count), expected.residual));
+  if (feedback) CHECK(same_bits(std::span(kept).subspan(shift % 16, count), expected.residual));
   CHECK(kept[shift % 16 + count] == 77.0F);
 
   std::vector<float> decoded(count + 32, 55.0F);
   decode_blocks(shape, out.data() + shift, std::span(decoded).subspan(shift % 16, count), false);
-  CHECK(same(std::span(decoded).subspan(shift % 16, count), expected.decoded));
+  CHECK(same_bits(std::span(decoded).subspan(shift % 16, count), expected.decoded));
   CHECK(decoded[shift % 16 + count] == 55.0F);
   std::vector<float> sum = residual;
   std::vector<float> expected_sum = residual;
   for (std::size_t i = 0; i < count; ++i) expected_sum[i] += expected.decoded[i];
   decode_blocks(shape, out.data() + shift, sum, true);
-  CHECK(same(sum, expected_sum));
+  CHECK(same_bits(sum, expected_sum));
 }
 
 struct Kind {
@@ -332,7 +328,7 @@ TEST_CASE("stochastic rounding is unbiased, and a block with infinity keeps its 
     const std::vector<float> before(memory.array(residual_name).begin(), memory.array(residual_name).end());
     std::vector<float> bad(256, infinity);
     kept->encode(slice, bad, memory, out);
-    CHECK(same(memory.array(residual_name), before));
+    CHECK(same_bits(memory.array(residual_name), before));
   }
 }
 

@@ -1,9 +1,7 @@
 #include "codecs/codec.hpp"
 
 #include <algorithm>
-#include <bit>
 #include <cmath>
-#include <cstring>
 #include <limits>
 #include <memory>
 #include <set>
@@ -15,6 +13,7 @@
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
 #include "support/difference.hpp"
+#include "support/same_bits.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -63,12 +62,7 @@ struct Encoded {
   std::vector<float> residual;
 
   bool operator==(const Encoded& other) const {
-    const auto same = [](const std::vector<float>& a, const std::vector<float>& b) {
-      return a.size() == b.size() && std::equal(a.begin(), a.end(), b.begin(), [](float x, float y) {
-               return std::bit_cast<std::uint32_t>(x) == std::bit_cast<std::uint32_t>(y);
-             });
-    };
-    return bytes == other.bytes && same(decoded, other.decoded) && same(residual, other.residual);
+    return bytes == other.bytes && same_bits(decoded, other.decoded) && same_bits(residual, other.residual);
   }
 };
 

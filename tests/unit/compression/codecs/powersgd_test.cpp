@@ -1,5 +1,4 @@
 #include <algorithm>
-#include <bit>
 #include <cmath>
 #include <limits>
 #include <memory>
@@ -12,6 +11,7 @@
 #include "codecs/loops/lowrank.hpp"
 #include "simd/simd.hpp"
 #include "support/catch.hpp"
+#include "support/same_bits.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;
@@ -24,12 +24,6 @@ std::vector<float> normal(std::size_t count, std::uint64_t seed) {
   std::vector<float> values(count);
   for (float& x : values) x = static_cast<float>(random.normal());
   return values;
-}
-
-bool same_bits(std::span<const float> a, std::span<const float> b) {
-  return std::ranges::equal(a, b, [](float x, float y) {
-    return std::bit_cast<std::uint32_t>(x) == std::bit_cast<std::uint32_t>(y);
-  });
 }
 
 double energy(std::span<const float> values) {

@@ -3,12 +3,12 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
-#include <cstring>
 #include <string>
 #include <vector>
 
 #include "base/random.hpp"
 #include "support/catch.hpp"
+#include "support/same_bits.hpp"
 #include "unit/core/schedule/executor.hpp"
 #include "unit/core/schedule/stored.hpp"
 
@@ -80,11 +80,6 @@ std::string mutate(Stored& schedule, base::Random& random) {
     }
     default: swap_rounds(schedule, random); return "swap rounds";
   }
-}
-
-bool same_bits(const std::vector<float>& a, const std::vector<float>& b) {
-  return a.size() == b.size() &&
-         (a.empty() || std::memcmp(a.data(), b.data(), a.size() * sizeof(float)) == 0);
 }
 
 /// Returns whether a user of the collective would notice a difference from the original schedule.
