@@ -4,6 +4,7 @@ Since mpirun needs most of a second for each job, only the tests named test_real
 the launcher and tutti.
 """
 
+import math
 import os
 import pty
 import re
@@ -29,6 +30,7 @@ from programs import (
     text_of,
     write_program,
 )
+from tutti_report.scaling import lost_hosts
 from waiting import wait_until
 
 pytestmark = pytest.mark.mpi
@@ -400,6 +402,28 @@ def test_the_settings_of_the_network_reach_all_hosts():
 def test_the_search_for_lost_hosts_has_the_variables_of_the_jobs():
     run(*on_hosts("abc"), *SELECTED, env={"DEAD": "c", "LD_LIBRARY_PATH": "/opt/mpi"}, status=1)
     assert re.search("LD_LIBRARY_PATH=/opt/mpi .*--version", text_of("calls"))
+
+
+@pytest.mark.parametrize(
+    "mtus", [[0, 0, 9000, 0, 1500, 0], [9000, 4000, 0, 1500, 0], [0] * 100 + [9000] + [0] * 100]
+)
+def test_each_silent_host_has_only_its_own_evidence(monkeypatch, mtus):
+    """An MTU of 0 stands for a host that is silent for another reason."""
+    mtu_of = {f"h{number}": mtu for number, mtu in enumerate(mtus)}
+    monkeypatch.setattr(lost_hosts, "lost_packet_size", mtu_of.get)
+    messages = {name: f"no answer from {name}" for name in mtu_of}
+    lost = lost_hosts.Search(None, None, 0, math.inf).explain_silence(messages, ["healthy"])
+    assert [host.name for host in lost] == list(mtu_of)
+    for host, mtu in zip(lost, mtus):
+        assert host.loss == ("mtu" if mtu else "silent")
+        assert f"prints: no answer from {host.name}." in host.evidence
+        assert re.findall(r"its MTU, (\d+) bytes", host.evidence) == ([str(mtu)] if mtu else [])
+
+
+def test_no_mtu_is_tested_after_the_time_budget(monkeypatch):
+    monkeypatch.setattr(lost_hosts, "lost_packet_size", lambda _: 9000)
+    lost = lost_hosts.Search(None, None, 0, -math.inf).explain_silence({"a": ""}, ["healthy"])
+    assert lost == [lost_hosts.LostHost("a", "silent", "The launcher cannot start tutti on a.")]
 
 
 def test_a_variable_in_the_arguments_of_the_launcher_is_not_replaced():

@@ -12,6 +12,7 @@ import socket
 import time
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from enum import IntEnum
 
@@ -183,10 +184,14 @@ class Search:
         is_isolated = len(silent) > 1 and {name.partition(".")[0] for name in answering} <= {
             here.partition(".")[0]
         }
+
+        def lost_mtu(name: str) -> int:
+            return lost_packet_size(name) if time.monotonic() < self.deadline else 0
+
+        with ThreadPoolExecutor(LAUNCHES_AT_ONCE) as pool:  # each test can wait for seconds
+            mtus = list(pool.map(lost_mtu, silent))
         lost = []
-        for number, (name, message) in enumerate(silent.items()):
-            if number < MAX_CONTROLS:  # each test can take seconds
-                mtu = lost_packet_size(name)
+        for (name, message), mtu in zip(silent.items(), mtus):
             evidence = f"The launcher cannot start tutti on {name}"
             evidence += f", and prints: {message.rstrip('.')}." if message else "."
             if mtu:
