@@ -82,7 +82,7 @@ def load_model(weights):
     return model
 
 
-def average_of_ones(group=None):
+def average_of_ones():
     """Returns what reduce_scatter computes as the average of ones, by which the loss of a model with
     fully_shard must be divided.
 
@@ -90,6 +90,6 @@ def average_of_ones(group=None):
     """
     average = torch.empty(1)
     distributed.reduce_scatter_tensor(
-        average, torch.ones(distributed.get_world_size(group)), op=distributed.ReduceOp.AVG, group=group
+        average, torch.ones(distributed.get_world_size()), op=distributed.ReduceOp.AVG
     )
     return average.item()

@@ -1,8 +1,6 @@
-"""Trains on the digits in several processes, and fails if the result is not as good as it must be.
+"""Trains on the digits in several processes, for speed.py and for the tests of the PyTorch backend.
 
-Usage: torchrun --standalone --nproc-per-node 2 benchmarks/torch_training.py BACKEND WAY
-
-BACKEND is tutti or gloo. WAY is one of these:
+judge() checks one of these ways to train:
   ddp, fsdp2   after 20 steps, the parameters must be those of one process
   ddp:CODEC    after 200 steps, the parameters must be equal on all ranks, and the loss at most 2 % above
                that without a codec. This holds for ddp:int8, ddp:powersgd and
@@ -11,8 +9,6 @@ BACKEND is tutti or gloo. WAY is one of these:
   dtensor      products of matrices that are divided over the ranks must be right, and other divisions must
                change nothing
 """
-
-import sys
 
 import torch
 from torch import distributed, nn
@@ -134,24 +130,3 @@ def judge(way):
         difference < 1e-5,
         f"after 20 steps, parameters differ by {difference:.1e} from those of one process",
     )
-
-
-def main():
-    if len(sys.argv) != 3 or sys.argv[2].partition(":")[0] not in ("ddp", "fsdp2", "dtensor"):
-        sys.exit(__doc__)
-    backend, way = sys.argv[1:]
-    torch.set_num_threads(1)
-    distributed.init_process_group(backend)
-    good, text = judge(way)
-    if distributed.get_rank() == 0:
-        print(
-            f"{'ok' if good else 'FAILED'}: {way} with {backend} on {distributed.get_world_size()} "
-            f"ranks: {text}",
-            flush=True,
-        )
-    distributed.destroy_process_group()
-    sys.exit(0 if good else 1)
-
-
-if __name__ == "__main__":
-    main()
