@@ -25,7 +25,7 @@ from pathlib import Path
 
 import torch
 import tutti_torch
-from speed import median_time, print_table
+from measuring.torch_timing import median_time, print_table
 from torch import distributed, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard

@@ -17,7 +17,7 @@ import functools
 import time
 
 import torch
-from speed import measure, median_time, print_table
+from measuring.torch_timing import measure, median_time, print_table
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
