@@ -13,7 +13,7 @@ from statistics import median
 from types import SimpleNamespace
 
 from measuring.results import markdown_table
-from sites import report
+from training.sites import report
 from tutti_report.command_line import ROOT, Failure, Parser, run_script
 from tutti_report.content import size as size_text
 from tutti_report.files import grouped

@@ -486,7 +486,7 @@ EXPERIMENTS = [
         "2111.04949",
         claim="Ways to train in parallel differ widely in cost and in statistical efficiency, "
         "so both must be compared.",
-        use="`benchmarks/compare` and `benchmarks/convergence.py`",
+        use="`benchmarks/training/compare` and `benchmarks/training/convergence.py`",
         own_model="all of these methods",
         differences="We compare tutti's methods, not frameworks. "
         "[Choosing a method](choosing.md#bytes-and-memory) has their memory.",

@@ -114,7 +114,7 @@ class Programs:
         self.runner.run(
             [
                 python_with_torch(),
-                ROOT / "benchmarks/convergence.py",
+                ROOT / "benchmarks/training/convergence.py",
                 *options,
                 *("--ranks", run.ranks, "--link", run.link, "--pace", run.pace, "--seeds", run.seed),
                 *("--csv", self.csv),
@@ -127,7 +127,7 @@ class Programs:
         with tempfile.NamedTemporaryFile() as own:  # compare would print tables of all runs in its file
             self.runner.run(
                 [
-                    ROOT / "benchmarks/compare",
+                    ROOT / "benchmarks/training/compare",
                     *("--ranks", run.ranks, "--links", run.link, "--paces", run.pace),
                     *("--method", run.method, "--seeds", run.seed, "--csv", own.name, "--"),
                     *words(run.options),

@@ -89,7 +89,7 @@ def test_int8_sends_a_quarter_however_many_ranks_are_behind_a_link(shape):
 @pytest.mark.long("networks")
 def test_64_processes_send_the_minimum_with_all_headers():
     run("cmake", "--build", BUILD, "--target", "bench_ranks", timeout=1200)
-    table = run(BENCHMARKS / "many_ranks.py", "--ranks", 64, "--max-mpi-ranks", 1, timeout=1200)
+    table = run(BENCHMARKS / "collectives/many_ranks.py", "--ranks", 64, "--max-mpi-ranks", 1, timeout=1200)
     dense, int4, bf16 = map(float, re.findall(r"\((\d\.\d+)\)", table))
     minimum = 2 * 7 / 8
     assert minimum <= dense <= 1.05 * minimum and minimum <= bf16 <= 1.05 * minimum, table
@@ -98,13 +98,13 @@ def test_64_processes_send_the_minimum_with_all_headers():
 
 
 def buffers_sent_by_pytorch(shape, *options):
-    """Returns the column "buffers sent" of benchmarks/levels.py, for the rows of tutti."""
+    """Returns the column "buffers sent" of benchmarks/collectives/levels.py, for the rows of tutti."""
     output = run(
         BENCHMARKS / "on-hosts",
         shape,
         "1gbit",
         CONFIG.torch_python,
-        BENCHMARKS / "levels.py",
+        BENCHMARKS / "collectives/levels.py",
         "--turns",
         3,
         *options,

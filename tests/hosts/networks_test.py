@@ -641,7 +641,7 @@ def test_rank_0_sends_the_address_book_only_to_its_children():
 def test_the_bytes_of_a_start_grow_slowly_and_the_benchmark_counts_them():
     run("cmake", "--build", BUILD, "--target", "bench_ranks", "bench_ranks_mpi", timeout=1200)
     options = ("--ranks", "12 48", "--ranks-per-host", 1, "--max-mpi-ranks", 12, "--bytes", "64K")
-    table = run(BENCHMARKS / "many_ranks.py", *options, timeout=1200)
+    table = run(BENCHMARKS / "collectives/many_ranks.py", *options, timeout=1200)
     few, many = (int(kib.replace(",", "")) for kib in re.findall(r"\| tutti \| (\S+)", table))
     assert few < many <= 8 * few, table  # n log n is a factor of 6.2
     assert "| 12 | Open MPI |" in table

@@ -25,7 +25,7 @@ def test_on_hosts_runs_a_job_and_returns_its_status():
 @pytest.mark.long("networks")
 def test_compare_limits_the_links_of_hosts():
     run(
-        BENCHMARKS / "compare",
+        BENCHMARKS / "training/compare",
         *("--hosts", "--links", "none 20mbit", "--seeds", 1, "--", "--model", 512, "--steps", 20),
     )
     slow = next(row for row in csv_rows("compare.csv", ";") if row["link"] == "20mbit")

@@ -1,4 +1,4 @@
-"""Tests benchmarks/compare-builds with known times and with the real program."""
+"""Tests benchmarks/collectives/compare-builds with known times and with the real program."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 from programs import BENCHMARKS, BUILD, assert_line, run, write_program
 
 pytestmark = pytest.mark.mpi
-COMPARE = BENCHMARKS / "compare-builds"
+COMPARE = BENCHMARKS / "collectives/compare-builds"
 SHORT = [COMPARE, "--ranks", 1, "--rounds", 3]
 
 

@@ -1,4 +1,4 @@
-"""Tests benchmarks/compare."""
+"""Tests benchmarks/training/compare."""
 
 import os
 import re
@@ -18,7 +18,7 @@ from programs import (
 )
 
 pytestmark = pytest.mark.mpi
-COMPARE = BENCHMARKS / "compare"
+COMPARE = BENCHMARKS / "training/compare"
 HEADER = (
     "options;ranks;link;pace;method;seed;step;samples;seconds;sent_bytes;step_ms;exposed_ms;accuracy;peak_MB;"
     "chosen;loss"

@@ -1,4 +1,4 @@
-"""Tests benchmarks/life.py with a tiny model. Its times are not judged."""
+"""Tests benchmarks/fault_tolerance/life.py with a tiny model. Its times are not judged."""
 
 import re
 import sys
@@ -11,7 +11,7 @@ PHASES = ["start", "period", "evaluation", "checkpoint", "kill", "join", "newcom
 
 @pytest.mark.parametrize("options", [[], ["--type", "bf16", "--lora", "--library", BUILD / "libtutti.so"]])
 def test_the_model_moves_the_right_distance_through_all_phases(options):
-    output = run(BENCHMARKS / "life.py", "--models", "tiny", *options)
+    output = run(BENCHMARKS / "fault_tolerance/life.py", "--models", "tiny", *options)
     assert re.findall(r"^\| (\w+)(?: \| [-\d.]+){3} \|$", output, re.MULTILINE) == PHASES
     assert re.findall(r"has moved by (\d+)", output) == ["34", "38"]
 
@@ -28,5 +28,13 @@ def test_a_wrong_distance_fails(right, wrong):
     script = (
         f"import life; life.METHOD = life.METHOD.replace({right!r}, {wrong!r}); life.run_script(life.main)"
     )
-    output = run(sys.executable, "-Bc", script, "--models", "tiny", env={"PYTHONPATH": BENCHMARKS}, status=1)
+    output = run(
+        sys.executable,
+        "-Bc",
+        script,
+        "--models",
+        "tiny",
+        env={"PYTHONPATH": BENCHMARKS / "fault_tolerance"},
+        status=1,
+    )
     assert "in the evaluation, the parameters of fragment" in output

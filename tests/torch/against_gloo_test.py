@@ -235,7 +235,7 @@ def test_benchmark_against_torchft():
     require("torchft")
     command = [
         sys.executable,
-        ROOT / "benchmarks/recovery.py",
+        ROOT / "benchmarks/fault_tolerance/recovery.py",
         "--turns=1",
         "--steps=8",
         "--heartbeat-timeout=500",
@@ -254,7 +254,7 @@ def test_benchmark_of_a_large_model_against_torchft():
     """The program itself checks that the newcomer gets the model, and that exchanges go on after the kill."""
     require("torchft")
     options = ["--model=tiny", "--turns=1", "--compute=0.02", "--heartbeat-timeout=2"]
-    command = [sys.executable, ROOT / "benchmarks/large_recovery.py", *options]
+    command = [sys.executable, ROOT / "benchmarks/fault_tolerance/large_recovery.py", *options]
     table = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=LIMIT).stdout
     heading, _, *rows = table.splitlines()
     assert heading.endswith("| torchft | tutti | tutti-int4 |")

@@ -36,7 +36,7 @@ def converge(folder, *arguments):
     """Returns the last result of each setting."""
     run(
         sys.executable,
-        ROOT / "benchmarks/convergence.py",
+        ROOT / "benchmarks/training/convergence.py",
         "--csv",
         folder / "runs.csv",
         *arguments,

@@ -1,4 +1,4 @@
-"""Runs benchmarks/three_sites.py in a tiny shape. Its times are not judged."""
+"""Runs benchmarks/training/three_sites.py in a tiny shape. Its times are not judged."""
 
 import json
 import subprocess
@@ -21,7 +21,13 @@ SETTINGS = [
 
 def benchmark(folder, *arguments):
     pytest.importorskip("torchft", reason="`scripts/setup --frameworks` installs it")
-    command = [sys.executable, BENCHMARKS / "three_sites.py", "--text", ROOT / "README.md", *arguments]
+    command = [
+        sys.executable,
+        BENCHMARKS / "training/three_sites.py",
+        "--text",
+        ROOT / "README.md",
+        *arguments,
+    ]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True)
 
 

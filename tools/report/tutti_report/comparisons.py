@@ -1,4 +1,4 @@
-"""Results of benchmarks/compare: several methods of training, each from several seeds."""
+"""Results of benchmarks/training/compare: several methods of training, each from several seeds."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import astuple, dataclass

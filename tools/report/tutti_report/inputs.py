@@ -27,7 +27,7 @@ from .traces import Trace
 
 EXPECTED = (
     "expected the folder of a run, a trace, the output of tutti bench --format json or csv, a log of "
-    "nccl-tests, or a CSV file of scripts/scaling/run or benchmarks/compare"
+    "nccl-tests, or a CSV file of scripts/scaling/run or benchmarks/training/compare"
 )
 
 

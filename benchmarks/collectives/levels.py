@@ -4,8 +4,8 @@ slowest link.
 Usage, as root:
 
     export PYTHONPATH=$PWD/build/python OMP_NUM_THREADS=1 OMPI_MCA_coll_han_priority=100
-    benchmarks/on-hosts 6+6 100mbit python benchmarks/levels.py [--bytes 4M] [--turns 7] [--codec int8]
-    benchmarks/on-hosts 1+1+1/1+1+1 100mbit python benchmarks/levels.py
+    benchmarks/on-hosts 6+6 100mbit python benchmarks/collectives/levels.py [--bytes 4M] [--codec int8]
+    benchmarks/on-hosts 1+1+1/1+1+1 100mbit python benchmarks/collectives/levels.py
 
 The last variable selects Open MPI's hierarchical component `han`. With the codec, a call is a whole step of
 DistributedDataParallel with compress(), for a model that computes almost nothing. Each figure is the median

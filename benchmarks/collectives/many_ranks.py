@@ -4,7 +4,7 @@
 Usage, as root:
 
     ninja -C build bench_ranks bench_ranks_mpi
-    benchmarks/many_ranks.py --ranks "16 64 256"
+    benchmarks/collectives/many_ranks.py --ranks "16 64 256"
 
 The ranks run on simulated hosts. Bytes and packets are those that the busiest host sends, with headers and
 acknowledgements; a packet has up to 64 KiB, as before segmentation offload. The start lasts from the

@@ -1,12 +1,13 @@
 """Measures tutti and Gloo in turns in the same processes, and prints tables for docs/results.md.
 
-Usage: torchrun --standalone --nproc-per-node RANKS benchmarks/speed.py [--turns 2|5|10|20] [--codec CODEC]
+Usage: torchrun --standalone --nproc-per-node RANKS benchmarks/training/speed.py
+           [--turns 2|5|10|20] [--codec CODEC]
 
 Use 2 and 4 ranks. Simulated hosts with 1 Gbit/s between them need root and Open MPI:
 
     export PYTHONPATH=$PWD/build/python OMP_NUM_THREADS=1
-    benchmarks/on-hosts 2 1gbit python benchmarks/speed.py --codec int4
-    benchmarks/on-hosts 2+2 1gbit python benchmarks/speed.py --codec int4
+    benchmarks/on-hosts 2 1gbit python benchmarks/training/speed.py --codec int4
+    benchmarks/on-hosts 2+2 1gbit python benchmarks/training/speed.py --codec int4
 
 Each time is the median of the turns. A turn consists of several calls or steps, and has their median on the
 slowest rank. Under mpirun, tutti uses MPI, and a further column has its groups without MPI. With a codec,

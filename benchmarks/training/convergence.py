@@ -343,7 +343,7 @@ def read_options():
     add(
         "--csv",
         type=Path,
-        help="appends the curves to this file, in the format of benchmarks/compare, and skips the "
+        help="appends the curves to this file, in the format of benchmarks/training/compare, and skips the "
         "runs that it has",
     )
     options, options.settings = parser.parse()

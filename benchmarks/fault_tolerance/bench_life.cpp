@@ -234,7 +234,7 @@ class Member {
 
 int main(int argc, char** argv) {
   try {
-    if (argc < 7) throw std::runtime_error("this program is started by benchmarks/life.py");
+    if (argc < 7) throw std::runtime_error("this program is started by benchmarks/fault_tolerance/life.py");
     const std::span arguments(argv, static_cast<std::size_t>(argc));
     if (std::string_view(arguments[3]) == "bf16")
       Member<bfloat16>(arguments).serve();

@@ -4,11 +4,11 @@ The model is a stack of linear layers. Its backward pass sleeps for as long as G
 gradients, so a step takes twice as long without overlap as with it. Simulated hosts need root and Open MPI:
 
     export PYTHONPATH=$PWD/build/python OMP_NUM_THREADS=1
-    benchmarks/on-hosts 2 1gbit python benchmarks/overlap.py
+    benchmarks/on-hosts 2 1gbit python benchmarks/training/overlap.py
 
 With many narrow layers on one host, it shows the cost of the hooks instead:
 
-    torchrun --standalone --nproc-per-node 2 benchmarks/overlap.py --layers 200 --width 64 --no-sleep
+    torchrun --standalone --nproc-per-node 2 benchmarks/training/overlap.py --layers 200 --width 64 --no-sleep
 """
 
 import argparse

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Trains a model with PyTorch's DistributedDataParallel over Gloo, for benchmarks/compare.
+"""Trains a model with PyTorch's DistributedDataParallel over Gloo, for benchmarks/training/compare.
 
-Usage: mpirun -n RANKS python3 benchmarks/ddp.py TUTTI [options of tutti train]
+Usage: mpirun -n RANKS python3 benchmarks/training/ddp.py TUTTI [options of tutti train]
 
 The model, its initial weights, learning rate, momentum and samples are those of `tutti train` with the same
 options. The test set has the same size, but other samples, if tutti chooses them at random. Results are

@@ -54,7 +54,7 @@ void repeat(const std::string& name, int calls, const Call& call) {
 
 int main(int argc, char* argv[]) {
   if (argc != 3) {
-    std::fputs("bench_ranks is started by benchmarks/many_ranks.py\n", stderr);
+    std::fputs("bench_ranks is started by benchmarks/collectives/many_ranks.py\n", stderr);
     return 2;
   }
   const std::size_t count = std::stoul(argv[1]) / sizeof(float);

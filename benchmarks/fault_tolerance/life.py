@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what each phase in the life of a job costs, for each parameter of a large model.
 
-    benchmarks/life.py --models "gpt2 gpt2-medium"
+    benchmarks/fault_tolerance/life.py --models "gpt2 gpt2-medium"
 
 Two members (bench_life.cpp) take synthetic steps of local SGD with int4, and talk over TCP on this machine.
 They run a fixed job, since only that averages the replicas for an evaluation, and then an elastic run.

@@ -1,7 +1,8 @@
 """Times single calls on two ranks: tutti in turns with Gloo, a backend that does nothing, and
 DeepSpeed's operator.
 
-Usage: torchrun --standalone --nproc-per-node 2 benchmarks/latency.py [collectives] [operators] [llama]
+Usage: torchrun --standalone --nproc-per-node 2 benchmarks/collectives/latency.py
+           [collectives] [operators] [llama]
 
 Each time is the median of seven rounds, and each round has the mean time of a call on the slower rank.
 DeepSpeed is measured if it is installed (scripts/setup --frameworks); it compiles its operator at the first

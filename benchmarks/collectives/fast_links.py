@@ -1,6 +1,6 @@
 """Measures two simulated nodes with one rank each, on a link without a bandwidth limit. It needs root.
 
-Usage: python benchmarks/fast_links.py [allreduce] [codecs] [--bytes "4 64K"] [--turns 5]
+Usage: python benchmarks/collectives/fast_links.py [allreduce] [codecs] [--bytes "4 64K"] [--turns 5]
 
 `allreduce` times bench_allreduce.cpp with tutti, Open MPI, MPICH and a bare socket, and the same loop with
 Gloo. It also times tutti and Open MPI over UCX, whose shared memory stands in for RDMA. `codecs` finds the
@@ -59,7 +59,7 @@ def contenders_on(hosts, build):
     """Returns for each library a function that starts its ranks with the arguments of bench_allreduce."""
 
     def compiled(name, compiler, *options):
-        source = ROOT / "benchmarks/bench_allreduce.cpp"
+        source = ROOT / "benchmarks/collectives/bench_allreduce.cpp"
         subprocess.check_call([compiler, "-O3", "-std=c++20", source, "-o", hosts.folder / name, *options])
         return hosts.folder / name
 

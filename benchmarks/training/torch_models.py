@@ -33,7 +33,9 @@ def read_samples(data="digits"):
     `data` is `digits`, `fashion-mnist`, or a folder with the files of MNIST.
     """
     if data == "digits":
-        with gzip.open(os.path.join(os.path.dirname(__file__), "../tools/data/digits.csv.gz"), "rt") as file:
+        with gzip.open(
+            os.path.join(os.path.dirname(__file__), "../../tools/data/digits.csv.gz"), "rt"
+        ) as file:
             rows = torch.tensor([[float(value) for value in row] for row in csv.reader(file)])
         rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(1))]
         test = len(rows) // 5
