@@ -1,4 +1,5 @@
 """Shared code of the benchmarks and scripts/reproduce.
 
-It needs only the standard library, and the package tutti_report, to which benchmarks/ has a link.
+Each directory of benchmarks has a link to this package, and one to the package tutti_report. Only
+torch_timing needs more than these and the standard library.
 """
