@@ -43,9 +43,6 @@ class Inputs:
     networks: list[links.Network] = field(default_factory=list)
 
     def read(self, path: Path, name: str) -> None:
-        if path.is_file() and nccl_tests.is_log(path):
-            self.benchmarks += nccl_tests.read(path, name)
-            return
         match kind_of(path):
             case "trace":
                 self.traces.append(traces.read(path, name))
@@ -57,11 +54,15 @@ class Inputs:
                 self.networks.append(links.read(path, name))
             case "benchmark":
                 self.benchmarks += benchmarks.read(path, name)
+            case "nccl-tests":
+                self.benchmarks += nccl_tests.read(path, name)
             case "scaling":
                 self.scaling.append(results.read(path, name))
 
 
-def kind_of(path: Path) -> Literal["trace", "run", "comparison", "links", "benchmark", "scaling"]:
+def kind_of(
+    path: Path,
+) -> Literal["trace", "run", "comparison", "links", "benchmark", "nccl-tests", "scaling"]:
     if path.is_dir():
         if not (path / runs.METRICS).exists():
             raise InputError(f"the folder '{path}' has no {runs.METRICS}; {EXPECTED}")
@@ -77,8 +78,6 @@ def kind_of(path: Path) -> Literal["trace", "run", "comparison", "links", "bench
     content = ((number, line.strip()) for number, line in lines if line.strip() and not line.startswith("#"))
     line_number, first = next(content, lines[-1])
     columns = set(columns_of(first)[1])
-    if start.startswith("["):
-        return "trace"
     is_bench_json = start.startswith("{") and '"collective"' in start and '"rows"' in start
     if is_bench_json or {"bytes", "median_us"} <= columns:
         return "benchmark"
@@ -90,6 +89,11 @@ def kind_of(path: Path) -> Literal["trace", "run", "comparison", "links", "bench
         return "links"
     if {"method", "seed", "accuracy"} <= columns:
         return "comparison"
+    # This test may read the whole file. It precedes that for a trace, since a log can also begin with "[".
+    if nccl_tests.is_log(path):
+        return "nccl-tests"
+    if start.startswith("["):
+        return "trace"
     raise InputError(f"{path}:{line_number}: found {first[:40]!r}; {EXPECTED}")
 
 
