@@ -19,13 +19,10 @@ configure() {
   grep '^-- tutti ' <<<"$log" || true
 }
 
-# cached VARIABLE: prints the value that a variable of CMake has in build/, if any.
-cached() { sed -n "s/^$1:[A-Z]*=//p" build/CMakeCache.txt 2>/dev/null || true; }
-
 # configure_briefly [OPTION]…: configures build/. Without a GPU, it saves the minutes of nvcc, unless scripts/build has enabled CUDA.
 configure_briefly() {
   local cuda
-  cuda=$(cached TUTTI_CUDA)
+  cuda=$(cached build TUTTI_CUDA)
   if nvidia-smi -L >/dev/null 2>&1; then cuda=AUTO; fi
   configure release -DTUTTI_CUDA="${cuda:-OFF}" "$@" >/dev/null
 }

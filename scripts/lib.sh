@@ -6,13 +6,16 @@ jobs=$(nproc 2>/dev/null || echo 2)
 
 die() { echo "$(basename "$0"): $*" >&2; exit 1; }
 
+# cached BUILD VARIABLE: prints the value that a variable of CMake has in a build directory, if any.
+cached() { sed -n "s/^$2:[A-Z]*=//p" "$1/CMakeCache.txt" 2>/dev/null || true; }
+
 # mpi_launch N: sets the array `launch` to the command that starts N ranks.
 # Open MPI 4 and 5 need additional options, for example if the user is root or there are more ranks than cores.
 mpi_launch() {
   local ranks=$1 mpirun=${MPIRUN:-} version
   if [ -z "$mpirun" ]; then
     # The build always works with the launcher that CMake has found. Without a build, the first one in PATH is used.
-    if [ -f "$build/CMakeCache.txt" ]; then mpirun=$(sed -n 's/^MPIEXEC_EXECUTABLE:[A-Z]*=//p' "$build/CMakeCache.txt"); fi
+    mpirun=$(cached "$build" MPIEXEC_EXECUTABLE)
     [ -n "$mpirun" ] && [ -x "$mpirun" ] || mpirun=$(command -v mpirun || command -v mpiexec || true)
   fi
   [ -n "$mpirun" ] || die "no mpirun found; scripts/setup installs one"
