@@ -16,7 +16,7 @@ import network
 import pytest
 from elastic_test import Run
 from jobs import Job, hash_in, ranks_in, saved_step, train, wait_for
-from programs import CONFIG, TUTTI, execute, processes_in
+from programs import CONFIG, TUTTI, execute
 from tutti_report.inputs import analyze
 
 long = pytest.mark.long("networks")
@@ -491,7 +491,6 @@ def test_the_viewer_of_chromium_shows_all_spans(tmp_path):
     finally:
         browser.process.terminate()
         browser.process.wait()
-        wait_for(lambda: not processes_in(tmp_path), "end of Chromium's child processes")
     assert shown == collections.Counter(
         trace.processes[event["pid"]]["name"] for event in trace.events if event["ph"] == "X"
     )
