@@ -681,6 +681,19 @@ def test_the_predicted_step_follows_the_plan_and_the_type(datatype, plan, dense_
     assert f"-d {datatype} --sync {plan}" in text_of("calls")
 
 
+def test_the_prediction_of_strong_scaling_divides_the_work_of_one_host():
+    on_hosts("ab")
+    run(
+        *(*with_report("true"), "--hostfile", "hosts", "--kinds", "links train-strong"),
+        *("--time-budget", "10h", "--parameters", 25_600_000),
+        env={"TUTTI_TUNING_FILE": "off", "RATE": 0.00625},
+    )
+    rows = {int(row["ranks"]): row for row in csv_rows("scaling.model.csv") if row["variant"] == "dense"}
+    compute_us = {ranks: float(row["compute_us"]) for ranks, row in rows.items()}
+    assert compute_us == pytest.approx({ranks: 200e3 / ranks for ranks in (2, 8, 32, 128)})
+    assert float(rows[2]["time_us"]) / 1e6 == pytest.approx(16.384 + 0.1 / 3, rel=0.001)
+
+
 def test_the_report_comes_last_and_decides_on_the_baseline():
     options = [*ONCE, *SELECTED, "--output", "a.b.csv"]
     output = run(*with_report('echo "report of $* with $(grep -c ^bench "$1") rows"'), *options)
