@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import time
 import warnings
 
@@ -229,6 +230,45 @@ def test_a_worker_of_a_loader_and_its_subprocess_can_still_be_terminated(tmp_pat
         return status_of_subprocess, worker.exitcode
 
     assert alone(1, body) == [(-signal.SIGTERM, 0)]
+
+
+LOADING_PROGRAM = """
+import multiprocessing, os, signal, subprocess, sys
+import torch
+import tutti_torch
+
+def give_notice():
+    subprocess.run(["sh", "-c", "trap '' TERM; kill 0"], check=True)
+
+def load(loader):
+    batches = iter(loader)
+    give_notice()  # a spawned worker is still importing PyTorch
+    found = [next(batches)]
+    give_notice()
+    return found + list(batches)
+
+if __name__ == "__main__":
+    os.setsid()
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    store, default, chosen = sys.argv[1:]
+    multiprocessing.set_start_method(default)
+    loader = torch.utils.data.DataLoader(
+        range(8), batch_size=None, num_workers=1, multiprocessing_context=chosen or None
+    )
+    members = tutti_torch.Membership(store)
+    print("batches:", load(loader))
+    unused = iter(loader)  # its worker must not keep the program from ending
+    give_notice()
+"""
+
+
+@pytest.mark.parametrize("default, chosen", [("fork", ""), ("fork", "spawn"), ("forkserver", "")])
+def test_the_workers_of_a_loader_survive_a_notice_to_the_process_group(tmp_path, default, chosen):
+    program = tmp_path / "program.py"
+    program.write_text(LOADING_PROGRAM)
+    command = [sys.executable, program, tmp_path / "store", default, chosen]
+    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=10 * PATIENCE)
+    assert output.stdout == f"batches: {list(range(8))}\n"
 
 
 # ---- The Trainer

@@ -1,7 +1,6 @@
 """Elastic training: processes die, hang or join, and the others go on. docs/elastic.md tells how."""
 
 import dataclasses
-import functools
 import logging
 import os
 import threading
@@ -9,7 +8,8 @@ import weakref
 
 from torch import distributed
 
-from . import _torch_private, engine
+from . import engine
+from ._loader_workers import protect_loader_workers
 
 _log = logging.getLogger("tutti")
 # The newest Membership of this process for each store.
@@ -55,15 +55,6 @@ class _Waiting:
 
     def close(self) -> None:
         self._is_closed = True
-
-
-@functools.cache
-def _protect_loader_workers() -> None:
-    """torchrun, Slurm and systemd send the notice to all processes of a job.
-
-    If a worker of a DataLoader died of it, its parent would get an exception instead of the time to save.
-    """
-    _torch_private.call_in_forked_loader_workers(engine.accept_sigterm_only_from_parent)
 
 
 def _close(run: engine.Membership, waiting: _Waiting, store: object, process: int) -> None:
@@ -121,7 +112,7 @@ class Membership:
                 "a torch.distributed.Store"
             )
         engine.watch_interrupts()
-        _protect_loader_workers()
+        protect_loader_workers()
         self._waiting = _Waiting(min_ranks)
         self._reported = 0  # the last generation that was logged
         self._of_leader: Generation | None = None  # set on the other ranks of a site
