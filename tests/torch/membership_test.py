@@ -405,6 +405,69 @@ def test_a_process_that_differs_or_comes_too_late_gets_an_error_and_disturbs_nob
     processes.results()
 
 
+class Wrapped(torch.Tensor):
+    """A tensor class that nobody has declared safe."""
+
+    def __tensor_flatten__(self):
+        return [], None
+
+
+def with_extra_state(make, first_step=1):
+    """Returns an optimizer class that adds the result of make() to the state of its second parameter."""
+
+    class Exotic(torch.optim.AdamW):
+        def __init__(self, parameters, lr):
+            super().__init__(parameters, lr)
+            self.register_step_post_hook(self.add_state)
+
+        def add_state(self, *_):
+            state = self.state[self.param_groups[0]["params"][1]]
+            if state.get("step", 0) >= first_step:
+                state["extra"] = make()
+
+    return Exotic
+
+
+@pytest.mark.filterwarnings("ignore:Sparse CSR tensor")
+@pytest.mark.parametrize(
+    "make, kind",
+    [
+        (object, "object, and .* not builtins.object"),
+        (lambda: [{"inner": len}], "list, and .* not builtins.builtin_function"),
+        (lambda: torch.eye(2).to_sparse_csr(), "Tensor, and .* torch.sparse_csr"),
+        (lambda: torch.ones(2).as_subclass(Wrapped), "Wrapped, and .*add_safe_globals"),
+    ],
+)
+def test_optimizer_state_that_cannot_be_sent_fails_before_any_join(tmp_path, make, kind):
+    def refusal():
+        text = f"in Exotic, the entry 'extra' of the parameter 1.weight is a {kind}.*load_state_dict"
+        return pytest.raises(ValueError, match=text)
+
+    def body(_):
+        for method, first_step, failing_step in (("bsp", 1, 1), ("auto", 1, 1), ("local:warmup=9", 3, 4)):
+            program = Program(optimizer=with_extra_state(make, first_step)).join(tmp_path / method, method)
+            for step in range(1, failing_step):
+                program.take_step(step)
+            with refusal():
+                program.take_step(failing_step)
+
+        trained = Program(optimizer=with_extra_state(make))
+        trained.take_step(0)
+        with refusal():
+            trained.join(tmp_path / "trained")
+
+        resumed = Program(optimizer=with_extra_state(make)).join(tmp_path / "resumed")
+        resumed.optimizer.state[resumed.model[1].weight]["extra"] = make()
+        with refusal():
+            resumed.loss(0)
+
+    run_ranks(1, body)
+
+
+def test_a_newcomer_of_local_sgd_does_without_optimizer_state_that_cannot_be_sent(processes, tmp_path):
+    death_and_arrival(processes, lambda: tmp_path, "local:period=4", optimizer=with_extra_state(object))
+
+
 def test_invalid_arguments(tmp_path):
     def body(_):
         program = Program()

@@ -89,13 +89,34 @@ def pack(value: object) -> bytearray:
     return packed
 
 
-def _subclass_tensor(name: str, *arguments: object) -> torch.Tensor:
+def _safe_class(name: str) -> type:
     """Accepts only classes that their package has declared safe to construct from untrusted data."""
     safe: list[Any] = torch.serialization.get_safe_globals()
     for kind in safe:
         if isinstance(kind, type) and _name_of(kind) == name:
-            return unflatten_subclass(kind, *arguments)
+            return kind
     raise ValueError(f"{name} is no tensor class of torch.serialization.add_safe_globals()")
+
+
+def _subclass_tensor(name: str, *arguments: object) -> torch.Tensor:
+    return unflatten_subclass(_safe_class(name), *arguments)
+
+
+def _require_safe_classes(described: object) -> None:
+    if isinstance(described, list):
+        if described[0] == "subclass":
+            _safe_class(described[1])
+        for each in described[1:]:
+            _require_safe_classes(each)
+
+
+def why_unsendable(value: object) -> str:
+    """Returns why pack() or unpack() would refuse a value, or an empty string. It copies no dense tensor."""
+    try:
+        _require_safe_classes(_describe(value, []))
+    except (TypeError, ValueError) as error:
+        return str(error)
+    return ""
 
 
 def _require_shape(shape: object) -> None:

@@ -190,6 +190,7 @@ class Checks:
             )
         refuse_lost_features(run.parallelism)
         self._require_same_memory_formats()
+        self._require_sendable_optimizers()
         for optimizer in self._replica.optimizers:
             if traits.changes_momentum and not any(optimizers.state_keys(optimizer)):
                 self._refuse_momentum(optimizer)
@@ -220,6 +221,10 @@ class Checks:
                     f"strides {list(values.stride())} here, but not in all replicas; "
                     "give all the same model and memory format"
                 )
+
+    def _require_sendable_optimizers(self) -> None:
+        if self._run.newcomers:
+            self._run.newcomers.require_sendable_optimizers()
 
     def _refuse_momentum(self, optimizer: Optimizer) -> NoReturn:
         raise ValueError(
@@ -255,6 +260,7 @@ class Checks:
         self._require_equal_copies({**self._replica.trained, **self._replica.frozen})
 
     def after_start(self) -> None:
+        self._require_sendable_optimizers()  # the program may have loaded a state since before_run()
         run = self._run
         if self._steps > 0 or not run.parallelism.across:
             return
@@ -343,7 +349,8 @@ class Checks:
             self._crossings.after_step()
         elif not is_synchronous and self._run.parallelism.across:
             self._crossings = _CrossingWatch(self._run)
-        if self._steps.bit_count() == 1:
+        if self._steps.bit_count() == 1:  # after the steps 1, 2, 4, 8 and so on
+            self._require_sendable_optimizers()
             self._replica.buffer_kinds.warn_of_new_shapes()
         if self._steps == 2:
             self._warn_of_changing_frozen_parameters()

@@ -10,7 +10,7 @@ import torch
 from torch.amp import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 
-from .._backend.encoding import pack, unpack
+from .._backend.encoding import pack, unpack, why_unsendable
 from .._backend.groups import assign, is_dtensor, local, placed_like, whole
 from .._backend.values import short_hash
 from .._model import optimizers
@@ -33,13 +33,12 @@ class _ScheduleSnapshot:
 
 def _require_sendable(owner: object, state: object) -> None:
     """Fails now, since otherwise the first newcomer would end the process that sends it the state."""
-    try:
-        unpack(pack(state))
-    except Exception as error:
+    if reason := why_unsendable(state):
         raise ValueError(
-            f"synchronize: the state_dict() of {type(owner).__name__} cannot be sent to a newcomer; make it "
-            "return only tensors, numbers, strings, lists and dictionaries, without functions"
-        ) from error
+            f"synchronize: the state_dict() of {type(owner).__name__} cannot be sent to a newcomer, because "
+            f"{reason}; make it return only tensors, numbers, strings, lists and dictionaries, without "
+            "functions"
+        )
 
 
 class Newcomers:
@@ -53,6 +52,7 @@ class Newcomers:
         self._followed: _ScheduleSnapshot | None = (
             None  # from the last call of follow(), here or on the sender
         )
+        self._needs_optimizers = True  # whether a newcomer must get their state
         self._has_received = False  # since the last call of follow()
         self._received_rates: list[float] = []  # by parameter group, until they have been checked
         self._rates_since_joining: dict[int, list[float]] = {}  # by step
@@ -91,6 +91,40 @@ class Newcomers:
             _require_sendable(each, each.state_dict())
         self._schedulers += [each for each in schedulers if each is not self._schedule.scheduler]
 
+    def make_optimizers_optional(self) -> None:
+        """Lets a newcomer begin with its own optimizers if the state of the sender's cannot be sent.
+
+        With local SGD, a newcomer does so anyway, unless the model is small.
+        """
+        self._needs_optimizers = False
+
+    def _unsendable_optimizer_state(self) -> Iterator[str]:
+        """Yields a message for each entry of the optimizers' state that cannot be sent."""
+        names = {parameter: name for name, parameter in self._replica.parallelism.module.named_parameters()}
+        for optimizer in self._replica.optimizers:
+            saved = map_tensors(local, optimizer.state_dict())
+            by_parameter = dict(saved.pop("state", {}))
+            places = [(f"the entry {key!r}", value) for key, value in saved.items()]
+            owners = dict(enumerate(optimizers.parameters_of(optimizer)))
+            for number, state in by_parameter.items():
+                owner = f"the parameter {names[owners[number]]}" if number in owners else repr(number)
+                if type(state) is dict:
+                    places += [(f"the entry {key!r} of {owner}", value) for key, value in state.items()]
+                else:
+                    places.append((f"the state of {owner}", state))
+            for place, value in places:
+                if reason := why_unsendable(value):
+                    yield f"in {type(optimizer).__name__}, {place} is a {type(value).__name__}, and {reason}"
+
+    def require_sendable_optimizers(self) -> None:
+        """Fails as soon as the state exists, instead of at the first join, which may be hours later."""
+        if self._needs_optimizers and (problem := next(self._unsendable_optimizer_state(), None)):
+            raise ValueError(
+                f"synchronize: the optimizer's state cannot be sent to a newcomer: {problem}. Convert that "
+                "value in the optimizer's state_dict() and load_state_dict(), for example to a dense tensor, "
+                "or use the method local without a warm-up, whose newcomers need no optimizer state"
+            )
+
     def _groups(self) -> list[dict[str, Any]]:
         return [group for each in self._replica.optimizers for group in each.param_groups]
 
@@ -117,11 +151,15 @@ class Newcomers:
             for each in self._replica.optimizers
         ]
 
+    def sends_optimizers(self) -> bool:
+        self.require_sendable_optimizers()
+        return self._needs_optimizers or not any(self._unsendable_optimizer_state())
+
     def pack(self, with_optimizer: bool) -> bytearray:
         state = {
             "buffers": [local(each) for each in self._replica.buffers_outside_engine()],
             "settings": self._settings(),
-            "optimizers": self.gather_optimizers("cpu") if with_optimizer else [],
+            "optimizers": self.gather_optimizers("cpu") if with_optimizer and self.sends_optimizers() else [],
             "parts": [part.state_dict() for part in self._other_parts()],
             "scheduled_steps": self._schedule.steps,
             "followed": vars(self._followed) if self._followed else None,

@@ -97,6 +97,8 @@ class Run:
 
         created = self._create_engine(options, total_count)
         self.traits = created.traits()
+        if self.newcomers and self.traits.is_local_sgd:
+            self.newcomers.make_optimizers_optional()
         self._introduce_replica(created, options.batch_size)
         self.depends_on_time = created.depends_on_time()
         if self.site:

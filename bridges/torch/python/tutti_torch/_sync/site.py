@@ -446,7 +446,7 @@ class Site:
 
     def pack(self, with_optimizer: bool) -> bytearray:
         self._flush()
-        if with_optimizer:
+        if with_optimizer and self._newcomers.sends_optimizers():
             self._send(_Command(_Action.GATHER_OPTIMIZERS))
         return self._newcomers.pack(with_optimizer)
 
