@@ -146,6 +146,28 @@ def test_auto_returns_to_bsp_if_it_can_merge_the_optimizers():
     run_ranks(2, body)
 
 
+def test_a_replica_that_diverges_before_the_return_to_bsp_gets_the_merged_optimizer():
+    def train_with_divergence(rank, bad_step):
+        """Returns the step after which the plan is bsp, and Adam's count of steps then."""
+        model = create()
+        optimizer = torch.optim.Adam(model.parameters(), 0.01)
+        with synchronize(model, optimizer, "auto:overhead=1e12") as sync:
+            start_with_plan(sync, "local:period=2+int4")
+            while sync.plan != "bsp":
+                optimizer.zero_grad()
+                (loss_of(model, sync.step) * (math.nan if (rank, sync.step) == (1, bad_step) else 1)).backward()
+                optimizer.step()
+            assert sync.statistics()["drops"] == (rank == 1 and bad_step is not None)
+            return sync.step, optimizer.state[model[0].weight]["step"].item()
+
+    def body(rank):
+        last_step, _ = train_with_divergence(rank, None)
+        return [train_with_divergence(rank, last_step - back) for back in (1, 2, 3)]
+
+    first, second = run_ranks(2, body)
+    assert first == second and all(count > 0 for _, count in first)
+
+
 def test_auto_keeps_to_local_steps_with_a_scaler_that_it_does_not_know(capfd):
     def body(rank):
         model = WRAPPERS[1](create())

@@ -134,10 +134,10 @@ def has_trained(optimizer: Optimizer) -> bool:
 
 
 @torch.no_grad()
-def clear(optimizer: Optimizer, is_shared: Callable[[nn.Parameter], object]) -> None:
+def clear(optimizer: Optimizer, keeps: Callable[[nn.Parameter], object]) -> None:
     """Clears what the engine has left of the state of a diverged replica.
 
-    State that may be weights, or that other ranks share, stays.
+    State that may be weights, or whose parameter satisfies keeps(), only loses its infinities and NaNs.
     """
     is_adam = state_keys(optimizer).momentum == "exp_avg"
     for parameter in parameters_of(optimizer):
@@ -146,7 +146,7 @@ def clear(optimizer: Optimizer, is_shared: Callable[[nn.Parameter], object]) -> 
             if not torch.is_tensor(values) or not values.is_floating_point():
                 continue
             accumulates = key in _ACCUMULATORS or (key == "step" and is_adam and "exp_avg" in state)
-            if accumulates and not is_shared(parameter):
+            if accumulates and not keeps(parameter):
                 values.zero_()
             else:
                 local(values).nan_to_num_(0, 0, 0)

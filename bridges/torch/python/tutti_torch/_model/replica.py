@@ -282,6 +282,17 @@ class Replica:
                 self.tensors.append(describe(f"step of {name}", count, engine.Role.momentum))
                 self._sources.append(_Source(self._step_count_of(parameter)))
 
+    def clear_optimizers(self) -> None:
+        """Clears the state that the engine has not reset after this replica has diverged.
+
+        An engine that merges optimizers resets all their state. It may since have returned to bsp and given
+        all ranks the same state, which must stay.
+        """
+        for optimizer in self.optimizers:
+            optimizers.clear(
+                optimizer, keeps=lambda each: self._merges_optimizers or self.parallelism.sharers(each)
+            )
+
     def _add_buffers(self) -> None:
         kinds = self.buffer_kinds
         for name, buffer in kinds.copied.items():

@@ -22,7 +22,6 @@ import torch
 from torch.optim import Optimizer
 
 from .. import engine
-from .._model import optimizers
 from . import site
 from .checks import Checks, explaining_timeouts
 from .epochs import Epoch
@@ -414,9 +413,7 @@ class Steps:
         self.epoch.note_pace(now.pace)
         if now.drops != self._drops:  # the replica has diverged, and the engine has reset it
             self._drops = now.drops
-            is_merged = self._run.plan().startswith("bsp")  # "auto" has since given all ranks one optimizer
-            for optimizer in [] if is_merged else self._replica.optimizers:
-                optimizers.clear(optimizer, self._run.parallelism.sharers)
+            self._replica.clear_optimizers()
         if now.exchanges != self._exchanges:
             self._exchanges = now.exchanges
             self._loads.require_no_jump()
