@@ -196,6 +196,14 @@ void define_job(pybind11::module& module) {
   module.def("end_session", &tutti::pytorch::end_session, Unlocked());
 }
 
+/// Returns the entry for a value of ReducerOptions::codec, unless it names no built-in codec.
+std::optional<tutti::CatalogEntry> find_codec(std::string_view codec) {
+  for (const tutti::CatalogEntry& entry : tutti::list_codecs()) {
+    if (entry.name == codec.substr(0, codec.find(':'))) return entry;
+  }
+  return std::nullopt;
+}
+
 void define_catalog(pybind11::module& module) {
   using tutti::CatalogEntry;
   using Option = tutti::OptionParser::Option;
@@ -217,6 +225,7 @@ void define_catalog(pybind11::module& module) {
       .def_readonly("keeps_zeros", &CatalogEntry::keeps_zeros);
   module.def("list_methods", &tutti::list_methods);
   module.def("list_codecs", &tutti::list_codecs);
+  module.def("find_codec", find_codec);
   module.def("why_no_gpu_kernels", &tutti::why_no_gpu_kernels, Unlocked());
   module.def("split_setting", &tutti::split_setting);
   pybind11::class_<tutti::Advice>(module, "Advice")

@@ -109,6 +109,18 @@ def test_synchronize_warns_once_and_only_about_momentum_on_compressed_parameters
     run_ranks(2, body)
 
 
+def test_local_sgd_warns_only_about_a_codec_with_a_momentum_of_its_own():
+    def body(_):
+        for codec in [*CODECS, "dgc:density=0.1", "topk:density=0.1"]:
+            model = create()
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+            with momentum_warnings() as found:
+                synchronize(model, optimizer, "local", codec).finish()
+            assert len(found) == codec.startswith("dgc"), codec
+
+    run_ranks(2, body)
+
+
 def test_momentum_that_is_turned_on_later_warns_once():
     def body(_):
         for make in (

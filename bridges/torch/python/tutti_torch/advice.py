@@ -32,7 +32,8 @@ def watch(
 ) -> None:
     """Notes a module's new method and codec, which may be empty, and checks the optimizers that are known."""
     forget(module)
-    if any(each.name == codec.partition(":")[0] and not each.keeps_zeros for each in engine.list_codecs()):
+    entry = engine.find_codec(codec)
+    if entry and not entry.keeps_zeros:
         warnings.warn(
             f"{caller}: the codec {codec!r} cannot send exact zeros, so it also moves values that no rank "
             "changes, such as pruned weights; if the model has some, pass their parameters as skip= of the "
@@ -40,8 +41,10 @@ def watch(
             stacklevel=1,
         )
     culprit, advice = f"the codec {codec!r}", engine.codec_advice(codec)
-    # What a codec leaves out of a delta never passes through the optimizer. But dgc adds a second momentum.
-    if not advice.without_momentum or not (compresses_gradients or codec.partition(":")[0] == "dgc"):
+    # What a codec leaves out of a delta never passes through the optimizer. But a codec with a momentum of
+    # its own, such as dgc, adds it to that of the optimizer.
+    has_momentum = entry and any(option.name == "momentum" for option in entry.options)
+    if not advice.without_momentum or not (compresses_gradients or has_momentum):
         if not any(isinstance(each, SGD) for each in optimizers):  # the advice of methods is only for SGD
             return
         culprit, advice = f"the method {method!r}", engine.method_advice(method)
