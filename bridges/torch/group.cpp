@@ -22,9 +22,10 @@ struct Process {
 };
 
 Process& this_process() {
-  // It is never freed, since it is needed at exit. A forked child starts with an empty one.
+  // It is never freed, since it is needed at exit. A forked child constructs an empty one in its place,
+  // without allocating or freeing, because the allocator may have been locked at the fork.
   static Process* process = [] {
-    pthread_atfork(nullptr, nullptr, [] { process = new Process; });
+    pthread_atfork(nullptr, nullptr, [] { std::construct_at(process); });
     on_exit(
         [](int status, void*) {
           if (status == 0) finish_process();
