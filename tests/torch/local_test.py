@@ -5,6 +5,7 @@ tests/unit/sync/synchronizer checks their arithmetic."""
 import copy
 import itertools
 import json
+import logging
 import math
 import time
 import warnings
@@ -211,6 +212,28 @@ def test_the_engine_decides_from_facts_whether_auto_may_return_to_bsp():
                 assert found == (method, may_return, lists_step_counts), (make, facts)
 
     run_ranks(2, body)
+
+
+def test_a_state_of_auto_with_other_options_resumes_from_replica_0_and_says_so():
+    def body(rank):
+        lines = []
+        model = create()
+        optimizer, _ = adam(model)
+        with synchronize(model, optimizer, "auto:back-to-bsp=off") as sync:
+            start_with_plan(sync, "local:period=8")
+            train(model, optimizer, range(3))
+            state = sync.state_dict()
+        logging.getLogger("tutti").addFilter(lambda record: lines.append(record.getMessage()))
+        with synchronize(model, optimizer, "auto", scales_loss=True) as sync:
+            sync.load_state_dict(state)
+            model(torch.ones(1, 8))
+            assert (sync.step, sync.plan) == (3, "local:period=8")
+            require_equal_replicas(model)
+        return lines
+
+    [line], other_lines = run_ranks(2, body)
+    assert "at step 3 from the model of replica 0" in line and "with auto:back-to-bsp=off" in line
+    assert not other_lines
 
 
 def test_ranks_must_agree_on_whether_auto_may_return_to_bsp():
