@@ -156,7 +156,9 @@ def test_a_replica_that_diverges_before_the_return_to_bsp_gets_the_merged_optimi
             start_with_plan(sync, "local:period=2+int4")
             while sync.plan != "bsp":
                 optimizer.zero_grad()
-                (loss_of(model, sync.step) * (math.nan if (rank, sync.step) == (1, bad_step) else 1)).backward()
+                (
+                    loss_of(model, sync.step) * (math.nan if (rank, sync.step) == (1, bad_step) else 1)
+                ).backward()
                 optimizer.step()
             assert sync.statistics()["drops"] == (rank == 1 and bad_step is not None)
             return sync.step, optimizer.state[model[0].weight]["step"].item()

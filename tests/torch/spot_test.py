@@ -271,6 +271,15 @@ def test_the_workers_of_a_loader_survive_a_notice_to_the_process_group(tmp_path,
     assert output.stdout == f"batches: {list(range(8))}\n"
 
 
+def test_a_worker_does_not_outlive_a_program_that_is_killed_while_it_starts(tmp_path):
+    program = tmp_path / "program.py"
+    program.write_text(LOADING_PROGRAM.replace("found = [next(batches)]", "os.kill(os.getpid(), 9)"))
+    command = [sys.executable, program, tmp_path / "store", "spawn", ""]
+    # The worker has the same pipe, so this waits for it too.
+    output = subprocess.run(command, check=False, stdout=subprocess.PIPE, timeout=10 * PATIENCE)
+    assert output.returncode == -signal.SIGKILL
+
+
 # ---- The Trainer
 
 Life = collections.namedtuple("Life", "first_step last_step weight samples saves")

@@ -9,6 +9,7 @@ import functools
 import multiprocessing
 import os
 import signal
+import sys
 from multiprocessing.context import BaseContext, ForkContext, ForkProcess, SpawnContext, SpawnProcess
 from multiprocessing.process import BaseProcess
 
@@ -36,7 +37,7 @@ class _Worker(BaseProcess):
         engine.accept_sigterm_only_from_parent()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         if os.getppid() != self._trainer_pid:  # the training process has died while this worker was starting
-            os._exit(0)
+            sys.exit()
 
     def join(self, timeout: float | None = None) -> None:
         """At exit, multiprocessing terminates each worker, and then joins it without a timeout.
