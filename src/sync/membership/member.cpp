@@ -264,7 +264,7 @@ bool Member::has_lost_rank() const {
   return connections && connections->watch().has_losses();
 }
 
-bool Member::end(bool is_complete) {
+bool Member::end(bool is_complete, std::uint64_t last_step) {
   base::require(group_.has_value(), "Membership::end() outside of a generation; call next() first");
   group_->barrier();  // ensures that rank 0 has saved the result before the run is marked as ended
   Position last = position_;
@@ -274,7 +274,7 @@ bool Member::end(bool is_complete) {
                    .run_id = run_id(),
                    .lineage = decision().lineage,
                    .ancestors = decision().ancestors_of_next(),
-                   .last_step = activity().read().step};
+                   .last_step = last_step};
   try {
     last.decision = with_retries(
         [&] {
@@ -459,7 +459,7 @@ std::string Member::answer(RollCall& call) {
 
 /// Probes the processes of a roll call, and records the findings. Returns whether it is known of each entry
 /// whether it can be a rank.
-bool Member::record_liveness(RollCall& call, Seconds since_last_entry) {
+bool Member::record_liveness(RollCall& call, Seconds since_last_entry, bool are_ranks_gone) {
   const std::vector<Entry> missing = call.missing();
   presence_.probe(missing, probe_interval(decision()));
   for (const Entry& process : missing) {
@@ -482,7 +482,10 @@ bool Member::record_liveness(RollCall& call, Seconds since_last_entry) {
     const bool is_awaited =
         liveness == Liveness::unknown || (may_answer_soon && since_last_entry < process.roll_call / 2);
     const bool is_excluded = !is_awaited && liveness != Liveness::alive && liveness != Liveness::unreachable;
-    if (is_excluded)
+    // The entry of a rank that has given no sign of life may be a replay, and must not hand on its lineage.
+    const bool may_be_replay =
+        are_ranks_gone && decision().rank_of(process.name) && liveness != Liveness::alive;
+    if (is_excluded || may_be_replay)
       call.ended.insert(process.name);
     else
       call.ended.erase(process.name);
@@ -550,12 +553,7 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
     call.waited = now - begin;
     if (has_rank_answered) call.since_first_rank = now - first_rank_at;
 
-    const bool is_settled = record_liveness(call, now - last_entry_at);
-    // The entry of a rank that has given no sign of life may be a replay, and must not hand on its lineage.
-    for (const Entry& rank : decision().ranks) {
-      if (are_ranks_gone && presence_.finding(rank.name).liveness != Liveness::alive)
-        call.ended.insert(rank.name);
-    }
+    const bool is_settled = record_liveness(call, now - last_entry_at, are_ranks_gone);
     const bool is_over = is_settled && now >= earliest_decision && call.is_over(rules_);
     if (std::optional<Decision> proposal = is_over ? call.decide(rules_) : std::nullopt) {
       proposal->token = net::make_token();

@@ -63,8 +63,11 @@ class Member : private base::NonCopyable {
   void add_identity(std::string_view lines);
   Communicator* next(std::uint64_t step);
   bool someone_waits();
-  bool end(bool is_complete);
+  bool end(bool is_complete, std::uint64_t last_step);
   void abort(std::string_view reason);
+
+  /// The argument of the last call of next().
+  std::uint64_t step() const { return step_; }
 
   const Status& status() const { return status_; }
 
@@ -128,7 +131,7 @@ class Member : private base::NonCopyable {
   Liveness await_probe(const Entry& process);
   std::vector<std::string> unreachable_ranks();
   std::string answer(RollCall& call);
-  bool record_liveness(RollCall& call, Seconds since_last_entry);
+  bool record_liveness(RollCall& call, Seconds since_last_entry, bool are_ranks_gone);
   bool take_part_in_roll_call(bool are_ranks_gone);
   void warn_about_missing(const RollCall& call) const;
   void conclude(RollCall& call, Decision next);

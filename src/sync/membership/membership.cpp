@@ -54,8 +54,8 @@ bool Membership::run(const std::uint64_t& step, const std::function<bool(Communi
   while (Communicator* const group = next(step)) {
     try {
       if (!train(*group)) continue;
-      member_->activity().update([&](membership::Activity& own) { own.step = step; });
-      if (end()) return true;
+      member_->process().require_owner("Membership::run");
+      if (member_->end(true, step)) return true;
     } catch (const Error& error) {
       if (!membership::is_failure_of_peer(error, rank())) throw;
       member_->note_error(error);
@@ -75,7 +75,7 @@ bool Membership::someone_waits() {
 
 bool Membership::end(bool is_complete) {
   member_->process().require_owner("Membership::end");
-  return member_->end(is_complete);
+  return member_->end(is_complete, member_->step());
 }
 
 bool Membership::is_complete() const {

@@ -282,7 +282,7 @@ bool Elastic::try_to_finish() {
     driver_->make_final_model();
     transfer_final_state(driver_->run());
     final_generation_ = members_.generation();
-    has_ended = members_.end(is_complete);
+    has_ended = member_.end(is_complete, step);
   });
   return has_ended;
 }
