@@ -521,6 +521,10 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
       if (std::ranges::count(call.entries, decision().ranks[rank].name, &Entry::name) == 0)
         wanted.push_back(position_.next_key(keys::entry_of_rank(rank)));
     }
+    const std::size_t entry_keys = wanted.size();
+    // The node of a preempted rank may vanish before a probe finds its port closed.
+    const std::vector<std::string> unreachable(call.unreachable.begin(), call.unreachable.end());
+    for (const std::string& name : unreachable) wanted.push_back(keys::departure(name));
     // The time is taken before the entries are read. Otherwise an outage of the store could exclude a rank
     // that has answered meanwhile.
     const Seconds now = clock_.now();
@@ -533,7 +537,10 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
       catch_up();
       return false;
     }
-    for (std::size_t i = 1; i < wanted.size(); ++i) {
+    for (std::size_t i = 0; i < unreachable.size(); ++i) {
+      if (view.values[entry_keys + i]) call.ended.insert(unreachable[i]);
+    }
+    for (std::size_t i = 1; i < entry_keys; ++i) {
       if (!view.values[i]) continue;
       numbered_entries += i <= look_ahead ? 1 : 0;
       Entry entry = Entry::decode(*view.values[i]);

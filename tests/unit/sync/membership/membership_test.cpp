@@ -675,6 +675,28 @@ TEST_CASE("a restart does not wait for the silent host of a rank that has left")
   CHECK(Membership(store, {.host_timeout = 40}).next(5) != nullptr);
 }
 
+TEST_CASE("a roll call does not wait for the silent node of a rank that has left") {
+  const Folder folder;
+  const std::shared_ptr<Store> store = open_store(folder.path("store"));
+  const MembershipOptions options{.expected_ranks = 2, .host_timeout = 20};
+  const Seconds roll_call(options.host_timeout / 2);
+  Membership survivor(store, options);
+  Membership preempted(store, options);
+  auto has_joined = std::async(std::launch::async, [&] { return preempted.next(0) != nullptr; });
+  REQUIRE((survivor.next(0) != nullptr && has_joined.get() && survivor.size() == 2));
+
+  membership::Ledger ledger(store, {}, base::Log(base::Level::error, ""));
+  const membership::Entry entry =
+      ledger.read_newest()->decision.ranks.at(static_cast<std::size_t>(preempted.rank()));
+  membership::Member::of(preempted).leave_for_good(membership::keys::orderly_departure);
+  const net::Socket silent = net::Socket::listen({"127.0.0.1", entry.presence.loopback});
+  const base::SteadyClock clock;
+  const Seconds begin = clock.now();
+  REQUIRE(survivor.next(1) != nullptr);
+  CHECK(survivor.size() == 1);
+  CHECK(clock.now() - begin < roll_call);
+}
+
 TEST_CASE("a process gives up without enough others, without the store, and without progress") {
   const Folder folder;
   bool was_told = false;
