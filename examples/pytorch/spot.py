@@ -18,9 +18,14 @@ def endless_batches():
         yield torch.randn(32, 16, generator=generator)
 
 
+def leave_after_notice(has_too_few):
+    if notice.is_set():
+        sync.leave()  # ends the wait for other members, and sets sync.is_stopped
+
+
 model = torch.nn.Linear(16, 1)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-members = tutti_torch.Membership(store, expected_ranks=2)
+members = tutti_torch.Membership(store, expected_ranks=2, on_wait=leave_after_notice)
 with tutti_torch.synchronize(model, optimizer, "auto", across=members, steps=steps) as sync:
     parts = [model, optimizer, sync]
     if os.path.exists(checkpoint):  # it is needed only if no member is left

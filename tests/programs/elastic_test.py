@@ -313,6 +313,24 @@ def test_too_few_ranks_save_and_wait(tmp_path):
         run.check_against_undisturbed(*SHARDS)
 
 
+@pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGUSR1])
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_signal_ends_the_wait_for_more_ranks(tmp_path, sent, has_trained):
+    with Run(tmp_path, "--min-ranks", 2) as run:
+        run.add()
+        run.wait_for("waiting for more", 1)
+        if has_trained:
+            run.grow_to(2)
+            run.train_an_epoch()
+            waits = run.log.count("waiting for more")
+            run.kill(1)
+            run.wait_for("waiting for more", waits + 1)
+        run.send(sent, 0)
+        assert run.processes[0].wait(run.patience) == 75
+        left = f" after step {saved_step(tmp_path / 'run')}" if has_trained else ""
+        assert f"this process has left the run{left}. To continue" in run.log
+
+
 @long
 def test_too_few_ranks_give_up(tmp_path):
     with Run(tmp_path, "--min-ranks", 2, variables={"TUTTI_HOST_TIMEOUT": "2"}) as run:

@@ -115,6 +115,39 @@ def test_a_site_that_leaves_and_lives_on_holds_up_nobody(processes, tmp_path, me
     assert processes.results() == pytest.approx([STEPS, 11, 11])
 
 
+@pytest.mark.parametrize("method", ["bsp", "local:period=1:outer-momentum=0"])
+@pytest.mark.parametrize("ending", ["leave", "request_stop"])
+@pytest.mark.parametrize(("size", "steps"), [(1, 0), (1, 9), (2, 0), (2, 9)])
+def test_a_notice_ends_the_wait_for_min_ranks(processes, tmp_path, method, ending, size, steps):
+    have_trained = PROCESSES.Barrier(size + 1)
+
+    def life(leaves_first=False):
+        def on_wait(has_too_few):
+            if has_too_few and (steps == 0 or members.generation > 0):
+                getattr(sync, ending)()
+
+        model = Ramp()
+        members = Membership(tmp_path / "store", min_ranks=2, on_wait=on_wait)
+        with synchronize(model, model.optimizer, method, across=members, steps=STEPS) as sync:
+            if steps > 0:
+                for _ in sync.batches(itertools.count(), until=steps):
+                    model.take_step()
+                have_trained.wait(PATIENCE)
+            if leaves_first:
+                return sync.leave()
+            while not sync.is_stopped:
+                model.take_step()
+            return sync.state_dict()["step"], model.weight[0].item()
+
+    start_site(processes, tmp_path, size, life)
+    if steps > 0:
+        start_site(processes, tmp_path, 1, lambda: life(leaves_first=True))
+    [(step, weight)] = set(processes.results()[:size])
+    # A local step needs no other member, so one more may precede the wait.
+    assert step == weight and step in ({steps} if method == "bsp" or steps == 0 else {steps, steps + 1})
+    assert status(tmp_path / "store")["state"] == "stopped"
+
+
 @pytest.mark.parametrize("method", ["bsp", "local:period=4:pace=1,0.5,1", "async"])
 def test_one_rank_stops_a_fixed_job(method):
     def body(rank, planned_end=None):
@@ -450,6 +483,28 @@ def test_the_notice_of_one_rank_makes_its_site_save_and_leave(tmp_path):
     assert [each.last_step for each in lives] == [7, 7]
     assert lives[0].saves == 1 and not set(lives[0].samples) & set(lives[1].samples)
     assert [each["state"] for each in status(tmp_path / "store")["members"]] == ["left"]
+
+
+@pytest.mark.parametrize("steps", [0, 5])
+def test_a_notice_ends_the_wait_of_a_trainer_for_min_ranks(processes, tmp_path, steps):
+    import frameworks_test  # noqa: F401 (imports the frameworks before the fork, or skips the test)
+
+    def life(number):
+        def on_wait(has_too_few):
+            if has_too_few and (steps == 0 or members.generation > 0):
+                signal.getsignal(signal.SIGTERM).__self__.kill_wait = 0
+                signal.raise_signal(signal.SIGTERM)
+
+        members = Membership(tmp_path / "store", min_ranks=2, on_wait=on_wait)
+        folder = tmp_path / str(number)
+        return fit_trainer(folder, members, "bsp", lambda step: (number, step) == (1, steps) and crash())
+
+    for number in range(2 if steps else 1):
+        processes.start(lambda number=number: life(number))
+    waiter = processes.results()[0]
+    assert (waiter.last_step, waiter.weight) == (steps, steps)
+    saved = str(tmp_path / f"0/checkpoint-{steps}") if steps else None
+    assert tutti_torch.last_checkpoint(tmp_path / "0") == saved
 
 
 def test_a_checkpoint_that_a_kill_has_cut_short_is_passed_over(tmp_path):

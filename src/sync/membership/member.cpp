@@ -203,11 +203,13 @@ std::string Member::propose(const std::string& key, const std::string& value) {
 void Member::call_on_wait(bool has_too_few) const {
   advance_mpi_of_session();
   if (options_.on_wait) options_.on_wait(has_too_few);
+  if (after_wait_) after_wait_(has_too_few);
 }
 
 // ---- Decisions
 
-Communicator* Member::next(std::uint64_t step) {
+Communicator* Member::next(std::uint64_t step, std::function<void(bool)> after_wait) {
+  after_wait_ = std::move(after_wait);
   grace_ = Seconds(0);
   if (group_ && last_step_at_) {
     // An exchange after the last step may have taken longer than the timeout.

@@ -3,6 +3,7 @@
 #include <atomic>
 #include <cstdint>
 #include <exception>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -61,7 +62,9 @@ class Member : private base::NonCopyable {
   const base::Log& log() const { return log_; }
 
   void add_identity(std::string_view lines);
-  Communicator* next(std::uint64_t step);
+  /// `after_wait` is called after each call of MembershipOptions::on_wait, and may also throw to end the
+  /// wait.
+  Communicator* next(std::uint64_t step, std::function<void(bool has_too_few)> after_wait = {});
   bool someone_waits();
   bool end(bool is_complete, std::uint64_t last_step);
   void abort(std::string_view reason);
@@ -176,6 +179,7 @@ class Member : private base::NonCopyable {
   std::optional<collectives::ProgressTimeouts> progress_timeouts_;  ///< of the generation
 
   JoinDownload download_;
+  std::function<void(bool has_too_few)> after_wait_;  ///< the argument of the last call of next()
 
   /// Guards the members below, which the watcher shares. Only the caller's thread changes them.
   std::mutex mutex_;

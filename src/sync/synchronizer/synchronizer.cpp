@@ -67,7 +67,12 @@ class Synchronizer::Impl {
                   "leave() needs a Membership, since a fixed job cannot go on without a rank; call "
                   "request_stop() instead");
     process_.require_owner("Synchronizer::leave");
-    site_ ? site_->leave() : elastic_->leave();
+    site_ && !is_waiting() ? site_->leave() : member().leave();
+  }
+
+  void request_stop() {
+    if (is_waiting()) return member().request_stop();
+    visit([&](auto& self) { self.usable("Synchronizer::request_stop").request_stop(); });
   }
 
   /// Returns the next request. `call` is the name of the public function, for error messages.
@@ -178,6 +183,11 @@ class Synchronizer::Impl {
     }
     return {};
   }
+
+  Elastic& member() { return site_ ? site_->elastic() : *elastic_; }
+
+  /// Whether the caller is inside MembershipOptions::on_wait, which in a site runs only on the leader.
+  bool is_waiting() { return !fixed_ && member().is_waiting(); }
 
   void require_same_steps(std::string_view call) const {
     base::require(!fixed_ || !std::ranges::any_of(fixed_->phases(), &methods::Phase::skips_steps),
@@ -307,7 +317,7 @@ bool Synchronizer::is_late(double wait_seconds) {
 }
 
 void Synchronizer::request_stop() {
-  impl_->visit([&](auto& self) { self.usable("Synchronizer::request_stop").request_stop(); });
+  impl_->request_stop();
 }
 
 bool Synchronizer::is_stopped() const {

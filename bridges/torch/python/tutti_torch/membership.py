@@ -5,6 +5,7 @@ import logging
 import os
 import threading
 import weakref
+from collections.abc import Callable
 
 from torch import distributed
 
@@ -35,8 +36,11 @@ class Generation:
 class _Waiting:
     """Called while the engine waits for a generation. The call also raises a pending KeyboardInterrupt."""
 
-    def __init__(self, min_ranks: int) -> None:
+    def __init__(self, min_ranks: int, on_wait: Callable[[bool], object] | None) -> None:
         self._min_ranks = min_ranks
+        self._on_wait = on_wait
+        self._after_wait: Callable[[], Callable[[], None] | None] = lambda: None  # a weak reference
+        self.is_in_on_wait = False
         self._has_warned = False  # in this generation
         self._is_closed = False
         self.lock = threading.RLock()  # held during each call of the engine that may wait for other processes
@@ -49,6 +53,18 @@ class _Waiting:
             _log.warning(
                 "tutti: there are fewer than min_ranks=%d processes; waiting for more", self._min_ranks
             )
+        if self._on_wait:
+            self.is_in_on_wait = True
+            try:
+                self._on_wait(has_too_few)
+            finally:
+                self.is_in_on_wait = False
+        if after_wait := self._after_wait():
+            after_wait()
+
+    def attach(self, after_wait: Callable[[], None]) -> None:
+        """Calls a bound method at the end of each call, without keeping its object alive."""
+        self._after_wait = weakref.WeakMethod(after_wait)
 
     def note_new_generation(self) -> None:
         self._has_warned = False
@@ -93,6 +109,9 @@ class Membership:
             longest step, evaluation and checkpoint. Transfers may take any time.
         host_timeout: Seconds of silence after which a host is considered dead. 0 means TUTTI_HOST_TIMEOUT, or
             20.
+        on_wait: Called periodically while this member waits to enter a generation; in a site, only on rank 0.
+            The argument says whether there are fewer than `min_ranks` members. After a preemption notice,
+            call `sync.leave()` there: the wait ends, `sync.is_stopped` becomes true, and you can still save.
     """
 
     def __init__(
@@ -105,6 +124,7 @@ class Membership:
         identity: str = "",
         timeout: float = 0,
         host_timeout: float = 0,
+        on_wait: Callable[[bool], object] | None = None,
     ) -> None:
         if not isinstance(store, (str, os.PathLike, distributed.Store)):
             raise TypeError(
@@ -113,7 +133,7 @@ class Membership:
             )
         engine.watch_interrupts()
         protect_loader_workers()
-        self._waiting = _Waiting(min_ranks)
+        self._waiting = _Waiting(min_ranks, on_wait)
         self._reported = 0  # the last generation that was logged
         self._of_leader: Generation | None = None  # set on the other ranks of a site
         self._engine = engine.Membership(

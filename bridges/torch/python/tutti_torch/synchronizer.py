@@ -224,6 +224,9 @@ class Synchronizer:
 
         Any rank may call it alone, also in a signal handler. Only if a job without a membership has replicas
         of several ranks, all ranks of one replica must call it between the same two steps.
+
+        If an elastic run has fewer than `min_ranks` members, no exchange can follow. This member then stops
+        alone, and leaves the run with its own replica.
         """
         self._steps.request_stop()
 
@@ -242,6 +245,9 @@ class Synchronizer:
         can be resumed. The model stays this replica, and the hooks are removed. In a site, all ranks make the
         call between the same two steps.
 
+        Inside `on_wait` of the Membership, the call ends the wait instead. `is_stopped` then becomes true on
+        all ranks of this member, and the program saves afterwards.
+
         Raises:
             RuntimeError: Without a membership.
         """
@@ -250,7 +256,9 @@ class Synchronizer:
                 "synchronize: leave() needs a Membership, since a fixed job cannot go on without a rank; "
                 "call request_stop() instead"
             )
-        if self._steps.phase is not Phase.FINISHED:
+        if self._run.membership._waiting.is_in_on_wait:
+            self._run.waiting_engine.leave()
+        elif self._steps.phase is not Phase.FINISHED:
             self._steps.require_training("leave()")
             self._run.timed(self._run.engine.leave)
             self._close()

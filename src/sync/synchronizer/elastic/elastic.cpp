@@ -22,6 +22,9 @@ namespace {
 
 constexpr std::string_view reason_to_abort = "it has left the generation";
 
+/// Unwinds Member::next(); see Elastic::end_wait_if_asked().
+struct EndOfWait {};
+
 /// Returns the settings that a newcomer must share with the run to be admitted. If a mismatch were found only
 /// after the newcomer has joined, it would fail all ranks.
 std::string identity_of(const Run& run) {
@@ -147,9 +150,10 @@ std::optional<Request> Elastic::advance(std::uint64_t until, bool has_data) {
   check_capacity();
   has_data_ = has_data;
   for (bool regroups = solo_comm_ || has_failed_;; regroups = true) {
-    if (regroups) regroup();
+    if (regroups && !has_ended_wait_) regroup();
     member_.activity().begin(membership::Activity::Phase::exchanging);
-    if (is_ending_ && !is_finishing_) {  // another rank is in finish(), so this program must stop too
+    const bool is_other_rank_finishing = is_ending_ && !is_finishing_;
+    if (has_ended_wait_ || is_other_rank_finishing) {
       is_stopped_ = true;
       sync_point_ = SyncPoint::stop;
       return {};
@@ -224,7 +228,7 @@ void Elastic::set_batch_size(std::uint64_t own, std::uint64_t global) {
 
 void Elastic::request_stop() {
   wants_stop_ = true;
-  driver_->request_stop();
+  if (!is_waiting()) driver_->request_stop();
 }
 
 SyncStatistics Elastic::statistics() {
@@ -264,15 +268,17 @@ void Elastic::finish() {
 }
 
 void Elastic::leave() {
-  base::require(waiting_state_ == nullptr,
-                "leave() while this process waits for a generation; throw from on_wait instead");
-  if (!std::exchange(has_left_, true) && !is_finishing_)
-    member_.leave_for_good(membership::keys::orderly_departure);
+  if (is_waiting())
+    has_ended_wait_ = true;
+  else if (std::exchange(has_left_, true) || is_finishing_)
+    return;
+  member_.leave_for_good(membership::keys::orderly_departure);
 }
 
 bool Elastic::try_to_finish() {
   do {
     base::require(!next(Synchronizer::forever, false), "{}", finish_too_early);
+    if (has_ended_wait_) return true;
   } while (sync_point_ != SyncPoint::finish);
   report_activity(membership::Activity::Phase::finishing);
   const std::uint64_t step = driver_->run().step;
@@ -300,12 +306,14 @@ void Elastic::regroup() {
   if (!solo_comm_) own.set_integer(generation_name, *generation_);
   const LastMerge last_merge = driver_->run().elastic->last_merge;
   const PendingMerge pending_merge = driver_->run().elastic->pending_merge;
+  const std::uint64_t step = own.integer("step");
   sync_point_.reset();
   try {
     for (bool has_entered = false; !has_entered;) {
       drop_driver();
       waiting_state_ = &own;
-      Communicator* const group = members_.next(own.integer("step"));
+      Communicator* const group =
+          member_.next(step, [this, step](bool has_too_few) { end_wait_if_asked(has_too_few, step); });
       waiting_state_ = nullptr;
       // MembershipOptions::on_wait may have created a Driver through driver(), and called
       // use_averaged_model() on it.
@@ -313,7 +321,7 @@ void Elastic::regroup() {
       drop_driver();
       if (group == nullptr)
         base::fail<PeerLostError>(
-            "the run has ended without this process, which has the model of step {}; {}", own.integer("step"),
+            "the run has ended without this process, which has the model of step {}; {}", step,
             members_.is_complete() ? "the run is complete, so take the result from another process, or use a "
                                      "new store for a new run"
                                    : "the run was stopped, so start its members again to resume it");
@@ -325,8 +333,17 @@ void Elastic::regroup() {
     members_.abort(reason_to_abort);
     create_solo_driver();
     continue_from(own);
-    throw;
+    try {
+      throw;
+    } catch (const EndOfWait&) {  // NOLINT(bugprone-empty-catch): advance() reports a stop
+    }
   }
+}
+
+void Elastic::end_wait_if_asked(bool has_too_few, std::uint64_t step) {
+  const bool finishes_after_stop = is_finishing_ && stopped_at_ == step;
+  if (has_too_few && (wants_stop_ || finishes_after_stop)) leave();
+  if (has_ended_wait_) throw EndOfWait{};
 }
 
 void Elastic::enter_generation(Communicator& group, State& own, const LastMerge& last_merge,

@@ -60,6 +60,9 @@ class Elastic : private base::NonCopyable {
 
   bool is_stopped() const { return is_stopped_; }
 
+  /// Whether this process waits for a generation, so that the caller is inside MembershipOptions::on_wait.
+  bool is_waiting() const { return waiting_state_ != nullptr; }
+
   SyncStatistics statistics();
   void finish();
   void leave();
@@ -88,6 +91,9 @@ class Elastic : private base::NonCopyable {
 
   /// Leaves the current generation, if any, and enters the next one.
   void regroup();
+  /// Ends the wait for a generation if the program has called leave(), or wants a stop for which there are
+  /// too few members. The process then leaves the run, and the program sees an ordinary stop.
+  void end_wait_if_asked(bool has_too_few, std::uint64_t step);
   void enter_generation(Communicator& group, State& own, const LastMerge& last_merge,
                         const PendingMerge& pending_merge);
   void warn_of_dropped_exchange(Communicator& group, const TransferPlan& plan) const;
@@ -141,6 +147,7 @@ class Elastic : private base::NonCopyable {
   bool is_stopped_ = false;
   std::optional<std::uint64_t> stopped_at_;  ///< the step of the last stop
   bool has_left_ = false;
+  bool has_ended_wait_ = false;          ///< see end_wait_if_asked()
   std::optional<SyncPoint> sync_point_;  ///< why next() last returned nothing; empty if it reached `until`
   bool is_finishing_ = false;
   /// Whether any rank has called finish() after a synchronization point. That rank can take no more optimizer

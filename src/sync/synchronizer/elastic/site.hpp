@@ -56,6 +56,8 @@ class Site : private base::NonCopyable {
 
   void request_stop() { wants_stop_ = true; }
 
+  Elastic& elastic() { return elastic_; }
+
   bool is_stopped() const { return outcome_.is_stopped; }
 
   std::uint64_t step() { return is_leader() ? driver().run().step : outcome_.step; }

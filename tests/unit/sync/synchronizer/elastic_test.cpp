@@ -9,6 +9,7 @@
 #include <random>
 #include <thread>
 
+#include "membership/member.hpp"
 #include "support/amount.hpp"
 #include "support/folder.hpp"
 #include "tutti/shards.hpp"
@@ -452,6 +453,82 @@ TEST_CASE("a process can save while it waits for a generation, but cannot train"
   REQUIRE(saved);
   CHECK((saved->integer("step") >= 9 && saved->integer("step") <= 12));
   CHECK_THAT(refusal, ContainsSubstring("while this process waits for a generation"));
+}
+
+TEST_CASE(
+    "a process that waits for min_ranks ends on a stop or leave(), and the run resumes from its state") {
+  enum class Notice : std::uint8_t { stop_before_wait, stop_in_wait, leave_in_wait };
+  const Notice notice = GENERATE(Notice::stop_before_wait, Notice::stop_in_wait, Notice::leave_in_wait);
+  const std::uint64_t steps = GENERATE(0U, 9U);  // with 0, the other process never arrives
+  const bool waits_in_finish = GENERATE(false, true);
+  const std::string method = GENERATE(as<std::string>(), "bsp", "local:period=4");
+  CAPTURE(notice, steps, waits_in_finish, method);
+  const Folder folder;
+  const SyncOptions options{.method = without_outer_momentum(method), .steps = 30};
+  std::optional<Process> process;
+  bool has_notice = false;
+  const auto on_wait = [&](bool has_too_few) {
+    if (has_notice && has_too_few && notice == Notice::stop_in_wait) process->sync.request_stop();
+    if (has_notice && notice == Notice::leave_in_wait) process->sync.leave();
+  };
+  process.emplace(folder.path("store"), options, MembershipOptions{.min_ranks = 2, .on_wait = on_wait});
+  process->use_constant_gradient();
+  if (steps > 0) {
+    std::latch have_trained(2);
+    auto other = std::async(std::launch::async, [&] {
+      Process dying(folder.path("store"), options, {.min_ranks = 2});
+      dying.use_constant_gradient();
+      dying.train(steps);
+      have_trained.arrive_and_wait();
+    });
+    process->train(steps);
+    have_trained.arrive_and_wait();
+    other.get();
+    await([&] { return membership::Member::of(process->members).has_lost_rank(); });
+  }
+  has_notice = true;
+  if (notice == Notice::stop_before_wait) process->sync.request_stop();
+  if (waits_in_finish) {
+    process->sync.finish();
+  } else {
+    process->train(30);
+    CHECK(process->sync.is_stopped());
+    CHECK_FALSE(process->sync.next());
+  }
+  // With local steps, the process may take one more step before it regroups.
+  const std::uint64_t last_step = process->sync.step();
+  CHECK((last_step == steps || (steps > 0 && method != "bsp" && last_step == steps + 1)));
+  CHECK(largest_difference(process->w, Values(model_size, static_cast<float>(last_step))) < 1e-3F);
+  CHECK_FALSE(process->members.is_complete());
+  if (waits_in_finish) return;
+  const State state = process->sync.save();
+  process->sync.finish();
+
+  Process resumed(folder.path("store"), options, {});
+  resumed.use_constant_gradient();
+  std::ranges::copy(process->w, resumed.w.begin());
+  resumed.sync.restore(state);
+  CHECK(resumed.sync.step() == last_step);
+  resumed.train(30);
+  resumed.sync.finish();
+  CHECK(resumed.members.size() == 1);
+  CHECK(largest_difference(resumed.w, Values(model_size, 30)) < 1e-3F);
+}
+
+TEST_CASE("finish() after a stop does not wait for min_ranks") {
+  ElasticRun run({.method = "bsp"});
+  std::latch have_stopped(2);
+  run.start(2,
+            [&](Process& process) {
+              process.use_constant_gradient();
+              process.train(30, [&](std::uint64_t step) {
+                if (step == 4) process.sync.request_stop();
+              });
+              have_stopped.arrive_and_wait();
+              if (process.members.rank() == 1) throw Dies{};
+            },
+            {.min_ranks = 2});
+  CHECK(largest_difference(run.models().at(0), Values(model_size, 5)) < 1e-3F);
 }
 
 TEST_CASE("an elastic Synchronizer refuses what it cannot do before it joins") {

@@ -427,6 +427,22 @@ TEST_CASE("a large site that joins late in a period neither takes steps back nor
   CHECK(std::abs(w[1] - 1.5F) < 1);
 }
 
+TEST_CASE("all ranks of a site stop if its leader gets a notice while it waits for min_ranks") {
+  const auto end_wait = GENERATE(&Synchronizer::request_stop, &Synchronizer::leave);
+  Sites sites(8, {.method = "local:period=4"});
+  std::atomic<SiteRank*> leader = nullptr;
+  std::atomic<int> stopped = 0;
+  sites.start(2,
+              [&](SiteRank& rank) {
+                if (rank.site.rank() == 0) leader = &rank;
+                rank.train(8);
+                stopped += rank.sync.is_stopped() && rank.sync.save().integer("step") == 0 ? 1 : 0;
+              },
+              {.min_ranks = 2, .on_wait = [&](bool) { (leader.load()->sync.*end_wait)(); }});
+  sites.models();
+  CHECK(stopped == 2);
+}
+
 TEST_CASE("a member without data serves a newcomer", "[slow]") {
   // Timing decides which member is the source, so most of them have no data.
   Sites sites(large_model, {.method = "local:period=4"});

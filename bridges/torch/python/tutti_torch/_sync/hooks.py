@@ -74,6 +74,7 @@ class Hooks:
         self.steps_of_program = 0  # completed by all of the program's optimizers
         self._steps_at_scaler = 0  # steps_of_program at the last scaler.update()
         self._has_evaluated = False
+        self._has_stepped_after_stop = False
         self._was_training = False  # the mode of the module in the last step
 
         # A subclass of an optimizer may nest calls of step(). Only the outermost call counts.
@@ -142,6 +143,9 @@ class Hooks:
         joins = self._run.membership and steps.phase in (Phase.NOT_STARTED, Phase.JOINING)
         self._lifecycle.open_request(has_computed=True)
         self._loads.before_step()
+        if not steps.request and self._has_just_left():
+            steps.drop_step()
+            return
         if not steps.request:
             raise distributed.DistBackendError(
                 f"synchronize: other processes have ended the run after step {self._run.step()}; call "
@@ -168,6 +172,15 @@ class Hooks:
             steps.prepare_update(has_contributed=True)
         steps.scale_local_rate(optimizer)
         self._request_of_step = steps.request
+
+    def _has_just_left(self) -> bool:
+        """Whether a preemption notice has ended the wait for a generation during the program's current step.
+
+        The program can see `is_stopped` only after that step. A further step is an error.
+        """
+        is_alone = self._run.membership is not None and self._run.membership.size == 1
+        is_first_step, self._has_stepped_after_stop = not self._has_stepped_after_stop, True
+        return is_alone and is_first_step
 
     def _count_skipped_steps(self) -> None:
         """Keeps this rank in the same step as the others, which the program's own collectives rely on."""

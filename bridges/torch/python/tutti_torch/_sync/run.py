@@ -191,6 +191,11 @@ class Run:
         assert not isinstance(self.engine, Site)
         return self.engine
 
+    @property
+    def waiting_engine(self) -> Engine:
+        """The engine that waits for a generation. In a site, only the leader has one."""
+        return self.site.engine_of_leader if self.site else self.own_engine
+
     def step(self) -> int:
         """Returns the number of completed steps, as the program counts them."""
         if self.last_step is not None:

@@ -208,6 +208,10 @@ class Site:
         else:
             self._membership._follow(Generation())
 
+    @property
+    def engine_of_leader(self) -> engine.Synchronizer:
+        return self._engine
+
     def abort(self) -> None:
         """Makes the other ranks fail, instead of waiting for this one."""
         for group in (self._commands, self._group):

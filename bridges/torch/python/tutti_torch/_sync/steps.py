@@ -15,7 +15,7 @@ request may wait for other ranks, and may change the model.
 
 import contextlib
 import enum
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 import torch
@@ -106,6 +106,9 @@ class Steps:
         self._steps_without_data = 0  # since the last synchronization point
         self._drops = 0  # as last seen in the engine's statistics
         self._exchanges = 0  # likewise
+        self._has_notice: Callable[[], bool] = lambda: False
+        if run.membership:
+            run.membership._waiting.attach(self._while_waiting)
 
     @property
     def shares_gradient(self) -> bool:
@@ -169,6 +172,18 @@ class Steps:
     def request_stop(self) -> None:
         """Does not enter the engine, which a signal handler may have interrupted."""
         self._wants_stop = not self.is_stopped
+
+    def leave_wait_if(self, has_notice: Callable[[], bool]) -> None:
+        """Makes this member leave the run if `has_notice()` is true while it waits for a generation."""
+        self._has_notice = has_notice
+
+    def _while_waiting(self) -> None:
+        """Passes on a stop request or a preemption notice that has arrived during the engine's call."""
+        if self._has_notice():
+            self._run.waiting_engine.leave()
+        elif self._wants_stop:
+            self._wants_stop = False
+            self._run.waiting_engine.request_stop()
 
     def begin_epoch(self, loader: Iterable, until: int) -> None:
         self._until = until

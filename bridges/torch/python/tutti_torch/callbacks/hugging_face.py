@@ -134,6 +134,7 @@ def _take_over_notice(training: Training, jit: Any) -> None:
 
     for event in ("on_step_begin", "on_pre_optimizer_step"):
         training.replace(jit, event, lambda *_, **__: None)
+    training.sync._steps.leave_wait_if(lambda: jit.jit_manager.is_checkpoint_requested)
     training.replace(jit, "on_step_end", on_step_end)
     training.replace(jit, "on_epoch_end", on_epoch_end)
 
@@ -246,7 +247,8 @@ def trainer_callback(method: Method | str, codec: Codec | str | None = None, **o
             if is_elastic:
                 _follow_run_in_trainer(self._training, state, lr_scheduler)
                 reshuffle(train_dataloader)
-                if state.global_step >= state.max_steps:  # the Trainer would look only after one more step
+                # The Trainer would check for the end only after one more step.
+                if state.global_step >= state.max_steps or self.sync.is_stopped:
                     control.should_training_stop = True
                     self._training.replace(trainer, "get_batch_samples", lambda *_: ([], None))
 
