@@ -35,7 +35,7 @@ def test_the_table_has_the_ports_of_these_tests():
         "rendezvous",
         "group",
         "trace",
-        "presence",
+        "control",
         "registry",
         "job's registry",
         "feed",

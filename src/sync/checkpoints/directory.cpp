@@ -36,7 +36,7 @@ bool is_checkpoint(const std::string& name) {
          is_step_file(name);
 }
 
-/// The older checkpoints of a folder, last written first.
+/// The older checkpoints of a directory, last written first.
 std::vector<fs::path> older_checkpoints(const fs::path& folder) {
   std::vector<fs::path> paths;
   for (const fs::directory_entry& file : checkpoints_in(folder)) {
@@ -103,7 +103,7 @@ void link_as(const fs::path& from, const fs::path& to) {
   std::error_code error;
   fs::remove(temporary, error);
   fs::create_hard_link(from, temporary, error);
-  // Never overwrite: others who can write to the folder may have put a link under this name meanwhile.
+  // Never overwrite a file: another user of the directory may have put a link under this name meanwhile.
   if (error) fs::copy_file(from, temporary, error);
   if (!error) fs::rename(temporary, to, error);
   std::error_code ignored;
@@ -134,8 +134,8 @@ void replace_newest(const fs::path& folder, const State& checkpoint, const base:
   write_durably(newest, checkpoint, streamed);
 }
 
-// Naming the file after its step keeps it from replacing a newer one that another rank is writing. Whoever
-// wins the race for checkpoint.tutti, search() finds the highest step.
+// The file is named after its step, so it cannot replace a newer checkpoint that another rank is writing.
+// Whichever rank wins the race for checkpoint.tutti, search() finds the highest step.
 bool write_by_step(const fs::path& folder, const State& checkpoint, const base::StreamedArrays& streamed,
                    std::size_t keep) {
   const CheckpointPosition position = position_of(checkpoint);

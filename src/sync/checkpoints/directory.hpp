@@ -25,14 +25,14 @@ inline constexpr std::string_view best_name = "checkpoint-best.tutti";
 inline constexpr std::string_view partial_name = "checkpoint-partial.tutti";
 inline constexpr std::string_view diverged_name = "checkpoint-diverged.tutti";
 
-/// Orders the checkpoints in a folder by age. File times cannot: clocks differ between hosts, and a
-/// partitioned rank may write an old step late.
+/// Orders the checkpoints in a directory by age. File times cannot do that: clocks differ between nodes, and
+/// a rank that was cut off may write an old step late.
 struct CheckpointPosition {
-  /// Distinguishes runs that have replaced each other in one folder; a later run has a higher number.
+  /// Distinguishes runs that have replaced each other in one directory; a later run has a higher number.
   std::uint64_t run_number = 0;
   std::uint64_t step = 0;
-  /// Whether it has the averaged model with which an elastic run has ended. That replaces a single replica of
-  /// the same step.
+  /// Whether the checkpoint has the averaged model with which an elastic run has ended. Such a checkpoint
+  /// counts as newer than the checkpoint of a single replica at the same step.
   bool is_final = false;
 
   std::strong_ordering operator<=>(const CheckpointPosition&) const = default;
@@ -40,8 +40,8 @@ struct CheckpointPosition {
 
 CheckpointPosition position_of(const State& checkpoint);
 
-/// These three functions verify nothing. They return nothing if the file is not a checkpoint, or is cut
-/// short.
+/// These three functions do not verify the checksum. They return nothing if the file is not a checkpoint, or
+/// is truncated.
 std::optional<CheckpointPosition> read_position(const std::string& path);
 std::optional<std::uint64_t> read_step(const std::string& path);
 std::optional<CheckpointPosition> newest_position(const std::filesystem::path& folder);
@@ -59,27 +59,30 @@ inline bool has_checkpoint(const std::filesystem::path& folder) {
 std::vector<std::pair<CheckpointPosition, std::filesystem::path>> complete_checkpoints(
     const std::filesystem::path& folder);
 
-/// Writes the newest checkpoint, for the only writer of a directory. With `keeps_previous`, the one that it
-/// replaces stays under its step. Throws SystemError, and then all earlier checkpoints are intact.
+/// Writes the newest checkpoint. The caller must be the only writer of the directory. With `keeps_previous`,
+/// the previous checkpoint is kept as checkpoint-STEP.tutti. Throws SystemError, in which case all earlier
+/// checkpoints are intact.
 void replace_newest(const std::filesystem::path& folder, const State& checkpoint,
                     const base::StreamedArrays& streamed, bool keeps_previous);
 
-/// Writes a checkpoint while other processes may write older or newer ones, and then removes all but the
-/// newest `keep`. Returns whether it has become the newest one. Throws like replace_newest().
+/// Writes a checkpoint to a directory in which other processes may be writing older or newer ones, and then
+/// removes all but the newest `keep`. Returns whether this checkpoint is now the newest. Throws like
+/// replace_newest().
 bool write_by_step(const std::filesystem::path& folder, const State& checkpoint,
                    const base::StreamedArrays& streamed, std::size_t keep);
 
 /// Atomically replaces `to` with a hard link to `from`, or with a copy if links are not supported.
 void link_as(const std::filesystem::path& from, const std::filesystem::path& to);
 
-/// Removes the older checkpoints except the `kept` newest of them. Returns whether that has made room.
+/// Removes all checkpoint-STEP.tutti files except the newest `kept`. Returns whether that has freed any
+/// space.
 bool remove_older(const std::filesystem::path& folder, std::size_t kept);
 
-/// Removes the temporary files of killed writers. Unless the caller has a lock that excludes other writers,
-/// it passes how long a file must have been left alone.
+/// Removes the temporary files of writers that were killed. A caller without a lock that excludes other
+/// writers must pass `idle_time`; only files that have not changed for that long are then removed.
 void remove_unfinished(const std::filesystem::path& folder, std::optional<Seconds> idle_time = {});
 
-/// A checkpoint that was found by the name of its run.
+/// A checkpoint that search() has found.
 struct FoundCheckpoint {
   std::string path;
   State checkpoint;
@@ -94,8 +97,9 @@ struct CheckpointSearch {
 /// Throws an Error if a State is not the kind of checkpoint that the caller can use.
 using CheckpointCheck = std::function<void(const State&)>;
 
-/// Reads a checkpoint if there is one. `run` is its file, or the directory of a run, whose newest undamaged
-/// one is used. Checkpoints up to the position `known` are ignored, and so is the file if one is known.
+/// Reads a checkpoint if there is one. `run` is either a checkpoint file, or the directory of a run, whose
+/// newest undamaged checkpoint is used. With `known`, only checkpoints newer than that position are
+/// considered, and a `run` that names a file is ignored.
 CheckpointSearch search(const std::string& run, const CheckpointCheck& check,
                         std::optional<CheckpointPosition> known = {});
 

@@ -13,22 +13,23 @@
 /// only one rank accesses the file.
 namespace tutti::checkpoints {
 
-/// Streams the state of every rank into the checkpoint that rank 0 writes, so that it never holds them all.
+/// Streams the state of every rank into the checkpoint that rank 0 writes, so that rank 0 never holds all
+/// states in memory.
 ///
-/// Only rank 0 knows how often the file is written, since it retries after I/O errors. Before each attempt it
-/// broadcasts `true`, and all ranks stream their state in rank order. The others loop in finish() until rank
-/// 0 gets there too and broadcasts `false`.
+/// Only rank 0 knows how often the file is written, since it retries after I/O errors. Before each attempt,
+/// rank 0 broadcasts `true`, and all ranks stream their state in rank order. The other ranks loop in finish()
+/// until rank 0 also calls finish() and broadcasts `false`.
 class RankStates {
  public:
-  /// `own` is the state of this rank. `common` describes the same model for all ranks; its function is called
-  /// on all ranks together. Both must stay unchanged until finish() returns. Collective.
+  /// `own` is the state of this rank. `common` describes the arrays that are the same on all ranks, and its
+  /// function is called on all ranks together. Both must stay unchanged until finish() returns. Collective.
   RankStates(Communicator& world, const State& own, base::StreamedArrays common);
 
   /// Adds only `common`, and no states of single ranks.
   RankStates(Communicator& world, base::StreamedArrays common) : world_(world), common_(std::move(common)) {}
 
-  /// Adds the small entries of all ranks to a checkpoint. Returns `common` and their arrays, which can be
-  /// streamed several times. Call it on rank 0 only.
+  /// Adds the small entries of all ranks to a checkpoint. Returns the arrays of `common` and of all ranks,
+  /// which can be streamed several times. Call it on rank 0 only.
   base::StreamedArrays add_to(State& checkpoint);
   /// Rank 0 calls it after writing. The other ranks call it right away, and serve rank 0 until then.
   void finish();
@@ -39,10 +40,10 @@ class RankStates {
 
   Communicator& world_;
   base::StreamedArrays common_;
-  std::vector<State::Array> own_arrays_;  ///< those that this rank streams
+  std::vector<State::Array> own_arrays_;  ///< the arrays that this rank streams
   std::vector<std::uint64_t> bytes_;      ///< what each rank streams; empty without states of ranks
-  /// On rank 0, for each rank: its other entries under "kept/", and the lengths of those arrays under
-  /// "streamed/".
+  /// On rank 0, one State per rank. It has the rank's small entries under "kept/", and the lengths of the
+  /// rank's streamed arrays under "streamed/".
   std::vector<State> outlines_;
 };
 
@@ -50,13 +51,15 @@ class RankStates {
 /// Collective.
 State receive_state(Communicator& world, const State& found, Rank source = 0);
 
-/// Lets rank 0 read its newest checkpoint, and the other ranks look for a newer one. So with a shared
-/// directory, only rank 0 reads a file. Returns the lowest rank that has found the newest checkpoint, or the
-/// number of ranks if none has one. On all ranks, `result.damage` is then the first of any rank. Collective.
+/// Rank 0 reads its newest checkpoint, and the other ranks then look only for a newer one. So with a shared
+/// directory, only rank 0 reads a whole file. Returns the lowest rank that has found the newest checkpoint,
+/// or the number of ranks if there is no checkpoint. On all ranks, `result.damage` becomes the message of the
+/// lowest rank that has found a damaged file. Collective.
 Rank search_on_all_ranks(Communicator& world, const std::string& run, const CheckpointCheck& check,
                          CheckpointSearch& result);
 
-/// Returns the lowest rank's non-empty string, prefixed with rank and host unless it is rank 0's. Collective.
+/// Returns the non-empty string of the lowest rank that has one. Unless that is rank 0, the string is
+/// prefixed with the rank and its node. Collective.
 std::string first_nonempty_string(Communicator& world, const std::string& text);
 
 }  // namespace tutti::checkpoints

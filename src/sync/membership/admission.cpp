@@ -23,7 +23,8 @@ void Admission::send_join_request() {
   presence_.follow_address(true);
   const std::string own = presence_.entry().encode();
   std::size_t number = join_request_ ? *join_request_ + 1 : 0;
-  // Reading first skips the earlier join requests of this process too, whose replies are outdated.
+  // Reading before proposing also skips the earlier join requests of this process, whose replies are
+  // outdated.
   while (ledger_.look(position_, {position_.key(keys::join_request(number))}).values.front() ||
          ledger_.propose(position_.key(keys::join_request(number)), own) != own)
     ++number;

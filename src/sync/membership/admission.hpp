@@ -16,17 +16,18 @@
 
 namespace tutti::membership {
 
-/// How a process outside of a generation enters the next roll call.
+/// How a process outside of a generation enters the next roll call: not yet, together with the live ranks, or
+/// as a takeover because all ranks are gone.
 enum class Opening : std::uint8_t { none, beside_ranks, without_ranks };
 
-/// Communicates for a process that wants to join a generation. JoinAttempt makes the decisions.
+/// Does the communication for a process that wants to join a generation. JoinAttempt makes the decisions.
 ///
-/// The process probes the ranks, and writes its entry to the store as a *join request*. Each rank probes the
-/// process in turn, and writes a reply. So both directions are checked, and a rank that this process cannot
-/// reach still shows that it is alive.
+/// The process probes the ranks, and writes its Entry to the store as a *join request*. Each rank probes the
+/// process in turn, and writes a reply to the store. This checks both directions of each link. A reply also
+/// shows that a rank is alive even if the process cannot reach that rank.
 class Admission {
  public:
-  /// `position` has the generation, and `attempt` has no observations yet.
+  /// `position` is the generation to join. `attempt` has the settings, and no observations yet.
   Admission(Ledger& ledger, Presence& presence, const Position& position, JoinAttempt attempt);
 
   /// Sends a join request if one is due, and reads the store once. Throws SystemError.
@@ -50,8 +51,8 @@ class Admission {
   const Position& position_;
   const base::SteadyClock clock_;
   JoinAttempt attempt_;
-  std::optional<std::size_t> join_request_;  ///< the number of the last one
-  std::set<std::string> warnings_;           ///< that have been logged
+  std::optional<std::size_t> join_request_;  ///< the number of the last join request
+  std::set<std::string> warnings_;           ///< the warnings that have been logged
 };
 
 }  // namespace tutti::membership

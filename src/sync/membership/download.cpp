@@ -15,14 +15,14 @@
 namespace tutti::membership {
 namespace {
 
-/// What a reader sends, first and then now and then. Each repeats all that it wants, so losing one with its
-/// connection does no harm. An empty frame ends the session.
+/// The only message from a reader, which is sent at the start and then periodically. Each one repeats all
+/// open requests, so losing one with its connection does no harm. An empty frame ends the session.
 struct Acknowledgement {
   std::array<char, net::Credentials::token_size> session{};
   std::uint64_t received = 0;   ///< bytes
-  std::uint64_t marks = 0;      ///< how many it has asked for
-  std::uint64_t snapshots = 0;  ///< likewise
-  base::Range parts = {};       ///< of the last of these snapshots
+  std::uint64_t marks = 0;      ///< how many marks the reader has requested
+  std::uint64_t snapshots = 0;  ///< how many snapshots the reader has requested
+  base::Range parts = {};       ///< the parts of the last requested snapshot
   double seconds_per_byte = 0;
 };
 
@@ -39,16 +39,17 @@ constexpr char has_session = 'y';
 constexpr char has_no_session = 'n';
 
 constexpr std::uint64_t acknowledgement_interval = 128 << 10;  // bytes
-constexpr std::size_t max_bytes_at_once = 4 << 20;             // keeps probes and timeouts going
+constexpr std::size_t max_bytes_at_once = 4 << 20;             // so that probes and timeouts are not starved
 constexpr Seconds upload_keep_alive{5};
 constexpr Seconds min_measured_time{0.5};
 constexpr int patiences_before_report = 3;
 constexpr std::size_t max_sources = 4;
-/// Snapshots should take this long. It is also the time after which the speed of a source is known.
+/// The target for the transfer time of a snapshot. The bandwidth of a source counts as known after this time.
 constexpr Seconds min_snapshot_time{2};
 
-/// The snapshots that are arriving from all sources take a quarter of the model, or 256 MiB if that is more.
-/// One request leaves half of a source's memory for snapshots to other readers.
+/// The snapshots in flight from all sources are limited to a quarter of the model, or to 256 MiB if that is
+/// more. A single request uses at most half of a source's memory for snapshots, which leaves room for other
+/// readers.
 std::size_t max_parts_per_request(double bytes_per_part, std::size_t sources) {
   const auto fitting = static_cast<std::size_t>((256 << 20) / std::max(bytes_per_part, 1.0));
   return std::min(std::clamp(fitting, model_parts / 4, model_parts) / sources, model_parts / 2);
@@ -84,8 +85,9 @@ std::vector<base::Range> ranges_in(const PartSet& parts) {
   return ranges;
 }
 
-/// Chooses up to `count` of the parts that are `missing`, for a source that has `own`. Each range of a source
-/// needs a record of its own, so a range grows while it can. A new one begins far from the others.
+/// Chooses up to `count` of the `missing` parts for a source that already provides the parts `own`. Each
+/// contiguous range needs a separate record, so an existing range is extended if possible. A new range begins
+/// far from the other ranges.
 base::Range choose_parts(const PartSet& missing, const PartSet& own, std::size_t count) {
   const std::vector<base::Range> gaps = ranges_in(missing);
   const auto from_start = [count](base::Range gap) {
@@ -252,7 +254,7 @@ std::shared_ptr<Uploads::Session> Uploads::next_to_answer() const {
 
 void Uploads::send_snapshots(const Encoder& snapshot_of) {
   std::unique_lock lock(mutex_);
-  // Readers ask again at once, and must not keep this rank from its next step.
+  // Limit the number of answers. Readers ask again at once, and must not keep this rank from its next step.
   for (std::size_t answers = sessions_.size(); answers > 0; --answers) {
     const std::shared_ptr<Session> session = next_to_answer();
     if (!session) break;
@@ -290,7 +292,7 @@ void Uploads::send_records(const Encoder& record_of, std::uint64_t max_backlog) 
       if (!session->is_over && session->followed[part]) readers[part].push_back(session);
     }
   }
-  // A record ends where the readers change, so each part is encoded and held only once.
+  // Split the records wherever the set of readers changes, so that each part is encoded and stored only once.
   for (base::Range parts; parts.first < model_parts; parts.first = parts.last) {
     while (parts.last < model_parts && readers[parts.last] == readers[parts.first]) ++parts.last;
     if (readers[parts.first].empty()) continue;
@@ -341,10 +343,10 @@ class Download::Source : private base::NonCopyable {
 
   bool has_failed() const { return has_failed_; }
 
-  /// Whether it has delivered parts, and owes no more.
+  /// Whether this source has delivered some parts, and has no outstanding request.
   bool is_idle() const { return arrived_.any() && arrived_ == assigned(); }
 
-  /// The mean of the snapshots that have arrived, of which there must be one.
+  /// The mean over the snapshots that have arrived. At least one must have arrived.
   Seconds time_per_part() const { return snapshot_time_ / snapshot_parts_; }
 
   /// Estimates how long an idle source would take for more parts, including the waits for its steps.
@@ -353,7 +355,8 @@ class Download::Source : private base::NonCopyable {
            static_cast<double>(base::ceil_div(parts, parts_per_request)) * last_wait_;
   }
 
-  /// Estimates how long the parts that it owes will take. It is 0 while its speed is unknown.
+  /// Estimates how long the outstanding parts of this source will take. Returns 0 while its bandwidth is
+  /// unknown.
   Seconds remaining_time(Seconds now) const {
     const Seconds spent = snapshot_time_ + (arriving_.any() ? now - lap_began_ : Seconds(0));
     const double begun = arriving_.any() ? static_cast<double>(partial_.size()) / bytes_per_part_ : 0;
@@ -378,8 +381,8 @@ class Download::Source : private base::NonCopyable {
     return ack_.received - before;
   }
 
-  /// Asks for some of the missing parts, unless it has an open request, or its first snapshot has yet to show
-  /// how many are right.
+  /// Requests some of the missing parts. Does nothing while a request is open, or until the first snapshot
+  /// has shown how many parts to request at once.
   void request_parts(const PartSet& missing, std::size_t max_count) {
     has_caught_up_ = false;
     bytes_of_last_round_.reset();
@@ -396,8 +399,8 @@ class Download::Source : private base::NonCopyable {
     acknowledge();
   }
 
-  /// The other ranks are waiting now, so one new connection is all that it tries, and it is too late to hold
-  /// this reader back.
+  /// Requests the final mark, while the other ranks are already waiting for the newcomer. So the reader
+  /// reconnects at most once, and the source may no longer withhold the mark.
   void request_last_mark() {
     is_urgent_ = true;
     note_progress();
@@ -520,12 +523,14 @@ class Download::Source : private base::NonCopyable {
     }
   }
 
-  /// Short snapshots let all sources finish together. But a source makes only one in a step, so they must
-  /// grow while its link is idle between them. `duration` is that of the snapshot that has just arrived.
+  /// Adapts the size of the next request. Small snapshots let all sources finish at about the same time. But
+  /// a source makes only one snapshot per step, so snapshots must grow if the link is idle between them.
+  /// `duration` is the transfer time of the snapshot that has just arrived.
   void adapt_requests(Seconds duration) {
     const Seconds wanted = std::max(min_snapshot_time, 0.75 * duration + last_wait_);
-    // A burst can make a thin link look faster than it is, so only a wide margin allows a jump. A snapshot
-    // that may have been nothing but a burst allows only a short one, or this source would get all parts.
+    // A burst can make a low-bandwidth link look faster than it is, so the size grows by more than a factor
+    // of 4 only if the margin is wide. If the whole snapshot may have fit into one burst, the growth is
+    // limited further. Otherwise this source would be assigned all parts.
     const double margin = wanted / std::max(duration, wanted / model_parts);
     double growth = margin >= 16 ? margin : std::min(margin, 4.0);
     const double bytes = std::max(1.0, bytes_per_part_ * static_cast<double>(arriving_.count()));
@@ -534,8 +539,8 @@ class Download::Source : private base::NonCopyable {
         static_cast<std::size_t>(std::round(growth * static_cast<double>(arriving_.count())));
   }
 
-  /// Each round fetches the records that were made during the one before, so on a link that can keep up with
-  /// the run, rounds get shorter.
+  /// Each round fetches the records that were made during the previous round. If the link can keep up with
+  /// the run, the rounds get shorter. The download has caught up once they are empty or stop shrinking.
   void end_round() {
     ++marks_received_;
     if (bytes_of_round_ == 0 || (bytes_of_last_round_ && bytes_of_round_ >= *bytes_of_last_round_))
@@ -550,7 +555,7 @@ class Download::Source : private base::NonCopyable {
   std::unique_ptr<net::Stream> stream_;
   bool is_confirmed_ = false;  ///< whether the source has said on this connection that it has the session
   Seconds last_progress_ = base::SteadyClock().now();
-  int stalls_ = 0;            ///< connections in a row that have brought no byte
+  int stalls_ = 0;            ///< consecutive connections that have delivered no byte
   int idle_connections_ = 0;  ///< how many of them the source has confirmed
   bool is_urgent_ = false;
   bool has_failed_ = false;
@@ -567,9 +572,9 @@ class Download::Source : private base::NonCopyable {
   double bytes_per_part_ = 0;
   Seconds lap_began_ = last_progress_;
   Seconds idle_time_{0};       ///< between messages, since the last snapshot
-  Seconds last_wait_{0};       ///< the same before that snapshot
-  Seconds snapshot_time_{0};   ///< of all snapshots that have arrived
-  double snapshot_parts_ = 0;  ///< likewise
+  Seconds last_wait_{0};       ///< the idle time before the last snapshot
+  Seconds snapshot_time_{0};   ///< the transfer time of all snapshots so far
+  double snapshot_parts_ = 0;  ///< the number of parts in those snapshots
 
   std::uint64_t marks_received_ = 0;
   std::uint64_t bytes_of_round_ = 0;  ///< of the records since the last request for a mark

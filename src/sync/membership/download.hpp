@@ -19,31 +19,35 @@
 #include "base/transfer_report.hpp"
 #include "net/handshake.hpp"
 
-/// Lets a newcomer, the *reader*, follow a model that changes while ranks, its *sources*, go on training.
-/// What the messages contain is the business of synchronizer/lockstep/catch_up.hpp.
+/// Lets a newcomer, the *reader*, download a model from several ranks, its *sources*, while those ranks keep
+/// training and changing the model. This corresponds to live recovery in torchft. This layer only transports
+/// the messages; synchronizer/lockstep/catch_up.hpp defines their contents.
 ///
-/// 1. The model has `model_parts` parts. The reader asks each source for a few that it lacks.
-/// 2. Between two steps, the source answers with a *snapshot* of those parts. From then on, it also sends a
-///    *record* of each change to them.
-/// 3. When a snapshot begins to arrive, the reader asks that source for more parts. So the uplinks of all
-///    sources are used, each as far as it can be, and no record is sent for a part that the reader lacks.
-///    At the end, it drops a source if an idle one can send that whole share much sooner than the rest of it
-///    would arrive.
-/// 4. With all parts, it asks each source for a *mark*, an empty message at the current end of its stream.
-///    When that arrives, the reader has everything that the source had at the time of the request.
+/// 1. The model is divided into `model_parts` parts. The reader asks each source for a few missing parts.
+/// 2. Between two steps, the source answers with a *snapshot* of those parts. From then on, the source also
+///    sends a *record* of each update to those parts.
+/// 3. When a snapshot begins to arrive, the reader asks the same source for more parts. So each source
+///    contributes as much as its bandwidth allows, and no record is sent for a part that the reader lacks.
+///    Near the end, the reader drops a slow source if an idle source can resend all of its parts much sooner.
+/// 4. Once the reader has all parts, it asks each source for a *mark*, which is an empty message at the
+///    current end of the source's stream. When the mark arrives, the reader has everything that the source
+///    had at the time of the request.
 ///
-/// Invariant: each part has at most one source, so its snapshot and records arrive in order. If that source
-/// fails, or declares its snapshots outdated, the reader lacks these parts again, but keeps the others.
+/// Invariant: each part has at most one source, so the snapshot and the records of a part arrive in order. If
+/// a source fails, or declares its snapshots outdated, the reader must fetch the parts of that source again,
+/// but keeps all other parts.
 ///
-/// A *session* is the byte stream from one source to one reader. The reader tells the source how many bytes
-/// it has, and the source keeps the rest. So a broken connection is resumed where it has stopped.
+/// A *session* is the byte stream from one source to one reader. The reader acknowledges the bytes that it
+/// has received, and the source keeps the unacknowledged bytes. So a broken connection resumes where it
+/// stopped.
 namespace tutti::membership {
 
 inline constexpr std::size_t model_parts = 64;
-/// Traffic shaping may let so many bytes pass at any rate.
+/// A rate limiter may let a burst of this many bytes through at full speed.
 inline constexpr double burst_bytes = 256 << 10;
 
-/// The source's side. The thread of Presence calls accept() and serve(), and the training thread the rest.
+/// The source's side of all downloads. The thread of Presence calls accept() and serve(), and the training
+/// thread calls the other functions.
 class Uploads : private base::NonCopyable {
  public:
   /// Returns the message for some consecutive parts. It is called without a lock.
@@ -63,18 +67,20 @@ class Uploads : private base::NonCopyable {
   /// Download::seconds_per_byte() of the slowest reader. It takes no lock.
   double seconds_per_byte() const { return seconds_per_byte_.load(std::memory_order_relaxed); }
 
-  /// Readers that need longer for a byte get no marks, so they do not join yet. By default there is no limit.
-  /// Download::complete() is exempt.
+  /// Withholds the marks from readers that need more than this time per byte, so that those readers do not
+  /// join yet. By default there is no limit. The last mark, for Download::complete(), is always sent.
   void hold_back_slower_than(double seconds_per_byte);
 
-  /// Answers the requests. Readers wait if the snapshots in memory would exceed one model, not counting those
-  /// for readers that have frozen.
+  /// Answers the pending requests for snapshots. A request has to wait if the snapshots in memory would
+  /// exceed the size of one model. Snapshots for readers that have stopped responding do not count toward
+  /// that limit.
   void send_snapshots(const Encoder& snapshot_of);
-  /// Sends each reader the records for the parts that it has from here; an empty one is omitted. While the
-  /// records in memory exceed `max_backlog` bytes, the reader that is furthest behind is dropped. Readers
-  /// share records.
+  /// Sends each reader a record for the parts that it has received from this source. Empty records are not
+  /// sent, and readers of the same parts share one copy. While the records in memory exceed `max_backlog`
+  /// bytes, the reader that is furthest behind is dropped.
   void send_records(const Encoder& record_of, std::uint64_t max_backlog);
-  /// Makes the readers ask for their parts again. Call it after a change that has no record.
+  /// Makes the readers request their parts again. Call it after a change of the model that no record
+  /// describes.
   void invalidate();
 
  private:
@@ -98,48 +104,50 @@ class Uploads : private base::NonCopyable {
   double max_seconds_per_byte_ = std::numeric_limits<double>::infinity();
 };
 
-/// The reader's side.
+/// The newcomer's side of a download.
 class Download : private base::NonCopyable {
  public:
-  /// Gets each snapshot and record. It may throw InvalidArgument to give up on their source.
+  /// Is called with each snapshot and record. It may throw InvalidArgument to drop the source of the message.
   using Receiver = std::function<void(std::string message)>;
 
-  /// After `patience` without a byte from a source, it connects again. `report` gets lines for the user about
-  /// a wait of more than three times `patience`.
+  /// The download reconnects to a source that has sent nothing for `patience`. If a wait exceeds three times
+  /// `patience`, `report` is called with a message for the user.
   Download(Receiver receive, Seconds patience, std::function<void(const std::string&)> report);
   ~Download();
 
-  /// Whether there is room for another source, and this one has not been tried. One that was only too slow is
-  /// wanted again if no other is left.
+  /// Whether there is room for another source, and this source has not been tried yet. A source that was
+  /// dropped only for being slow is accepted again if no other source is left.
   bool wants_source(const std::string& name) const;
   /// `credentials` have the name of the source as their token.
   void add_source(std::vector<net::Address> addresses, net::Credentials credentials);
-  /// Drops the other sources. They may be added again.
+  /// Drops the sources for which `is_kept` returns false. They may be added again.
   void keep_sources(const std::function<bool(const std::string& name)>& is_kept);
 
   /// A source is dropped if it has lost the session, refuses connections, or is silent for a long time.
   bool has_sources() const { return !sources_.empty(); }
 
-  /// Receives for at most this long, or until it has caught up or lost a source.
+  /// Receives until `limit` has passed, the download has caught up, or a source is lost.
   void advance(Seconds limit);
-  /// If it has all parts, receives all records that the sources have now. It gives up if that makes no
-  /// progress, and otherwise calls `on_progress` now and then.
+  /// If all parts have arrived, receives all records that the sources have made so far. Calls `on_progress`
+  /// periodically while data arrives, and gives up if the transfer stalls.
   void complete(const std::function<void()>& on_progress);
 
-  /// Whether it has all parts, and more waiting would not bring it closer to the sources.
+  /// Whether all parts have arrived, and waiting longer would not reduce the backlog of records.
   bool has_caught_up() const;
-  /// The time that a byte takes with all sources together. It is 0 unless that has been long enough to tell.
+  /// The inverse of the combined bandwidth of all sources, or 0 if the transfer has been too short to measure
+  /// it.
   double seconds_per_byte() const;
-  /// The bytes of the parts that have arrived, and of the model. Zeros until a snapshot has begun to arrive.
+  /// Returns the bytes that have arrived and the size of the model. Both are 0 until the first snapshot
+  /// begins to arrive.
   std::pair<double, double> progress() const;
 
  private:
   class Source;
 
-  /// Does what is possible without waiting, except to make requests.
+  /// Reads from all sources without blocking. Sends no new requests.
   void receive(net::Poller& poller);
   void make_requests();
-  /// Returns whether it has dropped one. Call it after make_requests(), which leaves a source idle only if
+  /// Returns whether a source was dropped. Call it after make_requests(), which leaves a source idle only if
   /// all parts are assigned.
   bool drop_outpaced_source(Seconds now);
   std::size_t arrived_parts() const;
@@ -149,11 +157,11 @@ class Download : private base::NonCopyable {
   const std::function<void(const std::string&)> report_;
   std::vector<std::unique_ptr<Source>> sources_;
   std::set<std::string> tried_;     ///< the names of `sources_`, and of those that were dropped
-  std::set<std::string> outpaced_;  ///< those of them that were only too slow
+  std::set<std::string> outpaced_;  ///< the sources that were dropped only for being slow
 
   std::uint64_t received_ = 0;              ///< bytes
-  Seconds receiving_time_{0};               ///< during which a message was arriving
-  std::optional<Seconds> receiving_since_;  ///< empty if none is arriving now
+  Seconds receiving_time_{0};               ///< the total time during which a message was arriving
+  std::optional<Seconds> receiving_since_;  ///< empty if no message is arriving now
   double bytes_per_part_ = 0;
   base::TransferReport progress_;
 };

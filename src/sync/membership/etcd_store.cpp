@@ -103,7 +103,7 @@ class HttpClient : private base::NonCopyable {
 
   /// Throws SystemError if there is no response.
   Response post(const std::string& url, const std::string& body, const std::string& token) {
-    // Without a value, a header is left out. Expect would cost a round trip.
+    // libcurl omits a header that has no value. The Expect header would cost a round trip.
     std::string expect = "Expect:";
     std::string authorization = token.empty() ? "Authorization:" : "Authorization: " + token;
     curl_slist last_header{expect.data(), nullptr};
@@ -225,7 +225,8 @@ class EtcdStore final : public Store {
     }
   }
 
-  /// Asks the server that has answered last. After a failure, the next request goes to the next one.
+  /// Sends the request to the server that answered last. After a failure, the next request goes to the next
+  /// server.
   Json transact(const Json& transaction) {
     std::unique_ptr<HttpClient> client = take_client();
     std::string problem;
@@ -239,7 +240,8 @@ class EtcdStore final : public Store {
         return answer;
       } catch (const std::runtime_error& error) {
         problem = fmt::format("cannot use etcd at {}: {}", servers_[index].text(), error.what());
-        // A wrong setting shows at once. Later, it may be an attack or a restart, which must not end the run.
+        // A wrong setting fails the very first request. A later refusal may be an attack or a restart of the
+        // server, and must not end the run.
         if (dynamic_cast<const Refused*>(&error) != nullptr && !has_answered_) throw InvalidArgument(problem);
         current_ = (index + 1) % servers_.size();
       }

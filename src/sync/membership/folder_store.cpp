@@ -15,8 +15,8 @@
 namespace tutti::membership {
 namespace {
 
-/// Has a file for each key. A value is written under a name of its own, and then linked to the key's name.
-/// link() never replaces a file, and is atomic on NFS too.
+/// A store with one file per key. A value is written to a temporary file, which is then hard-linked to the
+/// name of the key. link() never replaces a file, and is atomic on NFS too.
 class FolderStore final : public Store {
  public:
   explicit FolderStore(const std::string& path) : path_(std::filesystem::absolute(path).lexically_normal()) {
@@ -38,14 +38,14 @@ class FolderStore final : public Store {
       throw;
     }
     unlink(draft.c_str());
-    // NFS can report EEXIST for a link that it has made, so the content decides.
+    // NFS can report EEXIST for a link that has succeeded, so the content of the file decides who has won.
     std::optional<std::string> winner = find(key);
     if (!winner) base::fail<SystemError>("'{}' of the store has vanished", file_of(key).string());
     return std::move(*winner);
   }
 
   std::optional<std::string> find(const std::string& key) override {
-    // NFS caches missing names for up to a minute. Opening the folder makes the client check it again.
+    // NFS caches missing names for up to a minute. Opening the directory makes the client refresh that cache.
     const transport::Descriptor folder(open(path_.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC));
     if (!folder) fail("open", path_);
     // Whoever can write to the store must not lead this process to another file, or block it with a FIFO.
@@ -79,7 +79,7 @@ class FolderStore final : public Store {
       if (bytes < 0 && errno != EINTR) fail("write", path);
       rest.remove_prefix(static_cast<std::size_t>(std::max<ssize_t>(bytes, 0)));
     }
-    // Otherwise other hosts, or this one after a crash, could find the key without its value.
+    // Flush first. Otherwise other nodes, or this node after a crash, could find the key without its value.
     if (fsync(file.number()) != 0) fail("write", path);
   }
 

@@ -31,8 +31,7 @@ JoinAttempt::Action JoinAttempt::action_when_welcome(Seconds now) const {
                          std::min<std::ptrdiff_t>(rules.min_ranks, std::ssize(peers));
   if (is_needed) return Action::answer;
   const bool has_room = rules.max_ranks == 0 || std::ssize(peers) < rules.max_ranks || has_roll_call;
-  // Whatever has kept this process out of the last generations would do so again, and each attempt
-  // interrupts the ranks.
+  // Back off after repeated exclusions. Their cause probably persists, and each attempt interrupts the ranks.
   const Seconds back_off =
       std::min(retry_interval() * (std::exp2(std::max(0, exclusions - 1)) - 1), 3 * host_timeout);
   return has_room && now >= began_at + back_off ? Action::download : Action::wait;
@@ -44,7 +43,7 @@ bool JoinAttempt::should_repeat_request(Seconds now) {
     request_interval = retry_interval();
     return false;
   }
-  // A request must stay unanswered for a while, or no rank could ever count as gone.
+  // Leave a request open for longer than reply_timeout(). Otherwise is_gone() could never become true.
   const bool awaits_reply = std::ranges::any_of(peers, [](const Peer& peer) { return !peer.reaches_us; }) &&
                             now < requested_at + 2 * reply_timeout();
   if (awaits_reply || now < requested_at + request_interval) return false;
@@ -64,7 +63,8 @@ bool JoinAttempt::is_gone(const Peer& peer) const {
 /// Whether this process and all ranks that are left can reach each other.
 bool JoinAttempt::is_welcome() const {
   if (std::ranges::none_of(peers, &Peer::is_linked)) return false;
-  // The live ranks will evict the dead ranks. During a roll call, they are doing so already.
+  // A dead rank is no obstacle, because the live ranks will evict it. During a roll call, the same holds for
+  // a rank that neither replies nor answers probes.
   return std::ranges::all_of(peers, [this](const Peer& peer) {
     const Liveness liveness = peer.finding.liveness;
     const bool is_absent =

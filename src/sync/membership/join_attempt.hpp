@@ -18,8 +18,8 @@ enum class DownloadState : std::uint8_t {
 };
 
 /// What a process outside of a generation knows about the ranks, and the rules that decide whether the
-/// process may answer the next roll call. An answer interrupts training, so the process must be sure that it
-/// can take part, or else that the generation is gone. Nothing here communicates or reads a clock; Admission
+/// process may answer the next roll call. An answer interrupts training, so the process must be sure either
+/// that it can take part, or that all ranks are gone. Nothing here communicates or reads a clock. Admission
 /// fills in the observations and carries out the decisions.
 struct JoinAttempt {
   /// What is known about one rank.
@@ -43,9 +43,9 @@ struct JoinAttempt {
   enum class Action : std::uint8_t {
     wait,
     warn_and_wait,  ///< there is an Obstacle
-    download,       ///< and answer the roll call once the download is idle
+    download,       ///< download the model, and answer the roll call once the download is idle
     answer,
-    take_over,         ///< answer, since no rank is left
+    take_over,         ///< answer the roll call, since no rank is left
     fail_unreachable,  ///< this process can reach all ranks, but no rank can reach it, as behind NAT
     fail_by_timeout,
   };
@@ -53,7 +53,8 @@ struct JoinAttempt {
   /// Call this function after each new observation.
   Action decide(DownloadState download, Seconds now);
 
-  /// Whether to repeat the join request. While anything is wrong, the intervals between requests grow.
+  /// Whether to send the join request again. While some link does not work, the intervals between requests
+  /// grow.
   bool should_repeat_request(Seconds now);
   /// Whether every rank is reachable, but has replied that it cannot reach this process.
   bool is_turned_away() const;
@@ -70,17 +71,17 @@ struct JoinAttempt {
 
   Rules rules = {};
   Seconds host_timeout{20};
-  /// Whether a closed port on this host proves that its rank has ended. That requires that no other host can
-  /// write to the store, and that the handshake of a probe can succeed.
+  /// Whether a closed port on this node proves that the rank has ended. This requires that no other node can
+  /// write to the store, and that this process has the same handshake settings as the run.
   bool trusts_loopback = false;
   bool is_spare = false;
   bool has_been_rank = false;
-  int exclusions = 0;  ///< the roll calls since its last step that this process has answered in vain
+  int exclusions = 0;  ///< how many roll calls have left this process out since its last step
   Seconds began_at{0};
 
   std::vector<Peer> peers = {};  ///< by rank
   bool has_roll_call = false;    ///< whether another process has begun the next roll call
-  bool was_turned_away = false;  ///< at the join request before the last
+  bool was_turned_away = false;  ///< is_turned_away() for the previous join request
   Seconds requested_at{0};
   Seconds polled_at{0};
 

@@ -12,8 +12,9 @@
 
 namespace tutti::membership {
 
-/// The Download by which a newcomer gets the global model from the ranks before it interrupts their training.
-/// The download outlasts changes of generation, and ends when the newcomer has become a rank.
+/// Manages the Download with which a newcomer gets the global model from the ranks before it interrupts their
+/// training. The download continues across changes of generation, and ends when the newcomer has become a
+/// rank.
 class JoinDownload {
  public:
   /// See Download for `patience`.
@@ -33,7 +34,8 @@ class JoinDownload {
   bool advance(Seconds interval);
   /// Shows the phase and the progress to `tutti status`.
   void report_activity() const;
-  /// Receives the records that the sources have made in their last generation, and ends the download.
+  /// Receives the last updates of the model that the sources made in the previous generation, and ends the
+  /// download.
   void complete(const Decision& generation, const std::function<void()>& on_progress);
 
  private:

@@ -17,7 +17,8 @@ constexpr std::string_view protocol = "tutti 3, ";
 constexpr std::size_t prefix_size = 16;
 constexpr int max_invalid_values = 256;
 
-/// Two bytes of the key tell a wrong secret from a forgery, which deserves no error.
+/// The header includes two bytes of a fingerprint of the secret. They distinguish a process with the wrong
+/// secret, which gets an error, from a forged value, which is ignored.
 std::string header_for(const std::optional<net::PreSharedKey>& secret) {
   if (!secret) return fmt::format("{}TUTTI_SECRET_FILE not set\n", protocol);
   return fmt::format("{}TUTTI_SECRET_FILE with the fingerprint {:.4}\n", protocol,
@@ -48,10 +49,10 @@ std::optional<Decision> successor_in(const std::string& value, const Position& f
   return next.may_follow(from.decision) ? std::optional(std::move(next)) : std::nullopt;
 }
 
-/// Which of two live runs keeps the store: the one whose lineage began first. Ancestors do not count, since a
-/// writer can give a starting process any that it has recorded. A wrong clock can cost at most as much
-/// training as it is wrong. Two runs have one lineage only if a writer has shown their ranks two decisions
-/// for one generation.
+/// Decides which of two live runs keeps the store: the run whose lineage began first. The number of ancestors
+/// does not count, because an attacker can show a starting process any ancestors that were recorded earlier.
+/// A wrong clock costs at most as much training time as the clock is off. If both runs have the same lineage,
+/// the later generation wins.
 bool has_priority(const Position& one, const Position& other) {
   return std::tuple(one.decision.lineage, other.generation, one.decision.token) <
          std::tuple(other.decision.lineage, one.generation, other.decision.token);
@@ -114,7 +115,8 @@ Ledger::Values Ledger::find_all(const std::vector<std::string>& keys) {
   return values;
 }
 
-/// Otherwise a process with a wrong secret would ignore the whole run, and begin a second one beside it.
+/// Throws if the store is in use with another secret or protocol. Without this check, a process with the
+/// wrong secret would ignore all values, and start a second run next to the first.
 void Ledger::require_same_header() {
   const std::string stored = store_->find(root_key(0)).value_or("");
   if (!stored.starts_with("tutti ") || stored.starts_with(header_)) return;
@@ -200,9 +202,11 @@ Position Ledger::locate(const Position& known, bool is_rank) {
     if (!roots.empty()) {
       Position newest = follow(roots.back().start);
       const Decision& found = newest.decision;
-      if (!is_rank && found.token.empty() && newest.generation > 0) break;  // its ranks will write it again
+      // The decision is lost, and its ranks will restore it.
+      if (!is_rank && found.token.empty() && newest.generation > 0) break;
       if (!is_rank || found.token == known.decision.token || newest.follows(known)) return newest;
-      // Only those who knew our decision can have continued its copy.
+      // The prefix of a copy is derived from our token, so only processes that knew our decision can have
+      // continued under that prefix.
       if (newest.prefix == checksum_of(known.decision.token) && newest.generation > known.generation)
         return newest;
       const bool has_answered =

@@ -17,12 +17,12 @@ namespace tutti::membership {
 
 /// A decision, and where it is in the store.
 struct Position {
-  std::size_t root = 0;     ///< number of the root that has led to it
-  std::string prefix = {};  ///< of all keys under that root; empty before the store has been read
+  std::size_t root = 0;     ///< the number of the root under which the decision was found
+  std::string prefix = {};  ///< the prefix of all keys under that root; empty before the first read
   std::uint64_t generation = 0;
   Decision decision = {};
 
-  /// Whether the run has gone on from another position to this one.
+  /// Whether this position is a later generation that descends from `earlier`.
   bool follows(const Position& earlier) const {
     return generation > earlier.generation && decision.may_follow(earlier.decision);
   }
@@ -33,40 +33,44 @@ struct Position {
   std::string next_key(std::string_view name) const;
 };
 
-/// The decisions of a run, kept in a store that others may write to, and that may lose its data. Thread-safe.
-/// Functions throw SystemError while the store is unreachable.
+/// Keeps the decisions of a run in a store that strangers may write to, and that may lose its data.
+/// Thread-safe. Functions throw SystemError while the store is unreachable.
 ///
-/// **Signatures.** Each value begins with an HMAC of its key and content, or without a secret with a
-/// checksum. A key K whose value is not valid counts as unset, and K~1, K~2, … take its place in turn. So a
-/// stranger can make readers and writers take longer, but all of them still agree on the first valid value.
+/// **Signatures.** Each value begins with an HMAC of its key and content, or with a checksum if the run has
+/// no secret. A key K with an invalid value counts as unset, and K~1, K~2, … take its place in turn. So a
+/// stranger can slow down readers and writers, but they all still agree on the first valid value.
 ///
-/// **Roots.** root/0, root/1, … each name a prefix for all other keys and a generation, and the last root
-/// counts. Normally there is only one. If the ranks of a generation can no longer find it from the last root,
-/// they copy their decision to a new prefix, and add a root for that.
+/// **Roots.** The keys root/0, root/1, … each name a prefix for all other keys, and the generation at which
+/// to start reading. Only the last root counts, and normally there is only one. If the ranks of a generation
+/// can no longer find their decision from the last root, they copy the decision to a new prefix, and add a
+/// root that points to the copy.
 ///
-/// **Replays.** A signature does not show that a value is new. So a rank gives up its decision only for one
-/// that names its token or lineage, which no earlier run could know:
-/// - a later generation that descends from that decision;
-/// - that of an older lineage whose root says that it overrules this one. This settles a contest between two
-///   live runs, as when a second one has begun in an emptied store. Each overrules a root that it does not
-///   know, and the younger gives way when the older has answered. A replayed run never answers.
-/// Keys other than those of decisions contain the lineage too, or the random name of a process.
+/// **Replays.** A signature does not prove that a value is new, since an attacker can copy values from an
+/// earlier run. So a rank gives up its decision only for a decision that names the rank's token or lineage,
+/// which no earlier run could know. There are two such cases:
+/// - A later generation descends from the rank's decision.
+/// - The decision belongs to an older lineage, and its root says that it overrules the rank's lineage. This
+///   settles a conflict between two live runs, as when a second run has started in an emptied store. Each run
+///   overrules any root that it does not know, and the younger run gives way once the older run has overruled
+///   it by name. A replayed run can never do that.
+///
+/// All other keys also contain the lineage, or the random name of a process.
 class Ledger {
  public:
   using Values = std::vector<std::optional<std::string>>;
 
-  /// What one request shows from a position.
+  /// The result of look(), which is a single request to the store.
   struct View {
-    bool is_intact = true;  ///< if false, the position is no longer that of the store; call locate()
-    std::optional<Decision> next = {};  ///< the decision that follows
-    Values values = {};                 ///< of the keys that were asked for
+    bool is_intact = true;  ///< false if the store no longer leads to the position; then call locate()
+    std::optional<Decision> next = {};  ///< the next decision, if there is one
+    Values values = {};                 ///< the values of the requested keys
   };
 
   Ledger(std::shared_ptr<Store> store, std::optional<net::PreSharedKey> secret, base::Log log);
 
-  /// Returns the newest decision, as a process that starts now would find it. With `is_rank`, it first writes
-  /// `known` again if the store has lost it. Throws InvalidArgument if `known` is empty, and the store is
-  /// used with another secret or protocol.
+  /// Returns the newest decision, as a process that starts now would find it. With `is_rank`, the function
+  /// first restores `known` if the store has lost it. Throws InvalidArgument if `known` is empty and the
+  /// store is in use with another secret or protocol.
   Position locate(const Position& known, bool is_rank);
   /// Like locate() without a known position, but it writes nothing. Empty if no run has used the store.
   std::optional<Position> read_newest();
@@ -75,8 +79,8 @@ class Ledger {
   Values find_all(const std::vector<std::string>& keys);
   /// See Store::propose().
   std::string propose(const std::string& key, const std::string& value);
-  /// Proposes the decision that follows a position, and returns the one that counts. If it returns nothing,
-  /// call locate().
+  /// Proposes the decision that follows a position, and returns the decision that the store has kept. Returns
+  /// nothing if that decision does not descend from the position; then call locate().
   std::optional<Decision> decide(const Position& from, const Decision& proposal);
 
  private:
@@ -99,7 +103,7 @@ class Ledger {
 
   const std::shared_ptr<Store> store_;
   const std::optional<net::PreSharedKey> secret_;
-  const std::string header_;  ///< begins each value, and says how it is signed
+  const std::string header_;  ///< the first line of each value, which says how the value is signed
   const base::Log log_;
 };
 

@@ -1,38 +1,41 @@
-// The membership protocol.
+// The membership protocol. README.md defines the terms, and follows a worker through a join.
 //
-// An elastic run is a sequence of generations. Each is a fixed list of processes with its own communicator,
-// which is never repaired. After a failure, or when a newcomer is waiting, a roll call picks the next list.
-// There is no leader: processes agree through a store with write-once keys, where propose() returns the
-// value that got there first; see Ledger. To go from generation G - 1 to G, a process takes four steps:
+// An elastic run is a sequence of generations. A generation is a fixed list of processes with its own
+// communicator, which is never repaired. After a failure, or when a newcomer is waiting, a roll call picks
+// the next list, like a quorum in torchft or a rendezvous in TorchElastic. There is no coordinator. The
+// processes agree through a store with write-once keys, whose propose() returns the value that was written
+// first; see Ledger. To go from generation G - 1 to G, a process takes four steps:
 //
-// 1. Leave. It closes its communicator. That fails the other ranks' collectives and brings them here too,
-//    so nobody has to work out who was at fault. It also starts probing them; see Presence.
-// 2. Answer. It opens a port for G, and writes its Entry to the store. The training thread does this, so a
-//    hung rank does not answer even if its other threads are running.
-// 3. Decide. It reads the entries, and by the probes it knows for whom it need not wait. Once
-//    RollCall::is_over(), it proposes RollCall::decide() as G/decision. Proposals may differ; everyone adopts
-//    the one that the store kept.
-// 4. Join. The decision has all addresses and a token, so the ranks connect without a rendezvous. If that
-//    fails, they go back to step 1 for G + 1.
+// 1. Leave. The process closes its communicator. The collectives of the other ranks then fail, which brings
+//    those ranks to this step too, so nobody has to work out who was at fault. The process also starts to
+//    probe the other ranks; see Presence.
+// 2. Answer. The process opens a port for G, and writes its Entry to the store. The training thread does
+//    this, so a hung rank does not answer even if its other threads are running.
+// 3. Decide. The process reads the entries of the others. The probes tell it which ranks are dead, and need
+//    not be waited for. Once RollCall::is_over(), it proposes RollCall::decide() under the key G/decision.
+//    Proposals may differ, but every process adopts the one that the store has kept.
+// 4. Connect. The decision contains all addresses and a token, so the ranks connect to each other directly.
+//    If that fails, they go back to step 1 for G + 1.
 //
-// On a long link, round trips are all that this costs. So each look at the store is one request, and probes
-// run beside these.
+// On a high-latency link, round trips dominate the cost of these steps. Each poll of the store is therefore a
+// single request, and the probes run concurrently with the polls.
 //
-// A process outside G - 1 (a newcomer or a spare) would interrupt training by answering. So the process waits
-// until it and the ranks can reach each other, there is room, and it has downloaded what it can; see
-// JoinAttempt::decide(). On each rank, a Watcher looks for the answer of such a process.
+// A process outside G - 1 (a newcomer or a spare) interrupts training as soon as it answers, because the
+// Watcher of each rank looks for the first entry of the next roll call. So such a process first waits until
+// it and the ranks can reach each other, the generation has room, and its download of the model has caught
+// up; see JoinAttempt::decide().
 //
 // Invariants:
-// - Each generation has one decision. The end of the run is proposed under the same key, so a run cannot
-//   both end and continue.
+// - Each generation has one decision. The end of the run is proposed under the same key, so a run cannot both
+//   end and continue.
 // - Generations, entries and join requests are numbered without gaps, because a process writes number n + 1
 //   only after it has seen n. A reader can therefore stop at the first missing key.
 // - A rank leaves G - 1 before it answers, and never returns. Every collective needs all ranks, so once one
-//   of them has answered, G - 1 cannot complete a new collective. If none answers, newcomers take over only
-//   when no rank gives a sign of life, neither directly nor in the store. A rank that was merely cut off from
-//   both is then aborted by its watcher, as soon as that can read the decision.
-// - A rank follows only decisions that were made with knowledge of its own; see Ledger.
-// - Rank 0 has the highest step of its generation, so the other ranks can take their state from it.
+//   rank has answered, G - 1 cannot complete a new collective. If no rank answers, newcomers take over the
+//   run only when no rank gives a sign of life, either directly or in the store. A rank that was merely cut
+//   off is then aborted by its Watcher, as soon as the Watcher can read the new decision.
+// - A rank adopts only decisions whose authors knew the rank's current decision; see Ledger.
+// - Rank 0 has the highest step of its generation, so the other ranks can take their state from rank 0.
 // - Timeouts and probes only influence what is proposed, and when. A wrong guess can cost time or exclude a
 //   healthy process, but processes never disagree about who is in a generation.
 #include "membership/member.hpp"
@@ -61,10 +64,11 @@ constexpr Seconds default_host_timeout{20};
 /// Limits on consecutive generations that complete no step: with the same ranks, and with any ranks.
 constexpr int max_repeated_failures = 3;
 constexpr int max_failures = 20;
-/// Limit on consecutive generations that had this process as a newcomer, and completed no step.
+/// Limit on consecutive generations that this process has joined as a newcomer, and that completed no step.
 constexpr int max_failed_joins = 3;
 
-/// Polls begin fast, since most roll calls take milliseconds, and slow down, since one store serves all.
+/// Polling starts fast, because most roll calls take milliseconds. It then slows down, because all processes
+/// share one store.
 constexpr base::BackoffLimits poll_backoff{.first_sleep = Seconds(1e-3), .longest_sleep = Seconds(0.1)};
 
 base::NetworkOptions network_options(const MembershipOptions& options) {
@@ -81,8 +85,8 @@ base::Settings handshake_settings(const base::NetworkOptions& network) {
           {"TUTTI_ENCRYPT", base::on_or_off(network.encrypts)}};
 }
 
-/// A process with another version or other library options could never join, but its entry would spoil every
-/// generation.
+/// Adds the version and the library options to the program's identity. A process that differs in these could
+/// never connect, and every generation that included it would fail.
 std::string complete_identity(const std::string& identity, const base::NetworkOptions& network) {
   return base::lines_of(handshake_settings(network)) + base::lines_of({{"tutti version", version}}) +
          base::lines_of(common_options()) + identity;
@@ -106,7 +110,8 @@ std::uint64_t nanoseconds_since_1970() {
       std::chrono::nanoseconds(std::chrono::system_clock::now().time_since_epoch()).count());
 }
 
-/// How often a roll call probes a process that has not answered. All processes do so, hence the growth.
+/// The interval between probes of a process that has not answered the roll call. Every process sends such
+/// probes, so the interval grows with the number of ranks.
 Seconds probe_interval(const Decision& decision) {
   return Seconds(0.02) + Seconds(0.01) * static_cast<double>(decision.ranks.size());
 }
@@ -212,7 +217,7 @@ Communicator* Member::next(std::uint64_t step, std::function<void(bool)> after_w
   after_wait_ = std::move(after_wait);
   grace_ = Seconds(0);
   if (group_ && last_step_at_) {
-    // An exchange after the last step may have taken longer than the timeout.
+    // Count from the last progress, because an exchange after the last step may have outlasted the timeout.
     const Seconds now = clock_.now();
     const Seconds last_progress =
         std::max(*last_step_at_, collectives::monitor_of(*group_)->last_progress(now));
@@ -221,7 +226,7 @@ Communicator* Member::next(std::uint64_t step, std::function<void(bool)> after_w
   leave();
   if (step != step_) {
     failures_ = repeated_failures_ = exclusions_ = 0;
-    if (has_been_rank_) run_id_ = last_run_id_;  // the state has come from that generation
+    if (has_been_rank_) run_id_ = last_run_id_;  // the new steps were taken in that run
   }
   step_ = step;
   activity().update([step](Activity& own) { own.step = step; });
@@ -229,7 +234,7 @@ Communicator* Member::next(std::uint64_t step, std::function<void(bool)> after_w
     activity().begin(is_rank() ? Activity::Phase::regrouping : Activity::Phase::joining);
     require_progress();
     call_on_wait(false);
-    // A rank saves these round trips. If it is behind, the roll call shows that.
+    // A rank skips this read to save round trips. If its decision is outdated, the roll call finds that out.
     if (!is_rank()) catch_up();
     if (has_ended_) break;
     const Opening opening = is_rank() ? Opening::beside_ranks : await_admission();
@@ -339,7 +344,8 @@ void Member::catch_up() {
               "read its model or end it; see SECURITY.md");
   Position found = with_retries([&] { return ledger_.locate(position_, is_rank()); });
   const bool is_sequel = found.follows(position_);
-  // A fork of the run that has given way may have more steps, but must not replace the model.
+  // After the store has lost its keys, two groups may have trained the same run separately. The younger group
+  // gives way, and its model must not replace that of the older group, even if it has more steps.
   const bool was_fork = is_rank() && !is_sequel && found.decision.lineage != decision().lineage;
   if (was_fork && found.decision.run_id == run_id()) {
     run_id_ = last_run_id_ = 0;
@@ -350,8 +356,9 @@ void Member::catch_up() {
          step_);
   }
   adopt(std::move(found));
-  // An end that was already in the store at startup belongs to an earlier run. It applies to this process
-  // only if that run completed the same work. A later one applies only to the run that it follows.
+  // If the store already says "ended" when this process starts, that is about an earlier run. It ends this
+  // process only if that run was complete and had the same identity. An end that appears later counts only if
+  // it descends from the decision that this process knows.
   const bool is_other_run = decision().kind == Decision::Kind::stopped || decision().identity != identity_;
   if (is_first_read ? is_other_run : !is_sequel) has_ended_ = status_.is_complete = false;
 }
@@ -370,11 +377,13 @@ void Member::require_same_run(const std::string& identity, std::uint64_t run_id)
 
 // ---- Processes outside of the generation
 
-/// Waits until this process should answer. Returns no opening if there is a new decision first.
+/// Waits until this process may answer the next roll call. Returns Opening::none if the store gets a new
+/// decision or loses its keys first.
 Opening Member::await_admission() {
   if (decision().ranks.empty()) return Opening::without_ranks;
   const bool can_connect = difference_in_handshake(decision().identity, network_).empty();
-  // If the handshakes differ, a rejection is the only sign of life that no writer of the store can hide.
+  // If the handshake settings differ, probes cannot succeed. A rejected handshake is then the only sign of
+  // life that an attacker with write access to the store cannot hide.
   const auto rejects_this_process = [&](const Entry& rank) {
     return !can_connect && presence_.finding(rank.name).has_other_handshake;
   };
@@ -411,7 +420,8 @@ Liveness Member::await_probe(const Entry& process) {
   }
 }
 
-/// Computes Entry::cannot_reach. A rank whose generation has made progress does not wait for the probes.
+/// Computes Entry::cannot_reach. That means waiting for probes, so a rank does it only after a generation
+/// that completed no step.
 std::vector<std::string> Member::unreachable_ranks() {
   std::vector<std::string> names;
   if (!is_rank() || failures_ == 0) return names;
@@ -424,8 +434,8 @@ std::vector<std::string> Member::unreachable_ranks() {
   return names;
 }
 
-/// Step 2: writes this process's entry. Adds the first entry of the roll call to `call`, and returns the own
-/// key.
+/// Step 2: writes the entry of this process, and returns its key. Also adds the first entry of the roll call,
+/// whoever has written it, to `call`.
 std::string Member::answer(RollCall& call) {
   if (is_rank()) presence_.forget();
   presence_.probe(decision().ranks, network_.host_timeout);
@@ -447,7 +457,8 @@ std::string Member::answer(RollCall& call) {
     if (liveness == Liveness::alive && !is_rank())
       require_same_run(first.identity, first.step > 0 ? first.run_id : 0);
     own.reaches_first = liveness != Liveness::unreachable;
-    // Ranks have keys of their own, so that they need not compete for one number after the other.
+    // Each rank has its own key. Otherwise all ranks would compete for number 1, then for number 2, and so
+    // on.
     const std::optional<Rank> rank = decision().rank_of(own.name);
     std::size_t number = 0;
     do {
@@ -459,8 +470,8 @@ std::string Member::answer(RollCall& call) {
   return key;
 }
 
-/// Probes the processes of a roll call, and records the findings. Returns whether it is known of each entry
-/// whether it can be a rank.
+/// Probes the processes of a roll call, and records the results in `call`. Returns true once every process
+/// that has answered is known to be either eligible or excluded.
 bool Member::record_liveness(RollCall& call, Seconds since_last_entry, bool are_ranks_gone) {
   const std::vector<Entry> missing = call.missing();
   presence_.probe(missing, probe_interval(decision()));
@@ -478,13 +489,15 @@ bool Member::record_liveness(RollCall& call, Seconds since_last_entry, bool are_
   for (const Entry& process : call.entries) {
     const Liveness liveness = presence_.finding(process.name).liveness;
     presence_.probe({&process, 1}, (liveness == Liveness::alive ? 10 : 1) * probe_interval(decision()));
-    // A process opens its ports when it reads the entry of another host, and a busy one answers late.
+    // A process opens its ports to other nodes only after it has read an entry from another node. A busy
+    // process answers probes late.
     const bool may_answer_soon =
         (liveness == Liveness::refused && !process.is_open) || liveness == Liveness::mute;
     const bool is_awaited =
         liveness == Liveness::unknown || (may_answer_soon && since_last_entry < process.roll_call / 2);
     const bool is_excluded = !is_awaited && liveness != Liveness::alive && liveness != Liveness::unreachable;
-    // The entry of a rank that has given no sign of life may be a replay, and must not hand on its lineage.
+    // In a takeover, the entry of a rank without a sign of life may be a replay from an earlier time. Such an
+    // entry must not pass its lineage on to the new generation.
     const bool may_be_replay =
         are_ranks_gone && decision().rank_of(process.name) && liveness != Liveness::alive;
     if (is_excluded || may_be_replay)
@@ -503,7 +516,7 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
   RollCall call{.previous = decision(), .silent = silent_ranks_};
   const std::string own_key = answer(call);
   const Seconds begin = clock_.now();
-  // An empty store may have lost a live run, whose ranks need a moment to write it again.
+  // An empty store may have lost the keys of a live run. Give the ranks of that run time to write them again.
   const bool may_have_lost_run = position_.generation == 0 && (has_remote_store_ || has_seen_run_);
   const Seconds earliest_decision = begin + (may_have_lost_run ? network_.host_timeout / 10 : Seconds(0));
   if (are_ranks_gone) {
@@ -592,7 +605,7 @@ void Member::warn_about_missing(const RollCall& call) const {
        missing.front().contact.location, call.waited.count());
 }
 
-/// Describes and counts the change, and adopts the decision.
+/// Describes the change of members for the log, updates the failure counters, and adopts the decision.
 void Member::conclude(RollCall& call, Decision next) {
   const auto entry_in = [this](const Decision& generation) -> const Entry* {
     const std::optional<Rank> rank = generation.rank_of(presence_.name());
@@ -616,7 +629,7 @@ void Member::conclude(RollCall& call, Decision next) {
     const bool has_same_ranks =
         std::ranges::is_permutation(next.ranks, decision().ranks, {}, &Entry::name, &Entry::name);
     repeated_failures_ = has_same_ranks ? repeated_failures_ + 1 : 1;
-    ++failures_;  // until next() is told of a step
+    ++failures_;  // next() resets the count once a step has been completed
     has_been_rank_ = true;
     last_run_id_ = next.run_id;
     if (own->step == step_) run_id_ = next.run_id;
@@ -636,7 +649,7 @@ void Member::conclude(RollCall& call, Decision next) {
          .decision = std::move(next)});
 }
 
-/// Says so if steps are lost in a change: those of the run, or those of this process's checkpoint.
+/// Warns if the new generation loses steps, either of the run or of the checkpoint of this process.
 void Member::warn_about_steps(const Decision& next) const {
   const Entry& first = next.ranks.front();
   const auto survivor = std::ranges::find_if(
@@ -676,7 +689,7 @@ bool Member::join(Rank rank) {
     presence_.open_for(each);
     const Finding finding = presence_.finding(each.name);
     if (finding.liveness != Liveness::alive)
-      presence_.probe_again(each);  // it may have opened its port since
+      presence_.probe_again(each);  // the process may have opened its port since the last probe
     net::Contact& contact = book.contacts.emplace_back(each.contact);
     contact.port = is_on_one_host ? each.group.loopback : each.group.outside;
     if (is_on_one_host) contact.local_host = "127.0.0.1";

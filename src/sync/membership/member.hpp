@@ -29,18 +29,19 @@ class TcpConnections;
 
 namespace tutti::membership {
 
-/// Whether the error of a collective is the fault of another rank, so that the next generation may succeed.
+/// Whether another rank has caused the error of a collective, so that the next generation may succeed.
 bool is_failure_of_peer(const std::exception& error, Rank own_rank);
 
 /// Returns the timeout of an elastic run: from the options, or else from TUTTI_TIMEOUT, or else the default.
 Seconds collective_timeout(const MembershipOptions& options);
 
-/// Says how this process differs from a run in the settings without which they cannot even connect, so that
-/// the run's ranks would look dead. Empty if it does not.
+/// Describes how this process differs from a run in the settings of the connection handshake. With such a
+/// difference, probes fail, and the ranks of the run would look dead. Returns an empty string if the settings
+/// match.
 std::string difference_in_handshake(std::string_view identity_of_run, const base::NetworkOptions& network);
 
-/// Implements Membership, whose functions of the same names are documented there. The others are for the
-/// Synchronizer and the trainer. The protocol is explained in member.cpp.
+/// Implements Membership. Functions that Membership also has are documented there, and the other functions
+/// serve the Synchronizer and the trainer. member.cpp explains the protocol.
 class Member : private base::NonCopyable {
  public:
   /// What the getters of Membership return.
@@ -74,37 +75,42 @@ class Member : private base::NonCopyable {
 
   const Status& status() const { return status_; }
 
-  /// For a process whose site is represented by another one.
+  /// Sets the status on a rank of a site that is not the leader. Such a rank takes no part in roll calls.
   void set_status(Status status) { status_ = std::move(status); }
 
   void note_error(const std::exception& error) { last_error_ = error.what(); }
 
-  /// Makes someone_waits() true for the rest of this generation, so that all ranks leave it without a loss.
+  /// Makes someone_waits() true for the rest of this generation, so that all ranks leave the generation
+  /// between two steps and lose no work.
   void request_roll_call() { someone_waits_ = true; }
 
   /// Whether a rank of the generation is known to be lost, so that the next collective would fail.
   bool has_lost_rank() const;
 
-  /// Aborts the generation, and tells the others that this process will not answer their roll call.
+  /// Aborts the generation, closes the ports of this process, and records its departure in the store. The
+  /// other ranks then do not wait for it in their roll call.
   void leave_for_good(std::string_view reason);
 
-  /// Says which run the state of this process is from.
+  /// Declares the run to which the state of this process belongs, for example after loading a checkpoint.
   void resume_run(std::uint64_t run_id) { run_id_ = run_id; }
 
   /// The ID of the current generation's run.
   std::uint64_t run_id() const { return position_.decision.run_id; }
 
-  /// Whether the roll call has accepted the step that was passed to next(); see RollCall::decide().
+  /// Whether the state of this process belongs to the current run, so that the roll call has accepted the
+  /// step that was passed to next(); see RollCall::decide().
   bool state_counts() const { return run_id_ == run_id(); }
 
   Uploads& uploads() { return presence_.uploads(); }
 
   SharedActivity& activity() { return presence_.activity(); }
 
-  /// From now on, this process follows the nearest ranks before it interrupts a generation; see Download.
+  /// Makes this process download the global model from the nearest ranks before it interrupts their
+  /// generation; see Download.
   void download_before_joining(Download::Receiver receive) { download_.set_receiver(std::move(receive)); }
 
-  /// Receives the records that the sources have made in their last generation, and ends the download.
+  /// Receives the last updates of the model that the sources made in the previous generation, and ends the
+  /// download.
   void complete_download();
 
  private:
@@ -147,9 +153,9 @@ class Member : private base::NonCopyable {
 
   base::OwningProcess process_;
   const MembershipOptions options_;
-  const bool has_remote_store_;  ///< whether it is a server on another host
+  const bool has_remote_store_;  ///< whether the store is a server on another node
   const base::NetworkOptions network_;
-  const Seconds timeout_;  ///< of collectives
+  const Seconds timeout_;  ///< the timeout of collectives
   std::string identity_;
   const Rules rules_;
   const base::Log log_;
@@ -158,34 +164,37 @@ class Member : private base::NonCopyable {
   Presence::Seen seen_;
   Ledger ledger_;
 
-  Position position_;  ///< the newest that this process knows
+  Position position_;  ///< the newest decision that this process knows
   Status status_;
   bool has_ended_ = false;
   bool has_been_rank_ = false;
   bool has_departed_ = false;
   bool has_seen_run_ = false;  ///< whether the store has ever had a decision
   std::uint64_t step_ = 0;
-  std::uint64_t run_id_ = 0;       ///< of this process's state; 0 if unknown
-  std::uint64_t last_run_id_ = 0;  ///< of its last generation
-  int failures_ = 0;               ///< generations since `step_` has changed
+  std::uint64_t run_id_ = 0;       ///< the run of this process's state; 0 if unknown
+  std::uint64_t last_run_id_ = 0;  ///< the run of the last generation that included this process
+  int failures_ = 0;               ///< generations entered since `step_` last changed
   int repeated_failures_ = 0;
   int failed_joins_ = 0;
-  int exclusions_ = 0;                   ///< roll calls since then that it has answered in vain
-  std::string last_error_;               ///< of the last generation of this process
-  std::optional<Seconds> last_step_at_;  ///< or else the start of the generation; empty outside of one
-  Seconds grace_{0};                     ///< see Entry::grace
-  std::set<std::string> silent_ranks_;   ///< see RollCall::silent
+  /// Roll calls since `step_` last changed that have left this process out.
+  int exclusions_ = 0;
+  std::string last_error_;  ///< the error that ended the last generation of this process
+  /// The time of the last step, or else of the start of the generation; empty outside of a generation.
+  std::optional<Seconds> last_step_at_;
+  Seconds grace_{0};                    ///< see Entry::grace
+  std::set<std::string> silent_ranks_;  ///< see RollCall::silent
 
-  std::optional<collectives::ProgressTimeouts> progress_timeouts_;  ///< of the generation
+  std::optional<collectives::ProgressTimeouts> progress_timeouts_;  ///< for the current generation
 
   JoinDownload download_;
   std::function<void(bool has_too_few)> after_wait_;  ///< the argument of the last call of next()
 
-  /// Guards the members below, which the watcher shares. Only the caller's thread changes them.
+  /// Guards the members below, which the Watcher's thread also uses. Only the training thread replaces the
+  /// group.
   std::mutex mutex_;
   std::optional<Communicator> group_;
-  std::string token_;  ///< of the decision whose group exists or is forming; otherwise empty
-  std::weak_ptr<transport::TcpConnections> connections_;  ///< of that group
+  std::string token_;  ///< the token of the decision whose group exists or is forming; otherwise empty
+  std::weak_ptr<transport::TcpConnections> connections_;  ///< the connections of that group
   std::atomic<bool> someone_waits_ = false;
   Watcher watcher_;
 };

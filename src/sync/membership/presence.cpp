@@ -16,7 +16,7 @@ namespace {
 constexpr const char* loopback_host = "127.0.0.1";
 /// The connection number of a probe from a process that has just written to the store.
 constexpr std::uint8_t news_connection = 1;
-/// Time after which a process that nobody asks about is forgotten.
+/// A process that has not been probed for this long is forgotten.
 constexpr Seconds target_lifetime{3600};
 
 std::string route_towards(const std::string& host) {
@@ -64,7 +64,7 @@ void Presence::bind() {
 }
 
 void Presence::listen_on(std::unique_ptr<net::Stream>& socket) {
-  // Probes for a predecessor on this port are normal, so refusals are not logged.
+  // Probes for an earlier owner of this port are normal, so refusals are not logged.
   listeners_.emplace_back(std::move(std::exchange(socket, nullptr)->socket()), credentials_, log_,
                           [](const std::string&, std::string_view) {});
   interrupt_.raise();
@@ -82,7 +82,7 @@ Entry Presence::entry() const {
 void Presence::open_for(const Entry& other) {
   const std::scoped_lock lock(mutex_);
   if (is_open_ || is_closed_ || other.contact.stack == contact_.stack) return;
-  // The port of the group comes first: whoever has a proof from outside may connect to it.
+  // Open the group port first, because a process may connect to it as soon as its probe has succeeded.
   for (const Port* const port : {&group_, &presence_}) {
     if (port->outside) port->outside->socket().start_listening();
   }
@@ -137,7 +137,8 @@ std::vector<net::Address> presence_addresses(const Entry& process, const net::Co
   if (process.contact.stack == from.stack) return {{loopback_host, process.presence.loopback}};
   std::vector<net::Address> addresses;
   for (const std::string& host : process.contact.hosts) {
-    // Hosts can have the same address on a private network, such as Docker's. It would lead to this one.
+    // Two nodes can have the same address on a private network, such as Docker's. Skip such an address, since
+    // it leads back to this node.
     if (net::source_address_towards(host) != host) addresses.emplace_back(host, process.presence.outside);
   }
   return addresses;
@@ -222,7 +223,8 @@ void Presence::advance(Target& target, net::Poller& poller) {
   });
   if (!is_proved && !target.dials.empty()) {
     if (!is_late) return poller.wake_at(target.began + patience_);
-    // The answer may still come, but a host that vanishes meanwhile must be noticed too.
+    // Report the process as mute, but keep waiting for a late answer. The wait is limited, so that a node
+    // that vanishes meanwhile is noticed.
     if (is_accepted && waited < 10 * patience_) {
       poller.wake_at(target.began + 10 * patience_);
       return report(target, Liveness::mute);

@@ -24,39 +24,41 @@ namespace tutti::membership {
 /// The result of a probe.
 enum class Liveness : std::uint8_t {
   unknown,      ///< the first probe is still under way
-  alive,        ///< the process has proved who it is. Its training thread may still hang
-  mute,         ///< something accepts the connection, but does not answer, as for a stopped process
-  refused,      ///< the port is closed or belongs to somebody else; a router may say that of a live process
-  ended,        ///< likewise, but the process is on this host, so there is no doubt
+  alive,        ///< the process has proved its identity; its training thread may still hang
+  mute,         ///< the connection is accepted but not answered, as by a suspended process
+  refused,      ///< the port is closed or has another owner; a firewall can also cause this
+  ended,        ///< refused on this node, so the process has certainly ended
   unreachable,  ///< there was no answer
 };
 
-/// Judges a process that has not proved who it is, by whether any of its addresses has accepted the
-/// connection or refused it.
+/// Classifies a failed probe by whether any address of the process has accepted or refused the connection.
 Liveness liveness_without_proof(bool is_accepted, bool was_refused, bool is_on_this_host);
 
 /// What the last probe of a process has found.
 struct Finding {
   Liveness liveness = Liveness::unknown;
   Seconds duration{0};               ///< from the connection attempt to the proof
-  std::string host = {};             ///< the address that has led to the process; empty if none is known
-  bool has_other_handshake = false;  ///< whether the listener on its port has another version or setting
+  std::string host = {};             ///< the address that reached the process; empty if none is known
+  bool has_other_handshake = false;  ///< whether the process uses another version or handshake setting
 };
 
-/// Returns the addresses at which the process `from` can try the presence port of another one.
+/// Returns the addresses at which the process `from` may reach the control port of `process`.
 std::vector<net::Address> presence_addresses(const Entry& process, const net::Contact& from);
 
-/// Proves to other processes that this one is alive, and probes theirs. It also holds the port of the next
-/// generation, serves Uploads, and reports the Activity. A thread of its own does all that, so no call
-/// blocks. Thread-safe.
+/// The network endpoint of a process outside of any communicator. Its *control port* answers liveness probes,
+/// serves the model to newcomers (Uploads), and reports the Activity to `tutti status`. The class also probes
+/// other processes, and reserves the *group port* on which the next generation will connect. A background
+/// thread does all I/O, so only the await functions block. Thread-safe.
 ///
-/// A probe is the handshake of net::Dial with the name of a process as the token, under TLS if there is a
-/// secret. So a successor on the same port, or a proxy, is never taken for that process.
+/// A probe is the handshake of net::Dial, with the random name of the probed process as the token, and under
+/// TLS if the run has a secret. So a proxy, or a later process on the same port, is never mistaken for the
+/// probed process.
 ///
-/// Each port consists of two sockets. One listens on loopback. The other is only reserved until open(), so a
-/// run on one host cannot be reached from others, although its addresses are in the store from the start.
-/// With a secret, both listen at once. Otherwise a writer could hide a newcomer from the ranks, and the
-/// newcomer would take their closed ports for the end of the run.
+/// Each port consists of two sockets. One listens on loopback. The other is only reserved until open_for()
+/// sees a process on another node, so a run on a single node cannot be reached from outside, although its
+/// addresses are in the store from the start. With a secret, both sockets listen at once. Otherwise an
+/// attacker with write access to the store could hide a newcomer from the ranks, and the newcomer would
+/// conclude from their closed ports that they have ended.
 class Presence : private base::NonCopyable {
  public:
   /// `common_host` selects the network, as in JoinOptions. Throws InvalidArgument and SystemError.
@@ -73,32 +75,34 @@ class Presence : private base::NonCopyable {
 
   /// Returns an entry with the name and the addresses of this process.
   Entry entry() const;
-  /// Lets other hosts connect from now on, if `other` is on one. Throws SystemError.
+  /// Accepts connections from other nodes from now on, if `other` runs on another node. Throws SystemError.
   void open_for(const Entry& other);
-  /// Moves to new ports if the address that leads to the common host has changed. If there is no such host,
-  /// `all_networks` makes any change of an interface count. Throws SystemError.
+  /// Moves to new ports if the local address that leads to the common host has changed. Without a common
+  /// host, the ports move only if `all_networks` is set and any network interface has changed. Throws
+  /// SystemError.
   void follow_address(bool all_networks);
-  /// Closes all ports for good, so that the others take this process for ended.
+  /// Closes all ports permanently, so that other processes consider this process ended.
   void close();
 
-  /// Opens a port for the next generation, unless one is still unused. entry() then has its numbers. Throws
-  /// SystemError.
+  /// Opens a group port for the next generation, unless the last one is still unused. entry() then contains
+  /// its port numbers. Throws SystemError.
   void prepare_group_port();
-  /// Returns one socket of that port, and closes the other.
+  /// Returns the loopback or the outside socket of the group port, and closes the other socket.
   net::Socket take_group_port(bool loopback);
 
-  /// Starts a probe of each process, unless one is under way or has ended less than `max_age` ago. With
-  /// `has_news`, the probe makes the other process read the store at once.
+  /// Starts a probe of each process, unless a probe of that process is under way or has ended less than
+  /// `max_age` ago. With `has_news`, a probe always starts, and makes the probed process read the store at
+  /// once.
   void probe(std::span<const Entry> processes, Seconds max_age, bool has_news = false);
   /// Forgets the finding about a process, and starts a new probe.
   void probe_again(const Entry& process);
   Finding finding(const std::string& name) const;
-  /// Forgets which processes were alive.
+  /// Discards the results of all probes. The working addresses of live processes are kept.
   void forget();
-  /// Returns the addresses of a process's presence port, best first.
+  /// Returns the addresses of the control port of a process. An address that has worked comes first.
   std::vector<net::Address> addresses_of(const Entry& process) const;
 
-  /// Events that a thread has already seen.
+  /// Counts the events that a waiting thread has already seen.
   struct Seen {
     std::uint64_t findings = 0;
     std::uint64_t news = 0;
@@ -122,7 +126,7 @@ class Presence : private base::NonCopyable {
     Entry entry;
     net::Credentials credentials = {};
     Finding finding = {};
-    std::list<std::pair<std::string, net::Dial>> dials = {};  ///< by host; empty unless a probe is under way
+    std::list<std::pair<std::string, net::Dial>> dials = {};  ///< one per address, during a probe
     Seconds began{0};
     std::optional<Seconds> ended = {};
     bool was_refused = false;  ///< at any address, in the probe under way
@@ -142,16 +146,16 @@ class Presence : private base::NonCopyable {
   const base::NetworkOptions options_;
   const base::Log log_;
   const net::Credentials credentials_;
-  const Seconds patience_;  ///< after which a probe without an answer has a result
+  const Seconds patience_;  ///< the time after which an unanswered probe has a result
   const net::Interrupt interrupt_;
   Uploads uploads_;
   SharedActivity activity_;
 
   mutable std::mutex mutex_;  ///< guards the members below
   std::string route_;         ///< the address that leads to the common host; may be empty
-  std::string networks_;      ///< of this host, when the ports were bound
+  std::string networks_;      ///< the networks of this node when the ports were bound
   net::Contact contact_ = net::Contact::of_this_process();
-  Port presence_;  ///< has the sockets that do not listen yet
+  Port presence_;  ///< the control port's sockets that do not listen yet
   Port group_;
   std::list<net::Listener> listeners_;
   std::map<std::string, Target> targets_;

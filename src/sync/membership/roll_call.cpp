@@ -62,9 +62,9 @@ std::vector<Entry> decode_all(const Json& array) {
   return all;
 }
 
-/// Removes processes until no reported broken link is left between the rest. `processes` is sorted by
-/// preference. Newcomers go first, so a rank of `previous` remains if there was one. Of two ends of a link
-/// that works in one direction only, the one that cannot be reached goes, since it may be behind NAT.
+/// Removes processes until no broken link is reported between the remaining ones. `processes` is sorted by
+/// preference. Newcomers are removed first, so a rank of `previous` remains if there was one. If a link works
+/// in only one direction, the unreachable end is removed, since it may be behind NAT.
 std::vector<Entry> without_broken_links(std::vector<Entry> processes, const Decision& previous) {
   for (;;) {
     std::map<std::string, std::size_t> broken_links;
@@ -85,8 +85,8 @@ std::vector<Entry> without_broken_links(std::vector<Entry> processes, const Deci
   }
 }
 
-/// Sets the run of a decision. Removes the processes with the state of another run, and sets the step to 0
-/// where a state does not count.
+/// Chooses Decision::run_id, and removes the processes that have the state of another run. Sets Entry::step
+/// to 0 for a process whose state must not become the model of the run.
 void choose_run(Decision& decision, std::vector<Entry>& processes, const Decision& previous, bool is_live) {
   const bool may_continue =
       previous.identity == decision.identity && previous.kind != Decision::Kind::complete;
@@ -115,7 +115,7 @@ std::vector<Entry> admitted(std::vector<Entry> processes, const Decision& previo
   const auto veterans = std::ranges::count(processes, false, &Entry::is_newcomer);
   const auto earlier_veterans = std::ranges::count(previous.ranks, false, &Entry::is_newcomer);
   const bool had_newcomers = earlier_veterans < std::ssize(previous.ranks);
-  const bool has_lost_veteran = veterans != earlier_veterans;  // which would explain the failure
+  const bool has_lost_veteran = veterans != earlier_veterans;  // such a loss explains the failure
   const bool blames_newcomers = !has_stepped && had_newcomers && !has_lost_veteran;
   if (veterans == 0) {
     for (Entry& entry : processes) entry.is_newcomer = false;
@@ -168,7 +168,7 @@ std::optional<Rank> Decision::rank_of(const std::string& name) const {
 }
 
 std::vector<std::uint64_t> Decision::ancestors_of_next() const {
-  constexpr std::size_t max_ancestors = 256;  // a process may sleep through so many generations
+  constexpr std::size_t max_ancestors = 256;  // a suspended process can miss this many generations
   std::vector<std::uint64_t> all = ancestors;
   if (!token.empty()) all.push_back(base::hash_string(token));
   if (all.size() > max_ancestors) all.erase(all.begin());
@@ -237,7 +237,7 @@ bool RollCall::is_over(const Rules& rules) const {
   const auto was_rank = [&](const Entry& entry) { return previous.rank_of(entry.name).has_value(); };
   const std::size_t larger_side = std::ranges::max(ranks_on_side);
 
-  // A majority need not wait for hosts that have already used up the host timeout.
+  // A majority need not wait for nodes that have already been silent for the host timeout.
   const bool has_majority = 2 * larger_side > previous.ranks.size();
   const auto is_lost = [&](const Entry& entry) {
     return silent.contains(entry.name) && unreachable.contains(entry.name);
@@ -248,8 +248,8 @@ bool RollCall::is_over(const Rules& rules) const {
     const auto sign = last_sign_of_life.find(entry.name);
     return sign == last_sign_of_life.end() ? std::nullopt : std::optional(waited - sign->second);
   };
-  // A reachable rank may just be in a long step, so it gets the grace period. One lost probe among the
-  // thousands of that period must not end it.
+  // A reachable rank may just be in a long step, so it gets the grace period. Thousands of probes are sent in
+  // that period, and a single lost probe must not end it.
   const auto is_busy = [&](const Entry& entry) {
     return was_rank(entry) &&
            (!unreachable.contains(entry.name) || silence_of(entry).value_or(roll_call) < roll_call);
@@ -260,8 +260,8 @@ bool RollCall::is_over(const Rules& rules) const {
   const bool has_rank_answered = larger_side > 0;
   if (has_rank_answered) return awaited.empty() || since_first_rank >= timeout;
 
-  // Only newcomers have answered. A missing rank has the newest state, and may even still be training:
-  // its next exchange may be far off, or a writer of the store may hide the roll call from that rank.
+  // Only newcomers have answered. A missing rank has the newest state, and may even still be training: its
+  // next exchange may be far off, or an attacker may be hiding the roll call from that rank.
   if (std::ranges::any_of(awaited, was_rank)) {
     return std::ranges::none_of(awaited, [&](const Entry& entry) {
       return was_rank(entry) && silence_of(entry).value_or(waited) < rules.max_wait;
@@ -278,7 +278,8 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   std::erase_if(living, [&](const Entry& entry) { return ended.contains(entry.name); });
   if (living.empty()) return std::nullopt;
   const bool is_live = std::ranges::any_of(living, was_rank);
-  // A newcomer that has taken no step may never have met the ranks, if it was shown another decision.
+  // A newcomer without a step cannot pass the lineage on. An attacker may have shown it a different decision,
+  // so it may never have connected to the real ranks.
   const bool keeps_lineage = std::ranges::any_of(living, [&](const Entry& entry) {
     const std::optional<Rank> rank = previous.rank_of(entry.name);
     return rank && (!previous.ranks[static_cast<std::size_t>(*rank)].is_newcomer ||
@@ -304,8 +305,8 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   std::vector<Entry>& chosen = sides[strength(sides[1]) > strength(sides[0]) ? 1 : 0];
   if (std::ssize(chosen) < rules.min_ranks) return std::nullopt;
 
-  // The highest step goes first. A process that was left out may have computed the same step in another way,
-  // so it loses a tie.
+  // The highest step goes first. In a tie, a rank of the last generation wins, because a process that was
+  // left out may have reached the same step with a different model.
   std::ranges::stable_sort(chosen, std::greater(),
                            [&](const Entry& entry) { return std::pair(entry.step, was_rank(entry)); });
   if (std::vector<Entry> fewer = without_broken_links(chosen, previous); std::ssize(fewer) >= rules.min_ranks)
@@ -316,7 +317,8 @@ std::optional<Decision> RollCall::decide(const Rules& rules) const {
   const auto end = has_spares ? chosen.begin() + rules.max_ranks : chosen.end();
   decision.ranks.assign(chosen.begin(), end);
   decision.spares.assign(end, chosen.end());
-  // The ranks of a machine become neighbors, so that canonical order can add them in its shared memory.
+  // The ranks of a node get consecutive numbers, so that a reduction in canonical order can use the node's
+  // shared memory.
   const std::string first_machine = decision.ranks.front().contact.machine;
   std::ranges::stable_sort(decision.ranks, {}, [&](const Entry& entry) {
     return std::pair(entry.contact.machine != first_machine, entry.contact.machine);

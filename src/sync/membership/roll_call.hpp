@@ -11,34 +11,35 @@
 #include "net/addresses.hpp"
 #include "tutti/types.hpp"
 
-/// What processes write to the store in a roll call, and how it is decided. Nothing here communicates or
-/// reads a clock. The protocol is explained in member.cpp.
+/// The values that processes write to the store in a roll call, and the rules that decide it. Nothing here
+/// communicates or reads a clock. member.cpp explains the protocol.
 namespace tutti::membership {
 
-/// The numbers of a Port.
+/// The port numbers of the two sockets of a port; see Presence.
 struct PortNumbers {
   std::uint16_t outside = 0;
   std::uint16_t loopback = 0;
 };
 
-/// The answer of one process.
+/// The answer of one process to a roll call. A join request has the same format.
 struct Entry {
-  std::string name;           ///< a random token for its presence port; the same in all generations
+  std::string name;           ///< a random token that identifies the process in all generations
   net::Contact contact = {};  ///< without a port
   PortNumbers presence = {};
   PortNumbers group = {};  ///< for the generation that this roll call forms
-  bool is_open = true;     ///< whether other hosts could connect when it was written
+  bool is_open = true;     ///< whether other nodes could connect when the entry was written
   std::uint64_t step = 0;
-  std::uint64_t run_id = 0;  ///< of the run that its state belongs to; 0 if unknown
-  Seconds roll_call{0};      ///< the roll call timeout that it requests; the longest one applies
-  /// How long it asks to wait for a rank that can be reached, and so may only be in a long step or an
-  /// evaluation: what was left of the timeout of collectives when this process left its generation.
+  std::uint64_t run_id = 0;  ///< the run to which the process's state belongs; 0 if unknown
+  Seconds roll_call{0};      ///< the requested timeout of the roll call; the longest one applies
+  /// How long the roll call should wait for a rank that is reachable, and so may just be in a long step or an
+  /// evaluation. This is the part of the collective timeout that was left when the process left its
+  /// generation.
   Seconds grace{0};
-  bool reaches_first = true;  ///< whether it has reached the host of the first entry
-  /// Names of ranks of the last generation whose hosts it cannot reach. Empty after most failures, since
-  /// only newcomers and ranks of a generation without a step probe them all.
+  bool reaches_first = true;  ///< whether the process can reach the node of the first entry
+  /// The names of the ranks of the last generation whose nodes the process cannot reach. Only the ranks of a
+  /// generation that completed no step fill in this list.
   std::vector<std::string> cannot_reach = {};
-  bool is_newcomer = false;  ///< in a Decision: whether it has yet to complete a step with the other ranks
+  bool is_newcomer = false;  ///< in a Decision: the process has not yet completed a step with the other ranks
   std::string identity = {};
 
   std::string encode() const;
@@ -50,24 +51,24 @@ struct Entry {
 struct Decision {
   enum class Kind : std::uint8_t { generation, complete, stopped };
 
-  Kind kind = Kind::stopped;  ///< by default, as before the first generation
+  Kind kind = Kind::stopped;  ///< the default describes an empty store
   std::string identity = {};
-  std::string token = {};    ///< random; it identifies the decision, and admits ranks to its group
-  std::uint64_t run_id = 0;  ///< random; it stays the same for as long as the model is handed on
-  /// A *lineage* is a sequence of generations of which each has a rank of the one before. Its ID is the time
-  /// at which it began, in nanoseconds since 1970, so no value that was signed earlier can contain it.
+  std::string token = {};    ///< random; identifies the decision, and authenticates its ranks
+  std::uint64_t run_id = 0;  ///< random; stays the same for as long as the same model is trained
+  /// A *lineage* is a sequence of generations in which each shares a rank with the previous one. Its ID is
+  /// its start time in nanoseconds since 1970, so a value that was signed earlier cannot contain the ID.
   std::uint64_t lineage = 0;
   /// Hashes of the tokens of the latest decisions that have led to this one, oldest first.
   std::vector<std::uint64_t> ancestors = {};
   std::vector<Entry> ranks = {};  ///< without their identities
   std::vector<Entry> spares = {};
-  std::uint64_t last_step = 0;  ///< of a run that has ended; 0 if unknown
+  std::uint64_t last_step = 0;  ///< the last step of a run that has ended; 0 if unknown
 
   std::optional<Rank> rank_of(const std::string& name) const;
 
   std::vector<std::uint64_t> ancestors_of_next() const;
-  /// Whether this decision descends from another one. A decision that is replayed from an earlier run does
-  /// not, nor does one of processes from which a writer has hidden `earlier`.
+  /// Whether this decision descends from `earlier`. That is false for a decision that is replayed from an
+  /// earlier run, and for a decision by processes from which an attacker has hidden `earlier`.
   bool may_follow(const Decision& earlier) const;
 
   std::string encode() const;
@@ -79,51 +80,57 @@ struct Rules {
   Rank min_ranks = 1;
   Rank max_ranks = 0;  ///< 0: no limit
   Rank expected_ranks = 1;
-  Seconds max_wait{300};  ///< for the store, for `min_ranks`, and (by newcomers) for the old ranks
+  /// The longest wait for the store, for `min_ranks`, and by a newcomer for silent ranks.
+  Seconds max_wait{300};
 };
 
 /// What one process knows of a roll call at one moment.
 struct RollCall {
   Decision previous = {};
   std::vector<Entry> entries = {};   ///< in the order of the store
-  std::set<std::string> ended = {};  ///< processes whose presence port is gone
+  std::set<std::string> ended = {};  ///< names of processes that are known to be gone
   /// Names of processes that have not answered the last probe of this process.
   std::set<std::string> unreachable = {};
-  /// Names of ranks whose hosts had been silent for the host timeout when their generation failed.
+  /// Names of ranks whose nodes had been silent for the host timeout when their generation failed.
   std::set<std::string> silent = {};
-  bool reaches_all = false;  ///< whether this process has just reached the hosts of all entries
-  Seconds waited{0};         ///< since this process has answered
-  /// Since this process has seen the first answer of a rank of the last generation; empty if there is none.
+  bool reaches_all = false;  ///< whether this process can reach the nodes of all entries
+  Seconds waited{0};         ///< the time since this process answered
+  /// The time since this process first saw an answer from a rank of the last generation; empty until then.
   std::optional<Seconds> since_first_rank = {};
   /// By name, the value of `waited` when a missing process last proved to be alive.
   std::map<std::string, Seconds> last_sign_of_life = {};
 
   /// The ranks and spares of the last generation that have neither answered nor ended.
   std::vector<Entry> missing() const;
-  /// Whether it is time to decide.
+  /// Whether the roll call has waited long enough to decide.
   ///
-  /// A rank that is silent and still unreachable has had its time. But it may be on the other side of a
-  /// partition, and about to answer. So it is given up early only if one side has a majority already.
+  /// A rank that was silent for the host timeout and is still unreachable is probably dead. But it may also
+  /// be on the other side of a network partition, and about to answer. So the roll call ends early without
+  /// such a rank only if one side already has a majority.
   bool is_over(const Rules& rules) const;
-  /// Returns the generation of a roll call that is over, or nothing if there are too few processes for one.
+  /// Chooses the next generation once is_over() is true. Returns nothing if fewer than `min_ranks` processes
+  /// are eligible.
   ///
-  /// After a partition, those that reach the first entry are one side, and the others the second. The larger
-  /// side wins, but only if it has a rank of the last generation, provided that any has answered.
+  /// After a network partition, the processes that can reach the author of the first entry form one side, and
+  /// all others form the second side. A side with a rank of the last generation beats a side without one.
+  /// Otherwise the larger side wins.
   ///
   /// Two rules keep one faulty process from blocking progress, unless they would leave fewer than
   /// `min_ranks`. If the link between two processes is down, one of them is excluded. If a generation with
   /// newcomers fails before its first step and no other rank was lost, the next generation excludes all
   /// newcomers.
   ///
-  /// A live run keeps its ID. Otherwise the run takes that of its newest state. Processes with the state of
-  /// another run are excluded, and a state of unknown origin counts only if no better one is there. The
-  /// caller fills in Decision::token, and Decision::run_id and Decision::lineage if they are 0.
+  /// If a rank of the last generation has answered, the run keeps its ID. Otherwise the run takes the ID of
+  /// the newest checkpoint, preferring checkpoints of the store's last run. Processes with the state of
+  /// another run are excluded. A state without a run ID counts only if no rank has answered and no state has
+  /// an ID. The caller fills in Decision::token, and also Decision::run_id and Decision::lineage if they are
+  /// 0.
   std::optional<Decision> decide(const Rules& rules) const;
 };
 
-/// Describes, for the log, how a generation differs from the one before. `ended` has the names of processes
-/// that are known to have ended. `error` has ended the old generation, if it is not empty; it is named if no
-/// process has come or gone.
+/// Describes, for the log, how a generation differs from the previous one. `ended` has the names of the
+/// processes that are known to have ended. `error` is the error that ended the old generation, or empty. The
+/// description mentions the error only if no process has joined or left.
 std::string describe_change(const Decision& before, const Decision& after, const std::set<std::string>& ended,
                             const std::string& error);
 

@@ -49,7 +49,7 @@ std::vector<MemberStatus> processes_in(Ledger& ledger, const Position& position)
   return all;
 }
 
-/// Asks one process for its Activity, at all of its addresses together.
+/// Asks one process for its Activity. All addresses of the process are tried concurrently.
 class Inquiry : private base::NonCopyable {
  public:
   Inquiry(MemberStatus& member, net::Credentials credentials, const net::Contact& own)
@@ -143,13 +143,14 @@ Diagnosis diagnose_present(const MemberStatus& member, Seconds fastest) {
   if (now.phase == Phase::downloading) return {"downloading"};
   if (now.phase == Phase::joining || !member.rank) return {"joining"};
 
-  // An evaluation looks like a hang. Only the timeout tells them apart, so half of it raises the alarm.
+  // An evaluation looks like a hang until the timeout expires, so report a problem after half of the timeout.
   const Seconds alarm = std::max(now.timeout / 2, 1.5 * now.step_time);
   if (now.phase != Phase::computing && now.idle_time > alarm)
     return {now.phase == Phase::regrouping ? "regrouping" : "waiting",
             fmt::format("has seen no step and no transfer for {}", base::duration_text(now.idle_time)), true};
   if (now.phase == Phase::regrouping) return {"regrouping"};
-  // Without a Synchronizer, steps are not timed, and the program's own code has the collectives too.
+  // Without a Synchronizer, steps are not timed, and the phase `computing` includes the program's
+  // collectives. The idle time then measures the pause.
   const Seconds paused_for = now.step_time > Seconds(0) ? now.phase_time : now.idle_time;
   const bool is_paused = paused_for > std::max(noticeable_pause, 10 * now.step_time);
   const std::string pause = base::duration_text(paused_for);
@@ -231,7 +232,8 @@ void diagnose(RunStatus& run) {
     run.findings.push_back(
         fmt::format("the run waits for more members: it has {}, and needs {}", alive, min_ranks));
   }
-  // A refusal or silence of another host may come from a firewall, so only these two are certain.
+  // A firewall can cause a refusal or silence from another node. So only a departure, or a closed port on
+  // this node, proves that a member is gone.
   const auto is_gone = [](const MemberStatus& each) {
     return each.departure || each.liveness == Liveness::ended;
   };

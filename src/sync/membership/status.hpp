@@ -12,8 +12,8 @@
 #include "membership/roll_call.hpp"
 #include "tutti/membership.hpp"
 
-/// Looks at an elastic run from outside, for `tutti status`. It writes nothing to the store, and talks only
-/// to the presence threads of the members, so training does not notice it.
+/// Inspects an elastic run from outside, for `tutti status`. This code writes nothing to the store, and talks
+/// only to the control ports of the members, so it does not disturb training.
 namespace tutti::membership {
 
 /// One member, or a process that waits to become one.
@@ -21,8 +21,8 @@ struct MemberStatus {
   Entry entry = {};
   std::optional<Rank> rank = {};  ///< in the newest generation
   Liveness liveness = Liveness::unknown;
-  std::optional<std::string> departure = {};  ///< its reason, if it has left
-  std::optional<Activity> activity = {};      ///< set if it is alive
+  std::optional<std::string> departure = {};  ///< the reason, if the process has left the run
+  std::optional<Activity> activity = {};      ///< set if the process has answered
   std::string problem = {};                   ///< why a connection has failed
 
   std::string state = {};  ///< one word, from diagnose(); docs/elastic.md lists them
@@ -42,7 +42,7 @@ struct RunStatus {
 
   // diagnose() sets these.
   State state = State::stopped;
-  std::uint64_t step = 0;  ///< the highest that is known
+  std::uint64_t step = 0;  ///< the highest known step of any member
   std::vector<std::string> findings = {};
 };
 

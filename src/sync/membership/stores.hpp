@@ -10,10 +10,10 @@
 /// The stores of open_store().
 namespace tutti::membership {
 
-/// No more is read for one key, since others may be able to write to a store.
+/// The limit on the size of a value, since strangers may be able to write to a store.
 inline constexpr std::size_t max_value_bytes = 16 << 20;
 
-/// Returns the location of a store as it may appear in a message.
+/// Removes the user and password from the location of a store, so that it can appear in a message.
 std::string without_password(std::string_view location);
 
 std::shared_ptr<Store> open_folder_store(const std::string& path);

@@ -53,8 +53,8 @@ void Watcher::run() {
   base::mark_library_thread();
   std::optional<Watched> watched;
   for (Presence::Seen seen; !is_stopping_;) {
-    // A newcomer's probes wake all ranks. Polls only make up for lost probes and for other ranks' failures,
-    // so one rank does most of them.
+    // A newcomer's probes wake all ranks at once. Polling is only a fallback for lost probes and for failures
+    // of other ranks, so only rank 0 polls often.
     const bool is_eager = watched && (watched->rank == 0 || is_forming_);
     if (watched && !watched->unanswered.empty())
       presence_.await_finding(seen, Seconds(0.1));

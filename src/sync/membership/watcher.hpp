@@ -16,18 +16,21 @@
 
 namespace tutti::membership {
 
-/// The names of keys. Those of a roll call are under the generation that it forms.
+/// The names of the keys in the store. The keys of a roll call are under the generation that the roll call
+/// forms.
 namespace keys {
 
-/// The answers to a roll call. Number 0 is the first of all; ranks that come later have keys of their own.
+/// The answers to a roll call. The first process to answer writes entry(0). After that, a rank of the last
+/// generation writes entry_of_rank(), and any other process writes the next free entry().
 std::string entry(std::size_t number);
 std::string entry_of_rank(std::size_t rank);
-/// A process asks whether the ranks can reach it, and each of them replies. The name of the caller keeps an
-/// old reply from being replayed.
+/// With a join request, a newcomer asks whether the ranks can reach it, and each rank writes a reply. The key
+/// of a reply contains the name of the newcomer, so an old reply cannot be replayed.
 std::string join_request(std::size_t number);
 std::string reply(std::size_t number, const std::string& caller, std::size_t rank);
-/// The whole key with which a rank says that it has left for good. Its host may vanish next, and silence
-/// alone would keep newcomers waiting for minutes.
+/// The key with which a rank announces that it has left the run. It needs no prefix of a Position. The node
+/// of a preempted rank may vanish next, and without this key, the others would wait for the silent node until
+/// a timeout.
 std::string departure(const std::string& name);
 
 /// The value of a departure is its reason.
@@ -37,21 +40,23 @@ inline constexpr const char* does_not_reach = "no";
 
 }  // namespace keys
 
-/// The thread that reads the store for a rank, so that training needs neither a message nor the store. It
-/// - notices a roll call, and a decision without this generation;
+/// A background thread that reads the store for a rank, so that training steps never access the store. The
+/// thread
+/// - notices that a roll call has begun, or that a new generation has replaced this one;
 /// - replies to join requests; see Admission;
 /// - writes the decision again if the store has lost it;
-/// - reports ranks that end or give up while the generation forms, before they have any connection.
+/// - reports ranks that end or give up while the generation is still connecting, when no broken connection
+///   would reveal that.
 class Watcher : private base::NonCopyable {
  public:
-  /// Each function is called on the thread, with the token of the decision that it is about.
+  /// Each function is called on the Watcher's thread, with the token of the watched decision.
   struct Events {
     std::function<void(const std::string& token)> on_roll_call;
     std::function<void(const std::string& token)> on_replaced;
     std::function<void(const std::string& token, Rank rank)> on_absent;
   };
 
-  /// Rank 0 checks once in `audit_interval` that a newcomer would find the run.
+  /// Once per `audit_interval`, rank 0 checks that a newcomer would still find the run in the store.
   Watcher(Ledger& ledger, Presence& presence, Seconds audit_interval, Events events);
   ~Watcher();
 
@@ -65,7 +70,7 @@ class Watcher : private base::NonCopyable {
   struct Watched {
     Position position = {};
     std::size_t rank = 0;
-    std::size_t join_requests = 0;  ///< that it has seen
+    std::size_t join_requests = 0;  ///< how many join requests the thread has seen
     std::vector<std::pair<std::size_t, Entry>> unanswered = {};
     Seconds next_audit{0};
   };

@@ -39,8 +39,8 @@ class Client::Link {
                                               : options_.name},
              {"id", new_id()}}) {}
 
-  /// Calls exchange(connection) after this client has joined, again if the connection is lost meanwhile.
-  /// Returns the registry's answer, and throws if that is an error.
+  /// Joins if necessary, and calls exchange(connection). If the connection is lost meanwhile, reconnects and
+  /// repeats the call. Returns the registry's answer, and throws if the answer is an error.
   template <class Exchange>
   Message with_registry(const Exchange& exchange) {
     std::optional<Seconds> end;

@@ -18,10 +18,10 @@ struct ClientOptions {
   net::Address address;
   std::string secret_file = {};  ///< the same file as the registry has; empty if it has none
   std::string name = {};         ///< for the registry's log; empty: host name and process id
-  /// Longest time without any data from the registry, and longest time to reach it again.
+  /// The longest wait for data from the registry, and the longest time spent on reconnecting.
   Seconds timeout{60};
-  /// False for a registry that nobody will start again. A lost connection is then reopened only once, since
-  /// the registry also closes idle ones.
+  /// Whether to keep reconnecting until `timeout`, in case the registry is restarted. If false, a lost
+  /// connection is reopened only once, which is still needed because the registry may close idle connections.
   bool awaits_restart = true;
   std::string token = {};  ///< see ServerOptions
   /// Called on the calling thread whenever a part of a model has been sent or received.

@@ -11,7 +11,7 @@
 namespace tutti::registry {
 namespace {
 
-/// Returns the number in a string, or -1 if the text is not a finite number from 0.
+/// Parses a number. Returns -1 unless the text is a finite, non-negative number.
 double parse_number(std::string_view text) {
   double value = 0;
   return base::read_number(text, value) && std::isfinite(value) && value >= 0 ? value : -1;

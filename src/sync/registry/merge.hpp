@@ -35,7 +35,7 @@ struct MergeOptions {
 void check(const MergeOptions& options);
 
 /// Computes target = kept * shared + taken * target, with each product and the sum rounded to fp32. If `kept`
-/// is 0 and `taken` is 1, target keeps its bits.
+/// is 0 and `taken` is 1, the target stays bit-identical.
 void blend(std::span<float> target, std::span<const float> shared, double kept, double taken);
 
 /// Computes sum += factor * values.

@@ -12,8 +12,9 @@
 
 namespace tutti::registry {
 
-/// Returns the credentials of a registry and its clients. `secret_file` may be empty. So is `token` for a
-/// registry that any job may use, which has a public one. Throws InvalidArgument if the file cannot be used.
+/// Returns the credentials of a registry and its clients. `secret_file` may be empty. An empty `token`
+/// selects a public token, for a registry that any job may use. Throws InvalidArgument if the file cannot be
+/// used.
 net::Credentials make_credentials(const std::string& secret_file, const std::string& token);
 
 /// The messages between clients and their registry: JSON objects, some of them followed by parameters (fp32).

@@ -154,7 +154,8 @@ PushResult Registry::push(const ClientInfo& client, std::vector<float> parameter
   return result;
 }
 
-/// Forgets the oldest result if there are too many. Clients that were killed leave one each.
+/// Forgets the oldest entry of `last_pushes` if there are too many. Each client that was killed leaves an
+/// entry behind.
 void Registry::limit_last_pushes() {
   constexpr std::size_t max_results = 4096;
   if (state_.last_pushes.size() <= max_results) return;

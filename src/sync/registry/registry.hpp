@@ -27,7 +27,7 @@ struct SharedModel {
 };
 
 /// Holds the shared model of clients that train independently. Each pushed model is merged with a weight that
-/// falls with its staleness, so no client waits for another. Does not know the network: see `Server`.
+/// falls with its staleness, so no client waits for another. `Server` adds the network.
 ///
 /// Tuor, Lockhart, Magazzeni 2022, "Asynchronous Collaborative Learning Across Data Silos", describe the
 /// setting but not the algorithm. The merge follows Xie et al. 2019 (FedAsync): w = (1 - a) w + a x, where
@@ -37,8 +37,8 @@ struct SharedModel {
 /// n_i is the number of samples of push i, and n their sum. FedBuf subtracts the version that the client
 /// pulled; this class subtracts the current one.
 ///
-/// With alpha 1, staleness "none" and buffer 1, a push replaces the shared model to the bit. Threads may call
-/// all functions at once. A pull does not wait for a merge.
+/// With alpha 1, staleness "none" and buffer 1, a push replaces the shared model exactly. All functions are
+/// thread-safe. A pull does not wait for a merge.
 class Registry {
  public:
   /// Receives each line of the audit log, a JSON object. Never called by two threads at once.

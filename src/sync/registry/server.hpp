@@ -16,19 +16,20 @@
 namespace tutti::registry {
 
 struct ServerOptions {
-  /// Port 0 selects a free port. Host "*" listens on all addresses of this machine.
+  /// Port 0 selects a free port. Host "*" listens on all addresses of this node.
   net::Address address{"127.0.0.1", 0};
   /// A file with the secret that clients must have. It may be empty if `address` is a loopback address.
   std::string secret_file = {};
   /// Longest pause inside a message before the client counts as lost. Between messages there is no limit.
   Seconds timeout{60};
   std::size_t max_connections = 512;
-  /// For the registry of a single job: a result of net::make_token(), which its clients must have.
+  /// Restricts the registry to a single job, whose clients must present this result of net::make_token().
   std::string token = {};
 };
 
 /// Serves a registry over TCP until it is destroyed. One thread accepts connections, and each client has a
-/// thread of its own. Strangers get no thread, and only add a line to the registry's log.
+/// thread of its own. A connection that fails the handshake gets no thread, and only adds a line to the
+/// registry's log.
 class Server : private base::NonCopyable {
  public:
   /// Starts to listen. The registry must outlive the server. Throws SystemError if the address cannot be
