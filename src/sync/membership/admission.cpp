@@ -10,18 +10,18 @@
 
 namespace tutti::membership {
 
-Admission::Admission(Ledger& ledger, Presence& presence, const Position& position, JoinAttempt attempt)
-    : ledger_(ledger), presence_(presence), position_(position), attempt_(std::move(attempt)) {
+Admission::Admission(Ledger& ledger, Presence& endpoint, const Position& position, JoinAttempt attempt)
+    : ledger_(ledger), endpoint_(endpoint), position_(position), attempt_(std::move(attempt)) {
   attempt_.began_at = clock_.now();
   attempt_.peers.assign(position.decision.ranks.size(), {.last_sign_of_life = attempt_.began_at});
-  for (const Entry& rank : position.decision.ranks) presence.open_for(rank);
-  presence.forget();
+  for (const Entry& rank : position.decision.ranks) endpoint.open_for(rank);
+  endpoint.forget();
 }
 
 void Admission::send_join_request() {
   attempt_.was_turned_away = attempt_.is_turned_away();
-  presence_.follow_address(true);
-  const std::string own = presence_.entry().encode();
+  endpoint_.follow_address(true);
+  const std::string own = endpoint_.entry().encode();
   std::size_t number = join_request_ ? *join_request_ + 1 : 0;
   // Reading before proposing also skips the earlier join requests of this process, whose replies are
   // outdated.
@@ -31,18 +31,18 @@ void Admission::send_join_request() {
   join_request_ = number;
   attempt_.requested_at = clock_.now();
   for (JoinAttempt::Peer& peer : attempt_.peers) peer.reaches_us.reset();
-  presence_.probe(position_.decision.ranks, Seconds(0), true);
+  endpoint_.probe(position_.decision.ranks, Seconds(0), true);
 }
 
 Ledger::View Admission::poll() {
   const std::vector<Entry>& ranks = position_.decision.ranks;
   if (!join_request_ || attempt_.should_repeat_request(clock_.now())) send_join_request();
-  presence_.probe(
+  endpoint_.probe(
       ranks, std::min((clock_.now() - attempt_.requested_at) / 4 + Seconds(0.05), attempt_.retry_interval()));
 
   std::vector<std::string> wanted{position_.next_key(keys::entry(0))};
   for (std::size_t rank = 0; rank < ranks.size(); ++rank)
-    wanted.push_back(position_.key(keys::reply(*join_request_, presence_.name(), rank)));
+    wanted.push_back(position_.key(keys::reply(*join_request_, endpoint_.name(), rank)));
   std::vector<std::size_t> doubtful;
   for (std::size_t rank = 0; rank < ranks.size(); ++rank) {
     if (attempt_.peers[rank].has_left || attempt_.peers[rank].finding.liveness == Liveness::alive) continue;
@@ -61,7 +61,7 @@ Ledger::View Admission::poll() {
     JoinAttempt::Peer& peer = attempt_.peers[rank];
     if (peer.has_left) continue;
     const std::optional<std::string>& reply = view.values[1 + rank];
-    peer.finding = presence_.finding(ranks[rank].name);
+    peer.finding = endpoint_.finding(ranks[rank].name);
     if (has_missed_polls || peer.finding.liveness == Liveness::alive || (reply && !peer.reaches_us))
       peer.last_sign_of_life = now;
     if (reply) peer.reaches_us = *reply == keys::reaches;
@@ -108,13 +108,13 @@ std::string Admission::describe_obstacle() const {
       "All processes must be able to connect to each other: open TUTTI_PORTS in the firewalls, or behind NAT "
       "use an overlay network such as Nebula or WireGuard; see docs/elastic.md";
   const auto addresses = [](const Entry& entry) {
-    return fmt::format("{}, port {}", fmt::join(entry.contact.hosts, " or "), entry.presence.outside);
+    return fmt::format("{}, port {}", fmt::join(entry.contact.hosts, " or "), entry.control.outside);
   };
   const auto [kind, rank] = attempt_.obstacle().value();
   const Entry& entry = position_.decision.ranks[rank];
   if (kind == JoinAttempt::Obstacle::Kind::cannot_reach_us)
     return fmt::format("the process ({}) cannot connect to this one at {}. {}", entry.contact.location,
-                       addresses(presence_.entry()), advice);
+                       addresses(endpoint_.entry()), advice);
   if (kind == JoinAttempt::Obstacle::Kind::cannot_be_reached)
     return fmt::format("cannot connect to the process ({}) at {}. {}", entry.contact.location,
                        addresses(entry), advice);

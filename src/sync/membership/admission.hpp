@@ -28,7 +28,7 @@ enum class Opening : std::uint8_t { none, beside_ranks, without_ranks };
 class Admission {
  public:
   /// `position` is the generation to join. `attempt` has the settings, and no observations yet.
-  Admission(Ledger& ledger, Presence& presence, const Position& position, JoinAttempt attempt);
+  Admission(Ledger& ledger, Presence& endpoint, const Position& position, JoinAttempt attempt);
 
   /// Sends a join request if one is due, and reads the store once. Throws SystemError.
   Ledger::View poll();
@@ -47,7 +47,7 @@ class Admission {
   std::string describe_obstacle() const;
 
   Ledger& ledger_;
-  Presence& presence_;
+  Presence& endpoint_;
   const Position& position_;
   const base::SteadyClock clock_;
   JoinAttempt attempt_;

@@ -19,9 +19,9 @@ void JoinDownload::update_sources(const Decision& generation, std::span<const En
   drop_departed_sources(generation);
   for (const Entry& source : candidates) {
     if (!download_->wants_source(source.name)) continue;
-    net::Credentials credentials = presence_.credentials();
+    net::Credentials credentials = endpoint_.credentials();
     credentials.token = source.name;
-    download_->add_source(presence_.addresses_of(source), std::move(credentials));
+    download_->add_source(endpoint_.addresses_of(source), std::move(credentials));
   }
 }
 
@@ -39,7 +39,7 @@ bool JoinDownload::advance(Seconds interval) {
 
 void JoinDownload::report_activity() const {
   const bool is_running = state() == DownloadState::running;
-  presence_.activity().update([&](Activity& own) {
+  endpoint_.activity().update([&](Activity& own) {
     own.phase = is_running ? Activity::Phase::downloading : Activity::Phase::joining;
     std::tie(own.transferred_bytes, own.transfer_bytes) =
         is_running ? download_->progress() : std::pair(0.0, 0.0);

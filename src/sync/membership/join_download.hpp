@@ -18,8 +18,8 @@ namespace tutti::membership {
 class JoinDownload {
  public:
   /// See Download for `patience`.
-  JoinDownload(Presence& presence, const base::Log& log, Seconds patience)
-      : presence_(presence), log_(log), patience_(patience) {}
+  JoinDownload(Presence& endpoint, const base::Log& log, Seconds patience)
+      : endpoint_(endpoint), log_(log), patience_(patience) {}
 
   /// Without a receiver, no download ever begins.
   void set_receiver(Download::Receiver receive) { receive_ = std::move(receive); }
@@ -41,7 +41,7 @@ class JoinDownload {
  private:
   void drop_departed_sources(const Decision& generation);
 
-  Presence& presence_;
+  Presence& endpoint_;
   const base::Log& log_;
   const Seconds patience_;
   Download::Receiver receive_;

@@ -116,11 +116,11 @@ Seconds probe_interval(const Decision& decision) {
   return Seconds(0.02) + Seconds(0.01) * static_cast<double>(decision.ranks.size());
 }
 
-void await_finding_and_advance_mpi(Presence& presence, Presence::Seen& seen, Seconds limit) {
+void await_finding_and_advance_mpi(Presence& endpoint, Presence::Seen& seen, Seconds limit) {
   const auto known = seen.findings;
   while (limit > Seconds(0) && seen.findings == known) {
     const Seconds part = advance_mpi_of_session() ? std::min(limit, bootstrap::mpi_poll_interval) : limit;
-    presence.await_finding(seen, part);
+    endpoint.await_finding(seen, part);
     limit -= part;
   }
 }
@@ -157,10 +157,10 @@ Member::Member(std::shared_ptr<Store> store, const MembershipOptions& options)
       identity_(complete_identity(options.identity, network_)),
       rules_{options.min_ranks, options.max_ranks, options.expected_ranks, 15 * network_.host_timeout},
       log_(base::Level::warning, fmt::format("{}, pid {}", base::host_name(), base::process_id())),
-      presence_(store->host(), network_, log_),
-      ledger_(std::move(store), presence_.credentials().key, log_),
-      download_(presence_, log_, network_.host_timeout / 2),
-      watcher_(ledger_, presence_, network_.host_timeout / 20, events_of_watcher()) {
+      endpoint_(store->host(), network_, log_),
+      ledger_(std::move(store), endpoint_.credentials().key, log_),
+      download_(endpoint_, log_, network_.host_timeout / 2),
+      watcher_(ledger_, endpoint_, network_.host_timeout / 20, events_of_watcher()) {
   base::raise_descriptor_limit();
   activity().update([this](Activity& own) {
     own.timeout = timeout_;
@@ -170,7 +170,7 @@ Member::Member(std::shared_ptr<Store> store, const MembershipOptions& options)
 
 Member::~Member() {
   leave();
-  presence_.close();  // the watcher may be waiting for the store
+  endpoint_.close();  // the watcher may be waiting for the store
   announce_departure("its program has failed, or has ended before the run");
 }
 
@@ -241,7 +241,7 @@ Communicator* Member::next(std::uint64_t step, std::function<void(bool)> after_w
     if (opening == Opening::none) continue;
     activity().begin(Activity::Phase::regrouping);
     if (!take_part_in_roll_call(opening == Opening::without_ranks)) continue;
-    const std::optional<Rank> rank = decision().rank_of(presence_.name());
+    const std::optional<Rank> rank = decision().rank_of(endpoint_.name());
     if (rank && join(*rank)) return &*group_;
   }
   return nullptr;
@@ -307,7 +307,7 @@ void Member::abort(std::string_view reason) {
 }
 
 void Member::leave_for_good(std::string_view reason) {
-  presence_.close();
+  endpoint_.close();
   watcher_.watch({});
   abort(reason);
   announce_departure(reason);
@@ -316,7 +316,7 @@ void Member::leave_for_good(std::string_view reason) {
 void Member::announce_departure(std::string_view reason) noexcept {
   if (std::exchange(has_departed_, true) || !is_rank()) return;
   try {
-    ledger_.propose(keys::departure(presence_.name()), std::string(reason));
+    ledger_.propose(keys::departure(endpoint_.name()), std::string(reason));
   } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the others find out by their probes
   }
 }
@@ -337,7 +337,7 @@ void Member::adopt(Position position) {
 /// Reads the newest decision.
 void Member::catch_up() {
   const bool is_first_read = position_.prefix.empty();
-  if (is_first_read && has_remote_store_ && !presence_.credentials().key)
+  if (is_first_read && has_remote_store_ && !endpoint_.credentials().key)
     log_.once(base::Level::warning,
               "the store is on another host, and TUTTI_SECRET_FILE is not set, so everybody who can use the "
               "store can join this run, "
@@ -385,13 +385,13 @@ Opening Member::await_admission() {
   // If the handshake settings differ, probes cannot succeed. A rejected handshake is then the only sign of
   // life that an attacker with write access to the store cannot hide.
   const auto rejects_this_process = [&](const Entry& rank) {
-    return !can_connect && presence_.finding(rank.name).has_other_handshake;
+    return !can_connect && endpoint_.finding(rank.name).has_other_handshake;
   };
-  Admission admission(ledger_, presence_, position_,
+  Admission admission(ledger_, endpoint_, position_,
                       {.rules = rules_,
                        .host_timeout = network_.host_timeout,
                        .trusts_loopback = !has_remote_store_ && can_connect,
-                       .is_spare = std::ranges::count(decision().spares, presence_.name(), &Entry::name) > 0,
+                       .is_spare = std::ranges::count(decision().spares, endpoint_.name(), &Entry::name) > 0,
                        .has_been_rank = has_been_rank_,
                        .exclusions = exclusions_});
   for (base::Backoff backoff(poll_backoff);; call_on_wait(false)) {
@@ -402,7 +402,7 @@ Opening Member::await_admission() {
     if (const Opening opening = admission.act(download_, log_); opening != Opening::none) return opening;
     download_.report_activity();
     if (!download_.advance(poll_backoff.longest_sleep))
-      backoff.wait_once([&](Seconds sleep) { await_finding_and_advance_mpi(presence_, seen_, sleep); });
+      backoff.wait_once([&](Seconds sleep) { await_finding_and_advance_mpi(endpoint_, seen_, sleep); });
   }
 }
 
@@ -413,9 +413,9 @@ void Member::complete_download() {
 // ---- The roll call
 
 Liveness Member::await_probe(const Entry& process) {
-  for (;; await_finding_and_advance_mpi(presence_, seen_, poll_backoff.longest_sleep)) {
-    presence_.probe({&process, 1}, network_.host_timeout);
-    if (const Liveness found = presence_.finding(process.name).liveness; found != Liveness::unknown)
+  for (;; await_finding_and_advance_mpi(endpoint_, seen_, poll_backoff.longest_sleep)) {
+    endpoint_.probe({&process, 1}, network_.host_timeout);
+    if (const Liveness found = endpoint_.finding(process.name).liveness; found != Liveness::unknown)
       return found;
   }
 }
@@ -437,11 +437,11 @@ std::vector<std::string> Member::unreachable_ranks() {
 /// Step 2: writes the entry of this process, and returns its key. Also adds the first entry of the roll call,
 /// whoever has written it, to `call`.
 std::string Member::answer(RollCall& call) {
-  if (is_rank()) presence_.forget();
-  presence_.probe(decision().ranks, network_.host_timeout);
-  presence_.follow_address(false);
-  presence_.prepare_group_port();
-  Entry own = presence_.entry();
+  if (is_rank()) endpoint_.forget();
+  endpoint_.probe(decision().ranks, network_.host_timeout);
+  endpoint_.follow_address(false);
+  endpoint_.prepare_group_port();
+  Entry own = endpoint_.entry();
   own.step = step_;
   own.run_id = run_id_;
   own.roll_call = network_.host_timeout / 2;
@@ -451,8 +451,8 @@ std::string Member::answer(RollCall& call) {
   std::string key = position_.next_key(keys::entry(0));
   const Entry& first = call.entries.emplace_back(Entry::decode(propose(key, own.encode())));
   if (first.name != own.name) {
-    presence_.open_for(first);
-    own.is_open = presence_.entry().is_open;
+    endpoint_.open_for(first);
+    own.is_open = endpoint_.entry().is_open;
     const Liveness liveness = await_probe(first);
     if (liveness == Liveness::alive && !is_rank())
       require_same_run(first.identity, first.step > 0 ? first.run_id : 0);
@@ -466,7 +466,7 @@ std::string Member::answer(RollCall& call) {
                                     : keys::entry(++number));
     } while (Entry::decode(propose(key, own.encode())).name != own.name && !rank);
   }
-  if (!is_rank()) presence_.probe(decision().ranks, Seconds(0), true);
+  if (!is_rank()) endpoint_.probe(decision().ranks, Seconds(0), true);
   return key;
 }
 
@@ -474,9 +474,9 @@ std::string Member::answer(RollCall& call) {
 /// that has answered is known to be either eligible or excluded.
 bool Member::record_liveness(RollCall& call, Seconds since_last_entry, bool are_ranks_gone) {
   const std::vector<Entry> missing = call.missing();
-  presence_.probe(missing, probe_interval(decision()));
+  endpoint_.probe(missing, probe_interval(decision()));
   for (const Entry& process : missing) {
-    const Liveness liveness = presence_.finding(process.name).liveness;
+    const Liveness liveness = endpoint_.finding(process.name).liveness;
     if (liveness == Liveness::ended || liveness == Liveness::refused) call.ended.insert(process.name);
     if (liveness == Liveness::alive) call.last_sign_of_life[process.name] = call.waited;
     if (liveness == Liveness::unreachable || liveness == Liveness::mute)
@@ -487,8 +487,8 @@ bool Member::record_liveness(RollCall& call, Seconds since_last_entry, bool are_
   bool is_settled = true;
   call.reaches_all = true;
   for (const Entry& process : call.entries) {
-    const Liveness liveness = presence_.finding(process.name).liveness;
-    presence_.probe({&process, 1}, (liveness == Liveness::alive ? 10 : 1) * probe_interval(decision()));
+    const Liveness liveness = endpoint_.finding(process.name).liveness;
+    endpoint_.probe({&process, 1}, (liveness == Liveness::alive ? 10 : 1) * probe_interval(decision()));
     // A process opens its ports to other nodes only after it has read an entry from another node. A busy
     // process answers probes late.
     const bool may_answer_soon =
@@ -560,7 +560,7 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
       numbered_entries += i <= look_ahead ? 1 : 0;
       Entry entry = Entry::decode(*view.values[i]);
       if (std::ranges::count(call.entries, entry.name, &Entry::name) > 0) continue;
-      presence_.open_for(entry);
+      endpoint_.open_for(entry);
       call.entries.push_back(std::move(entry));
       last_entry_at = clock_.now();
       backoff.reset();
@@ -592,7 +592,7 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
     if (!is_over && call.waited > network_.host_timeout && !std::exchange(has_warned, true))
       warn_about_missing(call);
     call_on_wait(is_over);
-    backoff.wait_once([&](Seconds sleep) { await_finding_and_advance_mpi(presence_, seen_, sleep); });
+    backoff.wait_once([&](Seconds sleep) { await_finding_and_advance_mpi(endpoint_, seen_, sleep); });
   }
 }
 
@@ -608,7 +608,7 @@ void Member::warn_about_missing(const RollCall& call) const {
 /// Describes the change of members for the log, updates the failure counters, and adopts the decision.
 void Member::conclude(RollCall& call, Decision next) {
   const auto entry_in = [this](const Decision& generation) -> const Entry* {
-    const std::optional<Rank> rank = generation.rank_of(presence_.name());
+    const std::optional<Rank> rank = generation.rank_of(endpoint_.name());
     return rank ? &generation.ranks[static_cast<std::size_t>(*rank)] : nullptr;
   };
   const Entry* const before = entry_in(decision());
@@ -619,8 +619,8 @@ void Member::conclude(RollCall& call, Decision next) {
     const bool is_first = own == next.ranks.data();
     for (const Entry& rank : decision().ranks) {
       if (next.rank_of(rank.name)) continue;
-      if (is_first && presence_.finding(rank.name).liveness == Liveness::alive) presence_.probe_again(rank);
-      const Liveness liveness = is_first ? await_probe(rank) : presence_.finding(rank.name).liveness;
+      if (is_first && endpoint_.finding(rank.name).liveness == Liveness::alive) endpoint_.probe_again(rank);
+      const Liveness liveness = is_first ? await_probe(rank) : endpoint_.finding(rank.name).liveness;
       if (liveness == Liveness::ended || liveness == Liveness::refused) call.ended.insert(rank.name);
       if (liveness == Liveness::mute) call.ended.erase(rank.name);
     }
@@ -641,7 +641,7 @@ void Member::conclude(RollCall& call, Decision next) {
       log_(base::Level::warning,
            "generation {} has formed without this process, which will try to join it{}{}",
            position_.generation + 1, last_error_.empty() ? "" : "; its last error was: ", last_error_);
-    presence_.take_group_port(true);
+    endpoint_.take_group_port(true);
   }
   adopt({.root = position_.root,
          .prefix = position_.prefix,
@@ -662,7 +662,7 @@ void Member::warn_about_steps(const Decision& next) const {
          "was not saved by this "
          "run; to start from it, end all processes, and start this one first",
          step_, first.step);
-  if (first.name != presence_.name() || decision().run_id != next.run_id || !may_lose_steps) return;
+  if (first.name != endpoint_.name() || decision().run_id != next.run_id || !may_lose_steps) return;
   if (survivor == next.ranks.end())
     log_(base::Level::warning,
          "all ranks of the run have ended, so it goes on after step {}, {}. If another host has a newer "
@@ -683,20 +683,20 @@ bool Member::join(Rank rank) {
   const std::vector<Entry>& ranks = decision().ranks;
   const bool is_on_one_host = std::ranges::all_of(
       ranks, [&](const Entry& each) { return each.contact.stack == ranks.front().contact.stack; });
-  net::AddressBook book{.rank = rank, .contacts = {}, .credentials = presence_.credentials()};
+  net::AddressBook book{.rank = rank, .contacts = {}, .credentials = endpoint_.credentials()};
   book.credentials.token = decision().token;
   for (const Entry& each : ranks) {
-    presence_.open_for(each);
-    const Finding finding = presence_.finding(each.name);
+    endpoint_.open_for(each);
+    const Finding finding = endpoint_.finding(each.name);
     if (finding.liveness != Liveness::alive)
-      presence_.probe_again(each);  // the process may have opened its port since the last probe
+      endpoint_.probe_again(each);  // the process may have opened its port since the last probe
     net::Contact& contact = book.contacts.emplace_back(each.contact);
     contact.port = is_on_one_host ? each.group.loopback : each.group.outside;
     if (is_on_one_host) contact.local_host = "127.0.0.1";
     std::stable_partition(contact.hosts.begin(), contact.hosts.end(),
                           [&](const std::string& host) { return host == finding.host; });
   }
-  net::Socket listener = presence_.take_group_port(is_on_one_host);
+  net::Socket listener = endpoint_.take_group_port(is_on_one_host);
   if (ranks.size() > 1) book.listener = std::move(listener);
   last_error_.clear();
   try {

@@ -101,9 +101,9 @@ class Member : private base::NonCopyable {
   /// step that was passed to next(); see RollCall::decide().
   bool state_counts() const { return run_id_ == run_id(); }
 
-  Uploads& uploads() { return presence_.uploads(); }
+  Uploads& uploads() { return endpoint_.uploads(); }
 
-  SharedActivity& activity() { return presence_.activity(); }
+  SharedActivity& activity() { return endpoint_.activity(); }
 
   /// Makes this process download the global model from the nearest ranks before it interrupts their
   /// generation; see Download.
@@ -128,7 +128,7 @@ class Member : private base::NonCopyable {
   const Decision& decision() const { return position_.decision; }
 
   /// Whether this process is a rank of the newest generation that it knows.
-  bool is_rank() const { return decision().rank_of(presence_.name()).has_value(); }
+  bool is_rank() const { return decision().rank_of(endpoint_.name()).has_value(); }
 
   void adopt(Position position);
   void catch_up();
@@ -160,7 +160,7 @@ class Member : private base::NonCopyable {
   const Rules rules_;
   const base::Log log_;
   const base::SteadyClock clock_;
-  Presence presence_;
+  Presence endpoint_;
   Presence::Seen seen_;
   Ledger ledger_;
 

@@ -54,13 +54,13 @@ Presence::Port Presence::make_port(net::Contact& contact) const {
 
 void Presence::bind() {
   listeners_.clear();
-  presence_ = {};
+  control_ = {};
   group_ = {};
   route_ = route_towards(common_host_);
   networks_ = net::describe_networks();
-  presence_ = make_port(contact_);
-  listen_on(presence_.loopback);
-  if (is_open_) listen_on(presence_.outside);
+  control_ = make_port(contact_);
+  listen_on(control_.loopback);
+  if (is_open_) listen_on(control_.outside);
 }
 
 void Presence::listen_on(std::unique_ptr<net::Stream>& socket) {
@@ -74,7 +74,7 @@ Entry Presence::entry() const {
   const std::scoped_lock lock(mutex_);
   return {.name = name(),
           .contact = contact_,
-          .presence = presence_.numbers,
+          .control = control_.numbers,
           .group = group_.numbers,
           .is_open = is_open_};
 }
@@ -83,11 +83,11 @@ void Presence::open_for(const Entry& other) {
   const std::scoped_lock lock(mutex_);
   if (is_open_ || is_closed_ || other.contact.stack == contact_.stack) return;
   // Open the group port first, because a process may connect to it as soon as its probe has succeeded.
-  for (const Port* const port : {&group_, &presence_}) {
+  for (const Port* const port : {&group_, &control_}) {
     if (port->outside) port->outside->socket().start_listening();
   }
   is_open_ = true;
-  if (presence_.outside) listen_on(presence_.outside);
+  if (control_.outside) listen_on(control_.outside);
 }
 
 void Presence::follow_address(bool all_networks) {
@@ -104,7 +104,7 @@ void Presence::close() {
     const std::scoped_lock lock(mutex_);
     is_closed_ = true;
     listeners_.clear();
-    presence_ = {};
+    control_ = {};
     group_ = {};
   }
   interrupt_.raise();
@@ -133,19 +133,19 @@ Liveness liveness_without_proof(bool is_accepted, bool was_refused, bool is_on_t
   return is_on_this_host ? Liveness::ended : Liveness::refused;
 }
 
-std::vector<net::Address> presence_addresses(const Entry& process, const net::Contact& from) {
-  if (process.contact.stack == from.stack) return {{loopback_host, process.presence.loopback}};
+std::vector<net::Address> control_addresses(const Entry& process, const net::Contact& from) {
+  if (process.contact.stack == from.stack) return {{loopback_host, process.control.loopback}};
   std::vector<net::Address> addresses;
   for (const std::string& host : process.contact.hosts) {
     // Two nodes can have the same address on a private network, such as Docker's. Skip such an address, since
     // it leads back to this node.
-    if (net::source_address_towards(host) != host) addresses.emplace_back(host, process.presence.outside);
+    if (net::source_address_towards(host) != host) addresses.emplace_back(host, process.control.outside);
   }
   return addresses;
 }
 
 std::vector<net::Address> Presence::all_addresses_of(const Entry& process) const {
-  std::vector<net::Address> addresses = presence_addresses(process, contact_);
+  std::vector<net::Address> addresses = control_addresses(process, contact_);
   const auto known = targets_.find(process.name);
   if (known != targets_.end())
     std::stable_partition(addresses.begin(), addresses.end(),
@@ -165,8 +165,8 @@ void Presence::probe(std::span<const Entry> processes, Seconds max_age, bool has
     if (process.name == name()) continue;
     Target& target = targets_.try_emplace(process.name, Target{.entry = process}).first->second;
     const bool has_moved = target.entry.contact.hosts != process.contact.hosts ||
-                           target.entry.presence.outside != process.presence.outside ||
-                           target.entry.presence.loopback != process.presence.loopback;
+                           target.entry.control.outside != process.control.outside ||
+                           target.entry.control.loopback != process.control.loopback;
     if (has_moved) target = {.entry = process};
     const bool is_due = target.dials.empty() && (!target.ended || now - *target.ended >= max_age);
     if (is_due || has_news) start(target, has_news);

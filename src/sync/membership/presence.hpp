@@ -43,7 +43,7 @@ struct Finding {
 };
 
 /// Returns the addresses at which the process `from` may reach the control port of `process`.
-std::vector<net::Address> presence_addresses(const Entry& process, const net::Contact& from);
+std::vector<net::Address> control_addresses(const Entry& process, const net::Contact& from);
 
 /// The network endpoint of a process outside of any communicator. Its *control port* answers liveness probes,
 /// serves the model to newcomers (Uploads), and reports the Activity to `tutti status`. The class also probes
@@ -155,7 +155,7 @@ class Presence : private base::NonCopyable {
   std::string route_;         ///< the address that leads to the common host; may be empty
   std::string networks_;      ///< the networks of this node when the ports were bound
   net::Contact contact_ = net::Contact::of_this_process();
-  Port presence_;  ///< the control port's sockets that do not listen yet
+  Port control_;  ///< the control port's sockets that do not listen yet
   Port group_;
   std::list<net::Listener> listeners_;
   std::map<std::string, Target> targets_;

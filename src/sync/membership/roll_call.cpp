@@ -130,7 +130,7 @@ std::vector<Entry> admitted(std::vector<Entry> processes, const Decision& previo
 std::string Entry::encode() const {
   return Json{{"name", name},
               {"contact", contact.encode()},
-              {"presence", {presence.outside, presence.loopback}},
+              {"presence", {control.outside, control.loopback}},
               {"group", {group.outside, group.loopback}},
               {"is open", is_open},
               {"step", step},
@@ -148,7 +148,7 @@ Entry Entry::decode(const std::string& encoded) {
   return decode_fields(encoded, [](const Json& fields) {
     return Entry{.name = token_in(fields.at("name")),
                  .contact = net::Contact::decode(fields.at("contact").get<std::string>()),
-                 .presence = ports_in(fields.at("presence")),
+                 .control = ports_in(fields.at("presence")),
                  .group = ports_in(fields.at("group")),
                  .is_open = fields.at("is open").get<bool>(),
                  .step = fields.at("step").get<std::uint64_t>(),

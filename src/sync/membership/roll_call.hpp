@@ -25,7 +25,7 @@ struct PortNumbers {
 struct Entry {
   std::string name;           ///< a random token that identifies the process in all generations
   net::Contact contact = {};  ///< without a port
-  PortNumbers presence = {};
+  PortNumbers control = {};
   PortNumbers group = {};  ///< for the generation that this roll call forms
   bool is_open = true;     ///< whether other nodes could connect when the entry was written
   std::uint64_t step = 0;

@@ -57,7 +57,7 @@ class Inquiry : private base::NonCopyable {
     const Entry& entry = member.entry;
     credentials_.token = entry.name;
     is_local_ = entry.contact.stack == own.stack;
-    for (const net::Address& address : presence_addresses(entry, own))
+    for (const net::Address& address : control_addresses(entry, own))
       dials_.emplace_back(std::vector{address}, credentials_, net::Hello{.purpose = net::Purpose::status});
   }
 

@@ -28,16 +28,16 @@ std::string keys::departure(const std::string& name) {
   return fmt::format("left/{:.16}", name);
 }
 
-Watcher::Watcher(Ledger& ledger, Presence& presence, Seconds audit_interval, Events events)
+Watcher::Watcher(Ledger& ledger, Presence& endpoint, Seconds audit_interval, Events events)
     : ledger_(ledger),
-      presence_(presence),
+      endpoint_(endpoint),
       audit_interval_(audit_interval),
       events_(std::move(events)),
       thread_([this] { run(); }) {}
 
 Watcher::~Watcher() {
   is_stopping_ = true;
-  presence_.wake();
+  endpoint_.wake();
   thread_.join();
 }
 
@@ -46,7 +46,7 @@ void Watcher::watch(const Position& position) {
     const std::scoped_lock lock(mutex_);
     new_position_ = position;
   }
-  presence_.wake();
+  endpoint_.wake();
 }
 
 void Watcher::run() {
@@ -57,11 +57,11 @@ void Watcher::run() {
     // of other ranks, so only rank 0 polls often.
     const bool is_eager = watched && (watched->rank == 0 || is_forming_);
     if (watched && !watched->unanswered.empty())
-      presence_.await_finding(seen, Seconds(0.1));
+      endpoint_.await_finding(seen, Seconds(0.1));
     else
-      presence_.await_news(seen, Seconds(is_eager ? 0.1 : 1.0));
+      endpoint_.await_news(seen, Seconds(is_eager ? 0.1 : 1.0));
     if (const std::scoped_lock lock(mutex_); new_position_) {
-      const std::optional<Rank> rank = new_position_->decision.rank_of(presence_.name());
+      const std::optional<Rank> rank = new_position_->decision.rank_of(endpoint_.name());
       watched.reset();
       if (rank)
         watched = {.position = std::move(*new_position_),
@@ -96,14 +96,14 @@ bool Watcher::look(Watched& watched) {
   if (view.values[1]) {
     const std::size_t number = watched.join_requests++;
     const Entry& caller = watched.unanswered.emplace_back(number, Entry::decode(*view.values[1])).second;
-    presence_.open_for(caller);
-    presence_.probe_again(caller);
+    endpoint_.open_for(caller);
+    endpoint_.probe_again(caller);
   }
   if (is_forming) {
-    presence_.probe(ranks, Seconds(0.1) + Seconds(0.01) * static_cast<double>(ranks.size()));
+    endpoint_.probe(ranks, Seconds(0.1) + Seconds(0.01) * static_cast<double>(ranks.size()));
     const std::string first = view.values[0] ? Entry::decode(*view.values[0]).name : "";
     for (std::size_t rank = 0; rank < ranks.size(); ++rank) {
-      const Liveness liveness = presence_.finding(ranks[rank].name).liveness;
+      const Liveness liveness = endpoint_.finding(ranks[rank].name).liveness;
       const bool is_absent = view.values[2 + rank] || ranks[rank].name == first ||
                              liveness == Liveness::ended || liveness == Liveness::refused;
       if (is_absent && rank != watched.rank) events_.on_absent(token, static_cast<Rank>(rank));
@@ -126,9 +126,9 @@ bool Watcher::look(Watched& watched) {
 void Watcher::answer_join_requests(Watched& watched) {
   for (auto request = watched.unanswered.begin(); request != watched.unanswered.end();) {
     const auto& [number, caller] = *request;
-    const Liveness liveness = presence_.finding(caller.name).liveness;
+    const Liveness liveness = endpoint_.finding(caller.name).liveness;
     if (liveness == Liveness::unknown) {
-      presence_.probe({&caller, 1}, Seconds(0));  // Presence::forget() may have cancelled it
+      endpoint_.probe({&caller, 1}, Seconds(0));  // Presence::forget() may have cancelled it
       ++request;
       continue;
     }
@@ -136,7 +136,7 @@ void Watcher::answer_join_requests(Watched& watched) {
     ledger_.propose(watched.position.key(keys::reply(number, caller.name, watched.rank)),
                     is_reached ? keys::reaches : keys::does_not_reach);
     request = watched.unanswered.erase(request);
-    presence_.wake();  // another join request may be waiting
+    endpoint_.wake();  // another join request may be waiting
   }
 }
 

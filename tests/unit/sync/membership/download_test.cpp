@@ -28,10 +28,10 @@ std::string padding_of(std::size_t size) {
 
 struct Provider {
   explicit Provider(Seconds lifetime = Seconds(600))
-      : presence("", {.host_timeout = lifetime}, base::Log(base::Level::error, "")) {}
+      : endpoint("", {.host_timeout = lifetime}, base::Log(base::Level::error, "")) {}
 
   void send_snapshots(int value, std::size_t part_bytes = 100) {
-    presence.uploads().send_snapshots([&](base::Range parts) {
+    endpoint.uploads().send_snapshots([&](base::Range parts) {
       sent_parts += parts.size();
       return fmt::format("= {} {} {} ", value, parts.first, parts.last) +
              padding_of(parts.size() * part_bytes);
@@ -44,12 +44,12 @@ struct Provider {
       return fmt::format("+ {} {} {} ", change, parts.first, parts.last) +
              padding_of(parts.size() * part_bytes);
     };
-    presence.uploads().send_records(record_of, max_backlog);
+    endpoint.uploads().send_records(record_of, max_backlog);
   }
 
   /// Returns this provider's sockets with getsockname(), and those of its readers with getpeername().
   std::vector<int> sockets(int (*get_name)(int, sockaddr*, socklen_t*)) {
-    const std::uint16_t port = presence.addresses_of(presence.entry()).front().port;
+    const std::uint16_t port = endpoint.addresses_of(endpoint.entry()).front().port;
     std::vector<int> found;
     for (int descriptor = 3; descriptor < 1024; ++descriptor) {
       sockaddr_in name{};
@@ -74,7 +74,7 @@ struct Provider {
               0);
   }
 
-  membership::Presence presence;
+  membership::Presence endpoint;
   std::size_t sent_parts = 0;
   std::size_t recorded_parts = 0;
 };
@@ -87,7 +87,7 @@ struct Follower {
   }
 
   void add(Provider& provider) {
-    membership::Presence& source = provider.presence;
+    membership::Presence& source = provider.endpoint;
     download.add_source(source.addresses_of(source.entry()), source.credentials());
   }
 
@@ -110,14 +110,14 @@ struct Follower {
   }
 
   void await_request_at(Provider& provider) {
-    while (!provider.presence.uploads().has_request()) advance();
+    while (!provider.endpoint.uploads().has_request()) advance();
   }
 
   /// Returns how many steps of the provider that has taken.
   int catch_up_with(Provider& provider) {
     int steps = 0;
     for (; !download.has_caught_up(); advance()) {
-      if (!provider.presence.uploads().has_request()) continue;
+      if (!provider.endpoint.uploads().has_request()) continue;
       provider.send_snapshots(1);
       ++steps;
     }
@@ -178,7 +178,7 @@ TEST_CASE("a download from several sources repeats only the parts that are lost 
     providers.pop_front();
   } else {
     value += 1000;
-    providers.front().presence.uploads().invalidate();
+    providers.front().endpoint.uploads().invalidate();
     providers.front().sent_parts = 0;
     std::for_each(++providers.begin(), providers.end(), [](Provider& each) { each.send_records(1000); });
   }
@@ -211,13 +211,13 @@ TEST_CASE("a download does not wait for a thin uplink while a fast source is idl
   const Seconds began = base::SteadyClock().now();
   for (; follower.parts_with(1) < model_parts - 1; follower.advance()) fast.send_snapshots(1, part_bytes);
   const Seconds time_of_fast = base::SteadyClock().now() - began;
-  while (!fast.presence.uploads().has_request() && !follower.download.has_caught_up()) follower.advance();
+  while (!fast.endpoint.uploads().has_request() && !follower.download.has_caught_up()) follower.advance();
   CHECK(follower.download.seconds_per_byte() < 2 * time_of_fast.count() / (model_parts * part_bytes));
-  CHECK_FALSE(follower.download.wants_source(slow.presence.name()));
+  CHECK_FALSE(follower.download.wants_source(slow.endpoint.name()));
   follower.catch_up_with(fast);
   CHECK(follower.parts_with(1) == model_parts);
-  follower.download.keep_sources([&](const std::string& name) { return name != fast.presence.name(); });
-  CHECK(follower.download.wants_source(slow.presence.name()));
+  follower.download.keep_sources([&](const std::string& name) { return name != fast.endpoint.name(); });
+  CHECK(follower.download.wants_source(slow.endpoint.name()));
 }
 
 TEST_CASE("a download over a fast link takes three steps of its source") {
@@ -240,7 +240,7 @@ TEST_CASE("a reader is not held back once the others wait for it") {
   Provider provider;
   Follower follower(provider, Seconds(30));
   follower.catch_up_with(provider);
-  provider.presence.uploads().hold_back_slower_than(0);
+  provider.endpoint.uploads().hold_back_slower_than(0);
   provider.send_records(1, 1 << 30, 200'000);
   while (follower.download.seconds_per_byte() == 0) {
     std::this_thread::sleep_for(Seconds(0.2));
@@ -298,7 +298,7 @@ TEST_CASE("a source drops a reader that is too far behind") {
   for (int i = 0; i < 100; ++i) provider.send_records(1, 500);
   while (follower.download.has_sources() && follower.parts_with(101) == 0) follower.advance();
   CHECK_FALSE(follower.download.has_sources());
-  CHECK_FALSE(follower.download.wants_source(provider.presence.name()));
+  CHECK_FALSE(follower.download.wants_source(provider.endpoint.name()));
 }
 
 TEST_CASE("a download waits for a busy source, and reports its progress", "[slow]") {

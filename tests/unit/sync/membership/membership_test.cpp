@@ -606,7 +606,7 @@ TEST_CASE("only a process itself can answer for its port") {
   predecessor.name = net::make_token();
   check(predecessor, membership::Liveness::ended);
   const net::Socket proxy = net::Socket::listen({"127.0.0.1", 0});
-  predecessor.presence.loopback = proxy.local().port;
+  predecessor.control.loopback = proxy.local().port;
   check(predecessor, membership::Liveness::mute);
 }
 
@@ -668,7 +668,7 @@ TEST_CASE("a restart does not wait for the silent host of a rank that has left")
   std::optional<Membership> first(std::in_place, store);
   REQUIRE(first->next(0) != nullptr);
   membership::Ledger ledger(store, {}, base::Log(base::Level::error, ""));
-  const std::uint16_t port = ledger.read_newest()->decision.ranks.front().presence.loopback;
+  const std::uint16_t port = ledger.read_newest()->decision.ranks.front().control.loopback;
   first.reset();
   const net::Socket silent = net::Socket::listen({"127.0.0.1", port});
   // Silence alone would keep it waiting for ten minutes, which is longer than the test may take.
@@ -689,7 +689,7 @@ TEST_CASE("a roll call does not wait for the silent node of a rank that has left
   const membership::Entry entry =
       ledger.read_newest()->decision.ranks.at(static_cast<std::size_t>(preempted.rank()));
   membership::Member::of(preempted).leave_for_good(membership::keys::orderly_departure);
-  const net::Socket silent = net::Socket::listen({"127.0.0.1", entry.presence.loopback});
+  const net::Socket silent = net::Socket::listen({"127.0.0.1", entry.control.loopback});
   const base::SteadyClock clock;
   const Seconds begin = clock.now();
   REQUIRE(survivor.next(1) != nullptr);
@@ -741,12 +741,12 @@ TEST_CASE("descriptors and threads do not grow over many generations") {
 }
 
 TEST_CASE("the watcher of a process that has left the run does not spin") {
-  membership::Presence presence("", {}, base::Log(base::Level::error, "test"));
-  presence.close();
+  membership::Presence endpoint("", {}, base::Log(base::Level::error, "test"));
+  endpoint.close();
   membership::Presence::Seen seen;
-  presence.await_news(seen, Seconds(0));
+  endpoint.await_news(seen, Seconds(0));
   const base::SteadyClock clock;
   const Seconds begin = clock.now();
-  presence.await_news(seen, Seconds(0.02));
+  endpoint.await_news(seen, Seconds(0.02));
   CHECK(clock.now() - begin > Seconds(0.01));
 }

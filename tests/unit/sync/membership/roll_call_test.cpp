@@ -266,7 +266,7 @@ TEST_CASE("a newcomer hands on the lineage only after a step with the other rank
 
 TEST_CASE("entries and decisions survive their encoding") {
   const Entry first{.name = net::make_token(),
-                    .presence = {1, 2},
+                    .control = {1, 2},
                     .group = {3, 4},
                     .is_open = false,
                     .step = 5,
