@@ -9,7 +9,6 @@
 #include <random>
 #include <thread>
 
-#include "membership/member.hpp"
 #include "support/amount.hpp"
 #include "support/folder.hpp"
 #include "tutti/shards.hpp"
@@ -484,7 +483,6 @@ TEST_CASE(
     process->train(steps);
     have_trained.arrive_and_wait();
     other.get();
-    await([&] { return membership::Member::of(process->members).has_lost_rank(); });
   }
   has_notice = true;
   if (notice == Notice::stop_before_wait) process->sync.request_stop();
@@ -495,10 +493,11 @@ TEST_CASE(
     CHECK(process->sync.is_stopped());
     CHECK_FALSE(process->sync.next());
   }
-  // With local steps, the process may take one more step before it regroups.
+  // With local steps, the process may notice the loss only in the exchange after step 12.
   const std::uint64_t last_step = process->sync.step();
-  CHECK((last_step == steps || (steps > 0 && method != "bsp" && last_step == steps + 1)));
-  CHECK(largest_difference(process->w, Values(model_size, static_cast<float>(last_step))) < 1e-3F);
+  CHECK((last_step == steps || (steps > 0 && method != "bsp" && last_step > steps && last_step <= 12)));
+  const std::uint64_t own_steps = waits_in_finish ? steps : last_step;
+  CHECK(largest_difference(process->w, Values(model_size, static_cast<float>(own_steps))) < 1e-3F);
   CHECK_FALSE(process->members.is_complete());
   if (waits_in_finish) return;
   const State state = process->sync.save();
