@@ -277,8 +277,9 @@ class TUTTI_API Synchronizer {
   ///   SyncOptions::steps, or without them after request_stop(), later processes can resume the run. To go
   ///   alone, as after the notice of a spot machine, call leave().
   /// - next() and finish() throw the errors of Membership::next(), after which save() still works, and
-  ///   PeerLostError if the run has ended without this process. MembershipOptions::on_wait may also call
-  ///   save().
+  ///   PeerLostError if the run has ended without this process. MembershipOptions::on_wait may call save(),
+  ///   request_stop() and leave(). leave() ends the wait, and so does request_stop() once there are fewer
+  ///   than `min_ranks` members. The process has then left the run, and next() reports an ordinary stop.
   Synchronizer(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options = {});
   /// Makes all ranks of `site` one member of an elastic run. Sites may differ in size. Each rank has the
   /// whole model and a Membership of its own, whose rank() and size() count sites. Collective.
