@@ -49,8 +49,8 @@ struct Activity {
   static Activity decode(const std::string& encoded);
 };
 
-/// Passes the Activity from the training thread to the thread of Presence, which can therefore answer even
-/// while training hangs. Thread-safe.
+/// Passes the Activity from the training thread to the thread of ControlEndpoint, which can therefore answer
+/// even while training hangs. Thread-safe.
 class SharedActivity {
  public:
   /// Calls change(activity) under the lock.

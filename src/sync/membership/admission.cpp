@@ -10,7 +10,7 @@
 
 namespace tutti::membership {
 
-Admission::Admission(Ledger& ledger, Presence& endpoint, const Position& position, JoinAttempt attempt)
+Admission::Admission(Ledger& ledger, ControlEndpoint& endpoint, const Position& position, JoinAttempt attempt)
     : ledger_(ledger), endpoint_(endpoint), position_(position), attempt_(std::move(attempt)) {
   attempt_.began_at = clock_.now();
   attempt_.peers.assign(position.decision.ranks.size(), {.last_sign_of_life = attempt_.began_at});

@@ -9,10 +9,10 @@
 
 #include "base/clock.hpp"
 #include "base/log.hpp"
+#include "membership/control_endpoint.hpp"
 #include "membership/join_attempt.hpp"
 #include "membership/join_download.hpp"
 #include "membership/ledger.hpp"
-#include "membership/presence.hpp"
 
 namespace tutti::membership {
 
@@ -28,7 +28,7 @@ enum class Opening : std::uint8_t { none, beside_ranks, without_ranks };
 class Admission {
  public:
   /// `position` is the generation to join. `attempt` has the settings, and no observations yet.
-  Admission(Ledger& ledger, Presence& endpoint, const Position& position, JoinAttempt attempt);
+  Admission(Ledger& ledger, ControlEndpoint& endpoint, const Position& position, JoinAttempt attempt);
 
   /// Sends a join request if one is due, and reads the store once. Throws SystemError.
   Ledger::View poll();
@@ -47,7 +47,7 @@ class Admission {
   std::string describe_obstacle() const;
 
   Ledger& ledger_;
-  Presence& endpoint_;
+  ControlEndpoint& endpoint_;
   const Position& position_;
   const base::SteadyClock clock_;
   JoinAttempt attempt_;

@@ -46,8 +46,8 @@ inline constexpr std::size_t model_parts = 64;
 /// A rate limiter may let a burst of this many bytes through at full speed.
 inline constexpr double burst_bytes = 256 << 10;
 
-/// The source's side of all downloads. The thread of Presence calls accept() and serve(), and the training
-/// thread calls the other functions.
+/// The source's side of all downloads. The thread of ControlEndpoint calls accept() and serve(), and the
+/// training thread calls the other functions.
 class Uploads : private base::NonCopyable {
  public:
   /// Returns the message for some consecutive parts. It is called without a lock.

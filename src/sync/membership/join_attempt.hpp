@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "base/clock.hpp"
-#include "membership/presence.hpp"
+#include "membership/control_endpoint.hpp"
 #include "membership/roll_call.hpp"
 
 namespace tutti::membership {

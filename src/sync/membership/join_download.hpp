@@ -6,9 +6,9 @@
 #include <utility>
 
 #include "base/log.hpp"
+#include "membership/control_endpoint.hpp"
 #include "membership/download.hpp"
 #include "membership/join_attempt.hpp"
-#include "membership/presence.hpp"
 
 namespace tutti::membership {
 
@@ -18,7 +18,7 @@ namespace tutti::membership {
 class JoinDownload {
  public:
   /// See Download for `patience`.
-  JoinDownload(Presence& endpoint, const base::Log& log, Seconds patience)
+  JoinDownload(ControlEndpoint& endpoint, const base::Log& log, Seconds patience)
       : endpoint_(endpoint), log_(log), patience_(patience) {}
 
   /// Without a receiver, no download ever begins.
@@ -41,7 +41,7 @@ class JoinDownload {
  private:
   void drop_departed_sources(const Decision& generation);
 
-  Presence& endpoint_;
+  ControlEndpoint& endpoint_;
   const base::Log& log_;
   const Seconds patience_;
   Download::Receiver receive_;

@@ -8,7 +8,7 @@
 //
 // 1. Leave. The process closes its communicator. The collectives of the other ranks then fail, which brings
 //    those ranks to this step too, so nobody has to work out who was at fault. The process also starts to
-//    probe the other ranks; see Presence.
+//    probe the other ranks; see ControlEndpoint.
 // 2. Answer. The process opens a port for G, and writes its Entry to the store. The training thread does
 //    this, so a hung rank does not answer even if its other threads are running.
 // 3. Decide. The process reads the entries of the others. The probes tell it which ranks are dead, and need
@@ -116,7 +116,7 @@ Seconds probe_interval(const Decision& decision) {
   return Seconds(0.02) + Seconds(0.01) * static_cast<double>(decision.ranks.size());
 }
 
-void await_finding_and_advance_mpi(Presence& endpoint, Presence::Seen& seen, Seconds limit) {
+void await_finding_and_advance_mpi(ControlEndpoint& endpoint, ControlEndpoint::Seen& seen, Seconds limit) {
   const auto known = seen.findings;
   while (limit > Seconds(0) && seen.findings == known) {
     const Seconds part = advance_mpi_of_session() ? std::min(limit, bootstrap::mpi_poll_interval) : limit;

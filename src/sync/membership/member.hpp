@@ -16,9 +16,9 @@
 #include "base/non_copyable.hpp"
 #include "collectives/progress_monitor.hpp"
 #include "membership/admission.hpp"
+#include "membership/control_endpoint.hpp"
 #include "membership/join_download.hpp"
 #include "membership/ledger.hpp"
-#include "membership/presence.hpp"
 #include "membership/roll_call.hpp"
 #include "membership/watcher.hpp"
 #include "tutti/membership.hpp"
@@ -160,8 +160,8 @@ class Member : private base::NonCopyable {
   const Rules rules_;
   const base::Log log_;
   const base::SteadyClock clock_;
-  Presence endpoint_;
-  Presence::Seen seen_;
+  ControlEndpoint endpoint_;
+  ControlEndpoint::Seen seen_;
   Ledger ledger_;
 
   Position position_;  ///< the newest decision that this process knows

@@ -15,7 +15,7 @@
 /// communicates or reads a clock. member.cpp explains the protocol.
 namespace tutti::membership {
 
-/// The port numbers of the two sockets of a port; see Presence.
+/// The port numbers of the two sockets of a port; see ControlEndpoint.
 struct PortNumbers {
   std::uint16_t outside = 0;
   std::uint16_t loopback = 0;

@@ -8,7 +8,7 @@
 
 #include "base/options.hpp"
 #include "membership/activity.hpp"
-#include "membership/presence.hpp"
+#include "membership/control_endpoint.hpp"
 #include "membership/roll_call.hpp"
 #include "tutti/membership.hpp"
 

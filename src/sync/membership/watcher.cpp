@@ -28,7 +28,7 @@ std::string keys::departure(const std::string& name) {
   return fmt::format("left/{:.16}", name);
 }
 
-Watcher::Watcher(Ledger& ledger, Presence& endpoint, Seconds audit_interval, Events events)
+Watcher::Watcher(Ledger& ledger, ControlEndpoint& endpoint, Seconds audit_interval, Events events)
     : ledger_(ledger),
       endpoint_(endpoint),
       audit_interval_(audit_interval),
@@ -52,7 +52,7 @@ void Watcher::watch(const Position& position) {
 void Watcher::run() {
   base::mark_library_thread();
   std::optional<Watched> watched;
-  for (Presence::Seen seen; !is_stopping_;) {
+  for (ControlEndpoint::Seen seen; !is_stopping_;) {
     // A newcomer's probes wake all ranks at once. Polling is only a fallback for lost probes and for failures
     // of other ranks, so only rank 0 polls often.
     const bool is_eager = watched && (watched->rank == 0 || is_forming_);
@@ -128,7 +128,7 @@ void Watcher::answer_join_requests(Watched& watched) {
     const auto& [number, caller] = *request;
     const Liveness liveness = endpoint_.finding(caller.name).liveness;
     if (liveness == Liveness::unknown) {
-      endpoint_.probe({&caller, 1}, Seconds(0));  // Presence::forget() may have cancelled it
+      endpoint_.probe({&caller, 1}, Seconds(0));  // ControlEndpoint::forget() may have cancelled it
       ++request;
       continue;
     }

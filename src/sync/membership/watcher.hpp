@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "base/non_copyable.hpp"
+#include "membership/control_endpoint.hpp"
 #include "membership/ledger.hpp"
-#include "membership/presence.hpp"
 
 namespace tutti::membership {
 
@@ -57,7 +57,7 @@ class Watcher : private base::NonCopyable {
   };
 
   /// Once per `audit_interval`, rank 0 checks that a newcomer would still find the run in the store.
-  Watcher(Ledger& ledger, Presence& endpoint, Seconds audit_interval, Events events);
+  Watcher(Ledger& ledger, ControlEndpoint& endpoint, Seconds audit_interval, Events events);
   ~Watcher();
 
   /// Watches this generation from now on, or none if this process is not one of its ranks.
@@ -81,7 +81,7 @@ class Watcher : private base::NonCopyable {
   void answer_join_requests(Watched& watched);
 
   Ledger& ledger_;
-  Presence& endpoint_;
+  ControlEndpoint& endpoint_;
   const Seconds audit_interval_;
   const Events events_;
   const base::SteadyClock clock_;

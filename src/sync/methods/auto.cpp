@@ -23,7 +23,7 @@ std::vector<Phase> make_auto(Setup& setup) {
                                     .largest_replica = replica_scope_named(
                                         setup.options.choice("replica", {"site", "node", "rank"})),
                                     .steps = setup.steps},
-           .may_scale_rate = setup.options.flag("scale-rate", true)}};
+           .may_scale_learning_rate = setup.options.flag("scale-rate", true)}};
 }
 
 }  // namespace

@@ -79,8 +79,10 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
     policy.exchanges = [=](const StepInfo& info) { return due(info.step + 1) > due(info.step); };
     policy.fragment = [=](std::uint64_t step) { return due(step) % fragments; };
   }
-  const bool may_scale_rate = setup.options.flag("scale-rate", true) && policy.global_model.is_automatic();
-  const Phase averaging{.first_step = warmup, .policy = std::move(policy), .may_scale_rate = may_scale_rate};
+  const bool may_scale_learning_rate =
+      setup.options.flag("scale-rate", true) && policy.global_model.is_automatic();
+  const Phase averaging{
+      .first_step = warmup, .policy = std::move(policy), .may_scale_learning_rate = may_scale_learning_rate};
   if (warmup == 0) return {averaging};
   return {Phase{.policy = LockstepPolicy{}}, averaging};
 }

@@ -49,8 +49,8 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       times_calls_(run_.trace != nullptr || (is_lockstep() && depends_on_time())) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
-  run_.has_rate_scaling =
-      phases_.back().may_scale_rate && options.adam_betas && options.steps < methods::GlobalModel::ramp_steps;
+  run_.has_rate_scaling = phases_.back().may_scale_learning_rate && options.adam_betas &&
+                          options.steps < methods::GlobalModel::ramp_steps;
   if (is_elastic) enable_pace();  // the loop of an elastic run must handle jumps of the step anyway
   choose_workspace(std::nullopt);
   sent_before_ = communicator.traffic().bytes;

@@ -29,7 +29,7 @@ std::vector<Phase> make_codistill(Setup& setup) {
   policy.lag = setup.options.number("lag", (policy.period + 9) / 10, 0, policy.period);
   policy.alpha = static_cast<float>(setup.options.real("alpha", 1, 0, 1000));
   policy.squared = setup.options.choice("loss", {"kl", "mse"}) == "mse";
-  policy.decay_falls = setup.options.choice("decay", {"keep", "falls"}) == "falls";
+  policy.reduces_weight_decay = setup.options.choice("decay", {"keep", "falls"}) == "falls";
   if (policy.groups == 1) return {{.policy = LockstepPolicy{}}};
   return {{.policy = policy}};
 }

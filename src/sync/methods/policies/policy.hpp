@@ -324,11 +324,11 @@ struct SubnetworkPolicy {
 /// other groups' models.
 struct DistillationPolicy {
   Rank groups = 1;
-  std::uint64_t period = 1;  ///< steps between exchanges of parameters
-  std::uint64_t lag = 0;     ///< steps from an exchange until its models are used
-  float alpha = 1;           ///< weight of the distillation term in the loss
-  bool squared = false;      ///< whether that term is the squared error, or else the KL divergence
-  bool decay_falls = false;  ///< whether weight decay is reduced to 0 during the run
+  std::uint64_t period = 1;           ///< steps between exchanges of parameters
+  std::uint64_t lag = 0;              ///< steps from an exchange until its models are used
+  float alpha = 1;                    ///< weight of the distillation term in the loss
+  bool squared = false;               ///< whether that term is the squared error, or else the KL divergence
+  bool reduces_weight_decay = false;  ///< whether weight decay is reduced to 0 during the run
 };
 
 /// Each alternative is carried out by its own kind of stepper.
@@ -352,7 +352,7 @@ struct Phase {
   std::string note = {};
   bool supports_membership = false;  ///< a copy of Method::supports_membership
   /// Whether Adam's learning rate may be raised in a short run; see synchronizer::RateScaling.
-  bool may_scale_rate = false;
+  bool may_scale_learning_rate = false;
 
   /// Whether ranks add up gradients in some steps. Otherwise only parameters are sent.
   bool adds_gradients() const;

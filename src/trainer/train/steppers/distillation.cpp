@@ -38,7 +38,7 @@ class DistillationStepper final : public TrainingStepper {
     if (exchange_due_ == step_) finish_exchange();
     if (step_ > 0 && step_ % policy_.period == 0) start_exchange();
     if (exchange_due_ == step_) finish_exchange();
-    if (policy_.decay_falls) context_.replica.model().set_weight_decay(weight_decay());
+    if (policy_.reduces_weight_decay) context_.replica.model().set_weight_decay(weight_decay());
     StepResult result = advance_group(stop, until);
     step_ = result.step;
     wants_stop_ = wants_stop_ || result.stop;

@@ -9,7 +9,7 @@
 #include <thread>
 
 #include "base/random.hpp"
-#include "membership/presence.hpp"
+#include "membership/control_endpoint.hpp"
 #include "support/catch.hpp"
 #include "support/skip.hpp"
 
@@ -74,7 +74,7 @@ struct Provider {
               0);
   }
 
-  membership::Presence endpoint;
+  membership::ControlEndpoint endpoint;
   std::size_t sent_parts = 0;
   std::size_t recorded_parts = 0;
 };
@@ -87,7 +87,7 @@ struct Follower {
   }
 
   void add(Provider& provider) {
-    membership::Presence& source = provider.endpoint;
+    membership::ControlEndpoint& source = provider.endpoint;
     download.add_source(source.addresses_of(source.entry()), source.credentials());
   }
 

@@ -9,9 +9,9 @@
 #include <thread>
 
 #include "bootstrap/measured_networks.hpp"
+#include "membership/control_endpoint.hpp"
 #include "membership/ledger.hpp"
 #include "membership/member.hpp"
-#include "membership/presence.hpp"
 #include "net/tls.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
@@ -580,7 +580,7 @@ TEST_CASE("with a secret, a process can be probed from other hosts before it has
   const Folder folder;
   base::NetworkOptions options;
   options.secret_file = folder.write("secret", "0123456789abcdef");
-  CHECK(membership::Presence("", options, base::Log(base::Level::error, "")).entry().is_open);
+  CHECK(membership::ControlEndpoint("", options, base::Log(base::Level::error, "")).entry().is_open);
 }
 
 TEST_CASE("only a process itself can answer for its port") {
@@ -588,8 +588,8 @@ TEST_CASE("only a process itself can answer for its port") {
   base::NetworkOptions options;
   options.host_timeout = Seconds(2);
   const base::Log log(base::Level::error, "");
-  membership::Presence prober("", options, log);
-  membership::Presence other("", options, log);
+  membership::ControlEndpoint prober("", options, log);
+  membership::ControlEndpoint other("", options, log);
   const auto liveness_of = [&](const membership::Entry& entry) {
     prober.probe_again(entry);
     spin_until([&] {
@@ -741,9 +741,9 @@ TEST_CASE("descriptors and threads do not grow over many generations") {
 }
 
 TEST_CASE("the watcher of a process that has left the run does not spin") {
-  membership::Presence endpoint("", {}, base::Log(base::Level::error, "test"));
+  membership::ControlEndpoint endpoint("", {}, base::Log(base::Level::error, "test"));
   endpoint.close();
-  membership::Presence::Seen seen;
+  membership::ControlEndpoint::Seen seen;
   endpoint.await_news(seen, Seconds(0));
   const base::SteadyClock clock;
   const Seconds begin = clock.now();

@@ -5,7 +5,7 @@
 
 #include "base/random.hpp"
 #include "collectives/communicator/common_errors.hpp"
-#include "membership/presence.hpp"
+#include "membership/control_endpoint.hpp"
 #include "support/catch.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/elastic/state_transfer.hpp"
@@ -279,7 +279,7 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
   CAPTURE(method);
   const base::Log log(base::Level::error, "");
   const base::NetworkOptions network{.host_timeout = Seconds(600)};
-  std::array<membership::Presence, 2> sources{{{"", network, log}, {"", network, log}}};
+  std::array<membership::ControlEndpoint, 2> sources{{{"", network, log}, {"", network, log}}};
   CatchUp catch_up(size);
   std::size_t bytes = 0;
   const auto receive = [&](std::string message) {
@@ -287,7 +287,7 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
     catch_up.receive(std::move(message));
   };
   membership::Download download(receive, network.host_timeout, [](const std::string&) {});
-  for (membership::Presence& source : sources)
+  for (membership::ControlEndpoint& source : sources)
     download.add_source(source.addresses_of(source.entry()), source.credentials());
 
   fakes::Setup setup(3, false, 1, {}, {.open = true});
@@ -343,7 +343,7 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
 TEST_CASE("serving newcomers leaves the residuals of bsp on the GPU") {
   fakes::Setup setup(2, false, 1, {}, {.open = true});
   run_local(2, setup.options, [&](Communicator& world) {
-    membership::Presence source("", {}, base::Log(base::Level::error, ""));
+    membership::ControlEndpoint source("", {}, base::Log(base::Level::error, ""));
     Walker walker(setup, world, true, 20'000);
     Driver driver(world, walker.tensors(), walker.options("bsp+int4"), true);
     driver.set_uploads(source.uploads());

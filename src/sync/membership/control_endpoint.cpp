@@ -1,4 +1,4 @@
-#include "membership/presence.hpp"
+#include "membership/control_endpoint.hpp"
 
 #include <pthread.h>
 
@@ -25,7 +25,7 @@ std::string route_towards(const std::string& host) {
 
 }  // namespace
 
-Presence::Presence(std::string common_host, base::NetworkOptions options, base::Log log)
+ControlEndpoint::ControlEndpoint(std::string common_host, base::NetworkOptions options, base::Log log)
     : common_host_(std::move(common_host)),
       options_(std::move(options)),
       log_(std::move(log)),
@@ -37,14 +37,14 @@ Presence::Presence(std::string common_host, base::NetworkOptions options, base::
   thread_ = std::thread([this] { run(); });
 }
 
-Presence::~Presence() {
+ControlEndpoint::~ControlEndpoint() {
   close();
   thread_.join();
 }
 
 // ---- Ports
 
-Presence::Port Presence::make_port(net::Contact& contact) const {
+ControlEndpoint::Port ControlEndpoint::make_port(net::Contact& contact) const {
   Port port{.outside = std::make_unique<net::Stream>(is_open_ ? contact.listen(route_, options_)
                                                               : contact.reserve(route_, options_)),
             .loopback = std::make_unique<net::Stream>(net::Socket::listen({loopback_host, 0}))};
@@ -52,7 +52,7 @@ Presence::Port Presence::make_port(net::Contact& contact) const {
   return port;
 }
 
-void Presence::bind() {
+void ControlEndpoint::bind() {
   listeners_.clear();
   control_ = {};
   group_ = {};
@@ -63,14 +63,14 @@ void Presence::bind() {
   if (is_open_) listen_on(control_.outside);
 }
 
-void Presence::listen_on(std::unique_ptr<net::Stream>& socket) {
+void ControlEndpoint::listen_on(std::unique_ptr<net::Stream>& socket) {
   // Probes for an earlier owner of this port are normal, so refusals are not logged.
   listeners_.emplace_back(std::move(std::exchange(socket, nullptr)->socket()), credentials_, log_,
                           [](const std::string&, std::string_view) {});
   interrupt_.raise();
 }
 
-Entry Presence::entry() const {
+Entry ControlEndpoint::entry() const {
   const std::scoped_lock lock(mutex_);
   return {.name = name(),
           .contact = contact_,
@@ -79,7 +79,7 @@ Entry Presence::entry() const {
           .is_open = is_open_};
 }
 
-void Presence::open_for(const Entry& other) {
+void ControlEndpoint::open_for(const Entry& other) {
   const std::scoped_lock lock(mutex_);
   if (is_open_ || is_closed_ || other.contact.stack == contact_.stack) return;
   // Open the group port first, because a process may connect to it as soon as its probe has succeeded.
@@ -90,7 +90,7 @@ void Presence::open_for(const Entry& other) {
   if (control_.outside) listen_on(control_.outside);
 }
 
-void Presence::follow_address(bool all_networks) {
+void ControlEndpoint::follow_address(bool all_networks) {
   const std::string route = route_towards(common_host_);
   const std::scoped_lock lock(mutex_);
   const bool has_changed = route.empty()
@@ -99,7 +99,7 @@ void Presence::follow_address(bool all_networks) {
   if (has_changed && !is_closed_) bind();
 }
 
-void Presence::close() {
+void ControlEndpoint::close() {
   {
     const std::scoped_lock lock(mutex_);
     is_closed_ = true;
@@ -111,7 +111,7 @@ void Presence::close() {
   has_event_.notify_all();
 }
 
-void Presence::prepare_group_port() {
+void ControlEndpoint::prepare_group_port() {
   const std::scoped_lock lock(mutex_);
   if (is_closed_)
     throw Error("this process has left the run for good; create a new Membership to join it again");
@@ -119,7 +119,7 @@ void Presence::prepare_group_port() {
   if (!group_.outside) group_ = make_port(same);
 }
 
-net::Socket Presence::take_group_port(bool loopback) {
+net::Socket ControlEndpoint::take_group_port(bool loopback) {
   const std::scoped_lock lock(mutex_);
   const Port port = std::exchange(group_, {});
   return port.outside ? std::move((loopback ? port.loopback : port.outside)->socket()) : net::Socket();
@@ -144,7 +144,7 @@ std::vector<net::Address> control_addresses(const Entry& process, const net::Con
   return addresses;
 }
 
-std::vector<net::Address> Presence::all_addresses_of(const Entry& process) const {
+std::vector<net::Address> ControlEndpoint::all_addresses_of(const Entry& process) const {
   std::vector<net::Address> addresses = control_addresses(process, contact_);
   const auto known = targets_.find(process.name);
   if (known != targets_.end())
@@ -153,12 +153,12 @@ std::vector<net::Address> Presence::all_addresses_of(const Entry& process) const
   return addresses;
 }
 
-std::vector<net::Address> Presence::addresses_of(const Entry& process) const {
+std::vector<net::Address> ControlEndpoint::addresses_of(const Entry& process) const {
   const std::scoped_lock lock(mutex_);
   return all_addresses_of(process);
 }
 
-void Presence::probe(std::span<const Entry> processes, Seconds max_age, bool has_news) {
+void ControlEndpoint::probe(std::span<const Entry> processes, Seconds max_age, bool has_news) {
   const std::scoped_lock lock(mutex_);
   const Seconds now = base::SteadyClock().now();
   for (const Entry& process : processes) {
@@ -173,7 +173,7 @@ void Presence::probe(std::span<const Entry> processes, Seconds max_age, bool has
   }
 }
 
-void Presence::probe_again(const Entry& process) {
+void ControlEndpoint::probe_again(const Entry& process) {
   const std::scoped_lock lock(mutex_);
   Target& target = targets_.try_emplace(process.name, Target{.entry = process}).first->second;
   target.entry = process;
@@ -181,7 +181,7 @@ void Presence::probe_again(const Entry& process) {
   start(target, false);
 }
 
-void Presence::start(Target& target, bool has_news) {
+void ControlEndpoint::start(Target& target, bool has_news) {
   target.dials.clear();
   target.credentials = credentials_;
   target.credentials.token = target.entry.name;
@@ -200,7 +200,7 @@ void Presence::start(Target& target, bool has_news) {
   interrupt_.raise();
 }
 
-void Presence::advance(Target& target, net::Poller& poller) {
+void ControlEndpoint::advance(Target& target, net::Poller& poller) {
   if (target.dials.empty()) return;
   const Seconds waited = poller.now() - target.began;
   bool is_proved = false;
@@ -239,20 +239,20 @@ void Presence::advance(Target& target, net::Poller& poller) {
   report(target, liveness);
 }
 
-void Presence::report(Target& target, Liveness liveness) {
+void ControlEndpoint::report(Target& target, Liveness liveness) {
   if (std::exchange(target.finding.liveness, liveness) == liveness) return;
   ++events_.findings;
   has_event_.notify_all();
 }
 
-Finding Presence::finding(const std::string& process) const {
+Finding ControlEndpoint::finding(const std::string& process) const {
   if (process == name()) return {.liveness = Liveness::alive};
   const std::scoped_lock lock(mutex_);
   const auto found = targets_.find(process);
   return found == targets_.end() ? Finding{} : found->second.finding;
 }
 
-void Presence::forget() {
+void ControlEndpoint::forget() {
   const std::scoped_lock lock(mutex_);
   const Seconds now = base::SteadyClock().now();
   std::erase_if(targets_, [&](const auto& each) {
@@ -267,25 +267,25 @@ void Presence::forget() {
 
 // ---- Waiting
 
-void Presence::await_finding(Seen& seen, Seconds limit) {
+void ControlEndpoint::await_finding(Seen& seen, Seconds limit) {
   std::unique_lock lock(mutex_);
   has_event_.wait_for(lock, limit, [&] { return seen.findings != events_.findings; });
   seen = events_;
 }
 
-void Presence::await_news(Seen& seen, Seconds limit) {
+void ControlEndpoint::await_news(Seen& seen, Seconds limit) {
   std::unique_lock lock(mutex_);
   has_event_.wait_for(lock, limit, [&] { return seen.news != events_.news; });
   seen = events_;
 }
 
-void Presence::wake() {
+void ControlEndpoint::wake() {
   const std::scoped_lock lock(mutex_);
   ++events_.news;
   has_event_.notify_all();
 }
 
-void Presence::run() {
+void ControlEndpoint::run() {
   base::mark_library_thread();
   sigset_t all{};
   sigfillset(&all);
@@ -304,7 +304,7 @@ void Presence::run() {
   }
 }
 
-void Presence::run_once(net::Poller& poller) {
+void ControlEndpoint::run_once(net::Poller& poller) {
   for (net::Listener& listener : listeners_) {
     for (net::Caller& caller : listener.advance(poller)) {
       listener.welcome(*caller.stream);

@@ -59,11 +59,11 @@ std::vector<net::Address> control_addresses(const Entry& process, const net::Con
 /// addresses are in the store from the start. With a secret, both sockets listen at once. Otherwise an
 /// attacker with write access to the store could hide a newcomer from the ranks, and the newcomer would
 /// conclude from their closed ports that they have ended.
-class Presence : private base::NonCopyable {
+class ControlEndpoint : private base::NonCopyable {
  public:
   /// `common_host` selects the network, as in JoinOptions. Throws InvalidArgument and SystemError.
-  Presence(std::string common_host, base::NetworkOptions options, base::Log log);
-  ~Presence();
+  ControlEndpoint(std::string common_host, base::NetworkOptions options, base::Log log);
+  ~ControlEndpoint();
 
   const net::Credentials& credentials() const { return credentials_; }
 
