@@ -389,9 +389,12 @@ State Checkpointer::collect(const Job& job, const State& program_state, State& o
 
 void Checkpointer::save(const Job& job, const std::string& directory, const State& program_state) {
   if (job.run.elastic && job.run.elastic->id != 0) run_id_ = job.run.elastic->id;
-  if (run_id_ == 0) run_id_ = new_run_id();
+  if (!job.run.elastic && run_id_ == 0) run_id_ = new_run_id();
   // The name appears in the error message if only some ranks call checkpoint().
   job.ranks.broadcast(run_id_, 0, {.name = "checkpoint()"});
+  // A member that has neither joined the run nor found a checkpoint has nothing to save. It does not know the
+  // ID of the run either, so the run would later take its file for that of another run.
+  if (run_id_ == 0 && has_resumed_) return;
   fs::path folder;
   collectives::agreed(job.ranks, [&] {
     folder = folder_of(directory);

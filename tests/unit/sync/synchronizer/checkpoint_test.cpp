@@ -306,4 +306,31 @@ TEST_CASE("an elastic run continues from a fixed job, from its own checkpoint, a
                     ContainsSubstring("has checkpoints of another run"));
 }
 
+TEST_CASE("a checkpoint before a member has joined does not block the later ones") {
+  const Rank ranks = GENERATE(1, 2);
+  const bool leaves_in_wait = GENERATE(false, true);
+  const Folder folder;
+  const SyncOptions options{.method = "local:period=4", .steps = 100};
+  run_local(ranks, local_options(), [&](Communicator& site) {
+    std::optional<Membership> members;
+    std::optional<Trainer> trainer;
+    members.emplace(open_store(folder.path("store")),
+                    MembershipOptions{.min_ranks = 2, .on_wait = [&](bool) { trainer->sync.leave(); }});
+    trainer.emplace(*members, site, options);
+    trainer->sync.resume(folder.path("run"));
+    if (leaves_in_wait) CHECK_FALSE(trainer->sync.begin());
+    trainer->sync.checkpoint(folder.path("run"));
+  });
+  for (const std::uint64_t first_step : {0U, 8U}) {
+    run_local(ranks, local_options(), [&](Communicator& site) {
+      Membership members(open_store(folder.path("store")));
+      Trainer trainer(members, site, options);
+      trainer.sync.resume(folder.path("run"));
+      CHECK(trainer.sync.step() == first_step);
+      trainer.train(first_step + 8).sync.checkpoint(folder.path("run"));
+      trainer.sync.leave();
+    });
+  }
+}
+
 }  // namespace tutti::toy
