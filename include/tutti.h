@@ -715,7 +715,8 @@ tutti_result_t tutti_sync_use_own_model(tutti_sync_t sync);
 /// An elastic run that ends before its planned `steps` can be resumed.
 tutti_result_t tutti_sync_finish(tutti_sync_t sync);
 /// Leaves an elastic run at once, as after the notice of a spot machine; the other members go on. Call it
-/// after TUTTI_DONE, or before computing a gradient. tutti_sync_save() still works afterwards.
+/// after TUTTI_DONE, or before computing a gradient. tutti_sync_save() still works afterwards. Inside the
+/// membership's `on_wait`, it ends the wait instead, and the program then sees a stop.
 tutti_result_t tutti_sync_leave(tutti_sync_t sync);
 /// Returns the state that this rank stores beside its model and optimizer. Collective, after TUTTI_DONE. The
 /// bytes are a safetensors file; see tutti::State. They belong to the synchronizer, and are valid until it

@@ -198,7 +198,7 @@ class TUTTI_API Synchronizer {
   /// Rank 0 writes one file, checkpoint.tutti, atomically and durably, and keeps the previous one if there is
   /// room. The other ranks send only what differs from rank 0, so nodes need not share the directory. In an
   /// elastic run, which must have called resume(), each member saves its own replica without waiting for the
-  /// others, unless the directory has a checkpoint that is as new.
+  /// others, unless the directory has a checkpoint that is as new, or the member has not joined the run yet.
   ///
   /// Throws SystemError if the file cannot be written, and InvalidArgument if the directory has checkpoints
   /// of another run than the one that this Synchronizer has begun or resumed. In both cases, all ranks throw,
@@ -279,7 +279,7 @@ class TUTTI_API Synchronizer {
   /// - next() and finish() throw the errors of Membership::next(), after which save() still works, and
   ///   PeerLostError if the run has ended without this process. MembershipOptions::on_wait may call save(),
   ///   request_stop() and leave(). leave() ends the wait, and so does request_stop() once there are fewer
-  ///   than `min_ranks` members. The process has then left the run, and next() reports an ordinary stop.
+  ///   than `min_ranks` members. The process has then left the run, and next() reports a stop from then on.
   Synchronizer(Membership& members, std::vector<Tensor> tensors, const SyncOptions& options = {});
   /// Makes all ranks of `site` one member of an elastic run. Sites may differ in size. Each rank has the
   /// whole model and a Membership of its own, whose rank() and size() count sites. Collective.
@@ -298,7 +298,8 @@ class TUTTI_API Synchronizer {
   /// tensors keep this replica. Afterwards, only save(), step() and statistics() may be used.
   ///
   /// Call it where save() is allowed. It writes to the store, so if time is short, save first. Collective
-  /// over a site. Throws InvalidArgument without a Membership.
+  /// over a site. Inside MembershipOptions::on_wait, it only ends the wait: the program then sees a stop, and
+  /// can still call checkpoint() and finish(). Throws InvalidArgument without a Membership.
   void leave();
 
   // ---- For the methods of papers, for uneven data, and for the authors of frameworks

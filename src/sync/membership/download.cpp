@@ -381,7 +381,7 @@ class Download::Source : private base::NonCopyable {
     return ack_.received - before;
   }
 
-  /// Requests some of the missing parts. Does nothing while a request is open, or until the first snapshot
+  /// Requests some of the missing parts. It sends no request while one is open, or until the first snapshot
   /// has shown how many parts to request at once.
   void request_parts(const PartSet& missing, std::size_t max_count) {
     has_caught_up_ = false;

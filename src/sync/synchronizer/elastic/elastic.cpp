@@ -335,7 +335,11 @@ void Elastic::regroup() {
     continue_from(own);
     try {
       throw;
-    } catch (const EndOfWait&) {  // NOLINT(bugprone-empty-catch): advance() reports a stop
+    } catch (const EndOfWait&) {  // advance() reports a stop
+      driver_->run().inform_user(
+          "elastic", fmt::format("this process was asked to stop while it waited for other members, so it "
+                                 "has left the run after step {}; start it again to continue",
+                                 step));
     }
   }
 }

@@ -143,8 +143,8 @@ class Hooks:
         joins = self._run.membership and steps.phase in (Phase.NOT_STARTED, Phase.JOINING)
         self._lifecycle.open_request(has_computed=True)
         self._loads.before_step()
-        if not steps.request and self._has_just_left():
-            steps.drop_step()
+        if not steps.request and self._run.membership and self._run.membership.size == 1:
+            self._drop_step_after_leaving()
             return
         if not steps.request:
             raise distributed.DistBackendError(
@@ -173,14 +173,18 @@ class Hooks:
         steps.scale_local_rate(optimizer)
         self._request_of_step = steps.request
 
-    def _has_just_left(self) -> bool:
-        """Whether a preemption notice has ended the wait for a generation during the program's current step.
+    def _drop_step_after_leaving(self) -> None:
+        """Handles a step during which a preemption notice has ended the wait for a generation.
 
         The program can see `is_stopped` only after that step. A further step is an error.
         """
-        is_alone = self._run.membership is not None and self._run.membership.size == 1
-        is_first_step, self._has_stepped_after_stop = not self._has_stepped_after_stop, True
-        return is_alone and is_first_step
+        if self._has_stepped_after_stop:
+            raise distributed.DistBackendError(
+                f"synchronize: this process has left the run after step {self._run.step()}, because it was "
+                "asked to stop while it waited for other members; end the loop when sync.is_stopped is true"
+            )
+        self._has_stepped_after_stop = True
+        self._steps.drop_step()
 
     def _count_skipped_steps(self) -> None:
         """Keeps this rank in the same step as the others, which the program's own collectives rely on."""
