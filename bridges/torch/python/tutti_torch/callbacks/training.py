@@ -54,8 +54,12 @@ class Training:
             )
         if sync.steps_differ:
             sync._steps.skip_no_further_than(last_step)
-        if first_step > 0:
-            self._resume(first_step, saved)
+        try:
+            if first_step > 0:
+                self._resume(first_step, saved)
+        except BaseException:
+            sync._abort()  # removes the hooks, since the framework never gets this object
+            raise
         # Uncompressed bsp has the result of the framework's DDP, which gives all ranks the buffers of the
         # first rank before each forward pass.
         equals_ddp = self.is_bulk_synchronous and not (run.codec or run.parallelism.inside or run.membership)
