@@ -148,6 +148,19 @@ def test_a_notice_ends_the_wait_for_min_ranks(processes, tmp_path, method, endin
     assert status(tmp_path / "store")["state"] == "stopped"
 
 
+def test_training_on_after_a_notice_has_ended_the_wait_is_an_error(tmp_path):
+    def body(_):
+        model = Ramp()
+        members = Membership(tmp_path, min_ranks=2, on_wait=lambda _: sync.leave())
+        sync = synchronize(model, model.optimizer, "bsp", across=members, steps=STEPS)
+        model.take_step()
+        with pytest.raises(RuntimeError, match="has left the run after step 0.*sync.is_stopped"):
+            model.take_step()
+        return model.weight[0].item()
+
+    assert alone(1, body) == [0]
+
+
 @pytest.mark.parametrize("method", ["bsp", "local:period=4:pace=1,0.5,1", "async"])
 def test_one_rank_stops_a_fixed_job(method):
     def body(rank, planned_end=None):
@@ -275,7 +288,8 @@ def give_notice():
 
 def load(loader):
     batches = iter(loader)
-    give_notice()  # a spawned worker is still importing PyTorch
+    if "own" not in sys.argv:
+        give_notice()  # a spawned worker is still importing PyTorch
     found = [next(batches)]
     give_notice()
     return found + list(batches)
@@ -285,23 +299,30 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: None)
     store, default, chosen = sys.argv[1:]
     multiprocessing.set_start_method(default)
+    if chosen == "own":
+        chosen = type("Own", (multiprocessing.context.ForkContext,), {})()
     loader = torch.utils.data.DataLoader(
         range(8), batch_size=None, num_workers=1, multiprocessing_context=chosen or None
     )
     members = tutti_torch.Membership(store)
+    if not chosen:  # a loader without workers accepts the settings of another one
+        torch.utils.data.DataLoader(range(8), multiprocessing_context=loader.multiprocessing_context)
     print("batches:", load(loader))
     unused = iter(loader)  # its worker must not keep the program from ending
     give_notice()
 """
 
 
-@pytest.mark.parametrize("default, chosen", [("fork", ""), ("fork", "spawn"), ("forkserver", "")])
+@pytest.mark.parametrize(
+    "default, chosen", [("fork", ""), ("fork", "spawn"), ("fork", "own"), ("forkserver", "")]
+)
 def test_the_workers_of_a_loader_survive_a_notice_to_the_process_group(tmp_path, default, chosen):
     program = tmp_path / "program.py"
     program.write_text(LOADING_PROGRAM)
     command = [sys.executable, program, tmp_path / "store", default, chosen]
-    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=10 * PATIENCE)
-    assert output.stdout == f"batches: {list(range(8))}\n"
+    output = subprocess.run(command, check=False, capture_output=True, text=True, timeout=10 * PATIENCE)
+    assert (output.returncode, output.stdout) == (0, f"batches: {list(range(8))}\n"), output.stderr
+    assert ("are spawned instead" in output.stderr) == (default == "forkserver")
 
 
 def test_a_worker_does_not_outlive_a_program_that_is_killed_while_it_starts(tmp_path):

@@ -10,6 +10,7 @@ import multiprocessing
 import os
 import signal
 import sys
+import warnings
 from multiprocessing.context import BaseContext, ForkContext, ForkProcess, SpawnContext, SpawnProcess
 from multiprocessing.process import BaseProcess
 
@@ -79,7 +80,21 @@ def protect_loader_workers() -> None:
         if loader.num_workers == 0:
             return chosen
         context = chosen or multiprocessing.get_context()
-        is_standard = type(context).__module__ == BaseContext.__module__
-        return protected[context.get_start_method()] if is_standard else context
+        if type(context).__module__ != BaseContext.__module__:
+            return context
+        if context.get_start_method() == "forkserver" and not getattr(loader, "persistent_workers", True):
+            warnings.warn(
+                "tutti: a fork server would not survive a preemption notice, so the workers of this "
+                "DataLoader are spawned instead, which can take seconds in each epoch; pass "
+                "persistent_workers=True or multiprocessing_context='fork'",
+                stacklevel=1,
+            )
+        return protected[context.get_start_method()]
 
-    DataLoader.multiprocessing_context = original.getter(context_of)  # type: ignore[method-assign]
+    def set_context(loader: DataLoader, context: object) -> None:
+        """A program may copy the context of another loader, which one without workers would refuse."""
+        original.fset(loader, None if loader.num_workers == 0 and context in protected.values() else context)
+
+    DataLoader.multiprocessing_context = property(context_of, set_context)  # type: ignore[assignment, method-assign]
+    # The forked workers of a program's own kind of context inherit this protection.
+    call_after_signal_setup_of_loader_worker(engine.accept_sigterm_only_from_parent)

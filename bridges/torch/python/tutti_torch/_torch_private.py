@@ -457,7 +457,7 @@ def unflatten_subclass(kind: Any, *parts: object) -> torch.Tensor:
 
 
 def call_after_signal_setup_of_loader_worker(function: Callable[[], None]) -> None:
-    """Call it in a new worker. Setting `worker_init_fn` instead would keep Lightning from seeding workers."""
+    """Forked workers inherit this. A `worker_init_fn` would keep Lightning from seeding workers."""
     handling = _imported("a Membership", "torch.utils.data._utils", "signal_handling")
     set_handlers = _attribute("a Membership", handling, "_set_worker_signal_handlers")
 
