@@ -35,7 +35,8 @@
 //   run only when no rank gives a sign of life, either directly or in the store. A rank that was merely cut
 //   off is then aborted by its Watcher, as soon as the Watcher can read the new decision.
 // - A rank adopts only decisions whose authors knew the rank's current decision; see Ledger.
-// - Rank 0 has the highest step of its generation, so the other ranks can take their state from rank 0.
+// - Rank 0 has the highest step of its generation, so the other ranks can take their state from rank 0. A
+//   Synchronizer chooses its source by the age of the model instead; see elastic/transfer_plan.hpp.
 // - Timeouts and probes only influence what is proposed, and when. A wrong guess can cost time or exclude a
 //   healthy process, but processes never disagree about who is in a generation.
 #include "membership/member.hpp"

@@ -13,12 +13,13 @@
 /// Checks of what a program passes to a Synchronizer.
 namespace tutti::synchronizer {
 
-/// Throws InvalidArgument unless Tensors can read and write a tensor.
+/// Throws InvalidArgument if a tensor has neither values nor callbacks, has an unsupported type, or has a
+/// gradient buffer that does not fit it.
 void require_accessible(const Tensors::Entry& entry, const SyncOptions& options);
 
-/// Returns whether `auto` may go back to bsp (PlanningPolicy::may_return). The option of the method takes
-/// precedence over SyncHooks::lists_optimizer_state, and the result is empty if neither is set. Returns false
-/// for any other method, even an invalid one.
+/// Returns whether `auto` may go back to bsp (PlanningPolicy::may_return). The method's option
+/// back-to-bsp= decides, or else SyncHooks::lists_optimizer_state. If neither is set, the result is empty,
+/// and `auto` may go back if the program has listed optimizer tensors. Other methods never go back.
 std::optional<bool> may_return(const SyncOptions& options);
 
 /// Returns the options that must be equal on all ranks. Some options of the Reducer are included, since not

@@ -3,6 +3,9 @@
 // buffer. The sum of a block starts at a different rank for each block, so the order is not canonical with
 // three or more ranks. All ranks still get equal bits.
 //
+// In the table, >1[0] sends block 0 to rank 1, +2[2] receives block 2 from rank 2 and adds it, and <2[0]
+// receives block 0 from rank 2 and stores it.
+//
 // clang-format off
 // Worked out (allreduce ring, 3 ranks; tutti explain reads it back):
 //   round  rank 0       rank 1       rank 2

@@ -42,11 +42,11 @@ class StragglerPolicyRule {
   RoundLimit operator()(const StepInfo& info, std::span<const RankProgress> progress) {
     constexpr Rank all = std::numeric_limits<Rank>::max();
     if (synchronous_done_ == 0) synchronous_done_ = info.step;  // after a restart
-    if (synchronous_done_ >= synchronous_steps_) return {1};
+    if (synchronous_done_ >= synchronous_steps_) return {.quorum = 1};
     const Rank slow = count_stragglers(progress);
-    if (policy_ == StragglerPolicy::greedy && slow > 0) return {1};
+    if (policy_ == StragglerPolicy::greedy && slow > 0) return {.quorum = 1};
     ++synchronous_done_;
-    return {slow == 0 ? all : std::max(static_cast<Rank>(progress.size()) - slow, 1)};
+    return {.quorum = slow == 0 ? all : std::max(static_cast<Rank>(progress.size()) - slow, 1)};
   }
 
  private:
@@ -56,8 +56,8 @@ class StragglerPolicyRule {
 };
 
 /// Sync-Switch: the first part of the run, of length `switch-at`, is bsp, and the rest is asynchronous (see
-/// async.cpp). After the switch, each gradient counts as that of a single worker, which corresponds to the
-/// paper's learning rate. With reverse=on, the asynchronous part is first.
+/// async.cpp). After the switch, a step has the gradient of one rank, and the learning rate is divided
+/// by the number of ranks, as in the paper. With reverse=on, the asynchronous part is first.
 ///
 /// `optimizer-state` says what happens to the optimizer's state at the switch. The options are among those
 /// that the authors tried; in their released data, `keep` was best. `policy` is the reaction to slow ranks
@@ -75,11 +75,13 @@ std::vector<Phase> make_sync_switch(Setup& setup) {
   const std::size_t policy = setup.options.index("policy", reactions);
   base::require(policy == 0 || (!reverse && momentum == MomentumPolicy::keep),
                 "sync-switch: policy={} requires reverse=off and optimizer-state=keep", reactions[policy]);
-  QuorumPolicy async{.late = LatePolicy::stale, .scales_learning_rate = true, .rule = always({1})};
+  QuorumPolicy async{.late = LatePolicy::stale, .scales_learning_rate = true, .rule = always({.quorum = 1})};
   if (policy != 0) {
     async.rule = StragglerPolicyRule(static_cast<StragglerPolicy>(policy), step);
     return {{.policy = std::move(async)}};
   }
+  // Both phases begin as bsp, and one of them then becomes asynchronous. A switch at step 0 has only the
+  // second.
   std::vector<Phase> phases(step > 0 ? 2 : 1);
   phases.front().policy = LockstepPolicy{};
   phases.back() = {.first_step = step, .policy = LockstepPolicy{}, .momentum = momentum};

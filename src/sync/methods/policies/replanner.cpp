@@ -13,6 +13,7 @@ constexpr double newcomer_reserve = 3;
 
 constexpr const char* planned_link_name = "replanner/planned_seconds_per_byte";
 
+/// A newcomer is admitted if its link is at least half as fast as the plan assumes for newcomers.
 double newcomer_limit_of(const Job& job) {
   return 2 * job.seconds_per_byte / newcomer_reserve;
 }
@@ -26,9 +27,9 @@ Replanner::Decision Replanner::decide(const Plan& current, const Review& review)
   if (!is_worth_a_change(current, cheapest, job, review)) {
     agreeing_reviews_ = 0;
     newcomer_limit_ = newcomer_limit_of(job);
-    const bool is_trial_due = may_gain_from_denser_codec(current, job, review) &&
-                              ++reviews_for_denser_codec_ >= reviews_to_try_codec_;
-    return {is_trial_due ? Action::try_denser_codec : Action::keep_plan, job, cheapest};
+    const bool is_trial_due = may_gain_from_less_compression(current, job, review) &&
+                              ++reviews_for_less_compression_ >= reviews_to_try_codec_;
+    return {is_trial_due ? Action::try_less_compression : Action::keep_plan, job, cheapest};
   }
   if (std::exchange(prefers_local_, cheapest.is_local) != cheapest.is_local) agreeing_reviews_ = 0;
   const bool newcomer_waits = review.newcomer_seconds_per_byte > newcomer_limit_;
@@ -65,7 +66,7 @@ void Replanner::note_planned_link(const Plan& current, const Review& review) {
 }
 
 void Replanner::begin_plan() {
-  reviews_for_denser_codec_ = reviews_with_bursts_ = 0;
+  reviews_for_less_compression_ = reviews_with_bursts_ = 0;
   is_trial_ = false;
 }
 
@@ -89,7 +90,7 @@ double Replanner::trusted_seconds_per_byte(const Plan& current, const Review& re
 /// Whether `next` is cheaper than `current` by a margin, which shrinks as more exchanges are measured.
 bool Replanner::is_worth_a_change(const Plan& current, const Plan& next, const Job& job,
                                   const Review& review) const {
-  // A fixed margin in one direction is enough to prevent oscillation. So a denser codec for bsp needs no
+  // A fixed margin in one direction is enough to prevent oscillation. So less compression for bsp needs no
   // fixed margin, and neither does leaving bsp, since cost_of() already favors bsp.
   const bool needs_margin = current.is_local || (!next.is_local && next.codec > current.codec);
   const double uncertainty = 1 / static_cast<double>(review.timed_exchanges);
@@ -97,12 +98,12 @@ bool Replanner::is_worth_a_change(const Plan& current, const Plan& next, const J
          cost_of(current, job, *policy_);
 }
 
-/// Whether bsp would be cheaper with a denser codec under the optimistic estimate of the link.
-bool Replanner::may_gain_from_denser_codec(const Plan& current, Job job, const Review& review) const {
+/// Whether bsp would be cheaper with less compression under the optimistic estimate of the link.
+bool Replanner::may_gain_from_less_compression(const Plan& current, Job job, const Review& review) const {
   if (current.is_local || current.codec == Plan::dense || job.overlap == 0 || review.has_newcomer)
     return false;
   job.seconds_per_byte = std::min(job.seconds_per_byte, review.least_seconds_per_byte);
-  return is_worth_a_change(current, with_denser_codec(current), job, review);
+  return is_worth_a_change(current, with_less_compression(current), job, review);
 }
 
 /// Returns how many reviews in a row must want the change to `next`.
@@ -136,7 +137,7 @@ void Replanner::for_each_saved_field(Self& self, const Visit& visit) {
   visit("replanner/agreeing_reviews", self.agreeing_reviews_);
   visit("replanner/prefers_local", self.prefers_local_);
   visit("replanner/reviews_to_return", self.reviews_to_return_);
-  visit("replanner/reviews_for_denser_codec", self.reviews_for_denser_codec_);
+  visit("replanner/reviews_for_denser_codec", self.reviews_for_less_compression_);
   visit("replanner/reviews_to_try_codec", self.reviews_to_try_codec_);
   visit("replanner/is_trial", self.is_trial_);
   visit("replanner/reviews_with_bursts", self.reviews_with_bursts_);

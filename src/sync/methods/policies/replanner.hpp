@@ -25,7 +25,7 @@ struct Review {
 };
 
 /// Returns the bsp plan with the next less lossy codec: int8 instead of int4, or no codec instead of int8.
-inline Plan with_denser_codec(const Plan& plan) {
+inline Plan with_less_compression(const Plan& plan) {
   return {static_cast<Plan::Codec>(plan.codec - 1)};
 }
 
@@ -37,15 +37,20 @@ inline Plan with_denser_codec(const Plan& plan) {
 /// 1. Which plans are allowed, and which measurements are trusted? job_to_plan_for() adjusts the measured
 ///    job. A rule that forbids a plan must be here, because the caller chooses the new plan from this job.
 /// 2. Is the cheapest plan clearly cheaper than the current plan? is_worth_a_change() applies a margin. If
-///    the answer is no, may_gain_from_denser_codec() may propose a trial, which skips questions 3 and 4.
+///    the answer is no, may_gain_from_less_compression() may propose a trial, which skips questions 3 and 4.
 /// 3. Have enough consecutive reviews asked for a change? reviews_needed() usually demands two. A newcomer
 ///    that is too slow for the current plan overrides this wait.
 /// 4. Should this change make later changes harder? extend_back_offs() lengthens the waits.
 ///
+/// A rule that keeps the current plan whatever the measurements say belongs in is_worth_a_change() and in
+/// may_gain_from_less_compression(), and should exempt a run that has a newcomer. Two changes never reach
+/// decide(): the choice of the first plan, and leaving bsp after the replicas have drifted apart in it.
+///
 /// Three back-offs keep a run from switching back and forth:
 /// - A **return to bsp** discards the outer momentum, so each return needs four times as many reviews as the
 ///   previous return.
-/// - If the backward pass hides the allreduce of bsp, only a **trial of a denser codec** can show whether the
+/// - If the backward pass hides the allreduce of bsp, only a **trial of less compression** can show whether
+/// the
 ///   link has spare bandwidth. Each failed trial makes the wait for the next trial four times as long.
 /// - A traffic shaper lets short **bursts** pass at full speed, so the link seems fast whenever the exchanges
 ///   are small. After a plan has overloaded the link, a higher bandwidth is trusted only after many reviews.
@@ -58,7 +63,7 @@ inline Plan with_denser_codec(const Plan& plan) {
 /// - Add a case to tests/unit/sync/methods/replanner_test.cpp, which needs no ranks and begins with a recipe.
 class Replanner {
  public:
-  enum class Action : std::uint8_t { keep_plan, try_denser_codec, change_plan };
+  enum class Action : std::uint8_t { keep_plan, try_less_compression, change_plan };
 
   struct Decision {
     Action action;
@@ -75,7 +80,7 @@ class Replanner {
 
   /// Counts a review, and returns what the caller must do. Call this function exactly once for each review.
   /// - For change_plan, call note_planned_link(), adopt plan_for(job_to_plan_for()), and call begin_plan().
-  /// - For try_denser_codec, adopt with_denser_codec(), and call begin_plan() and note_trial().
+  /// - For try_less_compression, adopt with_less_compression(), and call begin_plan() and note_trial().
   Decision decide(const Plan& current, const Review& review);
 
   /// Returns the measured job with two kinds of adjustment. Its bandwidth allows for bursts and slow
@@ -88,7 +93,7 @@ class Replanner {
   /// Resets the counters that belong to one plan. Call this function whenever a new plan takes effect.
   void begin_plan();
 
-  /// Marks the plan that has just begun as the result of Action::try_denser_codec.
+  /// Marks the plan that has just begun as the result of Action::try_less_compression.
   void note_trial() { is_trial_ = true; }
 
   /// Returns the largest time per byte with which a newcomer can still catch up under the current plan.
@@ -109,20 +114,20 @@ class Replanner {
   bool may_see_bursts(const Plan& current, const Review& review) const;
   double trusted_seconds_per_byte(const Plan& current, const Review& review) const;
   bool is_worth_a_change(const Plan& current, const Plan& next, const Job& job, const Review& review) const;
-  bool may_gain_from_denser_codec(const Plan& current, Job job, const Review& review) const;
+  bool may_gain_from_less_compression(const Plan& current, Job job, const Review& review) const;
   std::uint64_t reviews_needed(const Plan& current, const Plan& next, Job job, const Review& review) const;
   void extend_back_offs(const Plan& current, const Plan& next, const Review& review);
 
   const PlanningPolicy* policy_;
   double burst_bytes_;
-  double newcomer_limit_ = 0;
+  double newcomer_limit_ = 0;  ///< see newcomer_limit(); updated whenever the current plan suits the link
 
   /// The consecutive reviews that have asked for a change, and agreed on `prefers_local_`.
   std::uint64_t agreeing_reviews_ = 0;
   bool prefers_local_ = false;  ///< whether those reviews have asked for local SGD, or else for bsp
   std::uint64_t reviews_to_return_ = usual_reviews;
 
-  std::uint64_t reviews_for_denser_codec_ = 0;  ///< reviews of the current plan that favored a trial
+  std::uint64_t reviews_for_less_compression_ = 0;  ///< reviews of the current plan that favored a trial
   std::uint64_t reviews_to_try_codec_ = 4;
   bool is_trial_ = false;
 

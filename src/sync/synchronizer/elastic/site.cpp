@@ -26,30 +26,30 @@ Site::Site(Membership& members, Communicator& site, std::vector<Synchronizer::Te
            const SyncOptions& options)
     : member_(membership::Member::of(members)),
       options_(checked_for_site(options)),
-      steps_(site.split(0, site.rank())),
-      outcomes_(site.split(0, site.rank())),
-      gpu_(gpu_of_program(steps_, tensors, options_)),
+      step_comm_(site.split(0, site.rank())),
+      outcome_comm_(site.split(0, site.rank())),
+      gpu_(gpu_of_program(step_comm_, tensors, options_)),
       workspace_(gpu_ && options_.reducer.stream ? *gpu_ : workspace::host()),
       tensors_(tensors,
                {Tensors::Role::parameter, Tensors::Role::buffer, Tensors::Role::momentum,
                 Tensors::Role::second_moment, Tensors::Role::statistic},
-               options_, steps_, gpu_.get()),
-      buffers_(tensors, {Tensors::Role::buffer}, options_, steps_, gpu_.get()),
+               options_, step_comm_, gpu_.get()),
+      buffers_(tensors, {Tensors::Role::buffer}, options_, step_comm_, gpu_.get()),
       buffer_hashes_(buffers_, options_),
       elastic_(members, tensors_for_leader(), options_for_leader(), site.size()),
-      own_gradients_(tensors, options_, steps_, gpu_.get(), workspace_),
+      own_gradients_(tensors, options_, step_comm_, gpu_.get(), workspace_),
       payload_(workspace_) {
   payload_.assign_zeros(Payload::size_for(driver().run()));
-  outcomes_.set_timeout(0);
+  outcome_comm_.set_timeout(0);
   base::Settings settings = settings_of(driver().run());
   settings.emplace_back("tensors with the hash", fmt::format("{:016x}", hash_of_layout(tensors_)));
   settings.emplace_back("gradients", workspace_.stream() ? "on a GPU" : "in host memory");
-  const std::string difference = collectives::difference_between_ranks(steps_, settings);
+  const std::string difference = collectives::difference_between_ranks(step_comm_, settings);
   if (!difference.empty())
     base::fail<MismatchError>(
         "the Synchronizers of a site differ: {}; pass the same tensors and options on every rank",
         difference);
-  collectives::agreed(steps_, [this] {
+  collectives::agreed(step_comm_, [this] {
     if (is_leader()) elastic_.check_capacity();
   });
   if (!is_leader()) member_.leave_for_good("");
@@ -84,7 +84,7 @@ SyncOptions Site::options_for_leader() {
   if (options_.hooks.unpack_state) {
     options.hooks.unpack_state = [this](std::string_view bytes) {
       options_.hooks.unpack_state(bytes);
-      unpacked_ = bytes;
+      received_program_state_ = bytes;
     };
   }
   return options;
@@ -106,7 +106,7 @@ void Site::guarded(const Body& body) {
   } catch (const std::exception& error) {
     has_left_ = true;
     member_.leave_for_good(fmt::format("its site has failed: {}", error.what()));
-    for (Communicator* const each : {&outcomes_, &steps_}) each->abort(error.what());
+    for (Communicator* const each : {&outcome_comm_, &step_comm_}) each->abort(error.what());
     throw;
   }
 }
@@ -137,15 +137,15 @@ Site::WithData Site::agree_on_call(bool has_data, bool finishes) {
   std::array<std::uint64_t, 5> sums{has_data ? 1U : 0U, has_data ? batch_size_.own : 0,
                                     std::exchange(wants_stop_, false) ? 1U : 0U, finishes ? 1U : 0U,
                                     !is_before_update && buffer_hashes_.update() ? 1U : 0U};
-  steps_.allreduce(sums, Op::sum, {.name = "call of a site"});
+  step_comm_.allreduce(sums, Op::sum, {.name = "call of a site"});
   const auto [with_data, samples, stops, finishing, changed_buffers] = sums;
-  if (finishing > 0 && std::cmp_less(finishing, steps_.size()))
+  if (finishing > 0 && std::cmp_less(finishing, step_comm_.size()))
     base::fail<MismatchError>(
         "{} of the {} ranks of this site have called finish(), and the others next(); call it on all ranks "
         "when next() or next_without_data() has returned nothing",
-        finishing, steps_.size());
+        finishing, step_comm_.size());
   if (changed_buffers > 0) {
-    equalize_buffers(steps_, buffer_hashes_, {.last_gradient_step = last_gradient_step_});
+    equalize_buffers(step_comm_, buffer_hashes_, {.last_gradient_step = last_gradient_step_});
     buffer_hashes_.update();
   }
   if (is_leader() && with_data > 0) elastic_.set_batch_size(samples, batch_size_.global);
@@ -161,9 +161,9 @@ void Site::reduce_gradient(bool has_data, WithData all) {
     workspace_.zero(payload_.span());
   else if (const std::uint64_t scaled = batch_size_.own * all.ranks; averages && scaled != all.samples)
     workspace_.scale(payload().gradients(), static_cast<float>(scaled) / static_cast<float>(all.samples));
-  steps_.allreduce(payload_.span(), Op::sum, driver().run().sum_of("gradients of a site", workspace_));
-  await_gpu_collectives(steps_, workspace_);
-  drift_.after_sum(replicas(), has_data);
+  step_comm_.allreduce(payload_.span(), Op::sum, driver().run().sum_of("gradients of a site", workspace_));
+  await_gpu_collectives(step_comm_, workspace_);
+  drift_.after_sum(copies(), has_data);
   if (averages) workspace_.divide(payload().gradients(), static_cast<double>(all.ranks));
   if (is_leader() && driver().uses_gradient(outcome_.request)) copy(driver().payload(), payload());
 }
@@ -184,7 +184,7 @@ std::optional<Request> Site::next(std::uint64_t until, bool has_data) {
       if (with_data.ranks > 0 && wants_gradient()) reduce_gradient(has_data, with_data);
       broadcast_outcome(is_leader() ? elastic_.next(until, with_data.ranks > 0) : std::nullopt);
       if (!drift_.has_begun()) drift_.begin(outcome_.step);
-      if (wants_gradient()) drift_.before_step(replicas());
+      if (wants_gradient()) drift_.before_step(copies());
     } while (!has_data && wants_gradient());
     if (outcome_.has_request && !wants_gradient()) own_gradients_.unpack(payload().gradients());
   });
@@ -195,14 +195,14 @@ void Site::finish() {
   driver().use_own_model();
   guarded([&] {
     agree_on_call(false, true);
-    drift_.report(replicas(), /*is_final=*/true);
+    drift_.report(copies(), /*is_final=*/true);
     const Run& run = driver().run();
     if (run.averaged_buffers.size() > 0) {
       const AveragedModel recent =
-          recently_trained_ranks(steps_, {.last_gradient_step = last_gradient_step_});
-      average_of_some(steps_, run.averaged_buffers, differing_ranges(steps_, run.averaged_buffers),
+          recently_trained_ranks(step_comm_, {.last_gradient_step = last_gradient_step_});
+      average_of_some(step_comm_, run.averaged_buffers, differing_ranges(step_comm_, run.averaged_buffers),
                       run.sum_of("buffers of a site"), recent.includes_this_rank,
-                      steps_.size() - recent.left_out);
+                      step_comm_.size() - recent.left_out);
     }
     if (is_leader()) elastic_.finish();
     broadcast_outcome({});
@@ -215,7 +215,7 @@ void Site::leave() {
   if (is_leader()) elastic_.leave();
   // If another rank has called next() instead of leave(), the mismatch with this barrier gives it an error.
   // It would otherwise wait for the leader forever.
-  guarded([&] { steps_.barrier(); });
+  guarded([&] { step_comm_.barrier(); });
   has_left_ = true;
 }
 
@@ -223,8 +223,8 @@ void Site::broadcast_outcome(const std::optional<Request>& request) {
   if (is_leader()) {
     const membership::Member::Status& status = member_.status();
     const SyncStatistics statistics = elastic_.statistics();
-    const bool has_changes = !written_.empty() || unpacked_ || status.generation != outcome_.generation ||
-                             statistics.plan != plan_;
+    const bool has_changes = !written_.empty() || received_program_state_ ||
+                             status.generation != outcome_.generation || statistics.plan != plan_;
     plan_ = statistics.plan;
     outcome_ = {.request = request.value_or(Request{}),
                 .has_request = request.has_value(),
@@ -242,7 +242,7 @@ void Site::broadcast_outcome(const std::optional<Request>& request) {
                 .pace = statistics.pace,
                 .shortfall = statistics.shortfall};
   }
-  outcomes_.broadcast(outcome_, 0, {.name = "request of a site"});
+  outcome_comm_.broadcast(outcome_, 0, {.name = "request of a site"});
   if (outcome_.has_changes) broadcast_changes();
   if (!is_leader())
     member_.set_status(
@@ -250,8 +250,8 @@ void Site::broadcast_outcome(const std::optional<Request>& request) {
   if (!outcome_.has_request || outcome_.request.wants_gradient || !driver().uses_gradient(outcome_.request))
     return;
   if (is_leader()) copy(payload(), driver().payload());
-  steps_.broadcast(payload_.span(), 0, {.name = "gradients of all sites", .stream = workspace_.stream()});
-  await_gpu_collectives(steps_, workspace_);
+  step_comm_.broadcast(payload_.span(), 0, {.name = "gradients of all sites", .stream = workspace_.stream()});
+  await_gpu_collectives(step_comm_, workspace_);
 }
 
 void Site::broadcast_changes() {
@@ -263,14 +263,14 @@ void Site::broadcast_changes() {
   changes.set_array("written", std::move(bounds));
   changes.set("change", member_.status().change);
   changes.set("plan", plan_);
-  if (const auto bytes = std::exchange(unpacked_, std::nullopt))
+  if (const auto bytes = std::exchange(received_program_state_, std::nullopt))
     changes.set_array("unpacked", std::vector<std::uint8_t>(bytes->begin(), bytes->end()));
-  changes = collectives::broadcast_state(steps_, changes, 0);
+  changes = collectives::broadcast_state(step_comm_, changes, 0);
 
   std::vector<base::Range> ranges;
   const std::span<const std::uint64_t> written = changes.array<std::uint64_t>("written");
   for (std::size_t i = 0; i + 1 < written.size(); i += 2) ranges.push_back({written[i], written[i + 1]});
-  broadcast(steps_, tensors_, ranges, "tensors of a site", 0, workspace_);
+  broadcast(step_comm_, tensors_, ranges, "tensors of a site", 0, workspace_);
   if (is_leader()) return;
   plan_ = changes.text("plan");
   member_.set_status({.change = changes.text("change")});

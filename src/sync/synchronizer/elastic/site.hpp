@@ -41,7 +41,7 @@ class Site : private base::NonCopyable {
   Driver& driver() { return elastic_.driver(); }
 
   /// The ranks of the site.
-  Communicator& ranks() { return steps_; }
+  Communicator& ranks() { return step_comm_; }
 
   Site& usable(std::string_view call);
 
@@ -75,11 +75,12 @@ class Site : private base::NonCopyable {
     bool has_request = false;
     bool is_stopped = false;
     bool is_complete = false;
-    bool has_changes = false;  ///< whether changed tensors, program state or status texts follow
+    bool has_changes = false;  ///< whether broadcast_changes() follows
     Rank rank = 0;
     Rank size = 1;
     std::uint64_t generation = 0;
     std::uint64_t step = 0;
+    // The remaining fields are those of SyncStatistics.
     std::uint64_t exchanges = 0;
     std::uint64_t exchanges_due = 0;
     std::uint64_t exchanges_dropped = 0;
@@ -88,9 +89,12 @@ class Site : private base::NonCopyable {
     double shortfall = 1;
   };
 
-  bool is_leader() const { return steps_.rank() == 0; }
+  bool is_leader() const { return step_comm_.rank() == 0; }
 
-  DriftCheck::Group replicas() { return {steps_, driver().run().parameters, outcome_.step, " of this site"}; }
+  /// Returns the ranks of this site, whose copies of the model must not drift apart.
+  DriftCheck::Group copies() {
+    return {step_comm_, driver().run().parameters, outcome_.step, " of this site"};
+  }
 
   SyncOptions options_for_leader();
   std::vector<Synchronizer::Tensor> tensors_for_leader() const;
@@ -110,24 +114,24 @@ class Site : private base::NonCopyable {
   void reduce_gradient(bool has_data, WithData all);
   /// Broadcasts the Outcome of the leader's call, and the reduced gradient if the request needs it.
   void broadcast_outcome(const std::optional<Request>& request);
-  /// Broadcasts the tensors and the application state that the site leader's last call has modified to the
-  /// other ranks of the site.
+  /// Broadcasts what the leader's last call has modified: tensors, program state, the plan of `auto`, and the
+  /// text of Membership::change().
   void broadcast_changes();
   /// Copies gradients and totals between the payloads of the site and of the leader's Driver.
   void copy(const Payload& to, const Payload& from);
 
   membership::Member& member_;
   const SyncOptions options_;
-  Communicator steps_;     ///< has the timeout of the site's communicator
-  Communicator outcomes_;  ///< has no timeout
-  collectives::ProgressTimeouts progress_timeouts_{collectives::monitor_of(steps_)};
+  Communicator step_comm_;     ///< has the timeout of the site's communicator
+  Communicator outcome_comm_;  ///< has no timeout
+  collectives::ProgressTimeouts progress_timeouts_{collectives::monitor_of(step_comm_)};
   const std::unique_ptr<Workspace> gpu_;  ///< see gpu_of_program()
   Workspace& workspace_;                  ///< holds the gradients, and the spans passed to the hooks
   const Tensors tensors_;                 ///< all tensors, in the program's order
   const Tensors buffers_;
   BufferHashes buffer_hashes_;
   std::vector<base::Range> written_;  ///< on the leader, the range of each tensor to broadcast
-  std::optional<std::string> unpacked_;
+  std::optional<std::string> received_program_state_;  ///< on the leader, until it is broadcast
   Elastic elastic_;
   GradientBuffers own_gradients_;
   Array<float> payload_;

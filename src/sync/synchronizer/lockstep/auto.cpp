@@ -334,7 +334,7 @@ class PlanningStepper final : public Stepper {
       return change_plan_or_roll_back(has_data, !plan_.is_local || !cheapest.is_local, before_review);
     hold_back_slow_newcomers();
     if (action == Replanner::Action::keep_plan || !pause_and_measure(has_data)) return;
-    switch_to_plan(methods::text_of(methods::with_denser_codec(plan_), job), has_data,
+    switch_to_plan(methods::text_of(methods::with_less_compression(plan_), job), has_data,
                    "a trial, since backward hides the exchange");
     replanner_.note_trial();
   }

@@ -25,9 +25,9 @@ namespace {
 /// - as deltas, by a DeltaExchange (local, diloco, and any method with a codec);
 /// - as parameters, with the neighbors in a graph (gossip);
 /// - as parameters, with all ranks (the remaining methods).
-class ParameterStepper final : public LockstepStepper {
+class LocalSgdStepper final : public LockstepStepper {
  public:
-  ParameterStepper(Run& run, methods::LockstepPolicy& policy)
+  LocalSgdStepper(Run& run, methods::LockstepPolicy& policy)
       : LockstepStepper(run, policy),
         workspace_(run.workspace()),
         payload_(workspace_),
@@ -392,7 +392,7 @@ class ParameterStepper final : public LockstepStepper {
 }  // namespace
 
 std::unique_ptr<Stepper> make_parameter_stepper(Run& run, methods::LockstepPolicy& policy) {
-  return std::make_unique<ParameterStepper>(run, policy);
+  return std::make_unique<LocalSgdStepper>(run, policy);
 }
 
 }  // namespace tutti::synchronizer

@@ -45,7 +45,7 @@ class Announcement : private base::NonCopyable {
 /// The base class for methods in which all ranks count the same steps and communicate at the same steps, such
 /// as synchronous SGD and DiLoCo. The policy decides which steps have an exchange. This class implements the
 /// outline of a step and the announcements. GradientStepper adds the exchange of gradients, and
-/// ParameterStepper adds the exchange of parameters or deltas.
+/// LocalSgdStepper adds the exchange of parameters or deltas.
 ///
 /// **Uneven data.** A rank that has run out of data must still join the collectives of the other ranks, as
 /// with PyTorch's Join. Before each exchange, every rank therefore starts an Announcement. Ranks with data

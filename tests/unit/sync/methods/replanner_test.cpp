@@ -58,8 +58,8 @@ struct PlannedRun {
   Action apply(const Review& review) {
     const Action action = replanner.decide(plan, review).action;
     if (action == Action::change_plan) change_plan(review);
-    if (action == Action::try_denser_codec) {
-      plan = with_denser_codec(plan);
+    if (action == Action::try_less_compression) {
+      plan = with_less_compression(plan);
       replanner.begin_plan();
       replanner.note_trial();
     }
