@@ -1,9 +1,10 @@
-"""Draws the two plots of README.md from the measurements in docs/, and prints the table of the allreduce.
+"""Draws the two plots of README.md from the measurements in docs/data, and prints the table of the allreduce.
 
     python3 benchmarks/figures.py [FOLDER]
 
-FOLDER has allreduce.csv and three-sites.jsonl, and gets allreduce.svg and three-sites.svg. The default is
-docs/. docs/results.md has the commands that measure both files. The script needs only matplotlib.
+FOLDER has allreduce.csv and three-sites.jsonl, and gets allreduce.svg and three-sites.svg. By default, the
+figures are written to docs/figures. docs/results.md has the commands that measure both files. The script
+needs only matplotlib.
 """
 
 import csv
@@ -21,7 +22,7 @@ from tutti_report.files import grouped
 MPI_STYLES = [("#d55e00", "s"), ("#009e73", "^"), ("#cc79a7", "v"), ("#777777", "D")]
 
 
-def allreduce(folder):
+def allreduce(folder, figures):
     """Reads the lines that bench_allreduce.cpp has printed on two ranks, in any number of rounds."""
     rows = csv.DictReader((folder / "allreduce.csv").read_text().splitlines(), ["library", "bytes", "us"])
     times = {
@@ -56,14 +57,14 @@ def allreduce(folder):
     axes.set_xticks(sizes[::2], map(size_text, sizes[::2]))
     axes.set(title="fp32 allreduce, 2 ranks on one node (higher is better)", ylim=0)
     axes.set(xlabel="message size", ylabel="bus bandwidth (GB/s)")
-    report.save_plot(figure, axes, folder / "allreduce.svg")
+    report.save_plot(figure, axes, figures / "allreduce.svg")
 
 
-def three_sites(folder):
+def three_sites(folder, figures):
     """Reads the results file of three_sites.py."""
     scenario, *results = map(json.loads, (folder / "three-sites.jsonl").read_text().splitlines())
     scenario = SimpleNamespace(**scenario)
-    report.plot(report.best_settings(results, scenario.target), scenario, folder / "three-sites.svg")
+    report.plot(report.best_settings(results, scenario.target), scenario, figures / "three-sites.svg")
 
 
 def main():
@@ -71,9 +72,9 @@ def main():
     _, folders = parser.parse()
     if len(folders) > 1:
         parser.error(f"expected at most one folder, but got {len(folders)}")
-    folder = Path(folders[0]) if folders else ROOT / "docs"
-    allreduce(folder)
-    three_sites(folder)
+    data, figures = [Path(folders[0])] * 2 if folders else [ROOT / "docs/data", ROOT / "docs/figures"]
+    allreduce(data, figures)
+    three_sites(data, figures)
 
 
 if __name__ == "__main__":

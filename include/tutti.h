@@ -442,7 +442,7 @@ tutti_result_t tutti_reducer_restore_local(tutti_reducer_t reducer, const void* 
 /// The shards [first, last) that a rank computes. `shards` is a power of two, and at least `ranks`.
 tutti_result_t tutti_shards_of_rank(size_t shards, int32_t rank, int32_t ranks, size_t* first, size_t* last);
 
-// ---- Membership: elastic runs, in which processes die and join; see docs/elastic.md
+// ---- Membership: elastic runs, in which processes die and join; see docs/guides/fault-tolerance.md
 
 /// Settings of an elastic run; see tutti::MembershipOptions.
 typedef struct {
@@ -494,7 +494,7 @@ tutti_result_t tutti_membership_generation(tutti_membership_t membership, uint64
 /// A sentence describing who left and who joined. Valid until the next generation.
 tutti_result_t tutti_membership_change(tutti_membership_t membership, const char** change);
 
-// ---- Synchronizer: trains the program's model by any method of docs/methods.md
+// ---- Synchronizer: trains the program's model by any method of docs/reference/methods.md
 //
 // Here, check() prints tutti_last_error() and exits unless its argument is TUTTI_SUCCESS.
 //

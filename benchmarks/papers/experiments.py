@@ -333,7 +333,7 @@ EXPERIMENTS = [
             ),
         ],
         remark="By label it suffers from each rank's own state of Adam, [as all methods that average "
-        "parameters do](methods.md#data-that-differ-between-ranks).",
+        "parameters do](../reference/methods.md#data-that-differ-between-ranks).",
     ),
     Experiment(
         "gossip",
@@ -489,7 +489,7 @@ EXPERIMENTS = [
         use="`benchmarks/training/compare` and `benchmarks/training/convergence.py`",
         own_model="all of these methods",
         differences="We compare tutti's methods, not frameworks. "
-        "[Choosing a method](choosing.md#bytes-and-memory) has their memory.",
+        "[Choosing a method](../guides/slow-networks.md#bytes-and-memory) has their memory.",
         task=f"{TEXT} {SKEWED}",
         axis="sent_bytes",
         references=references(text),

@@ -181,7 +181,7 @@ class Outcome:
 
 
 def page(outcomes):
-    """Returns the generated part of docs/papers.md."""
+    """Returns the generated part of docs/research/papers.md."""
     overview = [
         [f"[{each.experiment.title}](#{each.experiment.name})", each.experiment.use, each.verdict]
         for each in outcomes

@@ -74,7 +74,7 @@ def in_order(find_files):
 
 def link_guides(_app, _kind, _name, _object, _options, lines):
     """Turns docs/NAME.md in a Python docstring into a link."""
-    lines[:] = [re.sub(r"\b(docs/[\w-]+)\.md", r":doc:`\g<0> </\1>`", line) for line in lines]
+    lines[:] = [re.sub(r"\b(docs/[\w/-]+)\.md", r":doc:`\g<0> </\1>`", line) for line in lines]
 
 
 def setup(app):

@@ -19,23 +19,33 @@ ROOT = Path(__file__).resolve().parents[2]
 # Sphinx reports an error for a page of docs/ that is missing here.
 NAVIGATION = {
     "Getting started": ["Overview <self>", "docs/install"],
-    "Guides": ["docs/pytorch", "docs/cpp", "docs/training", "docs/benchmarking"],
-    "Advice and results": ["docs/choosing", "docs/troubleshooting", "docs/results", "docs/papers"],
-    "Running jobs": ["docs/clusters", "docs/elastic", "docs/report", "docs/frameworks"],
+    "Guides": ["docs/guides/pytorch", "docs/guides/cpp", "docs/guides/train", "docs/guides/benchmarking"],
+    "Advice and results": [
+        "docs/guides/slow-networks",
+        "docs/troubleshooting",
+        "docs/results",
+        "docs/research/papers",
+    ],
+    "Running jobs": [
+        "docs/guides/clusters",
+        "docs/guides/fault-tolerance",
+        "docs/guides/profiling",
+        "docs/guides/frameworks",
+    ],
     "Reference": [
-        "docs/methods",
-        "docs/pytorch-reference",
-        "docs/pytorch-backend",
-        "docs/api",
-        "docs/c-api",
-        "docs/training-reference",
-        "docs/layouts",
-        "docs/benchmarking-reference",
-        "docs/tracing",
-        "docs/prediction",
-        "docs/gpus",
-        "docs/algorithms",
-        "docs/guarantees",
+        "docs/reference/methods",
+        "docs/reference/pytorch",
+        "docs/reference/pytorch-backend",
+        "docs/reference/cpp-api",
+        "docs/reference/c-api",
+        "docs/reference/train",
+        "docs/research/layouts",
+        "docs/reference/benchmarks",
+        "docs/reference/tracing",
+        "docs/guides/prediction",
+        "docs/guides/gpus",
+        "docs/guides/allreduce",
+        "docs/reference/guarantees",
         "SECURITY",
     ],
     "API reference": ["reference/cpp/index", "reference/c/index", "reference/python"],
@@ -43,7 +53,7 @@ NAVIGATION = {
 }
 MAIN_PAGES = [
     *(ROOT / f"{name}.md" for name in ("README", "ARCHITECTURE", "CONTRIBUTING", "CHANGELOG", "SECURITY")),
-    *sorted(ROOT.glob("docs/*.md")),
+    *sorted(ROOT.glob("docs/**/*.md")),
 ]
 IMAGE_SUFFIXES = (".svg", ".png")
 # Code is matched first, so that a C++ lambda is not mistaken for a link.

@@ -27,13 +27,13 @@ def first_comment(header):
 
 def with_page_links(declarations):
     """Links the guides that the comments of declarations name. Doxygen leaves the target to the browser."""
-    return re.sub(r"(docs/[\w-]+|SECURITY)\.md", r'<a href="../../\1.html">\g<0></a>', declarations)
+    return re.sub(r"(docs/[\w/-]+|SECURITY)\.md", r'<a href="../../\1.html">\g<0></a>', declarations)
 
 
 def as_markdown(comment, language):
     """Removes the slashes from a comment, links the pages that it names, and fences its indented examples."""
     text = re.sub(r"^///? ?", "", comment, flags=re.M)
-    text = re.sub(r"docs/[\w-]+\.md", r"[\g<0>](../../\g<0>)", text)
+    text = re.sub(r"docs/[\w/-]+\.md", r"[\g<0>](../../\g<0>)", text)
     return re.sub(
         r"(?<=\n\n)(\n?    .*\n)+", lambda example: f"```{language}\n{textwrap.dedent(example[0])}```\n", text
     )
@@ -82,7 +82,7 @@ def cpp_files():
         "reference/cpp/index.md",
         (
             "# C++ reference\nAll names are in the namespace `tutti`. "
-            "For a guide, see [](../../docs/cpp.md).\n\n"
+            "For a guide, see [](../../docs/guides/cpp.md).\n\n"
             f"`#include <tutti/tutti.hpp>`\n\n{overview}{toctree(names, ':maxdepth: 1')}"
         ),
     )
@@ -116,7 +116,7 @@ def c_files():
     overview = as_markdown(first_comment((INCLUDE / "tutti.h").read_text()), "c")
     yield (
         "reference/c/index.md",
-        f"# C reference\n{overview}\nFor a guide, see [](../../docs/c-api.md).\n"
+        f"# C reference\n{overview}\nFor a guide, see [](../../docs/reference/c-api.md).\n"
         f"{toctree(names, ':maxdepth: 1')}",
     )
 

@@ -1,5 +1,5 @@
-// A small neural network with its data and its optimizer, for the programs of docs/cpp.md. It stands for your
-// own trainer, and does not depend on tutti.
+// A small neural network with its data and its optimizer, for the programs of docs/guides/cpp.md. It stands
+// for your own trainer, and does not depend on tutti.
 #pragma once
 
 #include <array>

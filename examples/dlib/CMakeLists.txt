@@ -1,4 +1,4 @@
-# A C++14 project that uses an installed tutti; docs/c-api.md has the commands.
+# A C++14 project that uses an installed tutti; docs/reference/c-api.md has the commands.
 cmake_minimum_required(VERSION 3.23)
 project(fashion C CXX)
 set(CMAKE_CXX_STANDARD 14)

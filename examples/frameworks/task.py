@@ -1,4 +1,4 @@
-"""The model and the data that the programs of this folder share; see docs/frameworks.md."""
+"""The model and the data that the programs of this folder share; see docs/guides/frameworks.md."""
 
 import collections
 import contextlib

@@ -25,7 +25,9 @@ import tutti_torch
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("text", help="a text file in UTF-8")
 parser.add_argument("--model", default="distilbert/distilgpt2")
-parser.add_argument("--method", default="local:period=16:fragments=4:delay=4", help="see docs/methods.md")
+parser.add_argument(
+    "--method", default="local:period=16:fragments=4:delay=4", help="see docs/reference/methods.md"
+)
 parser.add_argument("--codec", default="int4")
 parser.add_argument("--steps", type=int, default=64)
 parser.add_argument("--length", type=int, default=128, help="tokens of a sequence")
@@ -33,7 +35,7 @@ parser.add_argument("--batch", type=int, default=1, help="sequences for each ran
 parser.add_argument("--lr", type=float, default=1e-4)
 parser.add_argument("--save-steps", type=int, default=500)
 parser.add_argument("--output", default="finetuned")
-parser.add_argument("--store", help="makes the run elastic; see docs/elastic.md")
+parser.add_argument("--store", help="makes the run elastic; see docs/guides/fault-tolerance.md")
 parser.add_argument("--hosts", type=int, default=1, help="with --store: the processes that start together")
 parser.add_argument(
     "--seed", type=int, default=42, help="of the order of the data, unless there is a --store"

@@ -48,12 +48,12 @@ struct JoinOptions {
 /// Creates a group. Collective over its processes only. A process can be in any number of groups. Ranks on
 /// the same host use shared memory. Between hosts they use TCP, or MPI if JoinOptions::session allows it.
 ///
-/// GPU buffers use NCCL as in a Session; see docs/gpus.md. The first collective on a GPU buffer must set
-/// CallOptions::stream.
+/// GPU buffers use NCCL as in a Session; see docs/guides/gpus.md. The first collective on a GPU buffer must
+/// set CallOptions::stream.
 ///
 /// Rank 0 publishes a random token in the store, and ranks authenticate with it. If untrusted users can read
-/// the store or the network traffic, set TUTTI_SECRET_FILE to use TLS; see SECURITY.md. docs/clusters.md
-/// describes the other environment variables.
+/// the store or the network traffic, set TUTTI_SECRET_FILE to use TLS; see SECURITY.md.
+/// docs/guides/clusters.md describes the other environment variables.
 ///
 /// Throws InvalidArgument if the arguments or variables are invalid or rank 0 rejects this process, a
 /// TimeoutError naming the processes that never arrived, and PeerLostError if one exits or is unreachable.

@@ -29,13 +29,13 @@
 ///     sync.checkpoint("run");
 ///     sync.finish();                              // now all ranks have the same model
 ///
-/// A trainer needs only the part of this header up to finish(). docs/cpp.md is the guide.
+/// A trainer needs only the part of this header up to finish(). docs/guides/cpp.md is the guide.
 namespace tutti {
 
 /// Settings of a Synchronizer. They must be the same on every rank, except where noted.
 struct SyncOptions {
   /// The method with its options, and optionally a codec: "bsp", "bsp+int8", "local:period=16+int4" or
-  /// "auto". docs/choosing.md helps to choose, and `tutti train --list-sync` lists all methods.
+  /// "auto". docs/guides/slow-networks.md helps to choose, and `tutti train --list-sync` lists all methods.
   std::string method = "bsp";
   /// The total number of training steps, or 0 if it is unknown. `local` and `auto` plan the end of the run
   /// with it. An elastic run that ends before this step can be resumed.
@@ -45,7 +45,7 @@ struct SyncOptions {
   /// with Op::sum, the program has divided it by the global batch size.
   ///
   /// On a GPU, set `reducer.stream` to the CUDA stream of the trainer. All accesses to tensors and gradients
-  /// are then ordered on that stream, and gradient() and totals() are in GPU memory; see docs/gpus.md.
+  /// are then ordered on that stream, and gradient() and totals() are in GPU memory; see docs/guides/gpus.md.
   ReducerOptions reducer = {};
   /// Whether ranks may run out of data at different steps; see Synchronizer::next_without_data(). This costs
   /// one small message that overlaps with each exchange, and has no effect with ReducerOptions::shards.
@@ -54,8 +54,8 @@ struct SyncOptions {
   std::size_t totals = 0;
   /// β₁ and β₂, if the optimizer is Adam or AdamW; they may differ between ranks. List the moments with
   /// Role::momentum and Role::second_moment, both in the same order. Runs with fewer than 500 `steps` then
-  /// get a larger Request::rate_factor for local steps (see "Short runs" in docs/methods.md), and `auto`
-  /// corrects the moments when it returns to `bsp`.
+  /// get a larger Request::rate_factor for local steps (see "Short runs" in docs/reference/methods.md), and
+  /// `auto` corrects the moments when it returns to `bsp`.
   std::optional<std::pair<double, double>> adam_betas = {};
 
   SyncHooks hooks = {};           ///< for the authors of frameworks
@@ -92,7 +92,7 @@ class TUTTI_API Synchronizer {
   enum class Role : std::uint8_t {
     parameter,  ///< has a gradient
     /// Has no gradient, but acts on training, such as a codebook. As in PyTorch's DDP, all ranks take the
-    /// values of one rank. See "Buffers" in docs/methods.md.
+    /// values of one rank. See "Buffers" in docs/reference/methods.md.
     buffer,
     momentum,       ///< optimizer state: SGD's momentum buffer, or Adam's `exp_avg`
     second_moment,  ///< optimizer state: Adam's `exp_avg_sq`
@@ -256,8 +256,8 @@ class TUTTI_API Synchronizer {
 
   // ---- Elastic runs. What these comments say about next() also applies to begin() and reduce().
 
-  /// Trains in an elastic run, with bsp, local or auto; see docs/elastic.md. `members` must be unused
-  /// and must outlive this object. The constructor does not block. The first next() joins the run and
+  /// Trains in an elastic run, with bsp, local or auto; see docs/guides/fault-tolerance.md. `members` must be
+  /// unused and must outlive this object. The constructor does not block. The first next() joins the run and
   /// receives the parameters, buffers, optimizer state, method state and step from a rank that has them.
   /// Tensors on a GPU need ReducerOptions::stream. Throws InvalidArgument.
   ///

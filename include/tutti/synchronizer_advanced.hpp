@@ -48,7 +48,8 @@ struct SyncHooks {
   std::function<void(std::span<double> values)> max_over_shards = {};
 };
 
-/// Options for experiments, and for the methods of docs/papers.md. `replay` must be the same on every rank.
+/// Options for experiments, and for the methods of docs/research/papers.md. `replay` must be the same on
+/// every rank.
 struct ResearchOptions {
   /// Methods that do not wait for stragglers queue the results that a straggler has not applied yet. Once its
   /// queue reaches this size, all ranks wait for it. The capacity is at least 4 results and at most 32.
@@ -93,7 +94,7 @@ struct SyncStatistics {
   std::string plan = {};    ///< what the method "auto" now runs, as METHOD+CODEC; empty before the first step
   /// The factor by which a short run scales Adam's learning rate, or would scale it if SyncOptions::steps
   /// were set. It is a mean over the first 500 steps, and 1 for other runs; see "Short runs" in
-  /// docs/methods.md.
+  /// docs/reference/methods.md.
   double shortfall = 1;
 };
 

@@ -228,8 +228,10 @@ def test_build_with_plain_cmake(repository):
 
 @pytest.mark.long("cmake")
 def test_build_with_fetchcontent(repository, tmp_path):
-    """Builds tutti as a subfolder with the lines of docs/cpp.md, and without a unity build, as users do."""
-    lines = re.search(r"^include\(FetchContent\)[^`]*", (ROOT / "docs/cpp.md").read_text(), re.MULTILINE)[0]
+    """Builds tutti as a subfolder with the lines of docs/guides/cpp.md, and without a unity build."""
+    lines = re.search(
+        r"^include\(FetchContent\)[^`]*", (ROOT / "docs/guides/cpp.md").read_text(), re.MULTILINE
+    )[0]
     (tmp_path / "asserts.cpp").write_text(
         "#ifdef NDEBUG\n#error the parent has lost its assertions\n#endif\n"
     )

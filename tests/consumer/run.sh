@@ -67,7 +67,7 @@ if [ -e "$modules/libtutti-mpi-mpich.so" ] && command -v mpiexec.mpich >/dev/nul
   mv "$work/libtutti-mpi-mpich.so" "$modules/"
 fi
 
-for page in "$work"/installed/share/doc/tutti/{,docs/}*.md; do
+for page in "$work"/installed/share/doc/tutti/{,docs/,docs/*/}*.md; do
   # shellcheck disable=SC2016  # the backticks of Markdown
   for link in $(sed '/^```/,/^```/d' "$page" | grep -oP '\]\(\K[^)#: ]+(?=[)#])' || true); do
     [ -e "$(dirname "$page")/$link" ] || fail "the installed $page links to $link, which is not installed"

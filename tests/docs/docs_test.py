@@ -10,7 +10,7 @@ pytestmark = pytest.mark.mpi
 def pages_with(kind):
     return [
         str(page.relative_to(ROOT))
-        for page in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+        for page in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
         if f"\n```sh {kind}" in page.read_text()
     ]
 

@@ -29,7 +29,7 @@ case "${1:-}" in
 esac
 cd "$source" || exit 2
 pages=("$@")
-if [ ${#pages[@]} = 0 ]; then pages=(README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md docs/*.md); fi
+if [ ${#pages[@]} = 0 ]; then pages=(README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md docs/*.md docs/*/*.md); fi
 
 work=$(mktemp -d)
 clean_up=()
@@ -101,7 +101,7 @@ run_block() {
     script=$(sed -E 's/^(.*)# on (\w+)$/ssh \2 \1 \& started+=($!)/' <<<"$script")$'\n''for job in "${started[@]}"; do wait "$job"; done'
   fi
   # `pip install .` and the pages on PyTorch assume an active virtual environment with PyTorch. Other blocks must work without one.
-  if [ "$kind" = build ] && [[ $2 == *'pip install .'* || $1 == docs/pytorch*.md:* ]]; then script=$'source .venv/bin/activate\n'$script; fi
+  if [ "$kind" = build ] && [[ $2 == *'pip install .'* || $1 == docs/*/pytorch*.md:* ]]; then script=$'source .venv/bin/activate\n'$script; fi
   commands=$((commands + 1))
   timeout --kill-after=5 "$block_limit" "${launcher[@]}" \
     bash -euo pipefail -c "trap 'echo \"exit status \$? of: \$BASH_COMMAND\"' ERR"$'\n'"$script" </dev/null >"$work/.log" 2>&1

@@ -117,7 +117,7 @@ def evaluate(expression, urls, folder, width=1300):
 
 def test_search_finds_guides_and_all_three_apis(site, tmp_path):
     expected = {
-        "kubernetes": "docs/clusters.html",
+        "kubernetes": "docs/guides/clusters.html",
         "allgather_strings": "reference/cpp/communicator.html",
         "tutti_iallreduce": "reference/c/collectives.html",
         "symmetric_zeros": "reference/python.html",
@@ -134,8 +134,8 @@ def test_pages_fit_a_phone_and_show_their_images(site, tmp_path):
     pages = [
         "index",
         "ARCHITECTURE",
-        "docs/methods",
-        "docs/report",
+        "docs/reference/methods",
+        "docs/guides/profiling",
         "reference/cpp/communicator",
         "reference/c/reducer",
         "reference/python",
@@ -154,7 +154,7 @@ def test_the_first_example_is_whole_and_can_be_copied(site, tmp_path):
     seen = evaluate(
         """({hidden: page.querySelector('pre').scrollWidth - page.querySelector('pre').clientWidth,
                          copies: !!page.querySelector('pre + .copybtn')})""",
-        [f"{site.as_uri()}/{page}.html" for page in ("index", "docs/pytorch")],
+        [f"{site.as_uri()}/{page}.html" for page in ("index", "docs/guides/pytorch")],
         tmp_path,
     )
     assert seen == [{"hidden": 0, "copies": True}] * 2

@@ -1,4 +1,4 @@
-"""The table of guarantees: each promise of docs/guarantees.md, for each public call, on each path.
+"""The table of guarantees: each promise of docs/reference/guarantees.md, for each public call, on each path.
 
 The program `guarantees` has the rows (calls.cpp), the columns (paths.cpp) and the promises (promises.cpp).
 This file starts its ranks as processes, and makes a test of each cell. Only the long tier runs all cells; see
@@ -278,7 +278,9 @@ def test_every_backend_has_a_path():
 
 
 def test_every_promise_is_documented():
-    documented = set(re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "docs/guarantees.md").read_text(), re.M))
+    documented = set(
+        re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "docs/reference/guarantees.md").read_text(), re.M)
+    )
     assert documented == {promise for _, promise, _ in CELLS}
 
 

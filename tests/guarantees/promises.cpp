@@ -77,8 +77,8 @@ void same_bits(Job& job, Communicator& group, const Call& call) {
 }
 
 /// The collective whose minimum a call may exceed by a quarter. Empty for the exceptions in
-/// docs/guarantees.md, and for calls whose bytes do not depend on the size of a tensor. A new call is held to
-/// that of an allreduce.
+/// docs/reference/guarantees.md, and for calls whose bytes do not depend on the size of a tensor. A new call
+/// is held to that of an allreduce.
 std::optional<schedule::Collective> bound_of(const Call& call) {
   std::string name = call.name.substr(0, call.name.find("+custom"));
   if (name.ends_with("_async")) name.resize(name.size() - std::string_view("_async").size());

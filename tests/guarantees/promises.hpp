@@ -18,7 +18,7 @@ namespace tutti::guarantees {
 /// promise broken.
 using Test = void (*)(Job& job, Communicator& group, const Call& call);
 
-/// A promise of docs/guarantees.md.
+/// A promise of docs/reference/guarantees.md.
 struct Promise {
   std::string_view name;
   Test of_collective;

@@ -1,6 +1,6 @@
-// The promise `bytes` of docs/guarantees.md for each collective, codec and method, in the shapes of real
-// jobs. Ranks are threads, and the transport counts what they send. The minima are computed here, from the
-// shape alone.
+// The promise `bytes` of docs/reference/guarantees.md for each collective, codec and method, in the shapes of
+// real jobs. Ranks are threads, and the transport counts what they send. The minima are computed here, from
+// the shape alone.
 #include <fmt/format.h>
 
 #include <atomic>
@@ -220,7 +220,7 @@ std::string single_ranks_like(const Links& links) {
   return text;
 }
 
-/// Each rank exchanges its whole model with its own peers or with a server; see docs/guarantees.md.
+/// Each rank exchanges its whole model with its own peers or with a server; see docs/reference/guarantees.md.
 bool is_exempt(std::string_view method) {
   return method == "gossip" || method == "registry";
 }

@@ -35,7 +35,7 @@ step_test() {
 
 step_pip() {
   # Only the packages that the documentation names.
-  grep -oP 'g\+\+ python3-dev [\w -]+' docs/pytorch.md | xargs sudo apt-get install -qy --no-install-recommends python3-venv
+  grep -oP 'g\+\+ python3-dev [\w -]+' docs/guides/pytorch.md | xargs sudo apt-get install -qy --no-install-recommends python3-venv
   python3 -m venv ~/venv
   # shellcheck source=/dev/null
   source ~/venv/bin/activate

@@ -48,7 +48,7 @@ def test_the_documents_have_the_version_of_the_header():
     ).groups()
     assert version == VERSION
     assert f"\nversion: {VERSION}\ndate-released: {date}\n" in (ROOT / "CITATION.cff").read_text()
-    for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")):
+    for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
         assert set(re.findall(r"find_package\(tutti ([\d.]+)", page.read_text())) <= {
             VERSION.rpartition(".")[0]
         }, page

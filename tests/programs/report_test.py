@@ -962,7 +962,7 @@ def test_each_data_type_of_a_benchmark_has_its_curve():
 
 
 def test_the_published_comparisons_are_read_although_some_have_no_steps_and_no_accuracy():
-    report = analyze([ROOT / "docs/papers/results.csv"])
+    report = analyze([ROOT / "docs/research/papers/results.csv"])
     section = next(section for section in report.sections if "narx" in section.notes[0])
     assert [chart.title for chart in section.charts] == ["Parts of a step on rank 0"]
     assert {row[-1] for row in section.tables[0].rows} == {"–"}

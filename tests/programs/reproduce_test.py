@@ -1,6 +1,6 @@
 """Tests scripts/reproduce.
 
-The experiments themselves take long; the long test of docs/papers.md runs them all.
+The experiments themselves take long; the long test of docs/research/papers.md runs them all.
 """
 
 import fcntl
@@ -13,7 +13,7 @@ import pytest
 from programs import ROOT, assert_line, run
 
 REPRODUCE = ROOT / "scripts/reproduce"
-PUBLISHED = ROOT / "docs/papers"
+PUBLISHED = ROOT / "docs/research/papers"
 
 
 @pytest.fixture
@@ -23,11 +23,11 @@ def results():
 
 
 def test_the_page_shows_the_published_results_of_twenty_papers(results):
-    page = Path(shutil.copy(ROOT / "docs/papers.md", "page.md"))
+    page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
     page.write_text(page.read_text().replace("| yes |", "| stale |"))
     run(REPRODUCE, "all", "--seeds", "1 2 3", "--page", page)
     assert results.read_text() == (PUBLISHED / "results.csv").read_text()
-    assert page.read_text() == (ROOT / "docs/papers.md").read_text()
+    assert page.read_text() == (ROOT / "docs/research/papers.md").read_text()
     assert len(re.findall("^scripts/reproduce [a-z-]+$", page.read_text(), re.MULTILINE)) == 20
     assert sorted(path.name for path in results.parent.iterdir()) == sorted(
         path.name for path in PUBLISHED.iterdir()

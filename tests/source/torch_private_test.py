@@ -77,7 +77,7 @@ def test_the_claimed_versions_are_the_tested_ones():
         "pyproject.toml": f'"torch>={oldest},<{major}.{int(minor) + 1}"',
         "bridges/torch/CMakeLists.txt": f"set(oldest_torch {oldest})\nset(newest_torch {newest})",
         "scripts/setup": f"torch=={newest}.*",
-        "docs/pytorch.md": f"version {oldest} to {newest}",
+        "docs/guides/pytorch.md": f"version {oldest} to {newest}",
         "docs/install.md": f"PyTorch {oldest} to {newest}",
     }
     assert {file: text for file, text in claims.items() if text not in (ROOT / file).read_text()} == {}

@@ -1,5 +1,5 @@
-"""Runs the programs of docs/frameworks.md on tutti and on Gloo, lets torchft lose a replica, and runs the
-benchmark against it."""
+"""Runs the programs of docs/guides/frameworks.md on tutti and on Gloo, lets torchft lose a replica, and runs
+the benchmark against it."""
 
 import contextlib
 import importlib.util
@@ -37,7 +37,7 @@ def without_the_change(name):
 
     So the page cannot omit a line that changes.
     """
-    page, text = (ROOT / "docs/frameworks.md").read_text(), (EXAMPLES / name).read_text()
+    page, text = (ROOT / "docs/guides/frameworks.md").read_text(), (EXAMPLES / name).read_text()
     diff = re.search(rf"^```diff examples/frameworks/{name}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
     for change in re.findall(r"((?:^-.*\n)*)((?:^\+.*\n)+)", diff, re.MULTILINE):
         removed, added = (re.sub(r"^.", "", lines, flags=re.MULTILINE) for lines in change)

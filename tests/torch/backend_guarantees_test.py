@@ -1,4 +1,4 @@
-"""The table of guarantees: each promise of docs/guarantees.md, for each call of the backend, on each path."""
+"""Tests each promise of docs/reference/guarantees.md, for each call of the backend, on each path."""
 
 import concurrent.futures
 import contextlib

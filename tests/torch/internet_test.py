@@ -1,4 +1,4 @@
-"""Runs the commands with which docs/elastic.md begins, on a hub, a cloud host, and two hosts behind NAT."""
+"""Runs the commands of docs/guides/fault-tolerance.md on a hub, a cloud host, and two hosts behind NAT."""
 
 import os
 import re
@@ -43,7 +43,9 @@ def paste(hosts, block):
 @pytest.mark.timeout(600)
 def test_two_clouds_and_a_machine_at_home():
     certificates, overlay, training = re.findall(
-        r"^```sh internet\n(.*?)^```", (ROOT / "docs/elastic.md").read_text(), re.MULTILINE | re.DOTALL
+        r"^```sh internet\n(.*?)^```",
+        (ROOT / "docs/guides/fault-tolerance.md").read_text(),
+        re.MULTILINE | re.DOTALL,
     )
     with network.Hosts(6) as hosts:
         hosts.put_behind_nat(3, router=5)

@@ -57,7 +57,9 @@ def test_the_first_example_learns():
 
 
 def test_the_trainer_fine_tunes_a_language_model(tmp_path):
-    output = torchrun(2, "finetune.py", ROOT / "docs/methods.md", "--steps", 2, "--output", tmp_path)
+    output = torchrun(
+        2, "finetune.py", ROOT / "docs/reference/methods.md", "--steps", 2, "--output", tmp_path
+    )
     before, after = re.search(r"held-out loss: (\S+) before, (\S+) after", output).groups()
     assert float(after) < float(before)
 

@@ -10,7 +10,7 @@
 #include "bench/prediction/step.hpp"
 
 /// Predictions for several rank counts. A table is a JSON array with an object for each row;
-/// docs/prediction.md names the keys.
+/// docs/guides/prediction.md names the keys.
 namespace tutti::prediction {
 
 /// A row for each rank count and size in bytes. With `compare`, rows also have the best algorithms and the

@@ -28,7 +28,7 @@ struct EmulatedLink {
 };
 
 /// Settings of tutti's own TCP connections. Each one has an environment variable, which is read when a group
-/// forms. docs/clusters.md describes them.
+/// forms. docs/guides/clusters.md describes them.
 struct NetworkOptions {
   static constexpr std::uint32_t max_connections = 64;
 

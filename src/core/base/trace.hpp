@@ -12,7 +12,7 @@
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
 
-/// Records what a process does, as events in Chrome's trace format; docs/tracing.md lists them.
+/// Records what a process does, as events in Chrome's trace format; docs/reference/tracing.md lists them.
 /// tracing/tracing.hpp aligns the clocks, and brings the events of all processes into one file.
 namespace tutti::base {
 

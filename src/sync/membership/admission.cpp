@@ -106,7 +106,7 @@ std::vector<Entry> Admission::reachable_ranks() const {
 std::string Admission::describe_obstacle() const {
   constexpr std::string_view advice =
       "All processes must be able to connect to each other: open TUTTI_PORTS in the firewalls, or behind NAT "
-      "use an overlay network such as Nebula or WireGuard; see docs/elastic.md";
+      "use an overlay network such as Nebula or WireGuard; see docs/guides/fault-tolerance.md";
   const auto addresses = [](const Entry& entry) {
     return fmt::format("{}, port {}", fmt::join(entry.contact.hosts, " or "), entry.control.outside);
   };

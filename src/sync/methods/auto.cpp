@@ -31,7 +31,7 @@ std::vector<Phase> make_auto(Setup& setup) {
 Method describe_auto() {
   return {.name = "auto",
           .summary = "Measure steps and link, and choose among the settings of bsp and local, with a codec",
-          .source = "our own; see docs/methods.md",
+          .source = "our own; see docs/reference/methods.md",
           .make = make_auto,
           .neutral = "overhead=1e12",
           .variants = {"pace=off"},

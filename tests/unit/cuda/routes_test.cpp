@@ -114,7 +114,7 @@ Bytes count_period(GpuNodes& job, const std::string& what, DType type = DType::f
 
 }  // namespace
 
-TEST_CASE("the table of bytes in docs/gpus.md is what the simulated GPUs count") {
+TEST_CASE("the table of bytes in docs/guides/gpus.md is what the simulated GPUs count") {
   const auto [label, what, type] = GENERATE(table<const char*, const char*, DType>(
       {{"`allreduce` of fp32", "allreduce", DType::f32},
        {"`allreduce` of bf16", "allreduce", DType::bf16},
@@ -132,7 +132,7 @@ TEST_CASE("the table of bytes in docs/gpus.md is what the simulated GPUs count")
     const Bytes bytes = count_period(job, what, type);
     row += fmt::format(" {:.1f} / {:.1f} / {:.1f} |", bytes.nccl, bytes.pcie, bytes.messages);
   }
-  std::ifstream page(source_path("docs/gpus.md"));
+  std::ifstream page(source_path("docs/guides/gpus.md"));
   CAPTURE(row);
   CHECK(std::string(std::istreambuf_iterator<char>(page), {}).find(row) != std::string::npos);
 }

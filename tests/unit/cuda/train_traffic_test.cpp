@@ -162,7 +162,7 @@ TEST_CASE("in a period of local steps, only samples and encoded deltas cross PCI
   }
 }
 
-TEST_CASE("without NCCL, the GPUs of a node add fp32 through host memory, as docs/gpus.md says") {
+TEST_CASE("without NCCL, the GPUs of a node add fp32 through host memory, as docs/guides/gpus.md says") {
   skip_unless(is_long_test(), "it runs in the long tier");
   const Folder data;
   train::TrainOptions options = four_periods(data, "local");

@@ -1,4 +1,6 @@
-"""Turns runs, traces and measurements of tutti into a page with findings and plots. See docs/report.md.
+"""Turns runs, traces and measurements of tutti into a page with findings and plots.
+
+The guide is docs/guides/profiling.md.
 
 `inputs` recognizes the files. `runs`, `benchmarks`, `links` and `comparisons` each read one kind, and
 describe it with the classes of `content`. For traces, `traces` reads, `trace_findings` diagnoses and

@@ -1,4 +1,7 @@
-"""Elastic training: processes die, hang or join, and the others go on. docs/elastic.md tells how."""
+"""Elastic training: processes die, hang or join, and the others go on.
+
+See docs/guides/fault-tolerance.md.
+"""
 
 import dataclasses
 import logging

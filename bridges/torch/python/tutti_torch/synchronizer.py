@@ -350,9 +350,9 @@ def synchronize(
         optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays in the
             replica unless the method has the option `optimizer-state=` or `second-moment=`.
         method: Such as `Local(period=16, fragments=model.layers)`, `DiLoCo(period=100)`, or the string
-            "local:period=16"; see docs/methods.md. "auto" chooses a method and a codec from the speed of
-            steps and link. It lets slow ranks skip steps only once the program loops over `sync.batches()`,
-            with `pace=on`, or in an elastic run. If ranks may skip steps, end the loop by
+            "local:period=16"; see docs/reference/methods.md. "auto" chooses a method and a codec from the
+            speed of steps and link. It lets slow ranks skip steps only once the program loops over
+            `sync.batches()`, with `pace=on`, or in an elastic run. If ranks may skip steps, end the loop by
             `sync.batches(loader, until=…)` or by `sync.step`, and pass the scheduler.
         codec: Compresses the gradients or deltas that the method sends, such as "int4" or
             `Int4(skip=[model.norm])`.
@@ -367,8 +367,8 @@ def synchronize(
             the loop based on `sync.step`.
         steps: The planned number of steps. Required by sync-switch and smooth-switch. Below 500, "local" and
             "auto" scale the learning rate of Adam and AdamW inside each local step, so that the step is about
-            as long as DDP's; see "Short runs" in docs/methods.md. An elastic run is complete only after so
-            many steps.
+            as long as DDP's; see "Short runs" in docs/reference/methods.md. An elastic run is complete only
+            after so many steps.
         scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
         scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks
             exchange in the same iteration. Otherwise a loop with its own collectives could deadlock.

@@ -93,7 +93,7 @@ inline constexpr std::string_view automatic_velocity_name = "automatic velocity 
 /// The rule amplifies only the directions that persist over many exchanges, by a factor of 1 + √n · (1 - 1 /
 /// n), and remembers them for about √n · (H + 32) steps. Nesterov momentum amplifies the noise as well, which
 /// ruins runs with a short period or a constant learning rate. The constants were tuned on two small tasks;
-/// docs/methods.md has the results on other tasks.
+/// docs/reference/methods.md has the results on other tasks.
 class GlobalModel {
  public:
   struct Options {

@@ -7,7 +7,7 @@
 #include "tutti/state.hpp"
 
 /// A checkpoint is the State of a run. If its results do not depend on time, a run that continues from it
-/// gives the same bits as one without interruption. docs/training-reference.md lists the entries.
+/// gives the same bits as one without interruption. docs/reference/train.md lists the entries.
 namespace tutti::train {
 
 using checkpoints::CheckpointPosition;

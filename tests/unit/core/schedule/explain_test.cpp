@@ -63,8 +63,8 @@ TEST_CASE("the example in the file of each algorithm equals the output of explai
   }
 }
 
-TEST_CASE("docs/algorithms.md shows the steps of every algorithm") {
-  std::ifstream file(source_path("docs/algorithms.md"));
+TEST_CASE("docs/guides/allreduce.md shows the steps of every algorithm") {
+  std::ifstream file(source_path("docs/guides/allreduce.md"));
   const std::string page(std::istreambuf_iterator<char>(file), {});
   for (const Algorithm& algorithm : algorithms()) {
     const std::string options =

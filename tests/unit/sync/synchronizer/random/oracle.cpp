@@ -49,7 +49,7 @@ Vector replay_bsp(const Trial& trial, const History& history) {
   return weights;
 }
 
-/// Local SGD with fragments, delay, paces and outer momentum, as docs/methods.md describes it.
+/// Local SGD with fragments, delay, paces and outer momentum, as docs/reference/methods.md describes it.
 class LocalSgd {
  public:
   LocalSgd(const Trial& trial, const Vector& start)
@@ -262,7 +262,7 @@ double distance_of(const Trial& trial, const Vector& model) {
 }
 
 /// Returns how much of the distance a run may lose with the residuals of its codec, in the cases in which
-/// those are large; see docs/elastic.md.
+/// those are large; see docs/guides/fault-tolerance.md.
 double lost_residuals(const Trial& trial, const History& history) {
   double lost = 0;
   const Generation* previous = nullptr;

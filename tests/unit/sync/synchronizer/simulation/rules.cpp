@@ -250,7 +250,8 @@ void check_replay(const Scenario& scenario, const Record& record) {
   const bool runs_out = std::ranges::any_of(record, [](const IntervalRecord& interval) {
     return std::ranges::any_of(interval.ranks, &RankRecord::ran_out);
   });
-  // A journal does not say when a rank ran out of data. In these two cases that matters; see docs/methods.md.
+  // A journal does not say when a rank ran out of data. In these two cases that matters; see
+  // docs/reference/methods.md.
   const bool keeps_parameters = quorum != nullptr && quorum->payload == methods::Payload::parameters;
   const bool ends_in_lockstep = !scenario.phases.back().depends_on_time();
   if (runs_out && (keeps_parameters || ends_in_lockstep)) return;
