@@ -195,7 +195,7 @@ COMMAND [OPTIONS]
 .SH DESCRIPTION
 Each command has a section below. A value in brackets after an option is its default.
 {}{}{}.SH ENVIRONMENT
-Variables that begin with TUTTI_ select the network, timeouts and tuning. The guide install.md lists them.
+Variables that begin with TUTTI_ select the network, timeouts and tuning. tutti info \-\-list\-variables lists them.
 .SH SEE ALSO
 .BR mpirun (1),
 and the guides in share/doc/tutti/docs under the installation prefix.

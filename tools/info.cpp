@@ -16,6 +16,7 @@
 #include "base/host.hpp"
 #include "base/json.hpp"
 #include "base/options.hpp"
+#include "base/variables.hpp"
 #include "base/wait.hpp"
 #include "collectives/communicator/state.hpp"
 #include "cuda/availability.hpp"
@@ -24,6 +25,7 @@
 #include "simd/simd.hpp"
 #include "tools/build_description.hpp"
 #include "tools/command_line.hpp"
+#include "tools/help.hpp"
 #include "tools/launch.hpp"
 #include "tutti/launcher.hpp"
 #include "tutti/session.hpp"
@@ -283,12 +285,33 @@ int run_info(bool json) {
   return 0;
 }
 
+/// Prints a paragraph for each group of environment variables.
+int print_variables() {
+  if (is_extra_copy()) return 0;
+  constexpr std::size_t column = 22;
+  std::vector<std::string> paragraphs;
+  for (const base::VariableGroup& group : base::variable_groups()) {
+    std::string text = fmt::format("{}:\n", group.heading);
+    for (const base::VariableInfo& variable : group.variables) {
+      text += wrapped_row(fmt::format("  {}", variable.name), variable.meaning, column);
+      text += wrapped_row("", fmt::format("Default: {}", variable.default_value), column);
+    }
+    paragraphs.push_back(std::move(text));
+  }
+  fmt::print("{}", fmt::join(paragraphs, "\n"));
+  return 0;
+}
+
 }  // namespace
 
 Subcommand describe_info() {
   const auto json = std::make_shared<bool>(false);
+  const auto list_variables = std::make_shared<bool>(false);
   return with_ranks(
-      {.options = {{"--json", json.get(), "", "Print JSON"}}, .run = [json] { return run_info(*json); }});
+      {.options = {{"--json", json.get(), "", "Print JSON"},
+                   {"--list-variables", list_variables.get(), "",
+                    "Print all environment variables with their meanings and defaults"}},
+       .run = [json, list_variables] { return *list_variables ? print_variables() : run_info(*json); }});
 }
 
 }  // namespace tutti::tools

@@ -3,25 +3,29 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <array>
 #include <cctype>
 #include <numeric>
 #include <vector>
 
 #include "base/error.hpp"
 #include "base/options.hpp"
+#include "base/variables.hpp"
 
 namespace tutti::base {
 namespace {
 
-/// Everything that tutti reads from the environment: TUTTI_DATA_DIR in the trainer, all others in libtutti.
-/// Without the prefix.
-constexpr std::array<std::string_view, 23> variables{
-    "ORDER",      "SITE",      "ALGORITHM",   "EMULATE_LINK", "TUNE",         "TIMEOUT",
-    "SHM",        "SHM_LIMIT", "TRACE",       "TCP",          "MPI",          "INTERFACE",
-    "PORTS",      "ADDRESS",   "SECRET_FILE", "ENCRYPT",      "HOST_TIMEOUT", "CONNECTIONS",
-    "CUDA_AWARE", "NCCL",      "LOG_LEVEL",   "TUNING_FILE",  "DATA_DIR"};
 constexpr std::string_view prefix = "TUTTI_";
+
+/// Returns the names of tutti's own environment variables, without the prefix.
+std::vector<std::string_view> known_variables() {
+  std::vector<std::string_view> known;
+  for (const VariableGroup& group : variable_groups()) {
+    for (const VariableInfo& variable : group.variables) {
+      if (variable.name.starts_with(prefix)) known.push_back(variable.name.substr(prefix.size()));
+    }
+  }
+  return known;
+}
 
 /// The number of letters to insert, delete or replace to turn one word into the other (Levenshtein).
 std::size_t edits(std::string_view a, std::string_view b) {
@@ -87,15 +91,16 @@ NamedText split(std::string_view text) {
 
 std::vector<std::string> unknown_variables() {
   std::vector<std::string> names = environment_with_prefix(prefix);
-  std::erase_if(names, [](const std::string& name) {
+  const std::vector<std::string_view> variables = known_variables();
+  std::erase_if(names, [&variables](const std::string& name) {
     const std::string_view rest = std::string_view(name).substr(prefix.size());
-    return std::ranges::find(variables, rest) != variables.end() || rest.starts_with("TEST_") ||
-           rest == "BUILD" || rest == "DEMO_RANKS";
+    return std::ranges::find(variables, rest) != variables.end() || rest.starts_with("TEST_");
   });
   return names;
 }
 
 std::string unknown_variable_message(std::string_view variable) {
+  const std::vector<std::string_view> variables = known_variables();
   const std::string_view similar = nearest(variable.substr(prefix.size()), variables);
   if (!similar.empty())
     return fmt::format("unknown variable {}; did you mean {}{}?", variable, prefix, similar);
