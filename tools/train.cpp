@@ -40,18 +40,15 @@
 namespace tutti::tools {
 namespace {
 
-constexpr std::size_t list_column = 16;
+constexpr std::size_t list_column = 24;
 
 void print_note(std::string_view text) {
   fmt::print("{}", wrapped_row("", text, list_column));
 }
 
-/// Prints the first lines of a method or codec: what it does, its options, and how it changes the defaults.
-void print_entry(std::string_view name, std::string_view summary, const base::ReadOptions& read,
-                 const Advice& advice) {
-  const std::string options = base::describe_options(read);
+/// Prints the first lines of a method or codec: what it does, and how it changes the defaults.
+void print_heading(std::string_view name, std::string_view summary, const Advice& advice) {
   fmt::print("{}", wrapped_row(name, summary, list_column));
-  print_note(options.empty() ? "no options" : options);
   std::vector<std::string> changes;
   if (advice.rate_factor != 1)
     changes.push_back(fmt::format("{} times the default --lr", advice.rate_factor));
@@ -59,18 +56,29 @@ void print_entry(std::string_view name, std::string_view summary, const base::Re
   if (!changes.empty()) print_note(fmt::format("Uses {}: {}", fmt::join(changes, " and "), advice.reason));
 }
 
+/// Prints the options of a method or codec, and then an empty line. The reference pages rely on that line to
+/// cut out one entry.
+void print_options(const base::ReadOptions& read) {
+  for (const auto& [usage, meaning] : base::describe_options(read))
+    fmt::print("{}", wrapped_row("  " + usage, meaning, list_column));
+  fmt::print("\n");
+}
+
 int list_codecs() {
   for (const CodecDescriptor& codec : codecs::codec_table()) {
-    print_entry(codec.name, codec.summary, codec.make, codec.advice);
-    if (!codec.keeps_zeros) print_note("Also moves values that no rank changes, such as pruned weights");
-    if (codecs::make_codec(codec.name)->device_format() == nullptr) print_note("Not on GPUs");
+    print_heading(codec.name, codec.summary, codec.advice);
+    if (!codec.keeps_zeros) print_note("Also changes values that no rank updates, such as pruned weights");
+    if (codecs::make_codec(codec.name)->device_format() == nullptr) print_note("Has no GPU kernels");
+    print_options(codec.make);
   }
-  fmt::print("\nExample: tutti train --codec int8:block=128\n");
+  fmt::print(
+      "Options are shown with their defaults. Of several values, the first is the default.\n"
+      "Example: tutti train --codec int8:block=128\n");
   return 0;
 }
 
 void print_method(const methods::Method& method) {
-  print_entry(method.name, method.summary, methods::options_reader(method), method.advice);
+  print_heading(method.name, method.summary, method.advice);
   const auto phases = [](std::string_view spec) {
     return methods::make_phases(spec, 0, methods::listed_ranks, 1, 0);
   };
@@ -79,18 +87,19 @@ void print_method(const methods::Method& method) {
                          neutral.sends_deltas(false) ? " up to rounding" : "", method.neutral));
   if (!methods::why_only_built_in(phases(method.name)).empty()) print_note("Only in tutti train");
   print_note(fmt::format("Source: {}", method.source));
+  print_options(methods::options_reader(method));
 }
 
 int list_sync() {
-  fmt::print("Main methods, which combine with codecs and --elastic:\n");
+  fmt::print("Main methods, which combine with codecs and --elastic:\n\n");
   for (const std::string_view name : methods::main_methods) print_method(methods::find_method(name));
-  fmt::print("\nReproductions of papers, for comparisons; see --list-conflicts for their limits:\n");
+  fmt::print("Reproductions of papers, for comparisons; see --list-conflicts for their limits:\n\n");
   for (const methods::Method& method : methods::all_methods()) {
     if (!method.is_main()) print_method(method);
   }
   fmt::print(
-      "\nThe defaults are those for {} ranks, and # is the number of ranks.\nExample: tutti train --sync "
-      "local:period=8\n",
+      "Options are shown with their defaults for {} ranks. Of several values, the first is the default.\n"
+      "The sign # stands for the number of ranks.\nExample: tutti train --sync local:period=8\n",
       methods::listed_ranks);
   return 0;
 }

@@ -217,7 +217,8 @@ void define_catalog(pybind11::module& module) {
   option.def_readonly("kind", &Option::kind)
       .def_readonly("name", &Option::name)
       .def_readonly("fallback", &Option::fallback)
-      .def_readonly("alternatives", &Option::alternatives);
+      .def_readonly("alternatives", &Option::alternatives)
+      .def_readonly("meaning", &Option::meaning);
   pybind11::class_<CatalogEntry>(module, "CatalogEntry")
       .def_readonly("name", &CatalogEntry::name)
       .def_readonly("summary", &CatalogEntry::summary)

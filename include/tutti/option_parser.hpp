@@ -12,14 +12,16 @@
 #include "tutti/export.hpp"
 
 /// The options of a codec, such as "block=256:rounding=stochastic". Its factory asks for each option once,
-/// with the default and the valid range. Error messages and help texts follow from these calls.
+/// with the default, the valid range and an optional meaning. Error messages and help texts follow from these
+/// calls.
 ///
-///     const std::uint64_t block = options.number("block", 256, 64, 4096);
+///     const std::uint64_t block = options.number("block", 256, 64, 4096, "Values that share one scale");
 ///     const bool has_feedback = options.flag("feedback", true);
 namespace tutti {
 
 /// Reads named options. Each function returns `fallback` if its option is not given, and throws
-/// InvalidArgument, with the expected and the actual value, if it is invalid.
+/// InvalidArgument, with the expected and the actual value, if it is invalid. `meaning` explains the option
+/// to users in one line, without a final period.
 class TUTTI_API OptionParser {
  public:
   /// An option that has been asked for.
@@ -32,6 +34,7 @@ class TUTTI_API OptionParser {
     std::string fallback;    ///< the default, as a user would write it
     /// The other values of a choice or a flag. Empty for numbers and strings.
     std::vector<std::string> alternatives = {};
+    std::string meaning = {};  ///< what the option does; may be empty
   };
 
   /// `text` has pairs name=value separated by colons, and may be empty. A part without '=' belongs to the
@@ -44,21 +47,24 @@ class TUTTI_API OptionParser {
       : owner_(std::move(owner)), given_(std::move(given)) {}
 
   /// Reads an integer from `min` to `max`, both included.
-  std::uint64_t number(std::string_view name, std::uint64_t fallback, std::uint64_t min, std::uint64_t max);
+  std::uint64_t number(std::string_view name, std::uint64_t fallback, std::uint64_t min, std::uint64_t max,
+                       std::string_view meaning = {});
   /// Reads a real number from `min` to `max`, both included.
-  double real(std::string_view name, double fallback, double min, double max);
+  double real(std::string_view name, double fallback, double min, double max, std::string_view meaning = {});
 
   /// Reads one of the words in `allowed`. The first is the default.
-  std::string choice(std::string_view name, const std::vector<std::string_view>& allowed) {
-    return std::string(allowed[index(name, allowed)]);
+  std::string choice(std::string_view name, const std::vector<std::string_view>& allowed,
+                     std::string_view meaning = {}) {
+    return std::string(allowed[index(name, allowed, meaning)]);
   }
 
   /// Like choice(), but returns the position of the word, for an enumeration with values in this order.
-  std::size_t index(std::string_view name, const std::vector<std::string_view>& allowed);
+  std::size_t index(std::string_view name, const std::vector<std::string_view>& allowed,
+                    std::string_view meaning = {});
   /// Reads "on" or "off".
-  bool flag(std::string_view name, bool fallback);
+  bool flag(std::string_view name, bool fallback, std::string_view meaning = {});
   /// Reads any string.
-  std::string text(std::string_view name, std::string_view fallback);
+  std::string text(std::string_view name, std::string_view fallback, std::string_view meaning = {});
 
   /// Returns whether an option was given. This does not count as asking for the option.
   bool is_given(std::string_view name) const { return given_.contains(name); }
@@ -70,7 +76,7 @@ class TUTTI_API OptionParser {
   void finish() const;
 
  private:
-  const std::string* find(Option option);
+  const std::string* find(Option option, std::string_view meaning);
 
   std::string owner_;
   std::map<std::string, std::string, std::less<>> given_;

@@ -29,6 +29,7 @@ def test_each_method_and_codec_has_a_class_with_its_defaults_and_a_stub():
         typing.get_type_hints(Local)["optimizer_state"] == typing.Literal["keep", "average", "reset"]
         and "Stich" in Local.__doc__
     )
+    assert "    outer_momentum: Momentum of the outer optimizer" in Local.__doc__
 
 
 def test_a_value_is_its_string():

@@ -32,10 +32,14 @@ void BlockCodec::read(const TensorSlice& /*slice*/, std::span<const std::byte> i
 
 std::unique_ptr<Codec> make_block_codec(BlockFormat format, std::size_t block, BlockTraits traits,
                                         OptionParser& options) {
-  const BlockShape shape{.format = format,
-                         .block = options.number("block", block, 64, max_block_size),
-                         .stochastic = options.choice("rounding", {"nearest", "stochastic"}) == "stochastic"};
-  traits.feedback = options.flag("feedback", traits.feedback);
+  const BlockShape shape{
+      .format = format,
+      .block = options.number("block", block, 64, max_block_size,
+                              "Number of values that share one scale; a multiple of 64"),
+      .stochastic = options.choice("rounding", {"nearest", "stochastic"},
+                                   "Round to the nearest level, or at random without bias") == "stochastic"};
+  traits.feedback = options.flag("feedback", traits.feedback,
+                                 "Error feedback: keep the rounding error, and add it to the next values");
   return std::make_unique<BlockCodec>(shape, traits);
 }
 

@@ -178,11 +178,18 @@ class BlockTopK final : public Codec {
 
 std::unique_ptr<Codec> make_blocktopk(OptionParser& options) {
   const BlockSelection selection{
-      .density = options.real("density", 0.01, 1e-7, 1),
-      .block = static_cast<std::uint32_t>(options.number("block", 8192, 32, unused_index)),
-      .values = static_cast<BlockTopK::Values>(options.index("values", {"fp32", "bf16", "2bit"})),
-      .decay = static_cast<float>(options.real("decay", 1, 0, 1))};
-  return std::make_unique<BlockTopK>(selection, options.choice("sum", {"owners", "everywhere"}) == "owners");
+      .density = options.real("density", 0.01, 1e-7, 1, "Fraction of each block that is sent"),
+      .block = static_cast<std::uint32_t>(
+          options.number("block", 8192, 32, unused_index, "Number of values in a block")),
+      .values = static_cast<BlockTopK::Values>(
+          options.index("values", {"fp32", "bf16", "2bit"}, "Number format of the values that are sent")),
+      .decay = static_cast<float>(options.real(
+          "decay", 1, 0, 1, "Factor on the unsent values after each exchange; below 1, old updates fade"))};
+  const std::string sum =
+      options.choice("sum", {"owners", "everywhere"},
+                     "With owners, one sender adds up each slice and sparsifies the sum again. With "
+                     "everywhere, all senders receive all values, so the traffic grows with their number");
+  return std::make_unique<BlockTopK>(selection, sum == "owners");
 }
 
 }  // namespace
@@ -190,8 +197,9 @@ std::unique_ptr<Codec> make_blocktopk(OptionParser& options) {
 CodecDescriptor describe_blocktopk() {
   return {.name = "blocktopk",
           .summary =
-              "The largest values of each block. After Ok-Topk, Li, Hoefler, PPoPP 2022; with values=2bit, "
-              "our reconstruction of SparseLoCo (Sarfi et al., 2025)",
+              "Sparsification to the largest values of each block, with traffic that stays bounded on many "
+              "nodes. After Li, Hoefler, Ok-Topk, PPoPP 2022; with values=2bit, our reconstruction of "
+              "SparseLoCo (Sarfi et al., 2025)",
           .make = make_blocktopk,
           .advice = delayed_gradient_advice(),
           .variants = {"density=0.05:values=bf16", "block=128:values=2bit", "values=2bit:sum=everywhere",

@@ -94,26 +94,28 @@ class Dgc final : public Codec {
 
 std::unique_ptr<Codec> make_dgc(OptionParser& options) {
   return std::make_unique<Dgc>(Selection{
-      .density = options.real("density", 0.01, 1e-7, 1),
-      .warmup = options.number("warmup", 0, 0, max_steps),
-      .momentum = static_cast<float>(options.real("momentum", 0.9, 0, 1)),
-      .clip = options.real("clip", 0, 0, 1e30),
+      .density = options.real("density", 0.01, 1e-7, 1, "Fraction of the values that is sent"),
+      .warmup = options.number("warmup", 0, 0, max_steps,
+                               "Number of steps at the start in which the density falls from 25 %"),
+      .momentum = static_cast<float>(
+          options.real("momentum", 0.9, 0, 1, "Momentum that the codec applies in place of the optimizer")),
+      .clip = options.real("clip", 0, 0, 1e30,
+                           "Limit for the gradient norm, applied to each slice; 0 turns clipping off"),
   });
 }
 
 }  // namespace
 
 CodecDescriptor describe_dgc() {
-  return {
-      .name = "dgc",
-      .summary =
-          "The largest values, with momentum correction. Lin et al., Deep Gradient Compression, ICLR 2018, "
-          "sections 3.1 to 3.3 and the authors' code",
-      .make = make_dgc,
-      .advice = {.without_momentum = true, .reason = "the codec applies the momentum"},
-      .variants = {"density=0.001", "density=0.001:warmup=8", "density=0.05", "momentum=0:warmup=40",
-                   "density=0.05:momentum=0", "density=0.05:clip=1"},
-      .max_error = 0.999};
+  return {.name = "dgc",
+          .summary =
+              "Sparsification to the largest values, with momentum correction. Source: Lin et al., Deep "
+              "Gradient Compression, ICLR 2018, sections 3.1 to 3.3 and the authors' code",
+          .make = make_dgc,
+          .advice = {.without_momentum = true, .reason = "the codec applies the momentum"},
+          .variants = {"density=0.001", "density=0.001:warmup=8", "density=0.05", "momentum=0:warmup=40",
+                       "density=0.05:momentum=0", "density=0.05:clip=1"},
+          .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

@@ -6,7 +6,7 @@ namespace tutti::codecs {
 /// make_cast().
 CodecDescriptor describe_fp16() {
   return {.name = "fp16",
-          .summary = "Half precision (IEEE 754 binary16)",
+          .summary = "Cast to IEEE half precision. A value above 65504 is an error",
           .make = [](OptionParser& /*options*/) { return make_cast(DType::f16); },
           .max_error = 0.001};
 }

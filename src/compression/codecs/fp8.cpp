@@ -24,7 +24,7 @@ std::unique_ptr<Codec> make_fp8(OptionParser& options) {
 
 CodecDescriptor describe_fp8() {
   return {.name = "fp8",
-          .summary = "8-bit floating point (e4m3 of OCP OFP8 1.0) with one scale per block",
+          .summary = "Quantization to 8-bit floating point (e4m3 of OCP OFP8 1.0), with one scale per block",
           .make = make_fp8,
           .variants = {"rounding=stochastic", "block=64", "feedback=on", "feedback=on:rounding=stochastic"},
           .max_error = 0.06};

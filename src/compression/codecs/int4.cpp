@@ -23,7 +23,7 @@ std::unique_ptr<Codec> make_int4(OptionParser& options) {
 
 CodecDescriptor describe_int4() {
   return {.name = "int4",
-          .summary = "4-bit integers with one scale per block, as in ZeRO++ (qgZ)",
+          .summary = "Quantization to 4-bit integers with one scale per block, as in ZeRO++ (qgZ)",
           .make = make_int4,
           .variants = {"block=128", "feedback=off", "rounding=stochastic"},
           .max_error = 0.25};

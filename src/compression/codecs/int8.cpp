@@ -22,7 +22,7 @@ std::unique_ptr<Codec> make_int8(OptionParser& options) {
 
 CodecDescriptor describe_int8() {
   return {.name = "int8",
-          .summary = "8-bit integers with one scale per block, as in ZeRO++ (qgZ)",
+          .summary = "Quantization to 8-bit integers with one scale per block, as in ZeRO++ (qgZ)",
           .make = make_int8,
           .variants = {"rounding=stochastic", "block=64", "feedback=on", "feedback=on:rounding=stochastic"},
           .max_error = 0.02};

@@ -21,25 +21,28 @@ namespace {
 /// encodes. int8 is more accurate, and needs fewer steps if gradients are noisy.
 std::unique_ptr<Codec> make_onebit(OptionParser& options) {
   const BlockShape shape{.format = BlockFormat::onebit,
-                         .block = options.number("block", 64, 64, max_block_size)};
-  return std::make_unique<BlockCodec>(shape,
-                                      BlockTraits{.feedback = options.flag("feedback", true),
-                                                  .exact_steps = options.number("warmup", 0, 0, max_steps)});
+                         .block = options.number("block", 64, 64, max_block_size,
+                                                 "Number of values that share one scale; a multiple of 64")};
+  const BlockTraits traits{
+      .feedback = options.flag("feedback", true,
+                               "Error feedback: keep the rounding error, and add it to the next values"),
+      .exact_steps = options.number("warmup", 0, 0, max_steps,
+                                    "Number of steps at the start that are sent uncompressed")};
+  return std::make_unique<BlockCodec>(shape, traits);
 }
 
 }  // namespace
 
 CodecDescriptor describe_onebit() {
-  return {
-      .name = "onebit",
-      .summary =
-          "Signs with one scale per block. Seide et al., 1-bit SGD, Interspeech 2014; warm-up: Tang et al., "
-          "1-bit Adam, ICML 2021",
-      .make = make_onebit,
-      .advice = delayed_gradient_advice(),
-      .keeps_zeros = false,
-      .variants = {"block=128", "feedback=off", "warmup=1"},
-      .max_error = 0.9};
+  return {.name = "onebit",
+          .summary =
+              "Quantization to the sign of each value, with one scale per block. Source: Seide et al., 1-bit "
+              "SGD, Interspeech 2014; for the warm-up, Tang et al., 1-bit Adam, ICML 2021",
+          .make = make_onebit,
+          .advice = delayed_gradient_advice(),
+          .keeps_zeros = false,
+          .variants = {"block=128", "feedback=off", "warmup=1"},
+          .max_error = 0.9};
 }
 
 }  // namespace tutti::codecs

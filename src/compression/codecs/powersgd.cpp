@@ -207,15 +207,19 @@ class PowerSgd final : public LinearCodec {
 };
 
 std::unique_ptr<Codec> make_powersgd(OptionParser& options) {
-  const std::uint64_t rank = options.number("rank", 4, 1, 64);
-  return std::make_unique<PowerSgd>(rank, options.number("warmup", 0, 0, max_steps));
+  const std::uint64_t rank = options.number("rank", 4, 1, 64, "Rank of the approximation of each matrix");
+  const std::uint64_t warmup =
+      options.number("warmup", 0, 0, max_steps, "Number of steps at the start that are sent uncompressed");
+  return std::make_unique<PowerSgd>(rank, warmup);
 }
 
 }  // namespace
 
 CodecDescriptor describe_powersgd() {
   return {.name = "powersgd",
-          .summary = "Low-rank matrices. Vogels, Karimireddy, Jaggi, PowerSGD, NeurIPS 2019",
+          .summary =
+              "Low-rank approximation of each matrix; other tensors are sent uncompressed. Source: Vogels, "
+              "Karimireddy, Jaggi, PowerSGD, NeurIPS 2019",
           .make = make_powersgd,
           .keeps_zeros = false,
           .variants = {"warmup=1", "rank=1", "rank=5:warmup=1", "rank=2"},

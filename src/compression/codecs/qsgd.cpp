@@ -17,10 +17,11 @@ namespace {
 /// This codec exists for comparisons. int8:rounding=stochastic is always more accurate: a norm is up to
 /// sqrt(block) times the largest value, so most levels remain unused.
 std::unique_ptr<Codec> make_qsgd(OptionParser& options) {
-  const std::uint64_t bits = options.number("bits", 8, 4, 8);
+  const std::uint64_t bits = options.number("bits", 8, 4, 8, "Bits per value: 4 or 8");
   base::require(bits == 4 || bits == 8, "invalid qsgd:bits={}: expected 4 or 8", bits);
   const BlockShape shape{.format = bits == 8 ? BlockFormat::qsgd8 : BlockFormat::qsgd4,
-                         .block = options.number("block", 512, 64, max_block_size),
+                         .block = options.number("block", 512, 64, max_block_size,
+                                                 "Number of values that share one scale; a multiple of 64"),
                          .stochastic = true};
   return std::make_unique<BlockCodec>(shape, BlockTraits{});
 }
@@ -29,7 +30,9 @@ std::unique_ptr<Codec> make_qsgd(OptionParser& options) {
 
 CodecDescriptor describe_qsgd() {
   return {.name = "qsgd",
-          .summary = "Random rounding to few levels. Alistarh et al., QSGD, NeurIPS 2017, section 3.1",
+          .summary =
+              "Quantization with stochastic rounding, scaled by the norm of each block. Source: Alistarh et "
+              "al., QSGD, NeurIPS 2017, section 3.1",
           .make = make_qsgd,
           .variants = {"block=64", "bits=4"},
           .max_error = 0.15};

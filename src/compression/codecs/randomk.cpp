@@ -145,20 +145,23 @@ class RandomK final : public LinearCodec {
 };
 
 std::unique_ptr<Codec> make_randomk(OptionParser& options) {
-  const double density = options.real("density", 0.1, 1e-7, 1);
-  return std::make_unique<RandomK>(density, options.flag("feedback", true));
+  const double density = options.real("density", 0.1, 1e-7, 1, "Fraction of the values that is sent");
+  const bool has_feedback = options.flag(
+      "feedback", true, "Error feedback: keep unsent values for later. If off, scale up the sent values");
+  return std::make_unique<RandomK>(density, has_feedback);
 }
 
 }  // namespace
 
 CodecDescriptor describe_randomk() {
-  return {
-      .name = "randomk",
-      .summary = "Random values, the same on all ranks. After Stich et al., Sparsified SGD with memory, 2018",
-      .make = make_randomk,
-      .advice = delayed_gradient_advice(),
-      .variants = {"density=0.01", "density=0.05:feedback=off", "density=0.05"},
-      .max_error = 0.999};
+  return {.name = "randomk",
+          .summary =
+              "Sparsification to random positions, which are the same on all ranks. After Stich et al., "
+              "Sparsified SGD with memory, 2018",
+          .make = make_randomk,
+          .advice = delayed_gradient_advice(),
+          .variants = {"density=0.01", "density=0.05:feedback=off", "density=0.05"},
+          .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

@@ -226,12 +226,18 @@ class RedSync final : public Codec {
 
 std::unique_ptr<Codec> make_redsync(OptionParser& options) {
   constexpr std::uint64_t max_kib = 1U << 30U;
+  const double density = options.real("density", 0.001, 1e-7, 1, "Fraction of the values that is sent");
+  const std::uint64_t small_kib =
+      options.number("small", 128, 0, max_kib, "Tensors below this many KiB are sent uncompressed");
+  const std::uint64_t large_kib = options.number(
+      "large", 4096, 0, max_kib, "Tensors of at least this many KiB use an approximate threshold");
   const RedSync::Settings settings{
-      .density = options.real("density", 0.001, 1e-7, 1),
-      .small = options.number("small", 128, 0, max_kib) << 10U,
-      .large = options.number("large", 4096, 0, max_kib) << 10U,
-      .reuse = options.number("reuse", 5, 0, 1000000),
-      .quantized = options.flag("quantized", true),
+      .density = density,
+      .small = small_kib << 10U,
+      .large = large_kib << 10U,
+      .reuse = options.number("reuse", 5, 0, 1000000, "Reuse each approximate threshold this many times"),
+      .quantized = options.flag(
+          "quantized", true, "Send values of only one sign in each step, and replace them with their mean"),
   };
   return std::make_unique<RedSync>(settings);
 }
@@ -241,8 +247,8 @@ std::unique_ptr<Codec> make_redsync(OptionParser& options) {
 CodecDescriptor describe_redsync() {
   return {.name = "redsync",
           .summary =
-              "The largest values, found by a threshold. Our reconstruction of RedSync (Fang et al., 2018), "
-              "without momentum correction or warm-up",
+              "Sparsification to the values above a threshold. Our reconstruction of RedSync (Fang et al., "
+              "2018), without momentum correction or warm-up",
           .make = make_redsync,
           .advice = delayed_gradient_advice(),
           .variants = {"small=0:density=0.05", "small=0:density=0.05:quantized=off",

@@ -25,7 +25,8 @@ std::unique_ptr<Codec> make_ternary(OptionParser& options) {
 CodecDescriptor describe_ternary() {
   return {.name = "ternary",
           .summary =
-              "-1, 0 or 1 with one scale per block. Threshold: Li, Zhang, Liu, Ternary weight networks, 2016",
+              "Quantization to -1, 0 or 1 with one scale per block. Source of the threshold: Li, Zhang, Liu, "
+              "Ternary weight networks, 2016",
           .make = make_ternary,
           .variants = {"block=64", "feedback=off", "rounding=stochastic"},
           .max_error = 0.9};

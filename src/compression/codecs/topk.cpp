@@ -97,9 +97,11 @@ class TopK final : public Codec {
 };
 
 std::unique_ptr<Codec> make_topk(OptionParser& options) {
-  const double density = options.real("density", 0.01, 1e-7, 1);
-  const bool rounds = options.choice("values", {"fp32", "bf16"}) == "bf16";
-  const std::uint64_t reuse = options.number("reuse", 0, 0, 1000000);
+  const double density = options.real("density", 0.01, 1e-7, 1, "Fraction of the values that is sent");
+  const bool rounds =
+      options.choice("values", {"fp32", "bf16"}, "Number format of the values that are sent") == "bf16";
+  const std::uint64_t reuse = options.number(
+      "reuse", 0, 0, 1000000, "Reuse each threshold this many times, instead of searching for a new one");
   return std::make_unique<TopK>(
       Selection{.density = density, .sends_bf16 = rounds, .threshold_reuses = reuse});
 }
@@ -107,16 +109,15 @@ std::unique_ptr<Codec> make_topk(OptionParser& options) {
 }  // namespace
 
 CodecDescriptor describe_topk() {
-  return {
-      .name = "topk",
-      .summary =
-          "The largest values. Stich et al., Sparsified SGD with memory, 2018; reuse: Ok-Topk, Li, Hoefler "
-          "2022",
-      .make = make_topk,
-      .advice = delayed_gradient_advice(),
-      .variants = {"density=0.05", "density=0.05:values=bf16", "density=0.05:reuse=2",
-                   "density=0.05:values=bf16:reuse=4"},
-      .max_error = 0.999};
+  return {.name = "topk",
+          .summary =
+              "Sparsification to the largest values. Source: Stich et al., Sparsified SGD with memory, 2018; "
+              "for reuse, Li, Hoefler, Ok-Topk, PPoPP 2022",
+          .make = make_topk,
+          .advice = delayed_gradient_advice(),
+          .variants = {"density=0.05", "density=0.05:values=bf16", "density=0.05:reuse=2",
+                       "density=0.05:values=bf16:reuse=4"},
+          .max_error = 0.999};
 }
 
 }  // namespace tutti::codecs

@@ -106,12 +106,22 @@ void try_alternatives(const ReadOptions& read, const OptionParser::Option& optio
   }
 }
 
-/// Maps the help of each option that `read` asks for when `option` has another value to those values.
-std::map<std::string, std::vector<std::string>> dependent_options(const ReadOptions& read,
-                                                                  const OptionParser::Option& option) {
-  std::map<std::string, std::vector<std::string>> found;
+/// An option that is read when another option has one of `values`.
+struct DependentOption {
+  OptionParser::Option option;
+  std::vector<std::string> values;
+};
+
+/// Returns the options that `read` asks for when `option` does not have its default, keyed by their help.
+std::map<std::string, DependentOption> dependent_options(const ReadOptions& read,
+                                                         const OptionParser::Option& option) {
+  std::map<std::string, DependentOption> found;
   try_alternatives(read, option, [&](const std::string& value, const std::vector<OptionParser::Option>& all) {
-    for (const OptionParser::Option& asked : all) found[help_of(asked)].push_back(value);
+    for (const OptionParser::Option& asked : all) {
+      DependentOption& dependent = found[help_of(asked)];
+      dependent.option = asked;
+      dependent.values.push_back(value);
+    }
   });
   return found;
 }
@@ -146,18 +156,20 @@ std::vector<OptionParser::Option> all_options(const ReadOptions& read) {
   return all;
 }
 
-std::string describe_options(const ReadOptions& read) {
+std::vector<OptionHelp> describe_options(const ReadOptions& read) {
   const std::vector<OptionParser::Option> defaults = default_options(read);
-  std::vector<std::string> help;
-  for (const OptionParser::Option& option : defaults) help.push_back(help_of(option));
-  const std::vector<std::string> unconditional = help;
+  std::vector<OptionHelp> rows;
+  for (const OptionParser::Option& option : defaults) rows.push_back({help_of(option), option.meaning});
   for (const OptionParser::Option& option : defaults) {
-    for (const auto& [dependent, values] : dependent_options(read, option)) {
-      if (std::ranges::count(unconditional, dependent) == 0)
-        help.push_back(fmt::format("{} (with {}={})", dependent, option.name, fmt::join(values, "|")));
+    for (const auto& [help, dependent] : dependent_options(read, option)) {
+      if (std::ranges::count(rows, help, &OptionHelp::usage) > 0) continue;
+      const bool has_row =
+          std::ranges::count(defaults, dependent.option.name, &OptionParser::Option::name) > 0;
+      rows.push_back({fmt::format("{} (with {}={})", help, option.name, fmt::join(dependent.values, "|")),
+                      has_row ? "The same option, with another default" : dependent.option.meaning});
     }
   }
-  return fmt::format("{}", fmt::join(help, ", "));
+  return rows;
 }
 
 void set_option(const OptionValue& option, std::string_view form, std::span<const std::string> arguments) {

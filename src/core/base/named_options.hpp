@@ -35,9 +35,17 @@ std::vector<OptionParser::Option> default_options(const ReadOptions& read);
 /// Also returns the options that depend on another one. A default that depends on another option is empty.
 std::vector<OptionParser::Option> all_options(const ReadOptions& read);
 
-/// Returns a help text such as "merge=average|bmuf, alpha=0.5, block=0.5 (with merge=bmuf)". It finds options
-/// that depend on another one by calling `read` with each alternative of the default ones.
-std::string describe_options(const ReadOptions& read);
+/// One row of a listing of options.
+struct OptionHelp {
+  std::string usage;  ///< such as "merge=average|bmuf" or "block=0.5 (with merge=bmuf)"
+  std::string meaning;
+
+  bool operator==(const OptionHelp&) const = default;
+};
+
+/// Returns a row for each option. It finds options that depend on another one by calling `read` with each
+/// alternative of the default ones. An option whose default depends on another one has several rows.
+std::vector<OptionHelp> describe_options(const ReadOptions& read);
 
 /// Points to the variable that an option of the command line sets. Its type decides what text is accepted. An
 /// optional also accepts "auto", which makes it empty: the program then chooses the value.

@@ -34,15 +34,17 @@ OptionParser::OptionParser(std::string owner, std::string_view text) : owner_(st
   }
 }
 
-const std::string* OptionParser::find(Option option) {
+const std::string* OptionParser::find(Option option, std::string_view meaning) {
+  option.meaning = meaning;
   const auto given = given_.find(option.name);
   asked_.push_back(std::move(option));
   return given == given_.end() ? nullptr : &given->second;
 }
 
 std::uint64_t OptionParser::number(std::string_view name, std::uint64_t fallback, std::uint64_t min,
-                                   std::uint64_t max) {
-  const std::string* text = find({Option::Kind::number, std::string(name), std::to_string(fallback)});
+                                   std::uint64_t max, std::string_view meaning) {
+  const std::string* text =
+      find({Option::Kind::number, std::string(name), std::to_string(fallback)}, meaning);
   if (text == nullptr) return fallback;
   std::uint64_t value = 0;
   base::require(base::read_number(*text, value) && value >= min && value <= max,
@@ -50,8 +52,10 @@ std::uint64_t OptionParser::number(std::string_view name, std::uint64_t fallback
   return value;
 }
 
-double OptionParser::real(std::string_view name, double fallback, double min, double max) {
-  const std::string* text = find({Option::Kind::real, std::string(name), fmt::format("{}", fallback)});
+double OptionParser::real(std::string_view name, double fallback, double min, double max,
+                          std::string_view meaning) {
+  const std::string* text =
+      find({Option::Kind::real, std::string(name), fmt::format("{}", fallback)}, meaning);
   if (text == nullptr) return fallback;
   double value = 0;
   base::require(base::read_number(*text, value) && value >= min && value <= max,
@@ -59,10 +63,12 @@ double OptionParser::real(std::string_view name, double fallback, double min, do
   return value;
 }
 
-std::size_t OptionParser::index(std::string_view name, const std::vector<std::string_view>& allowed) {
+std::size_t OptionParser::index(std::string_view name, const std::vector<std::string_view>& allowed,
+                                std::string_view meaning) {
   base::require(!allowed.empty(), "{}: option '{}' has no value to choose from", owner_, name);
   const std::string* text = find({Option::Kind::choice, std::string(name), std::string(allowed.front()),
-                                  std::vector<std::string>(allowed.begin() + 1, allowed.end())});
+                                  std::vector<std::string>(allowed.begin() + 1, allowed.end())},
+                                 meaning);
   if (text == nullptr) return 0;
   const auto found = std::ranges::find(allowed, *text);
   base::require(found != allowed.end(), "{}: {}='{}': expected {}", owner_, name, *text,
@@ -70,16 +76,16 @@ std::size_t OptionParser::index(std::string_view name, const std::vector<std::st
   return static_cast<std::size_t>(found - allowed.begin());
 }
 
-bool OptionParser::flag(std::string_view name, bool fallback) {
-  const std::string* text =
-      find({Option::Kind::flag, std::string(name), fallback ? "on" : "off", {fallback ? "off" : "on"}});
+bool OptionParser::flag(std::string_view name, bool fallback, std::string_view meaning) {
+  const std::string* text = find(
+      {Option::Kind::flag, std::string(name), fallback ? "on" : "off", {fallback ? "off" : "on"}}, meaning);
   if (text == nullptr) return fallback;
   base::require(*text == "on" || *text == "off", "{}: {}='{}': expected on or off", owner_, name, *text);
   return *text == "on";
 }
 
-std::string OptionParser::text(std::string_view name, std::string_view fallback) {
-  const std::string* text = find({Option::Kind::text, std::string(name), std::string(fallback)});
+std::string OptionParser::text(std::string_view name, std::string_view fallback, std::string_view meaning) {
+  const std::string* text = find({Option::Kind::text, std::string(name), std::string(fallback)}, meaning);
   return text == nullptr ? std::string(fallback) : *text;
 }
 

@@ -12,8 +12,10 @@ namespace {
 /// For SGD with or without momentum, the two payloads give the same results up to rounding. Every other
 /// method has a neutral setting in which it reproduces one of the two; see Method::neutral.
 std::vector<Phase> make_bsp(Setup& setup) {
-  if (setup.options.choice("payload", {"gradient", "parameters"}) == "gradient")
-    return {{.policy = LockstepPolicy{}}};
+  const std::string payload =
+      setup.options.choice("payload", {"gradient", "parameters"},
+                           "Average the gradients before the optimizer step, or the parameters after it");
+  if (payload == "gradient") return {{.policy = LockstepPolicy{}}};
   return {
       {.policy = LockstepPolicy{.payload = Payload::parameters, .momentum = momentum_from(setup.options)}}};
 }
@@ -22,7 +24,7 @@ std::vector<Phase> make_bsp(Setup& setup) {
 
 Method describe_bsp() {
   return {.name = "bsp",
-          .summary = "Average the gradients of all ranks in every step",
+          .summary = "Synchronous SGD, as in DDP: average the gradients of all ranks in every step",
           .source = "Valiant, Bulk-synchronous parallel, 1990",
           .make = make_bsp,
           .neutral = "payload=gradient",

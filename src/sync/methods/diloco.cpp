@@ -12,7 +12,9 @@ std::vector<Phase> make_diloco(Setup& setup) {
 
 Method describe_diloco() {
   return {.name = "diloco",
-          .summary = "The method local with the outer optimizer of the DiLoCo paper, whose rates need tuning",
+          .summary =
+              "Local SGD with the outer optimizer of the DiLoCo paper, whose learning rate and momentum need "
+              "tuning",
           .source = "Douillard et al., DiLoCo, 2023",
           .make = make_diloco,
           .neutral = "period=1:outer-lr=1:outer-momentum=0:nesterov=off",

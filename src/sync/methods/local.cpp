@@ -10,13 +10,18 @@ namespace {
 
 GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t period,
                                           const OuterDefaults& defaults) {
-  const auto rate = static_cast<float>(options.real("outer-lr", defaults.learning_rate, 0, 100));
-  const bool nesterov = options.flag("nesterov", defaults.nesterov);
+  const auto rate = static_cast<float>(
+      options.real("outer-lr", defaults.learning_rate, 0, 100,
+                   "Learning rate of the outer optimizer, which applies the averaged update"));
+  const bool nesterov =
+      options.flag("nesterov", defaults.nesterov, "Use Nesterov momentum in the outer optimizer");
   // The automatic momentum is a complete outer optimizer. So it is not the default if the user has configured
   // a part of another outer optimizer.
   const bool has_outer_lr = options.is_given("outer-lr");
   const std::string momentum = options.text(
-      "outer-momentum", defaults.momentum == "auto" && (has_outer_lr || nesterov) ? "0" : defaults.momentum);
+      "outer-momentum", defaults.momentum == "auto" && (has_outer_lr || nesterov) ? "0" : defaults.momentum,
+      "Momentum of the outer optimizer: a number below 1, or auto to derive it from the period and the "
+      "number of replicas");
   if (momentum == "auto") {
     base::require(rate == 1 && !nesterov,
                   "outer-momentum=auto is a whole outer optimizer; use the method local, and omit outer-lr "
@@ -53,22 +58,32 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
 std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
   constexpr std::uint64_t max_steps = 1'000'000'000;
   constexpr std::uint64_t max_fragments = 1024;
-  const std::uint64_t period = setup.options.number("period", 8, 1, max_steps);
-  const std::uint64_t warmup = setup.options.number("warmup", 0, 0, max_steps);
+  const std::uint64_t period = setup.options.number("period", 8, 1, max_steps,
+                                                    "Number of steps between two averages of each parameter");
+  const std::uint64_t warmup = setup.options.number(
+      "warmup", 0, 0, max_steps, "Number of steps at the start that use synchronous SGD (post-local SGD)");
   LockstepPolicy policy{.payload = Payload::parameters,
                         .exchanges = every(period, warmup),
                         .global_model = GlobalModel(outer_optimizer_from(setup.options, period, defaults)),
                         .drops_diverged_replicas = true};
   policy.momentum = momentum_from(setup.options);
-  policy.second_moment_interval = setup.options.number("second-moment", 0, 0, max_steps);
+  policy.second_moment_interval =
+      setup.options.number("second-moment", 0, 0, max_steps,
+                           "Also average Adam's second moments, once in this many periods; 0 means never");
   base::require(policy.second_moment_interval == 0 || policy.momentum != MomentumPolicy::average,
                 "local SGD: optimizer-state=average already averages the second moments; omit one of it and "
                 "second-moment");
-  const std::uint64_t fragments = setup.options.number("fragments", 1, 1, std::min(period, max_fragments));
-  const std::uint64_t delay = setup.options.number("delay", 0, 0, period / fragments);
+  const std::uint64_t fragments = setup.options.number(
+      "fragments", 1, 1, std::min(period, max_fragments),
+      "Split the model into this many parts, and exchange one part every period / fragments steps");
+  const std::uint64_t delay =
+      setup.options.number("delay", 0, 0, period / fragments,
+                           "Overlap each exchange with this many steps, at most period / fragments");
   policy.schedule = {period, fragments, delay};
   policy.pace = pace_from(setup.options, setup.rank, setup.ranks);
-  policy.replica = replica_scope_named(setup.options.choice("replica", {"rank", "node", "site"}));
+  policy.replica = replica_scope_named(
+      setup.options.choice("replica", {"rank", "node", "site"},
+                           "Which ranks form one replica, and average their gradients in every step"));
   base::require(policy.momentum == MomentumPolicy::keep || (fragments == 1 && delay == 0),
                 "local SGD: fragments and delay need optimizer-state=keep, since there is no step after "
                 "which all of the model is merged");
@@ -79,8 +94,11 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
     policy.exchanges = [=](const StepInfo& info) { return due(info.step + 1) > due(info.step); };
     policy.fragment = [=](std::uint64_t step) { return due(step) % fragments; };
   }
-  const bool may_scale_learning_rate =
-      setup.options.flag("scale-rate", true) && policy.global_model.is_automatic();
+  const bool scale_rate =
+      setup.options.flag("scale-rate", true,
+                         "Raise Adam's learning rate for local steps, by up to a factor of 2, if the run has "
+                         "fewer than 500 planned steps. Applies only with outer-momentum=auto");
+  const bool may_scale_learning_rate = scale_rate && policy.global_model.is_automatic();
   const Phase averaging{
       .first_step = warmup, .policy = std::move(policy), .may_scale_learning_rate = may_scale_learning_rate};
   if (warmup == 0) return {averaging};
@@ -89,7 +107,7 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
 
 Method describe_local() {
   return {.name = "local",
-          .summary = "Local SGD with outer momentum; outer-momentum=0 is plain periodic averaging",
+          .summary = "Local SGD: train each replica on its own, and average the replicas periodically",
           .source =
               "Stich, Local SGD, ICLR 2019; Lin et al., post-local SGD, ICLR 2020; Wang et al., SlowMo, ICLR "
               "2020; Douillard et al., Streaming DiLoCo, 2025",

@@ -49,6 +49,7 @@ class Option:
     name: Final[str]
     fallback: Final[str]
     alternatives: Final[list[str]]
+    meaning: Final[str]
 
 class CatalogEntry:
     name: Final[str]

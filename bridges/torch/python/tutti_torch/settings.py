@@ -6,6 +6,7 @@ catalog.py creates a class for each; str() turns it into the string that the eng
 import dataclasses
 import numbers
 import pathlib
+import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import ClassVar, Literal
 
@@ -134,6 +135,11 @@ class Codec(_Setting):
         object.__setattr__(self, "skip", _items(self.skip))
 
 
+def _docstring_of(entry: engine.CatalogEntry) -> str:
+    arguments = "".join(f"    {each.name.replace('-', '_')}: {each.meaning}.\n" for each in entry.options)
+    return f"{entry.summary}.\n\nArgs:\n{arguments}" if arguments else f"{entry.summary}."
+
+
 def _class_of(name: str, entry: engine.CatalogEntry, base: type[_Setting]) -> type[_Setting]:
     fields = []
     for option in entry.options:
@@ -144,7 +150,7 @@ def _class_of(name: str, entry: engine.CatalogEntry, base: type[_Setting]) -> ty
         name, fields, bases=(base,), namespace={"_entry": entry}, frozen=True, kw_only=True
     )
     made.__module__ = "tutti_torch.catalog"
-    made.__doc__ = f"{entry.summary}."
+    made.__doc__ = _docstring_of(entry)
     return made
 
 
@@ -178,7 +184,7 @@ def write_stub() -> None:
             "",
             "@dataclass(frozen=True, kw_only=True)",
             f"class {name}({each.__bases__[0].__name__}):",
-            f'    """{each.__doc__}"""',
+            textwrap.indent(f'"""{each.__doc__}"""', "    "),
         ]
         lines += [
             f"    {field}: {annotation} = {getattr(each, field)!r}"

@@ -22,8 +22,10 @@ std::size_t packed_bytes(std::size_t codes, unsigned bits) {
 ScalarBlocks::ScalarBlocks(OptionParser& options, unsigned bits, float largest, float (*value)(std::uint8_t))
     : bits_(bits),
       largest_(largest),
-      block_(options.number("block", 64, codes_in_group, codecs::max_block_size)),
-      has_feedback_(options.flag("feedback", true)),
+      block_(options.number("block", 64, codes_in_group, codecs::max_block_size,
+                            "Number of values that share one scale")),
+      has_feedback_(options.flag("feedback", true,
+                                 "Error feedback: keep the rounding error, and add it to the next values")),
       scaled_(block_),
       codes_(block_) {
   base::require(block_ % codes_in_group == 0, "invalid block={}: expected a multiple of {}", block_,

@@ -14,7 +14,9 @@ namespace {
 /// ranks / K times the cost under bsp. The default quorum of half the ranks limits this factor to 2.
 std::vector<Phase> make_async(Setup& setup) {
   const auto all = static_cast<std::uint64_t>(setup.ranks);
-  const auto quorum = static_cast<Rank>(setup.options.number("quorum", (all + 1) / 2, 1, all));
+  const auto quorum = static_cast<Rank>(
+      setup.options.number("quorum", (all + 1) / 2, 1, all,
+                           "Number of gradients that a round waits for; by default, half of the ranks"));
   return {{.policy = QuorumPolicy{.late = LatePolicy::stale,
                                   .scales_learning_rate = merges_by_sum(setup.options),
                                   .rule = always({quorum})}}};
@@ -24,7 +26,7 @@ std::vector<Phase> make_async(Setup& setup) {
 
 Method describe_async() {
   return {.name = "async",
-          .summary = "Apply gradients as soon as a quorum, by default half of the ranks, has one",
+          .summary = "Asynchronous SGD: apply gradients as soon as a quorum of the ranks has computed one",
           .source = "Dutta et al., Slow and stale gradients can win the race, AISTATS 2018",
           .make = make_async,
           .neutral = "quorum=#",

@@ -13,10 +13,13 @@ namespace {
 /// exactly the results of bsp.
 std::vector<Phase> make_backup(Setup& setup) {
   const auto max_backup = static_cast<std::uint64_t>(setup.ranks - 1);
-  const auto backup = static_cast<Rank>(
-      setup.options.number("backup", std::min<std::uint64_t>(1, max_backup), 0, max_backup));
+  const auto backup =
+      static_cast<Rank>(setup.options.number("backup", std::min<std::uint64_t>(1, max_backup), 0, max_backup,
+                                             "Number of ranks that a step does not wait for"));
   const LatePolicy late = late_policy_from(setup.options);
-  const Seconds deadline(setup.options.real("deadline", 0, 0, 1e6));
+  const Seconds deadline(setup.options.real(
+      "deadline", 0, 0, 1e6,
+      "Finish a step after this many seconds with the gradients that are ready; 0 means no deadline"));
   return {{.policy = QuorumPolicy{.late = late,
                                   .rule = always({.quorum = setup.ranks - backup, .deadline = deadline})}}};
 }
@@ -25,7 +28,7 @@ std::vector<Phase> make_backup(Setup& setup) {
 
 Method describe_backup() {
   return {.name = "backup",
-          .summary = "Finish each step without the slowest ranks",
+          .summary = "Backup workers: finish each step without the slowest ranks",
           .source = "Chen et al., Revisiting distributed synchronous SGD, 2016",
           .make = make_backup,
           .neutral = "backup=0",

@@ -24,12 +24,21 @@ std::vector<Phase> make_codistill(Setup& setup) {
   const auto ranks = static_cast<std::uint64_t>(setup.ranks);
   DistillationPolicy policy;
   policy.groups =
-      static_cast<Rank>(setup.options.number("groups", std::min<std::uint64_t>(2, ranks), 1, ranks));
-  policy.period = setup.options.number("period", 100, 1, 1'000'000'000);
-  policy.lag = setup.options.number("lag", (policy.period + 9) / 10, 0, policy.period);
-  policy.alpha = static_cast<float>(setup.options.real("alpha", 1, 0, 1000));
-  policy.squared = setup.options.choice("loss", {"kl", "mse"}) == "mse";
-  policy.reduces_weight_decay = setup.options.choice("decay", {"keep", "falls"}) == "falls";
+      static_cast<Rank>(setup.options.number("groups", std::min<std::uint64_t>(2, ranks), 1, ranks,
+                                             "Number of groups, each of which trains its own model"));
+  policy.period = setup.options.number("period", 100, 1, 1'000'000'000,
+                                       "Number of steps between two exchanges of the models");
+  policy.lag =
+      setup.options.number("lag", (policy.period + 9) / 10, 0, policy.period,
+                           "Use a received model this many steps later; by default, a tenth of the period");
+  policy.alpha = static_cast<float>(
+      setup.options.real("alpha", 1, 0, 1000, "Weight of the distillation term in the loss"));
+  policy.squared =
+      setup.options.choice("loss", {"kl", "mse"},
+                           "Distillation term: Kullback-Leibler divergence or mean squared error") == "mse";
+  policy.reduces_weight_decay =
+      setup.options.choice("decay", {"keep", "falls"},
+                           "Keep the weight decay, or let it fall to 0 in two stages") == "falls";
   if (policy.groups == 1) return {{.policy = LockstepPolicy{}}};
   return {{.policy = policy}};
 }
@@ -38,7 +47,9 @@ std::vector<Phase> make_codistill(Setup& setup) {
 
 Method describe_codistill() {
   return {.name = "codistill",
-          .summary = "Train one model in each group of ranks, and learn from the outputs of the others",
+          .summary =
+              "Codistillation: each group of ranks trains its own model, and also learns from the outputs of "
+              "the other groups",
           .source = "Sodhani et al., A closer look at codistillation for distributed training, 2020",
           .make = make_codistill,
           .neutral = "groups=1"};

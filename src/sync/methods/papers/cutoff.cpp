@@ -100,12 +100,17 @@ class CutoffRule {
 /// With min-fraction=1 and a predictor other than deadline, it gives exactly the results of bsp.
 std::vector<Phase> make_cutoff(Setup& setup) {
   CutoffOptions options{};
-  options.predictor = setup.options.choice("predictor", {"deadline", "elfving", "empirical", "kalman"});
-  options.window = setup.options.number("window", 20, 1, 100000);
+  options.predictor = setup.options.choice("predictor", {"deadline", "elfving", "empirical", "kalman"},
+                                           "Use a deadline from recent step times, or predict the times from "
+                                           "a normal distribution, by resampling, or with a Kalman filter");
+  options.window = setup.options.number("window", 20, 1, 100000,
+                                        "Number of recent step times per rank that the predictor uses");
   if (options.predictor == "deadline")
-    options.deviations = setup.options.real("deviations", 3, 0, 1000);
+    options.deviations = setup.options.real(
+        "deviations", 3, 0, 1000, "The deadline is the median time plus this many standard deviations");
   else
-    options.min_fraction = setup.options.real("min-fraction", 0.5, 0, 1);
+    options.min_fraction =
+        setup.options.real("min-fraction", 0.5, 0, 1, "Smallest fraction of the ranks that a step waits for");
   options.seed = setup.seed;
   const LatePolicy late = late_policy_from(setup.options);
   const auto ranks = static_cast<std::size_t>(setup.ranks);
@@ -116,7 +121,7 @@ std::vector<Phase> make_cutoff(Setup& setup) {
 
 Method describe_cutoff() {
   return {.name = "cutoff",
-          .summary = "Finish each step with as many ranks as are predicted to give the highest throughput",
+          .summary = "Dynamic backup workers: predict how many ranks each step should wait for",
           .source = "our reconstruction of Teng, Wood, High throughput synchronous distributed SGD, 2018",
           .make = make_cutoff,
           .neutral = "predictor=elfving:min-fraction=1"};

@@ -34,9 +34,14 @@ std::string note_on(const std::string& graph, std::uint64_t seed, Rank ranks) {
 std::vector<Phase> make_gossip(Setup& setup) {
   std::vector<std::string_view> graphs(graph_names.begin(), graph_names.end());
   graphs.emplace_back("all");
-  const std::string name = setup.options.choice("graph", graphs);
-  const bool wait = setup.options.flag("wait", false);
-  const std::uint64_t period = wait ? setup.options.number("period", 1, 1, 1'000'000'000) : 1;
+  const std::string name =
+      setup.options.choice("graph", graphs,
+                           "Who exchanges with whom: random pairs, a random source, a random target, both "
+                           "neighbors, a rank at a distance of a power of two, or all ranks");
+  const bool wait = setup.options.flag(
+      "wait", false, "Exchange in the same step as the peers, which makes the run deterministic");
+  const std::uint64_t period =
+      wait ? setup.options.number("period", 1, 1, 1'000'000'000, "Number of steps between two exchanges") : 1;
   Phase phase;
   Graph graph;
   if (name != "all") {
@@ -59,7 +64,9 @@ std::vector<Phase> make_gossip(Setup& setup) {
     phase.policy =
         BackgroundPolicy{.graph = std::move(graph),
                          .needs_relays = name == "ring" || name == "exponential",
-                         .max_staleness = setup.options.number("max-staleness", 4, 0, 1'000'000'000)};
+                         .max_staleness = setup.options.number(
+                             "max-staleness", 4, 0, 1'000'000'000,
+                             "A rank waits if more than this many of its steps have not been averaged yet")};
   }
   return {std::move(phase)};
 }
@@ -68,7 +75,7 @@ std::vector<Phase> make_gossip(Setup& setup) {
 
 Method describe_gossip() {
   return {.name = "gossip",
-          .summary = "Average each replica with those of a few other ranks",
+          .summary = "Gossip SGD: average each replica with the replicas of a few other ranks",
           .source = "our reconstruction of Jin et al., How to scale distributed deep learning?, 2016",
           .make = make_gossip,
           .neutral = "graph=all:wait=on",

@@ -20,8 +20,9 @@ namespace {
 /// With quorum = all ranks, it gives exactly the results of bsp with payload=parameters.
 std::vector<Phase> make_param_exchange(Setup& setup) {
   const auto all = static_cast<std::uint64_t>(setup.ranks);
-  const auto quorum =
-      static_cast<Rank>(setup.options.number("quorum", std::max<std::uint64_t>(1, 3 * all / 4), 1, all));
+  const auto quorum = static_cast<Rank>(setup.options.number(
+      "quorum", std::max<std::uint64_t>(1, 3 * all / 4), 1, all,
+      "Number of ranks that a round waits for; by default, three quarters of the ranks"));
   return {{.policy = QuorumPolicy{
                .payload = Payload::parameters, .late = LatePolicy::stale, .rule = always({quorum})}}};
 }
@@ -31,9 +32,7 @@ std::vector<Phase> make_param_exchange(Setup& setup) {
 Method describe_param_exchange() {
   return {
       .name = "param-exchange",
-      .summary =
-          "Average the latest parameters of all ranks whenever a quorum, by default three quarters, has new "
-          "ones",
+      .summary = "Average the latest parameters of all ranks whenever a quorum of the ranks has taken a step",
       .source = "our reconstruction of Joshi, Iutzeler, Amini, An asynchronous distributed framework, 2017",
       .make = make_param_exchange,
       .neutral = "quorum=#",

@@ -18,18 +18,28 @@ namespace {
 /// staleness=none and period=1, it gives exactly the results of bsp.
 std::vector<Phase> make_registry(Setup& setup) {
   RegistryPolicy policy;
-  policy.registry = setup.options.text("address", "");
-  policy.period = setup.options.number("period", 20, 1, 1'000'000'000);
+  policy.registry = setup.options.text(
+      "address", "", "HOST:PORT of a registry. Without an address, the registry runs inside this job");
+  policy.period = setup.options.number("period", 20, 1, 1'000'000'000,
+                                       "Number of steps between two uploads of a client's model");
   if (policy.registry.empty()) {
-    policy.ranks_are_clients = setup.options.choice("client", {"rank", "job"}) == "rank";
-    policy.alpha = setup.options.real("alpha", 0.6, 1e-6, 1);
-    policy.staleness = setup.options.text("staleness", "polynomial:0.5");
-    policy.buffer = setup.options.number("buffer", 1, 1, 1'000'000);
+    policy.ranks_are_clients =
+        setup.options.choice("client", {"rank", "job"},
+                             "Whether each rank is a client, or the whole job is one") == "rank";
+    policy.alpha = setup.options.real("alpha", 0.6, 1e-6, 1,
+                                      "Weight of an uploaded model when it is merged into the shared model");
+    policy.staleness = setup.options.text("staleness", "polynomial:0.5",
+                                          "How the weight falls with the age of an upload: none, "
+                                          "polynomial:A or hinge:A,B; see tutti registry --help");
+    policy.buffer = setup.options.number(
+        "buffer", 1, 1, 1'000'000, "Number of uploads that the registry collects before it merges them");
   } else {  // the options of that registry determine how it merges
     policy.ranks_are_clients = false;
-    policy.secret_file = setup.options.text("secret", "");
+    policy.secret_file = setup.options.text("secret", "", "File with the secret of the registry");
   }
-  policy.proximal = setup.options.real("proximal", 0, 0, 1e6);
+  policy.proximal =
+      setup.options.real("proximal", 0, 0, 1e6,
+                         "Strength with which a client is pulled towards the model that it last received");
   return {{.policy = std::move(policy)}};
 }
 
@@ -37,7 +47,9 @@ std::vector<Phase> make_registry(Setup& setup) {
 
 Method describe_registry() {
   return {.name = "registry",
-          .summary = "Train independently, and exchange models with a parameter server (see tutti registry)",
+          .summary =
+              "Asynchronous federated learning: clients train independently, and exchange models with a "
+              "parameter server (see tutti registry)",
           .source = "our reconstruction of Tuor et al., 2022, based on Xie et al., FedAsync, 2019",
           .make = make_registry,
           .neutral = "client=job:alpha=1:staleness=none:period=1",

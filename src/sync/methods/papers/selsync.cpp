@@ -55,15 +55,22 @@ struct GradientChange {
 std::vector<Phase> make_selsync(Setup& setup) {
   constexpr std::uint64_t max_steps = 10'000'000;  // fp32 counts exactly up to here
   const auto change = std::make_shared<GradientChange>();
-  change->delta = static_cast<float>(setup.options.real("delta", 0.1, 0, 1e9));
-  change->window = setup.options.number("window", 25, 0, max_steps);
-  change->smoothing = static_cast<float>(setup.options.real("smoothing", 0.1, 1e-6, 1));
+  change->delta = static_cast<float>(
+      setup.options.real("delta", 0.1, 0, 1e9,
+                         "Synchronize if the gradient norm of any rank changes by at least this fraction"));
+  change->window = setup.options.number("window", 25, 0, max_steps,
+                                        "Number of steps at the start that always synchronize");
+  change->smoothing = static_cast<float>(
+      setup.options.real("smoothing", 0.1, 1e-6, 1,
+                         "Weight of the latest step in the moving averages of the norm and its change"));
   LockstepPolicy policy{.exchanges = [change](const StepInfo& info) { return change->exchanges(info); },
                         .vote = [change](std::span<const float> gradient) { return change->vote(gradient); },
                         .vote_state = {{"change of gradients", change->state}}};
-  if (setup.options.choice("payload", {"parameters", "gradient"}) == "parameters")
-    policy.payload = Payload::parameters;
-  change->max_interval = setup.options.number("max-interval", 16, 0, max_steps);
+  const std::string payload = setup.options.choice("payload", {"parameters", "gradient"},
+                                                   "What the ranks average when they synchronize");
+  if (payload == "parameters") policy.payload = Payload::parameters;
+  change->max_interval = setup.options.number("max-interval", 16, 0, max_steps,
+                                              "Largest number of local steps in a row; 0 means no limit");
   if (policy.payload == Payload::parameters) policy.momentum = momentum_from(setup.options);
   return {{.policy = std::move(policy)}};
 }
@@ -72,7 +79,7 @@ std::vector<Phase> make_selsync(Setup& setup) {
 
 Method describe_selsync() {
   return {.name = "selsync",
-          .summary = "Average the replicas when gradients change",
+          .summary = "Selective synchronization: average the replicas only while gradients change quickly",
           .source = "Tyagi, Swany, SelSync, CLUSTER 2023",
           .make = make_selsync,
           .neutral = "delta=0",

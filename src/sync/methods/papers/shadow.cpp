@@ -26,14 +26,24 @@ namespace {
 ///
 /// With max-staleness=0 and alpha=1, it gives exactly the results of bsp with payload=parameters.
 std::vector<Phase> make_shadow(Setup& setup) {
-  const std::string merge = setup.options.choice("merge", {"average", "bmuf", "easgd"});
+  const std::string merge =
+      setup.options.choice("merge", {"average", "bmuf", "easgd"},
+                           "The center is the mean of the replicas, follows the mean with momentum (bmuf), "
+                           "or moves part of the way to the mean (easgd)");
   GlobalModel::Options center;
-  center.pull = static_cast<float>(setup.options.real("alpha", 0.5, 1e-6, 1));
+  center.pull = static_cast<float>(
+      setup.options.real("alpha", 0.5, 1e-6, 1, "Fraction by which each replica moves towards the center"));
   if (merge != "average")
-    center.rate = static_cast<float>(setup.options.real("rate", merge == "easgd" ? 0.5 : 1, 1e-6, 10));
-  if (merge == "bmuf") center.momentum = static_cast<float>(setup.options.real("block", 0.5, 0, 0.9999));
+    center.rate =
+        static_cast<float>(setup.options.real("rate", merge == "easgd" ? 0.5 : 1, 1e-6, 10,
+                                              "Learning rate with which the center follows the mean"));
+  if (merge == "bmuf")
+    center.momentum =
+        static_cast<float>(setup.options.real("block", 0.5, 0, 0.9999, "Momentum of the center"));
   BackgroundPolicy policy{.global_model = GlobalModel(center)};
-  policy.max_staleness = setup.options.number("max-staleness", 16, 0, 1'000'000'000);
+  policy.max_staleness =
+      setup.options.number("max-staleness", 16, 0, 1'000'000'000,
+                           "A rank waits if more than this many of its steps have not been averaged yet");
   // If a single rank could start a round, the rounds would keep the processors busy, and each round would
   // pull all replicas towards one rank.
   policy.quorum = policy.max_staleness == 0 ? setup.ranks : (setup.ranks + 1) / 2;
@@ -50,7 +60,7 @@ std::vector<Phase> make_shadow(Setup& setup) {
 Method describe_shadow() {
   return {
       .name = "shadow",
-      .summary = "Average the replicas in the background, without waiting",
+      .summary = "Average the replicas in the background, while all ranks continue to train",
       .source = "our reconstruction of ShadowSync (Zheng et al., 2020), without Hogwild or parameter servers",
       .make = make_shadow,
       .neutral = "max-staleness=0:alpha=1",

@@ -15,12 +15,16 @@ namespace {
 /// exactly the results of bsp.
 std::vector<Phase> make_smooth_switch(Setup& setup) {
   const auto all = static_cast<std::uint64_t>(setup.ranks);
-  const std::uint64_t from = setup.options.number("initial-quorum", 1, 1, all);
-  std::uint64_t every = setup.options.number("every", 0, 0, 1'000'000'000);
+  const std::uint64_t from =
+      setup.options.number("initial-quorum", 1, 1, all, "Number of gradients that the first rounds wait for");
+  std::uint64_t every =
+      setup.options.number("every", 0, 0, 1'000'000'000,
+                           "Raise the quorum by one after this many steps; 0 spreads the rise over the run");
   if (every == 0)
     every = std::max<std::uint64_t>(1, required_steps(setup, "smooth-switch") / (all - from + 1));
   const bool sum = merges_by_sum(setup.options);
-  const bool reverse = setup.options.flag("reverse", false);
+  const bool reverse =
+      setup.options.flag("reverse", false, "Start with all ranks, and lower the quorum instead");
   const auto rule = [=](const StepInfo& info, std::span<const RankProgress>) {
     const std::uint64_t risen = std::min(all - from, info.step / every);
     return RoundLimit{static_cast<Rank>(reverse ? all - risen : from + risen)};
@@ -32,7 +36,7 @@ std::vector<Phase> make_smooth_switch(Setup& setup) {
 
 Method describe_smooth_switch() {
   return {.name = "smooth-switch",
-          .summary = "Begin as async, and wait for more and more ranks",
+          .summary = "Start with asynchronous SGD, and gradually wait for more ranks",
           .source = "our reconstruction of Vora et al., A hybrid approach to parallel SGD, 2024",
           .make = make_smooth_switch,
           .neutral = "initial-quorum=#",

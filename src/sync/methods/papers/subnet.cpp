@@ -31,11 +31,17 @@ namespace {
 /// have a parameter, its gradient is computed from few samples, and the learning rate may have to be smaller.
 /// coverage=1 gives exactly the results of bsp.
 std::vector<Phase> make_subnet(Setup& setup) {
-  const double coverage = setup.options.real("coverage", 0.5, 0, 1);
+  const double coverage =
+      setup.options.real("coverage", 0.5, 0, 1, "Fraction of the ranks that train each unit");
   SubnetworkPolicy policy{.seed = setup.seed};
   policy.owners = std::max<Rank>(1, static_cast<Rank>(std::lround(coverage * setup.ranks)));
-  policy.blocks = setup.options.choice("by", {"neuron", "block"}) == "block";
-  policy.forward = setup.options.choice("masking", {"forward", "backward"}) == "forward";
+  policy.blocks = setup.options.choice(
+                      "by", {"neuron", "block"},
+                      "The units: hidden neurons of dense layers, or blocks of a residual model") == "block";
+  const std::string masking =
+      setup.options.choice("masking", {"forward", "backward"},
+                           "Leave the other units out of both passes, or only out of the backward pass");
+  policy.forward = masking == "forward";
   return {{.policy = policy}};
 }
 
@@ -43,7 +49,7 @@ std::vector<Phase> make_subnet(Setup& setup) {
 
 Method describe_subnet() {
   return {.name = "subnet",
-          .summary = "Train a part of the model on each rank",
+          .summary = "Subnetwork data parallelism: each rank trains only a part of the model",
           .source =
               "our reconstruction of Singh et al., Model parallelism with subnetwork data parallelism, 2025",
           .make = make_subnet,

@@ -64,15 +64,19 @@ class StragglerPolicyRule {
 /// during the synchronous part; see StragglerPolicy. With switch-at=1, it gives exactly the results of bsp as
 /// long as no rank is slow.
 std::vector<Phase> make_sync_switch(Setup& setup) {
-  const double at = setup.options.real("switch-at", 0.25, 0, 1);
-  const bool reverse = setup.options.flag("reverse", false);
+  const double at = setup.options.real("switch-at", 0.25, 0, 1, "Fraction of the run before the switch");
+  const bool reverse = setup.options.flag("reverse", false, "Start with asynchronous SGD instead");
   const auto step = static_cast<std::uint64_t>(
       std::llround(at * static_cast<double>(required_steps(setup, "sync-switch"))));
   constexpr std::array policies{MomentumPolicy::keep, MomentumPolicy::reset, MomentumPolicy::rescale};
-  const MomentumPolicy momentum =
-      policies[setup.options.index("optimizer-state", {"keep", "reset", "rescale"})];
+  const MomentumPolicy momentum = policies[setup.options.index(
+      "optimizer-state", {"keep", "reset", "rescale"},
+      "At the switch, keep or reset the optimizer state, or divide the momentum by the number of ranks")];
   const std::vector<std::string_view> reactions{"none", "elastic", "greedy"};
-  const std::size_t policy = setup.options.index("policy", reactions);
+  const std::size_t policy =
+      setup.options.index("policy", reactions,
+                          "Before the switch, wait for stragglers (none), step without them (elastic), or "
+                          "take asynchronous steps meanwhile (greedy)");
   base::require(policy == 0 || (!reverse && momentum == MomentumPolicy::keep),
                 "sync-switch: policy={} requires reverse=off and optimizer-state=keep", reactions[policy]);
   QuorumPolicy async{.late = LatePolicy::stale, .scales_learning_rate = true, .rule = always({.quorum = 1})};
@@ -94,7 +98,7 @@ std::vector<Phase> make_sync_switch(Setup& setup) {
 
 Method describe_sync_switch() {
   return {.name = "sync-switch",
-          .summary = "Begin as bsp, and continue as async",
+          .summary = "Start with synchronous SGD, and then switch to asynchronous SGD",
           .source = "Li et al., Sync-Switch, ICDCS 2021; policy=elastic|greedy is our reconstruction",
           .make = make_sync_switch,
           .neutral = "switch-at=1"};

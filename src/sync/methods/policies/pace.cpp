@@ -44,7 +44,9 @@ double time_per_step(double pace, double slowness, const ExchangeSchedule& sched
 }  // namespace
 
 Pace pace_from(OptionParser& options, Rank rank, Rank ranks) {
-  const std::string text = options.text("pace", "1");
+  const std::string text = options.text("pace", "1",
+                                        "Fraction of the steps that each rank takes, such as 1,1,0.2, or "
+                                        "auto to follow the measured step times");
   if (text == "auto") return {.is_uneven = true, .follows_speed = true};
   constexpr double min_pace = 1e-3;
   std::vector<double> paces;

@@ -302,7 +302,9 @@ std::uint64_t required_steps(const Setup& setup, std::string_view method) {
 }
 
 MomentumPolicy momentum_from(OptionParser& options) {
-  return static_cast<MomentumPolicy>(options.index("optimizer-state", {"keep", "average", "reset"}));
+  return static_cast<MomentumPolicy>(
+      options.index("optimizer-state", {"keep", "average", "reset"},
+                    "What happens to each rank's optimizer state when the replicas are averaged"));
 }
 
 ReplicaScope replica_scope_named(std::string_view name) {
@@ -311,11 +313,16 @@ ReplicaScope replica_scope_named(std::string_view name) {
 }
 
 LatePolicy late_policy_from(OptionParser& options) {
-  return static_cast<LatePolicy>(options.index("late", {"drop", "carry", "stale"}));
+  return static_cast<LatePolicy>(
+      options.index("late", {"drop", "carry", "stale"},
+                    "Drop a late gradient, carry it into the rank's next gradient, or apply it in the next "
+                    "round although it is stale"));
 }
 
 bool merges_by_sum(OptionParser& options) {
-  return options.choice("merge", {"sum", "mean"}) == "sum";
+  return options.choice("merge", {"sum", "mean"},
+                        "With sum, each gradient counts as much as in a step of all ranks. With mean, each "
+                        "round takes a full step") == "sum";
 }
 
 }  // namespace tutti::methods

@@ -8,6 +8,7 @@
 #include <string>
 #include <vector>
 
+#include "base/named_options.hpp"
 #include "base/random.hpp"
 #include "simd/simd.hpp"
 #include "support/catch.hpp"
@@ -95,6 +96,15 @@ Encoded run(const std::string& name, std::size_t count, std::size_t shift, int s
 }
 
 }  // namespace
+
+TEST_CASE("every option of a built-in codec has a meaning, which the listings and docstrings show") {
+  for (const CodecDescriptor& entry : codec_table()) {
+    for (const OptionParser::Option& option : base::all_options(entry.make)) {
+      CAPTURE(entry.name, option.name);
+      CHECK(!option.meaning.empty());
+    }
+  }
+}
 
 TEST_CASE("codecs are created by name and options, and unknown ones are refused") {
   std::set<std::string> names;

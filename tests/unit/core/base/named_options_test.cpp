@@ -32,15 +32,23 @@ TEST_CASE("named options are parsed by type and range, and unknown ones are refu
 
 TEST_CASE("the help of options follows from the calls that read them, also if they depend on each other") {
   const auto read = [](OptionParser& options) {
-    options.number("count", 3, 0, 10);
-    const std::string kind = options.choice("kind", {"a", "b", "c", "bad"});
+    options.number("count", 3, 0, 10, "How many");
+    const std::string kind = options.choice("kind", {"a", "b", "c", "bad"}, "Which");
     if (kind == "bad") throw InvalidArgument("not with these defaults");
-    if (kind != "a") options.real("part", 0.25, 0, 1);
-    if (options.flag("wait", false)) options.number("period", 1, 1, 9);
-    if (!options.text("address", "").empty()) options.text("secret", "none");
+    if (kind != "a") options.real("part", 0.25, 0, 1, "How much");
+    const bool waits = options.flag("wait", false, "Whether");
+    options.number("period", waits ? 2 : 1, 1, 9, "How often");
+    if (!options.text("address", "").empty()) options.text("secret", "none", "What");
   };
-  CHECK(tutti::base::describe_options(read) ==
-        "count=3, kind=a|b|c|bad, wait=off, address=, part=0.25 (with kind=b|c), period=1 (with wait=on), "
-        "secret=none (with address=...)");
+  const std::vector<tutti::base::OptionHelp> expected{
+      {"count=3", "How many"},
+      {"kind=a|b|c|bad", "Which"},
+      {"wait=off", "Whether"},
+      {"period=1", "How often"},
+      {"address=", ""},
+      {"part=0.25 (with kind=b|c)", "How much"},
+      {"period=2 (with wait=on)", "The same option, with another default"},
+      {"secret=none (with address=...)", "What"}};
+  CHECK(tutti::base::describe_options(read) == expected);
   CHECK(tutti::base::describe_options([](OptionParser&) {}).empty());
 }

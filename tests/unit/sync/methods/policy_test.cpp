@@ -44,6 +44,15 @@ Rank quorum(std::string_view text, std::uint64_t step, Rank ranks = 4) {
 
 }  // namespace
 
+TEST_CASE("every option of a method has a meaning, which the listings and docstrings show") {
+  for (const Method& method : all_methods()) {
+    for (const OptionParser::Option& option : base::all_options(options_reader(method))) {
+      CAPTURE(method.name, option.name);
+      CHECK(!option.meaning.empty());
+    }
+  }
+}
+
 TEST_CASE("every method can be created by its name, and names are unique") {
   std::set<std::string_view> names;
   for (const Method& method : all_methods()) {
