@@ -110,7 +110,7 @@ class Job(contextlib.ExitStack):
 
 
 def expected_distance(fragment, steps, killed_at=math.inf, joined_at=math.inf):
-    """Returns how far a fragment of the averaged model has moved, by the rules of docs/reference/methods.md.
+    """Returns how far a fragment of the averaged model has moved, by the rules of local SGD.
 
     Each step counts once, with the mean speed of its members. A killed member loses the steps that it has not
     exchanged. Each exchange adds the velocity of the automatic outer momentum.

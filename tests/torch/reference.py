@@ -1,4 +1,4 @@
-"""bsp and local as docs/reference/methods.md defines them, in one process and without tutti."""
+"""bsp and local as the comments in src/sync define them, in one process and without tutti."""
 
 import copy
 import dataclasses

@@ -49,7 +49,7 @@ Vector replay_bsp(const Trial& trial, const History& history) {
   return weights;
 }
 
-/// Local SGD with fragments, delay, paces and outer momentum, as docs/reference/methods.md describes it.
+/// Local SGD with fragments, delay, paces and outer momentum, as policy.hpp and weights.hpp describe it.
 class LocalSgd {
  public:
   LocalSgd(const Trial& trial, const Vector& start)

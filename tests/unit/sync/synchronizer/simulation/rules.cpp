@@ -251,7 +251,7 @@ void check_replay(const Scenario& scenario, const Record& record) {
     return std::ranges::any_of(interval.ranks, &RankRecord::ran_out);
   });
   // A journal does not say when a rank ran out of data. In these two cases that matters; see
-  // docs/reference/methods.md.
+  // docs/research/methods.md.
   const bool keeps_parameters = quorum != nullptr && quorum->payload == methods::Payload::parameters;
   const bool ends_in_lockstep = !scenario.phases.back().depends_on_time();
   if (runs_out && (keeps_parameters || ends_in_lockstep)) return;

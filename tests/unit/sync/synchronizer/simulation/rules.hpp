@@ -6,7 +6,7 @@
 namespace tutti::simulation {
 
 /// Throws an exception that describes the first promise that the run has broken. The promises are those of
-/// tutti/synchronizer.hpp and of "Starvation" in docs/reference/methods.md.
+/// tutti/synchronizer.hpp and of "Starvation" in docs/research/methods.md.
 void check_rules(const Scenario& scenario, const Record& record);
 
 /// Replays the run unless its method forbids that, and throws if any model differs.
