@@ -79,10 +79,12 @@ straggler = task("convergence.py --seconds 20", pace="20,20,20,100")
 switching = task("convergence.py --steps 457 --seconds 20", pace="20,20,20,100")
 changing = task("convergence.py --data fashion-mnist --seconds 12", pace="20/20,20,80,80")
 
-TEXT = "A transformer on the characters of `fortunes`, 4 ranks, 300 steps."
+TEXT = "A transformer trains on the characters of `fortunes` with 4 ranks for 300 steps."
 STRAGGLER = (
-    "A transformer on the characters of `fortunes`, 4 ranks, 20 seconds. One rank is five times slower."
+    "A transformer trains on the characters of `fortunes` with 4 ranks for 20 seconds. "
+    "One rank is five times slower than the others."
 )
+EQUAL = 'Runs marked "equal samples" take 300 steps on equally fast ranks.'
 SKEWED = (
     'Runs marked "by label" train a CNN on Fashion-MNIST for 250 steps, and each rank has only three classes.'
 )
@@ -117,7 +119,14 @@ def beats_one_rank(method):
     """With a straggler, a single fast rank already beats bsp, so a method is only useful if it
     beats that rank too."""
     return Check(
-        "loss below one fast rank alone", "loss", "one rank alone", "-", method, ">=", 0, is_claim=False
+        "loss improvement over one fast rank alone",
+        "loss",
+        "one rank alone",
+        "-",
+        method,
+        ">=",
+        0,
+        is_claim=False,
     )
 
 
@@ -198,11 +207,13 @@ EXPERIMENTS = [
             for method in ("backup", "backup:late=carry", f"{PLAIN_LOCAL}:pace=auto:second-moment=1")
         },
         checks=[
-            Check("loss below `bsp`", "loss", "bsp", "-", "backup", ">=", 0.2),
-            Check("loss below `async:quorum=1`", "loss", "async:quorum=1", "-", "backup", ">=", 0.05),
+            Check("loss improvement over `bsp`", "loss", "bsp", "-", "backup", ">=", 0.2),
+            Check(
+                "loss improvement over `async:quorum=1`", "loss", "async:quorum=1", "-", "backup", ">=", 0.05
+            ),
             beats_one_rank("backup"),
             Check(
-                "`late=carry` by label: points behind `bsp`",
+                "`late=carry`, by label: accuracy lost against `bsp`, in points",
                 "accuracy",
                 "bsp, by label",
                 "-",
@@ -212,31 +223,33 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="The default, `late=drop`, never learns from the slow rank's classes; `late=carry` does. "
-        "The rows with `pace=auto` were measured before slow replicas counted by the square of their pace. "
-        "On a slower machine, that change altered neither their loss nor their accuracy.",
+        remark="With the default, `late=drop`, the model never learns the classes of the slow rank; "
+        "with `late=carry`, it does. The rows with `pace=auto` were measured before tutti "
+        "weighted slow replicas by the square of their pace. When we repeated them on a slower "
+        "machine, that change affected neither their loss nor their accuracy.",
     ),
     Experiment(
         "dynamic-cutoff",
         "High Throughput Synchronous Distributed Stochastic Gradient Descent",
         "Teng and Wood, 2018",
         "1803.04209",
-        claim="Predicting in each step how many ranks to wait for gives more gradients a second than any "
-        "fixed number.",
+        claim="Predicting in each step how many ranks to wait for yields more gradients per second "
+        "than waiting for any fixed number of ranks.",
         use="`cutoff`",
         own_model="yes",
-        differences="A deadline or a Kalman filter takes the place of the paper's generative model "
-        "of run times.",
-        task="A CNN on Fashion-MNIST, 4 ranks, 12 seconds. In every other period of 3 seconds, two ranks are "
-        "four times slower. A step counts four gradients that were used, and the samples include dropped "
-        "ones. The two references take 250 steps without slow ranks.",
+        differences="tutti predicts step times with a deadline or a Kalman filter, while the paper uses a "
+        "generative model.",
+        task="A CNN trains on Fashion-MNIST with 4 ranks for 12 seconds. During every other interval "
+        "of 3 seconds, two ranks are four times slower. Every four gradients that are used "
+        "count as one step, while the sample count also includes dropped gradients. The two "
+        "reference runs take 250 steps without slow ranks.",
         axis="seconds",
         references=references(images),
         runs=runs(changing, *FIXED_NUMBERS, "cutoff", "cutoff:predictor=kalman"),
         columns=("loss", "accuracy", "step", "samples"),
         checks=[
             Check(
-                f"steps of `{method}`, times those of the best fixed number",
+                f"steps of `{method}` ÷ steps with the best fixed number of ranks",
                 "step",
                 method,
                 "/",
@@ -252,46 +265,55 @@ EXPERIMENTS = [
         "Sync-Switch: Hybrid Parameter Synchronization for Distributed Deep Learning",
         "Li, Mangoubi, Xu and Guo, ICDCS 2021",
         "2104.08364",
-        claim="Beginning synchronously and continuing asynchronously reaches the accuracy of synchronous SGD "
-        "in less time.",
+        claim="Starting with synchronous SGD and then switching to asynchronous SGD reaches the "
+        "accuracy of synchronous SGD in less time.",
         use="`sync-switch`",
         own_model="yes",
-        differences="It switches without a restart, at a fraction that you give; "
-        "the paper searches for it with trial runs.",
+        differences="tutti switches without a restart, at a point that you choose. The paper finds that "
+        "point with trial runs.",
         task=STRAGGLER,
         axis="seconds",
         references=references(straggler),
         runs=runs(straggler, "bsp", "async:quorum=1") | runs(switching, "sync-switch"),
         checks=[
-            Check("loss below `bsp`", "loss", "bsp", "-", "sync-switch", ">=", 0),
+            Check("loss improvement over `bsp`", "loss", "bsp", "-", "sync-switch", ">=", 0),
             beats_one_rank("sync-switch"),
         ],
         untested="The paper compares accuracies after convergence, which these runs are far from.",
-        remark="It is hardly ahead of `bsp` here, and behind both one rank alone and `async:quorum=1`. "
-        "The schedule of the learning rate works against it: its synchronous quarter takes 12 of the 20 "
-        "seconds, so the asynchronous steps get only a third of the peak rate or less.",
+        remark="Here, `sync-switch` is hardly better than `bsp`, and worse than both one rank alone "
+        "and `async:quorum=1`. The learning rate schedule works against the method: the "
+        "synchronous quarter of the steps takes 12 of the 20 seconds, so the asynchronous steps "
+        "run at a third of the peak learning rate or less.",
     ),
     Experiment(
         "smooth-switch",
         "Hybrid Approach to Parallel Stochastic Gradient Descent",
         "Vora, Joshi and Patel, 2024",
         "2407.00101",
-        claim="Beginning asynchronously and waiting for more and more ranks beats both pure modes "
-        "in equal time.",
+        claim="Starting asynchronously and gradually waiting for more ranks beats both synchronous "
+        "and asynchronous SGD in the same time.",
         use="`smooth-switch`",
         own_model="yes",
         differences=RECONSTRUCTION,
-        task=f"{STRAGGLER} The runs with equal samples take 300 steps on equal ranks.",
+        task=f"{STRAGGLER} {EQUAL}",
         axis="seconds",
         references=references(straggler),
         runs=runs(straggler, "bsp", "async:quorum=1") | runs(switching, "smooth-switch"),
         more=runs(text, "async:quorum=1", "smooth-switch", suffix=EQUAL_SAMPLES),
         checks=[
-            Check("loss below `bsp`", "loss", "bsp", "-", "smooth-switch", ">=", 0),
-            Check("loss below `async:quorum=1`", "loss", "async:quorum=1", "-", "smooth-switch", ">=", 0),
+            Check("loss improvement over `bsp`", "loss", "bsp", "-", "smooth-switch", ">=", 0),
+            Check(
+                "loss improvement over `async:quorum=1`",
+                "loss",
+                "async:quorum=1",
+                "-",
+                "smooth-switch",
+                ">=",
+                0,
+            ),
             beats_one_rank("smooth-switch"),
             Check(
-                "with equal samples, loss below `async:quorum=1`",
+                "equal samples: loss improvement over `async:quorum=1`",
                 "loss",
                 "async:quorum=1, equal samples",
                 "-",
@@ -301,28 +323,29 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="It lies between the pure modes: with a persistent straggler, its synchronous end costs more "
-        "time than it gains.",
+        remark="The result lies between those of synchronous and asynchronous SGD. With a persistent "
+        "straggler, the synchronous end of the run costs more time than it gains.",
     ),
     Experiment(
         "parameter-exchanges",
         "An Asynchronous Distributed Framework for Large-scale Learning Based on Parameter Exchanges",
         "Joshi, Iutzeler and Amini, 2017",
         "1705.07751",
-        claim="Averaging the latest parameters of all machines learns without waiting for the slow ones.",
+        claim="Averaging the latest parameters of all nodes trains a model without waiting for the "
+        "slow nodes.",
         use="`param-exchange`",
         own_model="yes",
-        differences=f"{RECONSTRUCTION} The paper treats convex problems, and has a master.",
+        differences=f"{RECONSTRUCTION} The paper treats convex problems, and uses a master node.",
         task=f"{STRAGGLER} {SKEWED}",
         axis="seconds",
         references=references(straggler),
         runs=runs(straggler, "bsp", "param-exchange"),
         more=runs(skewed, "bsp", "param-exchange", suffix=BY_LABEL),
         checks=[
-            Check("loss below `bsp`", "loss", "bsp", "-", "param-exchange", ">=", 0.2),
+            Check("loss improvement over `bsp`", "loss", "bsp", "-", "param-exchange", ">=", 0.2),
             beats_one_rank("param-exchange"),
             Check(
-                "by label, points behind `bsp`",
+                "by label: accuracy lost against `bsp`, in points",
                 "accuracy",
                 "bsp, by label",
                 "-",
@@ -332,33 +355,42 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="By label it suffers from each rank's own state of Adam, [as all methods that average "
-        "parameters do](../reference/methods.md#data-that-differ-between-ranks).",
+        remark="When the data are split by label, the method loses accuracy because each rank has its "
+        "own Adam state. [All methods that average "
+        "parameters](../reference/methods.md#data-that-differ-between-ranks) have this problem.",
     ),
     Experiment(
         "gossip",
         "How to scale distributed deep learning?",
         "Jin, Yuan, Iandola and Keutzer, 2016",
         "1611.04581",
-        claim="On few nodes, gossip and elastic averaging converge faster than allreduce; "
-        "on about a hundred, allreduce is better.",
+        claim="On a few nodes, gossip and elastic averaging converge faster than allreduce. On about "
+        "a hundred nodes, allreduce is better.",
         use="`gossip:graph=pull`, `gossip:graph=push` and `easgd`",
         own_model="yes",
-        differences="The default graph, which pairs ranks, is ours. `easgd` is the synchronous form, "
-        "so it waits for a straggler.",
-        task=f"{STRAGGLER} The runs with equal samples take 300 steps on equal ranks.",
+        differences="The default graph, which pairs ranks, is our own. `easgd` is the synchronous variant "
+        "of elastic averaging, so it waits for stragglers.",
+        task=f"{STRAGGLER} {EQUAL}",
         axis="seconds",
         references=references(straggler),
         runs=runs(straggler, "bsp", "gossip:graph=pull", "gossip:graph=push", "gossip"),
         more=runs(text, "bsp", "gossip", "gossip:graph=pull:wait=on", "easgd", suffix=EQUAL_SAMPLES),
         checks=[
             *(
-                Check(f"`{graph}`: loss below `bsp`", "loss", "bsp", "-", f"gossip:graph={graph}", ">=", 0.1)
+                Check(
+                    f"`{graph}`: loss improvement over `bsp`",
+                    "loss",
+                    "bsp",
+                    "-",
+                    f"gossip:graph={graph}",
+                    ">=",
+                    0.1,
+                )
                 for graph in ("pull", "push")
             ),
             beats_one_rank("gossip:graph=pull"),
         ],
-        untested="We have no hundred nodes, and no asynchronous elastic averaging.",
+        untested="We could not test on a hundred nodes, and tutti has no asynchronous elastic averaging.",
     ),
     Experiment(
         "shadowsync",
@@ -368,10 +400,11 @@ EXPERIMENTS = [
         claim="Averaging replicas in the background costs neither throughput nor quality.",
         use="`shadow`",
         own_model="yes",
-        differences=f"{RECONSTRUCTION} There are no Hogwild threads and no parameter servers, and staleness "
-        "has a bound.",
-        task="A CNN on Fashion-MNIST, 4 ranks, 250 steps of 20 ms. At 6 Mbit/s and 2 ms, an average takes "
-        "about 21 steps. The references have no slow link.",
+        differences=f"{RECONSTRUCTION} tutti uses neither Hogwild threads nor parameter servers, and it "
+        "bounds staleness.",
+        task="A CNN trains on Fashion-MNIST with 4 ranks for 250 steps of 20 ms. The link has 6 "
+        "Mbit/s and a latency of 2 ms, so one average takes about 21 steps. The reference runs "
+        "have no slow link.",
         axis="seconds",
         references=references(images),
         runs=runs(
@@ -383,7 +416,7 @@ EXPERIMENTS = [
         ),
         checks=[
             Check(
-                "samples a second with `max-staleness=64`, times one rank alone",
+                "throughput with `max-staleness=64` ÷ throughput of one rank alone",
                 "speed",
                 "shadow:max-staleness=64",
                 "/",
@@ -392,7 +425,7 @@ EXPERIMENTS = [
                 3.6,
             ),
             Check(
-                "loss above plain local SGD with a delay of 20 steps",
+                "loss increase over plain local SGD with a delay of 20 steps",
                 "loss",
                 "shadow:max-staleness=64",
                 "-",
@@ -402,7 +435,7 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
             Check(
-                "loss above averaging in the foreground",
+                "loss increase over averaging in the foreground",
                 "loss",
                 "shadow:max-staleness=64",
                 "-",
@@ -411,31 +444,31 @@ EXPERIMENTS = [
                 0.02,
             ),
         ],
-        untested="On this task, averaging gains only about 0.02 over one rank alone, so the claim about "
-        "quality is hardly tested.",
-        remark="The time includes the last averages, which end the run. The default `max-staleness` is too "
-        "small for this link.",
+        untested="On this task, averaging improves the loss by only about 0.02 over one rank alone, so "
+        "the claim about quality is hardly tested.",
+        remark="The times include the final averages at the end of the run. The default "
+        "`max-staleness` is too small for this link.",
     ),
     Experiment(
         "selsync",
         "Accelerating Distributed ML Training via Selective Synchronization",
         "Tyagi and Swany, CLUSTER 2023",
         "2307.07950",
-        claim="Synchronizing only when gradients change much saves most traffic, at the accuracy of "
-        "synchronous SGD.",
+        claim="Synchronizing only when gradients change quickly saves most of the traffic, and keeps "
+        "the accuracy of synchronous SGD.",
         use="`selsync`",
         own_model="yes",
-        differences="It also synchronizes after `max-interval` local steps, and injects no samples from "
-        "other ranks.",
+        differences="tutti also synchronizes after `max-interval` local steps, and does not share samples "
+        "between ranks.",
         task=TEXT,
         axis="sent_bytes",
         references=references(text),
         runs=runs(text, "bsp", "selsync", f"{PLAIN_LOCAL}:period=17:warmup=25"),
         checks=[
-            Check("times fewer bytes than `bsp`", "sent_bytes", "bsp", "/", "selsync", ">=", 4),
-            Check("loss above `bsp`", "loss", "selsync", "-", "bsp", "<=", 0.03),
+            Check("traffic reduction factor against `bsp`", "sent_bytes", "bsp", "/", "selsync", ">=", 4),
+            Check("loss increase over `bsp`", "loss", "selsync", "-", "bsp", "<=", 0.03),
             Check(
-                "loss above the same schedule without votes",
+                "loss increase over the same schedule without votes",
                 "loss",
                 "selsync",
                 "-",
@@ -445,8 +478,8 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="No vote fires after the first 25 steps: it sends the bytes of a fixed schedule, "
-        "and has its loss.",
+        remark="No rank asks to synchronize after the first 25 steps, so the method has the same "
+        "traffic and loss as a fixed schedule.",
     ),
     Experiment(
         "silos",
@@ -464,9 +497,9 @@ EXPERIMENTS = [
         runs=runs(text, "bsp", "registry", "registry:buffer=4"),
         more=runs(skewed, "bsp", "alone", "registry", "registry:buffer=4", suffix=BY_LABEL),
         checks=[
-            Check("loss below one silo alone", "loss", "one rank alone", "-", "registry", ">=", 0),
+            Check("loss improvement over one silo alone", "loss", "one rank alone", "-", "registry", ">=", 0),
             Check(
-                "by label, points ahead of one silo alone",
+                "by label: accuracy gained over one silo alone, in points",
                 "accuracy",
                 "registry, by label",
                 "-",
@@ -475,21 +508,21 @@ EXPERIMENTS = [
                 0,
             ),
         ],
-        remark="The gain is small, and far from that of `bsp`. A buffer does not help, so it is not the "
-        "default. The mean of the silos is evaluated.",
-        untested="All silos train at the same time here.",
+        remark="The gain over one silo is small, and far below the gain of `bsp`. A buffer does not "
+        "help, so it is not the default. We evaluate the mean of the silos' models.",
+        untested="In our test, all silos train at the same time.",
     ),
     Experiment(
         "survey",
         "A Survey and Empirical Evaluation of Parallel Deep Learning Frameworks",
         "Nichols, Singh, Lin and Bhatele, 2021",
         "2111.04949",
-        claim="Ways to train in parallel differ widely in cost and in statistical efficiency, "
+        claim="Approaches to parallel training differ widely in cost and in statistical efficiency, "
         "so both must be compared.",
         use="`benchmarks/training/compare` and `benchmarks/training/convergence.py`",
         own_model="all of these methods",
-        differences="We compare tutti's methods, not frameworks. "
-        "[Choosing a method](../guides/slow-networks.md#bytes-and-memory) has their memory.",
+        differences="We compare tutti's methods instead of frameworks. [Methods from research "
+        "papers](methods.md#how-the-methods-compare) also lists their memory use.",
         task=f"{TEXT} {SKEWED}",
         axis="sent_bytes",
         references=references(text),
@@ -510,9 +543,17 @@ EXPERIMENTS = [
         ),
         checks=[
             Check(
-                "most bytes, times the fewest", "sent_bytes", (max, *METHODS), "/", (min, *METHODS), ">=", 4
+                "highest traffic ÷ lowest traffic",
+                "sent_bytes",
+                (max, *METHODS),
+                "/",
+                (min, *METHODS),
+                ">=",
+                4,
             ),
-            Check("highest loss above the lowest", "loss", (max, *METHODS), "-", (min, *METHODS), ">=", 0.05),
+            Check(
+                "highest loss minus lowest loss", "loss", (max, *METHODS), "-", (min, *METHODS), ">=", 0.05
+            ),
         ],
     ),
     Experiment(
@@ -524,18 +565,18 @@ EXPERIMENTS = [
         "saves most traffic at the same accuracy.",
         use="the codec `redsync`",
         own_model="yes, with SGD without momentum",
-        differences=f"{RECONSTRUCTION} It has no momentum correction, clipping or warm-up; "
-        "the codec `dgc` has those.",
-        task="Two hidden layers of 256 on Fashion-MNIST, 4 ranks, one epoch.",
+        differences=f"{RECONSTRUCTION} Our version has no momentum correction, clipping or warm-up; the "
+        "codec `dgc` has these features.",
+        task="An MLP with two hidden layers of 256 units trains on Fashion-MNIST with 4 ranks for one epoch.",
         axis="sent_bytes",
         references=built_in_references(fashion, 938),
         runs={"bsp": fashion("none"), "redsync": fashion("--codec redsync")},
         checks=[
-            Check("times fewer bytes", "sent_bytes", "bsp", "/", "redsync", ">=", 100),
-            Check("points behind `bsp`", "accuracy", "bsp", "-", "redsync", "<=", 1),
+            Check("traffic reduction factor", "sent_bytes", "bsp", "/", "redsync", ">=", 100),
+            Check("accuracy lost against `bsp`, in points", "accuracy", "bsp", "-", "redsync", "<=", 1),
         ],
-        remark="It selects 0.1 % of the values of the large layers, but sends the small ones whole to every "
-        "rank, and these are most of its bytes.",
+        remark="The codec selects 0.1 % of the values of the large layers. It sends the small layers "
+        "uncompressed to every rank, and these layers cause most of the traffic.",
     ),
     Experiment(
         "codistillation",
@@ -546,9 +587,10 @@ EXPERIMENTS = [
         "reach the quality of one synchronous model.",
         use="`tutti train --sync codistill`",
         own_model="no",
-        differences="Checkpoints are exchanged every 100 steps, where the paper has 2,500 in far "
+        differences="We exchange checkpoints every 100 steps. The paper does so every 2,500 steps, in far "
         "longer runs.",
-        task="Two hidden layers of 256 on Fashion-MNIST, two groups of 2 ranks, ten epochs.",
+        task="An MLP with two hidden layers of 256 units trains on Fashion-MNIST for ten epochs, in "
+        "two groups of 2 ranks.",
         references=built_in_references(long_fashion, 9380),
         runs={
             "bsp": long_fashion("none"),
@@ -559,7 +601,7 @@ EXPERIMENTS = [
         columns=("loss", "accuracy", "samples"),
         checks=[
             Check(
-                "points behind `bsp` after one epoch",
+                "accuracy lost against `bsp` after one epoch, in points",
                 "accuracy",
                 "bsp, one epoch",
                 "-",
@@ -568,9 +610,17 @@ EXPERIMENTS = [
                 3,
                 is_claim=False,
             ),
-            Check("points behind `bsp` after ten", "accuracy", "bsp", "-", "codistill", "<=", 0.5),
             Check(
-                "points ahead of a group that ignores the other",
+                "accuracy lost against `bsp` after ten epochs, in points",
+                "accuracy",
+                "bsp",
+                "-",
+                "codistill",
+                "<=",
+                0.5,
+            ),
+            Check(
+                "accuracy gained over a group that ignores the other group, in points",
                 "accuracy",
                 "codistill",
                 "-",
@@ -579,8 +629,8 @@ EXPERIMENTS = [
                 0,
             ),
         ],
-        remark="The groups learn no more than they do apart. The task is far smaller than the paper's, "
-        "and we have not tuned the weight of the other group's outputs.",
+        remark="The groups learn no more together than they do separately. The task is far smaller "
+        "than the paper's, and we have not tuned the weight of the other group's outputs.",
     ),
     Experiment(
         "subnetworks",
@@ -590,10 +640,11 @@ EXPERIMENTS = [
         claim="If each rank trains only a part of the model, it needs less memory, and the quality is the "
         "same for equal computation.",
         use="`tutti train --sync subnet`",
-        own_model="yes, [as this example does](../examples/pytorch/subnetworks.py)",
+        own_model="yes, [as this example shows](../../examples/pytorch/subnetworks.py)",
         differences=RECONSTRUCTION,
-        task="Four residual blocks on Fashion-MNIST, 4 ranks, two epochs. Each rank lacks one block. "
-        "For equal computation, the steps grow by the part of the parameters that a rank lacks.",
+        task="A model with four residual blocks trains on Fashion-MNIST with 4 ranks for two epochs. "
+        'Each rank lacks one block. The run marked "equal computation" takes more steps, to '
+        "make up for the parameters that each rank lacks.",
         axis="sent_bytes",
         references=built_in_references(residual, 1876),
         runs={
@@ -602,12 +653,19 @@ EXPERIMENTS = [
             "subnet, equal computation": residual("--sync subnet:coverage=0.75:by=block --steps 2184"),
         },
         checks=[
-            Check("bytes, times those of `bsp`", "sent_bytes", "subnet", "/", "bsp", "<=", 0.85),
+            Check("traffic ÷ traffic of `bsp`", "sent_bytes", "subnet", "/", "bsp", "<=", 0.85),
             Check(
-                "loss above `bsp` in equal steps", "loss", "subnet", "-", "bsp", "<=", 0.06, is_claim=False
+                "loss increase over `bsp` for equal steps",
+                "loss",
+                "subnet",
+                "-",
+                "bsp",
+                "<=",
+                0.06,
+                is_claim=False,
             ),
             Check(
-                "loss above `bsp` for equal computation",
+                "loss increase over `bsp` for equal computation",
                 "loss",
                 "subnet, equal computation",
                 "-",
@@ -616,7 +674,8 @@ EXPERIMENTS = [
                 0.01,
             ),
         ],
-        remark="A rank has 86 % of the parameters here, since the first layer is large and belongs to all.",
+        remark="Each rank still has 86 % of the parameters, because the first layer is large and all "
+        "ranks hold it.",
         untested="Memory was not measured.",
     ),
     Experiment(
@@ -625,19 +684,19 @@ EXPERIMENTS = [
         "Apache Spark",
         "Shrivastava, Chaudhury and Jayadeva, 2017",
         "1708.05840",
-        claim="Cutting weight matrices into blocks lets a cluster of CPUs train a model that no machine has "
-        "to hold or send.",
+        claim="Splitting weight matrices into blocks lets a CPU cluster train a model without any "
+        "node having to hold or send the whole model.",
         use="`tutti train --layout tensor`",
         own_model="no; PyTorch has DTensor for that",
-        differences=f"{RECONSTRUCTION} It does not use Spark.",
-        task="Two hidden layers of 2,048 (4.3 million parameters), batches of 32, 4 ranks at 200 "
-        "Mbit/s and 1 ms.",
+        differences=f"{RECONSTRUCTION} tutti does not use Spark.",
+        task="An MLP with two hidden layers of 2,048 units (4.3 million parameters) trains with "
+        "batches of 32 on 4 ranks. The links have 200 Mbit/s and a latency of 1 ms.",
         bars="step_ms",
         runs={"data": wide_layers("--layout data"), "tensor": wide_layers("--layout tensor:grid=2x2")},
         columns=("loss", "step_ms", "sent_bytes", "peak_MB"),
         checks=[
-            Check("times as fast", "step_ms", "data", "/", "tensor", ">=", 3),
-            Check("loss, times that of the whole model", "loss", "tensor", "/", "data", "<=", 1.001),
+            Check("speedup", "step_ms", "data", "/", "tensor", ">=", 3),
+            Check("loss ÷ loss with data parallelism", "loss", "tensor", "/", "data", "<=", 1.001),
         ],
     ),
     Experiment(
@@ -649,14 +708,15 @@ EXPERIMENTS = [
         use="`tutti train --layout auto`",
         own_model="no",
         differences=RECONSTRUCTION,
-        task="2 ranks at 50 Mbit/s: LeNet with a delay of 1 ms, and two hidden layers of 1,024 with 20 ms.",
+        task="Two models train on 2 ranks at 50 Mbit/s: LeNet with a latency of 1 ms, and a dense "
+        "model with two hidden layers of 1,024 units with a latency of 20 ms.",
         bars="step_ms",
         runs={f"{name}, LeNet": lenet(method) for name, method in LAYOUTS.items()},
         more={f"{name}, dense": dense(method) for name, method in LAYOUTS.items()},
         columns=("step_ms",),
         checks=[
             Check(
-                "LeNet: times as fast as the best uniform layout",
+                "LeNet: speedup over the best uniform layout",
                 "step_ms",
                 (min, "data, LeNet", "tensor, LeNet"),
                 "/",
@@ -665,7 +725,7 @@ EXPERIMENTS = [
                 1.05,
             ),
             Check(
-                "dense: step, times that of the best uniform layout",
+                "dense: step time ÷ step time of the best uniform layout",
                 "step_ms",
                 "auto, dense",
                 "/",
@@ -682,13 +742,14 @@ EXPERIMENTS = [
         "via Model Parallelism and Sparsity",
         "Yan, Meisburger, Medini and Shrivastava, 2022",
         "2201.12667",
-        claim="A very wide layer that is divided over the ranks, and computes only neurons chosen by "
-        "hashing, needs a fraction of the work and the bytes.",
+        claim="A very wide layer needs only a fraction of the computation and traffic if it is split "
+        "across the ranks, and computes only the neurons that hashing selects.",
         use="`tutti train --model wide:64:active=0.05 --layout tensor`",
         own_model="no",
-        differences=f"{RECONSTRUCTION} Hashing chooses one set of neurons for a batch, where SLIDE chooses "
-        "one for each sample.",
-        task="The next word of `fortunes` (2.2 million parameters), 2 ranks, 400 steps.",
+        differences=f"{RECONSTRUCTION} tutti selects one set of neurons per batch, while SLIDE selects one "
+        "set per sample.",
+        task="A model with 2.2 million parameters learns to predict the next word of `fortunes`, on "
+        "2 ranks for 400 steps.",
         axis="seconds",
         references={
             "bsp": words("--model wide:64:active=1"),
@@ -706,10 +767,20 @@ EXPERIMENTS = [
         },
         more={"5 % at random, data parallel": words("--model wide:64:active=0.05")},
         checks=[
-            Check("loss above all outputs", "loss", "5 % by hashing", "-", "all outputs", "<=", 0.1),
-            Check("times as fast as all outputs", "seconds", "all outputs", "/", "5 % by hashing", ">=", 3),
             Check(
-                "times fewer bytes than data parallelism",
+                "loss increase over computing all outputs",
+                "loss",
+                "5 % by hashing",
+                "-",
+                "all outputs",
+                "<=",
+                0.1,
+            ),
+            Check(
+                "speedup over computing all outputs", "seconds", "all outputs", "/", "5 % by hashing", ">=", 3
+            ),
+            Check(
+                "traffic reduction factor against data parallelism",
                 "sent_bytes",
                 "5 % at random, data parallel",
                 "/",
@@ -718,7 +789,7 @@ EXPERIMENTS = [
                 10,
             ),
             Check(
-                "loss with hashing below a random choice",
+                "loss improvement of hashing over a random choice",
                 "loss",
                 "5 % at random",
                 "-",
@@ -728,21 +799,23 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="The savings come from the layout and from sampling. Hashing is no better than a "
-        "random choice.",
+        remark="The savings come from splitting the layer and from computing only some of its neurons. "
+        "Hashing is no better than choosing the neurons at random.",
     ),
     Experiment(
         "protocol-models",
         "Protocol Models: Scaling Decentralized Training with Communication-Efficient Model Parallelism",
         "Ramasinghe, Ajanthan, Avraham, Zuo and Long, 2025",
         "2506.01260",
-        claim="If blocks write into a common subspace, a pipeline can compress its activations without harm, "
-        "where lossy codecs fail.",
+        claim="If all transformer blocks write into a shared low-dimensional subspace, a pipeline can "
+        "compress its activations without harm, while lossy codecs fail.",
         use="`tutti train --layout pipeline:subspace=8`",
         own_model="no; it changes the model",
-        differences="The subspace never moves. It has 8 of 64 dimensions, where the paper has 40 of 4,096.",
-        task="A transformer with four blocks on the characters of `fortunes`, a pipeline of 3 ranks, "
-        "500 steps. The codec sends as many bytes as the subspace.",
+        differences="Our subspace stays fixed during training. It has 8 of 64 dimensions, while the paper's "
+        "has 40 of 4,096.",
+        task="A transformer with four blocks trains on the characters of `fortunes` for 500 steps, "
+        "in a pipeline of 3 ranks. The baseline `topk` is set to send as many bytes as the "
+        "subspace does.",
         axis="sent_bytes",
         references={
             "bsp": pipeline("none"),
@@ -754,13 +827,20 @@ EXPERIMENTS = [
             "topk": pipeline("--layout pipeline:code=topk:density=0.0833"),
         },
         checks=[
-            Check("times fewer bytes", "sent_bytes", "uncompressed", "/", "subspace", ">=", 7),
+            Check("traffic reduction factor", "sent_bytes", "uncompressed", "/", "subspace", ">=", 7),
             Check(
-                "loss above the uncompressed pipeline", "loss", "subspace", "-", "uncompressed", "<=", 0.05
+                "loss increase over the uncompressed pipeline",
+                "loss",
+                "subspace",
+                "-",
+                "uncompressed",
+                "<=",
+                0.05,
             ),
-            Check("loss below `topk`", "loss", "topk", "-", "subspace", ">=", 0),
+            Check("loss improvement over `topk`", "loss", "topk", "-", "subspace", ">=", 0),
         ],
-        remark="The messages are exact, but the subspace costs this narrow model some loss.",
+        remark="The activations are transmitted exactly, but restricting this narrow model to the "
+        "subspace raises its loss.",
     ),
     Experiment(
         "crossover",
@@ -770,15 +850,15 @@ EXPERIMENTS = [
         claim="If one job computes while another communicates, the two get 20 % more throughput.",
         use="`tutti train --interleave FILE`",
         own_model="no",
-        differences=f"{RECONSTRUCTION} It shares CPUs, where the paper shares GPUs.",
-        task="Two jobs of 2 ranks on the same cores. At 1 Gbit/s, an allreduce takes about as long as "
-        "computing a step.",
+        differences=f"{RECONSTRUCTION} Our jobs share CPUs, while the paper's jobs share GPUs.",
+        task="Two jobs of 2 ranks each run on the same cores. At 1 Gbit/s, an allreduce takes about "
+        "as long as computing a step.",
         bars="seconds",
         runs=runs(two_jobs, "one after the other", "interleaved", "side by side"),
         columns=("loss", "seconds"),
         checks=[
             Check(
-                "times as fast as one after the other",
+                "speedup over running one job after the other",
                 "seconds",
                 "one after the other",
                 "/",
@@ -787,7 +867,7 @@ EXPERIMENTS = [
                 1.2,
             ),
             Check(
-                "times as fast as side by side, without the lock",
+                "speedup over running side by side without `--interleave`",
                 "seconds",
                 "side by side",
                 "/",
@@ -796,7 +876,7 @@ EXPERIMENTS = [
                 1,
             ),
             Check(
-                "highest loss above the lowest",
+                "highest loss minus lowest loss",
                 "loss",
                 (max, "interleaved", "one after the other"),
                 "-",
@@ -806,8 +886,8 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="On CPUs, the operating system already runs one job while the other waits, and does that "
-        "better than the lock.",
+        remark="On CPUs, the operating system already runs one job while the other waits, and does so "
+        "better than the lock of `--interleave`.",
     ),
     Experiment(
         "tensorsocket",
@@ -817,12 +897,12 @@ EXPERIMENTS = [
         claim="Jobs that share one data loader get up to twice the throughput.",
         use="`tutti feed`",
         own_model="no; for PyTorch, use the authors' package `tensorsocket`",
-        differences="It shares only tutti's image augmentation, through host memory.",
-        task="Four jobs of one rank, two epochs of augmented Fashion-MNIST.",
+        differences="The jobs share only tutti's own image augmentation, through host memory.",
+        task="Four jobs of one rank each train for two epochs on augmented Fashion-MNIST.",
         bars="seconds",
         runs=runs(four_jobs, "own loaders", "one feed"),
         columns=("accuracy", "seconds"),
-        checks=[Check("times as fast", "seconds", "own loaders", "/", "one feed", ">=", 2)],
+        checks=[Check("speedup", "seconds", "own loaders", "/", "one feed", ">=", 2)],
     ),
     Experiment(
         "narx",
@@ -830,14 +910,16 @@ EXPERIMENTS = [
         "network training",
         "Ribeiro and Aguirre, Neurocomputing 2018",
         "1706.07119",
-        claim="A model of a dynamic system should read its own past outputs in training (P) if the "
-        "measurement is noisy, and the measured ones (SP) if the system is.",
-        use="[`examples/cpp/narx.cpp`](../examples/cpp/narx.cpp)",
+        claim="If the measurements of a dynamic system are noisy, its model should be trained on the "
+        "model's own past outputs (parallel training, P). If the system itself is noisy, the "
+        "model should be trained on the measured outputs (series-parallel training, SP).",
+        use="[`examples/cpp/narx.cpp`](../../examples/cpp/narx.cpp)",
         own_model="it is an example of the C++ API",
-        differences='"Parallel" has nothing to do with ranks in the paper. '
-        "We add them, by dividing the samples.",
-        task="The loss is the squared error in a free run, the median of 12 initial models. "
-        "The program has its own seeds, so only times vary.",
+        differences='In the paper, "parallel" has nothing to do with distributed training. We add '
+        "distributed training by dividing the samples among the ranks.",
+        task="The loss is the squared error when the model runs freely on its own outputs, as the "
+        "median over 12 initial models. The program has its own seeds, so only the times vary "
+        "between runs.",
         bars="loss",
         runs=runs(output_noise, "SP", "P", suffix=", noisy measurement")
         | runs(system_noise, "SP", "P", suffix=", noisy system"),
@@ -848,7 +930,7 @@ EXPERIMENTS = [
         columns=("loss", "step_ms"),
         checks=[
             Check(
-                "noisy measurement: error of SP, times that of P",
+                "noisy measurement: error of SP ÷ error of P",
                 "loss",
                 "SP, noisy measurement",
                 "/",
@@ -857,7 +939,7 @@ EXPERIMENTS = [
                 1,
             ),
             Check(
-                "noisy system: error of P, times that of SP",
+                "noisy system: error of P ÷ error of SP",
                 "loss",
                 "P, noisy system",
                 "/",
@@ -866,7 +948,7 @@ EXPERIMENTS = [
                 1,
             ),
             Check(
-                "times as fast on 2 ranks",
+                "speedup on 2 ranks",
                 "step_ms",
                 "SP, 8,000 samples, 1 rank",
                 "/",

@@ -121,7 +121,7 @@ class Outcome:
             for check in self.experiment.checks
         ]
         return markdown_table(
-            [f"check, median and range of {counted(len(self.seeds), 'seed')}", "measured", "wanted", "met"],
+            [f"check, median and range of {counted(len(self.seeds), 'seed')}", "measured", "required", "met"],
             lines,
         )
 
@@ -186,14 +186,14 @@ def page(outcomes):
         [f"[{each.experiment.title}](#{each.experiment.name})", each.experiment.use, each.verdict]
         for each in outcomes
     ]
-    parts = [markdown_table(["paper", "in tutti", "its claim"], overview)]
+    parts = [markdown_table(["paper", "in tutti", "verdict on its claim"], overview)]
     for outcome in outcomes:
         each = outcome.experiment
         parts += [
             f"## {each.name}\n*[{each.title.rstrip('.')}](https://arxiv.org/abs/{each.arxiv})*. "
             f"{each.source}.",
             f"- **Claim**: {each.claim}\n- **In tutti**: {each.use}. {each.differences}\n"
-            f"- **For your own model**: {each.own_model}.\n"
+            f"- **Works with your own model**: {each.own_model}.\n"
             f"- **Task**: {each.task}",
             f"```sh long\nscripts/reproduce {each.name}\n```",
             " ".join(filter(None, [outcome.verdict_text(), each.remark])),

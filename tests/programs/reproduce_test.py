@@ -71,12 +71,14 @@ def test_the_verdict_follows_from_the_median_of_the_seeds(results, step_ms, loss
 def test_a_baseline_that_has_diverged_confirms_nothing(results):
     baseline = r"^(convergence.py --steps 300;4;none;15;alone;1);.*\n"
     run_of_baseline = re.search(baseline, results.read_text(), re.MULTILINE)[1]
-    assert_line(r"^\| loss below one silo alone .* yes \|$", run(REPRODUCE, "silos"))
+    assert_line(r"^\| loss improvement over one silo alone .* yes \|$", run(REPRODUCE, "silos"))
     results.write_text(
         re.sub(baseline, "", results.read_text(), flags=re.MULTILINE)
         + f"{run_of_baseline};;;;;;;diverged;;;\n"
     )
-    assert_line(r"^\| loss below one silo alone \| diverged .* \*\*no\*\* \|$", run(REPRODUCE, "silos"))
+    assert_line(
+        r"^\| loss improvement over one silo alone \| diverged .* \*\*no\*\* \|$", run(REPRODUCE, "silos")
+    )
 
 
 @pytest.mark.mpi
