@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <limits>
 #include <map>
 #include <tuple>
 #include <vector>
@@ -123,39 +124,105 @@ std::vector<Message> messages_of(const Schedule& schedule, std::uint32_t channel
   return messages;
 }
 
-/// Draws one channel below the vertical position `top`.
-std::string draw_channel(const Schedule& schedule, std::uint32_t channel, int top) {
-  std::string svg;
-  const auto x = [](Rank rank) { return left_margin + rank * column_width + column_width / 2; };
-  const auto y = [top](std::uint32_t round) { return top + static_cast<int>(round) * row_height; };
-  const std::uint32_t rounds = max_rounds(schedule, channel);
-  if (schedule.channels() > 1)
-    svg += fmt::format("<text x='16' y='{}' class='small'>channel {}</text>\n", top - 24, channel);
-  for (std::uint32_t round = 0; round < rounds; ++round) {
-    svg +=
-        fmt::format("<text x='16' y='{}' class='small'>round {}</text>\n", y(round) + row_height / 2, round);
-    svg += fmt::format("<line x1='{}' y1='{}' x2='{}' y2='{}' class='grid'/>\n", left_margin, y(round),
-                       x(schedule.ranks()) - column_width / 2, y(round));
+/// Places the rounds of one channel on a time axis that all ranks share. Round numbers cannot serve as that
+/// axis, because each rank counts its own: in a tree, a child sends in its round 2 what the parent receives
+/// in its round 0.
+class Timeline {
+ public:
+  Timeline(const Schedule& schedule, std::uint32_t channel, const std::vector<Message>& messages) {
+    for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
+      auto& rounds = rounds_.emplace_back();
+      for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
+        if (!steps_of(schedule, rank, channel, round).empty()) rounds[round] = {round, round};
+      }
+    }
+    // Only a schedule that deadlocks would need more passes than it has messages.
+    for (std::size_t pass = 0; pass < messages.size() && delay_receives(messages); ++pass)
+      delay_later_rounds();
+    for (const Message& message : messages) first_ = std::min(first_, at(message.from, message.sent).begin);
+    for (const Message& message : messages)
+      rows_ = std::max(rows_, end_row(message.to, message.received) + 1);
   }
-  for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
-    svg += fmt::format("<line x1='{0}' y1='{1}' x2='{0}' y2='{2}' class='life'/>\n", x(rank), top - 10,
-                       y(rounds));
-    for (std::uint32_t round = 0; round < rounds; ++round) {
-      for (const Step& step : steps_of(schedule, rank, channel, round)) {
-        if (step.kind == StepKind::reduce_apart)
-          svg += fmt::format("<circle cx='{}' cy='{}' r='6' fill='#6d28d9'/>\n", x(rank),
-                             y(round) + row_height - 6);
+
+  /// The row in which a rank sends the messages of a round.
+  std::uint32_t begin_row(Rank rank, std::uint32_t round) const { return at(rank, round).begin - first_; }
+
+  /// The row in which a rank has received all messages of a round.
+  std::uint32_t end_row(Rank rank, std::uint32_t round) const { return at(rank, round).end - first_; }
+
+  std::uint32_t rows() const { return rows_; }
+
+ private:
+  struct Interval {
+    std::uint32_t begin = 0;
+    std::uint32_t end = 0;
+  };
+
+  const Interval& at(Rank rank, std::uint32_t round) const {
+    return rounds_[static_cast<std::size_t>(rank)].at(round);
+  }
+
+  /// A round cannot end before its messages have been sent. Returns whether that has delayed any round.
+  bool delay_receives(const std::vector<Message>& messages) {
+    bool has_delayed = false;
+    for (const Message& message : messages) {
+      const std::uint32_t sent = at(message.from, message.sent).begin;
+      std::uint32_t& end = rounds_[static_cast<std::size_t>(message.to)].at(message.received).end;
+      has_delayed = has_delayed || end < sent;
+      end = std::max(end, sent);
+    }
+    return has_delayed;
+  }
+
+  /// A round begins after the previous round of its rank has ended.
+  void delay_later_rounds() {
+    for (auto& rounds : rounds_) {
+      std::uint32_t earliest = 0;
+      for (auto& [round, interval] : rounds) {
+        interval.begin = std::max(interval.begin, earliest);
+        interval.end = std::max(interval.end, interval.begin);
+        earliest = interval.end + 1;
       }
     }
   }
-  const auto messages = messages_of(schedule, channel);
+
+  std::vector<std::map<std::uint32_t, Interval>> rounds_;  ///< of each rank; only rounds that have steps
+  std::uint32_t first_ = std::numeric_limits<std::uint32_t>::max();  ///< the time of the first message
+  std::uint32_t rows_ = 0;
+};
+
+/// Draws one channel below the vertical position `top`.
+std::string draw_channel(const Schedule& schedule, std::uint32_t channel,
+                         const std::vector<Message>& messages, const Timeline& timeline, int top) {
+  std::string svg;
+  const auto x = [](Rank rank) { return left_margin + rank * column_width + column_width / 2; };
+  const auto y = [top](std::uint32_t row) { return top + static_cast<int>(row) * row_height; };
+  const std::uint32_t rows = timeline.rows();
+  if (schedule.channels() > 1)
+    svg += fmt::format("<text x='16' y='{}' class='small'>channel {}</text>\n", top - 24, channel);
+  for (std::uint32_t row = 0; row < rows; ++row) {
+    svg += fmt::format("<text x='16' y='{}' class='small'>time {}</text>\n", y(row) + row_height / 2, row);
+    svg += fmt::format("<line x1='{}' y1='{}' x2='{}' y2='{}' class='grid'/>\n", left_margin, y(row),
+                       x(schedule.ranks()) - column_width / 2, y(row));
+  }
+  for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
+    svg +=
+        fmt::format("<line x1='{0}' y1='{1}' x2='{0}' y2='{2}' class='life'/>\n", x(rank), top - 10, y(rows));
+    for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
+      for (const Step& step : steps_of(schedule, rank, channel, round)) {
+        if (step.kind == StepKind::reduce_apart)
+          svg += fmt::format("<circle cx='{}' cy='{}' r='6' fill='#6d28d9'/>\n", x(rank),
+                             y(timeline.end_row(rank, round)) + row_height - 6);
+      }
+    }
+  }
   // Labels would cover each other if every rank sends to every other. The table shows the blocks, too.
-  const bool labels = messages.size() <= 2UL * static_cast<std::size_t>(schedule.ranks()) * rounds;
+  const bool labels = messages.size() <= 2UL * static_cast<std::size_t>(schedule.ranks()) * rows;
   for (const Message& message : messages) {
     const int x1 = x(message.from);
     const int x2 = x(message.to);
-    const int y1 = y(message.sent) + 10;
-    const int y2 = y(message.received) + row_height - 16;
+    const int y1 = y(timeline.begin_row(message.from, message.sent)) + 10;
+    const int y2 = y(timeline.end_row(message.to, message.received)) + row_height - 16;
     svg += fmt::format(
         "<line x1='{}' y1='{}' x2='{}' y2='{}' stroke='{}' class='message' marker-end='url(#{})'/>\n", x1, y1,
         x2, y2, colour_of(message.kind), name_of(message.kind));
@@ -232,8 +299,10 @@ std::string draw_svg(const Schedule& schedule, std::string_view title) {
   std::string body;
   int top = top_margin;
   for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel) {
-    body += draw_channel(schedule, channel, top);
-    top += static_cast<int>(max_rounds(schedule, channel)) * row_height + 50;
+    const std::vector<Message> messages = messages_of(schedule, channel);
+    const Timeline timeline(schedule, channel, messages);
+    body += draw_channel(schedule, channel, messages, timeline, top);
+    top += static_cast<int>(timeline.rows()) * row_height + 50;
   }
   for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
     body += fmt::format("<text x='{}' y='{}' class='head'>rank {}</text>\n",

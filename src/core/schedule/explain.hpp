@@ -22,8 +22,8 @@ std::string explain(const Schedule& schedule, std::optional<Rank> only = {});
 /// properties that check() proved.
 std::string summary_of(const Schedule& schedule);
 
-/// Draws the schedule as a self-contained SVG 1.1 image. Ranks are columns, rounds are rows. Messages are
-/// arrows whose color shows how the receiver uses them.
+/// Draws the schedule as a self-contained SVG 1.1 image. Ranks are columns, and time runs downward.
+/// Messages are arrows whose color shows how the receiver uses them.
 std::string draw_svg(const Schedule& schedule, std::string_view title);
 
 }  // namespace tutti::schedule

@@ -2,9 +2,11 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <fstream>
-#include <iterator>
+#include <sstream>
 #include <string>
+#include <vector>
 
 #include "support/catch.hpp"
 #include "support/paths.hpp"
@@ -29,6 +31,26 @@ std::string worked_table(const std::string& file, const std::string& marker) {
     table += line.substr(5) + "\n";
   }
   return table;
+}
+
+/// The vertical positions at which an arrow begins and ends.
+struct Arrow {
+  int y1 = 0;
+  int y2 = 0;
+};
+
+/// The arrows of the messages in the drawing of a schedule.
+std::vector<Arrow> arrows_of(const Schedule& schedule) {
+  std::istringstream svg(draw_svg(schedule, "title"));
+  std::vector<Arrow> arrows;
+  for (std::string line; std::getline(svg, line);) {
+    const auto number = [&](const std::string& key) {
+      return std::stoi(line.substr(line.find(key) + key.size()));
+    };
+    if (line.find("class='message'") != std::string::npos) arrows.push_back({number("y1='"), number("y2='")});
+  }
+  arrows.erase(arrows.begin(), arrows.begin() + 3);  // the legend
+  return arrows;
 }
 
 }  // namespace
@@ -63,14 +85,18 @@ TEST_CASE("the example in the file of each algorithm equals the output of explai
   }
 }
 
-TEST_CASE("docs/guides/allreduce.md shows the steps of every algorithm") {
-  std::ifstream file(source_path("docs/guides/allreduce.md"));
-  const std::string page(std::istreambuf_iterator<char>(file), {});
+TEST_CASE("docs/guides/allreduce.md names every algorithm in the row of its collective") {
   for (const Algorithm& algorithm : algorithms()) {
-    const std::string options =
-        fmt::format("--collective {} --algorithm {}\n", name_of(algorithm.collective), algorithm.name);
-    INFO(options);
-    CHECK(page.find(options) != std::string::npos);
+    // The algorithms of allreduce have a row each. Those of another collective share one.
+    const bool has_own_row = algorithm.collective == Collective::allreduce;
+    const std::string row =
+        fmt::format("| `{}` |", has_own_row ? algorithm.name : name_of(algorithm.collective));
+    std::ifstream page(source_path("docs/guides/allreduce.md"));
+    bool is_named = false;
+    for (std::string line; !is_named && std::getline(page, line);)
+      is_named = line.starts_with(row) && line.find(fmt::format("`{}`", algorithm.name)) != std::string::npos;
+    CAPTURE(row, algorithm.name);
+    CHECK(is_named);
   }
 }
 
@@ -93,4 +119,25 @@ TEST_CASE("explain can print a single rank, and the drawing contains every messa
   CHECK(arrows == 24 + 3);  // the legend has 3 arrows
   CHECK_THAT(svg, ContainsSubstring("allreduce direct") && ContainsSubstring("rank 3") &&
                       ContainsSubstring("</svg>"));
+}
+
+TEST_CASE("no arrow of a drawing points backward in time") {
+  for (const Algorithm& algorithm : algorithms()) {
+    for (Rank ranks = 1; ranks <= 17; ++ranks) {
+      CAPTURE(name_of(algorithm.collective), algorithm.name, ranks);
+      const std::vector<Arrow> arrows = arrows_of(GeneratedSchedule(algorithm, ranks));
+      CHECK(arrows.empty() == (ranks == 1));
+      CHECK(std::ranges::all_of(arrows, [](const Arrow& arrow) { return arrow.y1 < arrow.y2; }));
+    }
+  }
+}
+
+TEST_CASE("in the drawing of a tree, a rank passes on a sum only after it has received the parts") {
+  // In the first tree of four ranks, ranks 1 and 3 send to rank 2, which sends to rank 0. The arrows are
+  // sorted by sender and receiver: 0 to 2, 1 to 2, 2 to 0, 2 to 1, 2 to 3, and 3 to 2.
+  const auto arrows = arrows_of(GeneratedSchedule(*find(Collective::allreduce, "double_tree"), 4));
+  REQUIRE(arrows.size() == 12);
+  CHECK(std::max(arrows[1].y2, arrows[5].y2) < arrows[2].y1);
+  CHECK(arrows[2].y2 < arrows[0].y1);
+  CHECK(arrows[0].y2 < std::min(arrows[3].y1, arrows[4].y1));
 }
