@@ -14,44 +14,46 @@ void check(cudaError_t status) {
 }
 
 void run(tutti::Communicator& world) {
-  // Select the GPU before the first call on GPU buffers.
+  // 1. Select a GPU by the rank within the node, and create a stream.
   int gpus = 0;
   check(cudaGetDeviceCount(&gpus));
   check(cudaSetDevice(world.local_rank() % gpus));
   cudaStream_t stream = nullptr;
   check(cudaStreamCreateWithFlags(&stream, cudaStreamNonBlocking));
 
+  // 2. Allocate GPU memory, and fill it with the number of this rank.
   const std::vector<float> input(1024, static_cast<float>(world.rank()));
-  const auto write_input = [&](std::span<float> to) {
-    check(cudaMemcpyAsync(to.data(), input.data(), to.size_bytes(), cudaMemcpyHostToDevice, stream));
-  };
-  const auto print = [&](const char* name, std::span<const float> values) {
-    world.wait_all();  // throws if a call has failed on the GPU
+  const std::size_t bytes = input.size() * sizeof(float);
+  void* memory = nullptr;
+  check(cudaMalloc(&memory, bytes));
+  check(cudaMemcpyAsync(memory, input.data(), bytes, cudaMemcpyHostToDevice, stream));
+
+  // 3. Enqueue the allreduce on the stream.
+  const std::span values(static_cast<float*>(memory), input.size());
+  world.allreduce(values, tutti::Op::average, {.stream = stream});
+
+  // 4. Wait for the GPU, and read the result. wait_all() throws if a collective has failed.
+  const auto print = [&](const char* name, const float* result) {
+    world.wait_all();
     float first = 0;
-    check(cudaMemcpyAsync(&first, values.data(), sizeof first, cudaMemcpyDeviceToHost, stream));
+    check(cudaMemcpyAsync(&first, result, sizeof first, cudaMemcpyDeviceToHost, stream));
     check(cudaStreamSynchronize(stream));
     if (world.rank() == 0) std::printf("%s: %.2f\n", name, static_cast<double>(first));
   };
-
-  // The allreduce follows earlier work on the stream, and later work on the stream sees its result.
-  void* memory = nullptr;
-  check(cudaMalloc(&memory, input.size() * sizeof(float)));
-  const std::span values(static_cast<float*>(memory), input.size());
-  write_input(values);
-  world.allreduce(values, tutti::Op::average, {.stream = stream});
-  print("average", values);
+  print("average", values.data());
   check(cudaFree(memory));
 
-  // A Reducer with a stream keeps its gradients on the GPU, and compresses them there.
+  // For training, a Reducer with a stream keeps the gradients on the GPU, and compresses them there.
   {
-    tutti::Reducer reducer(world, {{.name = "first", .count = 1024}, {.name = "second", .count = 512}},
+    tutti::Reducer reducer(world, {{.name = "first", .count = 1024}, {.name = "second", .count = 1024}},
                            {.stream = stream, .codec = "int8"});
     for (const std::size_t layer : {1U, 0U}) {
-      write_input(reducer.gradient(layer));  // your backward kernel goes here
+      float* const gradient = reducer.gradient(layer).data();  // your backward kernel would write here
+      check(cudaMemcpyAsync(gradient, input.data(), bytes, cudaMemcpyHostToDevice, stream));
       reducer.ready(layer);
     }
     reducer.finish();
-    print("gradient", reducer.gradient(0));
+    print("gradient", reducer.gradient(0).data());
   }
   check(cudaStreamDestroy(stream));
 }
