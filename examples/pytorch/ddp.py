@@ -1,3 +1,8 @@
+"""DistributedDataParallel with tutti as the backend. Comments mark the two changes from Gloo.
+
+torchrun --standalone --nproc-per-node 2 examples/pytorch/ddp.py
+"""
+
 import torch
 import tutti_torch  # new
 from torch import distributed, nn

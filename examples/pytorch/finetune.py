@@ -1,16 +1,16 @@
-"""Fine-tunes a pretrained language model on a text file, on several hosts with a slow link between them.
+"""Fine-tunes a pretrained language model on a text file, on several nodes connected by a slow network.
 
-Start it on each host, with that host's number as --node-rank:
+Start the program on each node, with that node's number as --node-rank:
 
     torchrun --nnodes 2 --node-rank 0 --master-addr HOST0 examples/pytorch/finetune.py book.txt
 
-If hosts may fail or join, start it without torchrun, and give all the same store (a shared folder or etcd):
+For elastic training, in which nodes may fail or join, start it without torchrun. Give all nodes the same
+store, which is a shared directory or an etcd address:
 
     python examples/pytorch/finetune.py book.txt --store etcd://HOST:2379/run1 --hosts 3
 
-It needs the packages tutti_torch, transformers and accelerate.
-Each host needs the text; the model is loaded by name or from a folder.
-The same command continues a run that was interrupted. The result is in --output.
+Each node needs the text file, and the packages tutti_torch, transformers and accelerate. --model takes a name
+or a directory, and the result is written to --output. To resume an interrupted run, repeat the command.
 """
 
 import argparse

@@ -1,3 +1,11 @@
+"""Local SGD between two sharded replicas of a model, with evaluation and distributed checkpoints.
+
+The arguments are a directory for the checkpoint, and the step at which to stop. If the directory exists, the
+program resumes from it. Start it on an even number of ranks:
+
+    torchrun --standalone --nproc-per-node 4 examples/pytorch/hsdp.py hsdp-checkpoint 40
+"""
+
 import os
 import sys
 

@@ -1,3 +1,12 @@
+"""Rebuilds a process group after a rank has died, with the experimental interface of PyTorch 2.16.
+
+Start three processes with the same path to a file that does not exist yet. --die makes one of them fail:
+
+    python examples/pytorch/reconfigure.py store &
+    python examples/pytorch/reconfigure.py store &
+    python examples/pytorch/reconfigure.py store --die
+"""
+
 import itertools
 import os
 import sys

@@ -1,3 +1,11 @@
+"""Two sites, such as data centers, that average their gradients in int8.
+
+Within each site, the gradients are reduced without compression: by NCCL on GPUs, and by tutti on CPUs. The
+first half of the ranks is one site, and the second half is the other. Not run on a real GPU.
+
+    torchrun --standalone --nproc-per-node 4 examples/pytorch/sites.py
+"""
+
 import os
 
 import torch

@@ -1,10 +1,13 @@
-"""Subnetwork data parallelism (Singh et al., 2025).
+"""Subnetwork data parallelism (Singh et al., 2025), in which each rank trains only a part of the model.
 
-A model has a residual branch for each rank, and rank r never creates branch r. That saves its weights,
-gradients and optimizer state, and no activations are exchanged. Start it on at least three ranks.
+The model has one residual branch per rank, and rank r leaves out branch r. The rank thereby saves the memory
+for that branch's weights, gradients and optimizer state, and no activations are exchanged. Start the program
+on at least three ranks:
 
-The branches all read the same input, and their outputs are added. So the whole model can be made the exact
-mean of the subnetworks. With blocks in sequence it could not: each block would get inputs that it has never
+    torchrun --standalone --nproc-per-node 3 examples/pytorch/subnetworks.py
+
+All branches read the same input, and their outputs are added, so the full model can compute the exact mean of
+the subnetworks. That would not work with blocks in sequence: each block would get inputs that it has never
 seen in training, and the loss would be five times higher.
 """
 

@@ -1,3 +1,8 @@
+"""Local SGD: the ranks average their models every 4 steps, quantized to 4 bits per value.
+
+torchrun --standalone --nproc-per-node 2 examples/pytorch/synchronize.py
+"""
+
 import torch
 import tutti_torch
 
