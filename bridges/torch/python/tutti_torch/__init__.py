@@ -1,12 +1,18 @@
-"""The tutti backend for torch.distributed. Switching to it takes two lines::
+"""Collectives, gradient compression and local SGD for PyTorch.
+
+Importing this package registers the backend "tutti" with torch.distributed::
 
     import tutti_torch
     torch.distributed.init_process_group("tutti")
 
-`synchronize()` trains any model with the method `bsp`, `local` (or `diloco`) or `auto`; with a `Membership`,
-training continues while processes die and join. `compress()` compresses DDP and HSDP gradients. The
-`operators` module describes `torch.ops.tutti.all_reduce_`, the call with the lowest latency. `network()` says
-how the ranks are connected.
+- `compress()` compresses the gradients of a DDP or HSDP model.
+- `synchronize()` trains a model with local SGD, DiLoCo or another synchronization method.
+- `Membership` makes such a run elastic, so that workers can fail and join.
+- `trainer_callback()` and `lightning_callback()` add `synchronize()` to Hugging Face Trainer and Lightning.
+- `network()` shows how the ranks are connected.
+- The module `operators` describes `torch.ops.tutti.all_reduce_`, an allreduce with lower latency.
+
+See docs/guides/pytorch.md for an introduction.
 """
 
 import atexit
@@ -152,10 +158,13 @@ def _create(name: str, options: Any, _: object) -> engine.Backend:
 
 
 def register(name: str = "tutti") -> None:
-    """Registers tutti as a backend under this name. With "gloo", it replaces Gloo.
+    """Registers tutti as a backend of torch.distributed. Importing the package already does so for "tutti".
 
-    The backend handles the CPU and PyTorch's accelerator. Call this again if the accelerator becomes
-    available only after `import tutti_torch`.
+    The backend accepts CPU tensors, and also tensors on PyTorch's accelerator if one is visible. Call this
+    function again if the accelerator becomes visible only after `import tutti_torch`.
+
+    Args:
+        name: The name to pass to `init_process_group`. With "gloo", tutti replaces Gloo.
     """
     # This is the accelerator that PyTorch is built for. The call does not initialize it.
     accelerator = torch.accelerator.current_accelerator()

@@ -1,4 +1,4 @@
-"""Compression of the gradients of DistributedDataParallel and HSDP by the codecs of tutti."""
+"""Gradient compression for DistributedDataParallel and HSDP."""
 
 import contextlib
 import dataclasses
@@ -413,9 +413,10 @@ def _gather_from_groups(unit: _Averager, name: str, value: _Value) -> dict[str, 
 
 
 class Compression:
-    """The codec's state: what it has not sent yet and will add to the next gradient.
+    """The state of gradient compression. Create it with `compress()`, and save it in your checkpoints.
 
-    Created by `compress()`; checkpoint it.
+    The state consists mainly of the codec's residual: the compression error that is added to the next
+    gradient.
     """
 
     def __init__(
@@ -448,10 +449,10 @@ class Compression:
         advice.watch("compress", options.codec, parallelism.module)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the state of all ranks, on every rank. Collective; call it between steps.
+        """Gathers the state of all ranks, and returns a copy on every rank.
 
-        Any rank can save the result, as can torch.distributed.checkpoint. Its size is roughly the model's
-        times the number of ranks.
+        All ranks must call this method between two steps. Any one rank can then save the result, and so can
+        torch.distributed.checkpoint. The result can be about as large as one model per rank.
         """
         if self._buckets:
             return self._buckets.state_dict()
@@ -462,14 +463,16 @@ class Compression:
         }
 
     def load_state_dict(self, state: dict[str, Any], strict: bool = True) -> None:
-        """Resumes bit for bit from a result of `state_dict()`. Collective; all ranks pass the same state.
+        """Restores a result of `state_dict()`. All ranks must call this method with the same state.
 
-        With `strict=False`, the state may come from a different codec or, with DDP and one rank in each
-        replica, from a different number of ranks. Its unsent gradients are then carried over.
+        Args:
+            state: The saved state. With the same codec and ranks, training continues bit-identically.
+            strict: If False, the state may come from another codec, and only its residual is carried over.
+                With DDP and one rank per replica, it may also come from another number of ranks.
 
         Raises:
             ValueError: On all ranks, if the state is incomplete, differs between ranks, or belongs to another
-                model. Nothing is changed.
+                model. The current state is then kept.
         """
         if self._buckets:
             self._buckets.load_state_dict(state, strict)
@@ -495,21 +498,29 @@ def compress(
     across: DeviceMesh | distributed.ProcessGroup | None = None,
     offload: bool | None = None,
 ) -> Compression:
-    """Compresses a model's gradients. Collective.
+    """Compresses the gradients that a DDP or HSDP model averages in each backward pass.
+
+    All ranks must call this function. It installs a communication hook on the model. The averaged gradients
+    keep their shapes and types.
 
     Args:
-        model: Wrapped in DistributedDataParallel, or sharded by HSDP, or by FSDP2 inside each replica of
-            `across`. Its parameters are float32, bfloat16 or float16. Sparse gradients are sent uncompressed.
-        codec: Such as "int8", "topk:density=0.01" or `Int4(skip=[model.norm])`. If it must not be combined
-            with the momentum of your optimizer, the first step warns.
-        across: Who the other replicas are, as in `synchronize()`. Gradients are reduced uncompressed inside a
-            replica, with its own backend, and each rank compresses its part of them. All start from the model
-            of replica 0. The default is DDP's group, or HSDP's replicate dimension.
-        offload: For a model on a GPU, whether the codec's state stays in host memory, and the gradients are
-            encoded there, as in `synchronize()`. By default, that happens only with FSDP2's CPU offloading.
+        model: A model wrapped in DistributedDataParallel, or sharded with HSDP. Plain FSDP2 also needs
+            `across`. The parameters must be float32, bfloat16 or float16. Sparse gradients are sent
+            uncompressed.
+        codec: The quantization or sparsification, such as "int8", "topk:density=0.01" or
+            `Int4(skip=[model.norm])`. If the codec does not work well with your optimizer's momentum, the
+            first step prints a warning.
+        across: The DeviceMesh dimension that crosses the slow network, or a ProcessGroup with one rank from
+            each replica (copy of the model). Gradients are compressed only between replicas, and all replicas
+            start from the model of replica 0. The default is DDP's group, or HSDP's replicate dimension.
+        offload: For a model on a GPU, keeps the codec's state in host memory, and encodes on the CPU. By
+            default, this happens only if FSDP2 offloads to the CPU.
+
+    Returns:
+        A `Compression`, whose `state_dict()` belongs in your checkpoints.
 
     Raises:
         ValueError: If an argument is invalid, or if the model uses plain FSDP2 without `across`.
-        DistBackendError: If ranks disagree or fail.
+        DistBackendError: If the ranks pass different models or codecs, or if a rank fails.
     """
     return Compression(model, codec, across, offload)

@@ -1,4 +1,4 @@
-"""Elastic training: processes die, hang or join, and the others go on.
+"""Elastic training, which continues when workers fail, hang or join.
 
 See docs/guides/fault-tolerance.md.
 """
@@ -89,32 +89,39 @@ def _close(run: engine.Membership, waiting: _Waiting, store: object, process: in
 
 
 class Membership:
-    """A job's membership in an elastic run. Pass it to `synchronize()` as `across=`.
+    """Makes this job a worker of an elastic run. Pass it to `synchronize()` as `across=`.
 
-    A member is a single process, which needs no `init_process_group`, or else all ranks of a job: a *site*.
-    Each rank then creates a Membership with the same arguments. Below, `min_ranks`, `rank`, `size` and the
-    like count members.
+    A worker joins and leaves as a unit; the API calls it a member. A worker is either a single process, which
+    needs no `init_process_group`, or all ranks of a job, which each create a Membership with the same
+    arguments. Despite their names, `min_ranks`, `max_ranks`, `expected_ranks`, `rank` and `size` count
+    workers.
 
-    Membership changes go to the "tutti" logger: the first generation at level INFO, later ones as warnings.
+    Each change of workers starts a new *generation*. The logger "tutti" reports the first generation at level
+    INFO, and later ones as warnings.
 
     Args:
-        store: Where the processes find each other: a folder shared by all hosts, `etcd://HOST:PORT/PREFIX`,
-            `etcds://…` for TLS, or a torch.distributed.Store. It serves one run and must outlive every
-            process. If this process already has a Membership on the same store, that one is closed.
-        min_ranks: With fewer processes, the run waits for more, and raises DistBackendError after 15 times
-            `host_timeout`.
-        max_ranks: Additional processes wait as spares. 0 means no limit.
-        expected_ranks: The number of processes launched together. The first step waits for them, for up to
-            half of `host_timeout`.
-        identity: Lines that describe the run, such as its data. A process is rejected with ValueError if its
-            identity, method, codec, tensors, optimizers or `TUTTI_*` variables differ from the run's.
-        timeout: Seconds after which a hung rank is dropped. 0 means TUTTI_TIMEOUT, or 300. It must exceed the
-            longest step, evaluation and checkpoint. Transfers may take any time.
-        host_timeout: Seconds of silence after which a host is considered dead. 0 means TUTTI_HOST_TIMEOUT, or
-            20.
-        on_wait: Called periodically while this member waits to enter a generation; in a site, only on rank 0.
-            The argument says whether there are fewer than `min_ranks` members. After a preemption notice,
-            call `sync.leave()` there: the wait ends, `sync.is_stopped` becomes true, and you can still save.
+        store: Where the workers find each other: a directory shared by all nodes, `etcd://HOST:PORT/PREFIX`,
+            `etcds://…` for TLS, or a torch.distributed.Store. A store serves one run, and must outlive all
+            workers. An earlier Membership of this process on the same store is closed.
+        min_ranks: With fewer workers, training pauses until more have joined. After 15 times `host_timeout`,
+            the wait raises DistBackendError.
+        max_ranks: Workers beyond this number wait as spares. 0 means no limit.
+        expected_ranks: The number of workers that are launched together. The first step waits for all of
+            them, for up to half of `host_timeout`.
+        identity: Text that describes the run, such as the name of its data set. A worker is rejected with
+            ValueError if its identity, method, codec, tensors, optimizers or `TUTTI_*` variables differ from
+            those of the run.
+        timeout: Seconds after which a hung worker is dropped. The timeout must exceed the longest step,
+            evaluation and checkpoint, but does not limit transfers. 0 means TUTTI_TIMEOUT, or else 300.
+        host_timeout: Seconds of silence after which a node is considered dead. 0 means TUTTI_HOST_TIMEOUT, or
+            else 20.
+        on_wait: A function that is called periodically on the worker's rank 0, while the worker waits to
+            enter a generation. Its argument is True if there are fewer than `min_ranks` workers. After a
+            preemption notice, call `sync.leave()` in this function to end the wait. `sync.is_stopped` then
+            becomes true, and you can still save a checkpoint.
+
+    Raises:
+        TypeError: If `store` is neither a string, a path nor a torch.distributed.Store.
     """
 
     def __init__(
@@ -160,21 +167,24 @@ class Membership:
 
     @property
     def generation(self) -> int:
-        """Counts membership changes. 0 until this process joins, by reading `sync.step` or taking a step."""
+        """The number of the current generation, which increases whenever the set of workers changes.
+
+        The number is 0 until this worker joins the run, by reading `sync.step` or by taking a step.
+        """
         return self._current().number
 
     @property
     def rank(self) -> int:
-        """The rank of this process in the current generation. It can change in any step."""
+        """The index of this worker, from 0 to `size - 1`. It can change in any step."""
         return self._current().rank
 
     @property
     def size(self) -> int:
-        """The number of ranks in the current generation."""
+        """The current number of workers. It can change in any step."""
         return self._current().size
 
     def close(self) -> None:
-        """Leaves the run, as exiting the process would; the others continue immediately. Thread-safe."""
+        """Leaves the run, as exiting the process would. The other workers continue. Thread-safe."""
         self._finalizer()
 
     # ---- For the parts of synchronize()

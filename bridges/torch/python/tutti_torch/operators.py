@@ -1,13 +1,15 @@
-"""The direct operator, and tensors in symmetric memory.
+"""A low-latency allreduce operator, and tensors in shared memory.
 
-`torch.ops.tutti.all_reduce_(tensor, reduce_op="sum", group_name="")` reduces a dense tensor in place over all
-ranks, and returns None. It blocks like torch.distributed.all_reduce, with the same results, errors and
-ordering among the group's collectives, but skips that function's wrappers, including the flight recorder. It
-is not differentiable. Under torch.compile it causes no graph break, and reduces a copy of the tensor.
+`torch.ops.tutti.all_reduce_(tensor, reduce_op="sum", group_name="")` reduces a dense tensor in place, and
+returns None. All ranks must pass the same number of elements and the same type.
 
 - `reduce_op`: "sum", "avg", "product", "min", "max", "band", "bor" or "bxor".
-- `group_name`: the name of a process group that uses tutti. Defaults to the oldest such group that spans all
-  ranks.
+- `group_name`: the name of a process group with the backend tutti. The default is the oldest such group that
+  contains all ranks.
+
+The operator blocks, and has the same results, errors and ordering as torch.distributed.all_reduce. It is
+faster because it skips PyTorch's wrappers, including the flight recorder. The operator is not differentiable.
+Under torch.compile, it reduces a copy of the tensor, and causes no graph break.
 """
 
 import math
@@ -68,18 +70,23 @@ def symmetric_zeros(
     dtype: torch.dtype = torch.float32,
     group: distributed.ProcessGroup | None = None,
 ) -> torch.Tensor:
-    """Returns a tensor of zeros that the other ranks on this machine can access directly.
+    """Returns a CPU tensor of zeros in memory that the other ranks on this node can access directly.
 
-    Collective over `group`.
+    All ranks of `group` must call this function. Large collectives on that group need fewer copies if all
+    ranks pass such tensors, or contiguous views of them. If the ranks cannot share memory, the result is an
+    ordinary tensor.
 
-    Large collectives on that group copy less if all ranks pass such tensors, or contiguous views of them.
-    Allocation takes about a millisecond, so reuse the tensor. It cannot be resized, and may outlive the
-    group. It is read-only in a forked child, such as a DataLoader worker. If the ranks cannot share memory,
-    the result is an ordinary tensor.
+    Each rank owns its tensor, which may outlive the group. The tensor cannot be resized, and is read-only in
+    a forked child such as a DataLoader worker. Allocation takes about a millisecond, so reuse the tensor.
+
+    Args:
+        shape: The shape of this rank's tensor. Its size in bytes must be the same on all ranks.
+        dtype: The type of the elements.
+        group: A process group with the backend tutti. The default is the group of all ranks.
 
     Raises:
-        ValueError: If a dimension is negative.
-        DistBackendError: On all ranks, if their sizes in bytes differ or a machine runs out of memory.
+        ValueError: If a dimension is negative, or if the group does not use tutti.
+        DistBackendError: On all ranks, if their sizes in bytes differ or a node runs out of memory.
     """
     shape = (shape,) if isinstance(shape, int) else tuple(shape)
     if any(size < 0 for size in shape):

@@ -1,6 +1,6 @@
-"""The synchronization methods of tutti for any model and optimizer.
+"""Local SGD and the other synchronization methods, for any model and optimizer.
 
-This file has the public calls. Their parts are in _sync/; optimizer.step() enters them in _sync/hooks.py.
+This file contains the public API. The implementation is in _sync/, starting at _sync/hooks.py.
 """
 
 import contextlib
@@ -40,14 +40,14 @@ def _can_merge_optimizers(replica: Replica, scaler: torch.amp.GradScaler | None)
 
 
 class Synchronizer:
-    """Keeps a model's replicas in sync. Created by `synchronize()`, which describes the arguments.
+    """Keeps the replicas (copies) of a model synchronized. Create it with `synchronize()`.
 
-    As a context manager, it calls `finish()` at the end of the block. After an exception it only leaves the
-    run, and waits for nobody.
+    Used as a context manager, it calls `finish()` at the end of the block. If the block raises an exception,
+    this rank leaves the run without waiting for the other ranks.
 
-    Some calls are *synchronization points*: this rank keeps taking part in the exchanges of the others until
-    all have made the call, so ranks may have taken different numbers of steps. With a membership, only
-    `finish()` waits for the others.
+    Some methods are *synchronization points*, which all ranks must call in the same order. A rank that
+    arrives early keeps taking part in exchanges until all ranks have arrived, so the ranks may have different
+    numbers of batches. In an elastic run, only `finish()` waits for the other workers.
     """
 
     def __init__(self, replica: Replica, options: Options) -> None:
@@ -105,10 +105,10 @@ class Synchronizer:
 
     @property
     def step(self) -> int:
-        """The number of steps the run has completed.
+        """The number of optimizer steps that the run has completed.
 
-        It can stall or jump if `steps_differ`, or with a membership. With a membership, reading it joins the
-        run if this process has not joined yet. In a site, all ranks must make that first read.
+        The value can jump or stand still if `steps_differ` is true, and in an elastic run. In an elastic run,
+        the first read also joins the run, so all ranks of a worker must make that read.
         """
         self._join()
         step = self._state.pending["step"] if self._state.pending else self._run.step()
@@ -121,69 +121,80 @@ class Synchronizer:
 
     @property
     def replica(self) -> int:
-        """The number of this rank's replica, from 0. Select the data by it.
+        """The index of this rank's replica, from 0 to `replicas - 1`. Use it to split the data.
 
-        With a membership, it can change in any step.
+        In an elastic run, the index can change in any step.
         """
         self._join()
         return self._run.membership.rank if self._run.membership else self._run.rail.rank()
 
     @property
     def replicas(self) -> int:
-        """The number of replicas. With a membership, it can change in any step."""
+        """The number of replicas. In an elastic run, it can change in any step."""
         self._join()
         return self._run.membership.size if self._run.membership else self._run.rail.size()
 
     @property
     def depends_on_time(self) -> bool:
-        """Whether results depend on the speed of ranks."""
+        """Whether the results depend on timing, so that two runs with the same data can differ."""
         return self._run.depends_on_time
 
     @property
     def steps_differ(self) -> bool:
-        """Whether ranks may take different steps.
+        """Whether slow ranks may take fewer steps than fast ranks.
 
-        If so, call collectives only after `batches()` and inside `averaged_model()`. Under "auto", this
-        becomes true with the first loop over `batches()`.
+        If so, call your own collectives only after a loop over `batches()` or inside `averaged_model()`. With
+        the method "auto", this property becomes true at the first loop over `batches()`.
         """
         return self._run.steps_differ
 
     @property
     def plan(self) -> str:
-        """What the method "auto" now runs, as a method for `synchronize()`. Empty for other methods."""
+        """The method and codec that "auto" currently uses, or an empty string for other methods.
+
+        You can pass this string as the method of a later run.
+        """
         return self._run.plan()
 
     def statistics(self) -> dict[str, float]:
-        """Returns this rank's measurements.
+        """Returns a new dictionary with this rank's measurements.
 
-        - `exchanges`: how many exchanges were made.
-        - `exchanges_due`: how many exchanges the method has called for.
-        - `exchanges_dropped`: how many were spoiled by a diverged replica, or broken off and repeated.
-        - `sent_bytes`: the payload of this rank's messages.
-        - `drops`: how often this rank's replica has diverged, and was reset to the global model.
-        - `pace`: the fraction of the run's steps that this rank now takes.
-        - `shortfall`: the mean factor by which a short run scales the learning rate of Adam, or would scale
-          it with `steps` of `synchronize()`.
-        - `seconds`: the time spent in tutti instead of computing.
+        - `exchanges`: the number of completed exchanges between the replicas.
+        - `exchanges_due`: the number of exchanges that the method has scheduled so far.
+        - `exchanges_dropped`: the number of exchanges that were discarded because a replica had diverged, or
+          interrupted by a failure or a change of workers.
+        - `sent_bytes`: the payload bytes that this rank has sent, without reductions in shared memory.
+        - `drops`: how often this rank's replica has diverged and been reset to the global model.
+        - `pace`: the fraction of the run's steps that this rank currently takes, from 0 to 1.
+        - `shortfall`: the mean factor by which a short run multiplies Adam's learning rate. If `steps` was
+          not passed to `synchronize()`, the factor is computed but not applied.
+        - `seconds`: the time that this rank has spent in tutti instead of computing.
 
-        With a membership, all counts of exchanges are those of the whole run.
+        In an elastic run, the three counts of exchanges refer to the whole run.
         """
         figures = Statistics.copy_of(self._run.engine.statistics())
         return dataclasses.asdict(figures) | {"seconds": self._run.seconds}
 
     def batches(self, loader: Iterable[_Batch], until: int | None = None) -> Iterator[_Batch]:
-        """Yields the batches of one epoch, at most until the run has completed `until` steps.
+        """Yields the batches of one epoch. The end of the loop is a synchronization point.
 
-        The end of the loop is a synchronization point. Under "auto", slow ranks may skip steps from the first
-        such loop on, unless the method has the option `pace=off`.
+        An epoch has as many steps as the longest loader provides. In an elastic run, each worker counts by
+        its own loader. If a loader has no length, the epoch lasts until all ranks have run out of data.
 
-        An epoch has as many steps as with DDP: those of the longest loader, or with a membership
-        of this member's loader. A rank that skips steps gets fewer batches. If a loader has no
-        length, the epoch lasts until all ranks are out of data.
+        With the method "auto", the first such loop allows slow ranks to skip steps, unless you have set
+        `pace=off`. A rank that skips steps gets fewer batches. If `steps_differ` is true, the next call
+        therefore continues where this rank has stopped, and wraps around at the end of the loader. The
+        position carries over to a new loader of the same length, and is saved in `state_dict()`.
 
-        If `steps_differ`, the next call goes on where this rank has stopped, and wraps around at
-        the loader's end. That also holds for a new loader of the same length, and `state_dict()`
-        has the position. With other methods, pass an iterator to go on after `until`.
+        Args:
+            loader: This rank's batches, which are yielded unchanged. tutti does not split the data. If
+                `steps_differ` is false, each call starts the loader anew, so pass an iterator to continue
+                after `until`.
+            until: Ends the loop early, when `step` reaches this number.
+
+        Raises:
+            ValueError: If `until` is out of range.
+            RuntimeError: If called inside `averaged_model()`, or after the run has ended.
         """
         self._steps.require_training("batches()")
         until = FOREVER if until is None else operator.index(until)
@@ -192,26 +203,29 @@ class Synchronizer:
         return self._lifecycle.batches(loader, until)
 
     def averaged_model(self) -> contextlib.AbstractContextManager[None]:
-        """A context manager in which all ranks have the mean of the replicas, to evaluate or export it.
+        """Returns a context in which the model holds the average of the replicas, for evaluation or export.
 
-        Entering it is a synchronization point. On exit, each rank gets its own replica back, so no later
-        result changes. With a codec, the deltas are sent once as int4. A schedule-free optimizer is in
-        evaluation mode meanwhile. With a membership nothing is sent, and each process keeps its replica.
+        Entering the context is a synchronization point. The weights are replaced in place, and each rank gets
+        its own replica back on exit, so the course of training does not change. With a codec of fewer than 16
+        bits per value, the replicas are sent once in int4. A schedule-free optimizer is switched to
+        evaluation mode inside the context.
+
+        In an elastic run, nothing is sent, and each worker keeps its own replica.
 
         Raises:
-            RuntimeError: On exit, if the block has left other weights in the model.
+            RuntimeError: On exit, if the block has changed the weights and has not restored them.
         """
         return self._lifecycle.averaged_model()
 
     def restart(self) -> None:
-        """Continues training from the weights that are now in the model. A synchronization point.
+        """Continues training from the weights that are now in the model. This is a synchronization point.
 
-        Call it after loading or overwriting weights in the middle of a run, as after a loss spike.
-        All replicas get the model of replica 0. The outer momentum, residuals and an exchange in
-        flight are discarded; the step, the optimizer and the scheduler stay as they are.
+        Call it after you have loaded or overwritten weights during a run, for example after a loss spike. All
+        replicas receive the model of replica 0. The outer momentum, the codec's residuals and any pending
+        exchange are discarded. The step count, the optimizer and the scheduler do not change.
 
-        Loads before the first step, just before `finish()`, or together with `load_state_dict()`
-        need no restart.
+        You need no restart if you load weights before the first step, just before `finish()`, or together
+        with `load_state_dict()`.
 
         Raises:
             RuntimeError: If this process has joined an elastic run.
@@ -222,34 +236,34 @@ class Synchronizer:
     def request_stop(self) -> None:
         """Asks all replicas to stop at their next exchange. Keep training until `is_stopped` is true.
 
-        Any rank may call it alone, also in a signal handler. Only if a job without a membership has replicas
-        of several ranks, all ranks of one replica must call it between the same two steps.
+        A single rank may call this method, even in a signal handler. The exception is a non-elastic run with
+        several ranks per replica, where all ranks of one replica must call it between the same two steps.
 
-        If an elastic run has fewer than `min_ranks` members, no exchange can follow. This member then stops
-        alone, and leaves the run with its own replica.
+        If an elastic run has fewer than `min_ranks` workers, there is no next exchange. This worker then
+        stops alone, and leaves the run with its own replica.
         """
         self._steps.request_stop()
 
     @property
     def is_stopped(self) -> bool:
-        """Whether `request_stop()` of any rank has taken effect. It becomes true at the same step on all.
+        """Whether a call to `request_stop()` has taken effect. All ranks see this at the same step.
 
-        `batches()` then yields nothing more. Save a checkpoint, and call `finish()`.
+        `batches()` then yields no more batches. Save a checkpoint, and call `finish()`.
         """
         return self._steps.is_stopped
 
     def leave(self) -> None:
-        """Leaves an elastic run at once, as after the notice of a spot machine. Save a checkpoint first.
+        """Leaves an elastic run immediately, for example after a preemption notice. Save a checkpoint first.
 
-        The other members go on, without this member's steps since the last exchange. If all leave, the run
-        can be resumed. The model stays this replica, and the hooks are removed. In a site, all ranks make the
-        call between the same two steps.
+        The other workers continue, and this worker's steps since the last exchange are lost. The model keeps
+        its current weights, and tutti's hooks are removed. If all workers leave, the run can be resumed
+        later. All ranks of a worker must call this method between the same two steps.
 
-        Inside `on_wait` of the Membership, the call ends the wait instead. `is_stopped` then becomes true on
-        all ranks of this member, and the program saves afterwards.
+        Inside the `on_wait` callback of the Membership, the call only ends the wait. `is_stopped` then
+        becomes true on all ranks of this worker, and you can save a checkpoint afterwards.
 
         Raises:
-            RuntimeError: Without a membership.
+            RuntimeError: If the run is not elastic.
         """
         if not self._run.membership:
             raise RuntimeError(
@@ -264,10 +278,13 @@ class Synchronizer:
             self._close()
 
     def finish(self) -> None:
-        """Ends training at a synchronization point.
+        """Gives all ranks the averaged model, and removes tutti's hooks. This is a synchronization point.
 
-        All ranks get the averaged model, and the hooks are removed. An elastic run that ends before its
-        planned `steps`, or without them after `request_stop()`, can be resumed.
+        Further calls do nothing. An elastic run can be resumed if it has ended before its planned `steps`,
+        or after `request_stop()` if no `steps` were planned.
+
+        Raises:
+            RuntimeError: If called inside `averaged_model()`.
         """
         if self._steps.phase is not Phase.FINISHED:
             self._steps.require_training("finish()")
@@ -275,34 +292,35 @@ class Synchronizer:
             self._close()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns what the run needs beyond the program's own checkpoint, as a copy in host memory.
+        """Returns the state to save alongside your model and optimizer, as a copy in host memory.
 
-        The state has the step, the outer optimizer and the state of `scheduler=`, and under keys of its own
-        this rank's trained weights, optimizer state and residuals. Save it with torch.distributed.checkpoint,
-        in a file for each rank, or on rank 0 alone.
+        The state contains the step count, the outer optimizer, the state of `scheduler=`, and this rank's
+        trained weights, optimizer state and codec residuals. After the run has ended, it contains only the
+        step count and the scheduler. Save the state with torch.distributed.checkpoint, in one file per rank,
+        or on rank 0 only.
 
-        The call sends no tensors, and any rank may make it alone, also inside `averaged_model()`. But if
-        `steps_differ`, the call is a synchronization point, and may update the model. After the end of the
-        run, the state has only the step and the scheduler.
+        The call sends no tensors, and a single rank may make it, even inside `averaged_model()`. If
+        `steps_differ` is true, however, the call is a synchronization point, and may update the model.
         """
         return self._lifecycle.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes from a result of `state_dict()`.
 
-        Load the state before or after the model and the optimizer; it takes effect at the next step.
+        The state takes effect at the next step, so you may load it before or after the model and optimizer.
 
-        If every rank has its own state, from the same layout and method, the run continues bit for bit,
-        unless it `depends_on_time`. Otherwise all replicas go on from the model of replica 0, with the saved
-        step and outer optimizer.
+        If every rank loads its own state, with the same layout of ranks and the same method, the run is
+        bit-identical to an uninterrupted one, unless `depends_on_time` is true. Otherwise, all replicas
+        continue from the model of replica 0, with the saved step count and outer optimizer.
 
-        With a membership, the run resumes from the newest state that any process has. That omits codec
-        residuals and exchanges in flight. In a site, only the state of rank 0 has more than the step and the
-        scheduler; the program's own checkpoint has the rest.
+        An elastic run resumes from the newest state that any worker has loaded, without codec residuals or
+        pending exchanges. In a worker with several ranks, the ranks other than rank 0 restore only the step
+        count and the scheduler from this state, so load your own checkpoint too.
 
         Raises:
-            ValueError: If this is no such state, if it is of another model, or if this process has already
-                joined an elastic run. A damaged state raises it at the next step, on all ranks.
+            ValueError: If `state` does not come from `state_dict()`, if it belongs to another model, or if
+                this process has already joined an elastic run. If the state is damaged, all ranks raise the
+                error at the next step.
         """
         if self._steps.phase is Phase.FINISHED:
             return  # the program goes back to its best checkpoint, whose model is all that matters
@@ -333,62 +351,68 @@ def synchronize(
     offload: bool = False,
     batch_size: int | None = None,
 ) -> Synchronizer:
-    """Trains a model across ranks with a synchronization method.
+    """Trains a model on several ranks with synchronous SGD, local SGD or another method.
 
-    From now on, backward and `optimizer.step()` exchange what the method needs. If a step averages gradients,
-    they are averaged when backward returns, as under DistributedDataParallel. A plain module gets the
-    `no_sync()` of that wrapper, for the passes that only accumulate gradients.
+    All ranks must call this function. It installs hooks, so that `backward()` and `optimizer.step()`
+    communicate as the method requires, and update the model in place. In synchronous steps, the gradients are
+    averaged by the time `backward()` returns, as with DDP. A model without a DDP wrapper gains a `no_sync()`
+    method for gradient accumulation.
 
-    Collective. It changes no weight: the run starts at the first forward pass in training, or else at the
-    first step. Ranks wait for each other there, and all replicas receive the model of replica 0. So a
-    checkpoint may be loaded before or after this call. A later load needs `Synchronizer.restart()`. After the
-    last step, call `Synchronizer.finish()` on every rank, or use the result in a `with` statement.
+    The call itself changes no weights. The run starts at the first forward pass in training mode, where all
+    replicas (copies of the model) receive the weights of replica 0. You may therefore load a checkpoint
+    before or after this call. After loading weights later in the run, call `Synchronizer.restart()`.
 
     Args:
         model: A module with float32, bfloat16 or float16 parameters. It may use DistributedDataParallel,
-            FSDP2, HSDP and tensor parallelism.
-        optimizer: Your optimizer, or a list of optimizers that all take every step. Its state stays in the
-            replica unless the method has the option `optimizer-state=` or `second-moment=`.
-        method: Such as `Local(period=16, fragments=model.layers)`, `DiLoCo(period=100)`, or the string
-            "local:period=16"; see docs/reference/methods.md. "auto" chooses a method and a codec from the
-            speed of steps and link. It lets slow ranks skip steps only once the program loops over
-            `sync.batches()`, with `pace=on`, or in an elastic run. If ranks may skip steps, end the loop by
-            `sync.batches(loader, until=…)` or by `sync.step`, and pass the scheduler.
-        codec: Compresses the gradients or deltas that the method sends, such as "int4" or
-            `Int4(skip=[model.norm])`.
-        across: Who the other replicas are: the slow dimension of a DeviceMesh, or a ProcessGroup with one
-            rank of each replica. DDP and HSDP then average gradients only inside a replica. The default is
-            DDP's group, HSDP's replicate dimension, or all ranks.
+            FSDP2, HSDP or tensor parallelism.
+        optimizer: An optimizer, or a list of optimizers that all take every step. Each replica keeps its own
+            optimizer state, unless the method sets `optimizer-state=` or `second-moment=`.
+        method: A string such as "local:period=16", or an object such as `DiLoCo(period=100)`; see
+            docs/reference/methods.md. The default, "bsp", is synchronous SGD. "auto" chooses a method and a
+            codec from the measured step time and network speed. It lets slow ranks skip steps if you loop
+            over `sync.batches()`, set `pace=on`, or run elastically. If ranks may skip steps, pass
+            `scheduler`, and let `sync.batches()` or `sync.step` end your loop.
+        codec: The quantization or sparsification of the gradients or model updates that are sent, such as
+            "int4" or `Int4(skip=[model.norm])`.
+        across: The DeviceMesh dimension that crosses the slow network, or a ProcessGroup with one rank from
+            each replica. DDP and HSDP then average gradients only within a replica. The default is DDP's
+            group, HSDP's replicate dimension, or all ranks.
 
-            A `Membership` makes the run elastic; it requires bsp, local or auto. This whole job is then one
-            replica, and other jobs, of any size and sharding, may fail and join at any time. A newcomer
-            receives the model, learning rate, scheduler, scaler and step, and unless it begins at the global
-            model of local SGD, the optimizer's state. A step interrupted by a failure changes nothing, so end
-            the loop based on `sync.step`.
-        steps: The planned number of steps. Required by sync-switch and smooth-switch. Below 500, "local" and
-            "auto" scale the learning rate of Adam and AdamW inside each local step, so that the step is about
-            as long as DDP's; see "Short runs" in docs/reference/methods.md. An elastic run is complete only
-            after so many steps.
-        scheduler: A learning-rate scheduler that tutti steps, so that it follows the step of the run.
-        scaler: The GradScaler, if any. A step that it skips on one rank then still counts, so that all ranks
-            exchange in the same iteration. Otherwise a loop with its own collectives could deadlock.
-        scales_loss: Whether a framework scales the loss with a GradScaler that is not passed as `scaler`.
-            Each replica then gets its own scale during local steps, so "auto" does not return to bsp. The
-            callbacks set this argument.
-        seed: Seeds the random choices of the method and the codec.
-        journal: A file to which rank 0 appends the decisions that depend on timing.
-        replay: Such a file, which all ranks can read. The run repeats its decisions, and has the same bits if
-            it has the same data.
-        offload: For a model on a GPU, keeps the method's state in host memory, and encodes there. That frees
-            9 to 15 bytes of the GPU for each parameter, but an exchange stalls it for 2 to 7 s per billion of
-            them. If only some ranks pass it, the others also exchange through host memory, with a warning.
-        batch_size: The samples of this replica in a step, over all its ranks. Replicas count in
-            proportion to it, so bsp takes the mean over all samples. Pass it on all ranks or on
-            none. By default, each rank has the same number, so a site counts by its ranks.
+            A `Membership` makes the run elastic, and requires the method bsp, local or auto. This whole job
+            is then one worker with one replica. Other workers, of any size and sharding, may fail or join at
+            any time. A joining worker receives the model, learning rate, scheduler, scaler and step count.
+            It also receives the optimizer state, unless it starts from the global model of local SGD. A step
+            that a failure interrupts has no effect, so let `sync.step` end your loop.
+        steps: The planned number of optimizer steps, equal on all ranks, or 0 if unknown. Below 500, "local"
+            and "auto" raise the learning rate of Adam and AdamW by up to a factor of two; see "Short runs"
+            in docs/reference/methods.md. An elastic run counts as complete after this many steps. The
+            methods sync-switch and smooth-switch require this argument.
+        scheduler: A learning rate scheduler. tutti steps it once per step of the run, so do not step it
+            yourself.
+        scaler: Your GradScaler. A step that the scaler skips on one rank then still counts. Without this
+            argument, that rank falls behind, and a loop with its own collectives can deadlock.
+        scales_loss: Set this if a framework uses a GradScaler that you cannot pass as `scaler`. "auto" then
+            never switches from local SGD back to bsp, because the loss scales of the replicas may differ.
+            The callbacks set this argument for you.
+        seed: The seed for the random choices of the method and the codec.
+        journal: A file to which rank 0 appends all decisions that depend on timing.
+        replay: A journal of an earlier run, readable by all ranks. The run repeats the recorded decisions,
+            and is bit-identical to the earlier run if it gets the same data.
+        offload: For a model on a GPU, keeps the method's state in host memory, and encodes on the CPU. This
+            saves 9 to 15 bytes of GPU memory per parameter, but each exchange stalls the GPU for 2 to 7 s per
+            billion parameters. If only some ranks offload, the others also exchange through host memory, and
+            print a warning.
+        batch_size: The number of samples that this replica processes per step, summed over its ranks.
+            Replicas are weighted by this number, so bsp computes the mean over all samples. Pass it on all
+            ranks or on none. By default, all ranks are assumed to have the same batch size.
+
+    Returns:
+        A `Synchronizer`. Use it in a `with` statement, or call its `finish()` on all ranks after the last
+        step.
 
     Raises:
-        ValueError: If an argument is invalid, or cannot act on this model or optimizer.
-        DistBackendError: If ranks disagree or fail.
+        ValueError: If an argument is invalid, or does not apply to this model or optimizer.
+        DistBackendError: If the ranks pass different models or options, or if a rank fails.
     """
     method_spec, codec_spec = strings_of(method, codec)
     if batch_size is not None and operator.index(batch_size) < 1:

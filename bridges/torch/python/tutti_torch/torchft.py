@@ -1,6 +1,6 @@
-"""A process group for torchft, which trains on when replicas fail.
+"""A process group for torchft, PyTorch's library for fault tolerance.
 
-Importing this module needs the package torchft.
+Importing this module requires the package torchft.
 """
 
 from torch import distributed
@@ -16,11 +16,12 @@ class ProcessGroupTutti(ProcessGroupWrapper):
 
         manager = torchft.Manager(pg=ProcessGroupTutti(timeout=timedelta(seconds=30)), ...)
 
-    Whenever the quorum changes, torchft aborts the old group and forms a new one. `init_process_group` is not
-    needed.
+    Whenever the quorum changes, torchft aborts the old group and forms a new one. You do not need to call
+    `init_process_group`.
 
     Args:
-        timeout: Applies to forming a group and to each operation. The default is 60 seconds.
+        timeout: A timedelta that limits each operation, and the forming of a group. The default is 60
+            seconds.
     """
 
     def _create_pg(self, store: distributed.Store, rank: int, world_size: int) -> distributed.ProcessGroup:

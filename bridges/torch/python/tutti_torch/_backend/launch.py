@@ -309,16 +309,16 @@ def read_launcher() -> None:
 
 @dataclasses.dataclass(frozen=True)
 class Network:
-    """How the ranks of a process group are connected. `print()` shows it in one line.
+    """Describes how the ranks of a process group are connected. `print()` shows it in one line.
 
     Attributes:
-        launcher: What has started this process, such as "Open MPI", "Slurm with PMIx" or "torchrun".
-        transport: What carries messages between hosts: "MPI", "TCP" or "TCP with TLS"; "none" in a group of
-            one. Under MPI, it is "TCP" if MPI itself uses an IP network, and tutti has measured its own
-            connections on that network to be as fast. Within a host, collectives use shared memory.
-        interface: The network interface of this host that these messages use, such as "eth1". Empty on a
-            single host, and if MPI does not use IP, as on InfiniBand.
-        hosts: The ranks of the group on each host.
+        launcher: The program that started this process, such as "Open MPI", "Slurm with PMIx" or "torchrun".
+        transport: The transport between nodes: "MPI", "TCP" or "TCP with TLS", or "none" in a group of one
+            rank. An MPI job reports "TCP" if MPI itself uses an IP network, and tutti has measured its own
+            connections to be equally fast. Within a node, collectives use shared memory.
+        interface: The network interface that this node uses, such as "eth1". Empty on a single node, and if
+            MPI does not use IP, as on InfiniBand.
+        hosts: The ranks of the group on each node, by host name.
     """
 
     launcher: str
@@ -336,10 +336,13 @@ class Network:
 
 
 def network(group: distributed.ProcessGroup | None = None) -> Network:
-    """Says how the ranks of a group are connected, by default those of all ranks. It does not communicate.
+    """Returns how the ranks of a group are connected. The call does not communicate.
+
+    Args:
+        group: A process group. The default is the group of all ranks.
 
     Raises:
-        ValueError: If the backend of the group for CPU tensors is not tutti.
+        ValueError: If the group's backend for CPU tensors is not tutti.
     """
     group = group or distributed.group.WORLD
     backend = tutti_backend(group) if group else None

@@ -73,9 +73,13 @@ def _load_state(checkpoint: str) -> StateDict | None:
 
 
 def last_checkpoint(folder: str | os.PathLike) -> str | None:
-    """Returns the newest complete checkpoint in the `output_dir` of a Hugging Face Trainer, or None.
+    """Returns the path of the newest complete checkpoint of a Hugging Face Trainer, or None.
 
-    The Trainer's own search also finds one whose writing was cut short, and then fails at every restart.
+    Pass the result to `trainer.train()`. The Trainer's own search can pick a partly written checkpoint, and
+    then fails at every restart.
+
+    Args:
+        folder: The `output_dir` of the Trainer.
     """
     by_step = {}
     for file in pathlib.Path(folder).glob("checkpoint-*/trainer_state.json"):  # the Trainer writes it last
@@ -187,20 +191,26 @@ def _adapt_trainer(training: Training, trainer: Any, args: Any, is_elastic: bool
 
 
 def trainer_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
-    """Returns a callback for the Hugging Face Trainer.
+    """Returns a callback that adds `synchronize()` to a Hugging Face Trainer.
 
-    The callback passes its arguments to `synchronize()`, and keeps the result in `sync`.
+    When training begins, the callback passes its arguments and the Trainer's number of steps to
+    `synchronize()`, and stores the result in its attribute `sync`. Without a process group or a `Membership`,
+    the callback does nothing.
 
-    Evaluations use the averaged model, and so does a checkpoint of the same step. Other checkpoints have the
-    model of replica 0. Each rank adds its `sync.state_dict()` to the checkpoint folder, so a resumed run is
-    bit-identical to an uninterrupted one. The logs get `tutti/sent_bytes` and `tutti/waiting_seconds`, the
-    totals of the logging rank. In a single process, the callback does nothing.
+    Evaluations use the averaged model, and so does a checkpoint that is saved in the same step. Other
+    checkpoints contain the model of replica 0. Each rank adds its `sync.state_dict()` to the checkpoint
+    directory, so that it can resume exactly where it stopped. The Trainer's logs gain `tutti/sent_bytes` and
+    `tutti/waiting_seconds`, which are totals of the logging rank.
 
-    With a `Membership` as `across=`, start each site separately, with its own `output_dir`. The Trainer's
-    step, learning rate and checkpoints then follow the run's step, and each start of a member shuffles the
-    data in a new order, whatever the seed. A member whose Trainer stops early leaves the run, as after
-    SIGTERM with `enable_jit_checkpoint`. A failed step still consumes its batch, so if the last epoch has
-    none to spare, the run stops that many steps early.
+    For elastic training, pass a `Membership` as `across=`, and start each worker separately with its own
+    `output_dir`. The Trainer's step count, learning rate and checkpoints then follow the step of the run.
+    Each time a worker starts, it shuffles the data in a new order, regardless of the seed. A worker leaves
+    the run if its Trainer stops early, for example after SIGTERM with `enable_jit_checkpoint`. The batch of
+    a failed step is not retried, so the data can run out before `max_steps`.
+
+    Raises:
+        ValueError: When training begins, if a non-elastic run uses a method in which ranks skip steps, or if
+            an elastic run uses `load_best_model_at_end`.
     """
     import transformers
 

@@ -58,19 +58,24 @@ def _call_after_all_callbacks(trainer: Any, function: Callable[[], None]) -> Non
 
 
 def lightning_callback(method: Method | str, codec: Codec | str | None = None, **options: Any) -> Any:
-    """Returns a callback for Lightning. It works like `trainer_callback()`, but only in a fixed job.
+    """Returns a callback that adds `synchronize()` to a Lightning Trainer.
 
-    A Lightning checkpoint is a single file that rank 0 writes. It gets the step and the outer optimizer, and
-    nothing crosses the link for it. So all replicas resume from its model and optimizer, and not bit for bit.
+    The callback takes the same arguments as `trainer_callback()`, and also evaluates the averaged model. It
+    does not support elastic training, or modules with several optimizers.
 
-    After `sync.request_stop()`, the callback saves `last-STEP.ckpt` in the folder of the first
-    `ModelCheckpoint`. Resume from it with `fit(ckpt_path="last")`.
+    A Lightning checkpoint is a single file, which rank 0 writes. The callback adds the step count and the
+    outer optimizer to that file. All replicas resume from the model and optimizer in the file, so a resumed
+    run of local SGD is not bit-identical to an uninterrupted one.
 
-    Lightning broadcasts before every batch whether rank 0 has received SIGTERM. With local steps, it does so
-    only after each exchange.
+    After `callback.sync.request_stop()`, the callback saves `last-STEP.ckpt` in the directory of the first
+    `ModelCheckpoint`. Resume from that file with `fit(ckpt_path="last")`.
+
+    Lightning normally checks for SIGTERM with a broadcast before every batch. In local SGD, the callback
+    limits this check to once per exchange.
 
     Raises:
-        ValueError: If `across=` is a `Membership`.
+        ValueError: If `across=` is a `Membership`. When training begins, also if the module has several
+            optimizers, or if the method lets ranks skip steps.
     """
     if isinstance(options.get("across"), Membership):
         raise ValueError(
