@@ -13,14 +13,14 @@ signal.signal(signal.SIGTERM, lambda *_: notice.set())
 
 def endless_batches():
     generator = torch.Generator()
-    generator.seed()  # other data on each member, and after each restart
+    generator.seed()  # different data on each worker, and after each restart
     while True:
         yield torch.randn(32, 16, generator=generator)
 
 
 def leave_after_notice(has_too_few):
     if notice.is_set():
-        sync.leave()  # ends the wait for other members, and sets sync.is_stopped
+        sync.leave()  # ends the wait for other workers, and sets sync.is_stopped
 
 
 model = torch.nn.Linear(16, 1)
@@ -28,13 +28,13 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 members = tutti_torch.Membership(store, expected_ranks=2, on_wait=leave_after_notice)
 with tutti_torch.synchronize(model, optimizer, "auto", across=members, steps=steps) as sync:
     parts = [model, optimizer, sync]
-    if os.path.exists(checkpoint):  # it is needed only if no member is left
+    if os.path.exists(checkpoint):  # needed only if no worker is left
         for part, state in zip(parts, torch.load(checkpoint)):
             part.load_state_dict(state)
     print(f"joined at step {sync.step}", flush=True)
     batches = endless_batches()
     while sync.step < steps and not sync.is_stopped:
-        for x in sync.batches(batches, until=min(sync.step + 200, steps)):  # a slow member skips steps
+        for x in sync.batches(batches, until=min(sync.step + 200, steps)):  # a slow worker skips steps
             optimizer.zero_grad()
             (model(x) - x[:, :1]).square().mean().backward()
             optimizer.step()

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/guides/fault-tolerance.md on a hub, a cloud host, and two hosts behind NAT."""
+"""Runs the documented commands for training across the internet on four nodes, two of them behind NAT."""
 
 import os
 import re
@@ -12,6 +12,7 @@ import pytest
 from programs import BUILD, ROOT, TUTTI
 from waiting import wait_until
 
+PAGES = ["examples/internet/README.md", "docs/guides/fault-tolerance.md"]
 MACHINES = {"hub": 1, "aws": 2, "gcp": 3, "home": 4}
 pytestmark = [
     pytest.mark.long("torch"),
@@ -44,7 +45,7 @@ def paste(hosts, block):
 def test_two_clouds_and_a_machine_at_home():
     certificates, overlay, training = re.findall(
         r"^```sh internet\n(.*?)^```",
-        (ROOT / "docs/guides/fault-tolerance.md").read_text(),
+        "".join((ROOT / page).read_text() for page in PAGES),
         re.MULTILINE | re.DOTALL,
     )
     with network.Hosts(6) as hosts:

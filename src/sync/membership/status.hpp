@@ -25,7 +25,7 @@ struct MemberStatus {
   std::optional<Activity> activity = {};      ///< set if the process has answered
   std::string problem = {};                   ///< why a connection has failed
 
-  std::string state = {};  ///< one word, from diagnose(); docs/guides/fault-tolerance.md lists them
+  std::string state = {};  ///< one word, from diagnose(); docs/reference/elastic.md lists them
 };
 
 struct RunStatus {

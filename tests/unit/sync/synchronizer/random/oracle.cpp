@@ -262,7 +262,7 @@ double distance_of(const Trial& trial, const Vector& model) {
 }
 
 /// Returns how much of the distance a run may lose with the residuals of its codec, in the cases in which
-/// those are large; see docs/guides/fault-tolerance.md.
+/// those are large; see docs/reference/elastic.md.
 double lost_residuals(const Trial& trial, const History& history) {
   double lost = 0;
   const Generation* previous = nullptr;
