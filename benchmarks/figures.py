@@ -1,18 +1,19 @@
-"""Draws the two plots of README.md from the measurements in docs/data, and prints the table of the allreduce.
+"""Writes the headline tables and plots of README.md and docs/results.md from the data files in docs/data.
 
-    python3 benchmarks/figures.py [FOLDER]
+A table replaces the lines between `<!-- figures.py: NAME -->` and `<!-- end -->`, where NAME is a function of
+this script. Numbers in sentences are only checked, because a new number may need a new sentence: the script
+fails, and prints each phrase that a page should contain but does not.
 
-FOLDER has allreduce.csv and three-sites.jsonl, and gets allreduce.svg and three-sites.svg. By default, the
-figures are written to docs/figures. docs/results.md has the commands that measure both files. The script
-needs only matplotlib.
+docs/results.md has the command that measures each data file. This script needs only matplotlib.
 """
 
-import csv
-import json
+import math
+import re
 from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
 
+from measuring.data_files import read_results
 from measuring.results import markdown_table
 from training.sites import report
 from tutti_report.command_line import ROOT, Failure, Parser, run_script
@@ -20,33 +21,78 @@ from tutti_report.content import size as size_text
 from tutti_report.files import grouped
 
 MPI_STYLES = [("#d55e00", "s"), ("#009e73", "^"), ("#cc79a7", "v"), ("#777777", "D")]
+LAYOUTS = {
+    "slow-link-nodes": "2 nodes with 6 ranks each",
+    "slow-link-sites": "2 sites with 3 nodes each, 1 rank per node",
+}
+SLOW_LINK_COLUMNS = {
+    "Open MPI with han": "Open MPI 4.1",
+    "Gloo": "Gloo",
+    "tutti": "tutti",
+    "tutti, int8": "tutti with int8 (a whole DDP step)",
+}
+METHODS = {
+    "limit": "Ideal DDP (simulated)",
+    "tutti": "tutti with `auto`",
+    "demo": "DeMo (our reimplementation)",
+    "torchft": "torchft's Streaming DiLoCo",
+    "post-local": "PyTorch's post-local SGD",
+    "powersgd": "PyTorch's PowerSGD, rank 1",
+    "ddp": "DDP on Gloo",
+}
 
 
-def allreduce(folder, figures):
-    """Reads the lines that bench_allreduce.cpp has printed on two ranks, in any number of rounds."""
-    rows = csv.DictReader((folder / "allreduce.csv").read_text().splitlines(), ["library", "bytes", "us"])
-    times = {
-        library: {
-            size: median(float(row["us"]) for row in rounds)
-            for size, rounds in grouped(own, lambda row: int(row["bytes"])).items()
-        }
-        for library, own in grouped(rows, lambda row: row["library"]).items()
-    }
-    libraries = [name for name in times if name != "tutti"]
-    if "tutti" not in times or not 1 <= len(libraries) <= len(MPI_STYLES):
-        raise Failure(
-            f"{folder}/allreduce.csv: expected tutti and 1 to {len(MPI_STYLES)} MPI libraries, but found "
-            f"{list(times)}; docs/results.md has the commands that write this file"
+def read(name):
+    return read_results(ROOT / f"docs/data/{name}.jsonl")
+
+
+def with_origins(table, *names):
+    """Adds a paragraph that links to the data files of a table, and says where they come from."""
+    lines = []
+    for name in names:
+        settings, results = read(name)
+        if not all("origin" in settings or "origin" in result for result in results):
+            raise Failure(f"docs/data/{name}.jsonl has results without an origin")
+        origins = dict.fromkeys(
+            "{date}, commit {commit}, {machine}".format(**origin)
+            + (f" ({origin['note']})" if "note" in origin else "")
+            for line in [settings, *results]
+            if (origin := line.get("origin"))
         )
-    times = {name: times[name] for name in ["tutti", *libraries]}
-    sizes = list(times["tutti"])
+        lines.append(f"Data: [`{name}.jsonl`](data/{name}.jsonl), {'; '.join(origins)}.")
+    return "\n".join([table, "", *lines])
+
+
+def allreduce_times():
+    """Returns the median microseconds by library and size. tutti is the first library."""
+    settings, results = read("allreduce")
+    return {
+        library: dict(zip(settings["bytes"], map(median, zip(*(each["microseconds"] for each in rounds)))))
+        for library, rounds in grouped(results, lambda result: result["library"]).items()
+    }
+
+
+def allreduce_ratios():
+    """Returns the time of the fastest MPI library divided by tutti's, by size."""
+    tutti, *others = allreduce_times().values()
+    return {size: min(other[size] for other in others) / tutti[size] for size in tutti}
+
+
+def allreduce():
+    times = allreduce_times()
     lines = [
         [size_text(size), *(f"{own[size]:,.{2 if own[size] < 100 else 0}f}" for own in times.values())]
-        + [f"{min(times[name][size] for name in libraries) / times['tutti'][size]:.2f}"]
-        for size in sizes
+        + [f"{ratio:.2f}"]
+        for size, ratio in allreduce_ratios().items()
     ]
-    print(markdown_table(["size", *times, "fastest MPI ÷ tutti"], lines))
+    return with_origins(markdown_table(["Size", *times, "Fastest MPI ÷ tutti"], lines), "allreduce")
 
+
+def plot_allreduce(path):
+    times = allreduce_times()
+    if len(times) > 1 + len(MPI_STYLES):
+        raise Failure(f"the plot has styles for {len(MPI_STYLES)} MPI libraries, but found {list(times)}")
+    sizes = list(times["tutti"])
     figure, axes = report.new_plot()
     for (name, own), (color, marker) in zip(times.items(), [(report.TUTTI_COLOR, "o"), *MPI_STYLES]):
         # On two ranks, the bus bandwidth of an allreduce is its size divided by its time.
@@ -57,24 +103,213 @@ def allreduce(folder, figures):
     axes.set_xticks(sizes[::2], map(size_text, sizes[::2]))
     axes.set(title="fp32 allreduce, 2 ranks on one node (higher is better)", ylim=0)
     axes.set(xlabel="message size", ylabel="bus bandwidth (GB/s)")
-    report.save_plot(figure, axes, figures / "allreduce.svg")
+    report.save_plot(figure, axes, path)
 
 
-def three_sites(folder, figures):
-    """Reads the results file of three_sites.py."""
-    scenario, *results = map(json.loads, (folder / "three-sites.jsonl").read_text().splitlines())
-    scenario = SimpleNamespace(**scenario)
-    report.plot(report.best_settings(results, scenario.target), scenario, figures / "three-sites.svg")
+def allreduce_other_runs():
+    _, results = read("allreduce-other-runs")
+    lines = [[run["run"], *(f"{run[size]:.2f}" for size in ("256 KiB", "1 MiB"))] for run in results]
+    table = markdown_table(["Run", "Intel MPI ÷ tutti at 256 KiB", "Intel MPI ÷ tutti at 1 MiB"], lines)
+    return with_origins(table, "allreduce-other-runs")
+
+
+def slow_link_table(cell):
+    lines = []
+    for name, layout in LAYOUTS.items():
+        results = {result["library"]: result for result in read(name)[1]}
+        lines.append([layout, *(cell.format(**results[library]) for library in SLOW_LINK_COLUMNS)])
+    return markdown_table(["Layout", *SLOW_LINK_COLUMNS.values()], lines)
+
+
+def slow_link_times():
+    table = slow_link_table("{ms:,.0f} ms")
+    columns = len(SLOW_LINK_COLUMNS)
+    return table.replace("---|" * columns + "\n", "--:|" * columns + "\n")  # aligns the numbers to the right
+
+
+def slow_link():
+    return with_origins(slow_link_table("{ms:,.0f} ms ({buffers:.2f})"), *LAYOUTS)
+
+
+def median_seconds(runs, target):
+    return median(report.at_target(run, target)[0] for run in runs)
+
+
+def seconds_to_target(name):
+    """Returns the median seconds of each method of three_sites.py, with its best setting."""
+    scenario, results = read(name)
+    groups = report.best_settings(results, scenario["target"])
+    return {report.contender_of(runs[0]): median_seconds(runs, scenario["target"]) for runs in groups}
+
+
+def method_of(run):
+    name, *options = run["setting"].split(":")
+    shown = [option.replace("=", " ") for option in options if re.match("period|delay|fp16", option)]
+    return ", ".join([METHODS[name], *shown])
+
+
+def time_to_target(runs, target):
+    seconds = [report.at_target(run, target)[0] for run in runs]
+    if median(seconds) == math.inf:
+        time, loss, _ = runs[0]["curve"][-1]
+        return f"not reached; loss {loss:.3f} at {time:.0f} s"
+    middle, least, most = (report.format_seconds(choose(seconds)) for choose in (median, min, max))
+    return f"{middle} ({least} to {most})" if len(runs) > 1 else middle
+
+
+def three_sites():
+    scenario, results = read("three-sites")
+    target = scenario["target"]
+    settings = grouped(report.ranked(results, target), lambda run: run["setting"])
+    lines = []
+    for setting, runs in settings.items():
+        pause = median(run.get("pause") or 0 for run in runs)
+        remarks = ["The killed site does not return."] if "no-return" in setting else []
+        remarks += dict.fromkeys(run["remark"] for run in runs if "remark" in run)
+        pause_cell = f"{pause:.{1 if pause < 10 else 0}f}" if pause else ""
+        lines.append(
+            [method_of(runs[0]), len(runs), time_to_target(runs, target), pause_cell, " ".join(remarks)]
+        )
+    headings = ["Method", "Seeds", f"Seconds to a loss of {target}", "Longest pause after the kill (s)"]
+    return with_origins(markdown_table([*headings, "Remarks"], lines), "three-sites")
+
+
+def three_sites_50mbit():
+    scenario, results = read("three-sites-50mbit")
+    target = scenario["target"]
+    lines = [
+        [
+            method_of(runs[0]),
+            time_to_target(runs, target),
+            f"{median(report.at_target(run, target)[1] for run in runs):.0f}",
+        ]
+        for runs in sorted(
+            report.best_settings(results, target), key=lambda runs: median_seconds(runs, target)
+        )
+    ]
+    headings = ["Method", f"Seconds to a loss of {target}", "MB sent by the largest site"]
+    return with_origins(markdown_table(headings, lines), "three-sites-50mbit")
+
+
+def plot_three_sites(path):
+    scenario, results = read("three-sites")
+    report.plot(report.best_settings(results, scenario["target"]), SimpleNamespace(**scenario), path)
+
+
+def codec_speed():
+    lines = [
+        [
+            f"`{row['codec']}`",
+            f"{row['bsp_seconds']:.1f}",
+            f"{row['break_even_gbit']:.0f}" if row["break_even_gbit"] else "",
+            row["auto_gbit"] or "",
+            f"{row['local_seconds']:.1f}",
+        ]
+        for row in read("codec-speed")[1]
+    ]
+    headings = [
+        "Codec",
+        "Exchange of synchronous SGD (s)",
+        "Faster than no codec up to (Gbit/s)",
+        "`auto` uses the codec up to (Gbit/s)",
+        "Exchange of local SGD (s)",
+    ]
+    return with_origins(markdown_table(headings, lines), "codec-speed")
+
+
+def gpt2_recovery():
+    _, results = read("gpt2-recovery")
+    lines = [
+        [
+            result["measure"].capitalize().replace("Cpu", "CPU"),
+            *(f"{median(own):.2f} ({min(own):.2f} to {max(own):.2f})" for own in result["turns"].values()),
+        ]
+        for result in results
+    ]
+    return with_origins(markdown_table(["Measure", *results[0]["turns"]], lines), "gpt2-recovery")
+
+
+TABLES = {
+    "README.md": [slow_link_times],
+    "docs/results.md": [
+        allreduce,
+        allreduce_other_runs,
+        slow_link,
+        three_sites,
+        three_sites_50mbit,
+        codec_speed,
+        gpt2_recovery,
+    ],
+}
+
+
+def phrases():
+    """Returns for each page the parts of its sentences that quote the data files."""
+    ratios = allreduce_ratios().values()
+    other_runs = read("allreduce-other-runs")[1]
+    [worst_day] = [run for run in other_runs if "Open MPI 5 at 1 MiB" in run]
+    slow, fast = seconds_to_target("three-sites"), seconds_to_target("three-sites-50mbit")
+    codecs = read("codec-speed")[1]
+    break_even = [row["break_even_gbit"] for row in codecs if row["break_even_gbit"]]
+    local = [row["local_seconds"] for row in codecs]
+    [kill] = [row["turns"] for row in read("gpt2-recovery")[1] if row["measure"] == "pause at a kill (s)"]
+    pause = {library: median(turns) for library, turns in kill.items()}
+    return {
+        "README.md": [
+            f"{min(ratios):.2f} to {max(ratios):.1f} times as fast",
+            f"Intel MPI {1 / worst_day['1 MiB']:.1f} times as fast",
+            f"{1 / min(run['256 KiB'] for run in other_runs):.1f} times as fast at 256 KiB",
+            f"only {worst_day['Open MPI 5 at 1 MiB'] - 1:.0%}",
+            f"reached the target loss in {slow['tutti']:.0f} s",
+            f"zero communication cost, took {slow['limit']:.0f} s",
+            f"DeMo, took {slow['demo']:.0f} s",
+            f"tutti took {fast['tutti']:.0f} s",
+            f"post-local SGD {fast['post-local']:.0f} s, and torchft {fast['torchft']:.0f} s",
+            f"heartbeat timeout) for {pause['torchft']:.2f} s",
+            f"for {pause['tutti']:.2f} s in fp32, and for {pause['tutti-int4']:.2f} s with int4",
+            f"at {min(break_even):.0f} to {max(break_even):.0f} Gbit/s",
+            f"takes {min(local):.0f} to {max(local):.0f} seconds",
+        ],
+        "docs/results.md": [f"tutti took {slow['tutti'] - slow['limit']:.0f} s longer than ideal DDP"],
+    }
+
+
+def with_tables(page):
+    """Returns the text of a page, with the tables that the data files give."""
+    text = (ROOT / page).read_text()
+    for table in TABLES[page]:
+        begin, end = f"<!-- figures.py: {table.__name__} -->\n", "<!-- end -->"
+        before, _, rest = text.partition(begin)
+        if end not in rest:
+            raise Failure(f"{page} lacks the lines {begin.strip()} and {end}")
+        text = f"{before}{begin}{table()}\n{rest[rest.index(end) :]}"
+    return text
 
 
 def main():
-    parser = Parser(__doc__, usage="python3 benchmarks/figures.py [FOLDER]")
-    _, folders = parser.parse()
-    if len(folders) > 1:
-        parser.error(f"expected at most one folder, but got {len(folders)}")
-    data, figures = [Path(folders[0])] * 2 if folders else [ROOT / "docs/data", ROOT / "docs/figures"]
-    allreduce(data, figures)
-    three_sites(data, figures)
+    parser = Parser(__doc__)
+    parser.add_argument("--check", action="store_true", help="fails if a table differs, and changes no page")
+    parser.add_argument(
+        "--figures", metavar="DIRECTORY", type=Path, help="gets the plots [docs/figures; none with --check]"
+    )
+    options, others = parser.parse()
+    if others:
+        parser.error(f"unexpected argument '{others[0]}'")
+    problems = []
+    for page, quoted in phrases().items():
+        text = with_tables(page)
+        if not options.check:
+            (ROOT / page).write_text(text)
+        elif text != (ROOT / page).read_text():
+            problems.append(f"{page}: a table differs; benchmarks/figures.py rewrites it")
+        unwrapped = " ".join(text.split())
+        problems += [f"{page} should say '{phrase}'" for phrase in quoted if phrase not in unwrapped]
+    if options.figures or not options.check:
+        figures = options.figures or ROOT / "docs/figures"
+        plot_allreduce(figures / "allreduce.svg")
+        plot_three_sites(figures / "three-sites.svg")
+    if problems:
+        raise Failure("\n  ".join(["the pages do not agree with docs/data:", *problems]))
 
 
 if __name__ == "__main__":

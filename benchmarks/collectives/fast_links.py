@@ -18,6 +18,7 @@ import sys
 from pathlib import Path
 from statistics import median
 
+from measuring.data_files import add_results_option, write_results
 from measuring.hosts import UCX, Hosts, is_available
 from measuring.results import markdown_table
 from tutti_report.command_line import BUILD, ROOT, Failure, byte_count, list_of, positive, run_script, warn
@@ -143,13 +144,23 @@ def compare_codecs(hosts, options):
     # What a step costs besides its allreduce is the same with every codec.
     overhead = seconds["bsp", "none"] - seconds["allreduce"]
     of_auto = highest_gbit_of_auto(tutti, options.parameters)
-    rows = []
+    rows, results = [], []
     for codec in CODECS:
         exchange = seconds["bsp", codec] - overhead
         # Above this bandwidth, the link carries 32 bits for each parameter in less time than the codec takes.
         break_even = "" if codec == "none" else f"{32 / exchange:.0f}"
         local = seconds["local:period=1", codec]
         rows.append([f"`{codec}`", f"{exchange:.1f}", break_even, of_auto.get(codec, ""), f"{local:.1f}"])
+        results.append(
+            {
+                "codec": codec,
+                "bsp_seconds": round(exchange, 3),
+                "break_even_gbit": int(break_even) if break_even else None,
+                "auto_gbit": of_auto.get(codec),
+                "local_seconds": round(local, 3),
+            }
+        )
+    write_results(options.results, {"parameters": options.parameters, "turns": options.turns}, results)
     headings = [
         "codec",
         "exchange of `bsp` (s)",
@@ -170,9 +181,12 @@ def main():
     parser.add_argument("--bytes", type=list_of(byte_count), default="4 1K 64K 1M 16M 256M")
     parser.add_argument("--parameters", type=positive, default=1 << 24, help="of the model for the codecs")
     parser.add_argument("--turns", type=positive, default=5)
+    add_results_option(parser)
     options = parser.parse_args()
     if unknown := set(options.parts) - set(parts):
         parser.error(f"unknown part '{unknown.pop()}'; expected allreduce or codecs")
+    if options.results and options.parts != ["codecs"]:
+        parser.error("--results is only for the part codecs")
     if not is_available():
         raise Failure("simulated hosts need root, iproute2 and nftables")
     with Hosts(2) as hosts:

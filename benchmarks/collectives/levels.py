@@ -25,6 +25,7 @@ from pathlib import Path
 
 import torch
 import tutti_torch
+from measuring.data_files import add_results_option, write_results
 from measuring.torch_timing import median_time, print_table
 from torch import distributed, nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -99,6 +100,7 @@ def main():
     parser.add_argument("--turns", type=positive, default=7)
     parser.add_argument("--codec", default="int8")
     parser.add_argument("--fsdp2", action="store_true")
+    add_results_option(parser)
     options = parser.parse_args()
     if "LINK_COUNTERS" not in os.environ:
         parser.error("start it with benchmarks/on-hosts")
@@ -111,6 +113,11 @@ def main():
     medians = [[statistics.median(values) for values in zip(*results)] for results in zip(*turns)]
     if distributed.get_rank() == 0:
         print(tutti_torch.network())
+        results = [
+            {"library": name, "ms": round(seconds * 1e3, 1), "buffers": round(sent / options.bytes, 3)}
+            for name, (seconds, sent) in zip(contenders, medians)
+        ]
+        write_results(options.results, {"bytes": options.bytes, "turns": options.turns}, results)
     peers = [name for name in contenders if not name.startswith("tutti")]
     print_table(
         [

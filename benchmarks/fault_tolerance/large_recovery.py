@@ -38,6 +38,7 @@ os.environ["RUST_LOG"] = "error"  # read when torchft is imported
 import torch
 import torchft
 import tutti_torch
+from measuring.data_files import add_results_option, write_results
 from measuring.forks import Fork
 from measuring.gpt2 import MODELS
 from measuring.hosts import Hosts, wait_until
@@ -259,7 +260,7 @@ def measure(contender, turn, options):
     if not all(abs(weight - 1) < 0.1 for weight in weights):
         raise Failure(f"{contender} has lost the model: the members have {weights}; expected about 1")
     peak = max(member.steps[-1].peak for member in members)
-    return figures | {"peak memory (bytes for each parameter)": peak / MODELS[options.model].parameters()}
+    return figures | {"peak memory (bytes per parameter)": peak / MODELS[options.model].parameters()}
 
 
 def main():
@@ -272,6 +273,7 @@ def main():
     parser.add_argument("--compute", type=float, default=0.25, help="seconds that each step sleeps")
     parser.add_argument("--heartbeat-timeout", type=float, default=0.25, help="of torchft, in seconds")
     parser.add_argument("--timeout", type=float, default=20, help="of torchft's transfers, in seconds")
+    add_results_option(parser)
     options = parser.parse_args()
     os.environ.update(GLOO_SOCKET_IFNAME="net0", TUTTI_TUNING_FILE="off")
     torch.set_num_threads(1)
@@ -281,7 +283,9 @@ def main():
     for turn, contender in itertools.product(range(options.turns), options.contenders):
         for heading, value in measure(contender, turn, options).items():
             print(f"turn {turn + 1}, {contender}: {heading} {value:.2f}", file=sys.stderr)
-            rows[heading][contender].append(value)
+            rows[heading][contender].append(round(value, 3))
+    results = [{"measure": heading, "turns": row} for heading, row in rows.items()]
+    write_results(options.results, {"model": options.model}, results)
     title = f"{options.model}, {MODELS[options.model].parameters():,} parameters"
     lines = [[heading, *(format_range(each, 2) for each in row.values())] for heading, row in rows.items()]
     print(markdown_table([title, *options.contenders], lines))

@@ -41,6 +41,7 @@ from pathlib import Path
 
 import torch
 from convergence import Text
+from measuring.data_files import origin
 from measuring.hosts import is_available
 from sites import report
 from sites.contenders import parse_setting
@@ -123,7 +124,8 @@ def read_options():
         "--results",
         Path,
         "three-sites.jsonl",
-        "has a line for each run; these runs are not repeated. The plot is written beside it",
+        "has a line for each run, with its commit, machine and date; these runs are not repeated. "
+        "The plot is written beside it",
     )
     options, settings = parser.parse()
     options.settings = list(dict.fromkeys(settings or SETTINGS))
@@ -178,7 +180,8 @@ def measure_missing(options, scenario, task, runs):
         progress.add([setting for setting, _ in missing])
         for setting, seed in missing:
             with progress.task(setting, f"{setting}, seed {seed}"):
-                result = {"setting": setting, "seed": seed, **Run(scenario, task, setting, seed).measure()}
+                result = {"setting": setting, "seed": seed, "origin": origin()}
+                result |= Run(scenario, task, setting, seed).measure()
             with open(options.results, "a") as file:
                 print(json.dumps(result, separators=(",", ":")), file=file)
     return [saved()[run] for run in runs]

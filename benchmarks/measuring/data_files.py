@@ -1,0 +1,57 @@
+"""Reads and writes the data files in docs/data, from which figures.py makes the published tables and plots.
+
+Each line of a data file is a JSON object. The first line has the settings, and the others have the results.
+The key "origin" says where the results come from. It is in the first line, or in each result if the results
+can be measured at different times. An origin that was written by hand has a "note" that says so.
+"""
+
+import json
+import os
+import platform
+import re
+import subprocess
+import time
+from pathlib import Path
+
+from tutti_report.command_line import ROOT
+
+
+def current_commit():
+    def git(*words):
+        return subprocess.check_output(["git", "-C", ROOT, *words], text=True, stderr=subprocess.DEVNULL)
+
+    try:
+        commit = git("rev-parse", "--short=8", "HEAD").strip()
+        changes = git("status", "--porcelain", "--untracked-files=no", "--", ".", ":!docs", ":!*.md")
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+    return commit + ("-dirty" if changes else "")
+
+
+def origin():
+    """Returns the commit of this checkout, the machine and the date. The build must be of that commit."""
+    model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return {
+        "commit": current_commit(),
+        "machine": f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores",
+        "date": time.strftime("%Y-%m-%d", time.gmtime()),
+    }
+
+
+def add_results_option(parser):
+    parser.add_argument(
+        "--results", metavar="FILE", type=Path, help="also writes a data file, with commit, machine and date"
+    )
+
+
+def write_results(path, settings, results):
+    """Replaces the file. Does nothing if the path is None."""
+    if path:
+        lines = [{"origin": origin(), **settings}, *results]
+        path.write_text("".join(json.dumps(line) + "\n" for line in lines))
+
+
+def read_results(path):
+    """Returns the settings, and the list of results."""
+    settings, *results = map(json.loads, path.read_text().splitlines())
+    return settings, results
