@@ -16,41 +16,8 @@ import reference
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# Sphinx reports an error for a page of docs/ that is missing here.
-NAVIGATION = {
-    "Getting started": ["Overview <self>", "docs/install"],
-    "Guides": ["docs/guides/pytorch", "docs/guides/cpp", "docs/guides/train", "docs/guides/benchmarking"],
-    "Advice and results": [
-        "docs/guides/slow-networks",
-        "docs/troubleshooting",
-        "docs/results",
-        "docs/research/papers",
-    ],
-    "Running jobs": [
-        "docs/guides/clusters",
-        "docs/guides/fault-tolerance",
-        "docs/guides/profiling",
-        "docs/guides/frameworks",
-    ],
-    "Reference": [
-        "docs/reference/methods",
-        "docs/reference/pytorch",
-        "docs/reference/pytorch-backend",
-        "docs/reference/cpp-api",
-        "docs/reference/c-api",
-        "docs/reference/train",
-        "docs/research/layouts",
-        "docs/reference/benchmarks",
-        "docs/reference/tracing",
-        "docs/guides/prediction",
-        "docs/guides/gpus",
-        "docs/guides/allreduce",
-        "docs/reference/guarantees",
-        "SECURITY",
-    ],
-    "API reference": ["reference/cpp/index", "reference/c/index", "reference/python"],
-    "Project": ["Architecture <ARCHITECTURE>", "Contributing <CONTRIBUTING>", "Changelog <CHANGELOG>"],
-}
+INDEX = ROOT / "docs/README.md"
+API_PAGES = ["reference/cpp/index", "reference/c/index", "reference/python"]
 MAIN_PAGES = [
     *(ROOT / f"{name}.md" for name in ("README", "ARCHITECTURE", "CONTRIBUTING", "CHANGELOG", "SECURITY")),
     *sorted(ROOT.glob("docs/**/*.md")),
@@ -74,11 +41,25 @@ def site_path(source):
     return Path("source", *(part.lstrip(".") for part in Path(f"{path}.md").parts))
 
 
+def navigation():
+    """Returns the groups of the sidebar, which are the sections of the index, and the API reference.
+
+    Sphinx reports an error for a page of docs/ that the index does not list.
+    """
+    groups = {"": ["Overview <self>", "All pages <docs/README>"]}
+    for section in INDEX.read_text().split("\n## ")[1:]:
+        groups[section.partition("\n")[0]] = [
+            f"{title.replace('`', '')} <{os.path.normpath(f'docs/{page}')}>"
+            for title, page in re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", section, re.M)
+        ]
+    return {**groups, "API reference": API_PAGES}
+
+
 def markdown(source):
     """The page for a file or folder. Its links are relative to the parent folder of `source`."""
     if source == ROOT / "README.md":
         sidebar = "".join(
-            reference.toctree(pages, ":hidden:", f":caption: {group}") for group, pages in NAVIGATION.items()
+            reference.toctree(pages, ":hidden:", f":caption: {group}") for group, pages in navigation().items()
         )
         return source.read_text() + sidebar
     if source.suffix == ".md":
