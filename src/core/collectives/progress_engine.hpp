@@ -147,7 +147,7 @@ enum class ProgressMode : std::uint8_t { background_thread, inside_calls };
 /// Invariants:
 /// - The progress lock protects all transports and pending operations, including their destructors. A
 ///   blocking shared-memory collective shares neither with another thread, and runs without it.
-/// - No thread waits for a late rank while it holds the lock. ARCHITECTURE.md lists the bounded waits.
+/// - No thread waits for a late rank while it holds the lock. README.md lists the bounded waits.
 /// - While a thread waits, the operations of *all* communicators advance. Otherwise two ranks that wait for
 ///   the same two operations in opposite order would deadlock.
 /// - An operation is destroyed before it is marked finished, so whoever sees finished() may free its buffers.

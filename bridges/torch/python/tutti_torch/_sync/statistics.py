@@ -9,7 +9,7 @@ from .. import engine
 class Statistics:
     """Fields of tutti::SyncStatistics. Each is an int or a float, so that a site's leader can send it.
 
-    To add one, see "A figure of statistics()" in CONTRIBUTING.md.
+    To add one, see "A field of statistics()" in CONTRIBUTING.md.
     """
 
     exchanges: int = 0
