@@ -12,8 +12,9 @@
 /// for details. Conventions:
 ///
 /// - **Results.** No function throws. After a failure, tutti_last_error() has the message.
-/// - **Handles** are checked: a null, freed or foreign one gives TUTTI_INVALID_ARGUMENT. A function that
-///   frees a handle takes its address, sets it to null, and accepts one that is null already.
+/// - **Handles** are checked: a null or freed handle, or one that tutti has not created, gives
+///   TUTTI_INVALID_ARGUMENT. A function that frees a handle takes its address, sets the handle to null, and
+///   accepts a handle that is already null.
 /// - **Structs** begin with their size. Initialize them with their macro, such as TUTTI_CALL_INIT, and then
 ///   set fields. Zero is the default of every field, and a null pointer to settings selects all defaults.
 ///   Structs and strings are copied. Flags are int32_t, and true unless 0.
@@ -85,9 +86,9 @@ enum {
   TUTTI_CUSTOM = 100  ///< the function `combine` of tutti_call_t; host memory only
 };
 
-/// Order of additions; see tutti::Order. Defaults to the TUTTI_ORDER variable, or else to levels in host
-/// memory and any on GPUs. In levels, the bits of a sum depend only on which ranks share a node and a site.
-/// In canonical order they do not depend on that either.
+/// The reduction order; see tutti::Order. Defaults to the TUTTI_ORDER variable, or else to LEVELS in host
+/// memory and ANY on GPUs. With LEVELS, sums are deterministic for a given placement of ranks on nodes and
+/// sites. With CANONICAL, they do not depend on the placement either.
 typedef int32_t tutti_order_t;
 
 /// Values of tutti_order_t.
@@ -131,7 +132,8 @@ tutti_result_t tutti_finalize(void);
 /// Exits with `status`; under MPI, aborts the whole job. Returns only if tutti is not initialized.
 tutti_result_t tutti_abort(int32_t status);
 
-/// A group of processes without a launcher, which find each other through the program's key-value store.
+/// Describes a group of processes that need no launcher, because they find each other through the program's
+/// key-value store.
 typedef struct {
   size_t struct_size;
   int32_t rank;
@@ -143,8 +145,10 @@ typedef struct {
   tutti_result_t (*get)(void* user, const char* key, const void** value, size_t* bytes);
   tutti_result_t (*on_wait)(void* user);  ///< optional; called several times a second until all arrive
   void* user;
-  const char* common_host;  ///< optional: a host that all processes reach, which selects the network
-  double timeout;           ///< seconds, for joining and for each operation
+  /// Optional: the name or address of a node that all processes can reach. tutti uses the network that routes
+  /// to this node.
+  const char* common_host;
+  double timeout;  ///< seconds, for joining and for each operation
 } tutti_rendezvous_t;
 
 #define TUTTI_RENDEZVOUS_INIT \
@@ -171,17 +175,19 @@ tutti_result_t tutti_comm_traffic(tutti_comm_t comm, uint64_t* messages, uint64_
 tutti_result_t tutti_comm_set_timeout(tutti_comm_t comm, double seconds);
 /// Waits for all collectives that this rank has started, on the GPU too, and reports whether one has failed.
 tutti_result_t tutti_comm_wait_all(tutti_comm_t comm);
-/// Makes pending and later calls fail with TUTTI_PEER_LOST, here and in the collectives of the other ranks,
-/// also on communicators split from this one. Any thread may call it. `reason` may be null.
+/// Aborts the communicator and all communicators split from it. Pending and later calls on this rank fail
+/// with TUTTI_PEER_LOST, and so do the collectives of the other ranks. Any thread may call this function.
+/// `reason` may be null.
 tutti_result_t tutti_comm_abort(tutti_comm_t comm, const char* reason);
 /// Like MPI_Comm_split, but `color` must not be negative. Collective. Free `part` with tutti_comm_free().
 tutti_result_t tutti_comm_split(tutti_comm_t comm, int32_t color, int32_t key, tutti_comm_t* part);
-/// Frees a result of tutti_comm_split() or tutti_join(), with its reducers and synchronizers. Waits for its
-/// operations. Communicators that were split from it stay valid.
+/// Frees a result of tutti_comm_split() or tutti_join(), along with its reducers and synchronizers, after
+/// waiting for its operations. Communicators that were split from it stay valid.
 tutti_result_t tutti_comm_free(tutti_comm_t* comm);
 
-/// Allocates zeroed symmetric memory, in which collectives copy less. Collective, with the same size on all
-/// ranks. The memory may outlive the communicator. For 0 bytes, the result is null.
+/// Allocates zeroed symmetric memory, which the other ranks of the node can access directly, so that
+/// collectives copy less. Collective, with the same size on all ranks. The memory may outlive the
+/// communicator. For 0 bytes, the result is null.
 tutti_result_t tutti_alloc(tutti_comm_t comm, size_t bytes, void** memory);
 /// Frees a result of tutti_alloc(), or null. Not collective.
 tutti_result_t tutti_free(void* memory);
@@ -208,10 +214,10 @@ typedef struct {
   /// other ranks get TUTTI_PEER_LOST.
   tutti_result_t (*combine)(void* user, void* left, const void* right, size_t count);
   void* user;  ///< must stay valid until the call is complete
-  /// The size of an operand; 0 means that of the call's type. The counts of the call stay in elements of that
-  /// type, so pass structs as TUTTI_U8, with counts in bytes.
+  /// For TUTTI_CUSTOM: the size of an operand in bytes, or 0 for the size of the call's type. The counts of
+  /// the call are still in elements of that type, so pass structs as TUTTI_U8, with counts in bytes.
   size_t element_bytes;
-  int32_t is_commutative;  ///< if 0, operands stay in the order of the ranks
+  int32_t is_commutative;  ///< if 0, operands are combined in rank order
   int32_t reserved;
 } tutti_call_t;
 
@@ -278,14 +284,15 @@ tutti_result_t tutti_alltoallv(const void* in, const size_t* in_counts, void* ou
 tutti_result_t tutti_ialltoallv(const void* in, const size_t* in_counts, void* out, const size_t* out_counts,
                                 tutti_dtype_t type, tutti_comm_t comm, const tutti_call_t* options,
                                 tutti_work_t* work);
-/// An allgather whose result only `root` gets. `out` may be null on the others. Host memory only.
+/// Like tutti_allgather(), but only `root` gets the result. `out` may be null on other ranks. Host memory
+/// only.
 tutti_result_t tutti_gather(const void* in, void* out, size_t count, tutti_dtype_t type, int32_t root,
                             tutti_comm_t comm, const tutti_call_t* options);
 /// Nonblocking tutti_gather().
 tutti_result_t tutti_igather(const void* in, void* out, size_t count, tutti_dtype_t type, int32_t root,
                              tutti_comm_t comm, const tutti_call_t* options, tutti_work_t* work);
-/// Gives rank r block r of the root's `in`, with `count` elements. `in` may be null on the others. Host
-/// memory only.
+/// Copies block r of the root's `in` to `out` on rank r. Blocks have `count` elements. `in` may be null on
+/// other ranks. Host memory only.
 tutti_result_t tutti_scatter(const void* in, void* out, size_t count, tutti_dtype_t type, int32_t root,
                              tutti_comm_t comm, const tutti_call_t* options);
 /// Nonblocking tutti_scatter().
@@ -360,18 +367,19 @@ typedef struct {
 #define TUTTI_PARAMETER_INIT \
   { sizeof(tutti_parameter_t), 0, 0, 0, 0, 0 }
 
-/// What happens to a parameter without a gradient on this rank. With SKIP it counts as zero too, and
-/// tutti_reducer_has_gradient() tells whether any rank had one.
+/// What happens if a parameter has no gradient on this rank. With ZERO, the gradient counts as zero. SKIP
+/// does the same, and tutti_reducer_has_gradient() tells whether any rank had a gradient. With ERROR,
+/// tutti_reducer_finish() fails on all ranks.
 enum { TUTTI_MISSING_ZERO = 0, TUTTI_MISSING_SKIP = 1, TUTTI_MISSING_ERROR = 2 };
 
-/// See tutti::ReducerOptions. All ranks need the same settings, except for the stream and the callback.
+/// Settings of a reducer; see tutti::ReducerOptions. All ranks need the same settings, except for the stream.
 typedef struct {
   size_t struct_size;
   const char* codec;          ///< such as "int8" or "topk:density=0.01"; by default, none
   uint64_t seed;              ///< for stochastic rounding
-  size_t bucket_bytes;        ///< by default at least 4 MiB (GPUs: 25); more for a codec on many nodes
+  size_t bucket_bytes;        ///< by default at least 4 MiB in host memory, and 25 MiB on GPUs
   size_t first_bucket_bytes;  ///< by default 1 MiB
-  size_t shards;              ///< shards per batch, for results independent of the number of ranks
+  size_t shards;              ///< micro-batches per batch, for results independent of the rank count
   const char* algorithm;      ///< as in tutti_call_t
   void* stream;               ///< as in tutti_call_t; the gradients are then on the current GPU
   int32_t has_stream;
@@ -398,11 +406,12 @@ tutti_result_t tutti_reducer_buffer(tutti_reducer_t reducer, float** values, siz
 tutti_result_t tutti_reducer_clear(tutti_reducer_t reducer);
 /// Marks a gradient as ready. Do not access it until tutti_reducer_finish() returns.
 tutti_result_t tutti_reducer_ready(tutti_reducer_t reducer, size_t parameter);
-/// For a program with its own gradients: copies `scale` times sources[i] to the gradient of parameters[i],
-/// for `count` values of i, and marks these as ready.
+/// Copies gradients from the program's own buffers. For each i below `count`, writes `scale` times sources[i]
+/// to the gradient of parameters[i], and marks that gradient as ready.
 tutti_result_t tutti_reducer_pack(tutti_reducer_t reducer, const size_t* parameters,
                                   const float* const* sources, size_t count, float scale);
-/// Copies the results back, after tutti_reducer_finish().
+/// Copies `scale` times the reduced gradient of parameters[i] to targets[i], for each i below `count`. Call
+/// it after tutti_reducer_finish().
 tutti_result_t tutti_reducer_unpack(tutti_reducer_t reducer, const size_t* parameters, float* const* targets,
                                     size_t count, float scale);
 /// Accumulates into a sparse gradient. `values` holds one full row per index in `rows`, `value_count`
@@ -412,7 +421,8 @@ tutti_result_t tutti_reducer_add_rows(tutti_reducer_t reducer, size_t parameter,
 /// The reduced rows of a sparse gradient, in ascending order. Valid until the next step ends.
 tutti_result_t tutti_reducer_rows(tutti_reducer_t reducer, size_t parameter, const uint32_t** rows,
                                   size_t* row_count, const float** values);
-/// Starts the last bucket too, without waiting. All gradients must be ready.
+/// Starts the allreduce of the last bucket, which would otherwise start in tutti_reducer_finish(). Does not
+/// wait. All gradients must be ready.
 tutti_result_t tutti_reducer_start_all(tutti_reducer_t reducer);
 /// Ends a step, and waits for all buckets. Collective.
 tutti_result_t tutti_reducer_finish(tutti_reducer_t reducer);
@@ -425,7 +435,7 @@ tutti_result_t tutti_reducer_active_ranks(tutti_reducer_t reducer, int32_t* rank
 tutti_result_t tutti_reducer_has_gradient(tutti_reducer_t reducer, size_t parameter, int32_t* has_gradient);
 /// The number of buckets, which bounds the index for tutti_reducer_bucket_time().
 tutti_result_t tutti_reducer_bucket_count(tutti_reducer_t reducer, size_t* count);
-/// The size of a bucket of the last step, and how long tutti_reducer_finish() waited for it.
+/// The size in bytes of a bucket of the last step, and the seconds that tutti_reducer_finish() waited for it.
 tutti_result_t tutti_reducer_bucket_time(tutti_reducer_t reducer, size_t bucket, size_t* bytes,
                                          double* exposed_seconds);
 /// Returns the codec state for a checkpoint; rank 0 gets the state of all ranks. Collective, between steps.
@@ -439,26 +449,29 @@ tutti_result_t tutti_reducer_restore(tutti_reducer_t reducer, const void* state,
 tutti_result_t tutti_reducer_save_local(tutti_reducer_t reducer, const void** state, size_t* bytes);
 /// Resumes from tutti_reducer_save_local(), without communication. The number of ranks must be the same.
 tutti_result_t tutti_reducer_restore_local(tutti_reducer_t reducer, const void* state, size_t bytes);
-/// The shards [first, last) that a rank computes. `shards` is a power of two, and at least `ranks`.
+/// Returns the range [first, last) of the micro-batches that a rank computes. Their total number, `shards`,
+/// must be a power of two, and at least `ranks`.
 tutti_result_t tutti_shards_of_rank(size_t shards, int32_t rank, int32_t ranks, size_t* first, size_t* last);
 
-// ---- Membership: elastic runs, in which processes die and join; see docs/guides/fault-tolerance.md
+// ---- Membership: elastic runs, in which workers (members) fail and join; see docs/guides/fault-tolerance.md
 
 /// Settings of an elastic run; see tutti::MembershipOptions.
 typedef struct {
   size_t struct_size;
-  const char* store;       ///< a shared folder, "etcd://HOST:PORT/PREFIX" or "etcds://…"
+  const char* store;       ///< a shared directory, "etcd://HOST:PORT/PREFIX" or "etcds://…"
   const char* identity;    ///< describes the run; a process whose identity differs is rejected
-  int32_t min_ranks;       ///< by default 1; with fewer processes, they wait for more
-  int32_t max_ranks;       ///< by default no limit; further processes wait as spares
-  int32_t expected_ranks;  ///< number of processes launched together; startup waits for them
+  int32_t min_ranks;       ///< by default 1; if there are fewer workers, they wait for more
+  int32_t max_ranks;       ///< by default no limit; further workers wait as spares
+  int32_t expected_ranks;  ///< number of workers launched together; startup waits for them
   int32_t reserved;
   /// Seconds after which an unresponsive rank is dropped. Default: TUTTI_TIMEOUT if set, otherwise 300.
   double timeout;
-  /// Seconds after which an unreachable host is presumed dead. Default: TUTTI_HOST_TIMEOUT if set,
-  /// otherwise 20.
+  /// Seconds after which an unreachable node is presumed dead. Default: TUTTI_HOST_TIMEOUT if set, otherwise
+  /// 20.
   double host_timeout;
-  /// Called periodically while this process waits for a generation. If `has_too_few`, save a checkpoint.
+  /// Called periodically while this process waits for the next generation, which is the next set of workers
+  /// that train together. `has_too_few` means that fewer than `min_ranks` are left, which is a good time to
+  /// save a checkpoint.
   tutti_result_t (*on_wait)(void* user, int32_t has_too_few);
   void* user;
 } tutti_membership_config_t;
@@ -466,24 +479,26 @@ typedef struct {
 #define TUTTI_MEMBERSHIP_CONFIG_INIT \
   { sizeof(tutti_membership_config_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
-/// Does not wait, and needs no tutti_init(). Pass the result to tutti_sync_create_elastic(), or drive it with
-/// tutti_membership_next().
+/// Creates a membership. The call does not wait for other workers, and needs no tutti_init(). Pass the result
+/// to tutti_sync_create_elastic(), or call tutti_membership_next() yourself.
 tutti_result_t tutti_membership_create(const tutti_membership_config_t* config,
                                        tutti_membership_t* membership);
 /// Leaves the run, and frees all communicators, reducers and synchronizers derived from the membership.
 tutti_result_t tutti_membership_free(tutti_membership_t* membership);
-/// Re-forms the group. Frees the current communicator and everything derived from it, and returns the new
-/// one, or null if the run is over. Call it again when a collective fails with TUTTI_PEER_LOST or
-/// TUTTI_TIMEOUT. The process with the highest `step` becomes rank 0, and the others must copy its state.
+/// Forms the next generation. Frees the current communicator and everything derived from it, and returns the
+/// new communicator, or null if the run is over. Call it again when a collective fails with TUTTI_PEER_LOST
+/// or TUTTI_TIMEOUT. The process with the highest `step` becomes rank 0, and the others must copy its state.
 tutti_result_t tutti_membership_next(tutti_membership_t membership, uint64_t step, tutti_comm_t* comm);
-/// Whether a process wants to join. Sum it over the ranks in each step, and regroup if the sum is not 0.
+/// Whether a worker is waiting to join. Sum the flag over the ranks in each step, and call
+/// tutti_membership_next() on all ranks if the sum is not 0.
 tutti_result_t tutti_membership_someone_waits(tutti_membership_t membership, int32_t* waits);
-/// Ends the run for all processes; unless `is_complete`, later ones can resume it. Collective. `has_ended` is
-/// 0 if the others have moved on without this generation.
+/// Ends the run for all workers. If `is_complete` is 0, workers that start later can resume the run.
+/// Collective. `has_ended` is 0 if a newer generation has replaced this one.
 tutti_result_t tutti_membership_end(tutti_membership_t membership, int32_t is_complete, int32_t* has_ended);
 /// Whether the run has ended and was marked complete.
 tutti_result_t tutti_membership_is_complete(tutti_membership_t membership, int32_t* is_complete);
-/// Aborts the current generation. Unlike tutti_comm_abort(), it is safe while another thread regroups.
+/// Aborts the current generation. Unlike tutti_comm_abort(), this function is safe while another thread forms
+/// the next generation.
 tutti_result_t tutti_membership_abort(tutti_membership_t membership, const char* reason);
 /// This process's rank in the current generation, or 0 outside a generation.
 tutti_result_t tutti_membership_rank(tutti_membership_t membership, int32_t* rank);
@@ -508,8 +523,9 @@ tutti_result_t tutti_membership_change(tutti_membership_t membership, const char
 //     check(tutti_sync_checkpoint(sync, "run", NULL, 0));
 //     check(tutti_sync_finish(sync));
 
-/// Roles of tensors. All ranks take a buffer, such as a codebook, from one rank. A statistic, such as a
-/// running variance, is averaged only for evaluation and at the end. See tutti::Synchronizer::Role.
+/// Roles of tensors; see tutti::Synchronizer::Role. All ranks copy a buffer, such as a codebook, from one
+/// rank. A statistic, such as a running variance, is averaged only for an evaluation and at the end of the
+/// run.
 enum {
   TUTTI_PARAMETER = 0,
   TUTTI_BUFFER = 1,
@@ -527,32 +543,41 @@ typedef struct {
   size_t rows;       ///< as in tutti_parameter_t
   int32_t role;      ///< TUTTI_PARAMETER by default
   int32_t uncompressed;  ///< exempts it from the codec
-  size_t fragment;       ///< for local:fragments=F; if all are 0, the fragments have equal sizes
-  tutti_dtype_t type;    ///< also behind callbacks: TUTTI_F32 by default, TUTTI_BF16 or TUTTI_F16
+  /// With local:fragments=F, the part of the model that this parameter is exchanged with, from 0 to F - 1. If
+  /// all are 0, tutti cuts the model into fragments of equal size.
+  size_t fragment;
+  /// TUTTI_F32 by default, TUTTI_BF16 or TUTTI_F16. It also applies to a tensor that callbacks read and
+  /// write.
+  tutti_dtype_t type;
   int32_t reserved;
-  /// The trainer's own gradient buffer for a parameter, with `count` elements, in host or GPU memory. tutti
-  /// reads the gradient from it and writes the result back. If null, the trainer uses tutti_sync_gradient().
+  /// The program's own gradient buffer for a parameter, with `count` elements, in host or GPU memory. tutti
+  /// reads the gradient from this buffer and writes the result back. If null, the program must use
+  /// tutti_sync_gradient().
   void* gradient;
-  tutti_dtype_t gradient_type;  ///< by default `type`. For TUTTI_F32, which is 0, also set the next flag
-  int32_t has_gradient_type;    ///< whether `gradient_type` applies although it is 0
+  /// The element type of `gradient`, which is `type` by default.
+  tutti_dtype_t gradient_type;
+  /// Set this flag to select TUTTI_F32 as `gradient_type`, because that constant is 0 and otherwise means the
+  /// default.
+  int32_t has_gradient_type;
 } tutti_tensor_t;
 
 #define TUTTI_TENSOR_INIT \
   { sizeof(tutti_tensor_t), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0 }
 
-/// See tutti::SyncOptions. All ranks need the same settings, except for the callbacks, which run on the
-/// calling thread.
+/// Settings of a synchronizer; see tutti::SyncOptions. All ranks need the same settings, except for the
+/// callbacks, which run on the calling thread.
 typedef struct {
   size_t struct_size;
   const char* method;                     ///< such as "local:period=16"; by default "bsp"
   const char* codec;                      ///< compresses what the method sends; overrides reducer->codec
   uint64_t steps;                         ///< planned step count, or 0 if unknown
-  const tutti_reducer_config_t* reducer;  ///< buckets, shards, order, seed and stream
-  size_t totals;                          ///< values, such as the loss, that are reduced with the gradients
-  /// Max bytes in a straggler's result queue; 0 derives it from the available memory.
+  const tutti_reducer_config_t* reducer;  ///< buckets, micro-batches, reduction order, seed and stream
+  size_t totals;                          ///< number of values, such as the loss, summed with gradients
+  /// The limit, in bytes, for the results that a straggler has queued. 0 derives it from the available
+  /// memory.
   size_t max_queued_bytes;
-  int32_t even_data;          ///< no rank runs out of data early, which saves a small message
-  int32_t measures_distance;  ///< see tutti_sync_statistics_t
+  int32_t even_data;          ///< promises that no rank runs out of data early, which saves a small message
+  int32_t measures_distance;  ///< enables `distance` in tutti_sync_statistics_t
   /// Reads `count` elements, starting at `offset`, from a tensor without `values`.
   tutti_result_t (*read)(void* user, size_t tensor, size_t offset, float* to, size_t count);
   /// The counterpart of `read`.
@@ -562,7 +587,8 @@ typedef struct {
   tutti_result_t (*pack_state)(void* user, int32_t with_optimizer, const void** state, size_t* bytes);
   /// Restores what `pack_state` serialized. Set both or neither.
   tutti_result_t (*unpack_state)(void* user, const void* state, size_t bytes);
-  /// Called on rank 0 with a line of JSON for each decision that depended on time.
+  /// Called on rank 0 with a line of JSON for each decision that depended on timing. These lines form the
+  /// journal.
   tutti_result_t (*on_journal)(void* user, const char* line);
   void* user;
   const char* replay;             ///< a journal to replay, as newline-terminated lines
@@ -579,7 +605,7 @@ enum {
   TUTTI_DONE = 0,      ///< on all ranks: the run has reached `until`, or a rank has asked to stop
   TUTTI_GRADIENT = 1,  ///< compute the gradient of a batch
   TUTTI_UPDATE = 2,    ///< take an optimizer step
-  TUTTI_SKIP = 3       ///< from tutti_sync_reduce(): an elastic run has lost this step, so skip the optimizer
+  TUTTI_SKIP = 3       ///< from tutti_sync_reduce(): a failure has interrupted this step; skip the optimizer
 };
 
 /// What the program must do next; see tutti::Synchronizer::Request.
@@ -587,20 +613,23 @@ typedef struct {
   size_t struct_size;
   int32_t kind;    ///< TUTTI_DONE, TUTTI_GRADIENT, TUTTI_UPDATE or TUTTI_SKIP
   int32_t blocks;  ///< whether the next call may wait for other ranks
-  /// Set only by tutti_sync_next() and tutti_sync_next_without_data(): the flattened gradients of all
-  /// parameters. Unless a tensor has its own `gradient`, write them for TUTTI_GRADIENT, and read them for
-  /// TUTTI_UPDATE. Null for a step of this rank alone, whose gradients can stay in the caller's own buffers.
-  /// If `reducer->sum` is set, use the buffer of tutti_sync_gradients() in such a step instead.
+  /// The concatenated gradients of all parameters. Only tutti_sync_next() and tutti_sync_next_without_data()
+  /// set this field. Write the gradients here for TUTTI_GRADIENT, and read them for TUTTI_UPDATE, except for
+  /// tensors that have their own `gradient`.
+  ///
+  /// The pointer is null in a step that this rank takes alone, whose gradients are not sent and can stay in
+  /// the caller's own buffers. If `reducer->sum` is set, use the buffer of tutti_sync_gradients() in such a
+  /// step instead.
   float* gradients;
-  double rate_factor;  ///< multiply the learning rate of this update by it
+  double rate_factor;  ///< multiply the learning rate of this update by this factor
   uint64_t batch;      ///< index of the batch on this rank, from 0
-  uint64_t step;       ///< completed steps of the run; can repeat or jump if ranks go at their own pace
+  uint64_t step;       ///< completed steps of the run; can repeat or jump if ranks run at their own speed
   uint64_t update;     ///< number of this optimizer step, from 1
-  /// Above 1 in a local step that the ranks of a node or site take together, as "auto" may choose. Only so
-  /// many ranks then share the gradients and totals.
+  /// The number of ranks that share the gradients and totals in a local step. It is above 1 if the ranks of a
+  /// node or site train one replica together, which "auto" may choose.
   uint64_t replica_ranks;
-  int32_t rank;   ///< take this part of the global batch; see tutti::Synchronizer::Request::rank
-  int32_t ranks;  ///< the number of parts
+  int32_t rank;   ///< this rank's part of the global batch; see tutti::Synchronizer::Request::rank
+  int32_t ranks;  ///< the number of parts of the global batch
 } tutti_request_t;
 
 #define TUTTI_REQUEST_INIT \
@@ -611,13 +640,13 @@ typedef struct {
   size_t struct_size;
   uint64_t exchanges;   ///< how often results of other ranks were merged
   uint64_t sent_bytes;  ///< payload of this rank's messages
-  double staleness;     ///< age in steps of what was merged last; NaN if it is not known
+  double staleness;     ///< age in steps of the last merged contributions; NaN if unknown
   double distance;      ///< |replica - mean| / |mean| before the last merge; NaN unless it is measured
   double pace;          ///< the fraction of the run's steps that this rank now takes
   uint64_t drops;       ///< how often this rank's replica has diverged, and was reset to the global model
   const char* plan;     ///< what the method "auto" now runs, or ""; valid until the next call for statistics
-  uint64_t exchanges_due;      ///< how many exchanges the method has called for
-  uint64_t exchanges_dropped;  ///< how often one was broken off or spoiled
+  uint64_t exchanges_due;      ///< the number of exchanges that the method has scheduled
+  uint64_t exchanges_dropped;  ///< the number of exchanges that were interrupted or discarded
   double shortfall;            ///< the mean factor by which a short run scales Adam's learning rate
 } tutti_sync_statistics_t;
 
@@ -639,15 +668,18 @@ typedef struct {
 /// Fills in `advice`, which must be initialized with TUTTI_ADVICE_INIT, for a codec such as "topk". Any
 /// thread may call it, also before tutti_init().
 tutti_result_t tutti_codec_advice(const char* codec, tutti_advice_t* advice);
-/// The same for a method such as "async". Its factor applies in addition to the codec's.
+/// Like tutti_codec_advice(), for a method such as "async". If you also use a codec, multiply the two
+/// factors.
 tutti_result_t tutti_method_advice(const char* method, tutti_advice_t* advice);
 
-/// Broadcasts rank 0's parameters and buffers. List the tensors in forward-pass order. Collective.
+/// Creates a synchronizer, and broadcasts rank 0's parameters and buffers. List the tensors in forward-pass
+/// order. Collective.
 tutti_result_t tutti_sync_create(tutti_comm_t comm, const tutti_tensor_t* tensors, size_t count,
                                  const tutti_sync_config_t* config, tutti_sync_t* sync);
 /// Like tutti_sync_create(), but for an elastic run. The method must be "bsp", "local" or "auto", and
-/// `membership` must not have been used before. The first step joins the run and receives its state; later
-/// steps regroup automatically. Select each batch by the `batch`, `rank` and `ranks` of the request.
+/// `membership` must not have been used before. The first step joins the run and receives its state. Later
+/// steps continue automatically when workers fail or join. Select each batch by the `batch`, `rank` and
+/// `ranks` of the request.
 tutti_result_t tutti_sync_create_elastic(tutti_membership_t membership, const tutti_tensor_t* tensors,
                                          size_t count, const tutti_sync_config_t* config, tutti_sync_t* sync);
 /// Frees the synchronizer. Without a prior tutti_sync_finish(), ranks that are still training get an error,
@@ -657,20 +689,20 @@ tutti_result_t tutti_sync_free(tutti_sync_t* sync);
 /// TUTTI_GRADIENT or TUTTI_DONE. `until` is the step at which to return TUTTI_DONE, or UINT64_MAX for no
 /// limit, and must be the same on all ranks. To continue afterwards, call again with a larger `until`.
 tutti_result_t tutti_sync_begin(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
-/// Call it after the backward pass. It leaves the gradients that the optimizer must apply in the gradient
-/// buffers, and `request` becomes TUTTI_UPDATE or TUTTI_SKIP.
+/// Call this function after the backward pass. When it returns, the gradient buffers contain the gradients
+/// that the optimizer must apply, and `request` is TUTTI_UPDATE or TUTTI_SKIP.
 tutti_result_t tutti_sync_reduce(tutti_sync_t sync, tutti_request_t* request);
 /// Saves all tensors, the state of the method, and `bytes` bytes of the program's own `state`, which may be
 /// null. Collective; call it between steps. See tutti::Synchronizer::checkpoint().
 tutti_result_t tutti_sync_checkpoint(tutti_sync_t sync, const char* directory, const void* state,
                                      size_t bytes);
-/// Continues from the newest checkpoint in `directory`, and changes nothing if there is none;
-/// tutti_sync_step() tells where the run continues. Unless `state` is null, it receives the program's own
-/// state, which must have been saved with the same number of `bytes`. Collective. See
+/// Continues from the newest checkpoint in `directory`, and changes nothing if there is none. Afterwards,
+/// tutti_sync_step() returns the step at which the run continues. Unless `state` is null, it receives the
+/// program's own state, which must have been saved with the same number of `bytes`. Collective. See
 /// tutti::Synchronizer::resume().
 tutti_result_t tutti_sync_resume(tutti_sync_t sync, const char* directory, void* state, size_t bytes);
-/// The general form of tutti_sync_begin() and tutti_sync_reduce(), for the methods of papers: completes the
-/// previous request, and returns the next one, of any kind but TUTTI_SKIP.
+/// The general form of tutti_sync_begin() and tutti_sync_reduce(), which some research methods need. It
+/// completes the previous request and returns the next one, which can be of any kind but TUTTI_SKIP.
 tutti_result_t tutti_sync_next(tutti_sync_t sync, uint64_t until, tutti_request_t* request);
 /// Call this instead of tutti_sync_begin() or tutti_sync_next() once this rank is out of data. It requests
 /// only optimizer steps.
@@ -683,12 +715,13 @@ tutti_result_t tutti_sync_gradients(tutti_sync_t sync, float** values, size_t* c
 tutti_result_t tutti_sync_totals(tutti_sync_t sync, float** values);
 /// Marks a gradient as ready, to overlap its reduction with backward. Optional unless `shards` is set.
 tutti_result_t tutti_sync_ready(tutti_sync_t sync, size_t tensor);
-/// Sets the local and global batch size, which weight this replica; see
-/// tutti::Synchronizer::set_batch_size().
+/// Sets this rank's batch size and the global batch size, in samples. They determine the weight of this
+/// replica in an average; see tutti::Synchronizer::set_batch_size().
 tutti_result_t tutti_sync_set_batch_size(tutti_sync_t sync, uint64_t own, uint64_t global);
 /// Sets the learning rate of this and later updates. Only the registry method with `proximal` needs it.
 tutti_result_t tutti_sync_set_learning_rate(tutti_sync_t sync, float rate);
-/// Whether the others have moved on without the requested gradient. Waits up to `wait_seconds` for that.
+/// Whether the other ranks have moved on, so that the requested gradient is no longer needed. Waits up to
+/// `wait_seconds` for that to happen.
 tutti_result_t tutti_sync_is_late(tutti_sync_t sync, double wait_seconds, int32_t* is_late);
 /// Asks all ranks to stop at their next exchange. Any rank may call it alone, but not in a signal handler.
 tutti_result_t tutti_sync_request_stop(tutti_sync_t sync);
@@ -706,24 +739,24 @@ enum { TUTTI_REPLICAS_IDENTICAL = 0, TUTTI_OPTIMIZERS_DIFFER = 1, TUTTI_PARAMETE
 tutti_result_t tutti_sync_replicas(tutti_sync_t sync, int32_t* replicas);
 /// Fills in `statistics`, which must be initialized with TUTTI_SYNC_STATISTICS_INIT.
 tutti_result_t tutti_sync_statistics(tutti_sync_t sync, tutti_sync_statistics_t* statistics);
-/// Writes one model for all ranks to the tensors, to evaluate it. Collective, between steps. In an
-/// elastic run, it leaves the tensors unchanged.
+/// Writes the mean of the replicas to the tensors of all ranks, for an evaluation. Collective, between steps.
+/// In an elastic run, the tensors stay unchanged.
 tutti_result_t tutti_sync_use_averaged_model(tutti_sync_t sync);
-/// Gives this rank its own replica back. Call it before the run continues.
+/// Restores this rank's own replica after tutti_sync_use_averaged_model(). Call it before the next step.
 tutti_result_t tutti_sync_use_own_model(tutti_sync_t sync);
 /// Ends the run, and leaves the averaged model in the tensors of all ranks. Collective.
 /// An elastic run that ends before its planned `steps` can be resumed.
 tutti_result_t tutti_sync_finish(tutti_sync_t sync);
-/// Leaves an elastic run at once, as after the notice of a spot machine; the other members go on. Call it
-/// after TUTTI_DONE, or before computing a gradient. tutti_sync_save() still works afterwards. Inside the
-/// membership's `on_wait`, it ends the wait instead, and the program then sees a stop.
+/// Leaves an elastic run at once, for example after a preemption notice. The other workers continue. Call
+/// this function after TUTTI_DONE, or before computing a gradient. tutti_sync_save() still works afterwards.
+/// Inside the membership's `on_wait`, the call ends the wait instead, and the program then sees a stop.
 tutti_result_t tutti_sync_leave(tutti_sync_t sync);
-/// Returns the state that this rank stores beside its model and optimizer. Collective, after TUTTI_DONE. The
-/// bytes are a safetensors file; see tutti::State. They belong to the synchronizer, and are valid until it
-/// saves again.
+/// Returns the state that this rank must save in addition to its model and optimizer. Collective, after
+/// TUTTI_DONE. The bytes are a safetensors file; see tutti::State. The synchronizer owns them, and they are
+/// valid until its next save.
 ///
-/// With `portable`, rank 0's state can be restored on any number of ranks and with any method. It omits
-/// per-rank state, so save it with the model from tutti_sync_use_averaged_model().
+/// With `portable`, rank 0's state can be restored on any number of ranks and with any method. A portable
+/// state omits per-rank entries, so save it together with the model from tutti_sync_use_averaged_model().
 tutti_result_t tutti_sync_save(tutti_sync_t sync, int32_t portable, const void** state, size_t* bytes);
 /// Resumes from a saved state. Create the synchronizer and load the model and optimizer first. Collective. If
 /// any state is corrupt or does not match this run, all ranks get TUTTI_INVALID_ARGUMENT.

@@ -1,8 +1,8 @@
 #ifndef TUTTI_MPI_H
 #define TUTTI_MPI_H
 
-/// For programs that call MPI themselves. The function is inline because MPI libraries disagree on the type
-/// of MPI_Comm, while one libtutti_c serves them all.
+/// For programs that call MPI themselves. The function is inline because the type MPI_Comm differs between
+/// MPI libraries, while one libtutti_c works with all of them.
 #include <mpi.h>
 
 #include "tutti.h"

@@ -5,8 +5,8 @@
 
 #include "tutti/export.hpp"
 
-/// Some codecs and synchronization methods need another learning rate, or no momentum. tutti cannot see the
-/// optimizer of a C++ program, so ask before you create it:
+/// Some codecs and synchronization methods need a different learning rate, or no momentum. tutti cannot see
+/// the optimizer of a C++ program, so ask for advice before you create your optimizer:
 ///
 ///     const tutti::Advice& advice = tutti::codec_advice("topk:density=0.01");
 ///     if (advice.without_momentum) sgd = Sgd(rate * advice.rate_factor, /*momentum=*/0);
@@ -22,17 +22,18 @@ struct Advice {
   /// Whether SGD should run without momentum. If so, `rate_factor` is meant for SGD that had a momentum of
   /// 0.9, and optimizers such as Adam need no change.
   bool without_momentum = false;
-  std::string reason = {};  ///< a clause for messages; empty if nothing needs to change
+  std::string reason = {};  ///< the reason, as a clause for a message; empty if nothing needs to change
 };
 
-/// Returns the advice for a value of ReducerOptions::codec. It also holds if the codec compresses deltas.
-/// The result is valid until the process ends. Thread-safe. Throws InvalidArgument if the codec or one of its
-/// options is unknown.
+/// Returns the advice for a value of ReducerOptions::codec. The advice also holds if the codec compresses the
+/// updates of local SGD. The result is valid until the process ends. Thread-safe. Throws InvalidArgument if
+/// the codec or one of its options is unknown.
 TUTTI_API const Advice& codec_advice(std::string_view codec);
 
-/// Returns the advice for a value of SyncOptions::method. Of its options, only the outer momentum of `local`
-/// and `diloco` matters. Its factor applies in addition to the codec's. The result is valid until the process
-/// ends. Thread-safe. Throws InvalidArgument if the method is unknown, or an option of these two is wrong.
+/// Returns the advice for a value of SyncOptions::method. The only option that affects the advice is the
+/// outer momentum of `local` and `diloco`. If you also use a codec, multiply the two factors. The result is
+/// valid until the process ends. Thread-safe. Throws InvalidArgument if the method is unknown, or if an
+/// option of `local` or `diloco` is invalid.
 TUTTI_API const Advice& method_advice(std::string_view method);
 
 }  // namespace tutti

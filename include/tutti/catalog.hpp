@@ -27,8 +27,8 @@ TUTTI_API std::vector<CatalogEntry> list_methods();
 /// Returns the built-in codecs.
 TUTTI_API std::vector<CatalogEntry> list_codecs();
 
-/// Returns why ReducerOptions::stream cannot be used on the current GPU, for example because this build has
-/// no kernels for it, or an empty string if it can. It initializes CUDA.
+/// Returns an empty string if ReducerOptions::stream can be used on the current GPU. Otherwise returns the
+/// reason, for example that this build has no kernels for that GPU. The call initializes CUDA.
 TUTTI_API std::string why_no_gpu_kernels();
 
 /// Splits a setting such as "local:period=16+int4" into its method and its codec, which may be empty. A '+'

@@ -17,14 +17,15 @@
 #include "tutti/option_parser.hpp"
 #include "tutti/types.hpp"
 
-/// Adds your own gradient compression to tutti. Register it on every rank, and then name it wherever a codec
-/// is expected. Buckets, communication, checkpoints and the synchronization methods come from tutti.
+/// Adds your own gradient compression to tutti, as a codec. Register the codec on every rank, and then use
+/// its name wherever a codec is expected. tutti provides the buckets, communication, checkpoints and
+/// synchronization methods.
 ///
 ///     tutti::register_codec({.name = "int3", .make = tutti::ScalarBlockCodec<Int3>::make});
 ///     tutti::Reducer reducer(world, parameters, {.codec = "int3:block=128"});
 ///
-/// To round each value to a short code, describe the code to ScalarBlockCodec. For anything else, derive from
-/// Codec, or from LinearCodec if encodings can be added.
+/// For a quantizer that rounds each value to a short code, use ScalarBlockCodec. For any other codec, derive
+/// a class from Codec, or from LinearCodec if its encodings can be added without decoding them.
 namespace tutti {
 
 namespace codecs {
@@ -34,12 +35,15 @@ struct DeviceFormat;
 /// Which collective can combine the encodings of all ranks.
 enum class Aggregation : std::uint8_t {
   allreduce,  ///< allreduce: the sum of encodings is an encoding of the sum
-  by_owner,   ///< the owner of a slice decodes all encodings, adds them, and encodes the sum for all ranks
+  /// Each rank owns one slice of the gradient. It decodes all encodings of that slice, adds them, and encodes
+  /// the sum for all ranks.
+  by_owner,
   allgather,  ///< allgather: every rank receives all encodings and adds them
 };
 
 /// Identifies the values that are encoded: consecutive elements of one parameter, in one step, on one rank.
-/// If nodes or sites add up their gradients first (see ReducerOptions::order), `rank` and `ranks` count them.
+/// If nodes or sites sum their gradients before encoding (see ReducerOptions::order), `rank` and `ranks`
+/// count nodes or sites.
 struct TensorSlice {
   std::uint32_t parameter = 0;  ///< number of the parameter, equal on every rank and in every run
   std::uint64_t offset = 0;     ///< index of the first element within the parameter
@@ -58,11 +62,13 @@ struct TensorSlice {
 ///
 /// It contains named arrays and named numbers. Both start as zeros and are saved in checkpoints.
 ///
-/// With Aggregation::by_owner, the owner of a slice encodes the sum with a second CodecState. That one may
-/// hold only the residual and arrays for which Codec::is_cache() is true; otherwise the step fails. On
-/// several nodes each parameter is sharded across the ranks of a node or site. Arrays with one value per
-/// element or per block are sharded with it. All other state is rank-local, and may be reset to zero if a
-/// checkpoint is restored with a different mapping of ranks to nodes.
+/// With Aggregation::by_owner, the owner of a slice encodes the sum with a second CodecState. This second
+/// state may hold only the residual, and arrays for which Codec::is_cache() is true. Otherwise the step
+/// fails.
+///
+/// On several nodes, each parameter is sharded across the ranks of a node or site. Arrays with one value per
+/// element or per block are sharded in the same way. All other state is local to a rank, and may be reset to
+/// zero if a checkpoint is restored with a different mapping of ranks to nodes.
 class TUTTI_API CodecState {
  public:
   /// `size` is the number of elements of the parameter.
@@ -74,7 +80,7 @@ class TUTTI_API CodecState {
   /// Returns the array of this name, and creates it at the first call. Without `size` it is as long as the
   /// parameter. Throws InvalidArgument if the array exists with another size.
   std::span<float> array(std::string_view name);
-  /// The same with a size in elements.
+  /// Like array(name), but the array has `size` elements.
   std::span<float> array(std::string_view name, std::size_t size);
   /// Returns the number of this name, and creates it as 0 at the first call.
   double& number(std::string_view name);
@@ -99,13 +105,14 @@ inline constexpr std::string_view residual_name = "residual";
 
 /// Encodes fp32 gradients in fewer bytes, and decodes them.
 ///
-/// One object serves all parameters, so what it remembers of each belongs in the CodecState. tutti may call
-/// it on a background thread, but never concurrently. Results must depend on the arguments only: replicas
-/// stay equal only if all ranks decode the same bits. If the input has NaN or infinity, so must the decoded
-/// values, but the state must stay finite.
+/// One Codec object serves all parameters, so keep any per-parameter state in the CodecState. tutti may call
+/// the object on a background thread, but never concurrently. Results must depend only on the arguments,
+/// because the replicas stay equal only if all ranks decode bit-identical values. If the input contains NaN
+/// or infinity, the decoded values must do so too, but the state must stay finite.
 ///
-/// Functions may throw exceptions that derive from std::exception. The step then fails on this rank, and on
-/// the others too, or their next one if they have already received all that they need.
+/// Functions may throw exceptions that derive from std::exception. The step then fails on this rank. The
+/// other ranks fail in the same step, or in their next step if they have already received all the data that
+/// they need.
 class TUTTI_API Codec {
  public:
   Codec() = default;
@@ -123,8 +130,8 @@ class TUTTI_API Codec {
   /// such arrays are copied; all others, such as residuals, are added up.
   virtual bool same_on_all_ranks(std::string_view /*array*/) const { return false; }
 
-  /// Returns whether the state array of this name only saves time: encodings are the same whatever it
-  /// contains, so tutti may discard it.
+  /// Returns whether the state array of this name is only a cache. The encodings must not depend on the
+  /// contents of such an array, so tutti may discard it.
   virtual bool is_cache(std::string_view /*array*/) const { return false; }
 
   /// Number of steps at the start of a run in which gradients are sent uncompressed.
@@ -138,12 +145,12 @@ class TUTTI_API Codec {
   /// max_value().
   virtual bool all_finite(std::span<const std::byte> /*in*/) const { return true; }
 
-  /// Says which of tutti's GPU kernels compute this codec, and with which settings. Only built-in codecs
-  /// override it. Without kernels, a codec is refused for gradients on a GPU.
+  /// Returns which of tutti's GPU kernels compute this codec, and with which settings. Only built-in codecs
+  /// override this function. tutti refuses a codec without kernels if the gradients are on a GPU.
   virtual const codecs::DeviceFormat* device_format() const { return nullptr; }
 
-  /// Number of elements that are encoded together. A slice starts at a multiple of this, and ends at one or
-  /// with its parameter.
+  /// The number of elements that are encoded together. A slice starts at a multiple of this number, and ends
+  /// at such a multiple or at the end of the parameter.
   virtual std::size_t block() const { return 1; }
 
   /// Returns the largest size in bytes of an encoding of `count` elements. For codecs with
@@ -174,8 +181,9 @@ class TUTTI_API Codec {
 
 /// Base class of codecs whose encodings consist of fp32 numbers that an allreduce can add.
 ///
-/// Some need several rounds, each of which depends on the sums of the previous one. For one rank, encode()
-/// and decode() do the work of all rounds. A linear codec always receives whole parameters.
+/// Some of these codecs, such as PowerSGD, need several rounds of allreduce, each of which depends on the
+/// sums of the previous round. encode() and decode() do the work of all rounds for a single rank. A linear
+/// codec always receives whole parameters.
 class TUTTI_API LinearCodec : public Codec {
  public:
   Aggregation aggregation() const final { return Aggregation::allreduce; }
@@ -188,13 +196,13 @@ class TUTTI_API LinearCodec : public Codec {
   virtual std::size_t sum_count(const TensorSlice& slice, std::size_t count, std::size_t round) const;
   /// Writes the numbers that this rank contributes in `round` to `out`.
   ///
-  /// `in` has this rank's gradient, the same in every round. With error feedback, the codec adds the
-  /// residual. `before` has the sums of all previous rounds over slice.ranks ranks, one after the other. The
-  /// codec may change `before`, but must do so equally on all ranks.
+  /// `in` is this rank's gradient, which is the same in every round. A codec with error feedback must add the
+  /// residual itself. `before` contains the sums over slice.ranks ranks of all previous rounds, concatenated.
+  /// The codec may change `before`, but must make the same change on all ranks.
   virtual void encode_round(const TensorSlice& slice, std::size_t round, std::span<const float> in,
                             CodecState& state, std::span<float> before, std::span<float> out);
-  /// Replaces `values`, which still has this rank's gradient, by the decoded sum over all ranks. `sums` has
-  /// the sums of all rounds. Updates the state if that depends on these sums.
+  /// Replaces `values`, which still contains this rank's gradient, by the decoded sum over all ranks. `sums`
+  /// contains the sums of all rounds. Also updates the state, if the state depends on these sums.
   virtual void decode_sums(const TensorSlice& slice, std::span<const float> sums, CodecState& state,
                            std::span<float> values);
 };
@@ -248,10 +256,12 @@ class TUTTI_API ScalarBlocks : public Codec {
 ///
 /// nearest() must return a code below 2^bits, and value() must accept every such code.
 ///
-/// The options are `block`, a multiple of 8 that is 64 by default, and `feedback`, which is on. A block is
-/// encoded as an fp32 scale and the packed codes. One with NaN or infinity is decoded as NaN, and keeps its
-/// residual. The owner of a slice adds up the decoded values and encodes the sum, so values are rounded
-/// twice.
+/// The codec has two options. `block` is the number of values per block, a multiple of 8 that is 64 by
+/// default. `feedback` enables error feedback, and is on by default.
+///
+/// A block is encoded as an fp32 scale and the packed codes. A block that contains NaN or infinity is decoded
+/// as NaN, and its residual stays unchanged. Values are rounded twice, because the owner of a slice adds the
+/// decoded values and encodes their sum.
 template <class Format>
 class ScalarBlockCodec final : public detail::ScalarBlocks {
   static_assert(Format::bits >= 1 && Format::bits <= 8, "a code must have 1 to 8 bits");
@@ -285,11 +295,11 @@ struct CodecDescriptor {
   /// Whether a value that is zero on all ranks, in all steps, is decoded as zero. Otherwise the codec also
   /// moves weights that no rank trains, such as pruned ones.
   bool keeps_zeros = true;
-  /// For the tests of built-in codecs: options that run other code than the defaults, such as "block=128".
-  /// Slow tests may try only the last one that suits them.
+  /// For the tests of built-in codecs: settings that exercise other code than the defaults do, such as
+  /// "block=128". A slow test may try only the last setting that applies to it.
   std::vector<std::string> variants = {};
-  /// For the same tests: a bound on |error| / |sum| for one sum of normally distributed gradients over up to
-  /// five ranks, with the default options.
+  /// For the tests of built-in codecs: an upper bound on the relative error, |error| / |sum|, of one sum of
+  /// normally distributed gradients over up to five ranks, with the default options.
   double max_error = 1;
 };
 

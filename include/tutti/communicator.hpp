@@ -36,12 +36,13 @@ struct CallOptions {
   /// Scales each rank's contribution, in the accumulator type, before the reduction. Requires a
   /// floating-point element type. Only reductions with an Op accept a factor other than 1.
   double prescale = 1.0;
-  /// Order of additions. Defaults to TUTTI_ORDER or, if that is unset, to Order::levels for host memory
-  /// and Order::any for GPU buffers, which can then use NCCL's own collectives.
+  /// The reduction order. Defaults to TUTTI_ORDER or, if that is unset, to Order::levels for host memory and
+  /// Order::any for GPU buffers, which can then use NCCL's own collectives.
   std::optional<Order> order = {};
   /// Algorithm to use, such as "ring" or "mpi". If empty, tutti selects one. A named algorithm is used even
-  /// if it adds in another order. `tutti verify` lists the names. On GPUs, "nccl" with Order::any lets NCCL
-  /// add fp16 too, whose sum may then overflow. The string need not outlive the call.
+  /// if it does not keep the requested reduction order. `tutti verify` lists the names. On GPUs, "nccl" with
+  /// Order::any also lets NCCL reduce fp16, whose sum may then overflow. The string need not outlive the
+  /// call.
   std::string_view algorithm = {};
   /// CUDA stream (a cudaStream_t) for a call on GPU buffers. The operation is ordered after the work already
   /// on the stream. Work enqueued after the call, or after wait(), sees the result without synchronizing. The
@@ -128,8 +129,9 @@ class TUTTI_API Work {
 
 /// A group of ranks, like MPI_Comm. All ranks must call the same operations in the same order, with the same
 /// counts, types and options. Functions ending in `_async` start the operation and return a Work; all others
-/// block until the result is complete. Up to 64 operations are in flight. Further asynchronous calls return
-/// at once, and begin when earlier ones have completed. With GPU buffers, they wait for that.
+/// block until the result is complete. Up to 64 operations can be in flight. A further asynchronous call
+/// returns at once, and its operation begins when an earlier one has completed. With GPU buffers, such a call
+/// blocks until then.
 ///
 /// **Buffers** may have any alignment and any size, including zero. Input and output are either the same
 /// memory (in place) or do not overlap; otherwise the call throws InvalidArgument. Some ranks may call in
@@ -173,7 +175,7 @@ class TUTTI_API Communicator {
   Rank local_rank() const noexcept;
   /// What this rank has sent on this communicator so far, excluding communicators split from it.
   Traffic traffic() const;
-  /// How the ranks are connected, and on which hosts they are. Not collective.
+  /// How the ranks are connected, and on which nodes they are. Not collective.
   NetworkInfo network() const;
 
   /// Sets the timeout for operations that this rank starts from now on; 0 means none. The initial value comes
@@ -202,10 +204,10 @@ class TUTTI_API Communicator {
   /// order on every rank.
   Communicator split(int color, int key = 0);
 
-  /// Allocates `count` elements of symmetric memory on every rank, set to zero. Collective and blocking.
-  /// Collectives are faster if the buffers of all ranks are in such memory. If the ranks cannot share memory,
-  /// ordinary memory is returned. Throws MismatchError if the counts differ between ranks, and SystemError on
-  /// every rank if a node has too little memory.
+  /// Allocates `count` elements of symmetric memory on every rank, set to zero. The other ranks of a node can
+  /// access such memory directly, so collectives are faster if all ranks use it for their buffers. If the
+  /// ranks cannot share memory, ordinary memory is returned. Collective and blocking. Throws MismatchError if
+  /// the counts differ between ranks, and SystemError on every rank if a node has too little memory.
   ///
   /// The Buffer may outlive this communicator. Freeing it is not collective.
   template <class T>
@@ -479,7 +481,7 @@ class TUTTI_API Communicator {
   /// same errors as send(), and MismatchError if the message and `data` differ in byte size; see
   /// ReceiveOptions::count. As in MPI, the sender's and receiver's element types are not compared.
   ///
-  /// After an error, `data` is unchanged. A receive that times out leaves its message to the next one.
+  /// After an error, `data` is unchanged. If a receive times out, the next receive gets its message.
   template <class Data = View>
   void receive(Data&& data, std::optional<Rank> from = {}, std::uint32_t tag = 0,
                const ReceiveOptions& options = {}) {

@@ -23,18 +23,19 @@ struct CustomOp {
   static constexpr std::size_t alignment = 64;  ///< of the arrays that `combine` gets, in bytes
 
   /// Replaces left[i] by left[i] op right[i], for `count` elements. The arrays belong to tutti, and do not
-  /// overlap. The function may run on tutti's background thread, and other communication waits meanwhile. So
-  /// it must not call tutti, or wait for a thread that does.
+  /// overlap. The function may run on tutti's background thread, where it holds up all other communication.
+  /// It must therefore neither call tutti nor wait for a thread that does.
   ///
-  /// If the function throws, the call fails on all ranks, and the communicator becomes unusable. This rank
-  /// gets the exception, or an Error if that is no std::exception. The others get a PeerLostError with its
-  /// text.
+  /// If the function throws, the collective fails on all ranks, and the communicator becomes unusable. This
+  /// rank gets the same exception, or an Error if the exception does not derive from std::exception. The
+  /// other ranks get a PeerLostError with the text of the exception.
   std::function<void(void* left, const void* right, std::size_t count)> combine;
-  /// The size of an operand, which is one element of the buffer or several consecutive ones. No buffer or
-  /// block may end inside an operand. Counts stay in elements of the buffer.
+  /// The size of an operand, in bytes. An operand is one element of the buffer, or several consecutive
+  /// elements. Each buffer and block must contain a whole number of operands. The counts of a call are still
+  /// given in elements of the buffer.
   std::size_t element_bytes = 0;
-  /// If false, the result is that of x0 op x1 op …, in the order of the ranks. If true, the ranks of a node
-  /// or site are combined first even if their numbers are not consecutive, which then saves bytes.
+  /// If false, the operands are combined in rank order: x0 op x1 op …. If true, the ranks of a node or site
+  /// are combined first even if their numbers are not consecutive, which reduces the traffic between nodes.
   bool is_commutative = false;
 };
 

@@ -11,12 +11,12 @@
 ///     try {
 ///       world.allreduce(gradients, tutti::Op::average);
 ///     } catch (const tutti::PeerLostError& error) {
-///       std::fprintf(stderr, "%s\n", error.what());  // names the rank, its host and the operation
+///       std::fprintf(stderr, "%s\n", error.what());  // names the rank, its node and the operation
 ///       return 1;
 ///     }
 namespace tutti {
 
-/// Base class of all exceptions that tutti throws. what() says what failed and where (rank, host, operation,
+/// Base class of all exceptions that tutti throws. what() says what failed and where (rank, node, operation,
 /// tensor), the expected and actual values, and what to do next.
 class TUTTI_API Error : public std::runtime_error {
  public:
@@ -29,10 +29,10 @@ class TUTTI_API InvalidArgument : public Error {
   using Error::Error;
 };
 
-/// Ranks called different operations, or the same one with different counts, types, ops, roots or names.
-/// Every rank gets this error from that very call. The buffers are unchanged, with these exceptions: a
-/// broadcast, allgather or alltoall between hosts, a gather, a scatter and an alltoallv may have written
-/// parts of their output.
+/// Ranks called different operations, or the same operation with different counts, types, ops, roots or
+/// names. Every rank gets this error from the mismatched call itself. The buffers are normally unchanged.
+/// However, a gather, a scatter or an alltoallv may have written part of its output, and so may a broadcast,
+/// an allgather or an alltoall between nodes.
 class TUTTI_API MismatchError : public Error {
  public:
   using Error::Error;
@@ -57,8 +57,8 @@ class TUTTI_API SystemError : public Error {
   using Error::Error;
 };
 
-/// A rank lacks host or GPU memory for a Reducer or a Synchronizer. An allocation of which the other ranks
-/// need not learn may also throw std::bad_alloc.
+/// A rank has too little host or GPU memory for a Reducer or a Synchronizer. A failed allocation that does
+/// not concern the other ranks may throw std::bad_alloc instead.
 class TUTTI_API OutOfMemoryError : public SystemError {
  public:
   using SystemError::SystemError;

@@ -7,7 +7,7 @@
 #include "tutti/export.hpp"
 
 /// Groups of processes that need no MPI. The processes find each other through a key-value store that they
-/// already have, such as the store of torchrun, a database or a shared folder:
+/// already have, such as the store of torchrun, a database or a shared directory:
 ///
 ///     tutti::Communicator group = tutti::join({.rank = 0, .size = 2, .put = put, .get = get});
 ///     group.allreduce(gradient, tutti::Op::average);
@@ -29,8 +29,9 @@ struct Rendezvous {
 
 /// Settings of a group. The TUTTI_* environment variables apply as well.
 struct JoinOptions {
-  /// A host that all processes can reach, such as the store's. Unless TUTTI_INTERFACE names a network,
-  /// messages use the one that routes to this host. If empty, rank 0's networks are tried in turn.
+  /// The name or address of a node that all processes can reach, such as the node of the store. tutti uses
+  /// the network that routes to this node, unless TUTTI_INTERFACE names a network. If empty, the networks of
+  /// rank 0 are tried in turn.
   std::string common_host = {};
   /// Timeout in seconds for each wait inside join(), and for each operation. 0 means TUTTI_TIMEOUT for
   /// operations, and five minutes for join().
@@ -38,15 +39,15 @@ struct JoinOptions {
   /// Called several times a second, on the caller's thread, until all processes have arrived. It may throw to
   /// end the wait; the exception propagates out of join().
   std::function<void()> on_wait = {};
-  /// If all processes pass sessions of the same job, and its MPI has MPI_THREAD_MULTIPLE, the group sends its
-  /// messages as that job does, on an MPI communicator of its own. Otherwise this has no effect. The group
-  /// refuses all calls once the session has ended.
+  /// Lets the group use MPI. If all processes pass a session of the same job, and MPI has
+  /// MPI_THREAD_MULTIPLE, the group communicates in the same way as that job, on its own MPI communicator.
+  /// Such a group refuses all calls once the session has ended. In other cases, this field has no effect.
   Session* session = nullptr;
   int compute_threads = 0;  ///< as in SessionOptions
 };
 
 /// Creates a group. Collective over its processes only. A process can be in any number of groups. Ranks on
-/// the same host use shared memory. Between hosts they use TCP, or MPI if JoinOptions::session allows it.
+/// the same node use shared memory. Between nodes they use TCP, or MPI if JoinOptions::session allows it.
 ///
 /// GPU buffers use NCCL as in a Session; see docs/guides/gpus.md. The first collective on a GPU buffer must
 /// set CallOptions::stream.

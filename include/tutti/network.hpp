@@ -8,14 +8,14 @@ namespace tutti {
 
 /// How the ranks of a communicator are connected, as one of them sees it.
 struct NetworkInfo {
-  /// The inter-host transport: "MPI", "TCP" or "TCP with TLS"; "none" in a single-rank job. It also carries
-  /// the intra-host messages that do not go through shared memory.
+  /// The transport between nodes: "MPI", "TCP" or "TCP with TLS", or "none" in a single-rank job. This
+  /// transport also carries the messages within a node that do not go through shared memory.
   std::string transport = {};
-  /// The local network interface for inter-host messages, such as "eth1". Empty in a single-host job, or if
-  /// MPI uses a non-IP fabric such as InfiniBand.
+  /// The local network interface for messages between nodes, such as "eth1". Empty in a single-node job, or
+  /// if MPI uses a non-IP fabric such as InfiniBand.
   std::string interface = {};
-  /// An IP address at which the other hosts reach this one. Empty on a single host, and if tutti could not
-  /// connect them by TCP.
+  /// An IP address at which the other nodes reach this one. Empty in a single-node job, or if tutti could not
+  /// connect the nodes by TCP.
   std::string address = {};
   std::vector<std::string> hosts = {};  ///< host names, indexed by rank
 };

@@ -31,26 +31,27 @@ struct SessionInfo {
 
 /// Settings of a session. They override the corresponding environment variables.
 struct SessionOptions {
-  /// Emulates a slower network, as TUTTI_EMULATE_LINK does:
-  /// RATE[,DELAY][,jitter=TIME][,burst=BYTES][,seed=NUMBER], for example "100mbit,1ms". Every rank then acts
-  /// as a node of its own behind such a link. If empty, the network is used as it is.
+  /// Emulates a slower network, as TUTTI_EMULATE_LINK does. The format is
+  /// RATE[,DELAY][,jitter=TIME][,burst=BYTES][,seed=NUMBER], where RATE is the bandwidth, for example
+  /// "100mbit,1ms". Every rank then acts as a separate node behind such a link. If empty, the network is used
+  /// as it is.
   std::string emulate_link = {};
   /// If true, algorithms are selected by the tuning profile that `tutti tune` wrote, if there is one;
   /// TUTTI_TUNING_FILE names its file. If false, only the built-in cost model selects them.
   bool use_tuning_profile = true;
-  /// For a program that has initialized MPI: MPI_Comm_c2f(comm) of an intracommunicator that replaces
-  /// MPI_COMM_WORLD. Only its processes create the session, and they keep their ranks. The program may go on
-  /// using it, or free it.
+  /// Runs tutti on a subset of the processes, in a program that has initialized MPI. Pass MPI_Comm_c2f(comm)
+  /// of an intracommunicator, which then replaces MPI_COMM_WORLD. Only the processes of `comm` create the
+  /// session, and they keep their ranks. The program may keep using `comm`, or free it.
   std::optional<int> mpi_communicator = {};
-  /// If the session initializes MPI, it asks for MPI_THREAD_MULTIPLE instead of MPI_THREAD_SERIALIZED. The
-  /// program may then call MPI too, and pass the session to join().
+  /// If true, a session that initializes MPI asks for MPI_THREAD_MULTIPLE instead of MPI_THREAD_SERIALIZED.
+  /// The program may then call MPI too, and pass the session to join().
   bool shares_mpi = false;
-  /// The number of threads with which this process computes, or 0 if the program does not say. tutti starts
-  /// none for it, but warns if the launcher has given the process too few cores.
+  /// The number of threads with which this process computes, or 0 if unknown. tutti uses the number only to
+  /// warn if the launcher has given the process too few cores.
   int compute_threads = 0;
   /// How long to wait for the other processes to create their sessions, in seconds. Nothing can interrupt
-  /// MPI_Init, so a timeout there ends the process with status 1. With 0, MPI_Init has no limit, and a start
-  /// without MPI has that of TUTTI_TIMEOUT, or else five minutes.
+  /// MPI_Init, so a timeout there ends the process with status 1. If 0, MPI_Init has no time limit, and a
+  /// start without MPI waits for TUTTI_TIMEOUT seconds, or for five minutes if that variable is not set.
   double start_timeout = 0;
   /// As JoinOptions::on_wait. It is called only in a start without MPI.
   std::function<void()> on_wait = {};

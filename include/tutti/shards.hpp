@@ -11,9 +11,9 @@
 #include "tutti/export.hpp"
 #include "tutti/types.hpp"
 
-/// Sums that do not depend on the number of ranks. The work is split into a fixed number of shards. Each rank
-/// computes its shards in order and adds their results to a ShardSum. An allreduce then combines the sums of
-/// all ranks:
+/// Deterministic sums that do not depend on the number of ranks. The work is split into a fixed number of
+/// shards, such as the micro-batches of a batch. Each rank computes its shards in order and adds their
+/// results to a ShardSum. An allreduce then combines the sums of all ranks:
 ///
 ///     const tutti::Shards own = tutti::shards_of_rank(16, world.rank(), world.size());
 ///     tutti::ShardSum<double> sum(own.count());

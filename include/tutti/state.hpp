@@ -28,8 +28,8 @@
 ///     sync.restore(found.part("sync/"));
 namespace tutti {
 
-/// Named arrays and strings: what Reducer::save() and Synchronizer::save() return, and what the checkpoints
-/// of `tutti train` and `tutti registry` contain.
+/// A collection of named arrays and strings. Reducer::save() and Synchronizer::save() return a State, and the
+/// checkpoints of `tutti train` and `tutti registry` contain one.
 ///
 /// Names are paths, such as "method/plan". An entry whose name begins with "rank/3/" is owned by rank 3.
 /// All other entries are common to all ranks. A number is an array without dimensions.
@@ -37,13 +37,13 @@ namespace tutti {
 /// Arrays are read-only, and copies of a State share them, so copying is cheap. Several threads may read a
 /// State at once. No function communicates.
 ///
-/// The encoding is [safetensors](https://github.com/huggingface/safetensors): arrays are its tensors, and
-/// strings its metadata. The metadata also have a checksum (XXH3) of the whole file.
+/// The file format is [safetensors](https://github.com/huggingface/safetensors): arrays are stored as
+/// tensors, and strings as metadata. The metadata also contain a checksum (XXH3) of the whole file.
 class TUTTI_API State {
  public:
   /// Contiguous elements in host memory, in row-major order.
   struct Array {
-    DType type = DType::f32;              ///< of the elements
+    DType type = DType::f32;              ///< the element type
     std::vector<std::size_t> shape = {};  ///< empty for a single number
     std::shared_ptr<const void> data;     ///< the first element; owns the memory unless it is borrowed
 
@@ -65,7 +65,7 @@ class TUTTI_API State {
   /// Values by name.
   using Entries = std::map<std::string, Value, std::less<>>;
 
-  /// Returns how the names of a rank's own entries begin, such as "rank/3/".
+  /// Returns the prefix of the entries that a rank owns, such as "rank/3/".
   static std::string prefix_of(Rank rank);
 
   /// Adds or replaces an entry. Throws InvalidArgument if the name is not UTF-8, or is one that the encoding
@@ -103,9 +103,9 @@ class TUTTI_API State {
   /// Whether there is an entry of this name.
   bool contains(std::string_view name) const { return entries_.find(name) != entries_.end(); }
 
-  /// Returns the elements of an array, of any shape. They are valid while a State has the entry. This and the
-  /// next three functions throw InvalidArgument, which names the file and the entry, if it is missing or has
-  /// another type.
+  /// Returns the elements of an array, of any shape. They stay valid as long as any State contains the entry.
+  /// If the entry is missing or has another type, this function and the next three throw an InvalidArgument
+  /// that names the file and the entry.
   template <class T>
   std::span<const T> array(std::string_view name) const {
     const Array& found = array_of(name, dtype_of<T>);
@@ -123,21 +123,23 @@ class TUTTI_API State {
   /// Like real(), but returns nothing if the entry is missing.
   std::optional<double> find_real(std::string_view name) const;
 
-  /// Returns the entries whose names begin with `prefix`, without it. The inverse of add().
+  /// Returns the entries whose names begin with `prefix`, with the prefix removed. The inverse of add().
   State part(std::string_view prefix) const;
   /// Returns the entries that no rank owns.
   State common() const;
-  /// Returns the common entries, and those of `rank` without their prefix. Its own take precedence.
+  /// Returns the common entries, and the entries of `rank` with their prefix removed. If both have the same
+  /// name, the rank's entry takes precedence.
   State for_rank(Rank rank) const;
   /// Returns the ranks that own entries, in ascending order.
   std::vector<Rank> owners() const;
 
-  /// Returns the contents of a file.
+  /// Returns the bytes that save() would write to a file.
   std::string encode() const;
-  /// Reads the result of encode(); the arrays stay in `bytes`. Throws InvalidArgument if it is incomplete or
-  /// damaged. `origin` describes the bytes in errors, also in those of later calls.
+  /// Reads the result of encode(). The State takes over `bytes`, and does not copy the arrays. Throws
+  /// InvalidArgument if the bytes are incomplete or damaged. `origin` names their source in error messages,
+  /// including those of later calls.
   static State decode(std::string bytes, std::string origin = "the saved state");
-  /// Writes a file without copying the arrays. It appears under its name only when it is complete. Throws
+  /// Writes a file without copying the arrays. The file appears at `path` only when it is complete. Throws
   /// SystemError.
   void save(const std::string& path) const;
   /// Maps a file into memory; while the result is in use, the file may be replaced, but not overwritten in

@@ -29,11 +29,12 @@ inline constexpr std::size_t dtype_count = 10;  ///< number of DType enumerators
 
 /// Reductions, like MPI_Op; applied to each element.
 ///
-/// - `sum` and `product` of integers wrap on overflow. Those of half types are accumulated in fp32 and are
-///   rounded at the end. Order::levels says when a sum is rounded once more.
-/// - `average` is the sum divided by the number of ranks, before the final rounding. If equally large nodes
-///   or sites round their sums, each sends its own average instead. Integers are summed in twice as many
-///   bits, at least 64, so every average that fits in its type is right. The quotient is rounded toward zero.
+/// - `sum` and `product` of integers wrap on overflow. For f16 and bf16, they are accumulated in fp32 and
+///   rounded at the end. Order::levels explains when a partial sum is rounded too.
+/// - `average` is the sum divided by the number of ranks, before the final rounding. If nodes or sites of
+///   equal size round their partial sums, each sends its own average instead.
+/// - The `average` of integers is rounded toward zero. Their sum has twice as many bits as the type, and at
+///   least 64, so it does not overflow.
 /// - `min` and `max` order −0 below +0. They return NaN if any operand is NaN.
 /// - `bit_and`, `bit_or` and `bit_xor` take only integers; other types give InvalidArgument.
 ///
@@ -41,23 +42,28 @@ inline constexpr std::size_t dtype_count = 10;  ///< number of DType enumerators
 enum class Op : std::uint8_t { sum, average, min, max, product, bit_and, bit_or, bit_xor };
 inline constexpr std::size_t op_count = 8;  ///< number of Op enumerators
 
-/// Order in which a reduction adds the contributions of the ranks. Floating-point sums depend on it.
+/// The reduction order, in which the contributions of the ranks are added. The rounding of a floating-point
+/// sum depends on this order.
 ///
 /// `levels` and `canonical` are deterministic: a sum does not depend on the message size, on timing, or on
-/// the algorithm that tutti selects. An algorithm that you name, such as "ring", may add in another order.
-/// Both orders give the same bits on one node, with one rank on each node, and, without a codec or half
-/// types, on equal nodes of 2^k consecutive ranks. That holds for jobs without sites; see TUTTI_SITE.
+/// the algorithm that tutti selects. An algorithm that you name, such as "ring", may use another order.
+///
+/// In a job without sites (see TUTTI_SITE), the two orders give bit-identical results on a single node, and
+/// with one rank per node. They also do so if every node has 2^k consecutive ranks, for the same k, unless
+/// a codec or a 16-bit type is used.
 enum class Order : std::uint8_t {
-  /// A fixed binary tree within each node, then over the nodes of each site, then over the sites. Each value
-  /// crosses the slowest links once, and codecs compress only there. The bits depend on which ranks share a
-  /// node and a site.
+  /// A fixed binary tree within each node, then over the nodes of each site, and then over the sites. Each
+  /// value crosses the slowest links once, and codecs compress only on those links. The result depends on
+  /// which ranks share a node and a site.
   ///
-  /// So that half types cross those links with two bytes, each site, or else each node, rounds its sum of
-  /// bf16. In an average over equally large sites or nodes, each rounds its own average instead, also of
-  /// fp16. The same holds for `any`, but not if each site or node has a single rank.
+  /// To send only two bytes per element over the slowest links, each site rounds its partial sum of bf16
+  /// values. In a job without sites, each node does. For an average over sites or nodes of equal size, each
+  /// one rounds its own average instead, for both bf16 and fp16. Order::any rounds in the same way. There is
+  /// no such rounding if each site or node has a single rank.
   levels,
-  /// One fixed binary tree over all rank numbers, so the bits do not depend on nodes and sites. Codecs
-  /// compress the gradient of each rank. Several ranks on a node can multiply the bytes on its link.
+  /// One fixed binary tree over all ranks, so the result does not depend on their placement on nodes and
+  /// sites. Codecs compress the gradient of each rank. If a node has several ranks, this order can send
+  /// several times as many bytes over the node's link.
   canonical,
   any  ///< the fastest order; results may differ in the last bits
 };
