@@ -484,7 +484,7 @@ def test_invalid_arguments(tmp_path):
             Membership(tmp_path, 3, 2)
         program = Program()
         program.scheduler.warm_up = lambda step: step / 10
-        with pytest.raises(ValueError, match="ExponentialLR cannot be sent to a newcomer"):
+        with pytest.raises(ValueError, match="ExponentialLR cannot be sent to a joining worker"):
             synchronize(program.model, program.optimizer, scheduler=program.scheduler, across=members)
         sync = synchronize(program.model, program.optimizer, across=members)
         with pytest.raises(ValueError, match="has been used already"):

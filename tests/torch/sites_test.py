@@ -131,7 +131,7 @@ def start_site(started, folder, size, body):
                 distributed.destroy_process_group()
             return result
         except RuntimeError as error:
-            if any(text in str(error) for text in (") exited", "aborted", "connection reset")):
+            if any(text in str(error) for text in (") has ended", "aborted", "connection reset")):
                 die()
             raise
 
@@ -425,7 +425,9 @@ def test_errors_reach_all_ranks_of_a_site(tmp_path):
                 job.optimizer,
                 across=Membership(tmp_path / "1"),
             )
-        with pytest.raises(ValueError, match="state of ZeroRedundancyOptimizer cannot be sent to a newcomer"):
+        with pytest.raises(
+            ValueError, match="state of ZeroRedundancyOptimizer cannot be sent to a joining worker"
+        ):
             synchronize(
                 job.model,
                 ZeroRedundancyOptimizer(job.model.parameters(), torch.optim.AdamW),

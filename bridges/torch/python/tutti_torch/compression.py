@@ -165,7 +165,7 @@ class _Averager:
                 raise ValueError(
                     f"it was saved with the codec {state['codec']!r} on {state['ranks']} ranks, but this is "
                     f"{self._codec!r} on {self.group.size()}; pass strict=False to continue with its unsent "
-                    "gradients, though not to the bit"
+                    "gradients, although the result will not be bit-identical"
                 )
             codec = _from_state_dict(state) if state["codec"] or state["checksum"] else {}
             return {

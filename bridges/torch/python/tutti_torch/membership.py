@@ -138,8 +138,8 @@ class Membership:
     ) -> None:
         if not isinstance(store, (str, os.PathLike, distributed.Store)):
             raise TypeError(
-                f"Membership: the store is a {type(store).__name__}; expected a folder, an etcd location or "
-                "a torch.distributed.Store"
+                f"Membership: the store is a {type(store).__name__}; expected a directory, an etcd location "
+                "or a torch.distributed.Store"
             )
         engine.watch_interrupts()
         protect_loader_workers()

@@ -281,7 +281,7 @@ def start_mpi_if_whole_job(timeout: timedelta) -> None:
             engine.end_session()
     except ValueError as error:  # the group does not need MPI to form
         if rank == 0:
-            _log.warning("tutti: messages between hosts use TCP instead of MPI: %s", error)
+            _log.warning("tutti: messages between nodes use TCP instead of MPI: %s", error)
 
 
 def read_launcher() -> None:

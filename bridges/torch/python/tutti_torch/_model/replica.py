@@ -209,8 +209,8 @@ class Replica:
                 continue
             if self.parallelism.is_site:
                 raise ValueError(
-                    f"synchronize: the state of {type(optimizer).__name__} cannot be sent to a newcomer; "
-                    "with a membership, use a plain optimizer, and fully_shard() to save memory"
+                    f"synchronize: the state of {type(optimizer).__name__} cannot be sent to a joining "
+                    "worker; with a membership, use a plain optimizer, and fully_shard() to save memory"
                 )
             group = optimizer.process_group  # type: ignore[attr-defined]
             if not self.parallelism.across or self.parallelism.crosses(group):

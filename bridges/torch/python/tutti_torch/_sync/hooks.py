@@ -181,7 +181,7 @@ class Hooks:
         if self._has_stepped_after_stop:
             raise distributed.DistBackendError(
                 f"synchronize: this process has left the run after step {self._run.step()}, because it was "
-                "asked to stop while it waited for other members; end the loop when sync.is_stopped is true"
+                "asked to stop while it waited for other workers; end the loop when sync.is_stopped is true"
             )
         self._has_stepped_after_stop = True
         self._steps.drop_step()

@@ -279,7 +279,7 @@ class Lifecycle:
                 return
             raise RuntimeError(
                 "synchronize: restart() after this process has joined an elastic run, whose other "
-                "members keep training; to roll the run back, end all members, and start them "
+                "workers keep training; to roll the run back, end all workers, and start them "
                 "from the checkpoint with a new store"
             )
         with self._replica.keeping_weights():  # waiting may merge steps of other ranks

@@ -35,9 +35,9 @@ def _require_sendable(owner: object, state: object) -> None:
     """Fails now, since otherwise the first newcomer would end the process that sends it the state."""
     if reason := why_unsendable(state):
         raise ValueError(
-            f"synchronize: the state_dict() of {type(owner).__name__} cannot be sent to a newcomer, because "
-            f"{reason}; make it return only tensors, numbers, strings, lists and dictionaries, without "
-            "functions"
+            f"synchronize: the state_dict() of {type(owner).__name__} cannot be sent to a joining worker, "
+            f"because {reason}; make it return only tensors, numbers, strings, lists and dictionaries, "
+            "without functions"
         )
 
 
@@ -120,9 +120,10 @@ class Newcomers:
         """Fails as soon as the state exists, instead of at the first join, which may be hours later."""
         if self._needs_optimizers and (problem := next(self._unsendable_optimizer_state(), None)):
             raise ValueError(
-                f"synchronize: the optimizer's state cannot be sent to a newcomer: {problem}. Convert that "
-                "value in the optimizer's state_dict() and load_state_dict(), for example to a dense tensor, "
-                "or use the method local without a warm-up, whose newcomers need no optimizer state"
+                f"synchronize: the optimizer's state cannot be sent to a joining worker: {problem}. Convert "
+                "that value in the optimizer's state_dict() and load_state_dict(), for example to a dense "
+                "tensor, or use the method local without a warm-up, whose joining workers need no optimizer "
+                "state"
             )
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -253,6 +254,7 @@ class Newcomers:
             warnings.warn(
                 f"synchronize: this process has joined the run at step {joined_at} with its learning rate of "
                 f"{received[0]:.3g}, but the program's own schedule does not know that step, and has set "
-                f"{rates[first_step][0]:.3g}; pass it as scheduler=, or compute the rate from sync.step",
+                f"{rates[first_step][0]:.3g}; pass it as scheduler=, or compute the learning rate from "
+                "sync.step",
                 stacklevel=1,
             )

@@ -52,6 +52,6 @@ def reshuffle(loader: object) -> None:
     if sampler is None:
         warnings.warn(
             "tutti: the loader has no random sampler that tutti could reshuffle. Unless the data or their "
-            "seed differ at every start, members train on the same batches",
+            "seed differ at every start, workers train on the same batches",
             stacklevel=1,
         )

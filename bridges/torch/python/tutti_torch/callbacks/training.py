@@ -197,8 +197,8 @@ class Training:
         """`is_early` says that the framework was told to stop before the last step."""
         if is_early and self._run.membership and not self.sync.is_stopped:
             warnings.warn(
-                f"tutti: this member leaves the run after step {self.sync.step}, with its own replica; the "
-                "others go on. To stop all members, call callback.sync.request_stop()",
+                f"tutti: this worker leaves the run after step {self.sync.step}, with its own replica; the "
+                "others go on. To stop all workers, call callback.sync.request_stop()",
                 stacklevel=1,
             )
             self.sync.leave()
