@@ -16,7 +16,7 @@
 set -uo pipefail
 cd "${SLURM_SUBMIT_DIR:?submit this file with sbatch}" || exit
 tutti=${TUTTI_BUILD:-build}/tutti
-[ -x "$tutti" ] || tutti=$(command -v tutti) || { echo "no program tutti found; set TUTTI_BUILD to its folder" >&2; exit 2; }
+[ -x "$tutti" ] || tutti=$(command -v tutti) || { echo "no program tutti found; set TUTTI_BUILD to its directory" >&2; exit 2; }
 run=tutti-runs/job-$SLURM_JOB_ID previous=''
 for argument; do
   if [ "$previous" = --output-dir ] || [[ $argument == --output-dir=* ]]; then run=${argument#--output-dir=}; fi

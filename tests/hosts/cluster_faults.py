@@ -25,13 +25,13 @@ while True:
 
 def block_incoming_connections(hosts, host):
     hosts.filter_input(host, f"{NEW_CONNECTION} drop")
-    return f"Other hosts cannot communicate with the host h{host}$"
+    return f"Other nodes cannot communicate with the node h{host}$"
 
 
 def block_pair(hosts, host):
     first, second = sorted((host, host + 1 if host < hosts.count else 2))
     hosts.filter_input(second, f"ip saddr 10.94.0.{first} drop")
-    return f"Host h{first} and host h{second} cannot communicate"
+    return f"Node h{first} and node h{second} cannot communicate"
 
 
 def lose_large_packets(hosts, host, network=0):
@@ -40,7 +40,7 @@ def lose_large_packets(hosts, host, network=0):
         hosts.run("switch", f"ip link set {name} mtu {1500 if name == f'port{network}-{host}' else 9000}")
     for each in hosts.numbers:
         hosts.run(each, f"ip link set net{network} mtu 9000 gso_max_segs 1")
-    return f"Small messages pass, but large messages hang .* host h{host}: the MTU"
+    return f"Small messages pass, but large messages hang .* node h{host}: the MTU"
 
 
 def flap_port(hosts, host):
@@ -49,12 +49,12 @@ def flap_port(hosts, host):
     hosts.start(
         "switch", "sh", "-c", f"while sleep 4; do {state} disabled; sleep 1; {state} forwarding; done"
     )
-    return f"Host h{host} is intermittent"
+    return f"Node h{host} is intermittent"
 
 
 def throttle_cpu(hosts, host):
     hosts.start("switch", sys.executable, "-c", THROTTLE, hosts.namespace(host))
-    return f"Host h{host} has a slow CPU"
+    return f"Node h{host} has a slow CPU"
 
 
 def limit_flows(hosts, _):
@@ -85,24 +85,24 @@ def slow_down_all(hosts, _):
 def slow_down_host(hosts, host):
     hosts.limit(host, "net0", "20mbit")
     hosts.limit("switch", f"port0-{host}", "20mbit")
-    return f"Host h{host} is slow:"
+    return f"Node h{host} is slow:"
 
 
 def slow_down_sender(hosts, host):
     hosts.limit(host, "net0", "10mbit")
-    return f"Host h{host} is slow when sending"
+    return f"Node h{host} is slow when sending"
 
 
 def lose_packets(hosts, host):
     hosts.filter_input(host, LOSS)
-    return f"Host h{host} is lossy"
+    return f"Node h{host} is lossy"
 
 
 def thin_uplinks(hosts, _):
     """The hosts must be in two racks."""
     for uplink in "uplink1", "uplink2":
         hosts.limit("switch", uplink, "25mbit")
-    return "The uplink between the 2 racks .* is thin"
+    return "The uplink between the 2 racks .* is a bottleneck"
 
 
 FAULTS = {

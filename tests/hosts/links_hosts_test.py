@@ -46,15 +46,18 @@ FAULTS = {
     "healthy": (lambda hosts: None,),
     "short_queues": (overflow_queues,),
     "processors": (remove_limits,),
-    "slow_host": (slow_down_host, "Host h3 is slow:"),
-    "slow_sender": (lambda hosts: shape(hosts, 1, "net0", 10), "Host h1 is slow when sending"),
-    "slow_receiver": (lambda hosts: shape_ports(hosts, "port0-6", megabits=40), "Host h6 is slow when rec"),
-    "lossy_host": (lambda hosts: hosts.filter_input(5, LOSS), "Host h5 is lossy when receiving"),
+    "slow_host": (slow_down_host, "Node h3 is slow:"),
+    "slow_sender": (lambda hosts: shape(hosts, 1, "net0", 10), "Node h1 is slow when sending"),
+    "slow_receiver": (lambda hosts: shape_ports(hosts, "port0-6", megabits=40), "Node h6 is slow when rec"),
+    "lossy_host": (lambda hosts: hosts.filter_input(5, LOSS), "Node h5 is lossy when receiving"),
     "lossy_pair": (lambda hosts: hosts.filter_input(7, f"ip saddr 10.94.0.2 {LOSS}"), ".* h2 to h7 is lossy"),
-    "thin_uplink": (lambda hosts: shape_ports(hosts, "uplink1", "uplink2", megabits=25), RACKS + "thin"),
+    "thin_uplink": (
+        lambda hosts: shape_ports(hosts, "uplink1", "uplink2", megabits=25),
+        RACKS + "a bottleneck",
+    ),
     "shared_uplink": (
         lambda hosts: shape_ports(hosts, "uplink1", "uplink2", megabits=100),
-        RACKS + "too thin",
+        RACKS + "too slow",
     ),
 }
 

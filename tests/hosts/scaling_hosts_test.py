@@ -108,7 +108,7 @@ def test_a_scaling_run_names_a_host_behind_a_firewall_and_measures_the_others(la
         with scaling_run(hosts, launcher, 1, "--kinds", "links", firewalled=3) as job:
             assert job.status(500) == 1, job.output
         print(job.output)
-        assert findings_in(job.output) == ["Other hosts cannot communicate with the host h3"], job.output
+        assert findings_in(job.output) == ["Other nodes cannot communicate with the node h3"], job.output
         assert measured_hosts(hosts) == ["h1", "h2", "h4"]
         assert "firewall" in (hosts.folder / "scaling.html").read_text()
 
@@ -121,11 +121,11 @@ def reject_connections(hosts, host):
 @pytest.mark.parametrize(
     "plant, faulty, title",
     [
-        (reject_connections, [2], "Other hosts cannot communicate with the host h2"),
-        (reject_connections, [4], "Other hosts cannot communicate with the host h4"),
-        (FAULTS["firewall"], [1], "The launcher on h1 cannot start tutti on any other host"),
-        (FAULTS["firewall"], [2, 3, 4], "No two of the tested hosts can communicate"),
-        (lose_large_packets, [1], "Small messages pass, but large messages hang between h1 and the hosts"),
+        (reject_connections, [2], "Other nodes cannot communicate with the node h2"),
+        (reject_connections, [4], "Other nodes cannot communicate with the node h4"),
+        (FAULTS["firewall"], [1], "The launcher on h1 cannot start tutti on any other node"),
+        (FAULTS["firewall"], [2, 3, 4], "No two of the tested nodes can communicate"),
+        (lose_large_packets, [1], "Small messages pass, but large messages hang between h1 and the nodes"),
     ],
 )
 def test_other_firewalls_and_faults_of_the_whole_cluster_are_named(plant, faulty, title):
@@ -146,7 +146,7 @@ def test_a_wrong_mtu_is_found_on_a_network_that_the_launcher_does_not_use():
         with scaling_run(hosts, "mpirun", 1, "--kinds", "links", network="net1") as job:
             assert job.status(500) == 1, job.output
         print(job.output)
-        assert re.match("Small messages pass, .* the host h2: the MTU", findings_in(job.output)[0]), (
+        assert re.match("Small messages pass, .* the node h2: the MTU", findings_in(job.output)[0]), (
             job.output
         )
         assert measured_hosts(hosts) == ["h1", "h3", "h4"]

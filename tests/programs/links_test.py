@@ -29,37 +29,37 @@ CASES = {
     "few noisy processors": (Cluster(8, processors=1500, noise=0.3),),
     "many with few processors": (Cluster(32, processors=4000),),
     "wide uplink": (Cluster(8, racks="AAAABBBB", uplink=4000),),
-    "slow": (Cluster(8, slow=both("h3", 500)), "Host h3 is slow: [45].. Mbit/s instead of 9.. Mbit/s"),
-    "slow sender": (Cluster(8, slow={("h1", "*"): 100}), "Host h1 is slow when sending"),
-    "slow receiver": (Cluster(7, slow={("*", "h7"): 100}), "Host h7 is slow when receiving"),
-    "slow with few processors": (Cluster(8, slow=both("h3", 100), processors=1500), "Host h3 is slow:"),
-    "slow of three": (Cluster(3, slow=both("h1", 100)), "Host h1 is slow:"),
+    "slow": (Cluster(8, slow=both("h3", 500)), "Node h3 is slow: [45].. Mbit/s instead of 9.. Mbit/s"),
+    "slow sender": (Cluster(8, slow={("h1", "*"): 100}), "Node h1 is slow when sending"),
+    "slow receiver": (Cluster(7, slow={("*", "h7"): 100}), "Node h7 is slow when receiving"),
+    "slow with few processors": (Cluster(8, slow=both("h3", 100), processors=1500), "Node h3 is slow:"),
+    "slow of three": (Cluster(3, slow=both("h1", 100)), "Node h1 is slow:"),
     "slow of two": (Cluster(2, slow={("h2", "*"): 100}), "The link from h2 to h1 is slow"),
     "slow pair": (Cluster(8, slow=both("h2", 300, "h5")), "The link between h2 and h5 is slow"),
-    "lossy": (Cluster(8, lossy=both("h4", 0.01)), "Host h4 is lossy:"),
+    "lossy": (Cluster(8, lossy=both("h4", 0.01)), "Node h4 is lossy:"),
     "slow from loss": (
         Cluster(8, lossy={("*", "h4"): 0.05}, slow=both("h4", 300)),
-        "Host h4 is lossy when rec",
+        "Node h4 is lossy when rec",
     ),
     "lossy pair": (Cluster(8, lossy=both("h2", 0.01, "h5")), "The link between h2 and h5 is lossy"),
     "all lossy": (Cluster(8, lossy={("*", "*"): 0.01}), "The links .* more are lossy"),
-    "late": (Cluster(8, late=both("h8", 900)), "Host h8 has a high latency"),
-    "paused": (Cluster(4, paused=both("h3", 1.4e6)), "Host h3 is intermittent: no message arrived for 1.4 s"),
+    "late": (Cluster(8, late=both("h8", 900)), "Node h8 has a high latency"),
+    "paused": (Cluster(4, paused=both("h3", 1.4e6)), "Node h3 is intermittent: no message arrived for 1.4 s"),
     "paused, and so lossy": (
         Cluster(7, paused=both("h1", 1e6), lossy=both("h1", 0.05)),
-        "Host h1 is intermittent",
+        "Node h1 is intermittent",
     ),
-    "two paused": (Cluster(8, paused=both("h2", 1e6) | both("h7", 1e6)), *2 * ["Host h[27] is intermittent"]),
+    "two paused": (Cluster(8, paused=both("h2", 1e6) | both("h7", 1e6)), *2 * ["Node h[27] is intermittent"]),
     "paused pair": (Cluster(4, paused=both("h1", 1e6, "h2")), "The link from h1 to h2 is intermittent"),
     "short pauses": (
         Cluster(4, paused=both("h3", 300e3) | both("h3", 700e3, "h2")),
-        "Host h3 is intermittent",
+        "Node h3 is intermittent",
     ),
     "flows of a far host": (Cluster(4, latency_us=20e3, one_flow={("h2", "*"): 500}),),
     "retransmission": (Cluster(4, paused=both("h3", 220e3)),),
     "flows": (Cluster(8, one_flow={("*", "*"): 400}), "The network limits each flow: .* gets 400 Mbit/s"),
-    "flows of a sender": (Cluster(4, one_flow={("h2", "*"): 500}), "Host h2 limits each flow when sending"),
-    "flows of a host": (Cluster(8, one_flow=both("h2", 500)), "Host h2 limits each flow:"),
+    "flows of a sender": (Cluster(4, one_flow={("h2", "*"): 500}), "Node h2 limits each flow when sending"),
+    "flows of a host": (Cluster(8, one_flow=both("h2", 500)), "Node h2 limits each flow:"),
     "flows that collide": (
         Cluster(8, one_flow={("*", "*"): 250}, slow=both("h2", 500, "h5")),
         "The network limits each flow",
@@ -68,7 +68,7 @@ CASES = {
     "flows gain from loss": (Cluster(8, lossy=both("h4", 0.01), one_flow=both("h4", 100)), ".*h4 is lossy"),
     "flows, slow": (
         Cluster(4, one_flow={("*", "*"): 400}, slow=both("h3", 100)),
-        "Host h3 is slow",
+        "Node h3 is slow",
         "The network limits each flow",
     ),
     "as expected": (Cluster(8, 930, expected=1000),),
@@ -76,16 +76,16 @@ CASES = {
         Cluster(2, 500, expected=1000),
         "All links are slow: 4.. Mbit/s instead of .* 1 Gbit/s",
     ),
-    "one below expected": (Cluster(8, expected=1000, slow=both("h3", 100)), "Host h3 is slow"),
-    "slow cpu": (Cluster(4, cpus={"h1": 500}), "Host h1 has a slow CPU: 50 % of the typical speed"),
-    "slow cpus": (Cluster(8, cpus={"h2": 700, "h5": 300}), "Hosts h2 and h5 have slow CPUs: down to 30 %"),
+    "one below expected": (Cluster(8, expected=1000, slow=both("h3", 100)), "Node h3 is slow"),
+    "slow cpu": (Cluster(4, cpus={"h1": 500}), "Node h1 has a slow CPU: 50 % of the typical speed"),
+    "slow cpus": (Cluster(8, cpus={"h2": 700, "h5": 300}), "Nodes h2 and h5 have slow CPUs: down to 30 %"),
     "one fast cpu": (Cluster(4, cpus={"h1": 1500, "h2": 850}),),
-    "thin": (Cluster(8, racks="AAAABBBB", uplink=200), HALVES + "thin"),
-    "thin, mixed": (Cluster(8, racks="ABBABAAB", uplink=500), MIXED + "thin"),
-    "shared": (Cluster(8, racks="AAAABBBB", uplink=1000), HALVES + "too thin to share"),
-    "shared, mixed": (Cluster(8, racks="ABBABAAB", uplink=1000), MIXED + "too thin to share"),
+    "thin": (Cluster(8, racks="AAAABBBB", uplink=200), HALVES + "a bottleneck"),
+    "thin, mixed": (Cluster(8, racks="ABBABAAB", uplink=500), MIXED + "a bottleneck"),
+    "shared": (Cluster(8, racks="AAAABBBB", uplink=1000), HALVES + "too slow to share"),
+    "shared, mixed": (Cluster(8, racks="ABBABAAB", uplink=1000), MIXED + "too slow to share"),
     "three shared": (Cluster(12, racks="AAABBBBBCCCC", uplink=1000), r".* 3 racks \(h1, h2 and h3\).* share"),
-    "two slow": (Cluster(8, slow=both("h3", 500) | both("h6", 100)), "Host h6 is slow:", "Host h3 is slow:"),
+    "two slow": (Cluster(8, slow=both("h3", 500) | both("h6", 100)), "Node h6 is slow:", "Node h3 is slow:"),
     "slow, lossy": (
         Cluster(8, slow=both("h3", 500), lossy=both("h6", 0.01)),
         ".*h3 is slow:",
@@ -93,42 +93,42 @@ CASES = {
     ),
     "thin, slow": (
         Cluster(8, racks="AAAABBBB", uplink=300, slow={("h2", "*"): 50}),
-        "Host h2 is slow when sending",
-        HALVES + "thin",
+        "Node h2 is slow when sending",
+        HALVES + "a bottleneck",
     ),
     "shared, slow": (
         Cluster(8, racks="AAAABBBB", uplink=1000, slow={("h2", "*"): 50}),
-        "Host h2 is slow when sending",
-        HALVES + "too thin",
+        "Node h2 is slow when sending",
+        HALVES + "too slow",
     ),
     "one of four rails": (
         Cluster(128, slow=both("h77", 770), noise=0.01),
-        "Host h77 is slow: 7.. .* of 9.. ",
+        "Node h77 is slow: 7.. .* of 9.. ",
     ),
     "three fast pairs": (
         Cluster(
             16, 3000, slow={(f"h{a}", f"h{b}"): 1000 for a in range(17) for b in range(17) if a + b != 7}
         ),
     ),
-    "half slow": (Cluster(8, slow=first_hosts(4, 100)), "Hosts h1, h2, h3 and h4 are slow:"),
-    "most slow": (Cluster(8, slow=first_hosts(5, 500)), "Hosts h1, h2, h3, h4 and h5 are slow:"),
-    "most of many slow": (Cluster(128, slow=first_hosts(70, 500)), "Hosts h1, .* and 65 more are slow:"),
+    "half slow": (Cluster(8, slow=first_hosts(4, 100)), "Nodes h1, h2, h3 and h4 are slow:"),
+    "most slow": (Cluster(8, slow=first_hosts(5, 500)), "Nodes h1, h2, h3, h4 and h5 are slow:"),
+    "most of many slow": (Cluster(128, slow=first_hosts(70, 500)), "Nodes h1, .* and 65 more are slow:"),
     "one much slower": (Cluster(16, slow=first_hosts(3, 700) | both("h12", 10)), ".* and h12 has only"),
     "many, shared, slow": (
         Cluster(128, racks=EIGHT_RACKS, uplink=4000, slow=both("h77", 300)),
         "The uplink between the 8 racks",
-        "Host h77 is slow",
+        "Node h77 is slow",
     ),
     "many slow": (
         Cluster(128, slow={(f"h{number}", "*"): 400 for number in range(4, 128, 5)}),
-        "Hosts h4, h9, h14, h19, h24 and 20 more are slow when sending",
+        "Nodes h4, h9, h14, h19, h24 and 20 more are slow when sending",
     ),
     "many, thin": (
         Cluster(128, racks=UNEQUAL_RACKS, uplink=200),
-        "The uplink between the 6 racks .* is thin",
+        "The uplink between the 6 racks .* is a bottleneck",
     ),
     "many, shared": (Cluster(128, racks=EIGHT_RACKS, uplink=4000), "The uplink between the 8 racks .* share"),
-    "many, unequal": (Cluster(128, racks=UNEQUAL_RACKS, uplink=4000), "The uplink.* too thin to share"),
+    "many, unequal": (Cluster(128, racks=UNEQUAL_RACKS, uplink=4000), "The uplink.* too slow to share"),
 }
 
 
@@ -153,8 +153,8 @@ def test_a_host_near_the_limit_is_not_taken_for_racks_or_pairs(rate):
 @pytest.mark.parametrize(
     "dips, expected",
     [
-        ({"h1,h3": 0.006, "h3,h2": 0.25, "h4,h3": 0.45}, ["Host h3 is intermittent"]),
-        ({"h1,h3": 0.05, "h3,h5": 0.05}, ["Host h3 is intermittent"]),
+        ({"h1,h3": 0.006, "h3,h2": 0.25, "h4,h3": 0.45}, ["Node h3 is intermittent"]),
+        ({"h1,h3": 0.05, "h3,h5": 0.05}, ["Node h3 is intermittent"]),
         ({"h1,h3": 0.05}, ["The link from h1 to h3 is intermittent"]),
         ({"h1,h3": 0.46, "h3,h2": 0.65, "h4,h3": 0.82}, []),  # as healthy hosts had under load
     ],
@@ -209,8 +209,8 @@ def test_one_slow_sender_of_a_thousand_is_a_row_of_the_heat_map():
 
 def test_the_file_alone_makes_a_page(capsys):
     assert main([str(Cluster(4, lossy=both("h4", 0.02)).write("a.links.csv"))]) == 0
-    assert "Host h4 is lossy" in capsys.readouterr().out
-    assert 'alt="Packet loss between hosts"' in Path("report.html").read_text()
+    assert "Node h4 is lossy" in capsys.readouterr().out
+    assert 'alt="Packet loss between nodes"' in Path("report.html").read_text()
 
 
 def test_the_report_reads_what_the_program_writes(tutti):
@@ -222,13 +222,13 @@ def test_the_report_reads_what_the_program_writes(tutti):
     assert network.latency_us(network.hosts) >= 1000  # load can only add to it
     assert sum(link.pause_us > 0 for link in network.links) == 3 and len(network.diagnosis.cpu_speeds) == 3
     assert any(re.match("All links are slow: .* 1 Gbit/s", cause.finding.title) for cause in network.causes)
-    assert "3 hosts: 3 of 3 pairs" in tutti(command, ranks=3)
+    assert "3 nodes: 3 of 3 pairs" in tutti(command, ranks=3)
 
 
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        ("", "all ranks are on one host"),
+        ("", "all ranks are on one node"),
         ("-e 1M", "--maxbytes has no effect"),
         ("--format osu", "choose table or csv"),
     ],

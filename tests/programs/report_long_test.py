@@ -106,7 +106,7 @@ def test_a_scaling_run_names_a_host_whose_link_is_ten_times_slower(tmp_path):
             *("--output", tmp_path / "scaling.csv"),
         )
         assert job.status(240) == 0, job.output
-        assert "1. scaling.csv: Host h3 is slow when sending" in job.output, job.output
+        assert "1. scaling.csv: Node h3 is slow when sending" in job.output, job.output
         assert "2. scaling.csv" not in job.output, job.output
 
 

@@ -63,7 +63,7 @@ def test_each_layout_is_drawn_with_its_own_figures(layout, prefix):
         report = analyze([written("".join(lines))])
         bandwidth, time = (chart.curves[0] for chart in report.sections[0].charts)
         assert (bandwidth.label, bandwidth.points, time.points) == ("NCCL", [(4e6, 24)], [(4e6, 250)])
-        assert report.sections[0].tables[0].rows[0][1] == "allreduce on 4 ranks of 2 hosts"
+        assert report.sections[0].tables[0].rows[0][1] == "allreduce on 4 ranks of 2 nodes"
         assert not report.findings
 
 

@@ -86,7 +86,7 @@ def command(name, *steps):
 def test_a_healthy_cluster_is_not_blamed(cluster):
     report = report_on(cluster)
     assert titles(report) == [] and not any("tune" in line or "SITE" in line for line in pasted(report))
-    assert report.verdicts[0].text.startswith(f"The links of {cluster.hosts} hosts are healthy")
+    assert report.verdicts[0].text.startswith(f"The links of {cluster.hosts} nodes are healthy")
 
 
 @pytest.mark.parametrize("size", HEALTHY.sizes)
@@ -98,12 +98,12 @@ def test_one_noisy_size_causes_no_finding_and_no_tuning(size):
 def test_the_limit_is_the_transfer_of_the_minimum_and_the_latency_of_the_fewest_rounds():
     report = report_on(Cluster(hosts=5, slots=1, sizes=(1000, 10**7)), factor=times(0.01, size=[1000]))
     # Each of 5 hosts sends 1.6 times the message. The fewest rounds are 3; the ring has 8.
-    assert curves(report, "Time on 5 hosts")["limit"] == pytest.approx({1000: 61.28, 10**7: 12860})
-    assert curves(report, "5 hosts")["selected"][10**7] == pytest.approx(8 * 16e3 / 12960)
+    assert curves(report, "Time on 5 nodes")["limit"] == pytest.approx({1000: 61.28, 10**7: 12860})
+    assert curves(report, "5 nodes")["selected"][10**7] == pytest.approx(8 * 16e3 / 12960)
     shares = curves(report, "Share of the limit")
     assert shares["selected"][5] == pytest.approx(100 * 12860 / 12960)
     assert shares["Open MPI v4.1.4"][5] == pytest.approx(80 * 12860 / 12960)
-    assert "allreduce on 5 hosts reaches 99 % of its limit" in report.verdicts[0].text
+    assert "allreduce on 5 nodes reaches 99 % of its limit" in report.verdicts[0].text
 
 
 def test_the_verdict_gives_no_share_that_would_mislead():
@@ -113,9 +113,9 @@ def test_the_verdict_gives_no_share_that_would_mislead():
 
 def test_shared_memory_has_a_plot_of_its_own():
     report = report_on(Cluster(hosts=4))
-    assert list(curves(report, "Bus bandwidth against size")) == ["2 hosts (8 ranks)", "4 hosts (16 ranks)"]
-    assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(160, rel=0.001)
-    assert list(curves(report, "4 hosts (16 ranks)")) == [
+    assert list(curves(report, "Bus bandwidth against size")) == ["2 nodes (8 ranks)", "4 nodes (16 ranks)"]
+    assert curves(report, "1 node (4 ranks)")["selected"][64 * MIB] == pytest.approx(160, rel=0.001)
+    assert list(curves(report, "4 nodes (16 ranks)")) == [
         "selected",
         "ring",
         "tree",
@@ -130,7 +130,7 @@ def test_shared_memory_has_a_plot_of_its_own():
 def test_a_slow_allreduce_on_healthy_links_is_one_finding(factor, text):
     report = report_on(factor=times(factor, ranks=[8, 16]))
     [title] = titles(report)
-    assert "but is too slow on 4 hosts" in report.verdicts[0].text
+    assert "but is too slow on 4 nodes" in report.verdicts[0].text
     assert title.startswith("Allreduce on ") and text in title
 
 
@@ -144,7 +144,7 @@ def test_the_symptoms_of_a_slow_host_are_its_evidence():
     # A job without that host has another cause.
     assert titles(report_on(slow, fault=SLOW_HOST, extra=gap("failed", ranks=8)))[1:] == ["1 job failed"]
     first, second = titles(report_on(slow, fault=SLOW_HOST, factor=times(100, ranks=[8])))
-    assert first == finding.title and second.startswith("Allreduce on 2 hosts")
+    assert first == finding.title and second.startswith("Allreduce on 2 nodes")
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_the_symptoms_of_a_slow_host_are_its_evidence():
     [
         (gap("skipped") * 2, "the time budget left out 2 jobs", []),
         (gap("failed") + gap("failed", "bench tree"), "2 jobs failed", ["2 jobs failed"]),
-        (LOST, "had to leave out h8", ["The launcher cannot start tutti on the host h8"]),
+        (LOST, "had to leave out h8", ["The launcher cannot start tutti on the node h8"]),
     ],
 )
 @pytest.mark.parametrize("factor", [1, 0])
@@ -162,7 +162,7 @@ def test_the_verdict_tells_of_jobs_without_a_result(extra, clause, expected, fac
 
 
 @pytest.mark.parametrize(
-    "hosts, start", [(8, "The links were not measured"), (1, "Only one host was measured")]
+    "hosts, start", [(8, "The links were not measured"), (1, "Only one node was measured")]
 )
 def test_nothing_is_called_healthy_without_the_links(hosts, start):
     report = analyze([Cluster(hosts=hosts).write("s.csv")])
@@ -172,10 +172,10 @@ def test_nothing_is_called_healthy_without_the_links(hosts, start):
 def test_the_baseline_of_training_is_one_full_host():
     report = report_on()
     # 100 ms of compute, 7.5 ms inside a host, and 140.28 ms in the ring of 8 hosts
-    speedups = curves(report, "Throughput against hosts")
+    speedups = curves(report, "Throughput against nodes")
     assert speedups["dense"][1] == 1 and speedups["ideal"] == {1: 1, 2: 2, 4: 4, 8: 8}
     assert speedups["dense"][8] == pytest.approx(8 * 107.501 / 247.781)
-    assert "to 8 hosts has an efficiency of 43 % (dense) and 98 % (auto)" in report.verdicts[0].text
+    assert "to 8 nodes has an efficiency of 43 % (dense) and 98 % (auto)" in report.verdicts[0].text
 
 
 def test_a_single_machine_is_plotted_against_ranks():
@@ -229,7 +229,7 @@ def test_poor_scaling_is_a_finding_with_its_cause_and_cure():
     # A step of 100 ms waits 14 s for 2 × 7/8 × 100 MB at 100 Mbit/s.
     # For 90 %, it may wait a ninth of its compute time.
     [finding] = report_on(Cluster(slots=1, rate=12.5)).findings
-    assert finding.title == "Weak scaling of training is poor: the efficiency on 8 hosts is 1 %"
+    assert finding.title == "Weak scaling of training is poor: the efficiency on 8 nodes is 1 %"
     assert "The cause is the bandwidth: at 100 Mbit/s, the allreduce needs 14 s." in finding.evidence
     assert "a step computed for 126 s" in finding.advice and "the links had 126 Gbit/s" in finding.advice
     [finding] = report_on(Cluster(slots=1, rate=12.5), extra="# datatype: bf16\n").findings
@@ -252,19 +252,19 @@ def test_poor_scaling_is_blamed_on_the_links_only_if_they_explain_it(cluster, fa
 @pytest.mark.parametrize(
     "variant, hosts, title",
     [
-        ("mtu", ["h8"], "Small messages pass, but large messages hang on the way to the host h8: the MTU"),
-        ("mtu", ["h8;h2"], "Small messages pass, but large messages hang between h2 and the host h8"),
-        ("pair", ["h8;h2"], "Host h2 and host h8 cannot communicate"),
-        ("unreachable", ["h7", "h8"], "Other hosts cannot communicate with the hosts h7 and h8"),
-        ("network", ["h7;h1", "h8;h1"], "No two of the tested hosts can communicate"),
-        ("launcher", ["h7;h1", "h8;h1"], "The launcher on h1 cannot start tutti on any other host"),
+        ("mtu", ["h8"], "Small messages pass, but large messages hang on the way to the node h8: the MTU"),
+        ("mtu", ["h8;h2"], "Small messages pass, but large messages hang between h2 and the node h8"),
+        ("pair", ["h8;h2"], "Node h2 and node h8 cannot communicate"),
+        ("unreachable", ["h7", "h8"], "Other nodes cannot communicate with the nodes h7 and h8"),
+        ("network", ["h7;h1", "h8;h1"], "No two of the tested nodes can communicate"),
+        ("launcher", ["h7;h1", "h8;h1"], "The launcher on h1 cannot start tutti on any other node"),
     ],
 )
 def test_a_lost_host_is_the_first_finding_and_its_partner_is_not_lost(variant, hosts, title):
     lost = "".join(line_of(kind="lost", variant=variant, hosts=names, note="Why.") for names in hosts)
     report = report_on(fault=SLOW_HOST, extra=lost)
-    assert titles(report)[0].startswith(title) and titles(report)[1].startswith("Host h3 is slow")
-    assert re.match("The run had to leave out (h7 and )?h8; host h3", report.verdicts[0].text)
+    assert titles(report)[0].startswith(title) and titles(report)[1].startswith("Node h3 is slow")
+    assert re.match("The run had to leave out (h7 and )?h8; node h3", report.verdicts[0].text)
 
 
 @pytest.mark.parametrize("rate, unit", [(6.25, "Mbit/s"), (1250, "Gbit/s")])
@@ -284,7 +284,7 @@ def test_the_page_has_one_unit_of_bandwidth_and_shows_scaling_first(rate, unit):
 
 def test_points_above_the_limit_are_explained():
     def caption(**options):
-        return charts(report_on(**options))["8 hosts (32 ranks)"].caption
+        return charts(report_on(**options))["8 nodes (32 ranks)"].caption
 
     assert caption() == ""
     assert caption(factor=times(0.1, size=[256, 4096])).startswith("Points up to 4 KiB can lie above")
@@ -311,7 +311,7 @@ def test_predictions_are_plotted_only_if_the_model_fits():
 
     model = HEALTHY.write_model("s.model.csv")
     report = analyze([measured(), model, Path("s.links.csv")])
-    assert report.names == ["s.csv"] and max(curves(report, "Throughput against hosts")["ideal"]) == 8
+    assert report.names == ["s.csv"] and max(curves(report, "Throughput against nodes")["ideal"]) == 8
     assert list(curves(report, "Predicted allreduce")["model"]) == [2, 4, 8, 32, 128, 512]
     assert predicted(analyze([model])) == ["Predicted allreduce", "Predicted weak scaling of training"]
     for factor in (0.5, 2):
@@ -327,14 +327,14 @@ def test_predictions_are_plotted_only_if_the_model_fits():
 )
 def test_another_collective_has_its_name_and_its_bus_bandwidth(options):
     report = report_on(extra=f"# bench: {options}\n")
-    assert "allgather on 8 hosts" in report.verdicts[0].text
-    assert curves(report, "1 host (4 ranks)")["selected"][64 * MIB] == pytest.approx(80, rel=0.001)
+    assert "allgather on 8 nodes" in report.verdicts[0].text
+    assert curves(report, "1 node (4 ranks)")["selected"][64 * MIB] == pytest.approx(80, rel=0.001)
 
 
 @pytest.mark.parametrize(
     "collective, ranks, expected",
     [
-        ("allreduce", 8, ["2 hosts (8 ranks)"]),
+        ("allreduce", 8, ["2 nodes (8 ranks)"]),
         ("allreduce", 6, ["Bus bandwidth against size"]),
         ("reduce", 8, []),
     ],
@@ -365,12 +365,12 @@ def test_a_benchmark_of_the_same_collective_is_drawn_with_the_run(collective, ra
         (dict(cluster=Cluster(sizes=HEALTHY.sizes[:-1])), None),
         (dict(factor=times(0, ranks=[32]), extra=gap("skipped", "bench selected")), None),
         (dict(extra=gap("failed", "bench other")), None),
-        (dict(factor=times(1.11, size=[16 * MIB, 64 * MIB], ranks=[8])), "of 16 MiB to 64 MiB on 2 hosts"),
+        (dict(factor=times(1.11, size=[16 * MIB, 64 * MIB], ranks=[8])), "of 16 MiB to 64 MiB on 2 nodes"),
         (dict(factor=times(2, size=HEALTHY.sizes[:4])), "allreduce of 256 B to 16 KiB"),
         (dict(factor=times(2, size=HEALTHY.sizes[4:8])), "allreduce of 64 KiB to 4 MiB"),
-        (dict(factor=times(1.2, variant=["int8"], ranks=[32])), "train-weak int8 on 8 hosts"),
+        (dict(factor=times(1.2, variant=["int8"], ranks=[32])), "train-weak int8 on 8 nodes"),
         (dict(fault=dict(slow={("h1", "h5"): 1000})), "the links of h1 and h5"),
-        (dict(fault=dict(slow=simulated_links.both("*", 8000))), "the rate of"),
+        (dict(fault=dict(slow=simulated_links.both("*", 8000))), "the bandwidth of"),
         (dict(cluster=Cluster(latency=40), factor=times(0.1)), "latency of the links"),
         (dict(factor=times(0, variant=["ring"], ranks=[32]), extra=gap("failed")), "bench ring on 32 ranks"),
         (dict(factor=times(0, ranks=[32]), extra=LOST), "h8"),
@@ -428,7 +428,7 @@ def test_the_text_is_printed_without_matplotlib(factor, status):
         text=True,
     )
     assert result.returncode == status and "pip install matplotlib" in result.stderr
-    assert re.match(r"The links of 8 hosts .*\n(\d\. .*\n)+Settings to use:\n", result.stdout)
+    assert re.match(r"The links of 8 nodes .*\n(\d\. .*\n)+Settings to use:\n", result.stdout)
 
 
 def test_a_file_that_is_cut_within_a_line_is_refused_with_that_line():
@@ -475,7 +475,7 @@ def test_a_run_of_only_the_links_is_judged_and_compared(capsys):
     measured(name="old")
     Path(measured(fault=SLOW_HOST)).write_text(f"{HEADER}\n")
     assert main(["s.csv", "--baseline", "old.csv"]) == 3
-    assert "Host h3 is slow" in capsys.readouterr().out.splitlines()[0]
+    assert "Node h3 is slow" in capsys.readouterr().out.splitlines()[0]
 
 
 SLOW_PAIR = simulated_links.both("h1", 5000, "h2")
@@ -510,8 +510,8 @@ def test_a_run_with_sites_has_the_limit_of_its_uplink_and_is_not_told_to_declare
 def test_a_small_fault_does_not_hide_a_slow_collective():
     late = dict(late=simulated_links.both("h3", 300))
     report = report_on(fault=late, factor=lambda row: 10 if row["ranks"] > 8 else 1)
-    assert re.match("Host h3 has a high latency.*;Allreduce on ", ";".join(titles(report)))
+    assert re.match("Node h3 has a high latency.*;Allreduce on ", ";".join(titles(report)))
 
 
 def test_the_verdict_names_a_base_other_than_one_node():
-    assert "relative to dense on 2 hosts" in next(lines_of(report_on(factor=lambda row: row["ranks"] > 4)))
+    assert "relative to dense on 2 nodes" in next(lines_of(report_on(factor=lambda row: row["ranks"] > 4)))

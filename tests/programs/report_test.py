@@ -915,7 +915,7 @@ def test_an_elastic_job_that_has_recovered_has_not_failed():
 
 
 @pytest.mark.parametrize(
-    "pause, expected", [(50, []), (2000, ["Changes of members paused the training once, for 2 s"])]
+    "pause, expected", [(50, []), (2000, ["Changes of workers paused the training once, for 2 s"])]
 )
 def test_an_elastic_run_is_judged_by_its_trace_and_long_pauses_count(pause, expected):
     spans = []
@@ -991,7 +991,7 @@ def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
     [
         (None, "cannot read 'input': No such file"),
         ("\n", "'input' is empty"),
-        ("\0\1binary", "expected the folder of a run, a trace"),
+        ("\0\1binary", "expected the directory of a run, a trace"),
         ("[]", "has no steps and no collectives"),
         ('[\n{"ph":"X","ts":1}\n]', "input:2: the field 'dur' is missing"),
         ('[\n{"ph":\n{"ph":"M"}\n]', "input:2: expected one JSON object in each line"),

@@ -166,7 +166,7 @@ def test_the_default_sweep_fills_a_host_and_then_takes_whole_hosts():
         "# three notations\na slots=3 max_slots=9\n\nb:2\nc  # slots=7\nd\nc\ne max_slots=4\n"
     )
     output = run(*FAKE, "--hostfile", "hosts")
-    assert output.startswith("28 jobs on 1, 2, 3, 5, 8, 12 ranks of 5 hosts.\n")
+    assert output.startswith("28 jobs on 1, 2, 3, 5, 8, 12 ranks of 5 nodes.\n")
     assert column("hosts", "bench") == [
         "a=0-2;b=3-4;c=5-6;d=7;e=8-11",
         "a=0-2",
@@ -196,7 +196,7 @@ def test_the_jobs_fit_the_announced_time(budget):
 
 def test_a_dry_run_of_a_large_cluster_starts_nothing():
     output = run(*on_hosts([f"n{number}" for number in range(128)], 8), "--dry-run")
-    assert "jobs on 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024 ranks of 128 hosts" in output
+    assert "jobs on 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024 ranks of 128 nodes" in output
     assert announced_seconds(output) < 30 * 60 and not calls() and not list(Path().glob("scaling*"))
 
 
@@ -253,7 +253,7 @@ def test_a_host_that_dies_costs_only_its_own_points(dead, death, layouts):
     command = [*on_hosts("abcde"), *SELECTED]
     output = run(*command, status=1, env={"DEAD": dead, "DEATH": str(death)})
     assert column("hosts", "bench") == layouts and column("hosts", "lost") == dead.split("|")
-    assert output.endswith(f"  the host {dead[-1]}\n") and not column("note", "failed")
+    assert output.endswith(f"  the node {dead[-1]}\n") and not column("note", "failed")
     run(*command)  # the hosts are back
     assert not column("hosts", "lost") and "a=0;b=1;c=2;d=3;e=4" in column("hosts", "bench")
     assert "# ranks: 5" in text_of("scaling.links.csv")
@@ -466,7 +466,7 @@ def test_wrong_options(text, options):
 
 def test_ranks_in_other_places_than_planned_are_refused():
     assert "started 2 ranks, but tutti has found 1" in run(*FAKE, *ONCE, status=1, env={"FOUND_RANKS": "1"})
-    assert "should have used 2 hosts" in run(*on_hosts("ab"), *ONCE, status=1, env={"LAYOUT": "a a"})
+    assert "should have used 2 nodes" in run(*on_hosts("ab"), *ONCE, status=1, env={"LAYOUT": "a a"})
     assert keys() == []
 
 

@@ -296,7 +296,7 @@ def test_one_trace_has_all_generations_of_an_elastic_run(tmp_path):
     starts = {event["args"]["step"]: event["ts"] for event in trace.spans("step", "gradient")}
     assert sorted(starts, key=starts.get) == list(range(last))  # the clock has survived its collector
     assert 75 in dict(trace.metadata("tutti_exit", "status")).values()
-    assert len(analyze([tmp_path / "trace.json"]).sections[0].charts[0].marks["change of members"]) >= 2
+    assert len(analyze([tmp_path / "trace.json"]).sections[0].charts[0].marks["change of workers"]) >= 2
 
 
 def test_a_newcomer_that_cannot_write_its_trace_does_not_end_an_elastic_run(tmp_path):

@@ -151,7 +151,7 @@ IN_FLIGHT = "bucket in flight"
 # The events of a run, which have the same marker in all plots.
 EXCHANGE = "exchange"
 CHECKPOINT = "checkpoint"
-MEMBER_CHANGE = "change of members"
+MEMBER_CHANGE = "change of workers"
 FREEZE = "a process freezes"
 
 

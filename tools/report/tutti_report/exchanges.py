@@ -25,8 +25,8 @@ class Exchanges:
             source,
             "Many exchanges were dropped",
             FAILURE,
-            f"Exchanges: {self}. Those that were broken off have been repeated, but members that "
+            f"Exchanges: {self}. Those that were broken off have been repeated, but workers that "
             "were behind have skipped steps.",
-            "The output of the job has a warning with the cause of each. If a member stalls while it "
+            "The output of the job has a warning with the cause of each. If a worker stalls while it "
             "evaluates or saves, raise `TUTTI_TIMEOUT`.",
         )

@@ -26,7 +26,7 @@ from .scaling.results import ScalingRun
 from .traces import Trace
 
 EXPECTED = (
-    "expected the folder of a run, a trace, the output of tutti bench --format json or csv, a log of "
+    "expected the directory of a run, a trace, the output of tutti bench --format json or csv, a log of "
     "nccl-tests, or a CSV file of scripts/scaling/run or benchmarks/training/compare"
 )
 
@@ -65,7 +65,7 @@ def kind_of(
 ) -> Literal["trace", "run", "comparison", "links", "benchmark", "nccl-tests", "scaling"]:
     if path.is_dir():
         if not (path / runs.METRICS).exists():
-            raise InputError(f"the folder '{path}' has no {runs.METRICS}; {EXPECTED}")
+            raise InputError(f"the directory '{path}' has no {runs.METRICS}; {EXPECTED}")
         return "run"
     with open_text(path) as file:
         text = file.read(1 << 16)

@@ -107,9 +107,9 @@ def rate_of_host(host: str, fault: Fault) -> float:
 
 def transfer_of(row: Record) -> Transfer:
     if row["sender"] == row["receiver"]:
-        raise ValueError(f"sender and receiver are both {row['sender']!r}; expected two hosts")
+        raise ValueError(f"sender and receiver are both {row['sender']!r}; expected two nodes")
     if number(row, "GBps") == 0:
-        raise ValueError("GBps is 0; expected a positive rate")
+        raise ValueError("GBps is 0; expected a positive bandwidth")
     return Transfer(
         sender=row["sender"],
         receiver=row["receiver"],
@@ -150,7 +150,7 @@ def subject_of(fault: Fault) -> tuple[str, bool]:
         return f"The uplink between the {len(fault.racks)} racks {racks}", False
     if fault.hosts:
         is_plural = len(fault.hosts) > 1
-        return f"Host{'s' * is_plural} {listed(fault.hosts)}", is_plural
+        return f"Node{'s' * is_plural} {listed(fault.hosts)}", is_plural
     if fault.place == "shared uplink":
         return "The uplinks of the network", True
     if fault.place == "network":
@@ -169,15 +169,15 @@ def advice_for(fault: Fault, network: Network) -> str:
     if fault.place in ("uplink", "shared uplink"):
         repair = "Check the error counters and the cables of the uplink. " if fault.symptom == "loss" else ""
         return f"{repair}Keep a job within one rack if it fits. Otherwise " + (
-            "give the hosts of each rack their own `TUTTI_SITE`, so that each value crosses the uplink once."
+            "give the nodes of each rack their own `TUTTI_SITE`, so that each value crosses the uplink once."
             if network.sites
-            else "list the hosts rack by rack, so that a ring crosses each uplink once."
+            else "list the nodes rack by rack, so that a ring crosses each uplink once."
         )
     streams = max(link.transfers[0].streams for link in fault.links)
     if fault.symptom == "rate" and streams < median(link.transfers[0].streams for link in network.links):
         return (
             f"Only {counted(streams, 'rank')} sent over these links, fewer than elsewhere, and one rank "
-            "cannot fill a link of this network. Start as many ranks on every host."
+            "cannot fill a link of this network. Start as many ranks on every node."
         )
     check = {
         "loss": "the cables, transceivers and switch ports, and the error counters of `ethtool -S`",
@@ -189,9 +189,9 @@ def advice_for(fault: Fault, network: Network) -> str:
         return f"Check {check}. Until that is repaired, leave out {listed(fault.hosts, 50)}."
     if len(network.hosts) == 2:
         return (
-            f"Check {check} at both ends. A measurement with a third host would tell which end is at fault."
+            f"Check {check} at both ends. A measurement with a third node would tell which end is at fault."
         )
-    return f"No single host explains this, so look at the switches between the hosts. Check {check}."
+    return f"No single node explains this, so look at the switches between the nodes. Check {check}."
 
 
 def slow_cpu_finding(fault: Fault, network: Network) -> Finding:
@@ -204,7 +204,7 @@ def slow_cpu_finding(fault: Fault, network: Network) -> Finding:
         f"{percent(speed / typical)} of the typical speed",
         1 - speed / typical,
         f"In the best of its attempts at a fixed computation, the slowest rank did {rounded(speed)} million "
-        f"operations per second, and a typical host {rounded(typical)} million. In synchronous training on "
+        f"operations per second, and a typical node {rounded(typical)} million. In synchronous training on "
         "CPUs, all ranks wait for that rank. The curves do not show this, because their model only sleeps.",
         "Look for other processes (`top`), a CPU quota (`cpu.max` of the cgroup), a low clock frequency "
         "(`lscpu`) and ranks that are bound to the same core. Until that is repaired, leave out "
@@ -220,10 +220,10 @@ def slow_network_finding(network: Network) -> Finding:
         f"All links are slow: {bit_rate(rate)} instead of the expected {bit_rate(expected)}",
         1 - rate / expected,
         "The expected bandwidth is that of `--link-rate`, or else the speed that the ports report. No single "
-        f"host explains the difference. Each host sent with {counted(streams, 'rank')}.",
+        f"node explains the difference. Each node sent with {counted(streams, 'rank')}.",
         "Check that the job uses the right network (`tutti info`), and look for rate limits (`tc qdisc`, or "
         "those of your cloud). One rank may not fill a link of 25 Gbit/s or more, so start several on each "
-        "host. If the measured bandwidth is what you have ordered, state it with `--link-rate`.",
+        "node. If the measured bandwidth is what you have ordered, state it with `--link-rate`.",
     )
 
 
@@ -269,25 +269,25 @@ def faulty_links_finding(fault: Fault, network: Network) -> Finding:
     cost = 1 - rate / network.typical_rate
     evidence = (
         f"This shows on {counted(len(fault.links), 'link')}, counting each direction, of which {len(alone)} "
-        f"also ran alone. The rate is {bit_rate(rate)} and the latency {duration(latency)}; "
+        f"also ran alone. The bandwidth is {bit_rate(rate)} and the latency {duration(latency)}; "
         f"a typical link has {typical_rate} and {duration(typical_latency)}."
     )
     if fault.place == "shared uplink":
         crowded = median(link.crowded_rate for link in fault.links)
         cost = 1 - crowded / rate
-        title = f"{subject} {verb} too thin to share: pairs fall from {bit_rate(rate)} to {bit_rate(crowded)}"
+        title = f"{subject} {verb} too slow to share: pairs fall from {bit_rate(rate)} to {bit_rate(crowded)}"
         evidence = f"{len(fault.links)} links were slow only while certain other pairs were sending. " + (
             f"All pairs that cross an uplink get {bit_rate(fault.uplink_rate)} together."
             if fault.racks
-            else "The measured pairs do not tell which hosts share an uplink."
+            else "The measured pairs do not tell which nodes share an uplink."
         )
     elif fault.symptom == "loss":
         transfers = [transfer for link in fault.links for transfer in link.transfers]
         cost = max(cost, loss_of(transfers))
         title = f"{subject} {verb} lossy{way}: {100 * loss_of(transfers):.2g} % of the packets are lost"
         evidence += (
-            f" TCP retransmitted {counted(sum(each.lost for each in transfers), 'packet')} at half that rate "
-            "or less, where no queue overflows. One lost packet can stall a collective for 200 ms."
+            f" TCP retransmitted {counted(sum(each.lost for each in transfers), 'packet')} at half that "
+            "bandwidth or less, where no queue overflows. One lost packet can stall a collective for 200 ms."
         )
     elif fault.symptom == "stalls":
         lowest = min(transfer.rate for link in fault.links for transfer in link.transfers)
@@ -301,7 +301,7 @@ def faulty_links_finding(fault: Fault, network: Network) -> Finding:
             )
         evidence += " The cost applies while the transfers stall, and every rank of a job then waits."
     elif fault.symptom == "rate":
-        state = "thin" if fault.racks else "slow"
+        state = "a bottleneck" if fault.racks else "slow"
         title = f"{subject} {verb} {state}{way}: {bit_rate(rate)} instead of {typical_rate}"
         if fault.hosts:
             lowest, worst = min((rate_of_host(host, fault), host) for host in fault.hosts)
@@ -335,7 +335,7 @@ def heat_maps(network: Network) -> list[Matrix]:
     rates = {pair: link.crowded_rate if shows_rounds else link.rate for pair, link in links.items()}
     charts = [
         Matrix(
-            "Bandwidth between hosts",
+            "Bandwidth between nodes",
             unit,
             names,
             {pair: factor * rate for pair, rate in rates.items()},
@@ -345,11 +345,11 @@ def heat_maps(network: Network) -> list[Matrix]:
                 else "The best transfer of each pair. "
             )
             + "A dark row is a slow sender, and a dark column a slow receiver. White cells were not measured."
-            + (" The hosts are sorted by rack." if racks else ""),
+            + (" The nodes are sorted by rack." if racks else ""),
             marked,
         ),
         Matrix(
-            "Latency between hosts",
+            "Latency between nodes",
             "µs",
             names,
             {pair: link.latency_us for pair, link in links.items()},
@@ -360,9 +360,11 @@ def heat_maps(network: Network) -> list[Matrix]:
     ]
     if any(cause.fault.symptom == "loss" for cause in network.causes):
         losses = {pair: round(100 * link.loss, 1) for pair, link in links.items()}
-        caption = f"TCP's retransmissions at a low rate. From {100 * LOSSY:g} % on, a link counts as lossy."
+        caption = (
+            f"TCP's retransmissions under light load. From {100 * LOSSY:g} % on, a link counts as lossy."
+        )
         charts.append(
-            Matrix("Packet loss between hosts", "%", names, losses, caption, marked, is_high_bad=True)
+            Matrix("Packet loss between nodes", "%", names, losses, caption, marked, is_high_bad=True)
         )
     return charts
 
@@ -398,8 +400,8 @@ def hosts_table(network: Network) -> Table:
     hosts = [host for host in network.hosts if host in sent and host in received]
     shown = hosts if len(hosts) <= 8 else sorted(hosts, key=lambda host: min(rates(host)))[:8]
     return Table(
-        "Hosts" if shown is hosts else "The slowest hosts",
-        ["host", "sends at best", "receives at best", "median latency", "packet loss", "CPU speed"],
+        "Nodes" if shown is hosts else "The slowest nodes",
+        ["node", "sends at best", "receives at best", "median latency", "packet loss", "CPU speed"],
         [row(host) for host in shown],
     )
 
@@ -407,14 +409,14 @@ def hosts_table(network: Network) -> Table:
 def section_of(network: Network) -> Section:
     count = len(network.hosts)
     notes = [
-        f"{count:,} hosts, with {len({link.ends for link in network.links}):,} of "
+        f"{count:,} nodes, with {len({link.ends for link in network.links}):,} of "
         f"{counted(count * (count - 1) // 2, 'pair')} measured, from host memory. A typical link carries "
         f"{bit_rate(network.typical_rate)}, and the median latency is {duration(network.latency_us([]))}."
     ]
     if any(link.pause_us for link in network.links):
         notes.append(
             "The links were watched for seconds. To find rarer outages, run `tutti bench --links "
-            "--format csv --seconds 1800` on all hosts, and pass its output to `tutti report`."
+            "--format csv --seconds 1800` on all nodes, and pass its output to `tutti report`."
         )
     if expected := network.diagnosis.expected_rate:
         notes[0] += f" The expected bandwidth is {bit_rate(expected)}."
@@ -425,12 +427,13 @@ def section_of(network: Network) -> Section:
         )
     if is_crowded(network) and not any("uplink" in cause.fault.place for cause in network.causes):
         notes.append(
-            "Pairs are faster alone than together, and no racks explain that. The hosts may share "
+            "Pairs are faster alone than together, and no racks explain that. The nodes may share "
             "processors, as virtual machines do, or an overloaded switch."
         )
     if network.diagnosis.slow_rate < 0.9 * SLOW * network.typical_rate:
         notes.append(
-            f"The rates scatter, so only a link below {bit_rate(network.diagnosis.slow_rate)} counts as slow."
+            f"The bandwidths scatter, so only a link below {bit_rate(network.diagnosis.slow_rate)} counts "
+            "as slow."
         )
     return Section(f"Links: {network.name}", notes, [*heat_maps(network)], [hosts_table(network)])
 

@@ -184,7 +184,7 @@ def benchmark_of(name: str, preamble: Preamble, table: LogTable) -> Benchmark:
     ranks = preamble.ranks // max(len(preamble.groups), 1)
     place = f" on {counted(ranks, 'rank')}" if ranks else ""
     if 0 < ranks == len(preamble.hosts):
-        place += f" of {counted(len(set(preamble.hosts.values())), 'host')}"
+        place += f" of {counted(len(set(preamble.hosts.values())), 'node')}"
     return Benchmark(
         name,
         name,

@@ -518,7 +518,7 @@ def regrouping(trace: Trace) -> Finding | None:
         return None
     return Finding(
         trace.name,
-        f"Changes of members paused the training {how_often(lengths)}",
+        f"Changes of workers paused the training {how_often(lengths)}",
         cost,
         f"That is {duration(sum(lengths))} in all, between the last step of one generation and the first "
         "step of the next.",
@@ -586,7 +586,7 @@ def slow_link(trace: Trace) -> Finding | None:
     where = link_name(trace, slow, site)
     advice = (
         f"Check the {where}: negotiated speed (`ethtool`), errors, routes and other traffic, or leave that "
-        f"{'site' if site else 'host'} out."
+        f"{'site' if site else 'node'} out."
     )
     if not has_codec(trace):
         advice += " If the link must stay, `--codec int8` sends a quarter of the bytes."

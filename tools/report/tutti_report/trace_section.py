@@ -158,7 +158,7 @@ def traffic_table(trace: Trace) -> Table:
     rows = []
     for level, places in (
         ("sites", trace.sites),
-        ("hosts" if trace.places is trace.hosts else "ranks", trace.places),
+        ("nodes" if trace.places is trace.hosts else "ranks", trace.places),
     ):
         if sent := trace.bytes_between(places):
             least = trace.min_bytes_between(places)
@@ -199,7 +199,7 @@ def collectives_table(trace: Trace) -> Table:
 
 
 def section_of(trace: Trace) -> Section:
-    summary = f"{counted(trace.rank_count, 'rank')} on {counted(len(set(trace.hosts.values())), 'host')}"
+    summary = f"{counted(trace.rank_count, 'rank')} on {counted(len(set(trace.hosts.values())), 'node')}"
     if trace.rank_count < len(trace.ranks):
         summary = f"Up to {summary}, in {len(trace.ranks)} processes"
     section = Section(f"Trace: {trace.name}")

@@ -225,7 +225,7 @@ def read_options(description: str | None) -> argparse.Namespace:
         in_slurm_job = os.environ.get("SLURM_JOB_ID") and shutil.which("srun")
         options.launcher = "srun" if in_slurm_job and not options.hostfile else "mpirun"
     if options.output.is_dir():
-        raise Failure(f"cannot write '{options.output}': it is a folder")
+        raise Failure(f"cannot write '{options.output}': it is a directory")
     options.tutti = find_tutti(options.tutti)
     check_bench_options(options.bench)
     user_command.check_options(options)

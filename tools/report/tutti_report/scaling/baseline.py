@@ -46,10 +46,10 @@ def link_changes(new: Network, old: Network) -> Iterator[Change]:
     def rate_change(subject: str, before: float, now: float) -> Change:
         return Change(subject, bit_rate(before), bit_rate(now), before / now)
 
-    yield rate_change("the rate of a typical link", old.typical_rate, new.typical_rate)
+    yield rate_change("the bandwidth of a typical link", old.typical_rate, new.typical_rate)
     count = 1 << 30
     yield rate_change(
-        "the rate of the bottleneck",
+        "the bandwidth of the bottleneck",
         count / old.transfer_us(old.hosts, count),
         count / new.transfer_us(new.hosts, count),
     )
@@ -59,7 +59,7 @@ def link_changes(new: Network, old: Network) -> Iterator[Change]:
     if before and not before < now < NOISY_LATENCY * before:
         yield Change("the latency of the links", duration(before), duration(now), now / before)
     if len(new.hosts) < len(old.hosts):
-        yield Change("the number of hosts", str(len(old.hosts)), str(len(new.hosts)), math.inf)
+        yield Change("the number of nodes", str(len(old.hosts)), str(len(new.hosts)), math.inf)
     # Packet loss and single pairs do not show in the figures above.
     known = {(cause.fault.symptom, part) for cause in old.causes for part in parts_of(cause.fault)}
     for cause in new.causes:
@@ -126,7 +126,7 @@ def losses(run: ScalingRun, old: ScalingRun) -> Iterator[Change]:
         if (gap.job, gap.ranks) in measured or (gap.job == "links" and old.network) or gap.job == "start":
             yield Change(str(gap), "measured", "failed", math.inf)
     for host in sorted(set(run.lost_hosts) - set(old.lost_hosts)):
-        yield Change(f"the jobs with the host {host}", "measured", "lost", math.inf)
+        yield Change(f"the jobs with the node {host}", "measured", "lost", math.inf)
 
 
 def not_compared(run: ScalingRun, old: ScalingRun, earlier: dict[Case, Result]) -> list[str]:
@@ -162,7 +162,7 @@ def compare(run: ScalingRun, baseline: Baseline) -> Outcome:
     if not changes:
         raise InputError(
             f"'{run.name}' and the baseline '{old.name}' have no measurement in common; repeat the run with "
-            "the baseline's numbers of hosts and ranks, kinds and sizes"
+            "the baseline's numbers of nodes and ranks, kinds and sizes"
         )
     changes.sort(key=lambda change: -change.ratio)
     worse = [change for change in changes if change.ratio > 1 + baseline.tolerance]

@@ -45,7 +45,7 @@ def read_hostfile(path: Path) -> list[Host]:
         host.slots += int(slots)
         host.settings = "".join(f" {word}" for word in settings if word not in counts)
     if not hosts:
-        raise Failure(f"--hostfile '{path}' has no host; expected lines such as 'node1 slots=4'")
+        raise Failure(f"--hostfile '{path}' has no node; expected lines such as 'node1 slots=4'")
     return list(hosts.values())
 
 
@@ -94,7 +94,7 @@ class Cluster:
             self.hosts = read_allocation(runner)
         if self.hosts and options.ranks and max(options.ranks) > slots_of(self.hosts):
             raise Failure(
-                f"--ranks has {max(options.ranks)}, but the hosts have {slots_of(self.hosts)} slots"
+                f"--ranks has {max(options.ranks)}, but the nodes have {slots_of(self.hosts)} slots"
             )
 
     def rank_counts(self) -> list[int]:
@@ -119,7 +119,7 @@ class Cluster:
         if not hosts:
             return [*start, *more]
         if ranks > slots_of(hosts):
-            raise Failure(f"the remaining hosts have only {slots_of(hosts)} slots")
+            raise Failure(f"the remaining nodes have only {slots_of(hosts)} slots")
         if os.path.basename(launcher[0]) == "srun":
             return [
                 *start,

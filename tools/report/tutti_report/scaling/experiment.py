@@ -109,7 +109,7 @@ class Experiment:
                     )
                 if hosts and len(ranks_by_host(info)) != len(hosts):
                     raise result._replace(output=layout_text(info)).failure(
-                        f"should have used {counted(len(hosts), 'host')}. Check that each host is listed "
+                        f"should have used {counted(len(hosts), 'node')}. Check that each node is listed "
                         "under one name, and has a host name of its own"
                     )
             self.infos[ranks] = info

@@ -125,7 +125,7 @@ def slow_collective(run: ScalingRun) -> Iterator[Finding]:
             evidence.append(f"The stage inside a node needs about {duration(inside)}.")
         if run.network and not run.network.causes and is_crowded(run.network):
             evidence.append(
-                "Pairs, too, are slower together than alone: the hosts may share processors or a switch."
+                "Pairs, too, are slower together than alone: the nodes may share processors or a switch."
             )
     if last.library_time:
         evidence.append(f"{run.library} takes {duration(last.library_time)}.")
@@ -136,7 +136,7 @@ def slow_collective(run: ScalingRun) -> Iterator[Finding]:
         f"{run.collective.capitalize()} on {last.case.shape} {worst.title}",
         worst.cost,
         " ".join(evidence),
-        "Check that each rank has a core of its own, and that nothing else runs on the hosts. On the same "
+        "Check that each rank has a core of its own, and that nothing else runs on the nodes. On the same "
         f"ranks, `tutti info` shows the transport, and `tutti explain --bytes {last.case.size:.0f}` the "
         "algorithm.",
     )
@@ -172,7 +172,7 @@ def symptoms(run: ScalingRun, network: Network, cause: Cause) -> Iterator[str]:
 def lost_hosts_finding(run: ScalingRun, gaps: Sequence[Gap]) -> Finding:
     """The gaps have the same Loss and the same partner."""
     names = list(dict.fromkeys(gap.hosts[0] for gap in gaps))
-    hosts = f"host{'s' if len(names) > 1 else ''} {listed(names)}"
+    hosts = f"node{'s' if len(names) > 1 else ''} {listed(names)}"
     partner = "".join(gaps[0].hosts[1:2])
     firewall = (
         "If a firewall is in between, open the ports of your launcher and MPI library, and a range of ports "
@@ -183,30 +183,30 @@ def lost_hosts_finding(run: ScalingRun, gaps: Sequence[Gap]) -> Finding:
             where = f"between {partner} and the {hosts}" if partner else f"on the way to the {hosts}"
             title = f"Small messages pass, but large messages hang {where}: the MTU does not fit"
             advice = (
-                "Compare the MTU of the hosts (`ip link`) with that of the switch ports and tunnels between "
+                "Compare the MTU of the nodes (`ip link`) with that of the switch ports and tunnels between "
                 f"them. With jumbo frames, `ping -M do -s 8972 {names[0]}` must get an answer."
             )
         case "unreachable":
-            title = f"Other hosts cannot communicate with the {hosts}"
+            title = f"Other nodes cannot communicate with the {hosts}"
             advice = f"Check the firewall (`nft list ruleset`) and the routes of {listed(names)}. {firewall}"
         case "pair":
-            title = f"Host {partner} and {hosts} cannot communicate with each other"
+            title = f"Node {partner} and {hosts} cannot communicate with each other"
             advice = (
-                f"Check the routes and the filters of both hosts, and the switches between them. {firewall}"
+                f"Check the routes and the filters of both nodes, and the switches between them. {firewall}"
             )
         case "network":
-            title = "No two of the tested hosts can communicate"
+            title = "No two of the tested nodes can communicate"
             advice = (
-                "Check the firewalls of all hosts (`nft list ruleset`), and that MPI uses a network that "
+                "Check the firewalls of all nodes (`nft list ruleset`), and that MPI uses a network that "
                 f"connects them (for Open MPI, `--mca btl_tcp_if_include`). {firewall} If the links have "
                 "less than 1 Mbit/s, raise `TUTTI_TIMEOUT`."
             )
         case "launcher":
-            title = f"The launcher on {partner} cannot start tutti on any other host"
+            title = f"The launcher on {partner} cannot start tutti on any other node"
             advice = (
-                f"Check that {partner} can log in to the other hosts, that they have tutti in the same path, "
+                f"Check that {partner} can log in to the other nodes, that they have tutti in the same path, "
                 f"and that they can connect back to {partner}. {firewall} To test {partner}, repeat the run "
-                "from another host. If a start takes longer than 15 s, raise `TUTTI_TIMEOUT`."
+                "from another node. If a start takes longer than 15 s, raise `TUTTI_TIMEOUT`."
             )
         case _:
             title = f"The launcher cannot start tutti on the {hosts}"
@@ -261,7 +261,7 @@ def poor_scaling(run: ScalingRun, workload: Workload) -> Iterator[Finding]:
     base = workload.base.case.shape
     evidence = (
         f"On {result.case.shape}, the throughput is {rounded(workload.speedup(result))} times that on "
-        f"{counted(base.hosts, 'host') if base.hosts < result.case.shape.hosts else base}."
+        f"{counted(base.hosts, 'node') if base.hosts < result.case.shape.hosts else base}."
     )
     if result.case.variant == "dense" and result.rows[0].compute_time:
         cause, advice = cause_and_cure(run, workload, result)
@@ -312,7 +312,7 @@ def links_clause(run: ScalingRun) -> str:
     network = run.network
     if not network:
         if run.results and all(each.case.shape.hosts == 1 for each in run.results):
-            return "Only one host was measured, so the network is not judged"
+            return "Only one node was measured, so the network is not judged"
         return "The links were not measured, so their health and their limit are unknown"
     if network.causes:
         others = len(network.causes) - 1
@@ -320,9 +320,9 @@ def links_clause(run: ScalingRun) -> str:
         return network.causes[0].finding.title + more
     figures = f"{bit_rate(network.typical_rate)}, {duration(network.latency_us(network.hosts))}"
     if len(network.hosts) == 2:
-        return f"The link between the 2 hosts works ({figures}), but has no other to be compared with"
+        return f"The link between the 2 nodes works ({figures}), but has no other to be compared with"
     caveat = ", though slower when all are busy" if is_crowded(network) else ""
-    return f"The links of {len(network.hosts):,} hosts are healthy ({figures}){caveat}"
+    return f"The links of {len(network.hosts):,} nodes are healthy ({figures}){caveat}"
 
 
 def collective_clause(run: ScalingRun, sweep: Sweep) -> str:
@@ -350,7 +350,7 @@ def workload_clause(workload: Workload) -> str:
         for result in (results[0], recommended(results))
     }
     figures = listed(f"{share} ({variant})" if variant else share for variant, share in shares.items())
-    end = counted(shape.hosts, "host") if shape.hosts > workload.shapes[0].hosts else shape
+    end = counted(shape.hosts, "node") if shape.hosts > workload.shapes[0].hosts else shape
     base = workload.base.case
     if base.shape.hosts > 1 or base.variant not in ("", "dense"):
         figures += f", relative to {base.variant or 'the command'} on {base.shape}"
@@ -392,7 +392,7 @@ def sites_setting(run: ScalingRun) -> Iterator[Setting]:
         ]
         yield Setting(
             run.name,
-            f"Declare the {len(cases)} groups of hosts as sites, so that each value crosses their uplinks "
+            f"Declare the {len(cases)} groups of nodes as sites, so that each value crosses their uplinks "
             "only once. Put these lines into the script that starts each rank.",
             ['case "$(hostname)" in', *cases, "esac"],
         )
@@ -493,7 +493,7 @@ def tuning_setting(run: ScalingRun) -> Iterator[Setting]:
     yield Setting(
         run.name,
         f"Tune the choice of algorithms: on {shape}, {fast.case.variant} is {slow.time / fast.time:.1f} "
-        f"times as fast at {size(slow.case.size)} as the selected algorithm. Later jobs with the same hosts "
+        f"times as fast at {size(slow.case.size)} as the selected algorithm. Later jobs with the same nodes "
         "and ranks use the result.",
         [f"{launcher} -n {shape.ranks} tutti tune --collective {run.collective} -e {largest:.0f}"],
     )

@@ -108,7 +108,7 @@ class Search:
             if warning := re.search(f".*{OWN_CONNECTIONS_FAIL}.*", self.probe(hosts).output):
                 self.runner.progress.print(warning[0])
             return []
-        self.runner.progress.print("A test job has failed; searching for the hosts that cannot take part.")
+        self.runner.progress.print("A test job has failed; searching for the nodes that cannot take part.")
         # Two more hosts can show that the launcher itself works.
         probed = self.cluster.hosts[: len(hosts) + 2]
         if silent := self.silent_hosts(probed):
@@ -128,7 +128,7 @@ class Search:
         )
         if result.timed_out and time.monotonic() >= self.deadline:
             raise Failure(
-                "a test job hangs or fails, and --time-budget has ended the search for the faulty host"
+                "a test job hangs or fails, and --time-budget has ended the search for the faulty node"
             )
         return result
 
@@ -239,12 +239,12 @@ class Search:
                 evidence += f" With {control.name}, {healthy.name} communicates, but {faulty.name} does not."
                 return [LostHost(faulty.name, "mtu" if is_mtu else "unreachable", evidence)]
             if of_first != Outcome.FAILS:
-                evidence += f" Both hosts communicate with {control.name}."
+                evidence += f" Both nodes communicate with {control.name}."
                 break
         else:
             if controls:
                 loss: Loss = "mtu" if is_mtu else "network"
-                evidence += f" Neither host communicates with {listed(host.name for host in controls)}."
+                evidence += f" Neither node communicates with {listed(host.name for host in controls)}."
                 others = [host for host in self.cluster.hosts if host is not first]
                 return [LostHost(host.name, loss, evidence, first.name) for host in others]
         return [LostHost(second.name, "mtu" if is_mtu else "pair", evidence, first.name)]

@@ -49,7 +49,7 @@ class Shape:
     def __str__(self) -> str:
         if self.hosts == 1:
             return counted(self.ranks, "rank")
-        return f"{self.hosts:,} hosts" + (f" ({self.ranks:,} ranks)" if self.ranks != self.hosts else "")
+        return f"{self.hosts:,} nodes" + (f" ({self.ranks:,} ranks)" if self.ranks != self.hosts else "")
 
 
 @dataclass(frozen=True)
@@ -325,7 +325,7 @@ def row_of(record: Record) -> Row | Gap:
     variant = record["variant"]
     hosts = tuple(place.partition("=")[0] for place in record["hosts"].split(";") if place)
     if kind == "lost" and not hosts:
-        raise ValueError("hosts is empty; expected the name of the lost host")
+        raise ValueError("hosts is empty; expected the name of the lost node")
     if kind in GAPS:
         return Gap(kind, variant.strip(), int(optional_number(record, "ranks") or 0), hosts, record["note"])
     if kind not in (BENCH, *WORKLOADS):

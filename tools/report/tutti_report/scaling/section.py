@@ -52,10 +52,10 @@ class Axis:
 
     def __init__(self, shapes: Iterable[Shape]) -> None:
         self.shapes = axis_of(shapes)
-        self.label = "hosts" if len({shape.hosts for shape in self.shapes}) > 1 else "ranks"
+        self.label = "nodes" if len({shape.hosts for shape in self.shapes}) > 1 else "ranks"
 
     def x(self, shape: Shape) -> int:
-        return shape.hosts if self.label == "hosts" else shape.ranks
+        return shape.hosts if self.label == "nodes" else shape.ranks
 
     def points(self, values: dict[Shape, float]) -> list[tuple[float, float]]:
         return [(self.x(shape), values[shape]) for shape in self.shapes if values.get(shape)]
@@ -146,7 +146,7 @@ def shape_chart(run: ScalingRun, shape: Shape, others: Sequence[Benchmark]) -> L
         )
         for curve in times
     ]
-    title = f"1 host ({shape})" if shape.hosts == 1 else str(shape)
+    title = f"1 node ({shape})" if shape.hosts == 1 else str(shape)
     return bandwidth_chart(run, title, curves, others, above_limit_caption(sweep, times))
 
 
@@ -199,7 +199,7 @@ def summary_table(run: ScalingRun) -> Table:
             ]
         )
     header = ["smallest message", "large sizes", "their bus bandwidth", "share of the limit", run.library]
-    return table_of("Summary", ["hosts", "ranks", *header], rows)
+    return table_of("Summary", ["nodes", "ranks", *header], rows)
 
 
 def sizes_table(run: ScalingRun) -> Table:
@@ -211,7 +211,7 @@ def sizes_table(run: ScalingRun) -> Table:
             rows.append(
                 [*shape_cells(shape), size(count), *(cells.get((each, count), UNKNOWN) for each in labels)]
             )
-    return table_of("Median times of all sizes", ["hosts", "ranks", "size", *labels], rows)
+    return table_of("Median times of all sizes", ["nodes", "ranks", "size", *labels], rows)
 
 
 def collective_sections(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Iterator[Section]:
@@ -229,20 +229,21 @@ def collective_sections(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Ite
     overview.notes.append("“Selected” is tutti with its own choice of an algorithm for each size.")
     if any(sweep[-1].limit for shape, sweep in sweeps.items() if shape.hosts > 1):
         overview.notes.append(
-            "Between hosts, the limit is the time that the minimum of bytes needs on the measured links, "
-            "plus their latency for the fewest rounds. The limit leaves out the stage inside each host."
+            "Between nodes, the limit is a lower bound on the time: the transfer of the fewest possible "
+            "bytes over the measured links, plus their latency for the fewest possible rounds. The limit "
+            "leaves out the stage inside each node."
         )
         if run.device != "cpu":
             overview.notes.append("The links were measured from host memory; GPUs may have faster paths.")
     if any(sweep[-1].limit for shape, sweep in sweeps.items() if shape.hosts == 1):
-        overview.notes.append("On one host, the limit is the time in which the memory can move the data.")
+        overview.notes.append("On one node, the limit is the time in which the memory can move the data.")
     if len(compared) > 1 or unmatched:
         curves = [
             bandwidth_curve(run, sweeps[shape], str(shape), color) for color, shape in enumerate(compared)
         ]
         caption = "The selected algorithm: medians, with the range of the repeats."
         if largest.ranks > largest.hosts > 1:
-            caption += " Bus bandwidth counts ranks, so on few hosts it can exceed the rate of a link."
+            caption += " Bus bandwidth counts ranks, so on few nodes it can exceed the bandwidth of a link."
         overview.charts.append(bandwidth_chart(run, "Bus bandwidth against size", curves, unmatched, caption))
     overview.charts += share_chart(run, compared)
     details = [
@@ -264,7 +265,7 @@ def color_of(variant: str) -> int:
 
 
 def workload_table(workload: Workload) -> Table:
-    header = ["hosts", "ranks"]
+    header = ["nodes", "ranks"]
     for variant in workload.variants:
         header += [f"{variant}: step", "efficiency"] if variant else ["time", "efficiency"]
     rows = []
@@ -284,7 +285,7 @@ def workload_section(workload: Workload) -> Section:
     notes = [
         f"{'A synthetic model' if workload.is_training else 'The command'} with {workload.description}.",
         f"{'The work of each rank' if workload.kind.endswith('weak') else 'The total work'} is constant.",
-        f"The baseline is {counted(base.ranks, 'rank')} on {counted(base.hosts, 'host')}.",
+        f"The baseline is {counted(base.ranks, 'rank')} on {counted(base.hosts, 'node')}.",
     ]
     speedups = []
     efficiencies = []
@@ -397,7 +398,7 @@ def sections_of(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Iterator[Se
     about = Section("About the run", [f"{key}: `{text}`" for key, text in run.comments.items() if text])
     if run.gaps:
         rows = [[gap.hosts[0] if gap.kind == "lost" else str(gap), gap.kind, gap.reason] for gap in run.gaps]
-        about.tables.append(Table("What was not measured", ["job or host", "outcome", "reason"], rows))
+        about.tables.append(Table("What was not measured", ["job or node", "outcome", "reason"], rows))
     if about.notes or about.tables:
         yield about
 

@@ -34,7 +34,7 @@ def local_slots(options: argparse.Namespace, runner: Runner) -> int:
         return len(os.sched_getaffinity(0))
     cuda = json_in(runner.run([options.tutti, "info", "--json"], timeout=120).require_success())["CUDA"]
     if not cuda["devices"]:
-        raise Failure(f"--device cuda: this machine has no GPU ({cuda['reason']}); give a --hostfile")
+        raise Failure(f"--device cuda: this node has no GPU ({cuda['reason']}); give a --hostfile")
     return cuda["devices"]
 
 
@@ -42,7 +42,7 @@ def announcement(
     options: argparse.Namespace, cluster: Cluster, jobs: Sequence[Job], timetable: Timetable, elapsed: float
 ) -> str:
     counts = cluster.rank_counts()
-    hosts = f" of {counted(len(cluster.hosts_for(counts[-1])), 'host')}" if cluster.hosts else ""
+    hosts = f" of {counted(len(cluster.hosts_for(counts[-1])), 'node')}" if cluster.hosts else ""
     lines = [f"{counted(len(jobs), 'job')} on {', '.join(map(str, counts))} ranks{hosts}."]
     programs = {job.program for job in jobs}
     if "train" in programs:
@@ -102,7 +102,7 @@ class Sweep:
         if not self.planned():
             if self.lost:
                 return
-            raise Failure("there is nothing to measure: links need two hosts, and a collective two ranks")
+            raise Failure("there is nothing to measure: links need two nodes, and a collective two ranks")
         jobs, elapsed = self.remaining(), time.monotonic() - begin
         present = len(self.planned()) - len(jobs)
         timetable = Timetable(jobs, self.experiment.start_seconds, budget and budget - elapsed)
@@ -267,7 +267,7 @@ def main() -> int:
         has_results = results.rows or results.links_path.exists()
         if (has_results or results.gaps) and not options.no_report and write_report(experiment):
             return EXIT_WORSE
-    if missing := [*(f"the host {name}" for name in sweep.lost), *sweep.failed]:
+    if missing := [*(f"the node {name}" for name in sweep.lost), *sweep.failed]:
         raise Failure(
             "these have failed, for the reasons above; the same command tries them again:"
             + "".join(f"\n  {item}" for item in missing)
