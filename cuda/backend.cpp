@@ -61,7 +61,7 @@ std::string_view why_nccl_is_ruled_out(const BackendContext& communicator) {
   const collectives::Topology& topology = communicator.topology();
   // NCCL needs seconds to start, which every change of members would repeat.
   if (communicator.runtime().is_generation)
-    return "NCCL does not connect the members of an elastic run; make each node or site one member";
+    return "NCCL does not connect the workers of an elastic run; make each node or site one worker";
   if (topology.sites > 1)
     return "NCCL does not connect sites; with a codec, only the compressed sums of the sites take this path";
   if (topology.nodes() > 1 && communicator.runtime().is_encrypted)
@@ -222,7 +222,7 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
   }
 
   void warn_of_host_memory() const {
-    warn_once("without NCCL, GPU buffers are copied to host memory and sent as messages: {}", no_nccl_);
+    warn_once("without NCCL, GPU buffers are copied to host memory and sent by MPI or TCP: {}", no_nccl_);
   }
 
   /// Where tutti avoids NCCL on purpose, only calls that send many uncompressed values deserve the warning.
@@ -231,7 +231,7 @@ class CommunicatorDevices final : public collectives::DeviceBackend,
       return;
     if (!group_) return warn_of_host_memory();
     warn_once(
-        "GPU buffers are copied to host memory and sent as messages, because a delayed exchange and the "
+        "GPU buffers are copied to host memory and sent by MPI or TCP, because a delayed exchange and the "
         "algorithm 'mpi' avoid NCCL, which would wait for a late rank. With a codec on several nodes, each "
         "node still adds with NCCL; on one node, omit the delay");
   }

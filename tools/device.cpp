@@ -16,7 +16,7 @@ namespace tutti::tools {
 namespace {
 
 [[noreturn]] void throw_no_device(const std::string& process, const std::string& reason) {
-  base::fail<NoDevice>("--device cuda: {} has no device: {}; tutti info shows the devices of each machine",
+  base::fail<NoDevice>("--device cuda: {} has no device: {}; tutti info shows the devices of each node",
                        process, reason);
 }
 

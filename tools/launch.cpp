@@ -234,7 +234,7 @@ Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic, s
     if (launcher.kind == Launcher::Kind::tutti) prctl(PR_SET_PDEATHSIG, SIGTERM);
     if (factor) {
       const std::int64_t product = std::int64_t{std::max(*ranks, 1)} * factor();
-      base::require(product <= 4096, "these options ask for {} ranks on this machine; expected at most 4096",
+      base::require(product <= 4096, "these options ask for {} ranks on this node; expected at most 4096",
                     product);
       *ranks = static_cast<Rank>(product);
     }

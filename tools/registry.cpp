@@ -40,7 +40,7 @@ class AuditLog {
  public:
   /// Throws SystemError.
   explicit AuditLog(std::string path) : path_(std::move(path)), file_(path_, std::ios::app) {
-    if (!file_) base::fail<SystemError>("cannot write '{}': check the permissions of its folder", path_);
+    if (!file_) base::fail<SystemError>("cannot write '{}': check the permissions of its directory", path_);
   }
 
   void line(const std::string& text) {

@@ -38,7 +38,7 @@ const char* word_for(RunStatus::State state) {
 std::shared_ptr<Store> open_existing_store(const std::string& location) {
   if (location.find("://") != std::string::npos) return open_store(location);
   base::require(std::filesystem::is_directory(location),
-                "there is no folder '{}'; expected the store of an elastic run, or the --output-dir of "
+                "there is no directory '{}'; expected the store of an elastic run, or the --output-dir of "
                 "tutti train --elastic",
                 location);
   const std::string of_trainer = location + "/members";

@@ -353,7 +353,8 @@ std::string table_of_links(const std::vector<LinkRound>& rounds, const std::map<
   std::size_t width = 6;
   for (const auto& [node, facts] : nodes) width = std::max(width, facts.name.size());
   std::string text = fmt::format(
-      "# Links between {} hosts: {} of {} pairs. Rates are in Mbit/s; the first three figures are medians.\n"
+      "# Links between {} nodes: {} of {} pairs. Bandwidths are in Mbit/s; the first three figures are "
+      "medians.\n"
       "{:<{}}      sends   receives  latency (us)  loss (%)  pause (ms)  CPU (Mop/s)    slowest\n",
       nodes.size(), results.size() / 2, nodes.size() * (nodes.size() - 1) / 2, "# host", width);
   for (const auto& [node, facts] : nodes) {
@@ -391,7 +392,7 @@ std::vector<LinkRound> measure_links(const std::vector<Rank>& ranks_of_nodes, Se
 std::string report_links(Communicator& world, const base::Clock& clock, const LinkOptions& options) {
   const collectives::Topology& topology = collectives::state_of(world).topology();
   base::require(topology.nodes() > 1,
-                "--links measures between hosts, but all ranks are on one host; start ranks on at least two");
+                "--links measures between nodes, but all ranks are on one node; start ranks on at least two");
   // Of the remaining time, heartbeats get two thirds and the processors one third.
   const Seconds budget = 0.7 * options.budget;
   Seconds previous = clock.now();

@@ -418,9 +418,10 @@ void check_limit(Communicator& world, const Options& options) {
   if (collectives::state_of(world).shm_group() == nullptr) {
     base::require(world.node_count() > 1,
                   "--limit needs shared memory or several nodes, but this job has neither; check TUTTI_SHM");
-    base::require(link_rate(world, options.wire_bytes_per_second).seconds_per_byte > 0,
-                  "--limit: these ranks share no memory, and the rate of the network is unknown; set it, for "
-                  "example with --link-rate 1gbit");
+    base::require(
+        link_rate(world, options.wire_bytes_per_second).seconds_per_byte > 0,
+        "--limit: these ranks share no memory, and the bandwidth of the network is unknown; set it, for "
+        "example with --link-rate 1gbit");
     return;
   }
   base::require(options.collective == Collective::allreduce,

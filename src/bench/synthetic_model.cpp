@@ -130,7 +130,7 @@ class SyntheticModel {
       if (dot_product > 0 && error < tolerance()) return;
       base::fail<SystemError>(
           "the synthetic model is wrong: it is {:.3g} % away from where the average gradient leads; check "
-          "these hosts with tutti bench --check",
+          "these nodes with tutti bench --check",
           100 * error);
     });
   }

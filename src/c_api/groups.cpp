@@ -163,7 +163,7 @@ tutti_result_t tutti_membership_create(const tutti_membership_config_t* config,
   return guard(__func__, membership, [&] {
     const tutti_membership_config_t given = read_struct(config, "config");
     base::require(given.store != nullptr,
-                  "`config` needs a `store`: a shared folder, or etcd://HOST:PORT/PREFIX");
+                  "`config` needs a `store`: a shared directory, or etcd://HOST:PORT/PREFIX");
     MembershipOptions options{.max_ranks = given.max_ranks,
                               .identity = or_empty(given.identity),
                               .timeout = given.timeout,

@@ -147,7 +147,7 @@ def test_info_names_the_levels_and_their_owners():
         (
             (1, 1, 2),
             ("east", "west", "west"),
-            "TUTTI_SITE is 'west' on rank 1, but 'east' on rank 0, and both are on the host h1",
+            "TUTTI_SITE is 'west' on rank 1, but 'east' on rank 0, and both are on the node h1",
         ),
     ],
 )

@@ -113,8 +113,8 @@ CASES = [
         "bench --collective broadcast -b 125K -e 125K -n 2 --emulate-link 1gbit --limit --format csv",
         ",,1024.000,0,,128000,128000$",
     ),
-    refused(2, "bench --limit --link-rate slow", "--link-rate='slow': expected a rate"),
-    refused(2, "bench --emulate-link fast", "--emulate-link='fast': expected a rate"),
+    refused(2, "bench --limit --link-rate slow", "--link-rate='slow': expected a bandwidth"),
+    refused(2, "bench --emulate-link fast", "--emulate-link='fast': expected a bandwidth"),
     refused(2, "bench --emulate-link 1gbit --compare mpi", "cannot be used with --emulate-link", mpi=True),
     refused(
         2,

@@ -516,7 +516,7 @@ def test_divergence_ends_all_ranks(tmp_path):
         (("--layout", "tensor"), {}, "cannot be used with --layout tensor"),
         (("--device", "cuda"), {"CUDA_VISIBLE_DEVICES": ""}, "has no device: "),
         (("--output-dir", ""), {}, "needs an --output-dir"),
-        (("--overwrite",), {}, "remove the folder run first"),
+        (("--overwrite",), {}, "remove the directory run first"),
         (("--resume", "other"), {}, "always continues the run in its --output-dir"),
         (("--shards", 2, "--min-ranks", 3), {}, "work for at most 2 ranks"),
         (("--elastic=off", "--min-ranks", 2), {}, "need --elastic"),

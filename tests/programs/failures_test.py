@@ -218,7 +218,7 @@ def test_a_lock_that_is_never_released_outlasts_a_lease_and_a_copy_of_the_folder
             timeout=300,
         )
         assert time.monotonic() - begin > lease_seconds
-        assert "copy the folder" in output and "timeout" not in output, output
+        assert "copy the directory" in output and "timeout" not in output, output
         shutil.copytree("run", "copy")
         assert first_steps(tutti("train --steps 9 --resume copy --output-dir copy", ranks=2)) == [5]
 

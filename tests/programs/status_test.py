@@ -62,7 +62,7 @@ def test_a_complete_run_and_no_run(tmp_path):
     assert result.returncode == 0 and result.stdout.startswith("complete after step 5 (run ")
 
     (tmp_path / "empty").mkdir()
-    for name, reason in {"empty": "no elastic run has used", "missing": "there is no folder"}.items():
+    for name, reason in {"empty": "no elastic run has used", "missing": "there is no directory"}.items():
         result = status(tmp_path / name)
         assert result.returncode == 2 and reason in result.stderr
     assert not any((tmp_path / "empty").iterdir()) and not (tmp_path / "missing").exists()

@@ -369,7 +369,7 @@ def test_the_mpi_requests_of_a_program_advance_in_a_monitored_barrier(level, tmp
         (
             [{0, 1}, {0, 1}],
             2,
-            "the 2 ranks of this host compute with 2 threads each, but share 2 processors; "
+            "the 2 ranks of this node compute with 2 threads each, but share 2 processors; "
             "set OMP_NUM_THREADS=1",
         ),
         ([{0}, {0}], 1, "bound to one core.*--bind-to none"),

@@ -65,7 +65,7 @@ def test_the_ranks_of_a_site_stay_together_through_accumulation_overflows_and_un
 
 def test_a_member_of_an_elastic_run_is_always_one_replica(tmp_path):
     def body(_):
-        with pytest.raises(ValueError, match="each member is a replica"):
+        with pytest.raises(ValueError, match="each worker is a replica"):
             synchronize(model := create(), adam(model), "local:replica=node", across=Membership(tmp_path))
 
     run_ranks(1, body)

@@ -104,7 +104,7 @@ std::shared_ptr<const std::string_view> map_file(const std::string& path) {
   };
 
   std::error_code ignored;
-  require(!std::filesystem::is_directory(path, ignored), "'{}' is a folder, not a file", path);
+  require(!std::filesystem::is_directory(path, ignored), "'{}' is a directory, not a file", path);
   const int file = open(path.c_str(), O_RDONLY | O_CLOEXEC);
   if (file < 0) fail<InvalidArgument>("cannot open '{}': {}", path, errno_text(errno));
   const auto mapped = std::make_shared<MappedFile>();
@@ -142,10 +142,10 @@ std::vector<std::filesystem::directory_entry> list_folder(const std::filesystem:
 
 void require_writable(const std::string& path) {
   std::error_code error;
-  if (std::filesystem::is_directory(path, error)) fail<SystemError>("'{}' is a folder, not a file", path);
+  if (std::filesystem::is_directory(path, error)) fail<SystemError>("'{}' is a directory, not a file", path);
   const std::filesystem::path folder = std::filesystem::absolute(path).parent_path();
   std::filesystem::create_directories(folder, error);
-  if (error) fail<SystemError>("cannot create the folder '{}': {}", folder.string(), error.message());
+  if (error) fail<SystemError>("cannot create the directory '{}': {}", folder.string(), error.message());
   const std::string trial = fmt::format("{}.{}.{}.trial", path, host_name(), process_id());
   write_atomically(trial, {std::as_bytes(std::span("trial"))});
   std::filesystem::remove(trial, error);

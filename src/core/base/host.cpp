@@ -177,7 +177,7 @@ int installed_processors() {
 
 std::string Memory::text() const {
   return fmt::format("{} {}, {} available", text_of_bytes(static_cast<double>(limit)),
-                     group.empty() ? "of this machine" : "by control group " + group,
+                     group.empty() ? "of this node" : "by control group " + group,
                      text_of_bytes(static_cast<double>(available)));
 }
 

@@ -105,7 +105,7 @@ double parse_rate(std::string_view text, std::string_view what) {
   if (unit == "mbit") bits = 1e6;
   if (unit == "gbit") bits = 1e9;
   require(error == std::errc() && bits > 0 && value > 0 && value < 1e6,
-          "{}='{}': expected a rate such as 100mbit, 1gbit or 2.5gbit", what, text);
+          "{}='{}': expected a bandwidth such as 100mbit, 1gbit or 2.5gbit", what, text);
   return value * bits / 8;
 }
 

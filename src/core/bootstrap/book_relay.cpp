@@ -96,7 +96,7 @@ net::AddressBook BookRelay::finish() && {
     begin = end + 1;
   }
   base::require(std::ssize(book.contacts) == participant_.size,
-                "rank 0 has sent {} addresses for {} ranks; use the same version of tutti on all hosts",
+                "rank 0 has sent {} addresses for {} ranks; use the same version of tutti on all nodes",
                 book.contacts.size(), participant_.size);
   return book;
 }

@@ -220,13 +220,13 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
         "{} has started this process as rank {} of a job, but {}{}", launcher.name, launcher.rank,
         missing.reason,
         launcher.size
-            ? "\nTo use TCP instead, set MASTER_ADDR to the host of rank 0 and MASTER_PORT to a free port"
+            ? "\nTo use TCP instead, set MASTER_ADDR to the node of rank 0 and MASTER_PORT to a free port"
             : "");
   const Seconds timeout = options.arrival_timeout > Seconds(0) ? options.arrival_timeout : options.timeout;
   std::unique_ptr<Job> job = start_tcp_job(launcher, timeout, options.on_wait);
   // Within a host, ranks use shared memory anyway.
   if (missing.is_unexpected && job->rank() == 0 && !job->has_one_node())
-    job->make_log()(base::Level::warning, "messages between hosts use TCP: {} has started this job, but {}",
+    job->make_log()(base::Level::warning, "messages between nodes use TCP: {} has started this job, but {}",
                     launcher.name, missing.reason);
   return job;
 }

@@ -33,7 +33,7 @@ inline constexpr Seconds own_connection_limit{5};
 
 /// The diagnosis if the first long message of a job times out. A scaling run looks for these words.
 inline constexpr std::string_view large_messages_hang =
-    "small messages pass, but large messages hang; check that the MTU of all hosts fits the switches and "
+    "small messages pass, but large messages hang; check that the MTU of all nodes fits the switches and "
     "tunnels between them";
 
 /// Cost of a message between two nodes, measured while several nodes send at the same time.

@@ -309,7 +309,7 @@ class MpiJob final : public Job {
       throw base::AgreedError("TUTTI_SECRET_FILE needs TCP connections between the ranks, but " + problem);
     if (rank_ == 0)
       log(base::Level::warning,
-          "cannot connect the ranks by TCP, {}; so only MPI can notice a lost rank, and it sends all "
+          "cannot connect the ranks by TCP, {}; so only MPI can detect a lost rank, and it sends all "
           "messages. "
           "TUTTI_PORTS and TUTTI_INTERFACE choose ports and network",
           problem);
@@ -485,7 +485,7 @@ class MpiJob final : public Job {
     if (!pass_around(leaders, 1))
       throw TimeoutError(
           fmt::format("{} cannot exchange a message with its neighbors by MPI; check the "
-                      "firewalls and the routes between the hosts",
+                      "firewalls and the routes between the nodes",
                       base::host_name()));
     if (!pass_around(leaders, probe_bytes))
       throw TimeoutError(fmt::format("on {}, {}", base::host_name(), large_messages_hang));
@@ -521,10 +521,10 @@ class MpiJob final : public Job {
     barrier_unless([&] {
       if (!report_time || clock.now() < start + *report_time) return false;
       const std::string text = fmt::format(
-          "{} has waited for {} s for the other processes of this job: {}the hosts may not reach each "
+          "{} has waited for {} s for the other processes of this job: {}the nodes may not reach each "
           "other by MPI. Name a network that connects them, such as `mpirun --mca btl_tcp_if_include "
           "10.0.0.0/24`, or exclude the others, such as `--mca btl_tcp_if_exclude lo,docker0`. The "
-          "networks of this host are: {}",
+          "networks of this node are: {}",
           base::host_name(), report_time->count(),
           initialized_here_ ? "" : "some may not have created their tutti::Session yet, or ",
           net::describe_networks());

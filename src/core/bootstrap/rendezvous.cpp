@@ -438,7 +438,7 @@ class RendezvousClient {
   void start_relay(const std::string& token) {
     base::require(
         net::is_token(token) && (relay_ || listener_),
-        "rank 0 has sent a malformed or premature token; use the same version of tutti on all hosts");
+        "rank 0 has sent a malformed or premature token; use the same version of tutti on all nodes");
     if (relay_) return;
     net::Credentials of_group = credentials_;
     of_group.token = token;
@@ -466,7 +466,7 @@ class RendezvousClient {
     if (!dial_) return "rank 0 to publish its address in the store; check that it was started";
     if (!other_secret_.empty()) return fmt::format("rank 0, which may be the process at {}", other_secret_);
     if (dial_->is_acknowledged() && !has_guessed_ports_)
-      return "rank 0, whose host has accepted the connection, but whose process does not answer";
+      return "rank 0, whose node has accepted the connection, but whose process does not answer";
     return fmt::format("rank 0 ({}); {}", dial_->problem().empty() ? "no answer yet" : dial_->problem(),
                        advice_);
   }
@@ -567,7 +567,7 @@ net::AddressBook rendezvous_at(const Participant& participant, const MeetingPoin
   for (const std::uint16_t port : point.ports) invitation.addresses.push_back({point.host, port});
   const char* const advice =
       invitation.has_guessed_ports
-          ? "check that it was started there, and the firewall; MASTER_ADDR names its host, and TUTTI_PORTS "
+          ? "check that it was started there, and the firewall; MASTER_ADDR names its node, and TUTTI_PORTS "
             "chooses the ports"
           : "check MASTER_ADDR and MASTER_PORT, that rank 0 was started there, and the firewall";
   if (participant.rank != 0)

@@ -243,7 +243,7 @@ Contact Contact::decode(const std::string& encoded) {
   } catch (const base::Json::Error&) {  // NOLINT(bugprone-empty-catch): reported below
   }
   throw InvalidArgument(
-      "the description of a process is malformed; use the same version of tutti on all hosts");
+      "the description of a process is malformed; use the same version of tutti on all nodes");
 }
 
 }  // namespace tutti::net

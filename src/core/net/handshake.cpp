@@ -123,7 +123,7 @@ void Dial::start(Seconds now) {
   attempt_began_ = now;
   if (addresses_.empty())
     return fail(Failure::refused,
-                "it has no address that other hosts can reach; set TUTTI_INTERFACE or TUTTI_ADDRESS there",
+                "it has no address that other nodes can reach; set TUTTI_INTERFACE or TUTTI_ADDRESS there",
                 now);
   try {
     stream_ = std::make_unique<Stream>(

@@ -297,7 +297,7 @@ PreSharedKey PreSharedKey::read(const std::string& path) {
 }
 
 std::string describe_tls() {
-  return "no OpenSSL: jobs cannot use a secret, and tutti registry serves its own machine only";
+  return "no OpenSSL: jobs cannot use a secret, and tutti registry serves its own node only";
 }
 
 // No key can exist without OpenSSL, so nothing calls these functions.

@@ -96,13 +96,13 @@ void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base:
         threads, own, own == 1 ? "" : "s", option_for_cores(threads), own);
   } else if (threads > 1 && threads * ranks > together) {
     log(base::Level::warning,
-        "the {} ranks of this host compute with {} threads each, but share {} processors; set "
+        "the {} ranks of this node compute with {} threads each, but share {} processors; set "
         "OMP_NUM_THREADS={}",
         ranks, threads, together, std::max(1U, together / ranks));
   } else if (has_threads && is_bound_to_one_core() && installed >= 2 * together) {
     log(base::Level::warning,
         "this rank is bound to one core, which its computation and its communication must share, while the "
-        "job uses only {} of the host's {} processors; start it with {}",
+        "job uses only {} of the node's {} processors; start it with {}",
         together, installed, option_for_cores(installed / together));
   }
 }
@@ -115,7 +115,7 @@ void warn_of_idle_fabric(const bootstrap::Job& job, const NetworkInfo& network, 
   const std::string device = active_fabric();
   if (device.empty() || has_warned.exchange(true)) return;
   log(base::Level::warning,
-      "messages between hosts use TCP on {}, and the RDMA device {} stays idle; {} to use it through MPI, or "
+      "messages between nodes use TCP on {}, and the RDMA device {} stays idle; {} to use it through MPI, or "
       "choose a network with TUTTI_INTERFACE",
       network.interface, device, way_to_fabric(job));
 }

@@ -200,8 +200,8 @@ std::vector<Rank> agreed_sites(const bootstrap::Job& job, const base::CoreOption
   const Rank leader = job.node_leaders()[static_cast<std::size_t>(*stray)];
   const std::string own_name = job.broadcast(options.site, *stray);
   const std::string problem = fmt::format(
-      "TUTTI_SITE is '{}' on rank {}, but '{}' on rank {}, and both are on the host {}; give all ranks of a "
-      "host the same site",
+      "TUTTI_SITE is '{}' on rank {}, but '{}' on rank {}, and both are on the node {}; give all ranks of a "
+      "node the same site",
       own_name, *stray, job.broadcast(options.site, leader), leader,
       job.host_names()[static_cast<std::size_t>(leader)]);
   if (!is_generation) throw base::AgreedError(problem);

@@ -54,7 +54,7 @@ Activity Activity::decode(const std::string& encoded) {
             .transfer_bytes = fields.at("transfer bytes"),
             .is_uploading = fields.at("is uploading")};
   } catch (const base::Json::Error& error) {
-    base::fail<InvalidArgument>("a member has sent a status that this version of tutti cannot read: {}",
+    base::fail<InvalidArgument>("a worker has sent a status that this version of tutti cannot read: {}",
                                 error.what());
   }
 }

@@ -433,7 +433,7 @@ class Download::Source : private base::NonCopyable {
     if (is_busy && ++idle_connections_ == patiences_before_report)
       download_.report_(
           "waiting to join the run: a rank that provides the model is busy, perhaps with a long step, an "
-          "evaluation, a checkpoint or another newcomer");
+          "evaluation, a checkpoint or another joining worker");
     ++stalls_;
     if (is_urgent_ ? stalls_ >= 2 : stalls_ - idle_connections_ >= max_stalls) has_failed_ = true;
     last_progress_ = base::SteadyClock().now();

@@ -340,7 +340,7 @@ void Member::catch_up() {
   const bool is_first_read = position_.prefix.empty();
   if (is_first_read && has_remote_store_ && !endpoint_.credentials().key)
     log_.once(base::Level::warning,
-              "the store is on another host, and TUTTI_SECRET_FILE is not set, so everybody who can use the "
+              "the store is on another node, and TUTTI_SECRET_FILE is not set, so everybody who can use the "
               "store can join this run, "
               "read its model or end it; see SECURITY.md");
   Position found = with_retries([&] { return ledger_.locate(position_, is_rank()); });
@@ -351,9 +351,9 @@ void Member::catch_up() {
   if (was_fork && found.decision.run_id == run_id()) {
     run_id_ = last_run_id_ = 0;
     log_(base::Level::warning,
-         "the store had lost track of older members of this run, which are back. Their model counts, and "
+         "the store had lost track of older workers of this run, which are back. Their model counts, and "
          "that of this process (step {}) is discarded. To keep it instead, copy its checkpoint now, end all "
-         "members, and start from the copy",
+         "workers, and start from the copy",
          step_);
   }
   adopt(std::move(found));
@@ -666,9 +666,9 @@ void Member::warn_about_steps(const Decision& next) const {
   if (first.name != endpoint_.name() || decision().run_id != next.run_id || !may_lose_steps) return;
   if (survivor == next.ranks.end())
     log_(base::Level::warning,
-         "all ranks of the run have ended, so it goes on after step {}, {}. If another host has a newer "
+         "all ranks of the run have ended, so it goes on after step {}, {}. If another node has a newer "
          "checkpoint, start it soon: "
-         "the run then continues from that",
+         "the run then continues from that checkpoint",
          first.step,
          first.step == 0 ? "since no process has a checkpoint" : "from the newest checkpoint that is here");
   else if (!has_been_rank_ && first.step > survivor->step)

@@ -27,9 +27,10 @@ std::string membership::without_password(std::string_view location) {
 std::shared_ptr<Store> open_store(const std::string& location) {
   if (location.starts_with("etcd://") || location.starts_with("etcds://"))
     return membership::open_etcd_store(location);
-  base::require(!location.empty() && location.find("://") == std::string::npos,
-                "invalid store '{}': expected a folder, etcd://HOST:PORT/PREFIX or etcds://HOST:PORT/PREFIX",
-                membership::without_password(location));
+  base::require(
+      !location.empty() && location.find("://") == std::string::npos,
+      "invalid store '{}': expected a directory, etcd://HOST:PORT/PREFIX or etcds://HOST:PORT/PREFIX",
+      membership::without_password(location));
   return membership::open_folder_store(location);
 }
 

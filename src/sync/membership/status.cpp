@@ -127,11 +127,11 @@ Diagnosis diagnose_absent(const MemberStatus& member) {
     return {"frozen",
             "accepts connections, but does not answer, like a stopped process; continue it or kill it", true};
   if (member.liveness == Liveness::refused && member.entry.is_open)
-    return {"dead", fmt::format("has ended, or a firewall rejects this host ({})", member.problem), true};
+    return {"dead", fmt::format("has ended, or a firewall rejects this node ({})", member.problem), true};
   if (member.liveness == Liveness::refused)
     return {"unreachable",
-            "has ended, or listens only on loopback, as in a run on one host; ask again on that host", true};
-  return {"unreachable", "does not answer; its host is down, or cannot be reached from this one", true};
+            "has ended, or listens only on loopback, as in a run on one node; ask again on that node", true};
+  return {"unreachable", "does not answer; its node is down, or cannot be reached from this one", true};
 }
 
 /// `fastest` is the shortest step time in the run.
@@ -220,7 +220,7 @@ void diagnose(RunStatus& run) {
     member.state = found.state;
     if (found.needs_attention) run.state = State::degraded;
     const std::string name =
-        fmt::format("{} ({})", member.rank ? fmt::format("member {}", *member.rank) : "a newcomer",
+        fmt::format("{} ({})", member.rank ? fmt::format("member {}", *member.rank) : "a joining member",
                     member.entry.contact.location);
     if (!found.finding.empty()) run.findings.push_back(fmt::format("{} {}", name, found.finding));
     if (member.rank && member.activity && member.activity->drops > 0)
@@ -242,7 +242,7 @@ void diagnose(RunStatus& run) {
   else if (std::ranges::none_of(run.members,
                                 [](const MemberStatus& each) { return each.activity.has_value(); }))
     run.findings.emplace_back(
-        "no member answers; if their machines are gone, start others with the checkpoints");
+        "no member answers; if their nodes are gone, start others with the checkpoints");
 }
 
 }  // namespace tutti::membership

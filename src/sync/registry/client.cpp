@@ -136,7 +136,7 @@ class Client::Link {
     for (const Seconds deadline = poller.now() + timeout;; poller.wait()) {
       if (std::unique_ptr<net::Stream> stream = dial.advance(poller)) {
         base::require(credentials_.key || stream->socket().on_loopback(),
-                      "the registry at {} is on another machine, where connections need a secret: give this "
+                      "the registry at {} is on another node, where connections need a secret: give this "
                       "client the secret file of the registry",
                       address);
         stream->socket().set_timeout(options_.timeout);

@@ -116,7 +116,7 @@ Server::Server(Registry& registry, const ServerOptions& options)
   net::Socket socket = net::Socket::listen(options.address);
   address_ = socket.local();
   base::require(
-      credentials_.key || socket.on_loopback(), "other machines can reach {}, so a secret is needed: {}",
+      credentials_.key || socket.on_loopback(), "other nodes can reach {}, so a secret is needed: {}",
       address_.text(),
       net::PreSharedKey::available()
           ? "give the registry and its clients the same secret file, or listen on 127.0.0.1"

@@ -206,7 +206,7 @@ std::string adapt_to_job(State& checkpoint, const Job& job) {
   checkpoint.set_integer("sync/run_id", checkpoint.integer(run_id_name));  // an elastic run adopts it
   checkpoint.erase("sync/model_hash");
   if (setting.ends_with(elastic_suffix))
-    return fmt::format("; it was saved with {}, so all ranks begin at the replica of one member", setting);
+    return fmt::format("; it was saved with {}, so all ranks begin at the replica of one worker", setting);
   return fmt::format("; {} {} saved it with {}, so all ranks begin at the averaged model", ranks,
                      ranks == 1 ? "rank has" : "ranks have", setting);
 }
@@ -261,8 +261,8 @@ void require_nothing_newer(const fs::path& folder, std::optional<std::uint64_t> 
   const auto [step, host, run_id] = read_pointer(folder);
   base::require(
       step <= resumed_step.value_or(0),
-      "the newest checkpoint of '{0}' is that of step {1} on the host {2}, but no rank of this job has "
-      "found it; include that host, or copy its directory to any node. To do without that checkpoint, "
+      "the newest checkpoint of '{0}' is that of step {1} on the node {2}, but no rank of this job has "
+      "found it; include that node, or copy its directory to any node. To do without that checkpoint, "
       "delete '{0}/{3}' on all nodes",
       folder.string(), step, host, pointer_name);
   base::require(resumed_step || folder.extension() != ".tutti", "the checkpoint '{}' does not exist",

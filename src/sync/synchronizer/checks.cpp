@@ -158,8 +158,8 @@ void require_valid_for_membership(const SyncOptions& options, std::span<const me
       "a run with a membership cannot be replayed, since its journal does not say who came and left");
   const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phases.back().policy);
   base::require(lockstep == nullptr || lockstep->replica == methods::ReplicaScope::rank,
-                "with a membership, each member is a replica; omit replica= from '{}', and join the run with "
-                "the ranks of a node or site as one member",
+                "with a membership, each worker is a replica; omit replica= from '{}', and join the run with "
+                "the ranks of a node or site as one worker",
                 options.method);
   base::require(!options.hooks.max_over_shards,
                 "SyncHooks::max_over_shards cannot be used with a membership");

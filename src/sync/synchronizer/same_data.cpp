@@ -23,8 +23,8 @@ void SameDataCheck::compare(Communicator& group, std::span<const double> norms) 
     has_warned_ = true;
     collectives::log_of(group)(
         base::Level::warning,
-        "this member seems to train on the same batches as {}, and so adds nothing to the run; give each "
-        "member its own data, or shuffle with a seed that differs at every start",
+        "this worker seems to train on the same batches as {}, and so adds nothing to the run; give each "
+        "worker its own data, or shuffle with a seed that differs at every start",
         collectives::state_of(group).detector().transport().describe(static_cast<Rank>(other)));
   }
 }

@@ -298,7 +298,7 @@ void Synchronizer::set_batch_size(std::uint64_t own, std::uint64_t global) {
   impl_->has_early_batch_size |= impl_->start != Impl::Start::with_data;
   base::require(global > 0 || impl_->has_early_batch_size,
                 "invalid batch size: a global size of 0 needs a membership, and a first call of "
-                "set_batch_size() before the first next(), where the members compare their batches");
+                "set_batch_size() before the first next(), where the workers compare their batches");
   impl_->visit([&](auto& self) { self.set_batch_size(own, global); });
 }
 

@@ -39,8 +39,8 @@ std::string fortunes_folder() {
   std::error_code error;
   if (!std::filesystem::is_directory(folder, error))
     base::fail<SystemError>(
-        "data fortunes: there is no folder '{}'; install Debian's fortunes (scripts/setup), or set "
-        "TUTTI_DATA_DIR to the folder that has fortunes with the texts. For a file with this name, write "
+        "data fortunes: there is no directory '{}'; install Debian's fortunes (scripts/setup), or set "
+        "TUTTI_DATA_DIR to the directory that has fortunes with the texts. For a file with this name, write "
         "./fortunes",
         folder);
   return folder;

@@ -61,8 +61,8 @@ Split load_source(const SourceOptions& options) {
   if (text) return load_text(options);
   if (std::filesystem::exists(options.source, error)) return load_table(options);
   base::fail<SystemError>(
-      "data '{}': no such file or folder; expected digits (built in), fashion-mnist (installed), a folder "
-      "with IDX files, a CSV or LIBSVM file, text:FILE, or words:FILE",
+      "data '{}': no such file or directory; expected digits (built in), fashion-mnist (installed), a "
+      "directory with IDX files, a CSV or LIBSVM file, text:FILE, or words:FILE",
       options.source);
 }
 
@@ -116,8 +116,9 @@ Split load_fashion_mnist() {
   std::error_code error;
   if (!std::filesystem::is_directory(folder, error))
     base::fail<SystemError>(
-        "data fashion-mnist: there is no folder '{}'; install Debian's dataset-fashion-mnist (scripts/setup "
-        "--data), or set TUTTI_DATA_DIR to the folder that has fashion-mnist with its four IDX files",
+        "data fashion-mnist: there is no directory '{}'; install Debian's dataset-fashion-mnist "
+        "(scripts/setup --data), or set TUTTI_DATA_DIR to the directory that has fashion-mnist with its four "
+        "IDX files",
         folder);
   return load_idx_folder(folder);
 }

@@ -31,11 +31,11 @@ std::string find_file(const std::string& folder, const std::string& part, const 
   if (longer.size() == 1) return longer.begin()->second;
   if (longer.size() > 1)
     base::fail<InvalidArgument>(
-        "folder '{}' contains several data sets, such as {} and {}; move the files of one to a folder of "
-        "their own",
+        "directory '{}' contains several data sets, such as {} and {}; move the files of one to a directory "
+        "of their own",
         folder, longer.begin()->first, longer.rbegin()->first);
   base::fail<SystemError>(
-      "folder '{}' contains neither {} nor {}.gz; expected the four IDX files of MNIST, EMNIST or "
+      "directory '{}' contains neither {} nor {}.gz; expected the four IDX files of MNIST, EMNIST or "
       "Fashion-MNIST",
       folder, name, name);
 }

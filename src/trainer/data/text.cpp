@@ -45,8 +45,8 @@ constexpr std::array<Signature, 20> signatures{{
     {"BZh91AY"sv, "compressed by bzip2"},
     {"\xfd\x37zXZ"sv, "compressed by xz"},
     {"\x28\xb5\x2f\xfd"sv, "compressed by Zstandard"},
-    {"\0\0\x08\x03"sv, "an IDX file, for which --data needs the folder"},
-    {"\0\0\x08\x01"sv, "an IDX file, for which --data needs the folder"},
+    {"\0\0\x08\x03"sv, "an IDX file, for which --data needs the directory"},
+    {"\0\0\x08\x01"sv, "an IDX file, for which --data needs the directory"},
     {R"({"__metadata__")"sv, "a safetensors file, such as a checkpoint of tutti", 8},
     {"<!DOCTYPE"sv, "a web page"},
     {"<html"sv, "a web page"},
@@ -221,7 +221,7 @@ std::string decompress(std::span<const unsigned char> compressed, const std::str
 
 std::string read_file(const std::string& path) {
   std::error_code error;
-  base::require(!std::filesystem::is_directory(path, error), "'{}' is a folder, not a file", path);
+  base::require(!std::filesystem::is_directory(path, error), "'{}' is a directory, not a file", path);
   errno = 0;
   std::ifstream file(path, std::ios::binary);
   if (!file) base::fail<InvalidArgument>("cannot open '{}': {}", path, base::errno_text(errno));

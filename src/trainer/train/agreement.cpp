@@ -46,7 +46,7 @@ void require_same_data(Communicator& world, const std::string& path, const data:
   std::string error;
   if (!reference.ends_with(local))
     error = fmt::format(
-        "the data differ between ranks: '{}' has {} here, but {}; copy the same file to all hosts", path,
+        "the data differ between ranks: '{}' has {} here, but {}; copy the same file to all nodes", path,
         local, reference);
   agree_on_error(world, error);
 }

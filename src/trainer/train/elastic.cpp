@@ -41,7 +41,7 @@ TrainOptions elastic_options(TrainOptions options) {
   base::require(
       !options.overwrite,
       "--overwrite cannot be used with --elastic, since a process that starts late would replace the "
-      "run; remove the folder {} first",
+      "run; remove the directory {} first",
       base::shell_word(options.output_dir));
   options.resume = options.output_dir;
   options.inherited.clear();  // a newcomer is compared with the others before it has seen a checkpoint
@@ -220,7 +220,8 @@ ElasticResult train_elastic(const TrainOptions& options, const TrainerEnvironmen
     } catch (const BehindFolder&) {
       expected_ranks = 1;
       environment.reporter.decided(
-          "the output folder has a newer checkpoint than this process; it starts again from that");
+          "the output directory has a newer checkpoint than this process; it starts again from that "
+          "checkpoint");
     }
   }
 }

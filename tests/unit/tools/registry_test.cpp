@@ -126,11 +126,12 @@ TEST_CASE("the model of a registry is kept if its folder cannot be written at th
 
 TEST_CASE("tutti registry reports wrong options", "[real-time]") {
   const Folder folder;
-  for (const auto& [arguments, expected] : {std::pair{"--staleness linear", "staleness 'linear'"},
-                                            {"--alpha 2", "alpha is 2"},
-                                            {"--listen '*'", "a secret is needed"},
-                                            {"--output-dir /proc/no", "cannot create the folder '/proc/no'"},
-                                            {"--resume nothing", "cannot open 'nothing'"}}) {
+  for (const auto& [arguments, expected] :
+       {std::pair{"--staleness linear", "staleness 'linear'"},
+        {"--alpha 2", "alpha is 2"},
+        {"--listen '*'", "a secret is needed"},
+        {"--output-dir /proc/no", "cannot create the directory '/proc/no'"},
+        {"--resume nothing", "cannot open 'nothing'"}}) {
     Program program(fmt::format("--output-dir {} {}", folder.path("run"), arguments));
     CHECK_THAT(program.line(), ContainsSubstring("tutti: error: ") && ContainsSubstring(expected));
     CHECK(program.stop(0) == 2);

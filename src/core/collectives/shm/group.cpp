@@ -168,7 +168,7 @@ std::optional<std::string> Group::find_missing_rank(std::uint64_t stamp) const {
   // A process that exited after it completed the operation is no error.
   const auto rank = process_monitor_.ended_rank();
   if (rank && of(*rank).status.left.load(std::memory_order_acquire) < stamp)
-    return fmt::format("the process of {} exited", name(*rank));
+    return fmt::format("the process of {} has ended", name(*rank));
   return std::nullopt;
 }
 

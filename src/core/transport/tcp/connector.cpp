@@ -154,7 +154,7 @@ bool Connector::has_failed(Outgoing& outgoing, net::Poller& poller) {
       silent_stacks_.insert(contact(outgoing.hello.to).stack).second)
     log_(base::Level::warning,
          "rank {} ({}) does not answer a connection ({}); trying for {:g} s (TUTTI_HOST_TIMEOUT). If a "
-         "firewall is between the hosts, open some ports and name them in TUTTI_PORTS; see also "
+         "firewall is between the nodes, open some ports and name them in TUTTI_PORTS; see also "
          "TUTTI_INTERFACE and TUTTI_ADDRESS",
          outgoing.hello.to, contact(outgoing.hello.to).location, dial.problem(),
          options_.host_timeout.count());

@@ -127,8 +127,8 @@ std::string ProcessWatch::describe_loss(Rank rank, std::string_view name) const 
     case Loss::Kind::ended: break;
     case Loss::Kind::silent:
       return fmt::format(
-          "{} does not answer: no packet of its host has reached {} for {:g} s (TUTTI_HOST_TIMEOUT), so one "
-          "of the two hosts is down, or the network or a firewall has cut it off",
+          "{} does not answer: no packet of its node has reached {} for {:g} s (TUTTI_HOST_TIMEOUT), so one "
+          "of the two nodes is down, or the network or a firewall has cut it off",
           name, witness, connector_->options().host_timeout.count());
     case Loss::Kind::reset:
       return fmt::format(
@@ -137,7 +137,7 @@ std::string ProcessWatch::describe_loss(Rank rank, std::string_view name) const 
           name, witness);
     case Loss::Kind::stalled:
       return fmt::format(
-          "the connection between {} and {} no longer delivers anything, although the hosts answer; check "
+          "the connection between {} and {} no longer delivers anything, although the nodes answer; check "
           "firewalls, NAT and the MTU between them",
           name, witness);
     case Loss::Kind::corrupt:

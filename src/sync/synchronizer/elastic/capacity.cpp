@@ -69,8 +69,8 @@ void require_capacity(const Driver& driver, const base::Log& log, const base::Me
   if (!lack.empty())
     base::fail<OutOfMemoryError>(
         "the method '{}' needs at least {}, or shard the model and train without a membership. In an "
-        "elastic run, one rank of each member holds the state of the whole model. bsp needs least; "
-        "`tutti explain --sync` compares methods",
+        "elastic run, one rank of each worker holds the state of the whole model. bsp needs the least "
+        "memory; `tutti explain --sync` compares methods",
         method, lack);
 
   const methods::EngineMemory of_two = methods::memory_per_parameter(driver.phases(), codec.get(), 2);
@@ -80,7 +80,8 @@ void require_capacity(const Driver& driver, const base::Log& log, const base::Me
                                   lack_of(of_two.snapshot + (is_on_gpu ? 0 : training), false)}) {
     if (!risk.empty())
       log(base::Level::warning,
-          "in an exchange, for a checkpoint or for a newcomer, the method '{}' may need {}", method, risk);
+          "in an exchange, for a checkpoint or for a joining worker, the method '{}' may need {}", method,
+          risk);
   }
 }
 

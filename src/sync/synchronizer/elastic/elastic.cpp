@@ -324,7 +324,7 @@ void Elastic::regroup() {
             "the run has ended without this process, which has the model of step {}; {}", step,
             members_.is_complete() ? "the run is complete, so take the result from another process, or use a "
                                      "new store for a new run"
-                                   : "the run was stopped, so start its members again to resume it");
+                                   : "the run was stopped, so start its workers again to resume it");
       has_entered = survives([&] { enter_generation(*group, own, last_merge, pending_merge); });
     }
   } catch (...) {
@@ -337,7 +337,7 @@ void Elastic::regroup() {
       throw;
     } catch (const EndOfWait&) {  // advance() reports a stop
       driver_->run().inform_user(
-          "elastic", fmt::format("this process was asked to stop while it waited for other members, so it "
+          "elastic", fmt::format("this process was asked to stop while it waited for other workers, so it "
                                  "has left the run after step {}; start it again to continue",
                                  step));
     }

@@ -15,7 +15,7 @@ namespace {
 
 const SyncOptions& checked_for_site(const SyncOptions& options) {
   base::require(options.reducer.shards == 0,
-                "ReducerOptions::shards cannot be used with a site as a member, since each site adds up its "
+                "ReducerOptions::shards cannot be used with a site as a worker, since each site adds up its "
                 "own ranks first");
   return options;
 }

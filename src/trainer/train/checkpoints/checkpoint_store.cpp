@@ -37,7 +37,7 @@ fs::path latest_folder() {
   std::error_code error;
   const fs::path folder = fs::read_symlink(latest, error);
   base::require(!error && fs::is_directory(latest, error),
-                "there is no latest run, because '{}' does not exist here; name the folder of a run",
+                "there is no latest run, because '{}' does not exist here; name the directory of a run",
                 latest.string());
   return latest.parent_path() / folder;
 }
@@ -184,7 +184,7 @@ void CheckpointStore::save_last(const State& checkpoint, const base::Log& log,
       base::fail<SystemError>("{}; the last model is lost", problem);
     if (attempt == 1) {
       log(base::Level::error,
-          "the model cannot be saved: {}. Free some space or make the folder writable: tutti tries "
+          "the model cannot be saved: {}. Free some space or make the directory writable: tutti tries "
           "again for {} s",
           problem, (retry_interval * max_save_attempts).count());
     }
@@ -244,7 +244,8 @@ std::uint64_t next_run_number(const std::string& folder) {
 }
 
 std::string path_of_run(const std::string& run) {
-  base::require(!run.empty(), "the name of the run is empty; expected its folder or one of its checkpoints");
+  base::require(!run.empty(),
+                "the name of the run is empty; expected its directory or one of its checkpoints");
   return run == "latest" && !fs::exists(run) ? latest_folder().string() : run;
 }
 

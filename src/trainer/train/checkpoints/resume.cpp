@@ -61,8 +61,8 @@ void await_earlier_attempt(Communicator& world, const std::string& folder,
     // Not an AgreedError, which would tell the launcher that retrying is pointless.
     if (on_any_rank(world, gives_up))
       base::fail<SystemError>(
-          "another run still writes to '{}'; end its processes, or choose another --output-dir. If its host "
-          "is down, NFS 3 keeps its lock: copy the folder, and resume in the copy",
+          "another run still writes to '{}'; end its processes, or choose another --output-dir. If its node "
+          "is down, NFS 3 keeps its lock: copy the directory, and resume in the copy",
           folder);
     std::this_thread::sleep_for(std::chrono::milliseconds(100));
     locked = locked && is_locked(folder);
@@ -127,7 +127,7 @@ std::string inherit_options(Communicator& world, TrainOptions& options, const st
       const std::optional<FoundCheckpoint> own = search_checkpoint(run).found;
       base::require(
           own && option_in(own->checkpoint, option.flag) == value,
-          "the checkpoint of rank {} has {} {}, but no checkpoint in '{}' on this host confirms that; a rank "
+          "the checkpoint of rank {} has {} {}, but no checkpoint in '{}' on this node confirms that; a rank "
           "takes no file or address from another one, so add this option to the command",
           resumed.source, option.flag, base::shell_word(value), run);
     }
@@ -182,7 +182,7 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
     const std::string_view problem =
         "the launcher has restarted this command, which would train again from step 0; start it with "
         "--resume RUN "
-        "--output-dir RUN, which both begins a run in the folder RUN and continues it";
+        "--output-dir RUN, which both begins a run in the directory RUN and continues it";
     // A run without output, such as a benchmark, has nothing to lose.
     if (!options.output_dir.empty()) throw base::AgreedError(std::string(problem));
     if (world.rank() == 0) collectives::log_of(world)(base::Level::warning, "{}", problem);
@@ -210,8 +210,8 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
     warn(partial);
     if (restarted)
       warn(fmt::format(
-          "the launcher has restarted this command, but no host has a complete checkpoint in '{}'; if the "
-          "host that had it is gone, put that folder on shared storage",
+          "the launcher has restarted this command, but no node has a complete checkpoint in '{}'; if the "
+          "node that had it is gone, put that directory on shared storage",
           run));
     if (world.rank() == 0)
       environment.reporter.decided(

@@ -31,7 +31,7 @@ bool make_folder(const fs::path& folder) {
   std::error_code error;
   const bool is_new = fs::create_directories(folder, error);
   if (error)
-    base::fail<SystemError>("cannot make the output folder '{}': {}; choose another --output-dir",
+    base::fail<SystemError>("cannot make the output directory '{}': {}; choose another --output-dir",
                             folder.string(), error.message());
   return is_new;
 }
@@ -167,7 +167,7 @@ void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& 
   if (resumed && resumed->restarted)
     base::require(folder_->continues(),
                   "the launcher has restarted this command, which would train again from '{}'; give --resume "
-                  "and --output-dir the same folder, so that each attempt continues the one before",
+                  "and --output-dir the same directory, so that each attempt continues the one before",
                   resumed->path);
   CheckpointStore checkpoints(folder_->path(), options.keep,
                               resumed ? resumed->checkpoint.find_real("best_test_loss") : std::nullopt);
@@ -193,10 +193,11 @@ void RunOutput::share(Communicator& world, const TrainOptions& options,
     const std::string chosen = broadcast_string(world, folder_ ? folder_->path() : "");
     agreed(world, [&] {
       if (folder_ || (resumed && !chosen.empty() && chosen == resumed->folder)) return;
-      base::require(is_in_run_folders(chosen),
-                    "rank 0 has chosen the output folder '{}', which is not in {}; start all ranks with the "
-                    "same options",
-                    chosen, run_folders);
+      base::require(
+          is_in_run_folders(chosen),
+          "rank 0 has chosen the output directory '{}', which is not in {}; start all ranks with the "
+          "same options",
+          chosen, run_folders);
       require_no_run(chosen);
     });
     path_ = chosen;

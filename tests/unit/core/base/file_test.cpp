@@ -91,5 +91,5 @@ TEST_CASE("a mapped file keeps its contents when another one replaces it") {
   CHECK(*base::map_file(path) == "newer");
   CHECK(base::map_file(folder.write("empty", ""))->empty());
   CHECK_THROWS_WITH(base::map_file(folder.path("none")), ContainsSubstring("cannot open"));
-  CHECK_THROWS_WITH(base::map_file(folder.path()), ContainsSubstring("is a folder"));
+  CHECK_THROWS_WITH(base::map_file(folder.path()), ContainsSubstring("is a directory"));
 }

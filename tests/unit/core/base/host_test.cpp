@@ -47,7 +47,7 @@ TEST_CASE("without control groups, the memory of the machine is the limit") {
   CHECK(memory.limit == 16 * gibibyte);
   CHECK(memory.available == 8 * gibibyte);
   CHECK(memory.group.empty());
-  CHECK(memory.text() == "16.0 GiB of this machine, 8.0 GiB available");
+  CHECK(memory.text() == "16.0 GiB of this node, 8.0 GiB available");
 }
 
 TEST_CASE("the limits of a control group and of those that contain it are found, in version 2") {

@@ -261,8 +261,8 @@ TEST_CASE("nodes without a shared directory resume from any of them, and never s
   };
   CHECK(run_on("abc", 5) == 0);
   CHECK(run_on("bca", 9) == 5);
-  CHECK_THROWS_WITH(run_on("cd", 11), ContainsSubstring("is that of step 9 on the host"));
-  CHECK_THROWS_WITH(run_on("ac", 11), ContainsSubstring("is that of step 9 on the host"));
+  CHECK_THROWS_WITH(run_on("cd", 11), ContainsSubstring("is that of step 9 on the node"));
+  CHECK_THROWS_WITH(run_on("ac", 11), ContainsSubstring("is that of step 9 on the node"));
   CHECK(run_on("ab", 11) == 9);
   CHECK(run_on("a", 12) == 11);
 }

@@ -50,5 +50,5 @@ TEST_CASE("truncated and damaged compressed files are detected") {
   CHECK_THROWS_WITH(read_file(folder.write("half.gz", compressed + compressed.substr(0, 5000))),
                     ContainsSubstring("cut short"));
   CHECK_THROWS_WITH(read_file(folder.path("none")), ContainsSubstring("No such file"));
-  CHECK_THROWS_WITH(read_file(folder.path()), ContainsSubstring("is a folder"));
+  CHECK_THROWS_WITH(read_file(folder.path()), ContainsSubstring("is a directory"));
 }

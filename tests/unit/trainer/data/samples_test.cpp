@@ -241,7 +241,7 @@ TEST_CASE("a missing label is not a class, however it is written") {
 
 TEST_CASE("invalid files and options are errors that name the expected values") {
   const Folder folder;
-  CHECK_THROWS_WITH(load(csv(folder.path("none.csv"))), ContainsSubstring("no such file or folder"));
+  CHECK_THROWS_WITH(load(csv(folder.path("none.csv"))), ContainsSubstring("no such file or directory"));
   refused("", "0 samples");
   refused("a,b\n", "0 samples");
   refused("1\n2\n", "at least one feature and a label");

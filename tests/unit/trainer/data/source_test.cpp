@@ -67,7 +67,7 @@ TEST_CASE("sources that do not exist, and options that they do not have, are ref
   const Folder folder;
   write_images(folder);
   CHECK_THROWS_WITH(load(source(folder.path("nothing"))),
-                    ContainsSubstring("no such file or folder; expected digits (built in)"));
+                    ContainsSubstring("no such file or directory; expected digits (built in)"));
   SourceOptions options = source("digits");
   options.label = "last";
   CHECK_THROWS_WITH(load(options), ContainsSubstring("--label last: only tables have columns"));

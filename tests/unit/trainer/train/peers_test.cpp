@@ -113,11 +113,11 @@ TEST_CASE("a rank inherits a file or an address only from a checkpoint of its ow
   };
   const TrainOptions peer = resuming("theirs", {flag});
   CHECK_THAT(resume_with(resuming("mine", {flag}), peer),
-             ContainsSubstring("no checkpoint in 'mine' on this host confirms"));
+             ContainsSubstring("no checkpoint in 'mine' on this node confirms"));
   CHECK(resume_with(resuming("mine"), peer) == "digits bsp");
   write_run("mine");
   CHECK_THAT(resume_with(resuming("mine", {flag}), peer),
-             ContainsSubstring("no checkpoint in 'mine' on this host confirms"));
+             ContainsSubstring("no checkpoint in 'mine' on this node confirms"));
   const std::string shared = resume_with(resuming("theirs", {flag}), peer);
   CHECK(shared == (flag == "--data" ? value + " bsp" : "digits " + value));
 }

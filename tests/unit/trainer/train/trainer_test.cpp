@@ -266,7 +266,7 @@ TEST_CASE("invalid options and data are the same error on every rank") {
   expect(4, options, "4 ranks for 2 training samples");
   options = short_run();
   options.output_dir = folder.write("file", "");
-  expect(2, options, "cannot make the output folder");
+  expect(2, options, "cannot make the output directory");
   options = short_run();
   options.algorithm = "fancy";
   expect(2, options, "unknown allreduce algorithm 'fancy'");
