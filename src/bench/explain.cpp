@@ -54,7 +54,7 @@ std::string alternatives(const CommunicatorState& state, Call call) {
     }
   }
   std::ranges::stable_sort(all, {}, &std::pair<Seconds, std::string>::first);
-  std::string text = "predicted  ";
+  std::string text = "predicted    ";
   for (std::size_t i = 0; i < std::min(all.size(), shown_alternatives); ++i)
     text += fmt::format("{}{} {}", i == 0 ? "" : ", ", all[i].second, time_of(all[i].first.count()));
   return text + "\n";
@@ -73,16 +73,17 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
     if (options.collective != Collective::allreduce)
       return {0, "unknown for this collective in shared memory"};
     return {MemoryLimit(world, clock, options.begin).seconds(options.begin, 15),
-            "memory, measured now: copying the message and exchanging slices with other ranks"};
+            "memory-bound: the measured time to copy the data between the ranks"};
   }
   if (state.topology().nodes() == 1) return {0, "unknown for one node without shared memory"};
   const LinkRate rate = link_rate(world, options.wire_bytes_per_second);
-  if (rate.seconds_per_byte == 0) return {0, "unknown rate of the network; set --link-rate"};
+  if (rate.seconds_per_byte == 0) return {0, "unknown without the network bandwidth; set --link-rate"};
   const double on_link = min_link_bytes(options.collective, state.topology(), bytes);
-  return {on_link * rate.seconds_per_byte,
-          fmt::format("network: {:.3g} times the message through the link of each of {} {}, at {}",
-                      on_link / bytes, state.topology().top_groups(),
-                      state.topology().sites > 1 ? "sites" : "nodes", rate.source)};
+  return {
+      on_link * rate.seconds_per_byte,
+      fmt::format("network-bound: {:.3g} times the message passes through the link of each of {} {}, at {}",
+                  on_link / bytes, state.topology().top_groups(),
+                  state.topology().sites > 1 ? "sites" : "nodes", rate.source)};
 }
 
 }  // namespace
@@ -123,22 +124,21 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
       name_of(options.type), options.begin, world.size(),
       describe_order(call.order, state.topology().canonical &&
                                      !state.topology().group_rounding(call.type, call.op, call.order)));
-  text += fmt::format("layout     {}\n", state.selector().connection());
-  text += fmt::format("selected   {}: {}\n", text_of(call.algorithm), reason);
+  text += fmt::format("layout       {}\n", state.selector().connection());
+  text += fmt::format("selected     {}: {}\n", text_of(call.algorithm), reason);
   if (const std::string schedule = selected.backend->describe_schedule(call, ""); !schedule.empty())
-    text += fmt::format("schedule   {}\n", schedule);
+    text += fmt::format("schedule     {}\n", schedule);
   text += alternatives(state, call);
   text +=
-      fmt::format("this call  predicted {}, measured {} (p1 {}, p99 {})\n", time_of(predicted),
+      fmt::format("this call    predicted {}, measured {} (p1 {}, p99 {})\n", time_of(predicted),
                   time_of(median), time_of(row.out_of_place.spread.p1), time_of(row.out_of_place.spread.p99));
-  text +=
-      fmt::format("messages   {} of {} bytes in all, over all ranks\n", row.sent_messages, row.sent_bytes);
+  text += fmt::format("sent         {} messages, {} bytes (all ranks)\n", row.sent_messages, row.sent_bytes);
   if (row.min_link_bytes > 0)
-    text += fmt::format("link       {} bytes on the slowest level; the minimum is {}\n", row.link_bytes,
+    text += fmt::format("link         {} bytes on the slowest level; the minimum is {}\n", row.link_bytes,
                         row.min_link_bytes);
-  text += limit.seconds > 0 ? fmt::format("limit      {}, {:.2f} times that: {}\n", time_of(limit.seconds),
-                                          median / limit.seconds, limit.what)
-                            : fmt::format("limit      {}\n", limit.what);
+  text += limit.seconds > 0 ? fmt::format("lower bound  {} ({}); this call took {:.2f}x as long\n",
+                                          time_of(limit.seconds), limit.what, median / limit.seconds)
+                            : fmt::format("lower bound  {}\n", limit.what);
   return text;
 }
 

@@ -140,7 +140,7 @@ CASES = [
                 f"explain --bytes 64K --collective {collective}",
                 "^selected +[a-z_:=0-9]+: the fastest by the cost model",
                 "^schedule +[a-z]",
-                "^limit +[0-9.]+ .s, [0-9.]+ times that: network",
+                "^lower bound +[0-9.]+ .s .network-bound: .*; this call took [0-9.]+x as long$",
                 env=SLOW_LINK,
                 mpi=True,
             ),

@@ -65,7 +65,7 @@ def test_a_profile_is_written_found_and_extended():
         "explain --bytes 1K",
         f"^selected +[a-z].*: a rule of tuning profile '{profile}'",
         r"^this call +predicted [0-9.]+ (us|ms), measured \d",
-        "^limit ",
+        "^lower bound ",
     )
 
     before = rules("allreduce")

@@ -3,10 +3,13 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <limits>
 #include <map>
 #include <tuple>
 #include <vector>
+
+#include "schedule/simulator.hpp"
 
 namespace tutti::schedule {
 namespace {
@@ -235,6 +238,13 @@ std::string draw_channel(const Schedule& schedule, std::uint32_t channel,
   return svg;
 }
 
+/// The length of the longest chain of messages that wait for each other. The rounds of a single rank do not
+/// tell that: in a tree, each rank has only a few, however deep the tree is.
+long critical_path(const Schedule& schedule) {
+  const NetworkModel only_latency{.link = {.latency_s = 1, .further_message = 0}};
+  return std::lround(Simulator(schedule).seconds(only_latency, {1}));
+}
+
 std::string legend(int y) {
   std::string svg;
   int x = left_margin;
@@ -266,14 +276,12 @@ std::string explain(const Schedule& schedule, std::optional<Rank> only) {
 }
 
 std::string summary_of(const Schedule& schedule) {
-  std::uint32_t rounds = 0;
   std::size_t messages = 0;
   std::size_t blocks = 0;
   for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
     std::size_t rank_messages = 0;
     std::size_t rank_blocks = 0;
     for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel) {
-      rounds = std::max(rounds, schedule.rounds(rank, channel));
       for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
         for (const Step& step : steps_of(schedule, rank, channel, round)) {
           if (step.kind != StepKind::send) continue;
@@ -286,10 +294,11 @@ std::string summary_of(const Schedule& schedule) {
     blocks = std::max(blocks, rank_blocks);
   }
   const CheckResult verdict = check(schedule);
-  std::string text =
-      fmt::format("{} rounds; the busiest rank sends {} messages, {} blocks = {:.3g} of the buffer\n", rounds,
-                  messages, blocks, static_cast<double>(blocks) / schedule.blocks());
-  if (!verdict.correct) return text + fmt::format("NOT CORRECT: {}\n", verdict.first_error);
+  if (!verdict.correct) return fmt::format("NOT CORRECT: {}\n", verdict.first_error);
+  const std::string text = fmt::format(
+      "{} rounds on the critical path; the busiest rank sends {} messages, {} blocks = {:.3g} of the "
+      "buffer\n",
+      critical_path(schedule), messages, blocks, static_cast<double>(blocks) / schedule.blocks());
   return text + fmt::format("proved: correct, {}, {}\n",
                             verdict.equal_bits ? "equal bits on all ranks" : "bits differ between ranks",
                             verdict.canonical ? "canonical order" : "not in canonical order");

@@ -18,8 +18,8 @@ namespace tutti::schedule {
 ///     =[0]   adds all contributions to block 0 that were kept apart
 std::string explain(const Schedule& schedule, std::optional<Rank> only = {});
 
-/// Three lines about the schedule: its rounds, the messages and blocks that the busiest rank sends, and the
-/// properties that check() proved.
+/// Two lines about the schedule: the rounds on its critical path, the messages and blocks that the busiest
+/// rank sends, and the properties that check() proved. For an incorrect schedule, only its first error.
 std::string summary_of(const Schedule& schedule);
 
 /// Draws the schedule as a self-contained SVG 1.1 image. Ranks are columns, and time runs downward.

@@ -37,9 +37,9 @@ TEST_CASE("an explanation names the call, what was selected, and why") {
   const std::string named = explained({.begin = 6000, .type = DType::f16, .algorithm = "ring"}, options);
   CHECK_THAT(named,
              ContainsSubstring("allreduce sum of 3000 f16 (6000 bytes) on 3 ranks, in canonical order") &&
-                 ContainsSubstring("selected   ring: named in the call") &&
-                 ContainsSubstring("schedule   ring: 4 rounds in 1 channel, 3 blocks") &&
-                 ContainsSubstring("limit      unknown rate of the network; set --link-rate"));
+                 ContainsSubstring("selected     ring: named in the call") &&
+                 ContainsSubstring("schedule     ring: 4 rounds per rank in 1 channel, 3 blocks") &&
+                 ContainsSubstring("lower bound  unknown without the network bandwidth; set --link-rate"));
   options.profile = std::make_shared<collectives::TuningProfile>(collectives::TuningProfile::parse(
       R"({"tutti_profile": 2, "machine": "here", "rules": [
           {"collective": "allreduce", "max_bytes": 9000, "algorithm": "one_shot"},
@@ -47,7 +47,7 @@ TEST_CASE("an explanation names the call, what was selected, and why") {
       "here.json"));
   CHECK_THAT(
       explained({.begin = 6000}, options),
-      ContainsSubstring("selected   one_shot: a rule of tuning profile 'here.json' for 0 to 9000 bytes"));
+      ContainsSubstring("selected     one_shot: a rule of tuning profile 'here.json' for 0 to 9000 bytes"));
   CHECK_THAT(explained({.begin = 90'000}, options), ContainsSubstring("the fastest by the cost model"));
   CHECK_THAT(explained({.begin = 100'000}, options), ContainsSubstring("for 100000 or more bytes"));
 }
@@ -69,7 +69,7 @@ TEST_CASE("an explanation for one rank has no limit") {
     run_local(1, {}, [&](Communicator& world) { text = explain_call(world, base::SteadyClock(), call); });
     return text;
   };
-  CHECK_THAT(explained_alone({}), ContainsSubstring("limit      none, since one rank exchanges no data"));
+  CHECK_THAT(explained_alone({}), ContainsSubstring("lower bound  none, since one rank exchanges no data"));
 }
 
 TEST_CASE("an explanation counts all messages, and predicts the alternatives in ascending order") {
@@ -78,8 +78,8 @@ TEST_CASE("an explanation counts all messages, and predicts the alternatives in 
       .collective = Collective::allgather, .begin = 3000, .type = DType::u8, .wire_bytes_per_second = 1e6};
   const std::string text = explained(call, options);
   CHECK_THAT(text, ContainsSubstring("allgather of 3000 u8 (3000 bytes)") &&
-                       ContainsSubstring("messages   6 of 6000 bytes in all, over all ranks") &&
-                       ContainsSubstring("limit      2.000 ms"));  // two of three blocks pass each link
+                       ContainsSubstring("sent         6 messages, 6000 bytes (all ranks)") &&
+                       ContainsSubstring("lower bound  2.000 ms"));  // two of three blocks pass each link
   CHECK_FALSE(text.find("ring", text.find("predicted")) == std::string::npos);
 }
 
@@ -100,9 +100,9 @@ TEST_CASE("an explanation measures only the size that it explains") {
 TEST_CASE("in a node, an explanation has the limit of the memory for an allreduce") {
   const LocalOptions options{.shared_memory = true};
   CHECK_THAT(explained({.begin = 40'000}, options),
-             ContainsSubstring("selected   shm: all ranks share memory") &&
-                 ContainsSubstring("messages   0 of 0 bytes") && ContainsSubstring("memory, measured now"));
+             ContainsSubstring("selected     shm: all ranks share memory") &&
+                 ContainsSubstring("sent         0 messages, 0 bytes") && ContainsSubstring("memory-bound"));
   CHECK_THAT(explained({.collective = Collective::broadcast, .begin = 40'000}, options),
-             ContainsSubstring("limit      unknown for this collective in shared memory"));
+             ContainsSubstring("lower bound  unknown for this collective in shared memory"));
   CHECK_THROWS_AS(explained({.algorithm = "rung"}, options), Error);
 }

@@ -185,7 +185,7 @@ std::string AlgorithmSelector::describe(const Call& call, Rank rank, std::string
   for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel)
     rounds = std::max<std::uint64_t>(rounds, schedule.rounds(rank, channel));
   return fmt::format(
-      "{}{}: {} rounds in {} channel{}, {} blocks; {} segment{} of up to {} bytes, {} in flight",
+      "{}{}: {} rounds per rank in {} channel{}, {} blocks; {} segment{} of up to {} bytes, {} in flight",
       text_of(choice), where, rounds, schedule.channels(), schedule.channels() == 1 ? "" : "s",
       schedule.blocks(), std::max<std::uint64_t>(1, (bytes + segment - 1) / segment),
       bytes <= segment ? "" : "s", segment, in_flight(choice));

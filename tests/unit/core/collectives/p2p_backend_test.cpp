@@ -114,7 +114,7 @@ TEST_CASE("segments have the size of the call, of the session, or one that suits
   base::CoreOptions options;
   options.message_bytes = 50'000;
   CHECK_THAT(described("ring", options, false),
-             ContainsSubstring("ring here: 6 rounds in 1 channel, 4 blocks") &&
+             ContainsSubstring("ring here: 6 rounds per rank in 1 channel, 4 blocks") &&
                  ContainsSubstring("up to 4194304 bytes, 2 in flight"));
   // Each of the four blocks of a segment is a message.
   CHECK_THAT(described("ring", options, true),

@@ -108,6 +108,12 @@ TEST_CASE("the summary contains the proved properties") {
   CHECK_THAT(summary_of(doubling), ContainsSubstring("canonical order"));
 }
 
+TEST_CASE("the rounds in the summary of a tree grow with its depth") {
+  const Algorithm& tree = *find(Collective::allreduce, "double_tree");
+  CHECK(summary_of(GeneratedSchedule(tree, 8)).starts_with("6 rounds"));
+  CHECK(summary_of(GeneratedSchedule(tree, 256)).starts_with("16 rounds"));
+}
+
 TEST_CASE("explain can print a single rank, and the drawing contains every message") {
   const GeneratedSchedule schedule(*find(Collective::allreduce, "direct"), 4);
   CHECK(explain(schedule, 2).find("rank 1") == std::string::npos);
