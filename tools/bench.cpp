@@ -341,37 +341,45 @@ std::vector<Option> options_of_nccl_tests(bench::Options& o, BenchArguments& a) 
       {.names = "PROGRAM",
        .value = &a.program,
        .form = "NAME",
-       .help = "Measure the same collective as this nccl-tests program, such as all_reduce_perf",
+       .help = "Imitate this nccl-tests program, such as all_reduce_perf: measure the same collective, and "
+               "print the same format",
        .is_optional = true},
-      {"-b,--minbytes", &o.begin, "BYTES", "Start with messages of this size, such as 4, 64K or 1M"},
+      {"-b,--minbytes", &o.begin, "BYTES", "Start at this message size, such as 4, 64K or 1M"},
       {"-e,--maxbytes", &a.end, "BYTES",
-       "End with messages of this size; auto ends when the bandwidth has levelled off, within memory"},
-      {"-f,--stepfactor", &o.factor, "FACTOR", "Multiply the size by this after each measurement"},
-      {"-i,--stepbytes", &o.increment, "BYTES", "Add this to the size instead; with -f 1, the default is 1M"},
+       "End at this message size. With auto, end when the bandwidth stops growing or memory runs short"},
+      {"-f,--stepfactor", &o.factor, "FACTOR",
+       "Multiply the message size by this factor after each measurement"},
+      {"-i,--stepbytes", &o.increment, "BYTES",
+       "Add this many bytes to the size, instead of multiplying it. With -f 1, the default is 1M"},
       {"-n,--iters", &o.iterations, "N",
-       "Take this many samples; 0 means 300 for short messages, 9 for long ones"},
-      {"-w,--warmup_iters", &o.warmup, "N", "Discard this many samples first"},
+       "Take this many timings of each size. 0 selects from 300 for small messages down to 9 for large ones"},
+      {"-w,--warmup_iters", &o.warmup, "N", "Discard this many warm-up timings at the start of each size"},
       {"-N,--run_cycles", &a.cycles, "N",
-       "Measure everything this many times; 0 means until it is interrupted"},
+       "Repeat the whole benchmark this many times; 0 means until you interrupt it"},
       {"-o,--op", &a.op, "OP",
-       "Set the reduction: sum, avg, min, max, prod or all of these; for integers also bit_and, bit_or or "
-       "bit_xor"},
+       "Set the reduction operator: sum, avg, min, max or prod, or all to measure each of them. Integers "
+       "also support bit_and, bit_or and bit_xor"},
       {"-d,--datatype", &a.type, "TYPE",
-       "Set the type: f32 f64 f16 bf16 i8 u8 i32 u32 i64 u64, a name such as float or half, or all"},
-      {"-r,--root", &a.root, "RANK", "Set the root of broadcast and reduce: a rank, or all"},
-      {"-c,--check", &a.check, "N", "Compare the last N results of each size with the expected ones"},
+       "Set the element type: f32, f64, f16, bf16, i8, u8, i32, u32, i64, u64, an nccl-tests name such as "
+       "float or half, or all to measure each type"},
+      {"-r,--root", &a.root, "RANK",
+       "Set the root rank of broadcast and reduce, or all to measure each root"},
+      {"-c,--check", &a.check, "N",
+       "Check the last N results of each size for wrong elements; 0 turns the check off"},
       {"-a,--average", &a.over_ranks, "0..3",
-       "Take the time of a sample from rank 0 (0), or the mean (1), minimum (2) or maximum (3) over the "
-       "ranks"},
+       "Choose how the times of the ranks are combined: 0 takes that of rank 0, 1 the mean, 2 the minimum, "
+       "and 3 the maximum"},
       {"-g,--ngpus", &a.gpus, "1..4096",
-       "Start this many ranks on this machine, times those of -t and --ranks. Under a launcher, it must be "
-       "1"},
-      {"-t,--nthreads", &a.threads, "1..4096", "Do the same; each rank is a process, not a thread"},
-      {"-R,--local_register", &a.registration, "0..2", "Use symmetric memory if this is 2, as --buffer does"},
+       "Start this many ranks on this node, multiplied by -t and --ranks. The ranks use GPUs only with "
+       "--device cuda. Under a launcher such as mpirun, the value must be 1"},
+      {"-t,--nthreads", &a.threads, "1..4096",
+       "Multiply the number of ranks, like -g. Unlike in nccl-tests, each rank is a process and not a "
+       "thread"},
+      {"-R,--local_register", &a.registration, "0..2",
+       "2 is the same as --buffer symmetric, and 1 has no effect. With GPU buffers, the value must be 0"},
       {"-T,--timeout", &a.timeout, "N",
-       "Time out a tutti call after this many seconds; 0 uses TUTTI_TIMEOUT"},
-      {"-J,--output_file", &a.json_file, "FILE",
-       "Also write the results to this file, as --format json prints them"}};
+       "Fail if a call of tutti takes longer than this many seconds; 0 uses TUTTI_TIMEOUT"},
+      {"-J,--output_file", &a.json_file, "FILE", "Also write the results to this file as JSON"}};
 }
 
 }  // namespace
@@ -387,52 +395,66 @@ Subcommand describe_bench() {
       command.options.end(),
       {{"--collective", &a->collective, "NAME", "Measure this collective: " + schedule::collective_names()},
        {"--algorithm", &o->algorithm, "NAME",
-        "Use this algorithm, such as ring or shm; for GPU buffers nccl, mpi or host"},
-       {"--order", &o->order, "levels|canonical|any", "Set the reduction order"},
+        "Force this algorithm, such as ring, tree or shm (shared memory). For GPU buffers, the choices are "
+        "nccl, mpi and host"},
+       {"--order", &o->order, "levels|canonical|any",
+        "Set the reduction order. levels is deterministic for a given placement of the ranks, canonical is "
+        "deterministic for any placement, and any permits every algorithm"},
        {"--compare", &a->compare, "mpi|nccl",
-        "Also measure the launcher's MPI library, or NCCL, in alternating calls"},
+        "Also measure the launcher's MPI library or NCCL, alternating its calls with those of tutti"},
        {"--seconds", &a->seconds, "SECONDS",
-        "Measure for at most about this long, with fewer samples and without the sizes that do not fit"},
-       {"--limit", &o->limit, "", "Also show the lower limit that memory or network sets on the time"},
+        "Finish in about this many seconds, by taking fewer timings and skipping the largest sizes; 0 means "
+        "no time limit"},
+       {"--limit", &o->limit, "",
+        "Also show a lower bound on the time, computed from the memory or network bandwidth"},
        {"--link-rate", &a->link_rate, "RATE",
-        "State the bandwidth of a node's link, such as 1gbit. --limit uses it instead of the measured "
-        "bandwidth, and --links records it as the expected bandwidth"},
+        "State the bandwidth of each node's network link, such as 1gbit. --limit then uses it instead of the "
+        "measured bandwidth, and --links records it as the expected bandwidth"},
        {"--links", &a->links, "",
-        "Measure the links between pairs of hosts, and the speed of their CPUs, instead"},
+        "Instead of a collective, measure the links between pairs of nodes and the CPU speed of each node"},
        {"--emulate-link", &a->link, "LINK",
-        "Emulate a slower network: every rank is a host behind a link of this "
-        "RATE[,DELAY][,jitter=TIME][,burst=BYTES], for example 100mbit,1ms"},
-       {"--mode", &a->mode, "fresh|batch", "Write new inputs before every call, or make calls back to back"},
+        "Emulate a slower network, in which each rank is a node behind its own link. LINK is "
+        "BANDWIDTH[,LATENCY][,jitter=TIME][,burst=BYTES], for example 100mbit,1ms"},
+       {"--mode", &a->mode, "fresh|batch",
+        "fresh writes new input data before each call, as in training. batch times 64 back-to-back calls on "
+        "the same data, and reports their mean"},
        {"--buffer", &a->buffer, "private|symmetric",
-        "Use private memory, or symmetric memory, which the ranks of a node share"},
-       {"--device", &a->device, "cpu|cuda", "Use buffers in host memory, or on one GPU for each rank"},
+        "Put the buffers in each rank's private memory, or in symmetric memory, which the ranks of a node "
+        "share"},
+       {"--device", &a->device, "cpu|cuda", "Put the buffers in host memory, or on one GPU per rank"},
        {"--format", &a->format, "table|nccl|osu|csv|json",
-        "Print the results in this format. With PROGRAM, -g or -t, the default is nccl, the output of "
-        "nccl-tests"}});
-  const std::string training = "Training steps instead of a collective";
+        "Choose the output format. nccl imitates nccl-tests, and is the default with PROGRAM, -g or -t. osu "
+        "imitates the OSU micro-benchmarks"}});
+  const std::string training = "Measure training steps instead of a collective";
   command.options.insert(
       command.options.end(),
       {{"--parameters", &a->model.parameters, "N",
-        "Train a synthetic model with this many parameters, for 50 steps or those of -n. With -d bf16, the "
-        "parameters are bf16",
+        "Train a synthetic model with this many parameters. -n sets the number of steps (default 50), and -d "
+        "bf16 makes the parameters bf16",
         training},
        {"--compute", &a->compute, "TIME",
-        "Sleep this long in each step for forward and backward, such as 200ms", training},
-       {"--codec", &a->model.codec, "CODEC", "Compress with this codec, such as int8", training},
-       {"--sync", &a->model.method, "METHOD", "Use bsp, local or diloco, with options as in local:period=16",
+        "Simulate the forward and backward pass by sleeping this long in each step, such as 200ms", training},
+       {"--codec", &a->model.codec, "CODEC",
+        "Compress the gradients or model updates with this codec, such as int8", training},
+       {"--sync", &a->model.method, "METHOD",
+        "Synchronize with this method: bsp (synchronous SGD), local (local SGD) or diloco. Options follow "
+        "the name, as in local:period=16",
         training}});
   a->nccl_only.describe(command.options);
   command.notes =
       "The columns are those of nccl-tests. algbw is the message size divided by the time. busbw is algbw\n"
-      "times a factor for the collective, which is 2(n-1)/n for an allreduce on n ranks. It equals the\n"
-      "bandwidth of a network link only with one rank per node. #wrong is the number of wrong elements.\n"
-      "The time is the median over all calls, where each call takes as long as its slowest rank. On one\n"
-      "node with more ranks than cores, a call in shared memory is timed from the earliest start on any\n"
-      "rank to the latest end.\n"
-      "The exit status is 1 if an element is wrong. Examples:\n"
-      "mpirun -n 4 tutti bench -b 4 -e 1M --compare mpi\n"
-      "mpirun -n 4 tutti bench --parameters 25000000 --compute 200ms --codec int8 --seconds 10\n"
-      "tutti bench all_reduce_perf -b 8 -e 128M -f 2 -g 4";
+      "times a factor for the collective, which is 2(n-1)/n for an allreduce on n ranks. busbw equals the\n"
+      "bandwidth of a network link only with one rank per node. #wrong counts the wrong elements, and the\n"
+      "exit status is 1 if there are any.\n"
+      "\n"
+      "The reported time is the median over all calls, and by default a call takes as long as its slowest\n"
+      "rank. On a single node with more ranks than cores, a call in shared memory is timed from the\n"
+      "earliest start on any rank to the latest end.\n"
+      "\n"
+      "Examples:\n"
+      "  mpirun -n 4 tutti bench -b 4 -e 1M --compare mpi\n"
+      "  tutti bench all_reduce_perf -b 8 -e 128M -f 2 -g 4\n"
+      "  mpirun -n 4 tutti bench --parameters 25000000 --compute 200ms --codec int8";
   return with_ranks(with_trace(command), {}, [a] { return ranks_per_process(*a); });
 }
 

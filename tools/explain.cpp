@@ -55,13 +55,13 @@ struct ExplainArguments {
 };
 
 /// The heading in --help of the options that require --bytes.
-constexpr const char* call_group = "A call on these ranks, under mpirun";
+constexpr const char* call_group = "Measure one call on the ranks that mpirun starts";
 /// The heading in --help of the options that cannot be combined with --bytes.
-constexpr const char* schedule_group = "The schedule of an algorithm";
+constexpr const char* schedule_group = "Print the steps of an algorithm";
 /// The heading in --help of the options that require --predict.
-constexpr const char* prediction_group = "A prediction for other rank counts";
+constexpr const char* prediction_group = "Predict the time of an allreduce on other numbers of ranks";
 /// The heading in --help of the options that require --compute.
-constexpr const char* step_group = "A prediction of a training step";
+constexpr const char* step_group = "Predict the time of a training step (with --predict)";
 
 constexpr Rank max_predicted_ranks = 1 << 17;
 
@@ -352,65 +352,81 @@ Subcommand describe_explain() {
           {{"--collective", &o->collective, "NAME",
             "Explain this collective: " + schedule::collective_names()},
            {"--algorithm", &o->algorithm, "NAME",
-            "Explain this algorithm, for example ring; tutti verify lists all"},
-           {"--root", &o->root, "RANK", "Set the root of broadcast and reduce"},
+            "Explain this algorithm, for example ring. tutti verify lists the algorithms"},
+           {"--root", &o->root, "RANK", "Set the root rank of broadcast and reduce"},
            {"--bytes", &o->bytes, "BYTES",
-            "Show how a call with a message of this size runs here, and its predicted and measured time",
+            "Run a call with this message size, and show the selected algorithm with its predicted and "
+            "measured time",
             call_group},
            {"--type", &o->type, "TYPE", "Set the element type, such as f32 or bf16", call_group},
            {"--op", &o->op, "OP",
-            "Set the reduction: sum, average, min, max, product, bit_and, bit_or or bit_xor", call_group},
-           {"--order", &o->order, "levels|canonical|any", "Set the reduction order", call_group},
-           {"--link-rate", &o->link_rate, "RATE",
-            "Calculate the limit for this rate of a node's link, such as 1gbit, instead of the measured one",
+            "Set the reduction operator: sum, average, min, max, product, bit_and, bit_or or bit_xor",
             call_group},
-           {"--ranks", &o->ranks, "1..4096", "Show the schedule for this many ranks", schedule_group},
-           {"--radix", &o->radix, "N", "Set the radix of a tree; 0 means the default", schedule_group},
-           {"--rank", &o->rank, "RANK", "Show only the steps of this rank", schedule_group},
-           {"--svg", &o->svg, "FILE", "Write a drawing to this file, too", schedule_group},
+           {"--order", &o->order, "levels|canonical|any", "Set the reduction order, as in tutti bench",
+            call_group},
+           {"--link-rate", &o->link_rate, "RATE",
+            "Compute the lower bound on the time from this bandwidth of a node's link, such as 1gbit, "
+            "instead of the measured bandwidth",
+            call_group},
+           {"--ranks", &o->ranks, "1..4096", "Print the steps for this many ranks", schedule_group},
+           {"--radix", &o->radix, "N",
+            "Set the radix (branching factor) of an algorithm that has one; 0 selects its default",
+            schedule_group},
+           {"--rank", &o->rank, "RANK", "Print only the steps of this rank", schedule_group},
+           {"--svg", &o->svg, "FILE", "Also draw the steps in this SVG file", schedule_group},
            {"--predict", &o->predict, "RANKS,...",
-            "Predict an allreduce for these rank counts, for each size of a list such as --bytes 4K,1M; also "
-            "uses "
-            "--algorithm, --order and --link-rate. Under mpirun, the network is measured",
+            "Predict for these numbers of ranks. --bytes then takes a list of sizes, such as 4K,1M, and "
+            "--algorithm, --order and --link-rate also apply. Under mpirun, the prediction uses measurements "
+            "of the real network",
             prediction_group},
            {"--ranks-per-node", &o->ranks_per_node, "0..1024",
-            "Set the size of nodes; 0 means as for the ranks that were started", prediction_group},
+            "Assume this many ranks per node; 0 takes the number from the running job", prediction_group},
            {"--sites", &o->sites, "0..1024",
-            "Divide the nodes among this many sites; 0 means as for the ranks that were started",
+            "Assume this many sites (groups of nodes behind a shared uplink); 0 takes the number from the "
+            "running job",
             prediction_group},
-           {"--site-link", &o->site_link, "RATE[,DELAY]", "Set the link between sites, such as 100mbit,20ms",
-            prediction_group},
-           {"--latency", &o->latency, "TIME", "Set the latency between nodes, such as 25us",
+           {"--site-link", &o->site_link, "RATE[,DELAY]",
+            "Assume this bandwidth and latency between the sites, such as 100mbit,20ms", prediction_group},
+           {"--latency", &o->latency, "TIME", "Assume this latency between the nodes, such as 25us",
             prediction_group},
            {"--add-rate", &o->add_rate, "BYTES",
-            "Set a rank's reduction throughput in bytes per second, such as 20G", prediction_group},
+            "Assume that a rank sums this many bytes per second, such as 20G", prediction_group},
            {"--compare", &o->compare, "",
-            "Compare with the best permitted algorithm, the best in any order, and a lower bound",
+            "Compare the selected algorithm with the fastest one that the reduction order permits, the "
+            "fastest one in any order, and a lower bound",
             prediction_group},
-           {"--format", &o->format, "text|json", "Choose the output", prediction_group},
+           {"--format", &o->format, "text|json", "Choose the output format of the prediction",
+            prediction_group},
            {"--compute", &o->compute, "TIME",
-            "Predict a step that computes this long, with stragglers as in tutti train: 50ms:exp=2ms. "
-            "--bytes "
-            "then lists the tensors of the model, such as 128K,4Mx24",
+            "Assume that the forward and backward pass take this long, such as 50ms. Stragglers are written "
+            "as for tutti train --stragglers, such as 50ms:exp=2ms. --bytes then lists the tensor sizes of "
+            "the model; 128K,4Mx24 means one of 128K and 24 of 4M",
             step_group},
            {"--device", &o->device, "cpu|cuda",
-            "Encode on this device; with cuda, codecs that have kernels count as taking no time", step_group},
-           {"--codec", &o->codec, "CODEC", "Compress the gradients; the speed of the codec is measured here",
+            "Assume that compression runs on this device. With cuda, codecs that have GPU kernels are "
+            "assumed to take no time",
+            step_group},
+           {"--codec", &o->codec, "CODEC",
+            "Assume that this codec compresses the gradients. Its speed is measured on this node",
             step_group},
            {"--bucket-size", &o->bucket_size, "BYTES",
-            "Set the size of buckets; 0 means 4M, and more for a codec on many nodes", step_group},
-           {"--first-bucket-size", &o->first_bucket_size, "BYTES", "Set the size of the first bucket",
+            "Set the size of the gradient buckets; 0 selects 4M, or more with a codec on many nodes",
             step_group},
+           {"--first-bucket-size", &o->first_bucket_size, "BYTES",
+            "Set the size of the first gradient bucket of each step", step_group},
            {"--local-steps", &o->local_steps, "0..1000",
-            "Average the model after this many steps, as --sync local does; 0 averages each gradient",
+            "Assume local SGD that averages the models after this many steps; 0 averages the gradients in "
+            "every step",
             step_group},
            {"--sync", &o->sync, "METHOD[+CODEC]",
-            "Show the memory and the transfer times of this method instead. Only auto needs --compute, and "
-            "shows the method and the codec that it would choose",
+            "Instead of a step time, show the memory use and the transfer times of this synchronization "
+            "method. With auto, which needs --compute, show the method and the codec that tutti would choose",
             step_group}},
       .notes =
-          "Examples: tutti explain --algorithm ring --ranks 5; mpirun -n 4 tutti explain --bytes 1M;\n"
-          "tutti explain --predict 64,1000 --ranks-per-node 8 --bytes 4K,16M"};
+          "Examples:\n"
+          "  tutti explain --algorithm ring --ranks 5\n"
+          "  mpirun -n 4 tutti explain --bytes 1M\n"
+          "  tutti explain --predict 64,1000 --ranks-per-node 8 --bytes 4K,16M"};
   explain.run = [o, explain] {
     refuse_unused(explain, *o);
     return run_explain(*o);

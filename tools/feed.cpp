@@ -37,19 +37,25 @@ Subcommand describe_feed() {
   return {
       .options =
           {{"--data", &o->source.source, "SOURCE",
-            "Augment these images: digits (built in), fashion-mnist (if installed), or a folder with the "
-            "IDX files of MNIST"},
+            "Augment these images: digits (built in), fashion-mnist (if installed), or a directory with IDX "
+            "files like those of MNIST"},
            {"--augment", &o->augment_options.augment, "CHANGES",
-            "Apply this augmentation, for example affine:shift=2:rotate=10:elastic=1"},
-           {"--name", &o->name, "NAME", "Serve the jobs with --data feed:NAME"},
-           {"--threads", &o->threads, "1..1000", "Use this many worker threads"},
-           {"--seed", &o->augment_options.seed, "SEED", "Seed the augmentation and the image order"},
+            "Transform the images as tutti train --augment does, for example "
+            "affine:shift=2:rotate=10:elastic=1"},
+           {"--name", &o->name, "NAME",
+            "Set the name of the feed. Training jobs select it with --data feed:NAME"},
+           {"--threads", &o->threads, "1..1000", "Transform the images on this many threads"},
+           {"--seed", &o->augment_options.seed, "SEED",
+            "Seed the transformations and the order of the images"},
            {"--split-seed", &o->source.split_seed, "SEED",
-            "Seed the train/test split of data that have no test set"}},
+            "Seed the random split into training and test samples, for data sets that have no test set"}},
       .notes =
-          "Runs without mpirun, and serves jobs of the same user on this machine until SIGTERM or Ctrl-C.\n"
-          "Jobs that are reading then write a checkpoint and stop.\n"
-          "Example: tutti feed --augment affine:rotate=10 & tutti train --data feed:default",
+          "Start the feed without mpirun. It serves the jobs of the same user on this node until it "
+          "receives\n"
+          "SIGTERM or Ctrl-C. Jobs that are still reading from the feed then write a checkpoint and stop.\n"
+          "\n"
+          "Example:\n"
+          "  tutti feed --augment affine:rotate=10 & tutti train --data feed:default",
       .run = [o] { return run_feed(*o); }};
 }
 

@@ -18,10 +18,15 @@
 namespace tutti::tools {
 namespace {
 
-constexpr std::string_view program_summary = "Trains models with data-parallel SGD, and measures collectives";
+constexpr std::string_view program_summary =
+    "Train models with data-parallel SGD, and benchmark collectives such as allreduce";
 constexpr std::string_view program_notes =
-    "If an option is given twice, the last value counts. Two ways to start several ranks:\n"
-    "tutti train --ranks 4\nmpirun -n 4 tutti train";
+    "A value in brackets after an option is its default. If you give an option twice, the last value\n"
+    "counts.\n"
+    "\n"
+    "A rank is one process of a job. Both of these commands start four ranks:\n"
+    "  tutti train --ranks 4\n"
+    "  mpirun -n 4 tutti train";
 
 /// An option as all output formats present it.
 struct Entry {
@@ -37,10 +42,11 @@ struct Entry {
 
 /// The options that are useful both before and after a command.
 std::vector<Entry> common_entries() {
-  return {{"--config", "FILE",
-           "Read options from this file, for example the line train.epochs=10. Options on the "
-           "command line have precedence"},
-          {"-h,--help", "", "Print this text, or the options of a command: tutti train --help"}};
+  return {
+      {"--config", "FILE",
+       "Read options from this file, which has lines such as train.epochs=10. Options on the command line "
+       "take precedence"},
+      {"-h,--help", "", "Print this help. For the options of a command, use for example tutti train --help"}};
 }
 
 std::vector<Entry> program_entries() {

@@ -1,7 +1,6 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 #include <sys/mman.h>
-#include <sys/statvfs.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -46,17 +45,10 @@ Row row(std::string name, const std::string& text) {
 }
 
 std::string shared_memory() {
-  struct statvfs space {};
-
-  std::string text = "no /dev/shm";
-  if (statvfs("/dev/shm", &space) == 0) {
-    const auto mebibytes = [&](fsblkcnt_t blocks) { return blocks * space.f_frsize >> 20U; };
-    text = fmt::format("/dev/shm {} MiB, {} MiB free", mebibytes(space.f_blocks), mebibytes(space.f_bavail));
-  }
   const int descriptor = memfd_create("tutti", MFD_CLOEXEC);
-  text += descriptor >= 0 ? ", memfd available" : ", no memfd";
-  if (descriptor >= 0) close(descriptor);
-  return text;
+  if (descriptor < 0) return "not available, because memfd_create() fails";
+  close(descriptor);
+  return "available (memfd, which needs no space in /dev/shm)";
 }
 
 /// Host and processors of a rank. All ranks exchange this.
@@ -150,7 +142,7 @@ Row links(Communicator& world) {
   if (topology.nodes() > topology.sites) add("nodes", state.runtime().link_between_nodes());
   if (topology.sites > 1) add("sites", state.runtime().slowest_link(topology.sites));
   if (result.text.empty())
-    result.text = "none (one host)";
+    result.text = "none (single node)";
   else
     add_congestion_control(world, result);
   return result;
@@ -168,11 +160,18 @@ Row processors(const std::vector<RankInfo>& rank_infos) {
       "processors", range + " usable by each rank", {{"least", min->processors}, {"most", max->processors}}};
 }
 
+Row transport_row(Communicator& world, const NetworkInfo& network) {
+  Row result = row("transport", network.transport);
+  if (world.size() > 1 && collectives::state_of(world).shm_group() != nullptr)
+    result.text += " (single node, so collectives use shared memory by default)";
+  return result;
+}
+
 Row interface_row(const NetworkInfo& network, Rank nodes) {
   if (!network.interface.empty()) return row("interface", network.interface);
   const bool is_not_ip = network.transport == "MPI";
   return {"interface",
-          nodes == 1  ? "none (one host)"
+          nodes == 1  ? "none (single node)"
           : is_not_ip ? "MPI's own network, which is not IP"
                       : "unknown",
           nullptr};
@@ -255,7 +254,7 @@ std::vector<Row> collect(Session& session) {
       layout(rank_infos),
       levels(world),
       processors(rank_infos),
-      row("transport", network.transport),
+      transport_row(world, network),
       interface_row(network, world.node_count()),
       links(world),
       row("paths", collectives::state_of(world).selector().connection()),
@@ -308,7 +307,7 @@ Subcommand describe_info() {
   const auto json = std::make_shared<bool>(false);
   const auto list_variables = std::make_shared<bool>(false);
   return with_ranks(
-      {.options = {{"--json", json.get(), "", "Print JSON"},
+      {.options = {{"--json", json.get(), "", "Print a JSON object instead of the table"},
                    {"--list-variables", list_variables.get(), "",
                     "Print all environment variables with their meanings and defaults"}},
        .run = [json, list_variables] { return *list_variables ? print_variables() : run_info(*json); }});

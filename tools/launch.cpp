@@ -214,7 +214,7 @@ Subcommand with_trace(Subcommand subcommand) {
       std::find_if(options.rbegin(), options.rend(), [](const auto& each) { return each.group == "Output"; });
   options.insert(last == options.rend() ? options.end() : last.base(),
                  {"--trace", path.get(), "FILE",
-                  "Record what all ranks do in this file, for tutti report or Perfetto", "Output"});
+                  "Write a timeline of all ranks to this file, for tutti report or Perfetto", "Output"});
   subcommand.run = [path, run = subcommand.run] {
     if (!path->empty())
       setenv("TUTTI_TRACE", path->c_str(), 1);  // NOLINT(concurrency-mt-unsafe): there is one thread
@@ -226,7 +226,8 @@ Subcommand with_trace(Subcommand subcommand) {
 Subcommand with_ranks(Subcommand subcommand, std::function<bool()> is_elastic, std::function<Rank()> factor) {
   const auto ranks = std::make_shared<Rank>(-1);
   subcommand.options.push_back({"--ranks", ranks.get(), "1..4096",
-                                "Start this many processes on this machine, without mpirun", "Start"});
+                                "Start this many ranks on this node, without a launcher such as mpirun",
+                                "Launch"});
   subcommand.run = [ranks, run = subcommand.run, is_elastic = std::move(is_elastic),
                     factor = std::move(factor)] {
     const Launcher launcher = find_launcher();

@@ -78,7 +78,7 @@ void NcclOnlyOptions::describe(std::vector<Option>& options) {
     const NcclOnlyOption& option = nccl_only_options[i];
     options.push_back(
         {std::string(option.names), &values_[i], std::string(option.form), "",
-         "Other nccl-tests options (a value other than the default is refused, or ignored with a note)"});
+         "Unsupported nccl-tests options (a non-default value is refused, or ignored with a note)"});
   }
 }
 

@@ -98,13 +98,18 @@ Subcommand describe_predict() {
   const auto options = std::make_shared<PredictArguments>();
   Subcommand predict_command;
   predict_command.options = {
-      {"RUN", &options->run, "", "Use this run: its folder or one of its checkpoints, by default the latest"},
+      {"RUN", &options->run, "",
+       "Load the model from this run directory or checkpoint file. The default is the latest run"},
       {"--data", &options->data, "FILE",
-       "Read new inputs from this file, with the columns of the training data"},
-      {"--output", &options->output, "FILE", "Write the results here instead of to the standard output"}};
+       "Read the new inputs from this file, which has the same columns as the training data"},
+      {"--output", &options->output, "FILE",
+       "Write the predictions to this file instead of standard output"}};
   predict_command.notes =
-      "Example: tutti predict tutti-runs/latest --data new.csv\n"
-      "Each input gives one line: its class and the probability of each class, or the value of the target.";
+      "The output has one line per input. For classification, the line has the predicted class and the\n"
+      "probability of each class. For regression, it has the predicted value.\n"
+      "\n"
+      "Example:\n"
+      "  tutti predict tutti-runs/latest --data new.csv";
   predict_command.run = [options] { return predict(*options); };
   return predict_command;
 }
@@ -113,13 +118,14 @@ Subcommand describe_export() {
   const auto options = std::make_shared<PredictArguments>();
   Subcommand export_command;
   export_command.options = {
-      {"RUN", &options->run, "", "Use this run: its folder or one of its checkpoints"},
+      {"RUN", &options->run, "", "Load the model from this run directory or checkpoint file"},
       {"FILE", &options->output, "", "Write the parameters to this file, for example model.safetensors"}};
   export_command.notes =
-      "Example: tutti export tutti-runs/latest model.safetensors\n"
-      "Dense networks and LeNet load into a torch.nn.Sequential, whose layers the metadata list. The "
-      "metadata also tell how inputs "
-      "are encoded.\nOutputs of a regression have the unit of the target.";
+      "MLPs and LeNet load into a torch.nn.Sequential. The metadata of the file lists the layers, and\n"
+      "describes how the inputs are encoded. A regression model predicts in the unit of its target.\n"
+      "\n"
+      "Example:\n"
+      "  tutti export tutti-runs/latest model.safetensors";
   export_command.run = [options] {
     if (is_extra_copy()) return 0;
     if (options->output.empty()) throw UsageError("name a run and a file: tutti export RUN FILE");

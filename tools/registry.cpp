@@ -131,26 +131,34 @@ Subcommand describe_registry() {
   return {
       .options =
           {{"--listen", &o->server.address.host, "ADDRESS",
-            "Listen on this address; * for all addresses. Other machines need --secret-file"},
+            "Listen on this address, or * for all addresses. Clients on other nodes require --secret-file"},
            {"--port", &o->server.address.port, "PORT", "Listen on this port; 0 selects a free one"},
            {"--secret-file", &o->server.secret_file, "FILE",
-            "Encrypt connections and accept only clients that have the same file, of at least 16 bytes. "
-            "Create one with: head -c 32 /dev/urandom | base64 > FILE"},
-           {"--alpha", &o->merge.alpha, "WEIGHT", "Weight of a pushed model without staleness, up to 1"},
+            "Encrypt the connections, and accept only clients that have the same secret of at least 16 "
+            "bytes. Create the file with: head -c 32 /dev/urandom | base64 > FILE"},
+           {"--alpha", &o->merge.alpha, "WEIGHT",
+            "Merge an uploaded model into the shared model with this weight, at most 1, if the upload is not "
+            "stale"},
            {"--staleness", &o->merge.staleness, "RULE",
-            "Reduce that weight if other clients made N versions since the pull: none, polynomial:A for "
-            "(1 + N)^-A, or hinge:A,B for 1 up to N = B, then 1 / (A (N - B) + 1)"},
-           {"--buffer", &o->merge.buffer, "1..1000000", "Merge this many pushed models at a time"},
-           {"--output-dir", &o->output, "FOLDER",
-            "Write registry.tutti (the model) and audit.jsonl to this folder"},
-           {"--save-interval", &o->save_interval, "SECONDS", "Save the model at this interval"},
-           {"--resume", &o->resume, "FILE", "Continue from this registry.tutti"}},
+            "Lower the weight of a stale upload. N is the number of versions that other clients have created "
+            "since the client's download. RULE is none, polynomial:A for a factor of (1+N)^-A, or hinge:A,B "
+            "for a factor of 1 up to N = B and 1/(A(N-B)+1) beyond"},
+           {"--buffer", &o->merge.buffer, "1..1000000",
+            "Collect this many uploaded models before merging them"},
+           {"--output-dir", &o->output, "DIR",
+            "Write the shared model (registry.tutti) and the log (audit.jsonl) to this directory"},
+           {"--save-interval", &o->save_interval, "SECONDS",
+            "Save the shared model at this interval, if it has changed"},
+           {"--resume", &o->resume, "FILE", "Start from the model in this registry.tutti file"}},
       .notes =
-          "Runs without mpirun. Prints \"listening on HOST:PORT\" and serves until SIGTERM or Ctrl-C, then "
-          "saves the\n"
-          "model. audit.jsonl records which clients joined, pulled, pushed, left or were refused, and the "
-          "weight of\n"
-          "each pushed model in each merge.",
+          "Start the registry without mpirun. It prints \"listening on HOST:PORT\", and serves until it "
+          "receives\n"
+          "SIGTERM or Ctrl-C. It then saves the model. Training jobs connect with --sync\n"
+          "registry:address=HOST:PORT.\n"
+          "\n"
+          "audit.jsonl records which clients joined, downloaded, uploaded, left or were refused, and the "
+          "weight\n"
+          "of each uploaded model in each merge.",
       .run = [o] { return run_registry(*o); }};
 }
 

@@ -48,20 +48,23 @@ int run_report(const ReportArguments& options) {
 Subcommand describe_report() {
   const auto o = std::make_shared<ReportArguments>();
   return {
-      .options =
-          {{"INPUT...", &o->inputs, "",
-            "Read these folders of runs, traces, results of tutti bench --format json or csv, logs of "
-            "nccl-tests, and CSV files of the scripts for scaling and comparison"},
-           {"--output", &o->output, "FILE", "Write the page to this file"},
-           {"--figures", &o->figures, "FOLDER", "Also write each plot to a file in this folder"},
-           {"--format", &o->format, "svg|png", "Choose the format of these files"},
-           {"--baseline", &o->baseline, "FILE",
-            "Compare a scaling run with this earlier one, and exit with status 3 if the new run is worse"},
-           {"--tolerance", &o->tolerance, "PERCENT",
-            "Accept times that are this much longer than the baseline's"}},
+      .options = {{"INPUT...", &o->inputs, "",
+                   "Read these inputs: directories of training runs, traces, output of tutti bench --format "
+                   "json or csv, nccl-tests logs, and the CSV files of the scaling and comparison scripts"},
+                  {"--output", &o->output, "FILE", "Write the HTML report to this file"},
+                  {"--figures", &o->figures, "DIR", "Also save each plot as an image file in this directory"},
+                  {"--format", &o->format, "svg|png", "Choose the image format for --figures"},
+                  {"--baseline", &o->baseline, "FILE",
+                   "Compare a scaling run with this CSV file of an earlier run, and exit with status 3 if "
+                   "the new run is worse"},
+                  {"--tolerance", &o->tolerance, "PERCENT",
+                   "With --baseline, accept times that are up to this many percent longer"}},
       .notes =
-          "The page needs no network. This command needs Python 3 with matplotlib.\n"
-          "Example: tutti report tutti-runs/latest trace.json",
+          "This command needs Python 3 with matplotlib. The report is a single file that you can view "
+          "offline.\n"
+          "\n"
+          "Example:\n"
+          "  tutti report tutti-runs/latest trace.json",
       .run = [o] { return run_report(*o); }};
 }
 

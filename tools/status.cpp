@@ -161,15 +161,24 @@ Subcommand describe_status() {
   const auto o = std::make_shared<StatusOptions>();
   return {
       .options = {{"STORE", &o->store, "",
-                   "The store of the run: a folder, etcd://HOST:PORT/PREFIX, or the --output-dir of tutti "
-                   "train --elastic"},
+                   "Read the run from this rendezvous store: a directory, etcd://HOST:PORT/PREFIX, or the "
+                   "--output-dir of tutti train --elastic"},
                   {"--json", &o->as_json, "", "Print a JSON object instead of the table"},
-                  {"--timeout", &o->timeout, "SECONDS", "Wait this long for the answers of the members"}},
+                  {"--timeout", &o->timeout, "SECONDS", "Wait this many seconds for the workers to answer"}},
       .notes =
-          "Needs the run's TUTTI_SECRET_FILE, and a host that can reach the members. It changes nothing.\n"
-          "Exit status: 0 training or complete; 3 degraded; 75 stopped, and can be resumed;\n"
-          "1 the store is unreachable; 2 no such run, or another secret or version.\n"
-          "Example: tutti status etcd://10.95.0.1:2379/first-run",
+          "Run this command on a node that can reach the workers, and with the same TUTTI_SECRET_FILE as "
+          "the\n"
+          "run. The command does not change the run. Its output calls a worker a member.\n"
+          "\n"
+          "Exit status:\n"
+          "    0   the run is training or complete\n"
+          "    1   the store is unreachable\n"
+          "    2   there is no such run, or its secret or version differs\n"
+          "    3   the run is degraded\n"
+          "    75  the run has stopped, and can be resumed\n"
+          "\n"
+          "Example:\n"
+          "  tutti status etcd://10.95.0.1:2379/first-run",
       .run = [o] { return run_status(*o); }};
 }
 

@@ -91,9 +91,14 @@ void print_method(const methods::Method& method) {
 }
 
 int list_sync() {
-  fmt::print("Main methods, which combine with codecs and --elastic:\n\n");
+  fmt::print(
+      "Main methods. All of them work with --elastic. auto chooses its own codec, and the others accept "
+      "--codec:\n"
+      "\n");
   for (const std::string_view name : methods::main_methods) print_method(methods::find_method(name));
-  fmt::print("Reproductions of papers, for comparisons; see --list-conflicts for their limits:\n\n");
+  fmt::print(
+      "Methods from research papers, for comparisons. --list-conflicts shows their restrictions:\n"
+      "\n");
   for (const methods::Method& method : methods::all_methods()) {
     if (!method.is_main()) print_method(method);
   }
@@ -274,18 +279,27 @@ Subcommand describe_train() {
                            "Print the options that cannot be combined, with the reasons", "Lists"});
   train.notes =
       train::describe_defaults() +
-      "\nExample: tutti train --ranks 4 --epochs 10 --codec int8\n"
-      "To begin a run and to continue it with the same command, add --resume RUN --output-dir RUN.\n"
-      "Ctrl-C, SIGTERM, SIGHUP, SIGUSR1 or SIGUSR2 to any rank stops all ranks after the same step, with a\n"
-      "checkpoint. A second Ctrl-C or SIGTERM ends them at once. With MPI, start long runs by run-mpi, "
-      "which\n"
-      "is installed beside tutti (scripts/run-mpi in the source): mpirun itself kills the ranks two seconds\n"
-      "after a signal or a failure, even if they are still writing. run-mpi --restart N also restarts them.\n"
-      "With --elastic, only SIGUSR1 stops all ranks; the other signals make one process leave the run.\n"
-      "Exit status: 0 complete; 75 stopped early by a signal (continue with --resume); 2 an option, or a\n"
-      "file that it names, is wrong; 3 training has failed and would fail again, as when the model\n"
-      "diverges; 1 any other error, such as a lost rank. If an option is given twice, the last value "
-      "counts.\n"
+      "\n"
+      "Examples:\n"
+      "  tutti train --ranks 4 --epochs 10 --codec int8\n"
+      "  tutti train --ranks 4 --resume RUN --output-dir RUN\n"
+      "The second command starts a run, and resumes the run when you repeat the command.\n"
+      "\n"
+      "Signals: Ctrl-C, SIGTERM, SIGHUP, SIGUSR1 or SIGUSR2 to any rank stops all ranks after the same\n"
+      "step, and writes a checkpoint. A second Ctrl-C or SIGTERM ends the ranks immediately. With\n"
+      "--elastic, only SIGUSR1 stops the whole run, and the other signals make one worker leave.\n"
+      "\n"
+      "With MPI, start long runs with run-mpi, which is installed beside tutti (scripts/run-mpi in the\n"
+      "source). Plain mpirun kills the ranks two seconds after a signal or a failure, even if they are\n"
+      "still writing a checkpoint. run-mpi --restart N also restarts a failed job up to N times.\n"
+      "\n"
+      "Exit status:\n"
+      "    0   training is complete\n"
+      "    1   an error not listed here, such as a lost rank\n"
+      "    2   an option or an input file is wrong\n"
+      "    3   training failed and would fail again, as when the model diverges\n"
+      "    75  a signal stopped the run early; continue it with --resume\n"
+      "\n"
       "Built-in data: UCI Optical Recognition of Handwritten Digits, Alpaydin and Kaynak, CC BY 4.0.";
   train.run = [arguments, given = train.given] {
     if (arguments->list_sync) return list_sync();

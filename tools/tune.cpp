@@ -168,25 +168,26 @@ int run_tune(TuneArguments options) {
 Subcommand describe_tune() {
   const auto o = std::make_shared<TuneArguments>();
   return with_ranks(
-      {.options = {{"--collective", &o->collectives, "NAME...",
-                    "Measure only these, instead of all: " + schedule::collective_names()},
-                   {"-b,--minbytes", &o->tune.begin, "BYTES",
-                    "Start with messages of this size, such as 4, 64K or 1M"},
-                   {"-e,--maxbytes", &o->tune.end, "BYTES", "End with messages of this size"},
-                   {"-f,--stepfactor", &o->tune.factor, "FACTOR",
-                    "Multiply the size by this after each measurement"},
-                   {"--seconds", &o->tune.seconds, "SECONDS",
-                    "Set the time budget per algorithm, size and round"},
-                   {"--output", &o->output, "FILE",
-                    "Write the profile here. By default it is the file that sessions read: that of "
-                    "TUTTI_TUNING_FILE, or one in the cache folder"}},
-       .notes =
-           "Compares all backends and algorithms on the ranks that mpirun starts, and writes the fastest to "
-           "a "
-           "tuning\n"
-           "profile. Later sessions with the same machines, nodes and ranks use it; TUTTI_TUNING_FILE=off "
-           "prevents\n"
-           "that. To see what is chosen for a message, run: mpirun -n 4 tutti explain --bytes 1M",
+      {.options =
+           {{"--collective", &o->collectives, "NAME...",
+             "Tune only these collectives. The default is all of them: " + schedule::collective_names()},
+            {"-b,--minbytes", &o->tune.begin, "BYTES", "Start at this message size, such as 4, 64K or 1M"},
+            {"-e,--maxbytes", &o->tune.end, "BYTES", "End at this message size"},
+            {"-f,--stepfactor", &o->tune.factor, "FACTOR",
+             "Multiply the message size by this factor after each measurement"},
+            {"--seconds", &o->tune.seconds, "SECONDS",
+             "Spend at most about this long on one trial of one algorithm at one size"},
+            {"--output", &o->output, "FILE",
+             "Write the tuning profile to this file. The default is the file that jobs read: "
+             "TUTTI_TUNING_FILE if that is set, or else a file in the cache directory"}},
+       .notes = "Start this command on the same nodes and ranks as your job. It times all algorithms, and "
+                "writes the\n"
+                "fastest one for each message size to a tuning profile. Later jobs with the same nodes and "
+                "ranks use\n"
+                "the profile, unless you set TUTTI_TUNING_FILE=off.\n"
+                "\n"
+                "To see which algorithm is then selected for a message size, run:\n"
+                "  mpirun -n 4 tutti explain --bytes 1M",
        .run = [o] { return run_tune(*o); }});
 }
 

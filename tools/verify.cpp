@@ -75,13 +75,20 @@ int run_verify(const VerifyArguments& options) {
 
 Subcommand describe_verify() {
   const auto o = std::make_shared<VerifyArguments>();
-  return {
-      .options = {{"--ranks", &o->ranks, "N|FIRST..LAST", "Prove the algorithms for these rank counts"},
-                  {"--collective", &o->collective, "NAME", "Prove only the algorithms of this collective"},
-                  {"--algorithm", &o->algorithm, "NAME", "Prove only this algorithm, for example ring"},
-                  {"--threads", &o->threads, "1..1024", "Use this many threads"}},
-      .notes = "Prints one line for each algorithm. The exit status is 1 if a proof fails.",
-      .run = [o] { return run_verify(*o); }};
+  return {.options = {{"--ranks", &o->ranks, "N|FIRST..LAST",
+                       "Verify the algorithms for this number of ranks, or for each number in this range"},
+                      {"--collective", &o->collective, "NAME",
+                       "Verify only the algorithms of this collective, for example allreduce"},
+                      {"--algorithm", &o->algorithm, "NAME", "Verify only this algorithm, for example ring"},
+                      {"--threads", &o->threads, "1..1024",
+                       "Use this many threads. The default is the number of usable cores"}},
+          .notes =
+              "This command executes each algorithm symbolically in one process, so it needs no mpirun and "
+              "does not\n"
+              "test your network. It checks that the algorithm terminates and uses the input of each rank "
+              "exactly\n"
+              "once. It prints one line per algorithm, and the exit status is 1 if a check fails.",
+          .run = [o] { return run_verify(*o); }};
 }
 
 }  // namespace tutti::tools

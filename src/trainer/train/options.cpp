@@ -141,11 +141,11 @@ std::string chosen_values(const TrainOptions& before, const TrainOptions& after)
 
 std::string describe_defaults() {
   std::string text = fmt::format(
-      "Learning rate and momentum, if they are auto:\n"
-      "  --lr is the product of √(global batch size / {}), for at most {} samples, and of these factors. For "
-      "sgd\n"
-      "  it is divided by √(n / {}) if the samples have a mean squared norm n above {}, and by {} for\n"
-      "  real targets. --momentum is {}, or the value in the table.\n",
+      "Default learning rate and momentum:\n"
+      "  The default --lr is √(B / {}) times every factor below that applies, where B is the global\n"
+      "  batch size, but at most {}. For sgd, it is also divided by √(n / {}) if the mean squared norm n\n"
+      "  of the samples exceeds {}, and by {} for regression. The default --momentum is {}, except as "
+      "shown.\n",
       reference_batch, max_scaled_batch, reference_norm, reference_norm, real_target_divisor,
       default_momentum);
   for (const Adjustment& row : adjustments) {
@@ -155,7 +155,7 @@ std::string describe_defaults() {
     text.erase(text.find_last_not_of(' ') + 1);
     text += '\n';
   }
-  return text + "  Some methods and codecs change both further; see --list-sync and --list-codecs.\n";
+  return text + "  Some methods and codecs change both defaults; see --list-sync and --list-codecs.\n";
 }
 
 double baseline_loss(const data::Dataset& train, bool squared) {

@@ -5,129 +5,149 @@
 // TUTTI_OPTION(type, field, default, form, group, agreement, help); see TrainOption for the columns.
 
 TUTTI_OPTION(std::string, data, "digits", "SOURCE", "Data", none,
-             "Train on these samples: digits (built in), fashion-mnist (if installed), a CSV or LIBSVM file, "
-             "a folder with the IDX files of MNIST, the characters of text:FILE[:length=64], or words:FILE. "
-             "Files may end in .gz. Or take images from tutti feed --name NAME: feed:NAME")
+             "Train on this data set: digits (built in), fashion-mnist (if installed), a CSV or LIBSVM "
+             "file, a directory with IDX files like those of MNIST, text:FILE[:length=64] to predict "
+             "characters, words:FILE to predict words, or feed:NAME for the images of tutti feed. Files "
+             "may be gzipped")
 TUTTI_OPTION(std::uint64_t, split_seed, 1, "SEED", "Data", checkpoint,
-             "Seed the train/test split of data that have no test set")
+             "Seed the random split into training and test samples, for data sets that have no test set")
 TUTTI_OPTION(double, test_fraction, 0.2, "FRACTION", "Data", replay,
-             "Tables and text: use this fraction of the samples for testing")
+             "For tables and text, hold out this fraction of the samples for testing")
 TUTTI_OPTION(std::string, label, "", "COLUMN", "Data", replay,
-             "CSV: read labels from this column: its name, first, last, or a number from 1. By default, it is "
-             "the column named label, class or target, or else the last one")
+             "Read the labels from this CSV column: a name, a number counted from 1, first or last. The "
+             "default is the column named label, class or target, or else the last column")
 TUTTI_OPTION(std::string, ignore, "", "COLUMNS", "Data", replay,
-             "CSV: leave out these columns, for example city,3. Text columns with many different values are "
-             "always left out, and row numbers unless the list contains none")
+             "Leave out these CSV columns, for example city,3. Text columns with many distinct values are "
+             "always left out. Columns of row numbers are left out unless the list contains the word none")
 TUTTI_OPTION(bool, standardize, true, "", "Data", replay,
-             "Tables: scale numeric features and real targets to mean 0 and variance 1; sparse features of "
-             "LIBSVM files to a largest magnitude of 1")
+             "Scale the numeric features and regression targets of a table to mean 0 and variance 1. "
+             "Sparse features of a LIBSVM file are scaled to a maximum magnitude of 1")
 TUTTI_OPTION(std::string, augment, "", "CHANGES", "Data", replay,
-             "Images: augment the training set at random, differently in each epoch. For example, "
-             "affine:shift=2:rotate=10:elastic=1 shifts by up to 2 pixels, rotates by up to 10 degrees, and "
-             "deforms by about 1 pixel")
+             "Transform the training images at random, differently in each epoch. For example, "
+             "affine:shift=2:rotate=10:elastic=1 shifts by up to 2 pixels, rotates by up to 10 degrees, "
+             "and distorts by about 1 pixel")
 
 TUTTI_OPTION(std::string, model, "128", "MODEL", "Model and optimizer", replay,
-             "Set the widths of the hidden layers, for example 512,512; none means softmax regression. Or "
-             "use residual:WIDTHxBLOCKS, for images lenet, lstm:UNITS or rnn:UNITS, for text "
-             "transformer:WIDTHxBLOCKS, or for words wide:WIDTH[:active=0.05]")
+             "Choose the model. A list of hidden layer widths, such as 512,512, gives an MLP, and none "
+             "gives a linear model. The other models are residual:WIDTHxBLOCKS; lenet, lstm:UNITS and "
+             "rnn:UNITS for images; transformer:WIDTHxBLOCKS for text; and wide:WIDTH[:active=0.05] for "
+             "words")
 TUTTI_OPTION(std::string, activation, "relu", "relu|tanh", "Model and optimizer", replay,
              "Choose the activation function")
 TUTTI_OPTION(std::string, loss, "cross_entropy", "cross_entropy|squared", "Model and optimizer", checkpoint,
-             "Choose the loss function; squared is for real targets in a table")
+             "Choose the loss function. Use squared for regression on a table")
 TUTTI_OPTION(std::string, optimizer, "sgd", "sgd|adam", "Model and optimizer", checkpoint,
-             "Choose the optimizer; for text and words, the default is adam")
+             "Choose the optimizer. For text and words, the default is adam")
 TUTTI_OPTION(std::optional<float>, lr, {}, "RATE", "Model and optimizer", replay,
-             "Set the learning rate; see below for auto")
+             "Set the learning rate. The notes below explain how the default is computed")
 TUTTI_OPTION(std::string, lr_schedule, "cosine", "constant|step|cosine", "Model and optimizer", replay,
-             "Choose how the learning rate decays")
+             "Choose how the learning rate decays over the run: not at all, in a few discrete drops, or "
+             "along a cosine curve to 0")
 TUTTI_OPTION(std::size_t, warmup_steps, 0, "STEPS", "Model and optimizer", replay,
-             "Increase the learning rate from 0 during these first steps")
+             "Raise the learning rate linearly from 0 during this many initial steps")
 TUTTI_OPTION(std::optional<float>, momentum, {}, "FACTOR", "Model and optimizer", replay,
-             "Set the momentum of sgd; see below for auto")
+             "Set the momentum of SGD. The notes below give the default")
 TUTTI_OPTION(float, beta1, 0.9F, "FACTOR", "Model and optimizer", replay,
-             "Set the first decay factor of adam")
+             "Set Adam's decay rate for the running mean of the gradient")
 TUTTI_OPTION(float, beta2, 0.999F, "FACTOR", "Model and optimizer", replay,
-             "Set the second decay factor of adam")
+             "Set Adam's decay rate for the running mean of the squared gradient")
 TUTTI_OPTION(float, weight_decay, 5e-4F, "FACTOR", "Model and optimizer", replay,
-             "Set the L2 penalty; for words, the default is 0")
+             "Set the weight decay (L2 penalty). For words, the default is 0")
 
-TUTTI_OPTION(std::size_t, epochs, 60, "N", "Training", replay, "Train for this many passes over the samples")
+TUTTI_OPTION(std::size_t, epochs, 60, "N", "Training", replay,
+             "Train for this many passes over the training set")
 TUTTI_OPTION(std::size_t, steps, 0, "N", "Training", replay,
-             "Train for this many steps; 0 defers to --epochs")
+             "Train for this many steps instead of a number of epochs. With 0, --epochs applies")
 TUTTI_OPTION(std::size_t, global_batch_size, 64, "SAMPLES", "Training", checkpoint,
-             "Use this many samples per step, across all ranks")
+             "Use this many samples per step in total. The ranks divide the batch among themselves")
 TUTTI_OPTION(std::size_t, shards, 0, "N", "Training", replay,
-             "Cut each batch into this many shards, a power of two such as 16. The model is then "
-             "bit-identical on any number of ranks")
+             "Split each batch into this many fixed micro-batches, so that the trained model is "
+             "bit-identical on any number of ranks. N is a power of two, and at least the number of ranks. "
+             "0 turns this off")
 TUTTI_OPTION(std::uint64_t, seed, 1, "SEED", "Training", checkpoint,
-             "Seed the initial parameters and the sample order")
+             "Seed the initial parameters and the order of the samples")
 TUTTI_OPTION(std::string, data_partition, "global", "NAME", "Training", replay,
-             "Choose the samples of a rank: global (its part of each batch), shuffled (all, in its own "
-             "order), fixed (the same part always), or by-label:2 (two classes)")
+             "Choose how the samples are split among the ranks: global (each rank takes a part of every "
+             "batch), shuffled (each rank reads all samples in its own order), fixed (each rank keeps one "
+             "random subset), or by-label:N (each rank sees only N classes)")
 TUTTI_OPTION(std::string, device, "cpu", "cpu|cuda", "Training", replay,
              "Compute on the CPU, or on one GPU per rank")
 TUTTI_OPTION(std::string, interleave, "", "FILE", "Training", ranks,
-             "Take turns computing with other jobs that name the same file, for example jobs.lock: while one waits "
-             "for gradients, another computes")
+             "Take turns on the CPU with other jobs that name the same lock file, so that one job computes "
+             "while another waits for gradients")
 
 TUTTI_OPTION(std::string, sync, "bsp", "METHOD", "Communication", replay,
-             "Choose how replicas are synchronized: bsp in every step, local:period=N or diloco:period=N in every Nth, or auto to let tutti choose. See --list-sync")
+             "Choose how the ranks synchronize their copies of the model: bsp (synchronous SGD) averages "
+             "the gradients in every step, local:period=N (local SGD) and diloco:period=N average the "
+             "models every N steps, and auto chooses a method and a codec from measurements. See "
+             "--list-sync")
 TUTTI_OPTION(std::string, layout, "data", "LAYOUT", "Communication", replay,
-             "Place the model on the ranks: data (each rank has all of it), tensor:grid=2x1 (grids of 2 × 1 "
-             "ranks, with a block of each layer on each rank), auto (the fastest of these, layer by layer), or "
-             "pipeline:stages=2 (some of the layers on each rank)")
+             "Choose how the model is divided: data (each rank has the whole model), tensor:grid=2x1 (each "
+             "layer is split over 2 × 1 ranks), auto (the faster of these two, for each layer), or "
+             "pipeline:stages=2 (each rank has some of the layers)")
 TUTTI_OPTION(
     std::string, codec, "", "CODEC", "Communication", replay,
-    "Compress gradients, or the deltas that --sync local sends, for example int8:block=128. See --list-codecs")
+             "Compress the gradients, or the model updates of local SGD, by quantization or "
+             "sparsification, for example int8 or int8:block=128. See --list-codecs")
 TUTTI_OPTION(std::size_t, bucket_size, 0, "BYTES", "Communication", replay,
-             "Reduce gradients in buckets of about this size during the backward pass; 0 means 4M, or 25M on GPUs, and more for a codec on many nodes")
+             "Group the gradients into buckets of about this size. The allreduce of a full bucket overlaps "
+             "with the backward pass. 0 selects 4M on CPUs and 25M on GPUs, or more with a codec on many "
+             "nodes")
 TUTTI_OPTION(std::size_t, first_bucket_size, 1 << 20, "BYTES", "Communication", replay,
-             "Make the first bucket of a step smaller, so that communication starts earlier")
+             "Set the size of the first bucket of each step. A small first bucket lets communication start "
+             "early")
 TUTTI_OPTION(std::string, algorithm, "", "NAME", "Communication", replay,
-             "Use this allreduce algorithm, such as ring or tree; tutti verify lists all")
+             "Force this allreduce algorithm, such as ring or tree. tutti verify lists the algorithms")
 TUTTI_OPTION(std::string, order, "", "levels|canonical|any", "Communication", replay,
-             "Add gradients by nodes and sites, which is the default on CPUs; in canonical order, with the same bits on "
-             "any nodes; or in any order, which is the default on GPUs")
+             "Set the reduction order. levels (the default on CPUs) is deterministic for a given placement "
+             "of the ranks on nodes and sites, canonical is deterministic for any placement, and any (the "
+             "default on GPUs) permits every algorithm")
 
 TUTTI_OPTION(bool, elastic, false, "", "Elastic training", ranks,
-             "Keep training when processes die or hang, and let new ones join at any time. All processes with the same "
-             "--output-dir form one run, which the same command begins, joins or continues")
+             "Keep training when workers crash or hang, and let new workers join at any time. All "
+             "processes with the same --output-dir form one run, and the same command starts, joins or "
+             "resumes it")
 TUTTI_OPTION(std::uint64_t, min_ranks, 1, "1..4096", "Elastic training", ranks,
-             "With fewer processes, write a checkpoint and wait five minutes for more")
+             "If fewer workers than this remain, write a checkpoint and wait up to five minutes for more")
 TUTTI_OPTION(std::string, store, "", "LOCATION", "Elastic training", none,
-             "Set the rendezvous store: a folder that all hosts share, or "
-             "etcd://HOST:PORT/PREFIX, or etcds:// for TLS. By default, it is the folder members in --output-dir")
+             "Set the store through which the workers find each other: a directory that all nodes share, "
+             "etcd://HOST:PORT/PREFIX, or etcds://HOST:PORT/PREFIX for TLS. The default is the "
+             "subdirectory members of --output-dir")
 
 TUTTI_OPTION(std::string, emulate_link, "", "LINK", "Experiments", ranks,
-             "Emulate a slower network: every rank is a host behind a link of this rate and delay, for "
-             "example 100mbit,1ms")
+             "Emulate a slower network, in which each rank is a node behind a link with this bandwidth and "
+             "latency, for example 100mbit,1ms")
 TUTTI_OPTION(std::string, stragglers, "", "TIME", "Experiments", ranks,
-             "Simulate stragglers, for example 20ms:persistent=3x5: a step takes 20 ms, and on rank 3 five "
-             "times as long")
+             "Simulate slow ranks by sleeping in each step. For example, with 20ms:persistent=3x5, a step "
+             "takes 20 ms, but five times as long on rank 3")
 
-TUTTI_OPTION(std::string, output_dir, "tutti-runs/DATE-TIME-DATA", "FOLDER", "Output", ranks,
-             "Write checkpoints and metrics here, by default to a new folder for each run; an empty name writes "
-             "nothing")
-TUTTI_OPTION(bool, overwrite, false, "", "Output", ranks, "Replace the run that --output-dir contains")
+TUTTI_OPTION(std::string, output_dir, "tutti-runs/DATE-TIME-DATA", "DIR", "Output", ranks,
+             "Write checkpoints and logs to this directory. By default, each run gets a new directory. "
+             "With an empty name, nothing is written")
+TUTTI_OPTION(bool, overwrite, false, "", "Output", ranks,
+             "Replace an earlier run in --output-dir")
 TUTTI_OPTION(std::string, resume, "", "RUN", "Output", ranks,
-             "Continue this run: its folder or one of its checkpoints. Without a name, continue the latest of "
-             "tutti-runs. Options that are not given stay as they were. If RUN is also the --output-dir and has "
-             "no checkpoint yet, begin it")
+             "Resume this run, given as its directory or as one of its checkpoints. Without a value, "
+             "resume the latest run in tutti-runs. Options that you omit keep their earlier values. If RUN "
+             "is also the --output-dir and has no checkpoint yet, start a new run there")
 TUTTI_OPTION(std::uint64_t, keep, 3, "1..1000000", "Output", ranks,
-             "Keep this many checkpoints, and the one with the lowest test loss")
+             "Keep this many recent checkpoints, plus the one with the lowest test loss")
 TUTTI_OPTION(std::string, replay, "", "FILE", "Output", ranks,
-             "Repeat the asynchronous run that wrote this journal.jsonl, with the same results")
+             "Repeat the asynchronous run that wrote this journal.jsonl, with bit-identical results")
 TUTTI_OPTION(std::size_t, checkpoint_interval, 0, "STEPS", "Output", replay,
-             "Write a checkpoint every STEPS steps; 0 means never. Results stay the same, unless they depend on "
-             "time")
+             "Write a checkpoint every STEPS steps; 0 means never. Checkpoints do not change the results, "
+             "unless the method depends on timing")
 TUTTI_OPTION(double, checkpoint_seconds, 600, "N", "Output", ranks,
-             "Also write one when the last is this many seconds old; 0 means never. The end of a run always has a "
-             "checkpoint")
+             "Write a checkpoint when the last one is this many seconds old; 0 means never. A run always "
+             "writes a checkpoint at its end")
 TUTTI_OPTION(std::size_t, eval_interval, 1, "EPOCHS", "Output", replay,
-             "Evaluate the model every EPOCHS epochs; 0 means only at the end")
-TUTTI_OPTION(std::size_t, log_interval, 1, "EPOCHS", "Output", ranks, "Print a line every EPOCHS epochs")
-TUTTI_OPTION(bool, log_steps, false, "", "Output", ranks, "Write the times of every step to steps.jsonl")
+             "Evaluate the model on the test set every EPOCHS epochs; 0 means only at the end")
+TUTTI_OPTION(std::size_t, log_interval, 1, "EPOCHS", "Output", ranks,
+             "Print a line of results every EPOCHS epochs")
+TUTTI_OPTION(bool, log_steps, false, "", "Output", ranks,
+             "Write the loss and the timings of every step to steps.jsonl")
 TUTTI_OPTION(std::size_t, verify_interval, 0, "STEPS", "Output", replay,
-             "Compare the replicas of all ranks every STEPS steps; 0 means only at the end")
+             "Check every STEPS steps that the ranks have identical models, if the method keeps them "
+             "identical; 0 means only at the end")
 
 #undef TUTTI_OPTION

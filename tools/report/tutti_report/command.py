@@ -26,42 +26,42 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="tutti report",
         epilog="Example: tutti report tutti-runs/latest trace.json",
-        description="Turn runs, traces and measurements into a page with findings and plots.",
+        description="Create an HTML report from training runs, traces and benchmark results.",
     )
     parser.add_argument(
         "inputs",
         metavar="INPUT",
         nargs="+",
         type=Path,
-        help="read these folders of runs, traces, results of tutti bench --format json or csv, logs of "
-        "nccl-tests, and CSV files of the scripts for scaling and comparison",
+        help="read these inputs: directories of training runs, traces, output of tutti bench --format "
+        "json or csv, nccl-tests logs, and the CSV files of the scaling and comparison scripts",
     )
     parser.add_argument(
         "--output",
         metavar="FILE",
         type=Path,
         default="report.html",
-        help="write the page to this file [report.html]",
+        help="write the HTML report to this file [report.html]",
     )
     parser.add_argument(
-        "--figures", metavar="FOLDER", type=Path, help="also write each plot to a file in this folder"
+        "--figures", metavar="DIR", type=Path, help="also save each plot as an image file in this directory"
     )
     parser.add_argument(
-        "--format", choices=("svg", "png"), default="svg", help="choose the format of these files [svg]"
+        "--format", choices=("svg", "png"), default="svg", help="choose the image format for --figures [svg]"
     )
     parser.add_argument(
         "--baseline",
         metavar="FILE",
         type=Path,
-        help=f"compare a scaling run with this earlier one, and exit with status {WORSE} if the new run is "
-        "worse",
+        help=f"compare a scaling run with this CSV file of an earlier run, and exit with status {WORSE} if "
+        "the new run is worse",
     )
     parser.add_argument(
         "--tolerance",
         metavar="PERCENT",
         type=percentage,
         default=10,
-        help="accept times that are this much longer than the baseline's [10]",
+        help="with --baseline, accept times that are up to this many percent longer [10]",
     )
     return parser.parse_intermixed_args(arguments) if "--" not in arguments else parser.parse_args(arguments)
 

@@ -15,32 +15,39 @@ from . import result_file, user_command
 from .results import PARAMETER_BYTES
 
 REFERENCE = """\
-kinds (train means train-weak, and command both of its kinds):
-  links           the links between pairs of hosts, and the speed of their CPUs; written to NAME.links.csv
-  bench           the links, and then a collective of rising sizes: with the selected algorithm, in turns with
-                  MPI or NCCL; and an allreduce also with a ring and a tree
-  train-weak      steps of a synthetic model, dense, with int8, and as auto plans them; each rank computes
-                  equally long
-  train-strong    the same, but the ranks divide the computing of one full node
-  command-weak    COMMAND with --work units of work for each rank
-  command-strong  COMMAND with --work units of work, on any number of ranks
+kinds of measurement (train is short for train-weak, and command for both command kinds):
+  links           the links between pairs of nodes and the CPU speed of each node, written to NAME.links.csv
+  bench           the links, and then a collective at growing sizes, alternating between tutti and MPI or
+                  NCCL. An allreduce is also measured with the ring and the tree algorithm
+  train-weak      training steps of a synthetic model: uncompressed, with int8, and with the settings that
+                  --sync auto would choose. The compute time per rank is constant (weak scaling)
+  train-strong    the same steps, but all ranks share the computation of one full node (strong scaling)
+  command-weak    COMMAND with --work units of work per rank
+  command-strong  COMMAND with --work units of work in total
 
 placeholders in COMMAND:
-  {ranks}  {work}: that of all ranks together  {work_per_rank}: rounded down, which then also lowers the total
+  {ranks}          the number of ranks
+  {work}           the total work of all ranks
+  {work_per_rank}  the work of one rank. It is rounded down, which also lowers the total
 
-columns:
-  kind,variant,ranks,repeat  identify a job. The kinds lost, failed and skipped say what is missing
-  hosts                      which ranks ran where
-  size                       bytes of the collective, parameters of the model, or --work
-  time_us,p1_us,p99_us       median and percentiles of the collective; the mean step; the time of COMMAND
-  busbw_GBps                 bus bandwidth, as in nccl-tests
-  library,library_us         the MPI or NCCL of the job, and its median
-  min_link_bytes,limit_us    what the busiest link must carry; on one host, the time that the memory needs
-  compute_us,work            the computing of a rank in a step; the work of all ranks
+columns of the CSV file:
+  kind,variant,ranks,repeat  identify a job. The kinds lost, failed and skipped mark missing results
+  hosts                      which ranks ran on which node
+  size                       the bytes of the collective, the parameters of the model, or --work
+  time_us,p1_us,p99_us       the median and percentiles of a collective, the mean time of a training step,
+                             or the time of COMMAND
+  busbw_GBps                 the bus bandwidth, as in nccl-tests
+  library,library_us         the MPI or NCCL library of the job, and its median time
+  min_link_bytes             the fewest bytes that the busiest link must carry
+  limit_us                   on one node, the lower bound on the time that the memory bandwidth sets
+  compute_us,work            the compute time of one rank per step, and the total work of all ranks
   note                       the options of tutti train for this variant, or why a job is missing
 
-exit status: 0 all jobs are there, or beyond the time budget; 3 worse than --baseline; 75 stopped by a signal,
-start again to continue; 1 anything else, such as a failed job or a lost host
+exit status:
+  0   all jobs were measured, or were skipped because of --time-budget
+  1   an error, such as a failed job or a lost node
+  3   the results are worse than --baseline
+  75  a signal stopped the run; repeat the command to continue
 """
 KINDS = ["links", "bench", "train-weak", "train-strong", "command-strong", "command-weak"]
 ABBREVIATIONS = {"train": ["train-weak"], "command": ["command-strong", "command-weak"]}
@@ -99,84 +106,127 @@ def parser_of(description: str | None) -> Parser:
     add(
         "--hostfile",
         "FILE",
-        "lines such as 'node1 slots=8', with a slot for each rank [the Slurm job, or else this machine]",
+        "use the nodes in this file, which has lines such as 'node1 slots=8', with one slot per "
+        "rank [the nodes of the Slurm job, or else this node]",
         type=Path,
     )
-    add("--device", "cpu|cuda", "where the buffers are [cpu]", choices=("cpu", "cuda"), default="cpu")
+    add(
+        "--device",
+        "cpu|cuda",
+        "put the buffers in host memory or on GPUs [cpu]",
+        choices=("cpu", "cuda"),
+        default="cpu",
+    )
     add(
         "--output",
         "FILE",
-        "the CSV file, whose jobs are not run again. The page has the same name with .html [scaling.csv]",
+        "write the results to this CSV file, and skip the jobs that it already contains. The "
+        "report gets the same name with .html [scaling.csv]",
         type=Path,
         default="scaling.csv",
     )
-    add("--time-budget", "TIME", "fits the run into this time, such as 10min", type=seconds)
+    add("--time-budget", "TIME", "fit the whole run into this time, such as 10min", type=seconds)
     add(
         "--timeout",
         "TIME",
-        "ends a job after this time [twice its planned time plus 30 s; 1h with your own sizes, model or "
-        "COMMAND]",
+        "kill a job after this time [twice its planned time plus 30 s, or 1h if you set the "
+        "sizes, the model or a COMMAND]",
         type=seconds,
     )
     add(
         "--link-rate",
         "RATE",
-        "the bandwidth that the link of a host should have, such as 25gbit [the speed of its physical port]",
+        "expect this bandwidth from each node's link, such as 25gbit [the speed of the network port]",
         type=bandwidth,
     )
-    add("--dry-run", None, "prints the plan, and starts no job")
-    add("--baseline", "FILE", "compares with the CSV file of an earlier run", type=Path)
+    add("--dry-run", None, "print the plan without starting any job")
+    add("--baseline", "FILE", "compare the results with this CSV file of an earlier run", type=Path)
     add(
         "--tolerance",
         "PERCENT",
-        "how much worse than --baseline a result may be [as in tutti report]",
+        "accept results that are up to this many percent worse than --baseline [10]",
         type=percentage,
     )
-    add("--parameters", "N", "the size of the synthetic model, such as 1.3B [25.6M]", type=parameter_count)
-    add("--compute", "TIME", "the time of its forward and backward pass [200ms]", type=seconds)
-    add("--datatype", "f32|bf16", "the type of its parameters [f32]", choices=PARAMETER_BYTES, default="f32")
-    add("--kinds", "LIST", "see below [command if there is one, otherwise bench train]", type=kind_list)
+    add(
+        "--parameters",
+        "N",
+        "give the synthetic model this many parameters, such as 1.3B [25.6M]",
+        type=parameter_count,
+    )
+    add("--compute", "TIME", "simulate a forward and backward pass of this duration [200ms]", type=seconds)
+    add(
+        "--datatype",
+        "f32|bf16",
+        "give the synthetic model parameters of this type [f32]",
+        choices=PARAMETER_BYTES,
+        default="f32",
+    )
+    add(
+        "--kinds",
+        "LIST",
+        "run these kinds of measurement, which are listed below [command if you give a COMMAND, "
+        "otherwise bench train]",
+        type=kind_list,
+    )
     add(
         "--ranks",
         "LIST",
-        "[1, 2, 4 and so on until the first host is full; then those of 2, 4, … and all hosts]",
+        "measure these numbers of ranks [1, 2, 4 and so on until the first node is full; then all "
+        "ranks of 2, 4, … and all nodes]",
         type=list_of(positive),
     )
-    add("--repeats", "N", "runs of each job; a later run may ask for more [1]", type=positive, default=1)
+    add(
+        "--repeats",
+        "N",
+        "run each job this many times. You can add repeats to a finished run [1]",
+        type=positive,
+        default=1,
+    )
     add(
         "--bench",
         "WORDS",
-        "options of tutti bench for the collective, such as --collective, -d, -b and -e",
+        "pass these options to tutti bench for the collective, such as --collective, -d, -b and -e",
         default="",
     )
     add(
         "--work",
         "LIST",
-        "the sizes of COMMAND, in a unit of your choice, such as samples",
+        "run COMMAND with these problem sizes, in a unit of your choice, such as samples",
         type=list_of(positive),
     )
     add(
         "--time-from",
         "TEXT",
-        "takes the time from the output of COMMAND, so that its start does not count. TEXT has {s}, "
-        "{ms} or {us} in place of the number. Of several such times, the median without the first counts "
-        "[the time from its launch to its end]",
+        "read the time from the output of COMMAND, so that startup does not count. TEXT is the "
+        "printed text with {s}, {ms} or {us} in place of the number. If the text appears several "
+        "times, the first time is dropped and the median of the others is used [the time from "
+        "launch to exit]",
     )
     add(
         "--torchrun-variables",
         None,
-        "sets RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT for COMMAND",
+        "set RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT for COMMAND, as torchrun does",
     )
     add(
         "--launcher",
         "WORDS",
-        "srun [in a Slurm job]; mpirun, with the options of run-mpi [elsewhere]; or another command, which "
-        "is given -n N, and -machinefile FILE if the hosts are known. none: COMMAND starts its ranks itself",
+        "start the jobs with srun, with mpirun (which gets the options of run-mpi), or with "
+        "another command, which gets -n N and, if the nodes are known, -machinefile FILE. Use "
+        "none if COMMAND starts its own ranks [srun in a Slurm job, otherwise mpirun]",
     )
-    add("--launcher-args", "WORDS", "more arguments for the launcher, such as --mpi=pmix", default="")
-    add("--any-hosts", None, "continues a file that was begun on other nodes, which are alike")
-    add("--tutti", "FILE", "[the program beside this one, build/tutti, or else the one in PATH]")
-    add("--no-report", None, "writes neither the page nor its predictions, NAME.model.csv")
+    add(
+        "--launcher-args",
+        "WORDS",
+        "pass these extra arguments to the launcher, such as --mpi=pmix",
+        default="",
+    )
+    add("--any-hosts", None, "continue a CSV file that was started on other nodes of the same kind")
+    add(
+        "--tutti",
+        "FILE",
+        "use this tutti program [the one beside this script, build/tutti, or the one in PATH]",
+    )
+    add("--no-report", None, "write neither the HTML report nor its predictions (NAME.model.csv)")
     return parser
 
 

@@ -1,8 +1,9 @@
-"""Tells how good a cluster is: measures its links, allreduce and training on more and more hosts.
+"""Benchmarks a cluster: measures its links, allreduce and training on a growing number of nodes.
 
-Writes CSV files, and a page with the verdict. Can also measure how any command scales.
+The results are written as CSV files and as an HTML report. The script can also measure how a COMMAND of
+your own scales. To continue an interrupted run, repeat the command.
 
-An interrupted run continues if it is started again. Lists are in quotes. Examples:
+Put a LIST in quotes, as in --ranks "2 4 8". Defaults are shown in brackets. Examples:
   tutti-scaling --hostfile hosts
   tutti-scaling --hostfile hosts --device cuda --parameters 350M --compute 400ms --time-budget 20min
   tutti-scaling --work 512 --time-from "step took {ms} ms" -- python train.py --batch-size {work_per_rank}
