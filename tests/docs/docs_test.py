@@ -1,8 +1,10 @@
 """Runs pages_test.sh, which describes the kinds of code blocks."""
 
+import re
+
 import pytest
 from network import Hosts
-from programs import BUILD, ROOT, run_or_skip
+from programs import BUILD, ROOT, TUTTI, run, run_or_skip
 
 pytestmark = pytest.mark.mpi
 
@@ -22,6 +24,13 @@ def check(*arguments, env=None, timeout=3500):
 @pytest.mark.timeout(880)
 def test_all_pages():
     check(timeout=870)
+
+
+def test_the_command_line_reference_shows_every_subcommand():
+    commands = re.findall(r"^  ([a-z]+)  ", run(TUTTI, "--help"), re.MULTILINE)
+    page = (ROOT / "docs/reference/command-line.md").read_text()
+    assert commands
+    assert re.findall(r"^```text build/tutti ([a-z]+) --help", page, re.MULTILINE) == commands
 
 
 @pytest.mark.long("docs")
