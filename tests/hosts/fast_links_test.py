@@ -136,5 +136,5 @@ def test_mpi_gets_long_messages_only_on_a_network_that_is_not_ip(folder, is_fabr
         for type in ("f32", "bf16"):
             explain = (TUTTI, "explain", "--bytes", "8M", "--type", type, "--algorithm", "direct")
             job = hosts.start_mpirun(*explain, **(fabric if is_fabric else {"TUTTI_TCP": "off"}))
-            messages, size = map(int, re.search(r"messages +(\d+) of (\d+) bytes", output_of([job])).groups())
+            messages, size = map(int, re.search(r"(\d+) messages, (\d+) bytes", output_of([job])).groups())
             assert size / messages == pytest.approx(kib << 10, rel=0.02), job.output
