@@ -59,7 +59,8 @@ def markdown(source):
     """The page for a file or folder. Its links are relative to the parent folder of `source`."""
     if source == ROOT / "README.md":
         sidebar = "".join(
-            reference.toctree(pages, ":hidden:", f":caption: {group}") for group, pages in navigation().items()
+            reference.toctree(pages, ":hidden:", f":caption: {group}")
+            for group, pages in navigation().items()
         )
         return source.read_text() + sidebar
     if source.suffix == ".md":

@@ -1,7 +1,7 @@
 """Local SGD between two sharded replicas of a model, with evaluation and distributed checkpoints.
 
-The arguments are a directory for the checkpoint, and the step at which to stop. If the directory exists, the
-program resumes from it. Start it on an even number of ranks:
+The arguments are a directory for the checkpoint, and the step at which to stop a run of 1,000 steps. If the
+directory exists, the program resumes from it. Start it on an even number of ranks:
 
     torchrun --standalone --nproc-per-node 4 examples/pytorch/hsdp.py hsdp-checkpoint 40
 """
@@ -39,7 +39,7 @@ def state():
 
 method = tutti_torch.Local(period=6, fragments=layers, delay=1)  # new
 codec = tutti_torch.Int4(skip=[norm])  # new
-with tutti_torch.synchronize(model, optimizer, method, codec, across=mesh["site"]) as sync:  # new
+with tutti_torch.synchronize(model, optimizer, method, codec, across=mesh["site"], steps=1000) as sync:  # new
     if os.path.exists(folder):
         saved = state()
         dcp.load(saved, checkpoint_id=folder)
