@@ -323,8 +323,9 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="The result lies between those of synchronous and asynchronous SGD. With a persistent "
-        "straggler, the synchronous end of the run costs more time than it gains.",
+        remark="With one slow rank, the loss after a fixed time is lower than with synchronous SGD, but "
+        "higher than with asynchronous SGD. The method waits for more ranks as the run proceeds, and "
+        "therefore processes fewer samples than asynchronous SGD.",
     ),
     Experiment(
         "parameter-exchanges",
