@@ -16,34 +16,11 @@ import reference
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# Sphinx reports an error for a page of docs/ that is missing here.
-NAVIGATION = {
-    "Getting started": ["Overview <self>", "docs/install"],
-    "Guides": ["docs/pytorch", "docs/cpp", "docs/training", "docs/benchmarking"],
-    "Advice and results": ["docs/choosing", "docs/troubleshooting", "docs/results", "docs/papers"],
-    "Running jobs": ["docs/clusters", "docs/elastic", "docs/report", "docs/frameworks"],
-    "Reference": [
-        "docs/methods",
-        "docs/pytorch-reference",
-        "docs/pytorch-backend",
-        "docs/api",
-        "docs/c-api",
-        "docs/training-reference",
-        "docs/layouts",
-        "docs/benchmarking-reference",
-        "docs/tracing",
-        "docs/prediction",
-        "docs/gpus",
-        "docs/algorithms",
-        "docs/guarantees",
-        "SECURITY",
-    ],
-    "API reference": ["reference/cpp/index", "reference/c/index", "reference/python"],
-    "Project": ["Architecture <ARCHITECTURE>", "Contributing <CONTRIBUTING>", "Changelog <CHANGELOG>"],
-}
+INDEX = ROOT / "docs/README.md"
+API_PAGES = ["reference/cpp/index", "reference/c/index", "reference/python"]
 MAIN_PAGES = [
     *(ROOT / f"{name}.md" for name in ("README", "ARCHITECTURE", "CONTRIBUTING", "CHANGELOG", "SECURITY")),
-    *sorted(ROOT.glob("docs/*.md")),
+    *sorted(ROOT.glob("docs/**/*.md")),
 ]
 IMAGE_SUFFIXES = (".svg", ".png")
 # Code is matched first, so that a C++ lambda is not mistaken for a link.
@@ -64,11 +41,26 @@ def site_path(source):
     return Path("source", *(part.lstrip(".") for part in Path(f"{path}.md").parts))
 
 
+def navigation():
+    """Returns the groups of the sidebar, which are the sections of the index, and the API reference.
+
+    Sphinx reports an error for a page of docs/ that the index does not list.
+    """
+    groups = {"": ["Overview <self>", "All pages <docs/README>"]}
+    for section in INDEX.read_text().split("\n## ")[1:]:
+        groups[section.partition("\n")[0]] = [
+            f"{title.replace('`', '')} <{os.path.normpath(f'docs/{page}')}>"
+            for title, page in re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", section, re.M)
+        ]
+    return {**groups, "API reference": API_PAGES}
+
+
 def markdown(source):
     """The page for a file or folder. Its links are relative to the parent folder of `source`."""
     if source == ROOT / "README.md":
         sidebar = "".join(
-            reference.toctree(pages, ":hidden:", f":caption: {group}") for group, pages in NAVIGATION.items()
+            reference.toctree(pages, ":hidden:", f":caption: {group}")
+            for group, pages in navigation().items()
         )
         return source.read_text() + sidebar
     if source.suffix == ".md":

@@ -1,16 +1,16 @@
-"""Fine-tunes a pretrained language model on a text file, on several hosts with a slow link between them.
+"""Fine-tunes a pretrained language model on a text file, on several nodes connected by a slow network.
 
-Start it on each host, with that host's number as --node-rank:
+Start the program on each node, with that node's number as --node-rank:
 
     torchrun --nnodes 2 --node-rank 0 --master-addr HOST0 examples/pytorch/finetune.py book.txt
 
-If hosts may fail or join, start it without torchrun, and give all the same store (a shared folder or etcd):
+For elastic training, in which nodes may fail or join, start it without torchrun. Give all nodes the same
+store, which is a shared directory or an etcd address:
 
     python examples/pytorch/finetune.py book.txt --store etcd://HOST:2379/run1 --hosts 3
 
-It needs the packages tutti_torch, transformers and accelerate.
-Each host needs the text; the model is loaded by name or from a folder.
-The same command continues a run that was interrupted. The result is in --output.
+Each node needs the text file, and the packages tutti_torch, transformers and accelerate. --model takes a name
+or a directory, and the result is written to --output. To resume an interrupted run, repeat the command.
 """
 
 import argparse
@@ -25,7 +25,9 @@ import tutti_torch
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("text", help="a text file in UTF-8")
 parser.add_argument("--model", default="distilbert/distilgpt2")
-parser.add_argument("--method", default="local:period=16:fragments=4:delay=4", help="see docs/methods.md")
+parser.add_argument(
+    "--method", default="local:period=16:fragments=4:delay=4", help="see docs/reference/methods.md"
+)
 parser.add_argument("--codec", default="int4")
 parser.add_argument("--steps", type=int, default=64)
 parser.add_argument("--length", type=int, default=128, help="tokens of a sequence")
@@ -33,7 +35,7 @@ parser.add_argument("--batch", type=int, default=1, help="sequences for each ran
 parser.add_argument("--lr", type=float, default=1e-4)
 parser.add_argument("--save-steps", type=int, default=500)
 parser.add_argument("--output", default="finetuned")
-parser.add_argument("--store", help="makes the run elastic; see docs/elastic.md")
+parser.add_argument("--store", help="makes the run elastic; see docs/guides/fault-tolerance.md")
 parser.add_argument("--hosts", type=int, default=1, help="with --store: the processes that start together")
 parser.add_argument(
     "--seed", type=int, default=42, help="of the order of the data, unless there is a --store"

@@ -915,7 +915,7 @@ def test_an_elastic_job_that_has_recovered_has_not_failed():
 
 
 @pytest.mark.parametrize(
-    "pause, expected", [(50, []), (2000, ["Changes of members paused the training once, for 2 s"])]
+    "pause, expected", [(50, []), (2000, ["Changes of workers paused the training once, for 2 s"])]
 )
 def test_an_elastic_run_is_judged_by_its_trace_and_long_pauses_count(pause, expected):
     spans = []
@@ -962,7 +962,7 @@ def test_each_data_type_of_a_benchmark_has_its_curve():
 
 
 def test_the_published_comparisons_are_read_although_some_have_no_steps_and_no_accuracy():
-    report = analyze([ROOT / "docs/papers/results.csv"])
+    report = analyze([ROOT / "docs/research/papers/results.csv"])
     section = next(section for section in report.sections if "narx" in section.notes[0])
     assert [chart.title for chart in section.charts] == ["Parts of a step on rank 0"]
     assert {row[-1] for row in section.tables[0].rows} == {"–"}
@@ -991,7 +991,7 @@ def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
     [
         (None, "cannot read 'input': No such file"),
         ("\n", "'input' is empty"),
-        ("\0\1binary", "expected the folder of a run, a trace"),
+        ("\0\1binary", "expected the directory of a run, a trace"),
         ("[]", "has no steps and no collectives"),
         ('[\n{"ph":"X","ts":1}\n]', "input:2: the field 'dur' is missing"),
         ('[\n{"ph":\n{"ph":"M"}\n]', "input:2: expected one JSON object in each line"),

@@ -1,6 +1,6 @@
 """Tests scripts/reproduce.
 
-The experiments themselves take long; the long test of docs/papers.md runs them all.
+The experiments themselves take long; the long test of docs/research/papers.md runs them all.
 """
 
 import fcntl
@@ -13,7 +13,7 @@ import pytest
 from programs import ROOT, assert_line, run
 
 REPRODUCE = ROOT / "scripts/reproduce"
-PUBLISHED = ROOT / "docs/papers"
+PUBLISHED = ROOT / "docs/research/papers"
 
 
 @pytest.fixture
@@ -23,11 +23,11 @@ def results():
 
 
 def test_the_page_shows_the_published_results_of_twenty_papers(results):
-    page = Path(shutil.copy(ROOT / "docs/papers.md", "page.md"))
+    page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
     page.write_text(page.read_text().replace("| yes |", "| stale |"))
     run(REPRODUCE, "all", "--seeds", "1 2 3", "--page", page)
     assert results.read_text() == (PUBLISHED / "results.csv").read_text()
-    assert page.read_text() == (ROOT / "docs/papers.md").read_text()
+    assert page.read_text() == (ROOT / "docs/research/papers.md").read_text()
     assert len(re.findall("^scripts/reproduce [a-z-]+$", page.read_text(), re.MULTILINE)) == 20
     assert sorted(path.name for path in results.parent.iterdir()) == sorted(
         path.name for path in PUBLISHED.iterdir()
@@ -71,12 +71,14 @@ def test_the_verdict_follows_from_the_median_of_the_seeds(results, step_ms, loss
 def test_a_baseline_that_has_diverged_confirms_nothing(results):
     baseline = r"^(convergence.py --steps 300;4;none;15;alone;1);.*\n"
     run_of_baseline = re.search(baseline, results.read_text(), re.MULTILINE)[1]
-    assert_line(r"^\| loss below one silo alone .* yes \|$", run(REPRODUCE, "silos"))
+    assert_line(r"^\| loss improvement over one silo alone .* yes \|$", run(REPRODUCE, "silos"))
     results.write_text(
         re.sub(baseline, "", results.read_text(), flags=re.MULTILINE)
         + f"{run_of_baseline};;;;;;;diverged;;;\n"
     )
-    assert_line(r"^\| loss below one silo alone \| diverged .* \*\*no\*\* \|$", run(REPRODUCE, "silos"))
+    assert_line(
+        r"^\| loss improvement over one silo alone \| diverged .* \*\*no\*\* \|$", run(REPRODUCE, "silos")
+    )
 
 
 @pytest.mark.mpi

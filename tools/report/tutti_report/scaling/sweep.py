@@ -1,8 +1,9 @@
-"""Tells how good a cluster is: measures its links, allreduce and training on more and more hosts.
+"""Benchmarks a cluster: measures its links, allreduce and training on a growing number of nodes.
 
-Writes CSV files, and a page with the verdict. Can also measure how any command scales.
+The results are written as CSV files and as an HTML report. The script can also measure how a COMMAND of
+your own scales. To continue an interrupted run, repeat the command.
 
-An interrupted run continues if it is started again. Lists are in quotes. Examples:
+Put a LIST in quotes, as in --ranks "2 4 8". Defaults are shown in brackets. Examples:
   tutti-scaling --hostfile hosts
   tutti-scaling --hostfile hosts --device cuda --parameters 350M --compute 400ms --time-budget 20min
   tutti-scaling --work 512 --time-from "step took {ms} ms" -- python train.py --batch-size {work_per_rank}
@@ -34,7 +35,7 @@ def local_slots(options: argparse.Namespace, runner: Runner) -> int:
         return len(os.sched_getaffinity(0))
     cuda = json_in(runner.run([options.tutti, "info", "--json"], timeout=120).require_success())["CUDA"]
     if not cuda["devices"]:
-        raise Failure(f"--device cuda: this machine has no GPU ({cuda['reason']}); give a --hostfile")
+        raise Failure(f"--device cuda: this node has no GPU ({cuda['reason']}); give a --hostfile")
     return cuda["devices"]
 
 
@@ -42,7 +43,7 @@ def announcement(
     options: argparse.Namespace, cluster: Cluster, jobs: Sequence[Job], timetable: Timetable, elapsed: float
 ) -> str:
     counts = cluster.rank_counts()
-    hosts = f" of {counted(len(cluster.hosts_for(counts[-1])), 'host')}" if cluster.hosts else ""
+    hosts = f" of {counted(len(cluster.hosts_for(counts[-1])), 'node')}" if cluster.hosts else ""
     lines = [f"{counted(len(jobs), 'job')} on {', '.join(map(str, counts))} ranks{hosts}."]
     programs = {job.program for job in jobs}
     if "train" in programs:
@@ -102,7 +103,7 @@ class Sweep:
         if not self.planned():
             if self.lost:
                 return
-            raise Failure("there is nothing to measure: links need two hosts, and a collective two ranks")
+            raise Failure("there is nothing to measure: links need two nodes, and a collective two ranks")
         jobs, elapsed = self.remaining(), time.monotonic() - begin
         present = len(self.planned()) - len(jobs)
         timetable = Timetable(jobs, self.experiment.start_seconds, budget and budget - elapsed)
@@ -267,7 +268,7 @@ def main() -> int:
         has_results = results.rows or results.links_path.exists()
         if (has_results or results.gaps) and not options.no_report and write_report(experiment):
             return EXIT_WORSE
-    if missing := [*(f"the host {name}" for name in sweep.lost), *sweep.failed]:
+    if missing := [*(f"the node {name}" for name in sweep.lost), *sweep.failed]:
         raise Failure(
             "these have failed, for the reasons above; the same command tries them again:"
             + "".join(f"\n  {item}" for item in missing)
