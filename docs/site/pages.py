@@ -46,7 +46,7 @@ def navigation():
 
     Sphinx reports an error for a page of docs/ that the index does not list.
     """
-    groups = {"": ["Overview <self>", "All pages <docs/README>"]}
+    groups = {"tutti": ["Overview <self>", "All pages <docs/README>"]}
     for section in INDEX.read_text().split("\n## ")[1:]:
         groups[section.partition("\n")[0]] = [
             f"{title.replace('`', '')} <{os.path.normpath(f'docs/{page}')}>"

@@ -67,7 +67,7 @@ def cpp_files():
         # Nested namespaces are internal.
         body = re.sub(r"^namespace (\w+) \{.*?^\}  // namespace \1\n", "", body, flags=re.M | re.S)
         body = re.sub(
-            r"  // ---- (?P<title>[^.]+)\.(?P<text>.*?\n)(?P<members>\n.*?)(?=  // ----| private:)",
+            r"  // ---- (?P<title>[^.\n]+)\.?(?P<text>.*?\n)(?P<members>\n.*?)(?=  // ----| private:)",
             member_group,
             body,
             flags=re.S,
