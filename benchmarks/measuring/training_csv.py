@@ -13,6 +13,7 @@ Row = namedtuple("Row", HEADER.split(";"), defaults=[""] * 10)  # all values are
 Run = namedtuple("Run", Row._fields[:6])
 DIVERGED = "diverged"  # in the column of the accuracy
 POINTS = 5  # the rows that convergence.py writes for a run
+REGIME_SECONDS = 3  # how long each of several paces lasts in convergence.py, by default
 
 
 def parsed_row(line):

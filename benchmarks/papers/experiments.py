@@ -50,6 +50,7 @@ class Experiment:
     # A part of the claim that this machine cannot test; the verdict is then at best "holds in part".
     untested: str = ""
     remark: str = ""  # explains the published results
+    slowdown: int = 1  # the factor that the runs and the texts include; see pace.py
 
     def all_runs(self):
         return self.references | self.runs | self.more

@@ -109,6 +109,16 @@ class Programs:
         else:
             self.built_in_model(batch[0])
 
+    def step_ms_of(self, run):
+        """Makes a run of convergence.py without keeping its results, and returns the time of a step.
+
+        The first part of the run warms up, and the last part averages the replicas, so both are left out.
+        """
+        with tempfile.NamedTemporaryFile() as own:
+            Programs(self.runner, own.name).run([run])
+            first, *_, last, _ = read_csv(Path(own.name))
+        return 1e3 * (float(last.seconds) - float(first.seconds)) / (int(last.step) - int(first.step))
+
     def own_model(self, batch, options):
         run = batch[0]
         self.runner.run(

@@ -62,7 +62,7 @@ def with_range(values, decimals=None):
 class Outcome:
     """The results of an experiment. `rows` must contain all its runs with all the seeds."""
 
-    def __init__(self, experiment, rows, seeds):
+    def __init__(self, experiment, rows, seeds, origins):
         self.experiment, self.seeds = experiment, seeds
         by_run = grouped(rows, lambda row: Run(*row[:6]))
         # For each label and seed, a row for each test of the model.
@@ -70,6 +70,18 @@ class Outcome:
             label: [by_run[run._replace(seed=seed)] for seed in seeds]
             for label, run in experiment.all_runs().items()
         }
+        self.origins = [
+            origins.get(run._replace(seed=seed), {})
+            for run in experiment.all_runs().values()
+            for seed in seeds
+        ]
+
+    def origin(self, key):
+        """Lists the dates or the machines of the runs."""
+        return " and ".join(sorted({each.get(key) or f"an unknown {key}" for each in self.origins}))
+
+    def origin_text(self):
+        return f"The runs were measured on {self.origin('date')}, on {self.origin('machine')}."
 
     def final(self, operand, column):
         """Returns the value of an operand of a Check, for each seed."""
@@ -183,20 +195,27 @@ class Outcome:
 def page(outcomes):
     """Returns the generated part of docs/research/papers.md."""
     overview = [
-        [f"[{each.experiment.title}](#{each.experiment.name})", each.experiment.use, each.verdict]
+        [
+            f"[{each.experiment.title}](#{each.experiment.name})",
+            each.experiment.use,
+            each.verdict,
+            each.origin("date"),
+        ]
         for each in outcomes
     ]
-    parts = [markdown_table(["paper", "in tutti", "verdict on its claim"], overview)]
+    parts = [markdown_table(["paper", "in tutti", "verdict on its claim", "measured on"], overview)]
     for outcome in outcomes:
         each = outcome.experiment
+        option = f" --slowdown {each.slowdown}" if each.slowdown > 1 else ""
         parts += [
             f"## {each.name}\n*[{each.title.rstrip('.')}](https://arxiv.org/abs/{each.arxiv})*. "
             f"{each.source}.",
             f"- **Claim**: {each.claim}\n- **In tutti**: {each.use}. {each.differences}\n"
             f"- **Works with your own model**: {each.own_model}.\n"
             f"- **Task**: {each.task}",
-            f"```sh long\nscripts/reproduce {each.name}\n```",
+            f"```sh long\nscripts/reproduce {each.name}{option}\n```",
             " ".join(filter(None, [outcome.verdict_text(), each.remark])),
+            outcome.origin_text(),
             outcome.table_of_checks(),
             f"![Results for {each.name}](papers/{each.name}.svg)",
             outcome.table_of_runs(),

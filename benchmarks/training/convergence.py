@@ -31,7 +31,16 @@ import torch
 import torch.distributed.checkpoint  # each rank would take seconds to import it
 import tutti_torch
 from measuring.datasets import installed
-from measuring.training_csv import DIVERGED, POINTS, Row, Run, append_run, finished_runs, read_csv
+from measuring.training_csv import (
+    DIVERGED,
+    POINTS,
+    REGIME_SECONDS,
+    Row,
+    Run,
+    append_run,
+    finished_runs,
+    read_csv,
+)
 from tasks import SUITE, Task, bytes_of, fashion_mnist
 from torch import distributed, nn
 from torch.nn import functional
@@ -39,7 +48,6 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from tutti_report.command_line import Failure, Parser, list_of, positive, run_script
 
 CONTEXT = 32
-REGIME_SECONDS = 3
 
 
 class Block(nn.Module):
@@ -196,7 +204,8 @@ class Training:
         self.points.append((parameters_to_vector(self.model.parameters()).detach(), buffers, totals))
 
     def take_step(self):
-        regime = self.options.paces[int(self.seconds() / REGIME_SECONDS) % len(self.options.paces)]
+        turn = int(self.seconds() / self.options.regime_seconds)
+        regime = self.options.paces[turn % len(self.options.paces)]
         end = time.perf_counter() + regime[distributed.get_rank() % len(regime)] / 1e3
         self.optimizer.zero_grad()
         x, y = next(self.loader)
@@ -330,6 +339,12 @@ def read_options():
     )
     add("--width", type=positive, default=64, help="of the transformer [64]")
     add("--layers", type=positive, default=2, help="of the transformer [2]")
+    add(
+        "--regime-seconds",
+        type=positive,
+        default=REGIME_SECONDS,
+        help="sets how long each turn of --pace lasts, such as 12 [%(default)s]",
+    )
     task_options = list(parser.takes_value)
     add("--ranks", type=positive, help=f"[{Task.ranks}]")
     add("--link", default="none", help="puts each rank behind an emulated link, such as 100mbit,1ms")
@@ -337,7 +352,7 @@ def read_options():
         "--pace",
         default="none",
         help="the shortest step of each rank in ms, such as 25,25,25,125. Several of these, separated by /, "
-        f"take turns every {REGIME_SECONDS} s",
+        "take turns",
     )
     add("--seeds", type=list_of(str), default="1", help="[1]")
     add(

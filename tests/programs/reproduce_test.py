@@ -7,6 +7,8 @@ import fcntl
 import os
 import re
 import shutil
+import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,40 @@ PUBLISHED = ROOT / "docs/research/papers"
 def results():
     """A copy of the published results, in the default folder."""
     return Path(shutil.copytree(PUBLISHED, "reproduced"), "results.csv")
+
+
+FAKE_PYTHON = """
+import os, sys
+
+if sys.argv[1] != "-c":
+    words = sys.argv[2:]
+    start = words.index("--ranks")
+    ranks, link, pace, seed, csv = words[start + 1 : start + 10 : 2]
+    key = [" ".join(["convergence.py", *words[:start]]), ranks, link, pace]
+    step_ms = float(os.environ["STEP_MS"])
+    with open(csv, "a") as file:
+        if file.tell() == 0:
+            file.write(os.environ["HEADER"] + "\\n")
+        for method in words[start + 10 :]:
+            for step in (40, 80, 120, 160, 200):
+                seconds = 5 + step * step_ms / 1e3 + 5 * (step == 200)  # the start and the end are slow
+                row = [*key, method, seed, step, step, seconds, 1, step_ms, 0, 0.5, "", "", 1]
+                print(*row, sep=";", file=file)
+"""
+
+
+def machine(step_ms):
+    """Returns an environment in which a fake of convergence.py computes a step in this time."""
+    fake = Path("python").resolve()
+    fake.write_text(f"#!{sys.executable}{FAKE_PYTHON}")
+    fake.chmod(0o755)
+    header = (PUBLISHED / "results.csv").read_text().partition("\n")[0]
+    return {"PYTHON": fake, "STEP_MS": str(step_ms), "HEADER": header}
+
+
+def remove_runs(results, text):
+    lines = results.read_text().splitlines(keepends=True)
+    results.write_text("".join(line for line in lines if text not in line))
 
 
 def test_the_page_shows_the_published_results_of_twenty_papers(results):
@@ -132,6 +168,66 @@ def test_a_run_that_has_lost_its_last_row_is_refused(results, name, text):
     lines.remove([line for line in lines if text in line][-1])
     results.write_text("".join(lines))
     assert "does not have the expected lines for the run" in run(REPRODUCE, name, status=1)
+
+
+def test_a_machine_that_cannot_keep_the_pace_gets_a_factor_instead_of_a_verdict():
+    output = run(REPRODUCE, "sync-switch", env=machine(55), status=1)
+    assert "needs 55.0 ms to compute a step, but the pace requires at most 20 ms" in output
+    assert "start again with --slowdown 4" in output and "The claim" not in output
+    assert len(Path("reproduced/results.csv").read_text().splitlines()) == 1
+    output = run(REPRODUCE, "sync-switch", "--slowdown", 2, env=machine(55), status=1)
+    assert "at most 40 ms; use --slowdown 4" in output
+    assert "The claim" in run(REPRODUCE, "sync-switch", "--slowdown", 4, env=machine(55))
+
+
+def test_only_missing_runs_of_timed_experiments_need_the_pace(results):
+    page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
+    page.write_text(stale := page.read_text().replace("| yes |", "| stale |"))
+    remove_runs(results, "20,20,20,100;sync-switch;")
+    remove_runs(results, "--steps 300;4;none;15;selsync;")
+    output = run(REPRODUCE, "all", "--page", page, env=machine(55), status=1)
+    assert "no verdict for sync-switch, since" in output and output.count("**The claim") == 19
+    assert "20,20,20,100;sync-switch;" not in results.read_text()
+    assert "'page.md' was not changed" in output and page.read_text() == stale
+
+
+def test_a_slowdown_scales_all_durations_and_shows_on_the_page(results):
+    page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
+    Path("data/fashion-mnist").mkdir(parents=True)
+    published = results.read_text()
+    run(REPRODUCE, "all", "--slowdown", 4, "--page", page, env=machine(30) | {"TUTTI_DATA_DIR": "data"})
+    added = results.read_text().removeprefix(published).splitlines()
+    assert {line.rsplit(";", 12)[0].removeprefix("convergence.py ") for line in added} == {
+        "--steps 300;4;none;60",
+        "--seconds 80;4;none;80,80,80,400",
+        "--steps 457 --seconds 80;4;none;80,80,80,400",
+        "--data fashion-mnist --by-label --steps 250;4;none;32",
+        "--data fashion-mnist --by-label --steps 250;4;none;32,32,32,64",
+        "--data fashion-mnist --steps 250;4;none;80",
+        "--data fashion-mnist --steps 250;4;1.5mbit,8ms;80",
+        "--data fashion-mnist --seconds 48 --regime-seconds 12;4;none;80/80,80,320,320",
+    }
+    text = page.read_text().partition("writes the rest of this page")[2]
+    assert text.count("slowed down by a factor of 4") == text.count(" --slowdown 4\n") == 10
+    for figures in (
+        "250 steps of 80 ms. The link has 1.5 Mbit/s and a latency of 8 ms",
+        "for 48 seconds. During every other interval of 12 seconds",
+        "48 of the 80 seconds",
+        "200 Mbit/s and a latency of 1 ms",  # of an experiment without a pace
+    ):
+        assert figures in text
+
+
+def test_a_verdict_has_the_dates_of_all_its_runs(results):
+    origins = results.with_name("origins.csv")
+    origins.write_text(re.sub(r";\d{4}-\d\d-\d\d;", ";2001-02-03;", origins.read_text()))
+    remove_runs(results, "20,20,20,100;sync-switch;")
+    before = time.strftime("%F", time.gmtime())
+    output = run(REPRODUCE, "sync-switch", env=machine(19))
+    assert re.search(r"measured on 2001-02-03 and ([\d-]+), on", output)[1] >= before
+    assert "measured on 2001-02-03, on" in run(REPRODUCE, "narx")
+    origins.unlink()
+    assert "measured on an unknown date" in run(REPRODUCE, "narx")
 
 
 def test_bad_input_is_refused_before_anything_runs():
