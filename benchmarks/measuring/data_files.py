@@ -13,7 +13,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from tutti_report.command_line import ROOT
+from tutti_report.command_line import ROOT, Failure
 
 
 def current_commit():
@@ -44,14 +44,26 @@ def add_results_option(parser):
     )
 
 
+def as_lines(objects):
+    return "".join(json.dumps(each, separators=(",", ":")) + "\n" for each in objects)
+
+
 def write_results(path, settings, results):
     """Replaces the file. Does nothing if the path is None."""
     if path:
-        lines = [{"origin": origin(), **settings}, *results]
-        path.write_text("".join(json.dumps(line) + "\n" for line in lines))
+        path.write_text(as_lines([{"origin": origin(), **settings}, *results]))
+
+
+def append_results(path, settings, results):
+    """Adds results that carry their own origins. The settings are written only if the file is new."""
+    with open(path, "a") as file:
+        file.write(as_lines(results if file.tell() else [settings, *results]))
 
 
 def read_results(path):
     """Returns the settings, and the list of results."""
-    settings, *results = map(json.loads, path.read_text().splitlines())
+    try:
+        settings, *results = map(json.loads, path.read_text().splitlines())
+    except ValueError:
+        raise Failure(f"'{path}' is not a data file; expected a JSON object in each line") from None
     return settings, results

@@ -32,7 +32,6 @@ The clock starts with the processes. The columns are medians over the seeds, and
 """
 
 import dataclasses
-import json
 import math
 import shutil
 import signal
@@ -41,7 +40,7 @@ from pathlib import Path
 
 import torch
 from convergence import Text
-from measuring.data_files import origin
+from measuring.data_files import append_results, origin, read_results
 from measuring.hosts import is_available
 from sites import report
 from sites.contenders import parse_setting
@@ -134,21 +133,16 @@ def read_options():
     return options
 
 
-def read_results(path, scenario):
-    """The first line of the file is the scenario."""
-    if not path.exists():
-        path.write_text(json.dumps(dataclasses.asdict(scenario)) + "\n")
-    try:
-        saved, *results = map(json.loads, path.read_text().splitlines())
-    except ValueError:
-        raise Failure(f"'{path}' is not a results file of this program") from None
-    for name, value in dataclasses.asdict(scenario).items():
+def saved_results(path, settings):
+    """Returns the results that the file has, by setting and seed. Its scenario must be this one."""
+    saved, results = read_results(path)
+    for name, value in settings.items():
         if saved.get(name) != value:
             raise Failure(
                 f"'{path}' was measured with --{name.replace('_', '-')} {saved.get(name)}, not {value}; "
                 "choose other --results"
             )
-    return results
+    return {(result["setting"], result["seed"]): result for result in results}
 
 
 def load_task(options, scenario):
@@ -167,13 +161,10 @@ def load_task(options, scenario):
 
 def measure_missing(options, scenario, task, runs):
     """Measures each pair of setting and seed that the file lacks. Returns the results of all pairs."""
-
-    def saved():
-        return {
-            (result["setting"], result["seed"]): result for result in read_results(options.results, scenario)
-        }
-
-    missing = [run for run in runs if run not in saved()]
+    settings = dataclasses.asdict(scenario)
+    append_results(options.results, settings, [])  # fails before the first run if the file cannot be written
+    saved = saved_results(options.results, settings)
+    missing = [run for run in runs if run not in saved]
     if missing and not (is_available() and shutil.which("etcd")):
         raise Failure("simulated sites need root, and the programs that scripts/setup installs")
     with Progress() as progress:
@@ -182,9 +173,9 @@ def measure_missing(options, scenario, task, runs):
             with progress.task(setting, f"{setting}, seed {seed}"):
                 result = {"setting": setting, "seed": seed, "origin": origin()}
                 result |= Run(scenario, task, setting, seed).measure()
-            with open(options.results, "a") as file:
-                print(json.dumps(result, separators=(",", ":")), file=file)
-    return [saved()[run] for run in runs]
+            append_results(options.results, settings, [result])
+    saved = saved_results(options.results, settings)
+    return [saved[run] for run in runs]
 
 
 def stop(*_):

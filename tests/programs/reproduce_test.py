@@ -219,8 +219,8 @@ def test_a_slowdown_scales_all_durations_and_shows_on_the_page(results):
 
 
 def test_a_verdict_has_the_dates_of_all_its_runs(results):
-    origins = results.with_name("origins.csv")
-    origins.write_text(re.sub(r";\d{4}-\d\d-\d\d;", ";2001-02-03;", origins.read_text()))
+    origins = results.with_name("origins.jsonl")
+    origins.write_text(re.sub(r"\d{4}-\d\d-\d\d", "2001-02-03", origins.read_text()))
     remove_runs(results, "20,20,20,100;sync-switch;")
     before = time.strftime("%F", time.gmtime())
     output = run(REPRODUCE, "sync-switch", env=machine(19))
