@@ -3,13 +3,12 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <cmath>
-#include <limits>
+#include <functional>
 #include <map>
+#include <span>
 #include <tuple>
+#include <utility>
 #include <vector>
-
-#include "schedule/simulator.hpp"
 
 namespace tutti::schedule {
 namespace {
@@ -78,171 +77,198 @@ std::string table_of_channel(const Schedule& schedule, std::uint32_t channel,
   return text;
 }
 
+// ---- the time axis
+
+/// A message, with the times at which its sender begins a round and its receiver completes a round.
+struct Message {
+  Rank from = -1;
+  Rank to = -1;
+  std::uint32_t sent = 0;
+  std::uint32_t received = 0;
+  StepKind kind = StepKind::recv;  ///< what the receiver does with the message
+  std::string blocks = {};
+};
+
+/// Executes one channel on a time axis that all ranks share, and on which each message takes one unit.
+/// Round numbers cannot serve as that axis, because each rank counts its own: in a tree, a child sends in its
+/// round 2 what the parent receives in its round 0.
+///
+/// Only the messages in flight are kept, so a large ring needs little memory.
+class Timeline {
+ public:
+  /// Receives each round that has steps, with its messages, after the round has ended at time `end`.
+  using Visitor = std::function<void(Rank rank, std::uint32_t end, std::span<const Step> steps,
+                                     std::span<const Message> received)>;
+
+  Timeline(const Schedule& schedule, std::uint32_t channel, const Visitor& visit = {})
+      : schedule_(schedule), channel_(channel), cursors_(static_cast<std::size_t>(schedule.ranks())) {
+    for (bool has_advanced = true; std::exchange(has_advanced, false);) {
+      for (Rank rank = 0; rank < schedule.ranks(); ++rank) has_advanced |= advance(rank, visit);
+    }
+  }
+
+  /// The length of the critical path, which is the longest chain of messages that wait for each other. The
+  /// rounds of a single rank do not tell it: in a tree, each rank has only a few, however deep the tree is.
+  std::uint32_t length() const { return std::ranges::max(cursors_, {}, &Cursor::time).time; }
+
+ private:
+  /// The progress of one rank.
+  struct Cursor {
+    std::uint32_t next_round = 0;
+    std::uint32_t time = 0;   ///< when the last message so far has arrived
+    std::vector<Step> steps;  ///< of the open round; empty between rounds
+    std::size_t next_step = 0;
+    std::vector<Message> received;
+  };
+
+  /// Begins the next round of a rank, or ends its open round. Returns false if the rank can do neither.
+  bool advance(Rank rank, const Visitor& visit) {
+    Cursor& cursor = cursors_[static_cast<std::size_t>(rank)];
+    if (cursor.steps.empty()) {
+      if (cursor.next_round == schedule_.rounds(rank, channel_)) return false;
+      cursor.steps = steps_of(schedule_, rank, channel_, cursor.next_round++);
+      send(rank, cursor);
+      return true;
+    }
+    if (!receive(rank, cursor)) return false;
+    for (Message& message : cursor.received) message.received = cursor.time;
+    if (visit) visit(rank, cursor.time, cursor.steps, cursor.received);
+    cursor = {.next_round = cursor.next_round, .time = cursor.time, .steps = {}, .received = {}};
+    return true;
+  }
+
+  void send(Rank rank, const Cursor& cursor) {
+    auto latest = in_flight_.end();
+    for (const Step& step : cursor.steps) {
+      if (step.kind != StepKind::send) continue;
+      if (!step.joined)
+        latest = in_flight_.insert({{rank, step.peer}, {.from = rank, .to = step.peer, .sent = cursor.time}});
+      latest->second.blocks += text_of(step.blocks);
+    }
+  }
+
+  /// Takes the messages of the open round. Returns false if one of them has not been sent yet.
+  bool receive(Rank rank, Cursor& cursor) {
+    for (; cursor.next_step < cursor.steps.size(); ++cursor.next_step) {
+      const Step& step = cursor.steps[cursor.next_step];
+      if (step.kind == StepKind::send || step.kind == StepKind::reduce_apart || step.joined) continue;
+      const std::pair route(step.peer, rank);
+      const auto oldest = in_flight_.lower_bound(route);
+      if (oldest == in_flight_.end() || oldest->first != route) return false;
+      Message& message = cursor.received.emplace_back(std::move(in_flight_.extract(oldest).mapped()));
+      message.kind = step.kind;
+      cursor.time = std::max(cursor.time, message.sent + 1);
+    }
+    return true;
+  }
+
+  const Schedule& schedule_;
+  std::uint32_t channel_;
+  std::vector<Cursor> cursors_;
+  std::multimap<std::pair<Rank, Rank>, Message> in_flight_;  ///< by sender and receiver, oldest first
+};
+
 // ---- drawing; all lengths are in pixels
 
 constexpr int column_width = 90;
 constexpr int row_height = 70;
 constexpr int left_margin = 80;
 constexpr int top_margin = 110;
+constexpr int label_height = 13;
+constexpr int character_width = 7;  // of a digit in a label; the other characters are narrower
 
 std::string_view colour_of(StepKind receive) {
   if (receive == StepKind::recv) return "#1a7f5a";
   return receive == StepKind::recv_reduce ? "#c2410c" : "#6d28d9";
 }
 
-/// An arrow of the drawing.
-struct Message {
-  Rank from = -1;
-  Rank to = -1;
-  std::uint32_t sent = 0;      ///< round of the sender
-  std::uint32_t received = 0;  ///< round of the receiver
-  StepKind kind = StepKind::recv;
-  std::string blocks;
+struct Point {
+  int x = 0;
+  int y = 0;
 };
 
-/// All messages of a channel. The n-th send from one rank to another belongs to the n-th receive there.
-std::vector<Message> messages_of(const Schedule& schedule, std::uint32_t channel) {
-  std::map<std::tuple<Rank, Rank, std::size_t>, Message> found;
-  std::map<std::pair<Rank, Rank>, std::size_t> sends;
-  std::map<std::pair<Rank, Rank>, std::size_t> receives;
-  for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
-    for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
-      for (const Step& step : steps_of(schedule, rank, channel, round)) {
-        if (step.kind == StepKind::reduce_apart) continue;
-        const bool sends_it = step.kind == StepKind::send;
-        const std::pair pair = sends_it ? std::pair(rank, step.peer) : std::pair(step.peer, rank);
-        std::size_t& count = sends_it ? sends[pair] : receives[pair];
-        const std::size_t n = step.joined ? count - 1 : count++;
-        Message& message = found[{pair.first, pair.second, n}];
-        message.from = pair.first;
-        message.to = pair.second;
-        if (sends_it) message.blocks += text_of(step.blocks);
-        (sends_it ? message.sent : message.received) = round;
-        if (!sends_it) message.kind = step.kind;
-      }
-    }
-  }
-  std::vector<Message> messages;
-  for (const auto& [key, message] : found) messages.push_back(message);
-  return messages;
-}
-
-/// Places the rounds of one channel on a time axis that all ranks share. Round numbers cannot serve as that
-/// axis, because each rank counts its own: in a tree, a child sends in its round 2 what the parent receives
-/// in its round 0.
-class Timeline {
+/// Places the labels of arrows so that none covers another.
+class Labels {
  public:
-  Timeline(const Schedule& schedule, std::uint32_t channel, const std::vector<Message>& messages) {
-    for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
-      auto& rounds = rounds_.emplace_back();
-      for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
-        if (!steps_of(schedule, rank, channel, round).empty()) rounds[round] = {round, round};
-      }
+  /// Puts a label above the arrow, and close to the sender if there is room, because the arrows of a round
+  /// cross further on. A label that fits nowhere is left out; the table of explain() shows its blocks.
+  void add(Point from, Point to, const Message& message) {
+    const int width = character_width * static_cast<int>(message.blocks.size());
+    for (const int eighths : {2, 1, 3, 4, 5, 6, 7}) {
+      const Point anchor{from.x + (to.x - from.x) * eighths / 8, from.y + (to.y - from.y) * eighths / 8 - 4};
+      const Box box{to.x > from.x ? anchor.x : anchor.x - width, width};
+      if (box.left < left_margin || !is_free(box, anchor.y)) continue;
+      boxes_.emplace(anchor.y, box);
+      svg_ +=
+          fmt::format("<text x='{}' y='{}' class='label' text-anchor='{}' fill='{}'>{}</text>\n", anchor.x,
+                      anchor.y, to.x > from.x ? "start" : "end", colour_of(message.kind), message.blocks);
+      return;
     }
-    // Only a schedule that deadlocks would need more passes than it has messages.
-    for (std::size_t pass = 0; pass < messages.size() && delay_receives(messages); ++pass)
-      delay_later_rounds();
-    for (const Message& message : messages) first_ = std::min(first_, at(message.from, message.sent).begin);
-    for (const Message& message : messages)
-      rows_ = std::max(rows_, end_row(message.to, message.received) + 1);
   }
 
-  /// The row in which a rank sends the messages of a round.
-  std::uint32_t begin_row(Rank rank, std::uint32_t round) const { return at(rank, round).begin - first_; }
-
-  /// The row in which a rank has received all messages of a round.
-  std::uint32_t end_row(Rank rank, std::uint32_t round) const { return at(rank, round).end - first_; }
-
-  std::uint32_t rows() const { return rows_; }
+  const std::string& svg() const { return svg_; }
 
  private:
-  struct Interval {
-    std::uint32_t begin = 0;
-    std::uint32_t end = 0;
+  struct Box {
+    int left = 0;
+    int width = 0;
   };
 
-  const Interval& at(Rank rank, std::uint32_t round) const {
-    return rounds_[static_cast<std::size_t>(rank)].at(round);
+  bool is_free(Box box, int baseline) const {
+    return std::none_of(boxes_.upper_bound(baseline - label_height),
+                        boxes_.lower_bound(baseline + label_height), [&](const auto& entry) {
+                          const Box& other = entry.second;
+                          return box.left < other.left + other.width && other.left < box.left + box.width;
+                        });
   }
 
-  /// A round cannot end before its messages have been sent. Returns whether that has delayed any round.
-  bool delay_receives(const std::vector<Message>& messages) {
-    bool has_delayed = false;
-    for (const Message& message : messages) {
-      const std::uint32_t sent = at(message.from, message.sent).begin;
-      std::uint32_t& end = rounds_[static_cast<std::size_t>(message.to)].at(message.received).end;
-      has_delayed = has_delayed || end < sent;
-      end = std::max(end, sent);
-    }
-    return has_delayed;
-  }
-
-  /// A round begins after the previous round of its rank has ended.
-  void delay_later_rounds() {
-    for (auto& rounds : rounds_) {
-      std::uint32_t earliest = 0;
-      for (auto& [round, interval] : rounds) {
-        interval.begin = std::max(interval.begin, earliest);
-        interval.end = std::max(interval.end, interval.begin);
-        earliest = interval.end + 1;
-      }
-    }
-  }
-
-  std::vector<std::map<std::uint32_t, Interval>> rounds_;  ///< of each rank; only rounds that have steps
-  std::uint32_t first_ = std::numeric_limits<std::uint32_t>::max();  ///< the time of the first message
-  std::uint32_t rows_ = 0;
+  std::multimap<int, Box> boxes_;  ///< by the vertical position of the baseline
+  std::string svg_;
 };
 
-/// Draws one channel below the vertical position `top`.
-std::string draw_channel(const Schedule& schedule, std::uint32_t channel,
-                         const std::vector<Message>& messages, const Timeline& timeline, int top) {
-  std::string svg;
+/// Draws one channel below the vertical position `top`, and moves `top` to the place of the next channel.
+std::string draw_channel(const Schedule& schedule, std::uint32_t channel, int& top) {
+  std::vector<Message> messages;
+  std::vector<std::pair<Rank, std::uint32_t>> sums;  // where and when a rank adds what it has kept apart
+  const Timeline timeline(
+      schedule, channel,
+      [&](Rank rank, std::uint32_t end, std::span<const Step> steps, std::span<const Message> received) {
+        messages.insert(messages.end(), received.begin(), received.end());
+        if (std::ranges::count(steps, StepKind::reduce_apart, &Step::kind) > 0) sums.emplace_back(rank, end);
+      });
+  std::ranges::sort(messages, {},
+                    [](const Message& each) { return std::tuple(each.from, each.to, each.sent); });
   const auto x = [](Rank rank) { return left_margin + rank * column_width + column_width / 2; };
-  const auto y = [top](std::uint32_t row) { return top + static_cast<int>(row) * row_height; };
-  const std::uint32_t rows = timeline.rows();
+  const auto y = [&](std::uint32_t time) { return top + static_cast<int>(time) * row_height; };
+  const int rows = static_cast<int>(timeline.length());
+  const int bottom = top + rows * row_height;
+  std::string svg;
   if (schedule.channels() > 1)
     svg += fmt::format("<text x='16' y='{}' class='small'>channel {}</text>\n", top - 24, channel);
-  for (std::uint32_t row = 0; row < rows; ++row) {
-    svg += fmt::format("<text x='16' y='{}' class='small'>time {}</text>\n", y(row) + row_height / 2, row);
-    svg += fmt::format("<line x1='{}' y1='{}' x2='{}' y2='{}' class='grid'/>\n", left_margin, y(row),
-                       x(schedule.ranks()) - column_width / 2, y(row));
+  for (int row = 0; row < rows; ++row) {
+    const int line = top + row * row_height;
+    svg += fmt::format("<text x='16' y='{}' class='small'>time {}</text>\n", line + row_height / 2, row);
+    svg += fmt::format("<line x1='{0}' y1='{1}' x2='{2}' y2='{1}' class='grid'/>\n", left_margin, line,
+                       x(schedule.ranks()) - column_width / 2);
   }
-  for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
+  for (Rank rank = 0; rank < schedule.ranks(); ++rank)
     svg +=
-        fmt::format("<line x1='{0}' y1='{1}' x2='{0}' y2='{2}' class='life'/>\n", x(rank), top - 10, y(rows));
-    for (std::uint32_t round = 0; round < schedule.rounds(rank, channel); ++round) {
-      for (const Step& step : steps_of(schedule, rank, channel, round)) {
-        if (step.kind == StepKind::reduce_apart)
-          svg += fmt::format("<circle cx='{}' cy='{}' r='6' fill='#6d28d9'/>\n", x(rank),
-                             y(timeline.end_row(rank, round)) + row_height - 6);
-      }
-    }
-  }
-  // Labels would cover each other if every rank sends to every other. The table shows the blocks, too.
-  const bool labels = messages.size() <= 2UL * static_cast<std::size_t>(schedule.ranks()) * rows;
+        fmt::format("<line x1='{0}' y1='{1}' x2='{0}' y2='{2}' class='life'/>\n", x(rank), top - 10, bottom);
+  for (const auto& [rank, time] : sums)
+    svg += fmt::format("<circle cx='{}' cy='{}' r='6' fill='#6d28d9'/>\n", x(rank), y(time) - 6);
+  // If every rank sends to every other, nobody could tell to which arrow a label belongs.
+  const bool has_labels = std::ssize(messages) <= 2L * schedule.ranks() * rows;
+  Labels labels;
   for (const Message& message : messages) {
-    const int x1 = x(message.from);
-    const int x2 = x(message.to);
-    const int y1 = y(timeline.begin_row(message.from, message.sent)) + 10;
-    const int y2 = y(timeline.end_row(message.to, message.received)) + row_height - 16;
+    const Point from{x(message.from), y(message.sent) + 10};
+    const Point to{x(message.to), y(message.received) - 16};
     svg += fmt::format(
-        "<line x1='{}' y1='{}' x2='{}' y2='{}' stroke='{}' class='message' marker-end='url(#{})'/>\n", x1, y1,
-        x2, y2, colour_of(message.kind), name_of(message.kind));
-    if (!labels) continue;
-    // Labels are placed near the sender, because the arrows of a round cross further on.
-    svg += fmt::format("<text x='{}' y='{}' class='label' text-anchor='{}' fill='{}'>{}</text>\n",
-                       x1 + (x2 - x1) / 4, y1 + (y2 - y1) / 4 - 4, x2 > x1 ? "start" : "end",
-                       colour_of(message.kind), message.blocks);
+        "<line x1='{}' y1='{}' x2='{}' y2='{}' stroke='{}' class='message' marker-end='url(#{})'/>\n", from.x,
+        from.y, to.x, to.y, colour_of(message.kind), name_of(message.kind));
+    if (has_labels) labels.add(from, to, message);
   }
-  return svg;
-}
-
-/// The length of the longest chain of messages that wait for each other. The rounds of a single rank do not
-/// tell that: in a tree, each rank has only a few, however deep the tree is.
-long critical_path(const Schedule& schedule) {
-  const NetworkModel only_latency{.link = {.latency_s = 1, .further_message = 0}};
-  return std::lround(Simulator(schedule).seconds(only_latency, {1}));
+  top = bottom + 50;
+  return svg + labels.svg();
 }
 
 std::string legend(int y) {
@@ -295,10 +321,13 @@ std::string summary_of(const Schedule& schedule) {
   }
   const CheckResult verdict = check(schedule);
   if (!verdict.correct) return fmt::format("NOT CORRECT: {}\n", verdict.first_error);
+  std::uint32_t rounds = 0;
+  for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel)
+    rounds = std::max(rounds, Timeline(schedule, channel).length());
   const std::string text = fmt::format(
       "{} rounds on the critical path; the busiest rank sends {} messages, {} blocks = {:.3g} of the "
       "buffer\n",
-      critical_path(schedule), messages, blocks, static_cast<double>(blocks) / schedule.blocks());
+      rounds, messages, blocks, static_cast<double>(blocks) / schedule.blocks());
   return text + fmt::format("proved: correct, {}, {}\n",
                             verdict.equal_bits ? "equal bits on all ranks" : "bits differ between ranks",
                             verdict.canonical ? "canonical order" : "not in canonical order");
@@ -307,12 +336,8 @@ std::string summary_of(const Schedule& schedule) {
 std::string draw_svg(const Schedule& schedule, std::string_view title) {
   std::string body;
   int top = top_margin;
-  for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel) {
-    const std::vector<Message> messages = messages_of(schedule, channel);
-    const Timeline timeline(schedule, channel, messages);
-    body += draw_channel(schedule, channel, messages, timeline, top);
-    top += static_cast<int>(timeline.rows()) * row_height + 50;
-  }
+  for (std::uint32_t channel = 0; channel < schedule.channels(); ++channel)
+    body += draw_channel(schedule, channel, top);
   for (Rank rank = 0; rank < schedule.ranks(); ++rank) {
     body += fmt::format("<text x='{}' y='{}' class='head'>rank {}</text>\n",
                         left_margin + rank * column_width + column_width / 2, 78, rank);

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cstdlib>
 #include <fstream>
 #include <sstream>
 #include <string>
@@ -39,18 +40,43 @@ struct Arrow {
   int y2 = 0;
 };
 
+int number_after(const std::string& key, const std::string& line) {
+  return std::stoi(line.substr(line.find(key) + key.size()));
+}
+
 /// The arrows of the messages in the drawing of a schedule.
 std::vector<Arrow> arrows_of(const Schedule& schedule) {
   std::istringstream svg(draw_svg(schedule, "title"));
   std::vector<Arrow> arrows;
   for (std::string line; std::getline(svg, line);) {
-    const auto number = [&](const std::string& key) {
-      return std::stoi(line.substr(line.find(key) + key.size()));
-    };
-    if (line.find("class='message'") != std::string::npos) arrows.push_back({number("y1='"), number("y2='")});
+    if (line.find("class='message'") != std::string::npos)
+      arrows.push_back({number_after("y1='", line), number_after("y2='", line)});
   }
   arrows.erase(arrows.begin(), arrows.begin() + 3);  // the legend
   return arrows;
+}
+
+/// The extent of a label, with characters that are 6 pixels wide on average, and 11 pixels high.
+struct Label {
+  int left = 0;
+  int right = 0;
+  int baseline = 0;
+
+  bool overlaps(const Label& other) const {
+    return left < other.right && other.left < right && std::abs(baseline - other.baseline) < 11;
+  }
+};
+
+std::vector<Label> labels_of(const Schedule& schedule) {
+  std::istringstream svg(draw_svg(schedule, "title"));
+  std::vector<Label> labels;
+  for (std::string line; std::getline(svg, line);) {
+    if (line.find("class='label'") == std::string::npos) continue;
+    const int width = 6 * static_cast<int>(line.rfind('<') - line.find('>') - 1);
+    const int left = number_after("x='", line) - (line.find("'end'") == std::string::npos ? 0 : width);
+    labels.push_back({left, left + width, number_after("y='", line)});
+  }
+  return labels;
 }
 
 }  // namespace
@@ -134,6 +160,21 @@ TEST_CASE("no arrow of a drawing points backward in time") {
       const std::vector<Arrow> arrows = arrows_of(GeneratedSchedule(algorithm, ranks));
       CHECK(arrows.empty() == (ranks == 1));
       CHECK(std::ranges::all_of(arrows, [](const Arrow& arrow) { return arrow.y1 < arrow.y2; }));
+    }
+  }
+}
+
+TEST_CASE("no label of a drawing covers another, and every arrow of a ring or tree has one") {
+  for (const Algorithm& algorithm : algorithms()) {
+    for (Rank ranks = 2; ranks <= 9; ++ranks) {
+      CAPTURE(name_of(algorithm.collective), algorithm.name, ranks);
+      const GeneratedSchedule schedule(algorithm, ranks);
+      const std::vector<Label> labels = labels_of(schedule);
+      CHECK(std::ranges::all_of(labels, [&](const Label& label) {
+        return std::ranges::count_if(labels, [&](const Label& other) { return label.overlaps(other); }) == 1;
+      }));
+      if (algorithm.name == "ring" || algorithm.name == "double_tree")
+        CHECK(labels.size() == arrows_of(schedule).size());
     }
   }
 }
