@@ -4,6 +4,7 @@ import argparse
 import datetime
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -67,8 +68,25 @@ def run_part(part, preset, pytest_options):
         environment["PATH"] += os.pathsep + os.path.dirname(config["torch_python"])
     environment.pop("PYTEST_ADDOPTS", None)  # it could select only some tests of the part
     tests = ["tests/torch"] if needs_torch else ["tests", "--ignore=tests/torch"]
-    command = [python, "-B", "-m", "pytest", "-q", f"--long={part}", *tests, *pytest_options]
-    return subprocess.call(command, env=environment)
+    pytest = [python, "-B", "-m", "pytest", "-q", f"--long={part}"]
+    return run_each_file(pytest, tests, pytest_options, environment)
+
+
+def run_each_file(pytest, tests, options, environment):
+    """Runs each file in a process of its own, and returns the worst exit status.
+
+    Forked ranks inherit the state of that process. After a backward pass there, for example, the ranks of a
+    later file could not load the fake device.
+    """
+    listing = subprocess.run(
+        [*pytest, "--collect-only", *tests], env=environment, stdout=subprocess.PIPE, text=True, check=False
+    )
+    if listing.returncode != 0:  # a file is broken, or was skipped as a whole
+        print(listing.stdout, flush=True)
+    files = dict.fromkeys(re.findall(r"^(\S+\.py)::", listing.stdout, re.MULTILINE))
+    statuses = [subprocess.call([*pytest, file, *options], env=environment) for file in files]
+    problems = {listing.returncode, *statuses} - {0}
+    return min(problems - {SKIPPED_STATUS} or problems or {0})
 
 
 def run_and_record(part, preset, pytest_options):

@@ -138,15 +138,6 @@ def start_site(started, folder, size, body):
     return [started.start(lambda rank=rank: run(rank)) for rank in range(size)]
 
 
-def in_child(function, *arguments):
-    """Computes a reference in another process.
-
-    After a backward pass in the process of pytest, the ranks of later tests could not use the fake device.
-    """
-    [values] = run_ranks(1, lambda _: function(*arguments).tolist(), join=lambda *_: None)
-    return torch.tensor(values)
-
-
 def undisturbed(steps):
     job = Job("plain")
     for step in range(steps):
@@ -248,12 +239,11 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
         and first["loss"] < 0.1
     )
     if method == "bsp":
-        assert torch.allclose(torch.tensor(first["values"]), in_child(undisturbed, first["step"]), atol=2e-3)
+        assert torch.allclose(torch.tensor(first["values"]), undisturbed(first["step"]), atol=2e-3)
     if at_death:
         steps = set(range(first["step"]))
         taken = [steps - {7, 8, 13}, set(range(6)), steps, steps - set(range(14))]
-        expected = in_child(replayed, [2, 3, 1, 2], taken, 3)
-        assert (torch.tensor(first["values"]) - expected).abs().max() < 1e-4
+        assert (torch.tensor(first["values"]) - replayed([2, 3, 1, 2], taken, 3)).abs().max() < 1e-4
 
 
 class Ramp(nn.Module):
