@@ -106,7 +106,8 @@ void define_membership(pybind11::module& module) {
   const auto generation = [](ElasticRun& self) {
     const auto member = with_errors_for_pytorch([&] { return self.member(); });
     const tutti::Membership& members = member->membership;
-    return std::tuple(members.generation(), members.rank(), members.size(), members.change());
+    return std::tuple(members.generation(), members.rank(), members.size(), members.has_left(),
+                      members.change());
   };
   pybind11::class_<ElasticRun, std::shared_ptr<ElasticRun>>(module, "Membership")
       .def(pybind11::init(create_run), arg("store"), arg("host"), arg("min_ranks"), arg("max_ranks"),

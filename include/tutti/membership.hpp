@@ -178,6 +178,9 @@ class TUTTI_API Membership {
   bool end(bool is_complete = true);
   /// Whether the run has ended and was marked complete.
   bool is_complete() const;
+  /// Whether this worker has left the run for good, through Synchronizer::leave() or because a stop request
+  /// has ended its wait for other workers. The run may continue without this worker.
+  bool has_left() const;
 
   /// Aborts the communicator of the current generation, if there is one; see Communicator::abort(). Unlike
   /// the other functions, any thread may call it at any time.

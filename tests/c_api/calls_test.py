@@ -293,6 +293,42 @@ def test_a_newcomer_gets_the_state_of_an_elastic_synchronizer():
         call("membership_free", C.c_void_p(each))
 
 
+@pytest.mark.parametrize("ending", ["sync_leave", "sync_request_stop"])
+def test_a_notice_ends_the_wait_for_min_ranks_and_the_run_resumes(ending):
+    both_have_trained = threading.Barrier(2, timeout=60)
+
+    def worker(leaves_first):
+        def on_wait(_user, has_too_few):
+            return raw(ending, trainer.sync) if has_too_few and has_notice else K.SUCCESS
+
+        has_notice = False
+        config = struct("membership_config", store=b"store", min_ranks=2, on_wait=on_wait)
+        members = call("membership_create", config)
+        trainer = Trainer(members, 0, "sync_create_elastic")
+        call("sync_resume", trainer.sync, b"checkpoints", None, 0)
+        trainer.train(9)
+        both_have_trained.wait()
+        if leaves_first:
+            call("sync_leave", trainer.sync)
+        else:
+            has_notice = True
+            trainer.train(60)
+            assert call("sync_is_stopped", trainer.sync) and call("sync_step", trainer.sync) == 9
+            call("sync_checkpoint", trainer.sync, b"checkpoints", None, 0)
+        call("sync_free", C.c_void_p(trainer.sync))
+        call("membership_free", C.c_void_p(members))
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(worker, (False, True)))
+    members = call("membership_create", struct("membership_config", store=b"store"))
+    resumed = Trainer(members, 0, "sync_create_elastic")
+    call("sync_resume", resumed.sync, b"checkpoints", None, 0)
+    assert call("sync_step", resumed.sync) == 9
+    # The workers drew the same samples, so a single uninterrupted rank is the reference.
+    assert [resumed.train(60).finish()] == on_ranks(1, lambda comm, _: Trainer(comm, 0).train(60).finish())
+    call("membership_free", C.c_void_p(members))
+
+
 def test_a_member_that_has_left_does_not_end_the_run():
     memberships = [call("membership_create", struct("membership_config", store=b"store")) for _ in range(2)]
     first, second = [Trainer(each, 0, "sync_create_elastic") for each in memberships]

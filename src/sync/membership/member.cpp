@@ -308,6 +308,7 @@ void Member::abort(std::string_view reason) {
 }
 
 void Member::leave_for_good(std::string_view reason) {
+  status_.has_left = true;
   endpoint_.close();
   watcher_.watch({});
   abort(reason);

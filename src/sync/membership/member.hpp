@@ -51,6 +51,7 @@ class Member : private base::NonCopyable {
     std::uint64_t generation = 0;
     std::string change = {};
     bool is_complete = false;
+    bool has_left = false;
   };
 
   static Member& of(Membership& members) { return *members.member_; }

@@ -83,6 +83,10 @@ bool Membership::is_complete() const {
   return member_->status().is_complete;
 }
 
+bool Membership::has_left() const {
+  return member_->status().has_left;
+}
+
 void Membership::abort(std::string_view reason) {
   member_->process().require_owner("Membership::abort");
   member_->abort(reason);

@@ -120,8 +120,8 @@ class Membership:
         host_timeout: float,
         on_wait: Callable[[bool], object] | None,
     ) -> None: ...
-    def generation(self) -> tuple[int, int, int, str]:
-        """Returns the number of the generation, this member's rank, the size, and what has changed."""
+    def generation(self) -> tuple[int, int, int, bool, str]:
+        """Returns the fields of membership.Generation, and a description of what has changed."""
 
     def someone_waits(self) -> bool: ...
     def set_site_size(self, ranks: int, /) -> None: ...

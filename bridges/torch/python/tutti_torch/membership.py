@@ -34,6 +34,7 @@ class Generation:
     number: int = 0
     rank: int = 0
     size: int = 1
+    has_left: bool = False  # whether the member has left the run for good
 
 
 class _Waiting:
@@ -192,8 +193,7 @@ class Membership:
     def _current(self) -> Generation:
         if self._of_leader:
             return self._of_leader
-        number, rank, size, _ = self._engine.generation()
-        return Generation(number, rank, size)
+        return Generation(*self._engine.generation()[:-1])
 
     def _follow(self, generation: Generation) -> None:
         """Called on the ranks of a site other than its leader, which give up their own ports."""
@@ -203,7 +203,7 @@ class Membership:
     def _report_change(self) -> None:
         if self._of_leader:
             return
-        number, _, _, description = self._engine.generation()
+        number, *_, description = self._engine.generation()
         if number != self._reported:
             _log.log(logging.INFO if number == 1 else logging.WARNING, "tutti: %s", description)
             self._reported = number

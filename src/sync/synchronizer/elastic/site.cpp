@@ -212,7 +212,13 @@ void Site::finish() {
 
 void Site::leave() {
   if (has_left_ || is_finished_) return;
-  if (is_leader()) elastic_.leave();
+  if (is_leader()) {
+    elastic_.leave();
+  } else {
+    membership::Member::Status status = member_.status();
+    status.has_left = true;
+    member_.set_status(std::move(status));
+  }
   // If another rank has called next() instead of leave(), the mismatch with this barrier gives it an error.
   // It would otherwise wait for the leader forever.
   guarded([&] { step_comm_.barrier(); });
@@ -230,6 +236,7 @@ void Site::broadcast_outcome(const std::optional<Request>& request) {
                 .has_request = request.has_value(),
                 .is_stopped = elastic_.is_stopped(),
                 .is_complete = status.is_complete,
+                .has_left = status.has_left,
                 .has_changes = has_changes,
                 .rank = status.rank,
                 .size = status.size,
@@ -245,8 +252,8 @@ void Site::broadcast_outcome(const std::optional<Request>& request) {
   outcome_comm_.broadcast(outcome_, 0, {.name = "request of a site"});
   if (outcome_.has_changes) broadcast_changes();
   if (!is_leader())
-    member_.set_status(
-        {outcome_.rank, outcome_.size, outcome_.generation, member_.status().change, outcome_.is_complete});
+    member_.set_status({outcome_.rank, outcome_.size, outcome_.generation, member_.status().change,
+                        outcome_.is_complete, outcome_.has_left});
   if (!outcome_.has_request || outcome_.request.wants_gradient || !driver().uses_gradient(outcome_.request))
     return;
   if (is_leader()) copy(payload(), driver().payload());

@@ -75,6 +75,7 @@ class Site : private base::NonCopyable {
     bool has_request = false;
     bool is_stopped = false;
     bool is_complete = false;
+    bool has_left = false;
     bool has_changes = false;  ///< whether broadcast_changes() follows
     Rank rank = 0;
     Rank size = 1;

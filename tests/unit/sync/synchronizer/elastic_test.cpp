@@ -484,6 +484,7 @@ TEST_CASE(
     have_trained.arrive_and_wait();
     other.get();
   }
+  CHECK_FALSE(process->members.has_left());
   has_notice = true;
   if (notice == Notice::stop_before_wait) process->sync.request_stop();
   if (waits_in_finish) {
@@ -499,6 +500,7 @@ TEST_CASE(
   const std::uint64_t own_steps = waits_in_finish ? steps : last_step;
   CHECK(largest_difference(process->w, Values(model_size, static_cast<float>(own_steps))) < 1e-3F);
   CHECK_FALSE(process->members.is_complete());
+  CHECK(process->members.has_left());
   if (waits_in_finish) return;
   const State state = process->sync.save();
   process->sync.finish();

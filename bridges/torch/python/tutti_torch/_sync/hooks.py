@@ -143,7 +143,7 @@ class Hooks:
         joins = self._run.membership and steps.phase in (Phase.NOT_STARTED, Phase.JOINING)
         self._lifecycle.open_request(has_computed=True)
         self._loads.before_step()
-        if not steps.request and self._run.membership and self._run.membership.size == 1:
+        if not steps.request and self._run.membership and self._run.membership._current().has_left:
             self._drop_step_after_leaving()
             return
         if not steps.request:
