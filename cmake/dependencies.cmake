@@ -28,6 +28,9 @@ if(NOT TUTTI_MPI STREQUAL "OFF")
   if(TUTTI_MPI STREQUAL "ON" AND NOT MPI_CXX_FOUND)
     message(FATAL_ERROR "TUTTI_MPI=ON, but there is no MPI library: install openmpi or mpich with its headers, or name its compiler "
                         "with -DMPI_CXX_COMPILER=/path/to/mpicxx")
+  elseif(NOT MPI_CXX_FOUND AND NOT SKBUILD)  # the package for PyTorch needs no MPI
+    message(WARNING "There is no MPI library, so this build cannot run under mpirun. Install Open MPI or MPICH with its headers, "
+                    "or pass -DTUTTI_MPI=OFF to build without MPI on purpose.")
   endif()
 endif()
 if(MPI_CXX_FOUND AND NOT TUTTI_MPI STREQUAL "OFF")  # a parent project may have found MPI for itself

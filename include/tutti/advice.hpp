@@ -25,9 +25,9 @@ struct Advice {
   std::string reason = {};  ///< the reason, as a clause for a message; empty if nothing needs to change
 };
 
-/// Returns the advice for a value of ReducerOptions::codec. The advice also holds if the codec compresses the
-/// updates of local SGD. The result is valid until the process ends. Thread-safe. Throws InvalidArgument if
-/// the codec or one of its options is unknown.
+/// Returns the advice for a value of ReducerOptions::codec. If the codec compresses only the updates of local
+/// SGD, following the advice does no harm, but only `dgc` needs it. The result is valid until the process
+/// ends. Thread-safe. Throws InvalidArgument if the codec or one of its options is unknown.
 TUTTI_API const Advice& codec_advice(std::string_view codec);
 
 /// Returns the advice for a value of SyncOptions::method. The only option that affects the advice is the

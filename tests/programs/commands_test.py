@@ -13,6 +13,7 @@ ON_DEVICE = "train --output-dir run --device cuda"
 SHARED_DEVICE = {"TUTTI_TEST_DEVICES": "shared"}
 HIDDEN_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
 WARNINGS = {"TUTTI_LOG_LEVEL": "warning"}
+MOMENTUM = "warning: the codec .* applies a momentum of 0.9 to the model updates"
 SLOW_LINK = {"TUTTI_EMULATE_LINK": "1gbit"}
 
 
@@ -91,6 +92,15 @@ CASES = [
     case(None, "explain --predict 16 --bytes 1M --algorithm tree", some=[" double_tree "]),
     case(None, "verify --ranks 1..4 --algorithm tree", "^allreduce +double_tree ", "^1 algorithms"),
     case(3, "train --steps 5 --output-dir run --algorithm tree", "bit-identical on 3 ranks"),
+    # The momentum of a codec suits gradients, but not the updates of local SGD.
+    *(
+        case(2, f"train --steps 20 --output-dir run --sync {method} --codec dgc", MOMENTUM, env=WARNINGS)
+        for method in ("local", "diloco", "local:warmup=5")
+    ),
+    *(
+        case(2, f"train --steps 20 --output-dir run {options}", never=[MOMENTUM], env=WARNINGS)
+        for options in ("--codec dgc", "--sync local --codec dgc:momentum=0", "--sync local --codec topk")
+    ),
     case(3, "bench -b 64 -e 64 -n 1 -d u8 -o bit_xor", RIGHT),
     case(2, "explain --bytes 64 --type u8 --op bit_or", "^selected ", mpi=True),
     refused(2, "bench --parameters 1000000000000 --compute 1ms", "would need .* TiB of memory"),
@@ -212,6 +222,12 @@ CASES = [
         for ranks in (1, 2, 3, 4)
     ),
     on_fake_devices(3, f"{ON_DEVICE} --steps 40 --codec int8", "bit-identical on 3 ranks"),
+    on_fake_devices(
+        2,
+        f"{ON_DEVICE} --steps 5",
+        "warning: TUTTI_ALGORITHM=ring has no effect on GPU buffers",
+        env=WARNINGS | {"TUTTI_ALGORITHM": "ring"},
+    ),
     on_fake_devices(3, f"{ON_DEVICE} --steps 40", "bit-identical on 3 ranks", env=SHARED_DEVICE),
     *(
         on_fake_devices(

@@ -109,7 +109,13 @@ const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) 
   const bool on_device = is_on_device(call);
   if (!options.algorithm.empty()) {
     call.algorithm = parse_choice(call.collective, options.algorithm, on_device);
-  } else if (call.collective == Collective::allreduce && !on_device && call.custom_op == nullptr) {
+  } else if (call.collective == Collective::allreduce && on_device) {
+    if (rank() == 0)
+      runtime_->log.once(base::Level::warning,
+                         "TUTTI_ALGORITHM={} has no effect on GPU buffers; use NCCL_ALGO for the collectives "
+                         "of NCCL, or name an algorithm in the options of the call",
+                         runtime_->options.algorithm);
+  } else if (call.collective == Collective::allreduce && call.custom_op == nullptr) {
     call.algorithm = default_algorithm_;
     if (default_algorithm_.algorithm == nullptr && !selector_.unsupported(call).empty()) call.algorithm = {};
   }

@@ -10,7 +10,9 @@
 
 #include "base/error.hpp"
 #include "base/random.hpp"
+#include "codecs/device_format.hpp"
 #include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
 #include "synchronizer/saved_state.hpp"
@@ -117,6 +119,18 @@ std::uint64_t hash_of_top_groups(const Run& run) {
   return hash;
 }
 
+/// The momentum of a codec takes the place of the optimizer's momentum. That works only for gradients: the
+/// update of a model has already been through the optimizer, and has the right length.
+void warn_of_momentum(const Run& run, const Codec& codec) {
+  const auto* const selection = codecs::device_settings<codecs::Selection>(codec);
+  if (selection == nullptr || selection->momentum == 0 || run.world.rank() != 0) return;
+  collectives::log_of(run.world).once(
+      base::Level::warning,
+      "the codec '{}' applies a momentum of {:g} to the model updates of local SGD, which amplifies them and "
+      "often makes training diverge; use the codec topk, or add the option momentum=0 to the codec",
+      run.codec, selection->momentum);
+}
+
 /// Returns the fragment that the policy exchanges after `steps` steps.
 std::size_t fragment_after(const methods::LockstepPolicy& policy, std::uint64_t steps) {
   return policy.fragment ? policy.fragment(steps - 1) : 0;
@@ -142,6 +156,7 @@ DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, Divergen
       completed_until_(run.step),
       residuals_(workspace_) {
   if (!run.codec.empty()) codec_ = codecs::make_codec(run.codec);
+  if (codec_) warn_of_momentum(run, *codec_);
   const std::size_t fragments = policy.schedule.fragments;
   if (policy.second_moment_interval > 0) moments_.emplace(run, fragments, policy.schedule.delay > 0);
   std::size_t largest = 0;
