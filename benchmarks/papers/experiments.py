@@ -80,14 +80,15 @@ straggler = task("convergence.py --seconds 20", pace="20,20,20,100")
 switching = task("convergence.py --steps 457 --seconds 20", pace="20,20,20,100")
 changing = task("convergence.py --data fashion-mnist --seconds 12", pace="20/20,20,80,80")
 
-TEXT = "A transformer trains on the characters of `fortunes` with 4 ranks for 300 steps."
+TEXT = "A character-level transformer trains on English text (`fortunes`) with 4 ranks for 300 steps."
 STRAGGLER = (
-    "A transformer trains on the characters of `fortunes` with 4 ranks for 20 seconds. "
+    "A character-level transformer trains on English text (`fortunes`) with 4 ranks for 20 seconds. "
     "One rank is five times slower than the others."
 )
-EQUAL = 'Runs marked "equal samples" take 300 steps on equally fast ranks.'
+EQUAL = 'The runs marked "equal samples" instead take 300 steps, and have no slow rank.'
 SKEWED = (
-    'Runs marked "by label" train a CNN on Fashion-MNIST for 250 steps, and each rank has only three classes.'
+    'The runs marked "by label" instead train a CNN on Fashion-MNIST for 250 steps, and each rank sees only '
+    "three of the ten classes."
 )
 PLAIN_LOCAL = "local:outer-momentum=0"  # the periodic averaging with which the papers compare
 METHODS = (
@@ -182,7 +183,7 @@ output_noise, system_noise = (
 )
 long_record = task("narx --noise output=0.5 --samples 8000 --seeds 1", ranks=2)
 
-RECONSTRUCTION = "We had the abstract but not the full algorithm, so the details and defaults are ours."
+RECONSTRUCTION = "We had the paper's abstract but not its full algorithm, so we chose the details ourselves."
 
 EXPERIMENTS = [
     Experiment(
@@ -194,8 +195,8 @@ EXPERIMENTS = [
         "and more accurately than asynchronous SGD.",
         use="`backup`",
         own_model="yes",
-        differences="There is no parameter server. `late=carry`, which keeps late gradients, "
-        "is our addition.",
+        differences="Unlike the paper, tutti uses no parameter server. It also adds the option "
+        "`late=carry`, which keeps late gradients instead of dropping them.",
         task=f"{STRAGGLER} {SKEWED}",
         axis="seconds",
         references=references(straggler),
@@ -224,10 +225,10 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="With the default, `late=drop`, the model never learns the classes of the slow rank; "
-        "with `late=carry`, it does. The rows with `pace=auto` were measured before tutti "
-        "weighted slow replicas by the square of their pace. When we repeated them on a slower "
-        "machine, that change affected neither their loss nor their accuracy.",
+        remark="When each rank has different classes, the model never learns the classes of the slow rank, "
+        "because `backup` drops that rank's gradients. `late=carry` solves this problem. The rows with "
+        "`pace=auto` predate a change in how tutti weights slow ranks, which affected neither loss nor "
+        "accuracy when we repeated those runs on a slower machine.",
     ),
     Experiment(
         "dynamic-cutoff",
@@ -240,10 +241,9 @@ EXPERIMENTS = [
         own_model="yes",
         differences="tutti predicts step times with a deadline or a Kalman filter, while the paper uses a "
         "generative model.",
-        task="A CNN trains on Fashion-MNIST with 4 ranks for 12 seconds. During every other interval "
-        "of 3 seconds, two ranks are four times slower. Every four gradients that are used "
-        "count as one step, while the sample count also includes dropped gradients. The two "
-        "reference runs take 250 steps without slow ranks.",
+        task="A CNN trains on Fashion-MNIST with 4 ranks for 12 seconds. During every other interval of 3 "
+        "seconds, two ranks are four times slower. The step count is the number of gradients that were "
+        "used, divided by four. For reference, `bsp` and one rank alone take 250 steps without slow ranks.",
         axis="seconds",
         references=references(images),
         runs=runs(changing, *FIXED_NUMBERS, "cutoff", "cutoff:predictor=kalman"),
@@ -280,11 +280,12 @@ EXPERIMENTS = [
             Check("loss improvement over `bsp`", "loss", "bsp", "-", "sync-switch", ">=", 0),
             beats_one_rank("sync-switch"),
         ],
-        untested="The paper compares accuracies after convergence, which these runs are far from.",
-        remark="Here, `sync-switch` is hardly better than `bsp`, and worse than both one rank alone "
-        "and `async:quorum=1`. The learning rate schedule works against the method: the "
-        "synchronous quarter of the steps takes 12 of the 20 seconds, so the asynchronous steps "
-        "run at a third of the peak learning rate or less.",
+        untested="The paper compares the accuracies of converged models, but our runs are too short to "
+        "converge.",
+        remark="`sync-switch` reaches hardly a lower loss than `bsp`, and a higher loss than one rank "
+        "alone or asynchronous SGD. The synchronous phase takes 12 of the 20 seconds. By the time the "
+        "faster asynchronous steps begin, the schedule has lowered the learning rate to a third of its "
+        "peak.",
     ),
     Experiment(
         "smooth-switch",
@@ -324,9 +325,9 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="With one slow rank, the loss after a fixed time is lower than with synchronous SGD, but "
-        "higher than with asynchronous SGD. The method waits for more ranks as the run proceeds, and "
-        "therefore processes fewer samples than asynchronous SGD.",
+        remark="In the same time, `smooth-switch` reaches a lower loss than synchronous SGD, but a higher "
+        "loss than asynchronous SGD. It processes fewer samples than asynchronous SGD, because it waits for "
+        "more and more ranks as the run proceeds.",
     ),
     Experiment(
         "parameter-exchanges",
@@ -357,8 +358,8 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="When the data are split by label, the method loses accuracy because each rank has its "
-        "own Adam state. [All methods that average "
+        remark="When each rank has different classes, `param-exchange` is less accurate than synchronous "
+        "SGD, because each rank keeps its own Adam state. [All methods that average "
         "parameters](../reference/methods.md#data-that-differ-between-ranks) have this problem.",
     ),
     Experiment(
@@ -366,12 +367,13 @@ EXPERIMENTS = [
         "How to scale distributed deep learning?",
         "Jin, Yuan, Iandola and Keutzer, 2016",
         "1611.04581",
-        claim="On a few nodes, gossip and elastic averaging converge faster than allreduce. On about "
-        "a hundred nodes, allreduce is better.",
+        claim="On a few nodes, gossip SGD and elastic averaging SGD converge faster than synchronous SGD "
+        "with allreduce. On about a hundred nodes, synchronous SGD is better.",
         use="`gossip:graph=pull`, `gossip:graph=push` and `easgd`",
         own_model="yes",
-        differences="The default graph, which pairs ranks, is our own. `easgd` is the synchronous variant "
-        "of elastic averaging, so it waits for stragglers.",
+        differences="The two graphs follow the paper, while plain `gossip` averages random pairs of ranks, "
+        "which is our own variant. `easgd` is the synchronous form of elastic averaging, so it waits for "
+        "stragglers.",
         task=f"{STRAGGLER} {EQUAL}",
         axis="seconds",
         references=references(straggler),
@@ -399,14 +401,15 @@ EXPERIMENTS = [
         "ShadowSync: Performing Synchronization in the Background for Highly Scalable Distributed Training",
         "Zheng et al., 2020",
         "2003.03477",
-        claim="Averaging replicas in the background costs neither throughput nor quality.",
+        claim="Averaging the ranks' models in the background, while training continues, reduces neither "
+        "throughput nor model quality.",
         use="`shadow`",
         own_model="yes",
-        differences=f"{RECONSTRUCTION} tutti uses neither Hogwild threads nor parameter servers, and it "
-        "bounds staleness.",
-        task="A CNN trains on Fashion-MNIST with 4 ranks for 250 steps of 20 ms. The link has 6 "
-        "Mbit/s and a latency of 2 ms, so one average takes about 21 steps. The reference runs "
-        "have no slow link.",
+        differences=f"{RECONSTRUCTION} tutti uses neither lock-free (Hogwild) threads nor parameter "
+        "servers, and a rank waits if it gets too far ahead of the last average.",
+        task="A CNN trains on Fashion-MNIST with 4 ranks for 250 steps of 20 ms. The link has 6 Mbit/s and "
+        "a latency of 2 ms, so averaging the models takes as long as about 21 steps. The baseline `bsp` "
+        "runs without the slow link.",
         axis="seconds",
         references=references(images),
         runs=runs(
@@ -446,10 +449,10 @@ EXPERIMENTS = [
                 0.02,
             ),
         ],
-        untested="On this task, averaging improves the loss by only about 0.02 over one rank alone, so "
-        "the claim about quality is hardly tested.",
-        remark="The times include the final averages at the end of the run. The default "
-        "`max-staleness` is too small for this link.",
+        untested="On this task, local SGD on four ranks reaches a loss only about 0.02 lower than one rank "
+        "alone, so the experiment says little about model quality.",
+        remark="With the default `max-staleness`, the ranks have to wait for this slow link, so the checks "
+        "use `max-staleness=64`.",
     ),
     Experiment(
         "selsync",
@@ -460,8 +463,8 @@ EXPERIMENTS = [
         "the accuracy of synchronous SGD.",
         use="`selsync`",
         own_model="yes",
-        differences="tutti also synchronizes after `max-interval` local steps, and does not share samples "
-        "between ranks.",
+        differences="Unlike the paper, tutti never takes more than `max-interval` steps in a row without "
+        "synchronizing, and does not share samples between ranks.",
         task=TEXT,
         axis="sent_bytes",
         references=references(text),
@@ -480,20 +483,21 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="No rank asks to synchronize after the first 25 steps, so the method has the same "
-        "traffic and loss as a fixed schedule.",
+        remark="After the first 25 steps, the gradients never change quickly enough to trigger a "
+        "synchronization. `selsync` therefore has the same traffic and loss as local SGD that averages at "
+        "fixed intervals.",
     ),
     Experiment(
         "silos",
         "Asynchronous Collaborative Learning Across Data Silos",
         "Tuor, Lockhart and Magazzeni, 2022",
         "2203.12637",
-        claim="Teams that cannot share data, and do not train at the same times, "
-        "learn more together than alone.",
+        claim="Teams that cannot share their data (silos), and do not train at the same times, learn more "
+        "together than alone.",
         use="`registry`",
         own_model="yes",
-        differences="We did not have the paper's algorithm. Ours is FedAsync (Xie et al., 2019), "
-        "with an optional buffer as in FedBuff.",
+        differences="We did not have the paper's algorithm, so tutti uses FedAsync (Xie et al., 2019). As "
+        "in FedBuff, the server can collect several uploaded models in a buffer before it merges them.",
         task=f"{TEXT} {SKEWED}",
         references=references(text),
         runs=runs(text, "bsp", "registry", "registry:buffer=4"),
@@ -510,21 +514,22 @@ EXPERIMENTS = [
                 0,
             ),
         ],
-        remark="The gain over one silo is small, and far below the gain of `bsp`. A buffer does not "
-        "help, so it is not the default. We evaluate the mean of the silos' models.",
-        untested="In our test, all silos train at the same time.",
+        remark="Each rank acts as one silo, and we evaluate the mean of their models. That mean is better "
+        "than the model of one silo alone, but far worse than that of synchronous SGD. Buffering the "
+        "uploads does not help, so it is off by default.",
+        untested="We did not test silos that train at different times.",
     ),
     Experiment(
         "survey",
         "A Survey and Empirical Evaluation of Parallel Deep Learning Frameworks",
         "Nichols, Singh, Lin and Bhatele, 2021",
         "2111.04949",
-        claim="Approaches to parallel training differ widely in cost and in statistical efficiency, "
-        "so both must be compared.",
+        claim="Approaches to parallel training differ widely both in their cost and in how much they learn "
+        "per sample, so a comparison must measure both.",
         use="`benchmarks/training/compare` and `benchmarks/training/convergence.py`",
-        own_model="all of these methods",
-        differences="We compare tutti's methods instead of frameworks. [Methods from research "
-        "papers](methods.md#how-the-methods-compare) also lists their memory use.",
+        own_model="yes",
+        differences="The paper compares frameworks, while we compare tutti's synchronization methods. "
+        "[Methods from research papers](methods.md#how-the-methods-compare) also lists their memory use.",
         task=f"{TEXT} {SKEWED}",
         axis="sent_bytes",
         references=references(text),
@@ -567,8 +572,8 @@ EXPERIMENTS = [
         "saves most traffic at the same accuracy.",
         use="the codec `redsync`",
         own_model="yes, with SGD without momentum",
-        differences=f"{RECONSTRUCTION} Our version has no momentum correction, clipping or warm-up; the "
-        "codec `dgc` has these features.",
+        differences=f"{RECONSTRUCTION} For momentum correction, gradient clipping and warm-up, which "
+        "`redsync` lacks, use the codec `dgc`.",
         task="An MLP with two hidden layers of 256 units trains on Fashion-MNIST with 4 ranks for one epoch.",
         axis="sent_bytes",
         references=built_in_references(fashion, 938),
@@ -577,16 +582,16 @@ EXPERIMENTS = [
             Check("traffic reduction factor", "sent_bytes", "bsp", "/", "redsync", ">=", 100),
             Check("accuracy lost against `bsp`, in points", "accuracy", "bsp", "-", "redsync", "<=", 1),
         ],
-        remark="The codec selects 0.1 % of the values of the large layers. It sends the small layers "
-        "uncompressed to every rank, and these layers cause most of the traffic.",
+        remark="`redsync` sends only 0.1 % of the gradient values of large layers, but sends small layers "
+        "uncompressed to every rank. In this model, the small layers cause most of the remaining traffic.",
     ),
     Experiment(
         "codistillation",
         "A Closer Look at Codistillation for Distributed Training",
         "Sodhani et al., 2020",
         "2010.02838",
-        claim="Two models that learn from each other's outputs, and exchange checkpoints rarely, "
-        "reach the quality of one synchronous model.",
+        claim="Two models that learn from each other's outputs, and only rarely exchange checkpoints, "
+        "become as good as one model that all ranks train with synchronous SGD.",
         use="`tutti train --sync codistill`",
         own_model="no",
         differences="We exchange checkpoints every 100 steps. The paper does so every 2,500 steps, in far "
@@ -631,22 +636,23 @@ EXPERIMENTS = [
                 0,
             ),
         ],
-        remark="The groups learn no more together than they do separately. The task is far smaller "
-        "than the paper's, and we have not tuned the weight of the other group's outputs.",
+        remark="The two groups of ranks are no more accurate when they learn from each other than when "
+        "they train independently (`alpha=0`). However, our task is far smaller than the paper's, and we "
+        "have not tuned `alpha`, the weight of the distillation loss.",
     ),
     Experiment(
         "subnetworks",
         "Model Parallelism With Subnetwork Data Parallelism",
         "Singh, Khalid, Oyallon and Belilovsky, 2025",
         "2507.09029",
-        claim="If each rank trains only a part of the model, it needs less memory, and the quality is the "
-        "same for equal computation.",
+        claim="If each rank trains only a part of the model, the ranks need less memory, and the model "
+        "becomes just as good for the same amount of computation.",
         use="`tutti train --sync subnet`",
         own_model="yes, [as this example shows](../../examples/pytorch/subnetworks.py)",
         differences=RECONSTRUCTION,
-        task="A model with four residual blocks trains on Fashion-MNIST with 4 ranks for two epochs. "
-        'Each rank lacks one block. The run marked "equal computation" takes more steps, to '
-        "make up for the parameters that each rank lacks.",
+        task="A model with four residual blocks trains on Fashion-MNIST with 4 ranks for two epochs. Each "
+        'rank leaves out one block, which makes its steps cheaper. The run marked "equal computation" takes '
+        "correspondingly more steps.",
         axis="sent_bytes",
         references=built_in_references(residual, 1876),
         runs={
@@ -678,7 +684,7 @@ EXPERIMENTS = [
         ],
         remark="Each rank still has 86 % of the parameters, because the first layer is large and all "
         "ranks hold it.",
-        untested="Memory was not measured.",
+        untested="We did not measure memory use.",
     ),
     Experiment(
         "spark",
@@ -706,12 +712,13 @@ EXPERIMENTS = [
         "Optimizing Distributed Training Approaches for Scaling Neural Networks",
         "Baligodugula and Amsaad, 2025",
         "2503.23186",
-        claim="Choosing data or model parallelism for each layer is faster than any uniform choice.",
+        claim="Choosing between data and model parallelism separately for each layer is faster than using "
+        "either one for all layers.",
         use="`tutti train --layout auto`",
         own_model="no",
         differences=RECONSTRUCTION,
-        task="Two models train on 2 ranks at 50 Mbit/s: LeNet with a latency of 1 ms, and a dense "
-        "model with two hidden layers of 1,024 units with a latency of 20 ms.",
+        task="Two models train on 2 ranks over a link of 50 Mbit/s. LeNet trains with a latency of 1 ms. "
+        'An MLP with two hidden layers of 1,024 units, marked "dense", trains with a latency of 20 ms.',
         bars="step_ms",
         runs={f"{name}, LeNet": lenet(method) for name, method in LAYOUTS.items()},
         more={f"{name}, dense": dense(method) for name, method in LAYOUTS.items()},
@@ -750,8 +757,8 @@ EXPERIMENTS = [
         own_model="no",
         differences=f"{RECONSTRUCTION} tutti selects one set of neurons per batch, while SLIDE selects one "
         "set per sample.",
-        task="A model with 2.2 million parameters learns to predict the next word of `fortunes`, on "
-        "2 ranks for 400 steps.",
+        task="A model with 2.2 million parameters learns to predict the next word of English text "
+        "(`fortunes`), on 2 ranks for 400 steps.",
         axis="seconds",
         references={
             "bsp": words("--model wide:64:active=1"),
@@ -801,23 +808,24 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="The savings come from splitting the layer and from computing only some of its neurons. "
-        "Hashing is no better than choosing the neurons at random.",
+        remark="Splitting the output layer across the ranks saves traffic, and computing only some of its "
+        "neurons saves time. Choosing those neurons by hashing is no better than choosing them at random.",
     ),
     Experiment(
         "protocol-models",
         "Protocol Models: Scaling Decentralized Training with Communication-Efficient Model Parallelism",
         "Ramasinghe, Ajanthan, Avraham, Zuo and Long, 2025",
         "2506.01260",
-        claim="If all transformer blocks write into a shared low-dimensional subspace, a pipeline can "
-        "compress its activations without harm, while lossy codecs fail.",
+        claim="If the outputs of all transformer blocks are restricted to one low-dimensional subspace, "
+        "pipeline stages can exchange compressed activations without harming the model. Ordinary lossy "
+        "compression does harm it.",
         use="`tutti train --layout pipeline:subspace=8`",
         own_model="no; it changes the model",
         differences="Our subspace stays fixed during training. It has 8 of 64 dimensions, while the paper's "
         "has 40 of 4,096.",
-        task="A transformer with four blocks trains on the characters of `fortunes` for 500 steps, "
-        "in a pipeline of 3 ranks. The baseline `topk` is set to send as many bytes as the "
-        "subspace does.",
+        task="A character-level transformer with four blocks trains on English text (`fortunes`) for 500 "
+        "steps, in a pipeline of 3 ranks. The baseline `topk` sends only the largest activations, with "
+        "about the same traffic as the subspace method.",
         axis="sent_bytes",
         references={
             "bsp": pipeline("none"),
@@ -841,20 +849,21 @@ EXPERIMENTS = [
             ),
             Check("loss improvement over `topk`", "loss", "topk", "-", "subspace", ">=", 0),
         ],
-        remark="The activations are transmitted exactly, but restricting this narrow model to the "
-        "subspace raises its loss.",
+        remark="The compression itself loses no information. However, our model is narrow, and restricting "
+        "it to the subspace raises its loss.",
     ),
     Experiment(
         "crossover",
         "CrossoverScheduler: Overlapping Multiple Distributed Training Applications in a Crossover Manner",
         "Luo et al., 2021",
         "2103.07974",
-        claim="If one job computes while another communicates, the two get 20 % more throughput.",
+        claim="If two training jobs take turns, so that one computes while the other communicates, their "
+        "throughput rises by 20 %.",
         use="`tutti train --interleave FILE`",
         own_model="no",
         differences=f"{RECONSTRUCTION} Our jobs share CPUs, while the paper's jobs share GPUs.",
-        task="Two jobs of 2 ranks each run on the same cores. At 1 Gbit/s, an allreduce takes about "
-        "as long as computing a step.",
+        task="Two jobs of 2 ranks each share the same cores. Their emulated link has 1 Gbit/s, so that an "
+        "allreduce takes about as long as computing a step.",
         bars="seconds",
         runs=runs(two_jobs, "one after the other", "interleaved", "side by side"),
         columns=("loss", "seconds"),
@@ -888,8 +897,8 @@ EXPERIMENTS = [
                 is_claim=False,
             ),
         ],
-        remark="On CPUs, the operating system already runs one job while the other waits, and does so "
-        "better than the lock of `--interleave`.",
+        remark="On CPUs, the operating system already runs one job while the other waits for the network. "
+        "Making the jobs take turns with `--interleave` only slows them down.",
     ),
     Experiment(
         "tensorsocket",
@@ -899,7 +908,8 @@ EXPERIMENTS = [
         claim="Jobs that share one data loader get up to twice the throughput.",
         use="`tutti feed`",
         own_model="no; for PyTorch, use the authors' package `tensorsocket`",
-        differences="The jobs share only tutti's own image augmentation, through host memory.",
+        differences="`tutti feed` shares only images that tutti's own augmentation has produced, and it "
+        "shares them through CPU memory.",
         task="Four jobs of one rank each train for two epochs on augmented Fashion-MNIST.",
         bars="seconds",
         runs=runs(four_jobs, "own loaders", "one feed"),
@@ -912,16 +922,17 @@ EXPERIMENTS = [
         "network training",
         "Ribeiro and Aguirre, Neurocomputing 2018",
         "1706.07119",
-        claim="If the measurements of a dynamic system are noisy, its model should be trained on the "
-        "model's own past outputs (parallel training, P). If the system itself is noisy, the "
-        "model should be trained on the measured outputs (series-parallel training, SP).",
+        claim="A model of a dynamic system predicts the next output from past outputs. If the measurements "
+        "are noisy, training should feed the model its own past predictions (parallel training, P). If the "
+        "system itself is noisy, training should feed it the measured outputs (series-parallel training, "
+        "SP).",
         use="[`examples/cpp/narx.cpp`](../../examples/cpp/narx.cpp)",
-        own_model="it is an example of the C++ API",
+        own_model="this is an example program for the C++ API, not a feature of the library",
         differences='In the paper, "parallel" has nothing to do with distributed training. We add '
         "distributed training by dividing the samples among the ranks.",
-        task="The loss is the squared error when the model runs freely on its own outputs, as the "
-        "median over 12 initial models. The program has its own seeds, so only the times vary "
-        "between runs.",
+        task="A small network learns to predict a simulated dynamic system. The loss is its squared error "
+        "when it is fed its own predictions, and we report the median over 12 initializations. The program "
+        "ignores `--seeds`, so only the times vary between runs.",
         bars="loss",
         runs=runs(output_noise, "SP", "P", suffix=", noisy measurement")
         | runs(system_noise, "SP", "P", suffix=", noisy system"),
