@@ -4,8 +4,8 @@ Usage: python benchmarks/collectives/fast_links.py [allreduce] [codecs] [--bytes
 
 `allreduce` times bench_allreduce.cpp with tutti, Open MPI, MPICH and a bare socket, and the same loop with
 Gloo. It also times tutti and Open MPI over UCX, whose shared memory stands in for RDMA. `codecs` finds the
-bandwidth above which each codec is slower than uncompressed values. The contenders take turns, and each
-figure is the median of the turns. Libraries that are not installed are left out.
+bandwidth above which each codec is slower than uncompressed values. The libraries and codecs take turns, and
+each figure is the median of the turns. Libraries that are not installed are left out.
 """
 
 import argparse
@@ -188,7 +188,7 @@ def main():
     if options.results and options.parts != ["codecs"]:
         parser.error("--results is only for the part codecs")
     if not is_available():
-        raise Failure("simulated hosts need root, iproute2 and nftables")
+        raise Failure("simulated nodes need root, iproute2 and nftables")
     with Hosts(2) as hosts:
         # CUBIC is the default of Linux. BBR would slow down the libraries that use one connection.
         for host in hosts.numbers:

@@ -9,8 +9,8 @@ Usage, as root:
 
 The last variable selects Open MPI's hierarchical component `han`. With the codec, a call is a whole step of
 DistributedDataParallel with compress(), for a model that computes almost nothing. Each figure is the median
-of the turns. Bytes are those that the busiest site, or else host, sends in a call, including the headers of
-TCP, as a multiple of the fp32 buffer.
+of the turns. Bytes are those that the busiest site (or node, if there are no sites) sends in a call,
+including the headers of TCP, as a multiple of the fp32 buffer.
 
 With --fsdp2, a call is a step of FSDP2 for a bf16 model of that size: an allgather and a reduce-scatter,
 which together need as many bytes as an allreduce.

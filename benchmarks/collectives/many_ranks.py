@@ -6,15 +6,15 @@ Usage, as root:
     ninja -C build bench_ranks bench_ranks_mpi
     benchmarks/collectives/many_ranks.py --ranks "16 64 256"
 
-The ranks run on simulated hosts. Bytes and packets are those that the busiest host sends, with headers and
-acknowledgements; a packet has up to 64 KiB, as before segmentation offload. The start lasts from the
-creation of the Session, or from MPI_Init, to the end of a barrier. Its CPU time includes polling, and so
-depends on the load of the machine. Descriptors and memory are those of the largest rank after the dense
-allreduce. Memory is the proportional set size of private and shared data, with the buffer. The daemons of
-mpirun count only in bytes and packets.
+The ranks run on simulated nodes. Bytes and packets are those that the busiest node sends, with headers and
+acknowledgements; a packet has up to 64 KiB, as before segmentation offload. The start lasts from the creation
+of the Session, or from MPI_Init, to the end of a barrier. Its CPU time includes polling, and so depends on
+the load of the machine. Descriptors and memory are those of the largest rank after the dense allreduce.
+Memory is the proportional set size of private and shared data, with the buffer. The daemons of mpirun count
+only in bytes and packets.
 
 A tuning profile states a link of 10 Gbit/s, so that the load selects no algorithm. Without a profile, and
-always under mpirun, up to four hosts also send a few MiB to measure the network, whatever the job's size.
+always under mpirun, up to four nodes also send a few MiB to measure the network, whatever the job's size.
 """
 
 import dataclasses
@@ -158,14 +158,14 @@ def parse_options():
         parser.error(f"unexpected argument '{others[0]}'")
     for ranks in options.ranks:
         if ranks % options.ranks_per_host or not 2 <= ranks // options.ranks_per_host <= 254:
-            parser.error(f"--ranks {ranks}: expected 2 to 254 full hosts of {options.ranks_per_host} ranks")
+            parser.error(f"--ranks {ranks}: expected 2 to 254 full nodes of {options.ranks_per_host} ranks")
     return options
 
 
 def main():
     options = parse_options()
     if not is_available():
-        raise Failure("simulated hosts need root, iproute2 and nftables")
+        raise Failure("simulated nodes need root, iproute2 and nftables")
     jobs = [
         (ranks, contender)
         for ranks in options.ranks

@@ -1,20 +1,20 @@
 """Compares tutti with torchft on the tensors of GPT-2: pauses at a join and a kill, CPU time and memory.
 
-It needs root, `scripts/setup --frameworks`, and about 90 bytes of memory for each parameter.
+It needs root, `scripts/setup --frameworks`, and about 90 bytes of memory per parameter.
 
     python large_recovery.py [--model gpt2] [--turns 3] [--contenders torchft tutti]
 
-In each turn, each contender trains on three simulated hosts with unlimited links. Two members begin, a third
-one joins, all complete a period, and one of the first two is killed. A step sleeps, and then applies a fixed
-random gradient with plain SGD. All contenders have a period of 8, four fragments, and a delay of one step:
+In each turn, each system trains on three simulated nodes with unlimited links. Two workers begin, a third one
+joins, all complete a period, and one of the first two is killed. A step sleeps, and then applies a fixed
+random gradient with plain SGD. All systems have a period of 8, four fragments, and a delay of one step:
 
     torchft     Streaming DiLoCo in fp32, since its quantization needs a GPU
     tutti       the same outer optimizer, also in fp32
     tutti-int4  what `auto` would run: automatic outer momentum, and int4
 
-A pause is the longest step of the other members, without its sleep, until all have completed an exchange in
-the new group. CPU time is that of all threads of a member, with the steps. Peak memory is the most that any
-member has had beyond weights and gradients. The table has medians and ranges.
+A pause is the longest step of the other workers, without its sleep, until all have completed an exchange in
+the new group. CPU time is that of all threads of a worker, with the steps. Peak memory is the most that any
+worker has had beyond weights and gradients. The table has medians and ranges.
 """
 
 import argparse
@@ -233,7 +233,7 @@ def measure_period(founders):
     firsts = [member.steps_until(1, MEMBERS, 0)[-1] for member in founders]
     periods = [member.steps_until(FRAGMENTS, MEMBERS, first.end) for member, first in zip(founders, firsts)]
     if any(len(steps) > PERIOD for steps in periods):
-        raise Failure("an exchange of healthy members has failed; raise --heartbeat-timeout or --timeout")
+        raise Failure("an exchange of healthy workers has failed; raise --heartbeat-timeout or --timeout")
     cpu = statistics.fmean(steps[-1].cpu - first.cpu for steps, first in zip(periods, firsts))
     return {"pause in an undisturbed period (s)": longest_pause(periods), "CPU time of a period (s)": cpu}
 
@@ -258,7 +258,7 @@ def measure(contender, turn, options):
         figures |= measure_change("kill", victim.process.kill, [*founders, newcomer], MEMBERS - 1)
     weights = [member.steps[-1].weight for member in members]
     if not all(abs(weight - 1) < 0.1 for weight in weights):
-        raise Failure(f"{contender} has lost the model: the members have {weights}; expected about 1")
+        raise Failure(f"{contender} has lost the model: the workers have {weights}; expected about 1")
     peak = max(member.steps[-1].peak for member in members)
     return figures | {"peak memory (bytes per parameter)": peak / MODELS[options.model].parameters()}
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Measures what each phase in the life of a job costs, for each parameter of a large model.
+"""Measures what each phase in the life of a job costs per parameter of a large model.
 
     benchmarks/fault_tolerance/life.py --models "gpt2 gpt2-medium"
 
-Two members (bench_life.cpp) take synthetic steps of local SGD with int4, and talk over TCP on this machine.
+Two workers (bench_life.cpp) take synthetic steps of local SGD with int4, and talk over TCP on this machine.
 They run a fixed job, since only that averages the replicas for an evaluation, and then an elastic run.
 
     start       from the constructor to the end of the first step
@@ -11,13 +11,13 @@ They run a fixed job, since only that averages the replicas for an evaluation, a
     evaluation  use_averaged_model() and use_own_model()
     checkpoint  save() between two exchanges, without writing a file
     kill        the survivor, from SIGKILL until it has made two exchanges alone
-    join        the survivor serves a download, admits the newcomer, and makes an exchange with it
-    newcomer    the other side of the join
+    join        the survivor sends its state to a joining worker, admits it, and makes an exchange with it
+    newcomer    the same join, measured on the joining worker
     finish      finish() of the elastic run
 
-CPU time is that of all threads of one member, without the steps. The pause is the longest call of tutti.
-Peak memory is the resident memory beyond the weights. A ratio compares a model with the first one. The
-script fails unless every parameter has moved the right distance. It needs about 45 bytes for each parameter.
+CPU time is that of all threads of one worker, without the steps. The pause is the longest call of tutti. Peak
+memory is the resident memory beyond the weights. A ratio compares a model with the first one. The script
+fails unless every parameter has moved the right distance. It needs about 45 bytes per parameter.
 """
 
 import contextlib
@@ -65,7 +65,7 @@ class Member:
             return json.loads(line)
         status = self.process.wait()
         self._log.seek(0)
-        raise Failure(f"a member has ended with status {status}:\n{self._log.read()}")
+        raise Failure(f"a worker has ended with status {status}:\n{self._log.read()}")
 
 
 def execute(commands_by_member):

@@ -1,4 +1,4 @@
-"""Compares elastic training of tutti with torchft on three simulated hosts.
+"""Compares elastic training of tutti with torchft on three simulated nodes.
 
 The model has 85,002 parameters; large_recovery.py uses GPT-2.
 It needs root, and `scripts/setup --frameworks`.
@@ -8,14 +8,14 @@ It needs root, and `scripts/setup --frameworks`.
 With bsp, torchft 0.2.0 can fail an assertion in its DDP hook after the kill. That run counts as a
 failed recovery.
 
-In each turn, each contender trains the same small model with one process on each host. Two processes begin, a
-third one joins, all take some steps, and then one is killed, in each turn another. A fourth host runs the
-lighthouse or etcd. With --ranks, each host is a site of that many processes, with DDP over Gloo inside it,
+In each turn, each system trains the same small model with one process on each node. Two processes begin, a
+third one joins, all take some steps, and then one is killed, in each turn another. A fourth node runs the
+lighthouse or etcd. With --ranks, each node is a site of that many processes, with DDP over Gloo inside it,
 and all of them are killed at once; only the method local is measured then.
 
 An exchange is the averaging of gradients in each step (bsp, and torchft's DDP), or of parameters after each
 period (local, and its LocalSGD). The table has the median and the range of these times, and the ratio of each
-median to that of the first contender:
+median to that of the first system:
 
     kill      from SIGKILL until both survivors have completed an exchange without the victim
     newcomer  from the first call of the library in the new process, which has imported PyTorch and built

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measures what spot machines cost in held-out loss.
+"""Measures what spot instances cost in held-out loss.
 
-Three members fine-tune a pretrained encoder with LoRA under the Hugging Face Trainer, to tell the files of
-Debian's package `fortunes` apart. They get notices and kills, are replaced by machines with empty disks, and
-once all get a notice together. The controls are an undisturbed run with as many samples, and one member
-alone. It needs `scripts/setup --frameworks` and a model hub.
+Three workers fine-tune a pretrained encoder with LoRA under the Hugging Face Trainer, to tell the files of
+Debian's package `fortunes` apart. The workers receive preemption notices or are killed, and are replaced by
+nodes with empty disks. Once, all workers are preempted together. The baselines are an undisturbed run with as
+many samples, and one worker alone. It needs `scripts/setup --frameworks` and a model hub.
 """
 
 import argparse
@@ -128,7 +128,7 @@ def run(options, name, count, steps, events=()):
         for fraction, numbers, sent in events:
             while max((step for _, step, _ in read_steps(folder)), default=0) < fraction * steps:
                 if any(each.poll() is not None for each in members):
-                    sys.exit(f"a member has ended early; see the logs in {folder}")
+                    sys.exit(f"a worker has ended early; see the logs in {folder}")
                 time.sleep(0.5)
             sent_at = time.monotonic()
             for number in numbers:
@@ -141,7 +141,7 @@ def run(options, name, count, steps, events=()):
                     disks[number] = folder / f"disk-{number}-{fraction}"
                 members[number] = start(disks[number])
         if any(each.wait() != 0 for each in members):
-            sys.exit(f"a member has failed; see the logs in {folder}")
+            sys.exit(f"a worker has failed; see the logs in {folder}")
     finally:
         for each in members:
             each.kill()
@@ -158,7 +158,7 @@ def run(options, name, count, steps, events=()):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("output", type=Path, help="a new folder for stores, disks and logs")
+    parser.add_argument("output", type=Path, help="a new directory for stores, disks and logs")
     parser.add_argument("--model", default="sentence-transformers/all-MiniLM-L6-v2")
     parser.add_argument("--steps", type=int, default=800)
     parser.add_argument("--minutes", type=float, default=20, help="the disturbed run is slowed to this")

@@ -17,7 +17,7 @@ def installed(name):
     folder = Path(os.environ.get("TUTTI_DATA_DIR") or default_parent, name)
     if not folder.is_dir():
         raise Failure(
-            f"there is no folder '{folder}'; run {remedy}, or set TUTTI_DATA_DIR to the folder "
+            f"there is no directory '{folder}'; run {remedy}, or set TUTTI_DATA_DIR to the directory "
             f"that has {name}"
         )
     return folder

@@ -1,4 +1,4 @@
-"""Runs functions of this process on simulated hosts.
+"""Runs functions of this process on simulated nodes.
 
 Forking saves the seconds that each rank would need to import PyTorch.
 """

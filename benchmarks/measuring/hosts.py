@@ -1,4 +1,4 @@
-"""Gives the benchmarks the simulated hosts of the tests."""
+"""Gives the benchmarks the simulated nodes of the tests."""
 
 import argparse
 import sys
@@ -10,7 +10,7 @@ from network import MASTER, UCX, Hosts, is_available, parse_shape, wait_until  #
 
 __all__ = ["MASTER", "SHAPE_HELP", "UCX", "Hosts", "is_available", "shape", "wait_until"]
 SHAPE_HELP = (
-    "4 is four hosts with a rank each, 6+6 two hosts with six ranks each, and 1+1/2+3 two sites of two hosts"
+    "4 is four nodes with a rank each, 6+6 two nodes with six ranks each, and 1+1/2+3 two sites of two nodes"
 )
 
 

@@ -326,7 +326,7 @@ def read_options():
     add(
         "--task",
         choices=SUITE,
-        help="a task of tasks.py instead, with its own defaults for steps, rate, batch and ranks",
+        help="a task of tasks.py instead, with its own defaults for steps, learning rate, batch and ranks",
     )
     add("--by-label", action="store_true", help="gives each rank the images of only a few classes")
     add("--steps", type=positive, help="of the run")

@@ -1,12 +1,12 @@
 """Measures a step of synchronize() with the method bsp, and one of DDP on Gloo, in turns.
 
 The model is a stack of linear layers. Its backward pass sleeps for as long as Gloo needs to transfer the
-gradients, so a step takes twice as long without overlap as with it. Simulated hosts need root and Open MPI:
+gradients, so a step takes twice as long without overlap as with it. Simulated nodes need root and Open MPI:
 
     export PYTHONPATH=$PWD/build/python OMP_NUM_THREADS=1
     benchmarks/on-hosts 2 1gbit python benchmarks/training/overlap.py
 
-With many narrow layers on one host, it shows the cost of the hooks instead:
+With many narrow layers on one node, it shows the cost of the hooks instead:
 
     torchrun --standalone --nproc-per-node 2 benchmarks/training/overlap.py --layers 200 --width 64 --no-sleep
 """

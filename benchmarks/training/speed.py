@@ -3,7 +3,7 @@
 Usage: torchrun --standalone --nproc-per-node RANKS benchmarks/training/speed.py
            [--turns 2|5|10|20] [--codec CODEC]
 
-Use 2 and 4 ranks. Simulated hosts with 1 Gbit/s between them need root and Open MPI:
+Use 2 and 4 ranks. Simulated nodes with 1 Gbit/s between them need root and Open MPI:
 
     export PYTHONPATH=$PWD/build/python OMP_NUM_THREADS=1
     benchmarks/on-hosts 2 1gbit python benchmarks/training/speed.py --codec int4

@@ -8,15 +8,16 @@ failure but pays nothing for communication.
         --timeout 90 --interval 8 --held-out 16 --seeds 1 --results three-sites-distilgpt2.jsonl \\
         tutti torchft:period=4:delay=1 post-local:period=4 ddp:fp16
 
-By default, a site can send 0.5 bits for each parameter and step, as with a billion parameters, steps of 2 s
-and 250 Mbit/s. The round trip is 50 ms. The third site is three times slower for each sample. The second one
-is killed, and restarted with an empty disk. A step computes a real gradient, and then sleeps until its pace
-has passed, so ranks need not have a core each. It needs root, and `scripts/setup --frameworks`.
+By default, a site can send 0.5 bits per parameter and step, as with a billion parameters, steps of 2 s and
+250 Mbit/s. The round trip is 50 ms. The third site is three times slower for each sample. The second one is
+killed, and restarted with an empty disk. A step computes a real gradient, and then sleeps until its pace has
+passed, so ranks need not have a core each. It needs root, and `scripts/setup --frameworks`.
 
-All settings run with the first seed, and the best one of each contender with the others, if it has reached
-the target. A setting is a contender with options; see sites/contenders.py. All get the same batches. With
-`no-return`, a job that is not elastic goes on without the killed site, instead of stopping to send it a
-checkpoint. torchft and post-local SGD cannot weight replicas by their samples; the others do.
+A setting is a system (tutti or a baseline) with options; see sites/contenders.py. All settings run with the
+first seed. The best setting of each system also runs with the other seeds, if it has reached the target. All
+settings get the same batches. With `no-return`, a job that is not elastic goes on without the killed site,
+instead of stopping to send it a checkpoint. torchft and post-local SGD cannot weight replicas by their
+samples; the others do.
 
 The clock starts with the processes. The columns are medians over the seeds, and all but `computing` and
 `back` are measured at the first site:

@@ -18,7 +18,7 @@ def test_on_hosts_runs_a_job_and_returns_its_status():
     assert_line(
         "^layout +h1: rank 0(?s:.*)h2: rank 1", run(BENCHMARKS / "on-hosts", 2, "1gbit", TUTTI, "info")
     )
-    assert "cannot set up the hosts" in run(BENCHMARKS / "on-hosts", 2, "fast", TUTTI, "info", status=1)
+    assert "cannot set up the nodes" in run(BENCHMARKS / "on-hosts", 2, "fast", TUTTI, "info", status=1)
     run(BENCHMARKS / "on-hosts", 1, "1gbit", "sh", "-c", "exit 3", status=3)
 
 

@@ -194,7 +194,7 @@ x;8;1gbit;none;none;1;30;300;9;3000000;150;60;0.80;10;;
         ("unknown option '--rranks'", "--rranks 1"),
         ("--ranks needs a value", "--ranks"),
         ("--torch with --links needs --hosts", "--torch --links 100mbit"),
-        ("but not their delays", "--hosts --links 100mbit,1ms"),
+        ("but not their latency", "--hosts --links 100mbit,1ms"),
         ("a semicolon", "-- --data a;b"),
     ],
 )

@@ -86,7 +86,7 @@ def test_a_returning_site_gets_its_checkpoint_over_the_link(tmp_path):
 @pytest.mark.parametrize(
     ("argument", "message"),
     [
-        ("horovod", "unknown contender 'horovod'"),
+        ("horovod", "unknown system 'horovod'"),
         ("ddp:period=4", "unknown option 'period'"),
         ("torchft:period=x", "period takes a number"),
         ("--ranks=4/4", "sizes of three sites"),

@@ -327,7 +327,7 @@ def parse_setting(setting):
     """Returns the class and the options for a text such as `post-local:period=8:no-return`."""
     name, *given = setting.split(":")
     if name not in CONTENDERS:
-        raise Failure(f"unknown contender '{name}'; expected one of {', '.join(CONTENDERS)}")
+        raise Failure(f"unknown system '{name}'; expected one of {', '.join(CONTENDERS)}")
     options = dict(CONTENDERS[name].defaults)
     for key, _, value in (each.partition("=") for each in given):
         if key not in options:
