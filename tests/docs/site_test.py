@@ -117,7 +117,7 @@ def evaluate(expression, urls, folder, width=1300):
 
 def test_search_finds_guides_and_all_three_apis(site, tmp_path):
     expected = {
-        "kubernetes": "docs/guides/clusters.html",
+        "authenticate": "docs/guides/clusters.html",
         "allgather_strings": "reference/cpp/communicator.html",
         "tutti_iallreduce": "reference/c/collectives.html",
         "symmetric_zeros": "reference/python.html",
