@@ -108,7 +108,8 @@ class Bench {
         mpi_(mpi),
         clock_(clock),
         options_(options),
-        pattern_(options.type, options.op, collectives::state_of(world).topology()),
+        pattern_(options.type, options.op, collectives::state_of(world).topology(),
+                 options.device_memory != nullptr),
         call_(options.call_options()) {
     const bool may_end_early = options.seconds > 0 || options.ends_at_plateau;
     reserve(may_end_early ? options.begin : options.end);

@@ -9,8 +9,17 @@
 namespace tutti::bench {
 namespace {
 
-/// Returns an input: 1 to 4, or 1 to 2 for products, which would overflow otherwise.
-double value(std::size_t element, Rank rank, std::uint64_t variant, Op op) {
+/// Returns n if only every n-th rank may contribute to an element of a sum. NCCL rounds after each addition,
+/// and bf16 has all integers only up to 256, which is the sum of 64 inputs.
+std::size_t stride_of(DType type, Op op, Rank ranks) {
+  const bool is_half = type == DType::f16 || type == DType::bf16;
+  return is_half && (op == Op::sum || op == Op::average) ? static_cast<std::size_t>(ranks + 63) / 64 : 1;
+}
+
+/// Returns an input: 1 to 4, or 1 to 2 for products, which would overflow otherwise. It is 0 if the `stride`
+/// leaves this rank out.
+double value(std::size_t element, Rank rank, std::uint64_t variant, Op op, std::size_t stride) {
+  if ((element + static_cast<std::size_t>(rank) + variant) % stride != 0) return 0;
   const std::uint64_t mixed = base::mix(element + base::mix(static_cast<std::uint64_t>(rank) * 64 + variant));
   return 1.0 + static_cast<double>(mixed & (op == Op::product ? 1U : 3U));
 }
@@ -45,13 +54,14 @@ void store(std::vector<std::byte>& bytes, const std::vector<double>& values, dou
 
 }  // namespace
 
-Pattern::Pattern(DType type, Op op, Rank ranks) : type_(type) {
+Pattern::Pattern(DType type, Op op, Rank ranks, bool rounds_each_addition)
+    : type_(type), stride_(rounds_each_addition ? stride_of(type, op, ranks) : 1) {
   std::vector<std::vector<double>> sums(variants, std::vector<double>(period));
   for (Rank rank = 0; rank < ranks; ++rank) {
     for (std::uint64_t variant = 0; variant < variants; ++variant) {
       std::vector<double> values(period);
       for (std::size_t i = 0; i < period; ++i) {
-        values[i] = value(i, rank, variant, op);
+        values[i] = value(i, rank, variant, op, stride_);
         sums[variant][i] = rank == 0 ? values[i] : combine(sums[variant][i], values[i], op);
       }
       contributions_.push_back(encode(values, 1));
@@ -60,8 +70,8 @@ Pattern::Pattern(DType type, Op op, Rank ranks) : type_(type) {
   for (const auto& sum : sums) results_.push_back(encode(sum, op == Op::average ? ranks : 1));
 }
 
-Pattern::Pattern(DType type, Op op, const collectives::Topology& topology)
-    : Pattern(type, op, topology.ranks()) {
+Pattern::Pattern(DType type, Op op, const collectives::Topology& topology, bool rounds_each_addition)
+    : Pattern(type, op, topology.ranks(), rounds_each_addition) {
   const auto rounding = topology.group_rounding(type, op, Order::levels);
   if (!rounding) return;
   const auto divisor = [](std::uint64_t number) { return std::max(static_cast<double>(number), 1.0); };
@@ -69,7 +79,7 @@ Pattern::Pattern(DType type, Op op, const collectives::Topology& topology)
     std::vector of_groups(topology.top_group_sizes.size(), std::vector<double>(period));
     for (Rank rank = 0; rank < topology.ranks(); ++rank) {
       std::vector<double>& sums = of_groups[static_cast<std::size_t>(topology.top_group_of(rank))];
-      for (std::size_t i = 0; i < period; ++i) sums[i] += value(i, rank, variant, op);
+      for (std::size_t i = 0; i < period; ++i) sums[i] += value(i, rank, variant, op, stride_);
     }
     // The rounded values have so few bits that fp32 adds thousands of them exactly.
     std::vector<double> total(period);

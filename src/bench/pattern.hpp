@@ -16,10 +16,11 @@ namespace tutti::bench {
 class Pattern {
  public:
   /// Computes the inputs of `ranks` ranks and their reduction with `op`.
-  Pattern(DType type, Op op, Rank ranks);
+  /// If `rounds_each_addition`, as NCCL does for half types, the inputs keep every partial sum exact.
+  Pattern(DType type, Op op, Rank ranks, bool rounds_each_addition = false);
   /// Also accepts the reduction in which the top-level groups round their sums; see GroupRounding. The order
   /// and the algorithm of a call decide whether they do.
-  Pattern(DType type, Op op, const collectives::Topology& topology);
+  Pattern(DType type, Op op, const collectives::Topology& topology, bool rounds_each_addition = false);
 
   /// A prime number, so that it does not divide the size of any block, segment or cache line.
   static constexpr std::size_t period = 1021;
@@ -44,6 +45,7 @@ class Pattern {
                     std::size_t first) const;
 
   DType type_;
+  std::size_t stride_;                                     ///< only every n-th rank contributes to an element
   std::vector<std::vector<std::byte>> contributions_;      ///< inputs, at rank * variants + variant
   std::vector<std::vector<std::byte>> results_;            ///< reductions, by variant
   std::vector<std::vector<std::byte>> results_in_levels_;  ///< empty unless top-level groups may round

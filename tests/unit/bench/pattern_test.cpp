@@ -3,6 +3,7 @@
 #include <cstring>
 #include <vector>
 
+#include "simd/simd.hpp"
 #include "support/catch.hpp"
 #include "support/shapes.hpp"
 #include "tutti/communicator.hpp"
@@ -30,6 +31,24 @@ TEST_CASE(
       });
     }
   }
+}
+
+TEST_CASE("a sum of a half type is exact even if every addition is rounded, and needs every rank") {
+  const DType type = GENERATE(DType::bf16, DType::f16);
+  const Rank ranks = GENERATE(3, 64, 65, 200, 1000);
+  const Pattern pattern(type, Op::sum, ranks, true);
+  std::vector<std::byte> bytes(Pattern::period * size_of(type));
+  std::vector<float> sum(Pattern::period);
+  std::vector<float> part(Pattern::period);
+  for (Rank rank = 0; rank < ranks; ++rank) {
+    REQUIRE(pattern.wrong_part(bytes, 1) > 0);
+    pattern.fill(bytes, rank, 1);
+    simd::convert(type, Op::sum, {part.data()}, {bytes.data(), type}, part.size());
+    for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += part[i];
+    simd::convert(type, Op::sum, {bytes.data(), type}, {sum.data(), DType::f32}, sum.size());
+    simd::convert(type, Op::sum, {sum.data()}, {bytes.data(), type}, sum.size());
+  }
+  CHECK(pattern.wrong_part(bytes, 1) == 0);
 }
 
 TEST_CASE("the data differ between successive iterations and between ranks") {
