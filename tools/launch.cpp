@@ -31,8 +31,6 @@
 namespace tutti::tools {
 namespace {
 
-constexpr int forwarded_signals[] = {SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2, SIGXCPU};
-
 /// Builds a null-terminated argv or envp array.
 std::vector<char*> pointers_to(std::vector<std::string>& strings) {
   std::vector<char*> pointers;
@@ -65,10 +63,8 @@ class Ranks {
   /// Starts them. Throws SystemError.
   Ranks(Rank ranks, bool is_elastic)
       : processes_(static_cast<std::size_t>(ranks), 0), is_elastic_(is_elastic) {
-    sigemptyset(&signals_);
     sigaddset(&signals_, SIGCHLD);
     if (is_elastic_) sigaddset(&signals_, SIGALRM);
-    for (const int signal : forwarded_signals) sigaddset(&signals_, signal);
     pthread_sigmask(SIG_BLOCK, &signals_, &original_mask_);
     int error = 0;
     for (std::size_t rank = 0; rank < processes_.size() && error == 0; ++rank) error = start(rank);
@@ -189,7 +185,7 @@ class Ranks {
   std::vector<pid_t> processes_;  ///< process of each rank; 0 if it has ended
   bool is_elastic_;
   int replacements_left_ = 100;  ///< a limit, since each new process may crash like the one before
-  sigset_t signals_{};
+  sigset_t signals_ = active_stop_signals();
   sigset_t original_mask_{};  ///< the blocked signals that the ranks start with
   std::string token_ = net::make_token();
   net::Socket port_ = net::Socket::reserve({"127.0.0.1", 0}, false);  ///< for rank 0

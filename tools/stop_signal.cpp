@@ -27,13 +27,18 @@ bool is_ignored(int signal) {
 
 }  // namespace
 
+sigset_t active_stop_signals() {
+  sigset_t signals;
+  sigemptyset(&signals);
+  for (const auto& [signal, name] : stop_signals) {
+    if (!is_ignored(signal)) sigaddset(&signals, signal);
+  }
+  return signals;
+}
+
 // Launchers send several signals within two seconds before they kill. `timeout` sends the same one twice in a
 // row.
 StopSignal::StopSignal() : debounce_(find_launcher().kind == Launcher::Kind::none ? 0.3 : 2.5) {
-  sigemptyset(&signals_);
-  for (const auto& [signal, name] : stop_signals) {
-    if (!is_ignored(signal)) sigaddset(&signals_, signal);
-  }
   if (const int error = pthread_sigmask(SIG_BLOCK, &signals_, nullptr); error != 0)
     base::fail<SystemError>("cannot block signals: {}", base::errno_text(error));
   watcher_ = std::thread([this] { watch(); });

@@ -14,6 +14,10 @@ namespace tutti::tools {
 /// <sysexits.h>, which means "try again later".
 constexpr int stopped_early = 75;
 
+/// Returns the signals that StopSignal reports. They leave out the signals that this process ignores, since a
+/// blocked signal would be delivered to sigwait() even then.
+sigset_t active_stop_signals();
+
 /// Reports signals that ask this process to stop, so that it can save its state first: SIGTERM, SIGINT
 /// (Ctrl-C), SIGHUP (closed terminal), SIGUSR1, SIGUSR2 and SIGXCPU (from schedulers before a time limit). A
 /// later SIGTERM or SIGINT ends the process at once. Signals that were ignored before, as by nohup, have no
@@ -46,7 +50,7 @@ class StopSignal : private base::NonCopyable {
   std::atomic<int> received_{0};
   std::atomic<bool> shutdown_{false};
   std::atomic<bool> waits_{false};
-  sigset_t signals_{};
+  sigset_t signals_ = active_stop_signals();
   std::thread watcher_;
 };
 

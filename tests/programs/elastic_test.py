@@ -354,10 +354,12 @@ def test_the_same_command_continues_after_all_have_ended(tmp_path):
         run.check_against_undisturbed(*SHARDS, compares_losses=False)
 
 
-def test_the_launcher_replaces_a_process(tmp_path):
+def test_the_launcher_replaces_a_process_even_after_a_logout_under_nohup(tmp_path):
     with Run(tmp_path, *SHARDS, "--ranks", 2) as run:
+        run.command.insert(0, "nohup")
         with run.change_to(2):
             run.add()
+        run.send(signal.SIGHUP, 0)
         with run.change_to(2):
             os.kill(run.first_child(), signal.SIGKILL)
         run.send(signal.SIGUSR1, 0)
