@@ -318,7 +318,7 @@ Subcommand describe_train() {
       given->emplace_back("--codec");
     }
     for (const train::TrainOption& option : describe(arguments->options)) {
-      const bool describes_run = option.agreement >= train::Agreement::replay || option.flag == "--data";
+      const bool describes_run = option.agreement >= train::Agreement::inherited || option.flag == "--data";
       if (describes_run && std::ranges::find(*given, option.flag) == given->end())
         arguments->options.inherited.push_back(option.flag);
     }

@@ -80,6 +80,28 @@ def test_runs_have_folders_of_their_own_and_continue():
     assert step(first) == 5 and not list(first.glob("*[0-9]*.tutti"))
 
 
+def test_a_resumed_run_keeps_as_many_checkpoints_as_before():
+    def kept():
+        return {int(path.stem.partition("-")[2]) for path in Path("run").glob("checkpoint-[0-9]*.tutti")}
+
+    train(
+        "--steps",
+        60,
+        "--checkpoint-interval",
+        10,
+        "--keep",
+        9,
+        "--checkpoint-seconds",
+        77,
+        "--output-dir",
+        "run",
+    )
+    assert "--keep 9" in (output := train("--resume", "run", "--steps", 80)) and "-seconds 77" in output
+    assert kept() == set(range(10, 80, 10))
+    train("--resume", "run", "--steps", 90, "--keep", 2)
+    assert kept() == {80}
+
+
 def test_the_good_model_survives_a_divergence():
     Path("price.csv").write_text(
         "".join(

@@ -30,6 +30,7 @@ std::optional<Order> order_of(const TrainOptions& options);
 enum class Agreement : std::uint8_t {
   none,        ///< nothing: ranks may have different values, such as paths of the same data
   ranks,       ///< all ranks of the run
+  inherited,   ///< no one else, but a resumed run takes the value from its checkpoint unless it is given
   replay,      ///< a replay and the run that it repeats
   checkpoint,  ///< a resumed run and the run that wrote the checkpoint
 };

@@ -128,16 +128,17 @@ TUTTI_OPTION(bool, overwrite, false, "", "Output", ranks,
              "Replace an earlier run in --output-dir")
 TUTTI_OPTION(std::string, resume, "", "RUN", "Output", ranks,
              "Resume this run, given as its directory or as one of its checkpoints. Without a value, "
-             "resume the latest run in tutti-runs. Options that you omit keep their earlier values. If RUN "
+             "resume the latest run in tutti-runs. Options for the data, model, training and "
+             "checkpoints keep their earlier values unless you give them. If RUN "
              "is also the --output-dir and has no checkpoint yet, start a new run there")
-TUTTI_OPTION(std::uint64_t, keep, 3, "1..1000000", "Output", ranks,
+TUTTI_OPTION(std::uint64_t, keep, 3, "1..1000000", "Output", inherited,
              "Keep this many recent checkpoints, plus the one with the lowest test loss")
 TUTTI_OPTION(std::string, replay, "", "FILE", "Output", ranks,
              "Repeat the asynchronous run that wrote this journal.jsonl, with bit-identical results")
 TUTTI_OPTION(std::size_t, checkpoint_interval, 0, "STEPS", "Output", replay,
              "Write a checkpoint every STEPS steps; 0 means never. Checkpoints do not change the results, "
              "unless the method depends on timing")
-TUTTI_OPTION(double, checkpoint_seconds, 600, "N", "Output", ranks,
+TUTTI_OPTION(double, checkpoint_seconds, 600, "N", "Output", inherited,
              "Write a checkpoint when the last one is this many seconds old; 0 means never. A run always "
              "writes a checkpoint at its end")
 TUTTI_OPTION(std::size_t, eval_interval, 1, "EPOCHS", "Output", replay,

@@ -22,7 +22,7 @@ State Checkpointer::snapshot(std::size_t step) {
   checkpoint.set_integer("step", step);
   for (const auto& [flag, value] : values_of(setup_.options(), Agreement::checkpoint))
     checkpoint.set("identity/" + flag, value);
-  for (const auto& [flag, value] : values_of(setup_.options(), Agreement::replay))
+  for (const auto& [flag, value] : values_of(setup_.options(), Agreement::inherited))
     checkpoint.set("options/" + flag, value);
   checkpoint.set("options/--data", setup_.options().data);
   checkpoint.set("data_format", to_json(setup_.replica().data().format).dump_sorted());
