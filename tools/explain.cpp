@@ -404,7 +404,7 @@ Subcommand describe_explain() {
             step_group},
            {"--device", &o->device, "cpu|cuda",
             "Assume that compression runs on this device. With cuda, codecs that have GPU kernels are "
-            "assumed to take no time",
+            "assumed to take no time, or with --sync auto, as long as on an H100",
             step_group},
            {"--codec", &o->codec, "CODEC",
             "Assume that this codec compresses the gradients. Its speed is measured on this node",

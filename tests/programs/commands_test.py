@@ -14,6 +14,7 @@ SHARED_DEVICE = {"TUTTI_TEST_DEVICES": "shared"}
 HIDDEN_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
 WARNINGS = {"TUTTI_LOG_LEVEL": "warning"}
 MOMENTUM = "warning: the codec .* applies a momentum of 0.9 to the model updates"
+FORCED_MPI = WARNINGS | {"TUTTI_ALGORITHM": "mpi"}
 SLOW_LINK = {"TUTTI_EMULATE_LINK": "1gbit"}
 
 
@@ -92,6 +93,15 @@ CASES = [
     case(None, "explain --predict 16 --bytes 1M --algorithm tree", some=[" double_tree "]),
     case(None, "verify --ranks 1..4 --algorithm tree", "^allreduce +double_tree ", "^1 algorithms"),
     case(3, "train --steps 5 --output-dir run --algorithm tree", "bit-identical on 3 ranks"),
+    case(3, "bench -b 4K -e 4K -n 1", RIGHT, "=mpi is ignored .*TUTTI_ORDER=any", env=FORCED_MPI, mpi=True),
+    case(
+        3,
+        "bench -b 4K -e 4K -n 1",
+        RIGHT,
+        never=["ignored"],
+        env=FORCED_MPI | {"TUTTI_ORDER": "any"},
+        mpi=True,
+    ),
     # The momentum of a codec suits gradients, but not the updates of local SGD.
     *(
         case(2, f"train --steps 20 --output-dir run --sync {method} --codec dgc", MOMENTUM, env=WARNINGS)
@@ -143,6 +153,7 @@ CASES = [
                 f"explain --bytes 64K --collective {collective}",
                 "^selected +shm: all ranks share memory$",
                 "^this call +predicted",
+                "the predictions assume a speed of this node's memory",
                 mpi=True,
             ),
             case(
@@ -225,7 +236,7 @@ CASES = [
     on_fake_devices(
         2,
         f"{ON_DEVICE} --steps 5",
-        "warning: TUTTI_ALGORITHM=ring has no effect on GPU buffers",
+        "warning: TUTTI_ALGORITHM=ring is ignored .* on a GPU",
         env=WARNINGS | {"TUTTI_ALGORITHM": "ring"},
     ),
     on_fake_devices(3, f"{ON_DEVICE} --steps 40", "bit-identical on 3 ranks", env=SHARED_DEVICE),

@@ -76,7 +76,7 @@ base::NetworkOptions network_options(const MembershipOptions& options) {
   base::NetworkOptions network = base::NetworkOptions::from_environment();
   if (options.host_timeout > 0)
     network.host_timeout = Seconds(options.host_timeout);
-  else if (!base::environment("TUTTI_HOST_TIMEOUT"))
+  else if (base::environment("TUTTI_HOST_TIMEOUT").value_or("").empty())
     network.host_timeout = default_host_timeout;
   return network;
 }

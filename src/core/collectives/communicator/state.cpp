@@ -109,17 +109,26 @@ const Call& CommunicatorState::prepare(Call&& call, const CallOptions& options) 
   const bool on_device = is_on_device(call);
   if (!options.algorithm.empty()) {
     call.algorithm = parse_choice(call.collective, options.algorithm, on_device);
-  } else if (call.collective == Collective::allreduce && on_device) {
-    if (rank() == 0)
-      runtime_->log.once(base::Level::warning,
-                         "TUTTI_ALGORITHM={} has no effect on GPU buffers; use NCCL_ALGO for the collectives "
-                         "of NCCL, or name an algorithm in the options of the call",
-                         runtime_->options.algorithm);
   } else if (call.collective == Collective::allreduce && call.custom_op == nullptr) {
-    call.algorithm = default_algorithm_;
-    if (default_algorithm_.algorithm == nullptr && !selector_.unsupported(call).empty()) call.algorithm = {};
+    apply_default_algorithm(call, on_device);
   }
   return call;
+}
+
+void CommunicatorState::apply_default_algorithm(Call& call, bool on_device) {
+  call.algorithm = default_algorithm_;
+  std::string obstacle;
+  if (on_device)
+    obstacle = "the buffers are on a GPU, for which NCCL_ALGO or the options of the call select an algorithm";
+  else if (default_algorithm_.algorithm == nullptr)
+    obstacle = selector_.unsupported(call);
+  if (obstacle.empty()) return;
+  call.algorithm = {};
+  // The other reductions are mostly tutti's own, and too small to affect a comparison of algorithms.
+  const bool is_like_gradient = is_floating(call.type) && (call.op == Op::sum || call.op == Op::average);
+  if (is_like_gradient && rank() == 0 && size() > 1)
+    runtime_->log.once(base::Level::warning, "TUTTI_ALGORITHM={} is ignored for an allreduce, because {}",
+                       runtime_->options.algorithm, obstacle);
 }
 
 DeviceBackend& CommunicatorState::require_devices(std::string_view what) {

@@ -175,6 +175,9 @@ class CommunicatorState final : public BackendContext {
   shm::Group* shm_group() const { return backends_.get<shm::SharedMemoryBackend>().group().get(); }
 
  private:
+  /// Gives an allreduce the choice of TUTTI_ALGORITHM, or warns if that choice cannot run the call.
+  void apply_default_algorithm(Call& call, bool on_device);
+
   TimeLimit limit_of(const Call& call, Seconds timeout) const;
   void execute(const Call& call);
   void log_choice(Call call);

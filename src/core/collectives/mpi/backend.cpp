@@ -95,7 +95,7 @@ std::string MpiBackend::unsupported(const Call& call) const {
     return "some MPI libraries compare unsigned integers as if they had a sign (MPICH 4.0)";
   if (is_floating(call.type) && compares) return "MPI does not say what min and max make of NaN";
   if (call.order != Order::any && !any_order_gives_equal_bits(call, communicator_.size()))
-    return "MPI adds in an order of its own, and a fixed order was asked for";
+    return "MPI adds in an order of its own, which needs Order::any or TUTTI_ORDER=any";
   return {};
 }
 

@@ -214,7 +214,7 @@ class SubnetworkStepper final : public TrainingStepper {
     const std::string parameters = gather_as_list(model.parameters.size() * sizeof(float));
     const std::string optimizer = gather_as_list(own);
     context_.run_log.journal(fmt::format(
-        R"({{"partition":{{"owners":{},"owner_groups":{},"parameter_bytes":[{}],"optimizer_bytes":[{}]}}}})",
+        R"({{"event":"partition","owners":{},"owner_groups":{},"parameter_bytes":[{}],"optimizer_bytes":[{}]}})",
         policy_.owners, owner_groups_.set_count(), parameters, optimizer));
   }
 

@@ -73,7 +73,8 @@ TEST_CASE("a rank allocates only the part of the model that it trains") {
     std::ifstream journal(folder.path("journal.jsonl"));
     std::string line;
     std::getline(journal, line);
-    const auto partition = base::Json::parse(line).at("partition");
+    const auto partition = base::Json::parse(line);
+    CHECK(partition.at("event").get<std::string>() == "partition");
     // All ranks have the first and the last layer. By default, two of four train each unit of a block.
     const std::size_t shared = 65 * 16 + 17 * 10;
     const std::size_t blocks = 4 * 2 * 17 * 16;

@@ -262,8 +262,9 @@ def main() -> int:
         try:
             sweep.run()
         except Stopped:
+            how = " without --baseline" if options.baseline else ""
             raise Stopped(
-                f"The interrupted job is not in '{options.output}'. Start again to continue."
+                f"The interrupted job is not in '{options.output}'. Start again{how} to continue."
             ) from None
         has_results = results.rows or results.links_path.exists()
         if (has_results or results.gaps) and not options.no_report and write_report(experiment):
