@@ -26,8 +26,8 @@ struct Advice {
 };
 
 /// Returns the advice for a value of ReducerOptions::codec. If the codec compresses only the updates of local
-/// SGD, following the advice does no harm, but only `dgc` needs it. The result is valid until the process
-/// ends. Thread-safe. Throws InvalidArgument if the codec or one of its options is unknown.
+/// SGD, you need not follow the advice; `dgc` does not suit local SGD at all. The result is valid until the
+/// process ends. Thread-safe. Throws InvalidArgument if the codec or one of its options is unknown.
 TUTTI_API const Advice& codec_advice(std::string_view codec);
 
 /// Returns the advice for a value of SyncOptions::method. The only option that affects the advice is the
