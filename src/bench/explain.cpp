@@ -35,7 +35,7 @@ std::string reason_of(const CommunicatorState& state, const Call& call, const Se
   if (!call.algorithm.automatic()) return "named in the call";
   if (selected.rule == nullptr) return std::string(selected.backend->reason());
   const collectives::TuningRule& rule = *selected.rule;
-  const std::string& path = state.shared_runtime()->profile->path;
+  const std::string& path = state.runtime().profile->path;
   if (rule.max_bytes == std::numeric_limits<std::uint64_t>::max())
     return fmt::format("a rule of tuning profile '{}' for {} or more bytes", path, rule.min_bytes);
   return fmt::format("a rule of tuning profile '{}' for {} to {} bytes", path, rule.min_bytes,
@@ -132,7 +132,7 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
   text +=
       fmt::format("this call    predicted {}, measured {} (p1 {}, p99 {})\n", time_of(predicted),
                   time_of(median), time_of(row.out_of_place.spread.p1), time_of(row.out_of_place.spread.p99));
-  if (const auto& profile = state.shared_runtime()->profile;
+  if (const auto& profile = state.runtime().profile;
       state.shm_group() != nullptr && !(profile && profile->memory))
     text += "             the predictions assume a speed of this node's memory; `tutti tune` measures it\n";
   text += fmt::format("sent         {} messages, {} bytes (all ranks)\n", row.sent_messages, row.sent_bytes);
