@@ -63,18 +63,18 @@ def with_origins(table, *names):
     return "\n".join([table, "", *lines])
 
 
-def allreduce_times():
-    """Returns the median microseconds by library and size. tutti is the first library."""
+def allreduce_times(choose=median):
+    """Returns microseconds by library and size, as `choose` takes them from the rounds. tutti comes first."""
     settings, results = read("allreduce")
     return {
-        library: dict(zip(settings["bytes"], map(median, zip(*(each["microseconds"] for each in rounds)))))
+        library: dict(zip(settings["bytes"], map(choose, zip(*(each["microseconds"] for each in rounds)))))
         for library, rounds in grouped(results, lambda result: result["library"]).items()
     }
 
 
-def allreduce_ratios():
+def allreduce_ratios(choose=median):
     """Returns the time of the fastest MPI library divided by tutti's, by size."""
-    tutti, *others = allreduce_times().values()
+    tutti, *others = allreduce_times(choose).values()
     return {size: min(other[size] for other in others) / tutti[size] for size in tutti}
 
 
@@ -245,7 +245,11 @@ TABLES = {
 
 def phrases():
     """Returns for each page the parts of its sentences that quote the data files."""
-    ratios = allreduce_ratios().values()
+    usual, fastest, slowest = (
+        f"{min(ratios):.2f} to {max(ratios):.1f} times as fast"
+        for ratios in (allreduce_ratios(choose).values() for choose in (median, min, max))
+    )
+    machine = read("allreduce")[0]["origin"]["machine"].partition(",")[0]
     other_runs = read("allreduce-other-runs")[1]
     [worst_day] = [run for run in other_runs if "Open MPI 5 at 1 MiB" in run]
     slow, fast = seconds_to_target("three-sites"), seconds_to_target("three-sites-50mbit")
@@ -256,10 +260,11 @@ def phrases():
     pause = {library: median(turns) for library, turns in kill.items()}
     return {
         "README.md": [
-            f"{min(ratios):.2f} to {max(ratios):.1f} times as fast",
+            usual,
+            slowest,
+            f"two ranks on an {machine}",
             f"Intel MPI {1 / worst_day['1 MiB']:.1f} times as fast",
             f"{1 / min(run['256 KiB'] for run in other_runs):.1f} times as fast at 256 KiB",
-            f"only {worst_day['Open MPI 5 at 1 MiB'] - 1:.0%}",
             f"reached the target loss in {slow['tutti']:.0f} s",
             f"zero communication cost, took {slow['limit']:.0f} s",
             f"DeMo, took {slow['demo']:.0f} s",
@@ -270,7 +275,12 @@ def phrases():
             f"at {min(break_even):.0f} to {max(break_even):.0f} Gbit/s",
             f"takes {min(local):.0f} to {max(local):.0f} seconds",
         ],
-        "docs/results.md": [f"tutti took {slow['tutti'] - slow['limit']:.0f} s longer than ideal DDP"],
+        "docs/results.md": [
+            fastest,
+            f"only {worst_day['Open MPI 5 at 1 MiB']:.2f} times as fast as Open MPI 5",
+            slowest,
+            f"tutti took {slow['tutti'] - slow['limit']:.0f} s longer than ideal DDP",
+        ],
     }
 
 

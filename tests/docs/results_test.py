@@ -5,12 +5,24 @@ import sys
 from pathlib import Path
 
 import pytest
-from programs import BENCHMARKS, ROOT, run
+from jobs import listed_names
+from programs import BENCHMARKS, ROOT, TUTTI, run
 
 
 def labels_of(plot):
     """Other versions of matplotlib place things differently, but write the same text."""
     return sorted(re.findall(r">([^<>]*[a-z][^<>]*)</text>", plot.read_text()))
+
+
+def test_the_readme_counts_the_codecs_and_the_verdicts_correctly():
+    readme = (ROOT / "README.md").read_text()
+    codecs = [name for name in listed_names("--list-codecs") if name != "dense"]
+    with_kernels = len(codecs) - run(TUTTI, "train", "--list-codecs").count("Has no GPU kernels")
+    assert re.search(rf" {len(codecs)} codecs, .* CUDA kernels for {with_kernels} of them", readme)
+    papers = (ROOT / "docs/research/papers.md").read_text()
+    counts = [papers.count(f"| {verdict} |") for verdict in ("holds", "holds in part", "does not hold here")]
+    assert "holds for {}, holds in part for {}, and does not hold for {}.".format(*counts) in readme
+    assert f" of {sum(counts)} papers]" in readme
 
 
 def test_tables_sentences_and_plots_agree_with_the_data_files():
