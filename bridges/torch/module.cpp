@@ -9,6 +9,7 @@
 #include <csignal>
 #include <fstream>
 #include <torch/csrc/distributed/c10d/Store.hpp>
+#include <type_traits>
 #include <variant>
 
 #include "interrupts.hpp"
@@ -52,6 +53,8 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     std::function<std::vector<double>(std::vector<double>)> max_over_shards,
     std::optional<bool> lists_optimizer_state) {
   const pybind11::gil_scoped_release unlocked;
+  // Any program may have a GradScaler. But an elastic run averages in optimizer.step(), after its check.
+  constexpr bool accepts_overflow = !std::is_same_v<Ranks, std::shared_ptr<ElasticRun>>;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
                              .reducer = {.codec = codec, .seed = seed},
@@ -60,6 +63,7 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
                              .adam_betas = adam_betas,
                              .hooks = {.defers_broadcast = true,
                                        .lists_optimizer_state = lists_optimizer_state,
+                                       .accepts_overflow = accepts_overflow,
                                        .is_constant = std::move(is_constant),
                                        .pack_state = std::move(pack_state)},
                              .research = {.replay = replay}};

@@ -26,6 +26,10 @@ struct SyncHooks {
   /// back-to-bsp= overrides that. By default, it is true if any tensor has Role::momentum or
   /// Role::second_moment.
   std::optional<bool> lists_optimizer_state = {};
+  /// Set this if loss scaling may inspect the averaged gradient, and skip the step. In a synchronous step, a
+  /// gradient that is too large for its codec then becomes infinite on all ranks, and causes a warning
+  /// instead of a DivergenceError.
+  bool accepts_overflow = false;
 
   /// Reads a tensor that has no `values`, for example because it is strided. The callback fills `to` with the
   /// elements of the tensor, starting at element `offset`.

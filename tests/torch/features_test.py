@@ -2,6 +2,7 @@
 than dense DDP."""
 
 import asyncio
+import contextlib
 import copy
 import json
 import os
@@ -16,6 +17,7 @@ from promises_test import create_model, start_sum, train
 from ranks import PATIENCE, PROCESSES, run_ranks, seconds, wait_until
 from torch import distributed, nn
 from torch.distributed import DistBackendError, checkpoint
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
 import tutti_torch
@@ -419,6 +421,37 @@ def test_compress_with_bf16_sparse_gradients_and_copies():
         assert torch.equal(train(checked, range(2)), trained)
 
     run_ranks(2, body)
+
+
+@pytest.mark.parametrize("caller", ["compress", "synchronize"])
+def test_a_scaler_skips_the_steps_that_overflow_a_codec(caller, capfd):
+    """The gradient is 1, so fp16 can carry it only after the scale has fallen from 2**17 to 2**15. The scale
+    then grows again, and overflows once more."""
+
+    def train_with_scaler(has_tutti):
+        model = DistributedDataParallel(nn.Linear(8192, 1, bias=False))
+        nn.init.zeros_(model.module.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        scaler = torch.amp.GradScaler("cpu", init_scale=2.0**17, growth_interval=3)
+        scales = []
+        with contextlib.ExitStack() as stack:
+            if not has_tutti:
+                model.register_comm_hook(None, fp16_compress_hook)
+            elif caller == "compress":
+                tutti_torch.compress(model, "fp16")
+            else:
+                stack.enter_context(tutti_torch.synchronize(model, optimizer, "bsp", "fp16"))
+            for _ in range(8):
+                optimizer.zero_grad()
+                scaler.scale(model(torch.ones(8192)).sum()).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                scales.append(scaler.get_scale() / 2**15)
+        return scales, model.module.weight.unique().tolist()
+
+    for results in run_ranks(2, lambda _: [train_with_scaler(each) for each in (True, False)]):
+        assert results == [([2, 1, 1, 1, 2, 1, 1, 1], [-5])] * 2
+    assert capfd.readouterr().err.count("is too large for codec 'fp16'") == 2
 
 
 def test_one_trace_has_all_groups_and_the_steps_of_synchronize(tmp_path):

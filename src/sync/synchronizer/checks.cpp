@@ -217,6 +217,7 @@ base::Settings settings_of(const Run& run) {
           {"totals", std::to_string(options.totals)},
           {"uneven_data", options.uneven_data ? "on" : "off"},
           {"defers_broadcast", options.hooks.defers_broadcast ? "on" : "off"},
+          {"accepts_overflow", options.hooks.accepts_overflow ? "on" : "off"},
           {"back-to-bsp", returns.has_value() ? (*returns ? "on" : "off") : "auto"},
           {"a journal of", fmt::format("{} bytes", options.research.replay.size())}};
 }

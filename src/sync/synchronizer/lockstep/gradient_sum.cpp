@@ -55,17 +55,30 @@ void GradientSum::finish(const Control& own) {
     ranks_.wait_all();  // the finiteness checks precede the last bucket, so they are complete too
   }
   report_if_not_finite();
-  reducer_->finish();
+  try {
+    reducer_->finish();
+  } catch (const DivergenceError& overflow) {  // the step of the Reducer is complete
+    if (!run_.options.hooks.accepts_overflow) throw;
+    if (ranks_.rank() == 0 && is_warning_due())
+      collectives::log_of(run_.world)(
+          base::Level::warning,
+          "{}. All ranks receive an infinite gradient, which is harmless if loss scaling skips this step",
+          overflow.what());
+  }
   await_gpu_collectives(ranks_, run_.workspace());  // a node or site may still be gathering the sum
   collectives::monitor_of(ranks_)->expect(0);
 }
 
+// Overflows are routine with loss scaling, so only the 1st, 2nd, 4th, 8th, ... bad step gives a warning.
+bool GradientSum::is_warning_due() {
+  return std::has_single_bit(++bad_steps_);
+}
+
 // The sum does not show which rank produced a NaN, and one step later the NaN is on all ranks. Each rank
-// therefore checks its own gradient. Overflows are routine with loss scaling, so only the 1st, 2nd, 4th, 8th,
-// ... bad step gives a warning.
+// therefore checks its own gradient.
 void GradientSum::report_if_not_finite() {
   const std::optional<std::uint32_t> parameter = finite_.take();
-  if (!parameter || !std::has_single_bit(++bad_steps_) || !is_finite(run_.parameters)) return;
+  if (!parameter || !is_warning_due() || !is_finite(run_.parameters)) return;
   collectives::log_of(run_.world)(
       base::Level::warning,
       "step {}: the gradient of '{}' is not finite on this rank, although the parameters are; all ranks{} "

@@ -40,6 +40,8 @@ class GradientSum : private base::NonCopyable {
   std::optional<double> take_norm() { return std::exchange(norm_, std::nullopt); }
 
  private:
+  /// Counts a step with a bad gradient.
+  bool is_warning_due();
   void report_if_not_finite();
 
   const Run& run_;
