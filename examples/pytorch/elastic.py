@@ -17,4 +17,4 @@ with tutti_torch.synchronize(model, optimizer, method, across=members) as sync: 
         optimizer.zero_grad()
         (model(x) - x[:, :1]).square().mean().backward()
         optimizer.step()
-print(f"site {members.rank} of {members.size}: the first weight is {next(model.parameters())[0, 0]:.2f}")
+print(f"worker {members.rank} of {members.size}: the first weight is {next(model.parameters())[0, 0]:.2f}")

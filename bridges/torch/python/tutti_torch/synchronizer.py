@@ -355,8 +355,9 @@ def synchronize(
 
     All ranks must call this function. It installs hooks, so that `backward()` and `optimizer.step()`
     communicate as the method requires, and update the model in place. In synchronous steps, the gradients are
-    averaged by the time `backward()` returns, as with DDP. A model without a DDP wrapper gains a `no_sync()`
-    method for gradient accumulation.
+    averaged by the time `backward()` returns, as with DDP. Elastic runs and a few kinds of models average
+    only in `optimizer.step()`; see "When gradients are averaged" in docs/reference/pytorch.md. A model
+    without a DDP wrapper gains a `no_sync()` method for gradient accumulation.
 
     The call itself changes no weights. The run starts at the first forward pass in training mode, where all
     replicas (copies of the model) receive the weights of replica 0. You may therefore load a checkpoint
@@ -378,11 +379,11 @@ def synchronize(
             each replica. DDP and HSDP then average gradients only within a replica. The default is DDP's
             group, HSDP's replicate dimension, or all ranks.
 
-            A `Membership` makes the run elastic, and requires the method bsp, local or auto. This whole job
-            is then one worker with one replica. Other workers, of any size and sharding, may fail or join at
-            any time. A joining worker receives the model, learning rate, scheduler, scaler and step count.
-            It also receives the optimizer state, unless it starts from the global model of local SGD. A step
-            that a failure interrupts has no effect, so let `sync.step` end your loop.
+            A `Membership` makes the run elastic, and requires the method bsp, local, diloco or auto. This
+            whole job is then one worker with one replica. Other workers, of any size and sharding, may fail
+            or join at any time. A joining worker receives the model, learning rate, scheduler, scaler and
+            step count. It also receives the optimizer state, unless it starts from the global model of local
+            SGD. A step that a failure interrupts has no effect, so let `sync.step` end your loop.
         steps: The planned number of optimizer steps, equal on all ranks, or 0 if unknown. Below 500, "local"
             and "auto" raise the learning rate of Adam and AdamW by up to a factor of two; see "Short runs"
             in docs/reference/methods.md. An elastic run counts as complete after this many steps. The
