@@ -328,15 +328,13 @@ struct Expand {
       } else if (is_finite(p[0])) {
         matrix.residual[at] = codecs::canonical(matrix.residual[at] - sum);
       } else {
-        // The sent factors already show that a value was not finite. In the residual, it would spoil all
-        // later steps.
-        matrix.residual[at] = is_finite(matrix.residual[at]) ? matrix.residual[at] : 0;
+        matrix.residual[at] = 0;  // after an overflow, as in PowerSgd::encode_round()
       }
     }
   }
 };
 
-/// Stores the average of Q for the next step, except columns that are not finite. A unit is a column.
+/// Stores the average of Q for the next step, or zeros for a column that is not finite. A unit is a column.
 struct KeepWarm {
   using Shared = Finding;
 
@@ -347,9 +345,9 @@ struct KeepWarm {
                                std::uint32_t unit) {
     const float* const from = matrix.sums + std::uint64_t{unit} * matrix.columns;
     float* const to = matrix.previous_q + std::uint64_t{unit} * matrix.columns;
-    if (any_of(cta, shared, from, matrix.columns, [](float x) { return !is_finite(x); })) return;
+    const bool spoiled = any_of(cta, shared, from, matrix.columns, [](float x) { return !is_finite(x); });
     for (std::uint32_t j = cta.thread(); j < matrix.columns; j += low_rank_threads)
-      to[j] = from[j] / static_cast<float>(call.ranks);
+      to[j] = spoiled ? 0 : from[j] / static_cast<float>(call.ranks);
   }
 };
 

@@ -454,6 +454,27 @@ def test_a_scaler_skips_the_steps_that_overflow_a_codec(caller, capfd):
     assert capfd.readouterr().err.count("is too large for codec 'fp16'") == 2
 
 
+@pytest.mark.parametrize("codec", ["bf16", "fp16", "int4", "onebit", "powersgd", "randomk", "topk"])
+def test_training_continues_after_a_scaler_has_reached_the_limit_of_a_codec(codec):
+    """The scale doubles in every step until something overflows. A codec whose state then keeps overflowing
+    makes the scaler skip all further steps, and lower its scale towards 0."""
+
+    def body(rank):
+        torch.manual_seed(rank)
+        model = DistributedDataParallel(nn.Linear(128, 64))
+        optimizer = torch.optim.SGD(model.parameters(), 0.0)
+        scaler = torch.amp.GradScaler("cpu", growth_interval=1)
+        tutti_torch.compress(model, codec)
+        for _ in range(250):
+            optimizer.zero_grad()
+            scaler.scale(model(torch.randn(8, 128)).square().sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        return scaler.get_scale()
+
+    assert min(run_ranks(2, body)) > (1e2 if codec == "fp16" else 1e14)
+
+
 def test_one_trace_has_all_groups_and_the_steps_of_synchronize(tmp_path):
     def body(rank):
         pair = distributed.new_group([1, 2])

@@ -76,8 +76,8 @@ void orthonormalize(std::span<float> p, std::size_t rank) {
 /// rank's own Q. Initially, and if they are 0, columns of Q are random.
 ///
 /// Parameters that are not matrices are sent uncompressed, as are matrices whose factors would be larger than
-/// half of them. If a value of a matrix is NaN or infinite, every rank receives NaN for the whole matrix. The
-/// first `warmup` steps are uncompressed.
+/// half of them. If a value of a matrix is NaN or infinite, every rank receives NaN for the whole matrix, and
+/// starts again without a residual and with a random Q. The first `warmup` steps are uncompressed.
 ///
 /// Encoding: m · r fp32 values, and n · r in a second round that depends on the first. Reduction: two
 /// allreduces, whose cost does not grow with the rank count as that of sparse codecs does.
@@ -125,8 +125,9 @@ class PowerSgd final : public LinearCodec {
     if (!finite(before)) {
       std::ranges::fill(before, nan);
       std::ranges::fill(out, nan);
-      // The NaNs that are sent report these values. In the residual they would spoil every later step.
-      for (float& x : matrix) x = std::isfinite(x) ? x : 0;
+      // The NaNs that are sent report the overflow. Even the finite values may be so large that they would
+      // overflow again in every later step.
+      std::ranges::fill(matrix, 0.0F);
       return;
     }
     orthonormalize(before, shape.rank);
@@ -142,9 +143,7 @@ class PowerSgd final : public LinearCodec {
     const auto warm = state.array(previous_q_name, shape.rank * shape.columns);
     for (std::size_t c = 0; c < shape.rank; ++c) {
       const auto q = sums.subspan(shape.rank * shape.rows + c * shape.columns, shape.columns);
-      if (!finite(q)) continue;
-      for (std::size_t j = 0; j < q.size(); ++j)
-        warm[c * shape.columns + j] = q[j] / static_cast<float>(slice.ranks);
+      keep_warm(q, slice.ranks, warm.subspan(c * shape.columns, shape.columns));
     }
   }
 
@@ -156,7 +155,7 @@ class PowerSgd final : public LinearCodec {
     encode_round(slice, 0, in, state, {}, before);
     const auto own = std::span(all).subspan(first);
     encode_round(slice, 1, in, state, before, own);
-    if (!own.empty() && finite(own)) std::ranges::copy(own, state.array(previous_q_name, own.size()).begin());
+    if (!own.empty()) keep_warm(own, 1, state.array(previous_q_name, own.size()));
     if (!all.empty()) std::memcpy(out.data(), all.data(), sizeof(float) * all.size());
     return sizeof(float) * all.size();
   }
@@ -178,6 +177,13 @@ class PowerSgd final : public LinearCodec {
   /// Returns the shape of the factors. Its rank is 0 if the parameter is sent uncompressed.
   loops::LowRank shape_of(const TensorSlice& slice, std::size_t count) const {
     return count == slice.size ? loops::low_rank_of(rank_, slice.rows, count) : loops::LowRank();
+  }
+
+  /// Stores the average of Q for the next step. After an overflow, it stores zeros, so that the next step
+  /// draws new columns: Q grows with the gradient, and the old Q may itself have caused the overflow.
+  static void keep_warm(std::span<const float> sum, Rank ranks, std::span<float> warm) {
+    const bool is_finite = finite(sum);
+    for (std::size_t j = 0; j < sum.size(); ++j) warm[j] = is_finite ? sum[j] / static_cast<float>(ranks) : 0;
   }
 
   /// Draws new columns for those that are 0, since they would remain 0.
