@@ -89,7 +89,9 @@ def allreduce():
 
 
 def plot_allreduce(path):
-    times = allreduce_times()
+    """Plots the fastest rounds. If a machine has fast and slow phases, the medians of two libraries can come
+    from different phases."""
+    times = allreduce_times(min)
     if len(times) > 1 + len(MPI_STYLES):
         raise Failure(f"the plot has styles for {len(MPI_STYLES)} MPI libraries, but found {list(times)}")
     sizes = list(times["tutti"])
@@ -101,7 +103,7 @@ def plot_allreduce(path):
         axes.plot(sizes, bandwidths, color=color, marker=marker, markersize=4, linewidth=width, label=name)
     axes.set_xscale("log", base=2)
     axes.set_xticks(sizes[::2], map(size_text, sizes[::2]))
-    axes.set(title="fp32 allreduce, 2 ranks on one node (higher is better)", ylim=0)
+    axes.set(title="fp32 allreduce, 2 ranks on one node, fastest round (higher is better)", ylim=0)
     axes.set(xlabel="message size", ylabel="bus bandwidth (GB/s)")
     report.save_plot(figure, axes, path)
 
@@ -245,9 +247,9 @@ TABLES = {
 
 def phrases():
     """Returns for each page the parts of its sentences that quote the data files."""
-    usual, fastest, slowest = (
+    fastest, slowest = (
         f"{min(ratios):.2f} to {max(ratios):.1f} times as fast"
-        for ratios in (allreduce_ratios(choose).values() for choose in (median, min, max))
+        for ratios in (allreduce_ratios(choose).values() for choose in (min, max))
     )
     machine = read("allreduce")[0]["origin"]["machine"].partition(",")[0]
     other_runs = read("allreduce-other-runs")[1]
@@ -260,7 +262,7 @@ def phrases():
     pause = {library: median(turns) for library, turns in kill.items()}
     return {
         "README.md": [
-            usual,
+            fastest,
             slowest,
             f"two ranks on an {machine}",
             f"Intel MPI {1 / worst_day['1 MiB']:.1f} times as fast",

@@ -131,6 +131,8 @@ def plot(groups, scenario, path):
         name = contender_of(result)
         title, color = STYLES[name]
         seconds = median(at_target(each, scenario.target)[0] for each in groups[middle_runs.index(result)])
+        if "no-return" in result["setting"]:
+            title += "*"
         times, losses, _ = zip(*result["curve"])
         axes.plot(
             times,
@@ -145,7 +147,10 @@ def plot(groups, scenario, path):
         )
     axes.axhline(scenario.target, color="gray", linestyle=":", linewidth=1, label="Target loss")
     restart = scenario.kill + scenario.downtime
-    axes.axvspan(scenario.kill, restart, color="tab:red", alpha=0.12, linewidth=0, label="One site is down")
+    outage = "One site is down"
+    if any("no-return" in result["setting"] for result in middle_runs):
+        outage += " (* and never returns)"
+    axes.axvspan(scenario.kill, restart, color="tab:red", alpha=0.12, linewidth=0, label=outage)
     height = 0.7 * (losses[0] - scenario.target)  # the first steps would take most of the plot
     axes.set(
         title=f"Three sites with {scenario.mbit} Mbit/s links (lower is better)",
