@@ -276,7 +276,7 @@ std::string legend(int y) {
   int x = left_margin;
   for (const auto& [kind, text] :
        {std::pair(StepKind::recv, "overwrites"), std::pair(StepKind::recv_reduce, "adds"),
-        std::pair(StepKind::recv_apart, "kept apart; dot: all added")}) {
+        std::pair(StepKind::recv_apart, "adds later, at the dot")}) {
     svg += fmt::format(
         "<line x1='{}' y1='{}' x2='{}' y2='{}' stroke='{}' class='message' marker-end='url(#{})'/>\n", x, y,
         x + 30, y, colour_of(kind), name_of(kind));

@@ -55,7 +55,7 @@ class _Waiting:
         if has_too_few and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "tutti: there are fewer than min_ranks=%d processes; waiting for more", self._min_ranks
+                "tutti: there are fewer than min_ranks=%d workers; waiting for more", self._min_ranks
             )
         if self._on_wait:
             self.is_in_on_wait = True

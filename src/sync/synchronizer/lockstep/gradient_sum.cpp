@@ -60,10 +60,10 @@ void GradientSum::finish(const Control& own) {
   } catch (const DivergenceError& overflow) {  // the step of the Reducer is complete
     if (!run_.options.hooks.accepts_overflow) throw;
     if (ranks_.rank() == 0 && is_warning_due())
-      collectives::log_of(run_.world)(
-          base::Level::warning,
-          "{}. All ranks receive an infinite gradient, which is harmless if loss scaling skips this step",
-          overflow.what());
+      collectives::log_of(run_.world)(base::Level::warning,
+                                      "all ranks receive an infinite gradient. With loss scaling, ignore "
+                                      "this warning. The cause is in {}",
+                                      overflow.what());
   }
   await_gpu_collectives(ranks_, run_.workspace());  // a node or site may still be gathering the sum
   collectives::monitor_of(ranks_)->expect(0);

@@ -252,9 +252,9 @@ class Newcomers:
         )
         if joined_at > 0 and (has_jumped or any("initial_lr" in group for group in self._groups())):
             warnings.warn(
-                f"synchronize: this process has joined the run at step {joined_at} with its learning rate of "
-                f"{received[0]:.3g}, but the program's own schedule does not know that step, and has set "
-                f"{rates[first_step][0]:.3g}; pass it as scheduler=, or compute the learning rate from "
-                "sync.step",
+                f"synchronize: this worker has joined the run at step {joined_at}, but the program's own "
+                f"schedule does not know that step. The learning rate of the run was {received[0]:.3g}, and "
+                f"that of this worker is now {rates[first_step][0]:.3g}. If you have a scheduler, pass it "
+                "as scheduler=; otherwise compute the learning rate from sync.step",
                 stacklevel=1,
             )
