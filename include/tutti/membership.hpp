@@ -110,9 +110,10 @@ struct MembershipOptions {
 /// The run cannot split into two groups that both keep training. A collective needs all ranks of its
 /// generation, and a new generation needs at least one rank that has left the old generation for good.
 ///
-/// There is one exception. If no rank of a generation responds, directly or through the store, for 15 times
-/// `host_timeout` (five minutes by default), the generation is presumed dead and can be replaced. If its
-/// ranks are in fact alive, they abort as soon as they reach the store.
+/// The main exception is a generation whose ranks do not respond, directly or through the store, for 15 times
+/// `host_timeout` (five minutes by default). That generation is presumed dead and can be replaced. If its
+/// ranks are in fact alive, they abort as soon as they reach the store. docs/guides/fault-tolerance.md
+/// describes two more exceptions: a firewall that rejects connections, and a store that loses its data.
 ///
 /// With TUTTI_SECRET_FILE, tutti signs all values in the store, and ignores values without a valid signature.
 /// If the store loses its keys, the workers write them again.
