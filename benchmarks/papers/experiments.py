@@ -226,9 +226,9 @@ EXPERIMENTS = [
             ),
         ],
         remark="When each rank has different classes, the model never learns the classes of the slow rank, "
-        "because `backup` drops that rank's gradients. `late=carry` solves this problem. The rows with "
-        "`pace=auto` predate a change in how tutti weights slow ranks, which affected neither loss nor "
-        "accuracy when we repeated those runs on a slower machine.",
+        "because `backup` drops that rank's gradients. `late=carry` solves this problem. Local SGD with "
+        "`pace=auto` is no remedy, because it gives a slow rank [little "
+        "weight](../reference/methods.md#stragglers-and-pace).",
     ),
     Experiment(
         "dynamic-cutoff",
@@ -260,6 +260,7 @@ EXPERIMENTS = [
             )
             for method in ("cutoff", "cutoff:predictor=kalman")
         ],
+        remark="The result of `cutoff` is close to our threshold, and some of our runs have missed it.",
     ),
     Experiment(
         "sync-switch",
@@ -898,7 +899,7 @@ EXPERIMENTS = [
             ),
         ],
         remark="On CPUs, the operating system already runs one job while the other waits for the network. "
-        "Making the jobs take turns with `--interleave` only slows them down.",
+        "Making the jobs take turns with `--interleave` is slower than starting both at once.",
     ),
     Experiment(
         "tensorsocket",
