@@ -497,6 +497,8 @@ tutti_result_t tutti_membership_someone_waits(tutti_membership_t membership, int
 tutti_result_t tutti_membership_end(tutti_membership_t membership, int32_t is_complete, int32_t* has_ended);
 /// Whether the run has ended and was marked complete.
 tutti_result_t tutti_membership_is_complete(tutti_membership_t membership, int32_t* is_complete);
+/// Whether this worker has left the run for good; see tutti::Membership::has_left().
+tutti_result_t tutti_membership_has_left(tutti_membership_t membership, int32_t* has_left);
 /// Aborts the current generation. Unlike tutti_comm_abort(), this function is safe while another thread forms
 /// the next generation.
 tutti_result_t tutti_membership_abort(tutti_membership_t membership, const char* reason);

@@ -214,6 +214,11 @@ tutti_result_t tutti_membership_is_complete(tutti_membership_t membership, int32
                [&] { return find<MembershipObject>(membership)->membership->is_complete(); });
 }
 
+tutti_result_t tutti_membership_has_left(tutti_membership_t membership, int32_t* has_left) {
+  return guard(__func__, has_left,
+               [&] { return find<MembershipObject>(membership)->membership->has_left(); });
+}
+
 tutti_result_t tutti_membership_rank(tutti_membership_t membership, int32_t* rank) {
   return guard(__func__, rank, [&] { return find<MembershipObject>(membership)->membership->rank(); });
 }

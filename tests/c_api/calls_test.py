@@ -308,6 +308,7 @@ def test_a_notice_ends_the_wait_for_min_ranks_and_the_run_resumes(ending):
         call("sync_resume", trainer.sync, b"checkpoints", None, 0)
         trainer.train(9)
         both_have_trained.wait()
+        assert not call("membership_has_left", members)
         if leaves_first:
             call("sync_leave", trainer.sync)
         else:
@@ -315,6 +316,7 @@ def test_a_notice_ends_the_wait_for_min_ranks_and_the_run_resumes(ending):
             trainer.train(60)
             assert call("sync_is_stopped", trainer.sync) and call("sync_step", trainer.sync) == 9
             call("sync_checkpoint", trainer.sync, b"checkpoints", None, 0)
+        assert call("membership_has_left", members)
         call("sync_free", C.c_void_p(trainer.sync))
         call("membership_free", C.c_void_p(members))
 

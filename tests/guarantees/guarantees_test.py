@@ -80,7 +80,7 @@ WITHOUT_ROW = {
         f" Membership::{name}"
         for name in (
             "Membership run next someone_waits end is_complete generation change add_identity rank size "
-            "abort set_site_size"
+            "abort set_site_size has_left"
         ).split()
     ),
     "it needs a membership; tests/unit/sync/synchronizer has its promises": "Synchronizer::leave",
