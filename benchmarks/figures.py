@@ -260,8 +260,13 @@ def phrases():
     local = [row["local_seconds"] for row in codecs]
     [kill] = [row["turns"] for row in read("gpt2-recovery")[1] if row["measure"] == "pause at a kill (s)"]
     pause = {library: median(turns) for library, turns in kill.items()}
+    demo, test, pip = read("quick-start")[1]
     return {
         "README.md": [
+            f"the demo takes about {demo['seconds'] / 60:.0f} minutes",
+            f"the tests take about {test['seconds'] / 60:.0f} more",
+            *(" ".join(line.split()) for line in demo["output"]),
+            f"over {pip['cpu_minutes']} minutes of CPU time",
             fastest,
             slowest,
             f"two ranks on an {machine}",
