@@ -83,7 +83,7 @@ TEST_CASE("a call that the MPI library cannot carry out is refused with the reas
   };
   CHECK_THROWS_WITH(call(Op::max, 1.0), ContainsSubstring("NaN"));
   CHECK_THROWS_WITH(call(Op::sum, 0.5), ContainsSubstring("does not scale"));
-  if (session.world().size() > 2) CHECK_THROWS_WITH(call(Op::sum, 1.0), ContainsSubstring("a fixed order"));
+  if (session.world().size() > 2) CHECK_THROWS_WITH(call(Op::sum, 1.0), ContainsSubstring("Order::any"));
   std::vector<std::int64_t> times(8, 1);
   CHECK_THROWS_WITH(session.world().allreduce(times, Op::average, {.algorithm = "mpi"}),
                     ContainsSubstring("may overflow"));
