@@ -345,9 +345,12 @@ struct KeepWarm {
                                std::uint32_t unit) {
     const float* const from = matrix.sums + std::uint64_t{unit} * matrix.columns;
     float* const to = matrix.previous_q + std::uint64_t{unit} * matrix.columns;
-    const bool spoiled = any_of(cta, shared, from, matrix.columns, [](float x) { return !is_finite(x); });
+    if (any_of(cta, shared, from, matrix.columns, [](float x) { return !is_finite(x); })) {
+      for (std::uint32_t j = cta.thread(); j < matrix.columns; j += low_rank_threads) to[j] = 0;
+      return;
+    }
     for (std::uint32_t j = cta.thread(); j < matrix.columns; j += low_rank_threads)
-      to[j] = spoiled ? 0 : from[j] / static_cast<float>(call.ranks);
+      to[j] = from[j] / static_cast<float>(call.ranks);
   }
 };
 
