@@ -122,7 +122,10 @@ void few_bytes(Job& job, Communicator& group, const Call& call) {
   const auto bytes = static_cast<double>(bench::count_link_bytes(group, [&] { subject->start().wait(); }));
   const double minimum =
       bench::min_link_bytes(collective, collectives::state_of(group).topology(), elements * sizeof(float));
-  expect(bytes <= 1.25 * minimum, "the busiest link carries {:.3f} times the minimum", bytes / minimum);
+  // This call is the first step of `auto`, which measures the link with 1/32 of the gradient's bytes. If that
+  // is quick, JobMeter::read_probe() sends another 3/8, so a correct call sends up to 1.41 times the minimum.
+  const double limit = call.name == "Synchronizer::next+shards" ? 1.45 : 1.25;
+  expect(bytes <= limit * minimum, "the busiest link carries {:.3f} times the minimum", bytes / minimum);
   expect_right(*subject, test);
 }
 
