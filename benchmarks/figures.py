@@ -251,6 +251,8 @@ def phrases():
         f"{min(ratios):.2f} to {max(ratios):.1f} times as fast"
         for ratios in (allreduce_ratios(choose).values() for choose in (min, max))
     )
+    spreads = allreduce_times(lambda rounds: max(rounds) / min(rounds)).values()
+    spread = f"by more than a factor of {math.floor(max(max(by_size.values()) for by_size in spreads))}"
     machine = read("allreduce")[0]["origin"]["machine"].partition(",")[0]
     other_runs = read("allreduce-other-runs")[1]
     [worst_day] = [run for run in other_runs if "Open MPI 5 at 1 MiB" in run]
@@ -269,6 +271,7 @@ def phrases():
             f"over {pip['cpu_minutes']} minutes of CPU time",
             fastest,
             slowest,
+            spread,
             f"two ranks on an {machine}",
             f"Intel MPI {1 / worst_day['1 MiB']:.1f} times as fast",
             f"{1 / min(run['256 KiB'] for run in other_runs):.1f} times as fast at 256 KiB",
@@ -286,6 +289,7 @@ def phrases():
             fastest,
             f"only {worst_day['Open MPI 5 at 1 MiB']:.2f} times as fast as Open MPI 5",
             slowest,
+            spread,
             f"tutti took {slow['tutti'] - slow['limit']:.0f} s longer than ideal DDP",
         ],
     }

@@ -31,6 +31,16 @@ def benchmark(folder, *arguments):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True)
 
 
+def test_the_readme_gives_the_size_of_the_default_model():
+    count = """if True:
+        from argparse import Namespace
+        from three_sites import CHARACTERS, load_task
+        model = load_task(Namespace(text="../../README.md"), Namespace(model=CHARACTERS)).create()
+        print(sum(parameter.numel() for parameter in model.parameters()))"""
+    parameters = int(subprocess.check_output([sys.executable, "-Bc", count], cwd=BENCHMARKS / "training"))
+    assert f"{parameters / 1e6:.1f}M-parameter transformer" in (ROOT / "README.md").read_text()
+
+
 @pytest.mark.timeout(1200)
 def test_each_contender_reaches_the_target_and_is_measured_once(tmp_path):
     options = [
