@@ -71,7 +71,10 @@ class Process:
 
     @property
     def output(self):
-        return Path(self._log.name).read_text(errors="replace")
+        """Omits a harmless warning, which Open MPI prints on a busy machine if its agent has already called
+        exec when mpirun sets the agent's process group."""
+        text = Path(self._log.name).read_text(errors="replace")
+        return re.sub(r"\[\S+\] plm:rsh: Warning: setpgid\(.*\n", "", text)
 
     @property
     def is_running(self):
