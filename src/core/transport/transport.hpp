@@ -42,7 +42,8 @@ struct Tag {
 };
 
 /// The number of TCP connections over which a rank spreads a large call. The same on every rank.
-struct Flows {
+/// The struct is aligned to its size, because Clang would otherwise need libatomic for std::atomic<Flows>.
+struct alignas(2) Flows {
   std::uint8_t count = 1;  ///< at most segment_window
   /// If true, `count` is the total for all peers of a call. That suits a short link, where several flows only
   /// get around a bandwidth limit for each flow. If false, each peer gets `count` connections, as a long link
