@@ -3,6 +3,7 @@
 // message.
 #include <array>
 #include <memory>
+#include <new>
 #include <set>
 #include <string>
 #include <vector>
@@ -41,6 +42,9 @@ std::vector<Input> examples() {
       {0, {{far_child, "h"}, {far_child + reset}, {child, "h"}, {child + hang_up}}},
       {0, {{child + greet, bytes_of(Rank{7}, rank, size, Purpose::watch, '\0')}, {child, "h"}}},
       {0,
+       {{child + greet, bytes_of(Rank{7}, rank, size, Purpose::messages, '\0')},
+        {child + send_bytes, bytes_of(TcpConnections::Header{.bytes = 1 << 30})}}},
+      {0,
        {{send_frame, relayed(1, 0, {.key = key, .kind = TcpConnections::Kind::control}) + "it has failed"},
         {child, relayed(7, rank, {.sequence = 1})},
         {child, relayed(7, 2, {})}}}};
@@ -72,8 +76,12 @@ void run(const Input& input) {
     check(watch.describe_loss(loss.rank, "NAME").find("NAME") != std::string::npos,
           "a loss can be described");
   }
-  while (const auto message = real_rank.connections->take(key, TcpConnections::Kind::control))
-    check(real_rank.is_peer(message->peer), "a relayed message is from another rank");
+  try {
+    while (const auto message = real_rank.connections->take(key, TcpConnections::Kind::control))
+      check(real_rank.is_peer(message->peer), "a relayed message is from another rank");
+  } catch (const std::bad_alloc&) {
+    // take() also reads the connections for messages, where a rank is trusted with the size of its message.
+  }
   // The real rank would wait for the acknowledgement of its goodbye.
   for (const auto& link : links) {
     if (link) reset_at_close(link->socket());
