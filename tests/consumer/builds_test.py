@@ -211,7 +211,7 @@ def repository(tmp_path):
     for name in run("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=ROOT).splitlines():
         if (ROOT / name).exists():
             (repository / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, repository / name)
+            shutil.copy(ROOT / name, repository / name, follow_symlinks=False)
     author = ("-c", "user.name=test", "-c", "user.email=test@localhost")
     for command in ("init --initial-branch main", "add --all", "commit --message tutti"):
         run("git", *author, *command.split(), cwd=repository)
