@@ -29,8 +29,9 @@ def output_of(job, status=0):
 def bytes_of_a_repeat(hosts, run_job, more, rate):
     """Returns what the busiest site, or else host, sends for one more repeat. `run_job` takes their number.
 
-    A start measures the links for a fixed time. With this rate, its bytes vary by little against those of
-    `more` repeats.
+    A job measures the links when it starts, with MPI and with TCP. Depending on the time of its first
+    messages, each measurement sends another 2 MB. So `more` must be large enough for the caller to tolerate
+    an error of 4 MB in the total.
     """
     hosts.limit_links(rate)
     counters = hosts.link_counters()
@@ -83,7 +84,7 @@ def test_int8_sends_a_quarter_however_many_ranks_are_behind_a_link(shape):
         )
 
     with Hosts(shape) as hosts:
-        assert 0.23 <= bytes_of_a_repeat(hosts, train, 64, "100mbit") / model_bytes <= 0.28
+        assert 0.23 <= bytes_of_a_repeat(hosts, train, 192, "100mbit") / model_bytes <= 0.28
 
 
 @pytest.mark.long("networks")
