@@ -150,6 +150,10 @@ std::vector<Input> examples() {
          control(ControlMessage::Kind::inquiry, "2 0.1", 1)});
     add({control(ControlMessage::Kind::closed, "", 9), control(ControlMessage::Kind::timeout, "too late")});
     add({control(ControlMessage::Kind::closed, "another call", 9)});
+    // A forwarded failure begins with its reporter and the first process of its communicator.
+    const Header report{.key = key, .kind = Kind::control, .control = ControlMessage::Kind::timeout};
+    const std::string forwarded = bytes_of(Rank{2}, Rank{0}, report) + "too late";
+    add({{send_message, message({.kind = Kind::failure}, forwarded)}});
   }
   all.push_back({encrypts, all[1].steps});
   return all;

@@ -16,9 +16,9 @@ class Faulty final : public Decorator {
  public:
   Faulty(std::unique_ptr<Transport> below, FaultPlan plan, std::uint64_t* calls)
       : Decorator(std::move(below)),
-        plan_(plan),
+        plan_(std::move(plan)),
         calls_(calls),
-        random_(plan.seed, static_cast<std::uint64_t>(below_->rank())) {}
+        random_(plan_.seed, static_cast<std::uint64_t>(below_->rank())) {}
 
   std::string_view name() const override { return "faulty"; }
 
@@ -38,6 +38,10 @@ class Faulty final : public Decorator {
   }
 
   std::optional<UserMessage> take_message() override { return below_->take_message(); }
+
+  std::vector<Rank> lost_ranks() override {
+    return plan_.lost_ranks ? plan_.lost_ranks() : below_->lost_ranks();
+  }
 
   Traffic traffic() const override { return below_->traffic(); }
 
@@ -88,7 +92,7 @@ class Faulty final : public Decorator {
 
 std::unique_ptr<Transport> make_faulty(std::unique_ptr<Transport> below, FaultPlan plan,
                                        std::uint64_t* calls) {
-  return std::make_unique<Faulty>(std::move(below), plan, calls);
+  return std::make_unique<Faulty>(std::move(below), std::move(plan), calls);
 }
 
 }  // namespace tutti

@@ -1,7 +1,9 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
+#include <vector>
 
 #include "transport/transport.hpp"
 
@@ -13,6 +15,8 @@ struct FaultPlan {
   std::uint32_t delay_turns =
       0;  ///< largest number of tests for which a completed message is reported as incomplete
   std::uint64_t seed = 1;
+  /// If set, it replaces Transport::lost_ranks(), so that a test can choose the moment at which a rank ends.
+  std::function<std::vector<Rank>()> lost_ranks = {};
 };
 
 /// Returns a transport that delays messages and fails, wherever a real network could.

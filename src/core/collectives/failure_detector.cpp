@@ -137,11 +137,12 @@ void FailureDetector::check_missing(std::uint32_t sequence, Seconds idle,
     const bool was_started = static_cast<std::int32_t>(sequence - entry.second) < 0;
     return !was_started;
   });
-  const auto ended = transport_.lost_rank();
-  const bool loss_is_final = ended && idle >= time_for_last_messages;
+  const bool loss_is_final = lost_ && idle >= time_for_last_messages;
   if (closed == closed_.end() && !loss_is_final) return;
-  // Other ranks end their communicators because of a process that has ended, so that one is the cause.
-  const std::string what = ended ? transport_.describe_loss(*ended)
+  // Other ranks end their communicators because of a process that has ended, so that one is the cause. Its
+  // end may have arrived together with their messages.
+  if (!lost_) lost_ = transport_.lost_rank();
+  const std::string what = lost_ ? transport_.describe_loss(*lost_)
                                  : fmt::format("{} destroyed its communicator before this operation",
                                                transport_.describe(closed->first));
   fail(ControlMessage::Kind::peer_lost, sequence, fmt::format("{}; meanwhile {}", what, describe()));
@@ -182,15 +183,15 @@ void FailureDetector::check_operation(std::uint32_t sequence, Seconds idle, Seco
                                       const std::function<std::string()>& describe) {
   if (idle > Seconds(0)) waiting_since_ = clock_.now() - idle;
   const bool knew_absence = knows_absence();
+  // This is read before the messages: a rank that exited because of a failure has sent the reason before.
+  lost_ = transport_.lost_rank();
   receive_messages();
   for (FailureDetector* other : linked_) other->receive_messages();
   throw_if_failed(describe);
-  check_missing(sequence, idle, describe);
-  const transport::Signature signature = calls_.at(sequence);
-  if (board_ != nullptr) {
-    if (const auto failure = board_->find_failure(sequence, signature))
-      fail(failure->kind, sequence, fmt::format("{}; meanwhile {}", failure->text, describe()));
-  }
+  const auto posted = board_ != nullptr ? board_->find_failure(sequence, calls_.at(sequence)) : std::nullopt;
+  // A timeout or a mismatch explains why a rank is missing.
+  if (!posted || posted->kind == ControlMessage::Kind::peer_lost) check_missing(sequence, idle, describe);
+  if (posted) fail(posted->kind, sequence, fmt::format("{}; meanwhile {}", posted->text, describe()));
   // News of an absent rank is passed on at once, since all ranks reach their timeouts at about the same
   // time.
   const bool has_news = !knew_absence && knows_absence() && idle >= first_inquiry;
@@ -236,7 +237,7 @@ void FailureDetector::note_absence(const ControlMessage& message) {
 }
 
 std::string FailureDetector::describe_absent() const {
-  if (!knows_absence() || failure_ || transport_.lost_rank()) return "";
+  if (!knows_absence() || failure_ || lost_) return "";
   return fmt::format(
       "; the cause is probably {}, which has not responded: it is stopped, cut off, or busy outside "
       "the calls of this communicator",

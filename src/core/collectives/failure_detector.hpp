@@ -61,7 +61,8 @@ struct Heartbeat {
 /// - A rank reports a failure before it throws, so its peers can name the cause rather than its exit.
 /// - A rank that learns of a failure propagates it, through shared memory (FailureBoard) and in its `closed`
 ///   message. That message may overtake the original error report, which comes from another sender. Without
-///   the error in it, a peer would mistake this rank's exit for the root cause.
+///   the error in it, a peer would mistake this rank's exit for the root cause. A process that aborts sends
+///   no `closed` message, so the TCP transport also forwards each report when it delivers that report.
 ///
 /// Callers must hold the progress lock.
 class FailureDetector {
@@ -177,6 +178,7 @@ class FailureDetector {
   /// Ranks that have destroyed their communicator, each with the number of the first operation that it did
   /// not start.
   std::vector<std::pair<Rank, std::uint32_t>> closed_;
+  std::optional<Rank> lost_;            ///< the first lost rank, as of the last check_operation()
   base::SteadyClock clock_;             ///< only affects the text of errors
   std::map<Rank, Seconds> unanswered_;  ///< when each neighbor was first asked in vain
   std::optional<Absence> absence_;      ///< the newest finding of any rank

@@ -73,8 +73,8 @@ class MixedTransport final : public Transport {
     // The end must not overtake point-to-point messages, whose receivers would stop waiting for them.
     if (message.kind == ControlMessage::Kind::closed && has_sent_messages_)
       return within_->send_control(message);
-    if (message.is_failure()) within_->send_control(message);  // it must not use its communicator any more
     between_->send_control(message);
+    if (message.is_failure()) within_->send_control(message);  // it must not use its communicator any more
   }
 
   std::optional<ControlMessage> receive_control() override {

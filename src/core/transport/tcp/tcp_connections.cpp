@@ -49,7 +49,8 @@ constexpr Seconds linger_timeout{2};
 constexpr std::size_t max_control_messages = 10'000;
 constexpr std::size_t max_announcements = 1000;
 
-/// What is relayed through the ProcessWatch, followed by the text of a control message.
+/// What is relayed through the ProcessWatch or sent as a `failure`, followed by the text of a control
+/// message.
 struct Relayed {
   Rank from = 0;
   /// The first process of the communicator of a control message. For other kinds, the process that is asked
@@ -332,10 +333,8 @@ void TcpConnections::send_control(Rank peer, const Header& header, const std::st
 }
 
 void TcpConnections::announce(const std::vector<Rank>& processes, const Header& header,
-                              const std::string& text, bool is_urgent) {
+                              const std::string& text) {
   const std::scoped_lock lock(connector_.mutex());
-  has_failed_ = has_failed_ || is_urgent;
-  // The direct message is needed even if it is relayed: it must arrive before the end of that connection.
   std::vector<bool> is_owed;
   for (const Rank peer : processes) {
     if (peer == rank()) continue;
@@ -349,8 +348,19 @@ void TcpConnections::announce(const std::vector<Rank>& processes, const Header& 
   if (is_owed.empty()) return;
   announcements_.push_back({std::move(is_owed), header, text});
   if (announcements_.size() > max_announcements) announcements_.pop_front();
-  if (is_urgent && relayed_failures_.emplace(header.key, processes.front()).second)
-    watch_->relay(Relayed{.from = rank(), .subject = processes.front(), .header = header}.encode(text));
+}
+
+void TcpConnections::announce_failure(const std::vector<Rank>& processes, Rank reporter, const Header& header,
+                                      const std::string& text) {
+  const std::string bytes =
+      Relayed{.from = reporter, .subject = processes.front(), .header = header}.encode(text);
+  const std::scoped_lock lock(connector_.mutex());
+  has_failed_ = has_failed_ || reporter == rank();
+  // The end of this process becomes known through its connections and through the ProcessWatch. The failure
+  // takes both paths, so that it arrives first, unless it is queued behind a payload and the tree is slow
+  // too.
+  announce(processes, {.kind = Kind::failure}, bytes);
+  if (relayed_failures_.emplace(header.key, processes.front()).second) watch_->relay(bytes);
 }
 
 /// Whether nothing more will arrive from a process, and nothing can be sent to it.
@@ -443,7 +453,7 @@ TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, con
                                                    .own = std::move(owner)});
   // test() reports this. Throwing here would leave the caller's earlier receives posted.
   if (is_gone(peer)) return message;
-  if (header.kind != Kind::control) offer_pipe(connection);
+  if (carries_data(header)) offer_pipe(connection);
   connection.sending.push_back(message);
   request_connection(connection, Seconds(0));
   send_some(connection);
@@ -716,7 +726,7 @@ bool TcpConnections::process_unread(Connection& connection) {
       if (connection.unread.size() < sizeof header) return ends_message;
       std::memcpy(&header, connection.unread.data(), sizeof header);
       // A process of this group does not send such messages, so the connection cannot be used any more.
-      if (header.bytes > max_frame_bytes || header.kind > Kind::moved) {
+      if (header.bytes > max_frame_bytes || header.kind > Kind::failure) {
         connection.stream->reject();
         disconnect(connection);
         return false;
@@ -764,6 +774,12 @@ void TcpConnections::end_message(Connection& connection) {
   if (header.kind == Kind::goodbye) {
     ++peer.goodbyes;
     peer.expected_goodbyes = header.sequence;
+  }
+  if (header.kind == Kind::failure) {
+    // If the sender exits next, this process reports that exit. The failure must enter the tree before it.
+    const std::string_view bytes(reinterpret_cast<const char*>(message->data), header.bytes);
+    if (receive_relayed(bytes)) watch_->relay(bytes);
+    return;
   }
   if (header.kind == Kind::offer) return handle_offer(connection, *message);
   if (header.kind == Kind::moved) return handle_moved(connection);

@@ -53,7 +53,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
 
   /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `goodbye`
   /// announces that the process leaves the group. The kinds `control` and `user` need no receive; see take().
-  enum class Kind : std::uint8_t { payload, opening, control, goodbye, user, offer, moved };
+  /// The payload of a `failure` is a control message and the process that first sent it.
+  enum class Kind : std::uint8_t { payload, opening, control, goodbye, user, offer, moved, failure };
 
   /// Precedes the payload of each message.
   struct Header {
@@ -137,10 +138,13 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// Sends a control message to one process, and connects to it if necessary.
   void send_control(Rank peer, const Header& header, const std::string& text);
   /// Sends a control message to all `processes` of a communicator, without connecting to any. Those that are
-  /// not connected get it when they are. If it `is_urgent`, they also get it at once through the
-  /// ProcessWatch.
-  void announce(const std::vector<Rank>& processes, const Header& header, const std::string& text,
-                bool is_urgent);
+  /// not connected get it when they are.
+  void announce(const std::vector<Rank>& processes, const Header& header, const std::string& text);
+  /// Announces a failure that the process `reporter` has found, and also sends it through the ProcessWatch,
+  /// so that all `processes` get it at once. Each of them receives only the first failure of a communicator,
+  /// as a control message from `reporter`.
+  void announce_failure(const std::vector<Rank>& processes, Rank reporter, const Header& header,
+                        const std::string& text);
 
   /// Returns a number that no communicator of this process has.
   std::uint64_t next_number() const { return next_number_; }
@@ -268,7 +272,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   Seconds next_check_{0};
   std::size_t ring_bytes_ = 0;  ///< ring size of new pipes; 0 disables them
   std::uint64_t shared_limit_ = 0;
-  bool has_failed_ = false;  ///< whether this process has announced a failure
+  bool has_failed_ = false;  ///< whether this process has found and announced a failure
 };
 
 }  // namespace tutti::transport

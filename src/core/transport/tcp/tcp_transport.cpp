@@ -103,8 +103,10 @@ class TcpTransport final : public Transport {
     try {
       if (message.to)
         connections_->send_control(process(*message.to), header, message.text);
+      else if (message.is_failure())
+        connections_->announce_failure(processes_, process(rank_), header, message.text);
       else
-        connections_->announce(processes_, header, message.text, message.is_failure());
+        connections_->announce(processes_, header, message.text);
     } catch (const std::exception&) {
       // Without memory for the message, the other process notices the end of this one instead.
     }
@@ -117,12 +119,21 @@ class TcpTransport final : public Transport {
       found = connections_->take(number_ << tag_bits, TcpConnections::Kind::control);
       if (!found) return std::nullopt;
     } while (rank_of(found->peer) == size());
-    return ControlMessage{.kind = found->header.control,
-                          .from = rank_of(found->peer),
-                          .sequence = found->header.sequence,
-                          .signature = found->header.signature,
-                          .text = {reinterpret_cast<const char*>(found->data), found->header.bytes},
-                          .cause = found->header.cause};
+    ControlMessage message{.kind = found->header.control,
+                           .from = rank_of(found->peer),
+                           .sequence = found->header.sequence,
+                           .signature = found->header.signature,
+                           .text = {reinterpret_cast<const char*>(found->data), found->header.bytes},
+                           .cause = found->header.cause};
+    // This process may exit as soon as it knows of the failure. Its peers would take that exit for the cause,
+    // unless they get the report from this process too, since the reporter may not have reached them yet.
+    if (message.is_failure()) {
+      try {
+        connections_->announce_failure(processes_, found->peer, found->header, message.text);
+      } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the reporter also tells all ranks
+      }
+    }
+    return message;
   }
 
   std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {

@@ -11,7 +11,9 @@
 
 #include "collectives/communicator/state.hpp"
 #include "support/catch.hpp"
+#include "support/faulty.hpp"
 #include "support/local.hpp"
+#include "support/loopback.hpp"
 #include "tutti/communicator.hpp"
 
 using namespace tutti;
@@ -137,6 +139,82 @@ TEST_CASE(
       }
     }
   }
+}
+
+TEST_CASE("a report wins over the exit of its sender, even if both arrive in the middle of a check") {
+  using Kind = transport::ControlMessage::Kind;
+  Loopback group = make_loopback(2, Protocol::eager);
+  const auto report_and_exit = [&] {
+    group.endpoints[1]->send_control({.kind = Kind::timeout, .text = "the first cause"});
+    return std::vector<Rank>{1};
+  };
+  const auto transport = make_faulty(std::move(group.endpoints[0]), {.lost_ranks = report_and_exit});
+  CallLog calls;
+  FailureDetector detector(*transport, calls);
+  Seconds next_inquiry = FailureDetector::first_inquiry;
+  CHECK_THROWS_WITH(detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; }),
+                    "rank 1 (in this process) reports: the first cause; meanwhile waits");
+}
+
+TEST_CASE(
+    "a lost rank wins over a rank that closes because of it, even if both arrive in the middle of a check") {
+  Loopback group = make_loopback(3, Protocol::eager);
+  bool has_closed = false;
+  const auto close_after_loss = [&] {
+    if (std::exchange(has_closed, true)) return std::vector<Rank>{2};
+    group.endpoints[1]->send_control({.kind = transport::ControlMessage::Kind::closed});
+    return std::vector<Rank>();
+  };
+  const auto transport = make_faulty(std::move(group.endpoints[0]), {.lost_ranks = close_after_loss});
+  CallLog calls;
+  FailureDetector detector(*transport, calls);
+  Seconds next_inquiry = FailureDetector::first_inquiry;
+  CHECK_THROWS_WITH(detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; }),
+                    "the process of rank 2 (in this process) has ended; meanwhile waits");
+}
+
+TEST_CASE(
+    "a timeout or a mismatch in shared memory wins over the exit of a rank, but a closed rank does not") {
+  using Kind = transport::ControlMessage::Kind;
+
+  struct Board final : FailureBoard {
+    void report_failure(Kind /*kind*/, const std::string& /*text*/) noexcept override {}
+
+    std::optional<transport::ControlMessage> find_failure(
+        std::uint32_t /*sequence*/, const transport::Signature& /*signature*/) const override {
+      return transport::ControlMessage{.kind = posted, .text = "the posted cause"};
+    }
+
+    bool is_closed(Rank /*rank*/) const override { return false; }
+
+    Kind posted = {};
+  } board;
+
+  board.posted = GENERATE(Kind::mismatch, Kind::timeout, Kind::peer_lost);
+  Loopback group = make_loopback(3, Protocol::eager);
+  const auto transport =
+      make_faulty(std::move(group.endpoints[0]), {.lost_ranks = [] { return std::vector<Rank>{1}; }});
+  CallLog calls;
+  FailureDetector detector(*transport, calls);
+  detector.use_board(&board);
+  Seconds next_inquiry = FailureDetector::first_inquiry;
+  CHECK_THROWS_WITH(
+      detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; }),
+      ContainsSubstring(board.posted == Kind::peer_lost ? "the process of rank 1" : "the posted cause"));
+}
+
+TEST_CASE("a timeout names the absent rank, even if a rank with an earlier timeout has just exited") {
+  using Kind = transport::ControlMessage::Kind;
+  Loopback group = make_loopback(3, Protocol::eager);
+  std::vector<Rank> lost;
+  const auto transport = make_faulty(std::move(group.endpoints[0]), {.lost_ranks = [&] { return lost; }});
+  CallLog calls;
+  FailureDetector detector(*transport, calls);
+  group.endpoints[1]->send_control({.kind = Kind::answer, .text = "2 0", .to = 0});  // rank 2 is absent
+  Seconds next_inquiry = FailureDetector::first_inquiry;
+  detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; });
+  lost = {1};
+  CHECK_THAT(detector.describe_absent(), ContainsSubstring("the cause is probably rank 2"));
 }
 
 TEST_CASE("names need not outlive an asynchronous call, and allocate() may run at the same time") {

@@ -7,6 +7,7 @@
 #include <sys/socket.h>
 
 #include <filesystem>
+#include <fstream>
 #include <future>
 #include <map>
 #include <memory>
@@ -29,8 +30,10 @@ namespace {
 
 using Transports = std::vector<std::unique_ptr<transport::Transport>>;
 
+/// The ranks in `outside_tree` leave the ProcessWatch, so they have only their direct connections.
 Transports connect_transports(Rank size, const base::NetworkOptions& options = {},
-                              std::optional<std::uint64_t> shared_limit = {}) {
+                              std::optional<std::uint64_t> shared_limit = {},
+                              const std::vector<std::size_t>& outside_tree = {}) {
   std::vector<std::shared_ptr<transport::ProcessWatch>> watches;
   Transports all;
   for (net::AddressBook& book : transport::form_group(size, options)) {
@@ -45,7 +48,14 @@ Transports connect_transports(Rank size, const base::NetworkOptions& options = {
     all.push_back(make_tcp_transport(connections));
   }
   for (const auto& watch : watches) REQUIRE(watch->await_parent(Seconds(20)).empty());
+  for (const std::size_t rank : outside_tree) watches[rank]->leave();
   return all;
+}
+
+/// Opens the direct connection between two ranks.
+void connect(transport::Transport& from, transport::Transport& to) {
+  from.send_control({.kind = ControlMessage::Kind::inquiry, .to = to.rank()});
+  REQUIRE(eventually([&] { return to.receive_control().has_value(); }));
 }
 
 std::ptrdiff_t open_descriptors() {
@@ -182,6 +192,37 @@ TEST_CASE("a failure reaches all ranks of its communicator at once, and no other
     CHECK((heard->from == 1 && heard->text == "the reason"));
   }
   for (const std::size_t other : {1, 2, 8, 14}) CHECK_FALSE(parts[other]->receive_control());
+}
+
+TEST_CASE("a rank forwards a failure before it can exit, so that its peers learn the cause first") {
+  using Kind = ControlMessage::Kind;
+  const Kind kind = GENERATE(Kind::mismatch, Kind::peer_lost, Kind::timeout);
+  // The ranks form a chain, so the report of rank 0 reaches only rank 1.
+  Transports all = connect_transports(4, {}, {}, /*outside_tree=*/{0, 1, 2, 3});
+  for (std::size_t rank = 1; rank < all.size(); ++rank) connect(*all[rank - 1], *all[rank]);
+  all[0]->send_control({.kind = kind, .text = "the reason"});
+  for (std::size_t rank = 1; rank < all.size(); ++rank) {
+    all[rank - 1].reset();
+    REQUIRE(eventually([&] { return all[rank]->has_left(static_cast<Rank>(rank - 1)); }));
+    const std::optional<ControlMessage> heard = all[rank]->receive_control();
+    REQUIRE(heard);
+    CHECK((heard->kind == kind && heard->from == 0 && heard->text == "the reason"));
+    CHECK_FALSE(all[rank]->receive_control());
+  }
+}
+
+TEST_CASE("a failure that arrives over a connection enters the tree, and creates no shared memory") {
+  Transports all = connect_transports(4, {}, std::uint64_t{1} << 30U, /*outside_tree=*/{3});
+  connect(*all[2], *all[3]);
+  all[3]->send_control({.kind = ControlMessage::Kind::timeout, .text = "the reason"});
+  for (const std::size_t rank : {2, 1, 0}) {
+    std::optional<ControlMessage> heard;
+    REQUIRE(eventually([&] { return (heard = all[rank]->receive_control()).has_value(); }));
+    CHECK((heard->from == 3 && heard->text == "the reason"));
+  }
+  // Rank 2 has forwarded the report to rank 3. With data, it would have offered a pipe.
+  std::ifstream mappings("/proc/self/maps");
+  for (std::string line; std::getline(mappings, line);) CHECK_THAT(line, !ContainsSubstring("memfd:tutti"));
 }
 
 TEST_CASE("a rank that was never connected learns that another one has closed, or has left", "[slow]") {

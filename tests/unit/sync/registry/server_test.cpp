@@ -134,7 +134,7 @@ TEST_CASE("other data on the port does not disturb clients", "[slow]") {
   const Secrets secrets;
   const std::vector<float> parameters(3, 1);
   const std::string padding(100, ' ');  // completes the hello that the server expects
-  std::vector<std::string> noise{"GET / HTTP/1.1\r\nHost: x\r\n\r\n" + padding, "TUTTI/05" + padding,
+  std::vector<std::string> noise{"GET / HTTP/1.1\r\nHost: x\r\n\r\n" + padding, "TUTTI/06" + padding,
                                  std::string("\x16\x03\x01\0\x05\x01\0\0\x01\0", 10),
                                  std::string("\x16\x03\x01\x40\0", 5) + std::string(16'384, '\x01'),
                                  std::string(100'000, '\xff')};
