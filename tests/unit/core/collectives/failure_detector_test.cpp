@@ -2,6 +2,8 @@
 
 #include <atomic>
 #include <chrono>
+#include <functional>
+#include <memory>
 #include <optional>
 #include <span>
 #include <string>
@@ -30,6 +32,22 @@ LocalOptions options_of(int way, Rank ranks, bool thread) {
   for (Rank r = 0; way == 2 && r < ranks; ++r) options.nodes.push_back(r / 2);
   return options;
 }
+
+/// The detector of rank 0 of three ranks. The test sends the messages of the others, and says which are lost.
+struct WaitingRank {
+  /// Checks an operation that has been waiting for a long time.
+  void check() {
+    Seconds next_inquiry = FailureDetector::first_inquiry;
+    detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; });
+  }
+
+  std::function<std::vector<Rank>()> lost_ranks = [] { return std::vector<Rank>(); };
+  Loopback group = make_loopback(3, Protocol::eager);
+  std::unique_ptr<transport::Transport> own =
+      make_faulty(std::move(group.endpoints[0]), {.lost_ranks = [this] { return lost_ranks(); }});
+  CallLog calls;
+  FailureDetector detector{*own, calls};
+};
 
 }  // namespace
 
@@ -143,34 +161,24 @@ TEST_CASE(
 
 TEST_CASE("a report wins over the exit of its sender, even if both arrive in the middle of a check") {
   using Kind = transport::ControlMessage::Kind;
-  Loopback group = make_loopback(2, Protocol::eager);
-  const auto report_and_exit = [&] {
-    group.endpoints[1]->send_control({.kind = Kind::timeout, .text = "the first cause"});
+  WaitingRank rank;
+  rank.lost_ranks = [&] {
+    rank.group.endpoints[1]->send_control({.kind = Kind::timeout, .text = "the first cause"});
     return std::vector<Rank>{1};
   };
-  const auto transport = make_faulty(std::move(group.endpoints[0]), {.lost_ranks = report_and_exit});
-  CallLog calls;
-  FailureDetector detector(*transport, calls);
-  Seconds next_inquiry = FailureDetector::first_inquiry;
-  CHECK_THROWS_WITH(detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; }),
-                    "rank 1 (in this process) reports: the first cause; meanwhile waits");
+  CHECK_THROWS_WITH(rank.check(), "rank 1 (in this process) reports: the first cause; meanwhile waits");
 }
 
 TEST_CASE(
     "a lost rank wins over a rank that closes because of it, even if both arrive in the middle of a check") {
-  Loopback group = make_loopback(3, Protocol::eager);
+  WaitingRank rank;
   bool has_closed = false;
-  const auto close_after_loss = [&] {
+  rank.lost_ranks = [&] {
     if (std::exchange(has_closed, true)) return std::vector<Rank>{2};
-    group.endpoints[1]->send_control({.kind = transport::ControlMessage::Kind::closed});
+    rank.group.endpoints[1]->send_control({.kind = transport::ControlMessage::Kind::closed});
     return std::vector<Rank>();
   };
-  const auto transport = make_faulty(std::move(group.endpoints[0]), {.lost_ranks = close_after_loss});
-  CallLog calls;
-  FailureDetector detector(*transport, calls);
-  Seconds next_inquiry = FailureDetector::first_inquiry;
-  CHECK_THROWS_WITH(detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; }),
-                    "the process of rank 2 (in this process) has ended; meanwhile waits");
+  CHECK_THROWS_WITH(rank.check(), "the process of rank 2 (in this process) has ended; meanwhile waits");
 }
 
 TEST_CASE(
@@ -191,30 +199,20 @@ TEST_CASE(
   } board;
 
   board.posted = GENERATE(Kind::mismatch, Kind::timeout, Kind::peer_lost);
-  Loopback group = make_loopback(3, Protocol::eager);
-  const auto transport =
-      make_faulty(std::move(group.endpoints[0]), {.lost_ranks = [] { return std::vector<Rank>{1}; }});
-  CallLog calls;
-  FailureDetector detector(*transport, calls);
-  detector.use_board(&board);
-  Seconds next_inquiry = FailureDetector::first_inquiry;
-  CHECK_THROWS_WITH(
-      detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; }),
-      ContainsSubstring(board.posted == Kind::peer_lost ? "the process of rank 1" : "the posted cause"));
+  WaitingRank rank;
+  rank.lost_ranks = [] { return std::vector<Rank>{1}; };
+  rank.detector.use_board(&board);
+  CHECK_THROWS_WITH(rank.check(), ContainsSubstring(board.posted == Kind::peer_lost ? "the process of rank 1"
+                                                                                    : "the posted cause"));
 }
 
 TEST_CASE("a timeout names the absent rank, even if a rank with an earlier timeout has just exited") {
   using Kind = transport::ControlMessage::Kind;
-  Loopback group = make_loopback(3, Protocol::eager);
-  std::vector<Rank> lost;
-  const auto transport = make_faulty(std::move(group.endpoints[0]), {.lost_ranks = [&] { return lost; }});
-  CallLog calls;
-  FailureDetector detector(*transport, calls);
-  group.endpoints[1]->send_control({.kind = Kind::answer, .text = "2 0", .to = 0});  // rank 2 is absent
-  Seconds next_inquiry = FailureDetector::first_inquiry;
-  detector.check_operation(calls.add({}), Seconds(5), next_inquiry, [] { return "waits"; });
-  lost = {1};
-  CHECK_THAT(detector.describe_absent(), ContainsSubstring("the cause is probably rank 2"));
+  WaitingRank rank;
+  rank.group.endpoints[1]->send_control({.kind = Kind::answer, .text = "2 0", .to = 0});  // rank 2 is absent
+  rank.check();
+  rank.lost_ranks = [] { return std::vector<Rank>{1}; };
+  CHECK_THAT(rank.detector.describe_absent(), ContainsSubstring("the cause is probably rank 2"));
 }
 
 TEST_CASE("names need not outlive an asynchronous call, and allocate() may run at the same time") {
