@@ -20,9 +20,9 @@
 namespace tutti::fuzz {
 namespace {
 
-void use_model(const State& state) {
+void use_model(State state) {
   try {
-    train::require_checkpoint(state);
+    train::upgrade_checkpoint(state);
     train::TrainedModel model(state, "file");
     const std::vector<float> x(2 * model.format().features.size());
     check(model.predict(x).size() == 2 * model.outputs(), "a model has outputs for each sample");

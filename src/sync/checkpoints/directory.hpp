@@ -94,8 +94,9 @@ struct CheckpointSearch {
   std::string damage;  ///< error message if the newest checkpoint is corrupt; else empty
 };
 
-/// Throws an Error if a State is not the kind of checkpoint that the caller can use.
-using CheckpointCheck = std::function<void(const State&)>;
+/// Brings a State that has just been loaded to the current version of its format. Throws an Error if it is
+/// not the kind of checkpoint that the caller can use.
+using CheckpointCheck = std::function<void(State&)>;
 
 /// Reads a checkpoint if there is one. `run` is either a checkpoint file, or the directory of a run, whose
 /// newest undamaged checkpoint is used. With `known`, only checkpoints newer than that position are

@@ -13,7 +13,7 @@
 #include "base/error.hpp"
 #include "base/json.hpp"
 #include "model/shape.hpp"
-#include "train/checkpoints/resume.hpp"
+#include "train/checkpoints/stored_options.hpp"
 
 namespace tutti::train {
 namespace {

@@ -7,7 +7,7 @@
 
 namespace tutti::train {
 
-void require_checkpoint(const State& state) {
+void upgrade_checkpoint(State& state) {
   base::require(state.contains("step") && state.contains("parameters"),
                 "{} is not a checkpoint of tutti train: it lacks the entry 'step' or 'parameters'",
                 state.origin());

@@ -20,7 +20,7 @@ using checkpoints::read_position;
 using checkpoints::read_step;
 
 /// Checks the types of all entries that ranks read without agreeing on errors. Throws InvalidArgument.
-void require_checkpoint(const State& state);
+void upgrade_checkpoint(State& state);
 
 /// Adds the state of the gradient codec, which is empty if there is none.
 void add_codec_state(State& checkpoint, State codec);

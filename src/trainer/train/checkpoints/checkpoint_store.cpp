@@ -250,7 +250,7 @@ std::string path_of_run(const std::string& run) {
 }
 
 CheckpointSearch search_checkpoint(const std::string& run) {
-  return checkpoints::search(run, require_checkpoint);
+  return checkpoints::search(run, upgrade_checkpoint);
 }
 
 std::string note_on_partial(const std::string& folder, std::optional<CheckpointPosition> used) {

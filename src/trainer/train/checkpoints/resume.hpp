@@ -1,6 +1,5 @@
 #pragma once
 
-#include <functional>
 #include <optional>
 #include <string>
 
@@ -23,11 +22,6 @@ struct Resumed {
       {};  ///< only rank `source` has the model, the optimizer, the method and the states of ranks
   bool restarted = false;  ///< whether the launcher has started this command before
 };
-
-/// Sets the options whose flags `is_wanted` accepts to their values in a checkpoint. Returns those that
-/// changed, such as "--lr 0.1".
-std::string take_options(TrainOptions& options, const State& checkpoint,
-                         const std::function<bool(const std::string& flag)>& is_wanted);
 
 /// Reads the checkpoint that `options.resume` names. Takes the options in `options.inherited` from it.
 ///

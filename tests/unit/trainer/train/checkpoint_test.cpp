@@ -11,14 +11,14 @@ using namespace tutti::train;
 TEST_CASE("a state that is no checkpoint, or has an entry of another type, is refused") {
   State good;
   good.set_integer("step", 42);
-  CHECK_THROWS_WITH(require_checkpoint(good), ContainsSubstring("is not a checkpoint of tutti train"));
+  CHECK_THROWS_WITH(upgrade_checkpoint(good), ContainsSubstring("is not a checkpoint of tutti train"));
   good.set_array("parameters", std::vector<float>(2));
-  CHECK_NOTHROW(require_checkpoint(good));
+  CHECK_NOTHROW(upgrade_checkpoint(good));
   for (const std::string name :
        {"step", "parameters", "replicas", "test_loss", "options/--lr", "identity/model"}) {
     State state = good;
     state.set_array(name, std::vector<double>(1));
-    CHECK_THROWS_WITH(require_checkpoint(state), ContainsSubstring("the entry '" + name + "'"));
+    CHECK_THROWS_WITH(upgrade_checkpoint(state), ContainsSubstring("the entry '" + name + "'"));
   }
 }
 

@@ -1,0 +1,237 @@
+#include "synchronizer/checkpoint_contents.hpp"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <array>
+#include <exception>
+#include <iterator>
+#include <sstream>
+#include <utility>
+#include <vector>
+
+#include "base/error.hpp"
+#include "checkpoints/ranks.hpp"
+#include "collectives/communicator/broadcast_state.hpp"
+#include "collectives/communicator/common_errors.hpp"
+#include "collectives/communicator/internal.hpp"
+#include "synchronizer/checks.hpp"
+#include "synchronizer/saved_state.hpp"
+
+namespace tutti::synchronizer {
+namespace {
+
+constexpr std::string_view sync_prefix = "sync/";
+constexpr std::string_view program_prefix = "program/";
+constexpr std::string_view elastic_suffix = " in an elastic run";
+
+// ---- Tensors
+
+/// A tensor of the program, and the name of its entry in a checkpoint.
+struct NamedTensor {
+  std::string name;
+  const Tensors& group;
+  const Tensors::Entry& entry;
+
+  /// Returns the values as `type`. With `may_borrow`, the result refers to the tensor's own memory if
+  /// possible.
+  State::Array read(DType type, bool may_borrow) const {
+    const Synchronizer::Values& values = entry.tensor.values;
+    if (may_borrow && !entry.has_callbacks() && !entry.home->stream() && values.type == type)
+      return {type, {values.count}, {std::shared_ptr<void>(), values.data}};
+    const TensorValues copy{&group, entry.range(), type};
+    copy.read();
+    return {type, {entry.tensor.count}, copy.values};
+  }
+};
+
+std::vector<NamedTensor> tensors_of(const Run& run) {
+  std::vector<NamedTensor> all;
+  for (const Tensors::Entry& entry : run.parameters.entries())
+    all.push_back({"model/" + entry.tensor.name, run.parameters, entry});
+  // The names of the other tensors need not be unique.
+  for (const auto& [prefix, group] :
+       {std::pair("buffer", &run.buffers), std::pair("optimizer", &run.optimizer)}) {
+    for (std::size_t i = 0; i < group->entries().size(); ++i)
+      all.push_back({fmt::format("{}/{}", prefix, i), *group, group->entries()[i]});
+  }
+  return all;
+}
+
+/// Returns a hash of each tensor, in the order of tensors_of().
+std::vector<std::uint64_t> hashes_of(const Run& run) {
+  std::vector<std::uint64_t> all;
+  for (const Tensors* const group : {&run.parameters, &run.buffers, &run.optimizer})
+    std::ranges::copy(group->hashes(), std::back_inserter(all));
+  return all;
+}
+
+/// Returns a line for each tensor. A checkpoint can be resumed only if all lines are equal.
+std::string describe_tensors(const Run& run) {
+  constexpr std::array roles{"parameter", "buffer", "momentum", "second moment", "statistic"};
+  std::string text;
+  for (const NamedTensor& each : tensors_of(run)) {
+    const Synchronizer::Tensor& tensor = each.entry.tensor;
+    const bool is_parameter = tensor.role == Synchronizer::Role::parameter;
+    text += fmt::format("a {} {}of {} elements\n", roles.at(static_cast<std::size_t>(tensor.role)),
+                        is_parameter ? fmt::format("'{}' ", tensor.name) : "", tensor.count);
+  }
+  return text;
+}
+
+void require_same_tensors(const State& found, const Run& run) {
+  std::istringstream saved(found.text("tensors"));
+  std::istringstream own(describe_tensors(run));
+  const auto next_line = [](std::istringstream& lines) {
+    std::string line;
+    return std::getline(lines, line) ? line : "no further tensor";
+  };
+  while (saved || own) {
+    const std::string theirs = next_line(saved);
+    const std::string ours = next_line(own);
+    base::require(theirs == ours,
+                  "{} belongs to another model: it has {} where this Synchronizer has {}; pass the same "
+                  "tensors, or choose another directory",
+                  found.origin(), theirs, ours);
+  }
+}
+
+/// Writes the tensors of a checkpoint to the program, after checking that none is missing.
+void load_tensors(const State& found, const Run& run) {
+  const std::vector<NamedTensor> tensors = tensors_of(run);
+  std::vector<const State::Array*> arrays;
+  for (const NamedTensor& each : tensors) {
+    const auto entry = found.entries().find(each.name);
+    const auto* const array =
+        entry != found.entries().end() ? std::get_if<State::Array>(&entry->second) : nullptr;
+    base::require(array != nullptr && array->count() == each.entry.tensor.count &&
+                      (array->type == DType::f32 || is_half(array->type)),
+                  "the checkpoint has no array '{}' of {} floating-point values", each.name,
+                  each.entry.tensor.count);
+    arrays.push_back(array);
+  }
+  for (std::size_t i = 0; i < tensors.size(); ++i)
+    tensors[i].group.write_as(tensors[i].entry.range(), {arrays[i]->data.get(), arrays[i]->type},
+                              workspace::host());
+}
+
+/// Returns the tensors that all ranks share, on rank 0 only. Adds the tensors of this rank that differ from
+/// the shared ones to `own`. Collective.
+State collect_tensors(const CheckpointJob& job, State& own) {
+  const std::vector<NamedTensor> tensors = tensors_of(job.run);
+  const bool is_writer = job.ranks.rank() == 0;
+  const std::vector<std::uint64_t> own_hashes = hashes_of(job.run);
+  if (!job.run.elastic) job.sync.use_averaged_model();
+  std::vector<std::uint64_t> common_hashes = is_writer && !job.run.elastic ? hashes_of(job.run) : own_hashes;
+  job.ranks.broadcast(common_hashes, 0, {.name = "hashes of tensors"});
+  State common;
+  // Rethrown on all ranks below, after they have switched back to their own replicas.
+  std::exception_ptr read_error;
+  try {
+    for (std::size_t i = 0; is_writer && i < tensors.size(); ++i)
+      common.set(tensors[i].name,
+                 tensors[i].read(tensors[i].entry.type(), common_hashes[i] == own_hashes[i]));
+  } catch (const std::exception&) {
+    read_error = std::current_exception();
+  }
+  if (!job.run.elastic) job.sync.use_own_model();
+  collectives::agreed(job.ranks, [&] {
+    if (read_error) std::rethrow_exception(read_error);
+    for (std::size_t i = 0; i < tensors.size(); ++i) {
+      if (own_hashes[i] != common_hashes[i]) own.set(tensors[i].name, tensors[i].read(DType::f32, true));
+    }
+  });
+  return common;
+}
+
+// ---- Other jobs
+
+/// Describes the method, the codec and the kind of job. The per-rank entries of a checkpoint are valid only
+/// for the same setting and the same number of ranks.
+std::string setting_of(const Run& run) {
+  const std::string& codec = run.options.reducer.codec;
+  return fmt::format("the method '{}{}{}'{}", run.options.method, codec.empty() ? "" : "+", codec,
+                     run.elastic ? elastic_suffix : "");
+}
+
+void warn_of_lost_program_states(const State& checkpoint, const CheckpointJob& job) {
+  const auto hash_of_rank = [&](Rank rank) {
+    return base::hash_of(checkpoint.part(State::prefix_of(rank)).part(program_prefix));
+  };
+  if (std::ranges::all_of(checkpoint.owners(),
+                          [&](Rank rank) { return hash_of_rank(rank) == hash_of_rank(0); }))
+    return;
+  collectives::log_of(job.ranks)(
+      base::Level::warning,
+      "the ranks have saved different program states, but in this job all get that of rank 0. If that state "
+      "selects the data, as a random number generator does, derive it from the step and the rank instead");
+}
+
+/// Removes or replaces the per-rank entries if they were saved with another setting or number of ranks.
+/// Returns a remark to append to the log message.
+std::string adapt_to_job(State& checkpoint, const CheckpointJob& job) {
+  const std::string setting = checkpoint.text("setting");
+  const std::uint64_t ranks = checkpoint.integer("replicas");
+  // The hash also covers options of the parameters, such as `compress`.
+  const bool has_same_setting = setting == setting_of(job.run) &&
+                                checkpoint.integer("sync/model_hash") == hash_of_layout(job.run.parameters);
+  if (has_same_setting && std::cmp_equal(ranks, job.ranks.size())) return "";
+  warn_of_lost_program_states(checkpoint, job);
+  const std::string first_prefix = State::prefix_of(0);
+  const State first = checkpoint.part(first_prefix);
+  checkpoint = checkpoint.common();
+  checkpoint.add(program_prefix, first.part(program_prefix));
+  if (has_same_setting && job.run.elastic) {  // only the first rank of a site takes part in the run
+    checkpoint.add(first_prefix + std::string(sync_prefix), first.part(sync_prefix));
+    return "";
+  }
+  for (const char* const name : {"sync/updates", "sync/batch"})
+    checkpoint.set_integer(name, first.integer(name));
+  checkpoint.set_integer("sync/ranks_differ", 0);
+  checkpoint.set_integer("sync/run_id", checkpoint.integer(run_id_name));  // an elastic run adopts it
+  checkpoint.erase("sync/model_hash");
+  if (setting.ends_with(elastic_suffix))
+    return fmt::format("; it was saved with {}, so all ranks begin at the replica of one worker", setting);
+  return fmt::format("; {} {} saved it with {}, so all ranks begin at the averaged model", ranks,
+                     ranks == 1 ? "rank has" : "ranks have", setting);
+}
+
+}  // namespace
+
+State collect_checkpoint(const CheckpointJob& job, const State& program_state, State& own) {
+  const State saved = job.sync.save();
+  own.add(sync_prefix, saved.part(State::prefix_of(job.ranks.rank())));
+  own.add(program_prefix, program_state);
+  State checkpoint = collect_tensors(job, own);
+  checkpoint.add(sync_prefix, saved.common());
+  checkpoint.set_integer("step", job.sync.step());
+  checkpoint.set("setting", setting_of(job.run));
+  checkpoint.set("tensors", describe_tensors(job.run));
+  return checkpoint;
+}
+
+void upgrade_checkpoint(State& checkpoint) {
+  base::require(
+      checkpoint.contains("setting") && checkpoint.contains("tensors") && checkpoint.contains("step"),
+      "{} was not written by Synchronizer::checkpoint()", checkpoint.origin());
+}
+
+RestoredCheckpoint restore_checkpoint(const CheckpointJob& job, State checkpoint, Rank source) {
+  std::string remark;
+  collectives::agreed(job.ranks, [&] {
+    if (job.ranks.rank() != source) return;
+    require_same_tensors(checkpoint, job.run);
+    remark = adapt_to_job(checkpoint, job);
+  });
+  State common = collectives::broadcast_state(job.ranks, checkpoint.common(), source);
+  const State own = checkpoints::receive_state(job.ranks, checkpoint, source);
+  State sync = common.part(sync_prefix);
+  sync.add(State::prefix_of(job.ranks.rank()), own.part(sync_prefix));
+  common.add("", own);
+  collectives::agreed(job.ranks, [&] { load_tensors(common, job.run); });
+  job.sync.restore(sync);
+  // Return a copy, since the entries would otherwise keep the whole file in memory.
+  return {State::decode(common.part(program_prefix).encode(), "the program state of the checkpoint"), remark};
+}
+
+}  // namespace tutti::synchronizer
