@@ -20,6 +20,8 @@ RELEASE_STEPS = [
     "fuzz",
     "cmake",
     "torch-install",
+    "stored",
+    "torch-stored",
 ]
 
 PARTS = {
@@ -34,6 +36,8 @@ PARTS = {
     "fuzz": "a minute of each fuzzer (setup --fuzz)",
     "cmake": "the plain CMake build of the installation guide, and FetchContent",
     "torch-install": "pip install, from a fresh clone to a step of DDP",
+    "stored": "the stores that earlier releases have written into etcd",
+    "torch-stored": "their checkpoints of the Trainer and Lightning",
     "unit": "the other Catch2 programs with more cases and ranks",
     "mpi": "Catch2 programs and bad input on more ranks of MPI",
     "programs": "more signals, terminals, failures and comparisons",

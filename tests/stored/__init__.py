@@ -1,0 +1,1 @@
+"""The files that each release has stored, and the code that writes and resumes them; see README.md."""

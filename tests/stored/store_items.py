@@ -1,0 +1,57 @@
+"""The stores of `tutti train --elastic`, in a directory and in etcd."""
+
+import json
+import shlex
+from pathlib import Path
+
+from programs import TUTTI, Background, run
+
+from stored import etcd
+from stored.models import continued, exported
+
+PREEMPTED = 75  # the exit status of a worker that has left, and of `tutti status` for its run
+ETCD_STORE = f"etcd://{etcd.ADDRESS}/run"
+
+
+def worker(item, store=None):
+    options = ["--store", store] if store else []
+    return [TUTTI, "train", "--elastic", *shlex.split(item.args), "--output-dir", "run", *options]
+
+
+def write_elastic(item, store=None):
+    """A preemption notice ends the run after its first epoch."""
+    with Background(*worker(item, store), "--stragglers", "50ms", log="../log") as process:
+        process.wait_for(process.log, "^epoch")
+        process.terminate()
+        process.finish(PREEMPTED)
+
+
+def read_elastic(item, store=None):
+    saved = exported("run").weights
+    run(TUTTI, "status", store or "run/members", status=PREEMPTED)
+    run(*worker(item, store), "--log-steps")
+    return continued("run", saved)
+
+
+def write_finished(item):
+    run(*worker(item))
+
+
+def read_finished(item):
+    """A worker that a scheduler starts again must find the run complete, and leave its model alone."""
+    run(TUTTI, "status", "run/members")
+    run(*worker(item), "--log-steps")
+    assert not Path("run/steps.jsonl").exists(), "the worker has trained again"
+    return {"saved": exported("run").weights}
+
+
+def write_etcd(item):
+    with etcd.server():
+        write_elastic(item, ETCD_STORE)
+        Path("etcd.json").write_text(json.dumps(etcd.dump(), indent=1) + "\n")
+
+
+def read_etcd(item):
+    with etcd.server():
+        etcd.load(json.loads(Path("etcd.json").read_text()))
+        return read_elastic(item, ETCD_STORE)
