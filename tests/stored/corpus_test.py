@@ -28,6 +28,8 @@ def test_the_files_of_a_release_are_known_and_unchanged(release):
     [
         ("step", [7]),
         ("names", []),
+        ("names", ["v"]),
+        ("names", [""]),
         ("note", [2.001]),
         ("saved", [1.0]),
         ("saved", [1.0, 1.00001]),

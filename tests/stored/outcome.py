@@ -2,7 +2,7 @@
 
 An outcome maps some of these keys to lists:
   step   counts of steps, such as the step at which the run has continued
-  names  texts, such as the names and shapes of the tensors
+  names  texts, such as the shapes of the tensors; an empty one stands for a text that a release lacks
   note   other numbers in the files, or predictions
   saved  the weights right after loading
   final  the weights after a few more steps
@@ -15,8 +15,12 @@ RELATIVE_ERRORS = {"note": 1e-4, "saved": 1e-6}
 
 def assert_same_outcome(found, recorded, tolerance):
     """The final weights may be off by `tolerance` times the distance that the recorded steps have covered."""
-    for key in ("step", "names"):
-        assert found.get(key) == recorded.get(key), f"{key}: {found.get(key)} instead of {recorded.get(key)}"
+    assert found.get("step") == recorded.get("step"), (
+        f"step: {found.get('step')} instead of {recorded.get('step')}"
+    )
+    ours, theirs = found.get("names", []), recorded.get("names", [])
+    is_same = len(ours) == len(theirs) and all(old in (new, "") for new, old in zip(ours, theirs))
+    assert is_same, f"names: {ours} instead of {theirs}"
     for key, allowed in RELATIVE_ERRORS.items():
         ours, theirs = found.get(key, []), recorded.get(key, [])
         assert len(ours) == len(theirs), f"{key}: {len(ours)} values instead of {len(theirs)}"

@@ -38,11 +38,13 @@ def write_finished(item):
 
 
 def read_finished(item):
-    """A worker that a scheduler starts again must find the run complete, and leave its model alone."""
+    """A worker that a scheduler starts again must find the run complete. One with more steps continues it."""
     run(TUTTI, "status", "run/members")
     run(*worker(item), "--log-steps")
     assert not Path("run/steps.jsonl").exists(), "the worker has trained again"
-    return {"saved": exported("run").weights}
+    saved = exported("run").weights
+    run(*worker(item), "--log-steps", "--steps", item.until)
+    return continued("run", saved)
 
 
 def write_etcd(item):
