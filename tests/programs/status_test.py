@@ -28,6 +28,14 @@ def await_status(run, exit_status, states, condition=lambda _: True):
     return run.wait_until(look, f"status {exit_status} with {states}")
 
 
+def with_other_protocol(folder):
+    """Returns a copy of the program that has another network protocol."""
+    program = folder / "other-version"
+    program.touch(0o700)
+    program.write_bytes(re.sub(rb"TUTTI/0\d", b"TUTTI/99", TUTTI.read_bytes()))
+    return program
+
+
 def test_the_life_of_a_run(tmp_path):
     with Run(tmp_path, "--sync", "local:period=8", "--min-ranks", 2) as run:
         run.add()
@@ -69,15 +77,29 @@ def test_a_complete_run_and_no_run(tmp_path):
     assert status("etcd://127.0.0.1:1/run").returncode in (1, 2)  # 2 without libcurl
 
 
+def test_another_protocol_is_refused_only_while_its_workers_live(tmp_path):
+    other_version = with_other_protocol(tmp_path)
+    with Run(tmp_path, "--min-ranks", 2, variables={"TUTTI_HOST_TIMEOUT": "4"}) as run:
+        for states, exit_status in ((["joining"], 3), (["training"] * 2, 0)):
+            run.add()
+            await_status(run, exit_status, states)
+            for arguments in (["status", "run"], run.command[1:]):
+                result = execute(other_version, *arguments, cwd=tmp_path)
+                assert result.returncode == 2 and "has the protocol version TUTTI/99" in result.stderr
+        for number, process in enumerate(run.processes):
+            run.send(signal.SIGKILL, number)
+            process.wait(HANG_SECONDS)
+    result = execute(other_version, "status", "run", cwd=tmp_path)
+    assert result.returncode == 75 and result.stdout.count(" dead") == 2
+
+
 @pytest.mark.skipif(not CONFIG.has_tls, reason="needs OpenSSL")
 def test_who_cannot_connect_learns_why_and_leaves_the_run_alone(tmp_path):
     for name in ("right", "wrong"):
         (tmp_path / name).touch(0o600)
         (tmp_path / name).write_text(name * 8)
     secret = {"TUTTI_SECRET_FILE": str(tmp_path / "right")}
-    other_version = tmp_path / "other-version"
-    other_version.touch(0o700)
-    other_version.write_bytes(re.sub(rb"TUTTI/0\d", b"TUTTI/99", TUTTI.read_bytes()))
+    other_version = with_other_protocol(tmp_path)
 
     with Run(tmp_path, variables=secret) as run:
         run.add()

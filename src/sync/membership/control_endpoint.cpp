@@ -133,6 +133,10 @@ Liveness liveness_without_proof(bool is_accepted, bool was_refused, bool is_on_t
   return is_on_this_host ? Liveness::ended : Liveness::refused;
 }
 
+bool has_met_other_handshake(const net::Dial& dial) {
+  return dial.failure() == net::Dial::Failure::foreign || dial.failure() == net::Dial::Failure::credentials;
+}
+
 std::vector<net::Address> control_addresses(const Entry& process, const net::Contact& from) {
   if (process.contact.stack == from.stack) return {{loopback_host, process.control.loopback}};
   std::vector<net::Address> addresses;
@@ -213,8 +217,7 @@ void ControlEndpoint::advance(Target& target, net::Poller& poller) {
     }
     target.was_refused =
         target.was_refused || (dial.failures() > 0 && dial.failure() != net::Dial::Failure::silent);
-    if (dial.failure() == net::Dial::Failure::foreign || dial.failure() == net::Dial::Failure::credentials)
-      target.finding.has_other_handshake = true;
+    if (has_met_other_handshake(dial)) target.finding.has_other_handshake = true;
     return dial.failures() > 0;
   });
   const bool is_late = waited >= patience_;

@@ -34,6 +34,9 @@ enum class Liveness : std::uint8_t {
 /// Classifies a failed probe by whether any address of the process has accepted or refused the connection.
 Liveness liveness_without_proof(bool is_accepted, bool was_refused, bool is_on_this_host);
 
+/// Whether a process has answered the last attempt, but with another protocol or handshake setting.
+bool has_met_other_handshake(const net::Dial& dial);
+
 /// What the last probe of a process has found.
 struct Finding {
   Liveness liveness = Liveness::unknown;

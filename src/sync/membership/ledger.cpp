@@ -6,23 +6,36 @@
 
 #include "base/error.hpp"
 #include "base/json.hpp"
+#include "base/named_options.hpp"
 #include "base/settings.hpp"
+#include "base/stored_format.hpp"
 #include "net/handshake.hpp"
 
 namespace tutti::membership {
 namespace {
 
-/// Begins each value. The number changes with the format of entries, decisions or keys.
-constexpr std::string_view protocol = "tutti 3, ";
+/// The version changes with the format of entries, decisions or keys, and not with the network protocol.
+/// Every version must begin its values with "tutti VERSION, " and sign them alike, so that others recognize
+/// them.
+constexpr base::StoredFormat store_format{"elastic store", 3};
+constexpr std::string_view header_start = "tutti ";
 constexpr std::size_t prefix_size = 16;
 constexpr int max_invalid_values = 256;
 
 /// The header includes two bytes of a fingerprint of the secret. They distinguish a process with the wrong
 /// secret, which gets an error, from a forged value, which is ignored.
 std::string header_for(const std::optional<net::PreSharedKey>& secret) {
-  if (!secret) return fmt::format("{}TUTTI_SECRET_FILE not set\n", protocol);
-  return fmt::format("{}TUTTI_SECRET_FILE with the fingerprint {:.4}\n", protocol,
-                     secret->sign("fingerprint"));
+  return fmt::format(
+      "{}{}, TUTTI_SECRET_FILE {}\n", header_start, store_format.version,
+      secret ? fmt::format("with the fingerprint {:.4}", secret->sign("fingerprint")) : "not set");
+}
+
+/// Returns the version of the format that a value names, or 0 if it names none.
+std::uint64_t version_in(std::string_view value) {
+  if (!value.starts_with(header_start)) return 0;
+  value.remove_prefix(header_start.size());
+  std::uint64_t number = 0;
+  return base::read_number(value.substr(0, value.find(',')), number) ? number : 0;
 }
 
 std::string checksum_of(std::string_view text) {
@@ -73,22 +86,29 @@ Ledger::Ledger(std::shared_ptr<Store> store, std::optional<net::PreSharedKey> se
 
 // ---- Signatures
 
-std::string Ledger::signed_text(const std::string& key, std::string_view content) const {
-  return fmt::format("{}{}\n{}\n{}", header_, store_->name(), key, content);
+std::string Ledger::signed_text(std::string_view header, const std::string& key,
+                                std::string_view content) const {
+  return fmt::format("{}{}\n{}\n{}", header, store_->name(), key, content);
 }
 
 std::string Ledger::sign(const std::string& key, const std::string& content) const {
-  const std::string text = signed_text(key, content);
+  const std::string text = signed_text(header_, key, content);
   return fmt::format("{}{}\n{}", header_, secret_ ? secret_->sign(text) : checksum_of(text), content);
 }
 
 std::optional<std::string> Ledger::verify(const std::string& key, const std::string& stored) const {
-  const std::size_t end = stored.starts_with(header_) ? stored.find('\n', header_.size()) : std::string::npos;
-  if (end != std::string::npos) {
-    const std::string signature = stored.substr(header_.size(), end - header_.size());
+  const std::string header = stored.substr(0, stored.find('\n') + 1);
+  const std::size_t end = stored.find('\n', header.size());
+  const std::uint64_t stored_version = version_in(header);
+  if (end != std::string::npos && (header == header_ || stored_version > store_format.version)) {
+    const std::string signature = stored.substr(header.size(), end - header.size());
     std::string content = stored.substr(end + 1);
-    const std::string text = signed_text(key, content);
-    if (secret_ ? secret_->verify(text, signature) : signature == checksum_of(text)) return content;
+    const std::string text = signed_text(header, key, content);
+    if (secret_ ? secret_->verify(text, signature) : signature == checksum_of(text)) {
+      // A later release has continued the run. Ignoring its values would start a second run next to it.
+      base::require_known_version(store_format, stored_version, "the store");
+      return content;
+    }
   }
   log_.once(base::Level::warning,
             "the store has a value for '{}' that no process of this run has signed; such values are ignored",
@@ -115,21 +135,24 @@ Ledger::Values Ledger::find_all(const std::vector<std::string>& keys) {
   return values;
 }
 
-/// Throws if the store is in use with another secret or protocol. Without this check, a process with the
-/// wrong secret would ignore all values, and start a second run next to the first.
+/// Throws if the store is in use with another secret or format. Without this check, a process with the wrong
+/// secret would ignore all values, and start a second run next to the first.
 void Ledger::require_same_header() {
   const std::string stored = store_->find(root_key(0)).value_or("");
-  if (!stored.starts_with("tutti ") || stored.starts_with(header_)) return;
-  const auto describe = [](std::string_view value) {
+  const std::uint64_t stored_version = version_in(stored);
+  if (stored_version == 0 || stored.starts_with(header_)) return;
+  base::require_known_version(store_format, stored_version, "the store");
+  base::require(stored_version == store_format.version,
+                "the store is older than tutti 0.4; keep the checkpoints, and give the run a new store");
+  const auto secret_in = [](std::string_view value) {
     std::string line(value.substr(0, std::min<std::size_t>(value.find('\n'), 80)));
     std::erase_if(line, [](char letter) { return letter < ' ' || letter > '~'; });
-    return line.starts_with(protocol) ? line.substr(protocol.size()) : fmt::format("the protocol '{}'", line);
+    return line.substr(std::min(line.find(',') + 2, line.size()));
   };
   base::fail<InvalidArgument>(
       "this process has {}, but the run has {}; use the same secret and version of tutti everywhere, or give "
       "each run its own store",
-      stored.starts_with(protocol) ? describe(header_) : fmt::format("the protocol '{:.7}'", protocol),
-      describe(stored));
+      secret_in(header_), secret_in(stored));
 }
 
 // ---- Roots

@@ -34,7 +34,8 @@ struct Position {
 };
 
 /// Keeps the decisions of a run in a store that strangers may write to, and that may lose its data.
-/// Thread-safe. Functions throw SystemError while the store is unreachable.
+/// Thread-safe. Functions throw SystemError while the store is unreachable, and base::NewerFormat if a later
+/// release has written to it in a newer format.
 ///
 /// **Signatures.** Each value begins with an HMAC of its key and content, or with a checksum if the run has
 /// no secret. A key K with an invalid value counts as unset, and K~1, K~2, … take its place in turn. So a
@@ -70,7 +71,7 @@ class Ledger {
 
   /// Returns the newest decision, as a process that starts now would find it. With `is_rank`, the function
   /// first restores `known` if the store has lost it. Throws InvalidArgument if `known` is empty and the
-  /// store is in use with another secret or protocol.
+  /// store is in use with another secret.
   Position locate(const Position& known, bool is_rank);
   /// Like locate() without a known position, but it writes nothing. Empty if no run has used the store.
   std::optional<Position> read_newest();
@@ -90,7 +91,7 @@ class Ledger {
   };
 
   static Root decode_root(std::size_t number, const std::string& encoded);
-  std::string signed_text(const std::string& key, std::string_view content) const;
+  std::string signed_text(std::string_view header, const std::string& key, std::string_view content) const;
   std::string sign(const std::string& key, const std::string& content) const;
   /// Returns the content of a stored value, or nothing if its signature is wrong.
   std::optional<std::string> verify(const std::string& key, const std::string& stored) const;

@@ -51,11 +51,11 @@
 #include "base/wait.hpp"
 #include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
+#include "membership/identity.hpp"
 #include "net/handshake.hpp"
 #include "session/mpi_progress.hpp"
 #include "session/world.hpp"
 #include "transport/tcp/tcp_connections.hpp"
-#include "tutti/version.hpp"
 
 namespace tutti::membership {
 namespace {
@@ -79,18 +79,6 @@ base::NetworkOptions network_options(const MembershipOptions& options) {
   else if (base::environment("TUTTI_HOST_TIMEOUT").value_or("").empty())
     network.host_timeout = default_host_timeout;
   return network;
-}
-
-base::Settings handshake_settings(const base::NetworkOptions& network) {
-  return {{"the protocol version", std::string(net::protocol_name)},
-          {"TUTTI_ENCRYPT", base::on_or_off(network.encrypts)}};
-}
-
-/// Adds the version and the library options to the program's identity. A process that differs in these could
-/// never connect, and every generation that included it would fail.
-std::string complete_identity(const std::string& identity, const base::NetworkOptions& network) {
-  return base::lines_of(handshake_settings(network)) + base::lines_of({{"tutti version", version}}) +
-         base::lines_of(common_options()) + identity;
 }
 
 const MembershipOptions& checked(const std::shared_ptr<Store>& store, const MembershipOptions& options) {
@@ -132,14 +120,6 @@ Seconds collective_timeout(const MembershipOptions& options) {
   const Seconds given =
       options.timeout > 0 ? Seconds(options.timeout) : base::CoreOptions::from_environment().timeout;
   return given > Seconds(0) ? given : default_timeout;
-}
-
-std::string difference_in_handshake(std::string_view identity_of_run, const base::NetworkOptions& network) {
-  const base::Settings own = handshake_settings(network);
-  std::size_t end = 0;
-  for (std::size_t line = 0; line < own.size(); ++line) end = identity_of_run.find('\n', end) + 1;
-  return base::describe_difference({"this process", base::lines_of(own)},
-                                   {"the run", identity_of_run.substr(0, end)});
 }
 
 bool is_failure_of_peer(const std::exception& error, Rank own_rank) {
@@ -359,9 +339,10 @@ void Member::catch_up() {
   }
   adopt(std::move(found));
   // If the store already says "ended" when this process starts, that is about an earlier run. It ends this
-  // process only if that run was complete and had the same identity. An end that appears later counts only if
+  // process only if that run was complete and had the same settings. An end that appears later counts only if
   // it descends from the decision that this process knows.
-  const bool is_other_run = decision().kind == Decision::Kind::stopped || decision().identity != identity_;
+  const bool is_other_run =
+      decision().kind == Decision::Kind::stopped || !repeats_run(decision().identity, identity_);
   if (is_first_read ? is_other_run : !is_sequel) has_ended_ = status_.is_complete = false;
 }
 
@@ -456,7 +437,9 @@ std::string Member::answer(RollCall& call) {
     endpoint_.open_for(first);
     own.is_open = endpoint_.entry().is_open;
     const Liveness liveness = await_probe(first);
-    if (liveness == Liveness::alive && !is_rank())
+    const bool rejects_this_process = endpoint_.finding(first.name).has_other_handshake &&
+                                      !difference_in_handshake(first.identity, network_).empty();
+    if ((liveness == Liveness::alive || rejects_this_process) && !is_rank())
       require_same_run(first.identity, first.step > 0 ? first.run_id : 0);
     own.reaches_first = liveness != Liveness::unreachable;
     // Each rank has its own key. Otherwise all ranks would compete for number 1, then for number 2, and so

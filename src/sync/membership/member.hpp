@@ -35,11 +35,6 @@ bool is_failure_of_peer(const std::exception& error, Rank own_rank);
 /// Returns the timeout of an elastic run: from the options, or else from TUTTI_TIMEOUT, or else the default.
 Seconds collective_timeout(const MembershipOptions& options);
 
-/// Describes how this process differs from a run in the settings of the connection handshake. With such a
-/// difference, probes fail, and the ranks of the run would look dead. Returns an empty string if the settings
-/// match.
-std::string difference_in_handshake(std::string_view identity_of_run, const base::NetworkOptions& network);
-
 /// Implements Membership. Functions that Membership also has are documented there, and the other functions
 /// serve the Synchronizer and the trainer. member.cpp explains the protocol.
 class Member : private base::NonCopyable {

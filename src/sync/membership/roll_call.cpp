@@ -9,6 +9,7 @@
 #include "base/error.hpp"
 #include "base/json.hpp"
 #include "base/settings.hpp"
+#include "membership/identity.hpp"
 #include "net/handshake.hpp"
 
 namespace tutti::membership {
@@ -89,7 +90,7 @@ std::vector<Entry> without_broken_links(std::vector<Entry> processes, const Deci
 /// to 0 for a process whose state must not become the model of the run.
 void choose_run(Decision& decision, std::vector<Entry>& processes, const Decision& previous, bool is_live) {
   const bool may_continue =
-      previous.identity == decision.identity && previous.kind != Decision::Kind::complete;
+      previous.kind != Decision::Kind::complete && continues_run(previous.identity, decision.identity);
   const std::uint64_t last_run = may_continue ? previous.run_id : 0;
   const Entry newest = std::ranges::max(processes, {}, [&](const Entry& entry) {
     return std::pair(entry.step > 0 && last_run != 0 && entry.run_id == last_run, entry.step);

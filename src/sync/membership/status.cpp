@@ -7,8 +7,8 @@
 #include "base/error.hpp"
 #include "base/host.hpp"
 #include "base/transfer_report.hpp"
+#include "membership/identity.hpp"
 #include "membership/ledger.hpp"
-#include "membership/member.hpp"
 #include "membership/watcher.hpp"
 
 namespace tutti::membership {
@@ -68,6 +68,7 @@ class Inquiry : private base::NonCopyable {
       if (dial.failures() == 0) return false;
       member_.problem = dial.problem();
       was_refused_ = was_refused_ || dial.failure() != net::Dial::Failure::silent;
+      member_.has_other_handshake = member_.has_other_handshake || has_met_other_handshake(dial);
       return true;
     });
     if (stream_) return receive(poller);
@@ -108,6 +109,20 @@ void ask_all(std::vector<MemberStatus>& members, const net::Credentials& credent
     std::erase_if(open, [&](Inquiry& inquiry) { return inquiry.advance(poller); });
     if (open.empty() || poller.now() >= deadline) return;
     poller.wake_at(deadline);
+  }
+}
+
+/// Throws if the processes of the run are alive, but reject the handshake of this one, so that they would
+/// look dead. Once they are gone, their protocol no longer matters.
+void require_no_rejection(const RunStatus& run, const base::NetworkOptions& network) {
+  if (std::ranges::any_of(run.members, [](const MemberStatus& each) { return each.activity.has_value(); }))
+    return;
+  for (const MemberStatus& member : run.members) {
+    if (!member.has_other_handshake) continue;
+    const std::string& own_identity = member.entry.identity;  // only the entries of a roll call have one
+    const std::string difference =
+        difference_in_handshake(own_identity.empty() ? run.decision.identity : own_identity, network);
+    base::require(difference.empty(), "{}; ask with the tutti and the variables of the members", difference);
   }
 }
 
@@ -183,12 +198,8 @@ std::optional<RunStatus> read_status(std::shared_ptr<Store> store, const base::N
     const std::optional<Position> position = ledger.read_newest();
     if (!position) return std::nullopt;
     RunStatus run{position->generation, position->decision, processes_in(ledger, *position)};
-    if (!run.decision.ranks.empty()) {
-      const std::string difference = difference_in_handshake(run.decision.identity, network);
-      base::require(difference.empty(), "{}; ask with the tutti and the variables of the members",
-                    difference);
-    }
     ask_all(run.members, credentials, patience);
+    require_no_rejection(run, network);
     // Members that have ended the run meanwhile must not be reported as dead.
     if (attempt < max_attempts && ledger.look(*position, {}).next) continue;
     std::erase_if(run.members, [](const MemberStatus& each) {

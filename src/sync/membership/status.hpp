@@ -24,6 +24,7 @@ struct MemberStatus {
   std::optional<std::string> departure = {};  ///< the reason, if the process has left the run
   std::optional<Activity> activity = {};      ///< set if the process has answered
   std::string problem = {};                   ///< why a connection has failed
+  bool has_other_handshake = false;           ///< see Finding
 
   std::string state = {};  ///< one word, from diagnose(); docs/reference/elastic.md lists them
 };
@@ -47,8 +48,8 @@ struct RunStatus {
 };
 
 /// Reads the store, asks all processes at once, and calls diagnose(). A process has `patience` to answer.
-/// Returns nothing if no run has ever used the store. Throws InvalidArgument if the run has another secret or
-/// version, and SystemError if the store is unreachable.
+/// Returns nothing if no run has ever used the store. Throws InvalidArgument if the run has another secret,
+/// or live processes with another protocol, and SystemError if the store is unreachable.
 std::optional<RunStatus> read_status(std::shared_ptr<Store> store, const base::NetworkOptions& network,
                                      Seconds patience);
 
