@@ -16,6 +16,7 @@
 #include "base/error.hpp"
 #include "base/file.hpp"
 #include "base/options.hpp"
+#include "base/stored_format.hpp"
 #include "bench/tune.hpp"
 #include "collectives/communicator/state.hpp"
 #include "tools/command_line.hpp"
@@ -44,20 +45,26 @@ std::string target_of(const TuneArguments& options, const base::CoreOptions& cor
   return collectives::profile_path(core.cache_folder, machine);
 }
 
-/// Adds the rules of the existing file that are for the same machine, but for other calls or layouts.
-void keep_others(collectives::TuningProfile& profile, const std::string& path) {
+/// Returns the profile in a file, or nothing if there is no such file. Throws InvalidArgument.
+std::optional<collectives::TuningProfile> existing_profile(const std::string& path) {
   std::ifstream file(path);
-  if (!file) return;
+  if (!file) return std::nullopt;
   std::ostringstream text;
   text << file.rdbuf();
+  return collectives::TuningProfile::parse(text.str(), path);
+}
+
+/// Adds the rules of the existing file that are for the same machine, but for other calls or layouts.
+void keep_others(collectives::TuningProfile& profile, const std::string& path) {
   std::optional<collectives::TuningProfile> old;
   try {
-    old = collectives::TuningProfile::parse(text.str(), path);
+    old = existing_profile(path);
+  } catch (const base::NewerFormat&) {
+    throw;
   } catch (const InvalidArgument& error) {
     fmt::print(stderr, "tutti tune: {}; the file will be replaced\n", error.what());
-    return;
   }
-  if (old->machine != profile.machine) return;
+  if (!old || old->machine != profile.machine) return;
   const std::vector<collectives::TuningRule> fresh = profile.rules;
   for (const collectives::TuningRule& rule : old->rules) {
     const bool replaced = std::ranges::any_of(fresh, [&](const collectives::TuningRule& measured) {
@@ -100,9 +107,14 @@ std::string save(collectives::TuningProfile profile, const std::string& path) {
 std::string write_error(const std::string& path) {
   try {
     base::require_writable(path);
+    existing_profile(path);
     return {};
   } catch (const SystemError& error) {
     return error.what();
+  } catch (const base::NewerFormat& error) {
+    return error.what();
+  } catch (const InvalidArgument&) {
+    return {};  // an invalid file is replaced
   }
 }
 

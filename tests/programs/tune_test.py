@@ -118,6 +118,15 @@ def test_profiles_that_are_foreign_old_or_invalid():
     assert "terminate called" not in output
 
 
+def test_a_profile_of_a_newer_format_is_neither_used_nor_replaced():
+    profile = Path("profile.json")
+    profile.write_text(text := '{"tutti_profile": 3, "release": "9.0.0"}')
+    message = r"'profile.json' was written by a newer release of tutti \(9.0.0\)"
+    for command in ("info", SHORT_TUNE):
+        assert "not a valid" not in expect(command, message, status=ANY_FAILURE, TUTTI_TUNING_FILE=profile)
+    assert profile.read_text() == text
+
+
 def test_an_unwritable_path_is_refused_before_the_measurement():
     assert "allreduce" not in expect("tune --output /proc/no/profile.json", UNWRITABLE, status=ANY_FAILURE)
     assert "allreduce" not in expect("tune", UNWRITABLE, status=ANY_FAILURE, XDG_CACHE_HOME="/proc/no")

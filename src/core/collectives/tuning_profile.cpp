@@ -10,6 +10,8 @@
 #include "base/host.hpp"
 #include "base/json.hpp"
 #include "base/settings.hpp"
+#include "base/stored_format.hpp"
+#include "tutti/version.hpp"
 
 namespace tutti::collectives {
 
@@ -127,7 +129,9 @@ TuningProfile TuningProfile::parse(std::string_view text, const std::string& pat
       .machine = {}, .path = path, .hash = base::hash_string(text), .rules = {}, .warnings = {}};
   try {
     const auto json = Json::parse(text);
-    const int schema = json.at("tutti_profile").get<int>();
+    const auto schema = json.at("tutti_profile").get<std::uint64_t>();
+    base::require_known_version({"tuning profile", profile_schema}, schema, fmt::format("'{}'", path),
+                                json.value("release", ""));
     base::require(schema == profile_schema,
                   "its format has version {}, but this program reads version {}; run `tutti tune` again",
                   schema, profile_schema);
@@ -146,6 +150,8 @@ TuningProfile TuningProfile::parse(std::string_view text, const std::string& pat
             fmt::format("tuning profile '{}': ignored rule {}: {}", path, number, error.what()));
       }
     }
+  } catch (const base::NewerFormat&) {
+    throw;
   } catch (const std::exception& error) {
     base::fail<InvalidArgument>("'{}' is not a valid tuning profile: {}", path, error.what());
   }
@@ -155,6 +161,7 @@ TuningProfile TuningProfile::parse(std::string_view text, const std::string& pat
 std::string TuningProfile::to_json() const {
   Json json;
   json["tutti_profile"] = profile_schema;
+  json["release"] = version;
   json["machine"] = machine;
   if (local) json["links"]["local"] = json_of(*local);
   if (remote) json["links"]["remote"] = json_of(*remote);

@@ -6,9 +6,12 @@
 #include <string_view>
 
 #include "base/error.hpp"
+#include "base/stored_format.hpp"
 
 namespace tutti::registry {
 namespace {
+
+constexpr base::StoredFormat registry_format{"registry", 1};
 
 std::string prefix_of_item(std::string_view list, std::size_t index) {
   return fmt::format("{}/{}/", list, index);
@@ -38,6 +41,7 @@ PushResult result_in(const State& item) {
 
 State to_state(const Ledger& ledger) {
   State state;
+  base::stamp(state, registry_format);
   state.set_integer("version", ledger.version);
   if (const Parameters& model = ledger.parameters)
     state.set("parameters", State::Array{DType::f32, {model->size()}, {model, model->data()}});
@@ -61,6 +65,7 @@ State to_state(const Ledger& ledger) {
 }
 
 Ledger ledger_from(const State& state) {
+  base::version_of(state, registry_format);  // refuses other kinds and newer versions
   base::require(state.contains("version"), "{} is not the state of a registry: it has no entry 'version'",
                 state.origin());
   Ledger ledger;

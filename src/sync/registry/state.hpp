@@ -50,12 +50,14 @@ struct Ledger {
   std::map<std::string, LastPush> last_pushes;  ///< by client id
 };
 
-/// Returns a ledger as a State, which shares its parameters. The entries are "version", "parameters",
-/// "weighted_sum", and those of the lists "identity/N/", "buffered/N/" and "last_push/N/". Strings that
-/// clients choose, such as their IDs, are stored as values and never become entry names.
+/// Returns a ledger as a State, which shares its parameters. The entries are the stamp of the format,
+/// "version" for that of the model, "parameters", "weighted_sum", and those of the lists "identity/N/",
+/// "buffered/N/" and "last_push/N/". Strings that clients choose, such as their IDs, are stored as values and
+/// never become entry names.
 State to_state(const Ledger& ledger);
 
-/// The inverse of to_state(). Throws InvalidArgument if `state` was not saved by a registry.
+/// The inverse of to_state(). Throws InvalidArgument if `state` was not saved by a registry, and
+/// base::NewerFormat if a later release has saved it in a newer format.
 Ledger ledger_from(const State& state);
 
 }  // namespace tutti::registry

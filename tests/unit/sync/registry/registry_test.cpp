@@ -8,6 +8,7 @@
 
 #include "base/bits.hpp"
 #include "base/random.hpp"
+#include "base/stored_format.hpp"
 #include "registry/state.hpp"
 #include "support/catch.hpp"
 #include "support/difference.hpp"
@@ -188,7 +189,8 @@ TEST_CASE("a state that lacks an entry, or has one of another size, is refused")
   Registry registry({.buffer = 2});
   registry.initialize(ann, digits_identity, values(0));
   registry.push(ann, values(1), 0, 1, 1);
-  const State whole = State::decode(registry.state().encode(), "'file'");
+  State whole = State::decode(registry.state().encode(), "'file'");
+  whole.erase("format/");
   for (const auto& [name, value] : whole.entries()) {
     State state = whole;
     state.erase(name);
@@ -198,4 +200,17 @@ TEST_CASE("a state that lacks an entry, or has one of another size, is refused")
   State state = whole;
   state.set_array("weighted_sum", std::vector<float>(1));
   CHECK_THROWS_WITH(Registry({}, {}, {}, state), ContainsSubstring("'weighted_sum' of 'file' has 1 values"));
+}
+
+TEST_CASE("a state without a stamp opens, and one of another kind or a newer version is refused") {
+  Registry registry({});
+  registry.initialize(ann, digits_identity, values(0));
+  State state = registry.state();
+  CHECK(state.text("format/kind") == "registry");
+  state.set_integer("format/version", 2);
+  CHECK_THROWS_AS(Registry({}, {}, {}, state), base::NewerFormat);
+  state.set("format/kind", "reducer state");
+  CHECK_THROWS_WITH(Registry({}, {}, {}, state), ContainsSubstring("expected 'registry'"));
+  state.erase("format/");
+  CHECK(*Registry({}, {}, {}, state).pull(ann).parameters == values(0));
 }
