@@ -7,6 +7,7 @@
 
 #include "base/error.hpp"
 #include "base/json.hpp"
+#include "base/stored_format.hpp"
 
 namespace tutti::bench {
 namespace {
@@ -320,6 +321,7 @@ std::string footer(Format format, const Options& options, const std::vector<Row>
       json["worst_mpi_ratio"] = worst_ratio(rows);
     }
     json["noisy_rows"] = noisy_rows;
+    base::stamp(json, {"benchmark", 1});
     return json.dump(2) + "\n";
   }
   double busbw = 0;

@@ -453,7 +453,7 @@ def test_a_foreign_file_is_refused_with_its_line(name, text):
 
 @pytest.mark.parametrize(
     "column, value",
-    dict(kind="bench-weak", variant="fast", ranks=0, hosts="", size="4K", time_us=0, work="nan").items(),
+    dict(kind="bench-weak", variant="", ranks=0, hosts="", size="4K", time_us=0, work="nan").items(),
 )
 def test_a_wrong_value_is_refused_with_its_line_and_column(column, value):
     row = dict(kind="train-weak", variant="dense", ranks=1, hosts="h1=0", size=1, time_us=1, work=1)

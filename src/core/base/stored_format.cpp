@@ -5,6 +5,7 @@
 #include <string>
 
 #include "base/error.hpp"
+#include "base/json.hpp"
 #include "tutti/version.hpp"
 
 namespace tutti::base {
@@ -34,6 +35,17 @@ std::uint64_t version_of(const State& state, const StoredFormat& format) {
           entries.text("kind"), format.kind);
   require_known_version(format, entries.integer("version"), state.origin(), entries.text("release"));
   return entries.integer("version");
+}
+
+void stamp(Json& object, const StoredFormat& format) {
+  object.update({{"kind", format.kind}, {"format", format.version}, {"release", tutti::version}});
+}
+
+std::string stamp_as_json_members(const StoredFormat& format) {
+  Json object = Json::object();
+  stamp(object, format);
+  const std::string text = object.dump();
+  return text.substr(1, text.size() - 2);
 }
 
 }  // namespace tutti::base

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <string>
 #include <string_view>
 
 #include "tutti/error.hpp"
@@ -10,6 +11,8 @@
 /// kind and its version, and has one function that upgrades older versions right after loading. No other code
 /// knows about older versions. docs/reference/formats.md lists the formats.
 namespace tutti::base {
+
+class Json;
 
 /// A kind of stored data, and the version of it that this release writes.
 struct StoredFormat {
@@ -38,5 +41,11 @@ void stamp(State& state, const StoredFormat& format);
 /// Returns the version of a state, which is 1 if it has no stamp. Throws NewerFormat, or InvalidArgument if
 /// the state is of another kind.
 std::uint64_t version_of(const State& state, const StoredFormat& format);
+
+/// A JSON object names its format in the keys "kind", "format" for the version, and "release". Adds them.
+void stamp(Json& object, const StoredFormat& format);
+
+/// Returns these keys and their values as text without braces, for a writer that formats its JSON itself.
+std::string stamp_as_json_members(const StoredFormat& format);
 
 }  // namespace tutti::base

@@ -11,10 +11,14 @@
 #include <system_error>
 
 #include "base/error.hpp"
+#include "base/stored_format.hpp"
 #include "base/wait.hpp"
 
 namespace tutti::tracing {
 namespace {
+
+/// tools/report reads this format. The version changes only if an older reader would misread the file.
+constexpr base::StoredFormat trace_format{"trace", 1};
 
 /// Each append overwrites it, and writes it again.
 constexpr std::string_view end_of_array = "\n]\n";
@@ -88,7 +92,8 @@ void TraceFile::begin() {
     std::from_chars(header.data() + start_of_header.size(), header.data() + header.size(), found);
   if (found > 0 && is_open_elsewhere) start_ = found;
   if (found == start_) return;
-  const std::string empty = fmt::format("{}{}}}}}{}", start_of_header, start_, end_of_array);
+  const std::string empty = fmt::format("{}{},{}}}}}{}", start_of_header, start_,
+                                        base::stamp_as_json_members(trace_format), end_of_array);
   const int error = ftruncate(descriptor_, 0) != 0 ? errno : write_at(0, empty);
   if (error != 0) throw_write_error(error);
 }

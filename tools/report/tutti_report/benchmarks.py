@@ -22,7 +22,17 @@ from .content import (
     rounded,
     size,
 )
-from .files import InputError, Record, csv_rows, grouped, number, open_text, optional_number, reading
+from .files import (
+    InputError,
+    Record,
+    csv_rows,
+    grouped,
+    number,
+    open_text,
+    optional_number,
+    reading,
+    require_known_format,
+)
 
 
 @dataclass
@@ -97,6 +107,7 @@ def read(path: Path, name: str) -> list[Benchmark]:
     with open_text(path) as file:
         text = file.read()
     if text.lstrip().startswith("{"):
+        require_known_format(text, path)
         with reading(path):
             result = json.loads(text)
             collective = result["collective"]

@@ -15,9 +15,36 @@ Record = Mapping[str, Any]  # a JSON object, or a row of a CSV file
 Item = TypeVar("Item")
 Key = TypeVar("Key")
 
+# The newest version of each format. New keys, columns and variants need no new version.
+FORMAT_VERSIONS = {"benchmark": 1, "links": 1, "metrics": 1, "scaling results": 1, "steps": 1, "trace": 1}
+
 
 class InputError(Failure):
     """An input cannot be used. The text is for the user."""
+
+
+def format_comment(kind: str) -> str:
+    """Returns the line with which a CSV file names its format."""
+    return f"# format: {kind} {FORMAT_VERSIONS[kind]}"
+
+
+def require_known_format(text: str, path: Path) -> None:
+    """Raises InputError if a part of a file names a newer format than this release reads.
+
+    JSON names its format in the keys "kind" and "format", and a CSV file in a format_comment(). A file that
+    names none has version 1.
+    """
+    if "format" not in text:
+        return
+    comment = re.search(r"^# format: (.+) (\d+)\s*$", text, re.MULTILINE)
+    keys = dict(re.findall(r'"(kind|format|release)":\s*"?([\w .+-]+)', text))
+    kind, version = comment.groups() if comment else (keys.get("kind", ""), keys.get("format", ""))
+    if kind in FORMAT_VERSIONS and version.isdecimal() and int(version) > FORMAT_VERSIONS[kind]:
+        release = f" ({keys['release']})" if "release" in keys else ""
+        raise InputError(
+            f"'{path}' was written by a newer release of tutti{release}: it has version {version} of the "
+            f"format '{kind}', and this release reads versions up to {FORMAT_VERSIONS[kind]}; upgrade tutti"
+        )
 
 
 def open_text(path: Path) -> TextIO:
@@ -75,6 +102,7 @@ def json_lines(path: Path) -> Iterator[tuple[int, Record]]:
                 continue
             if problem:
                 raise problem
+            require_known_format(text, path)
             try:
                 yield line_number, json_value(text)
             except json.JSONDecodeError as error:
@@ -98,11 +126,13 @@ def csv_rows(
     last line is truncated, or if there is no row and not `may_be_empty`.
     """
     with open_text(path) as file:
-        lines = [
-            (line_number, line)
-            for line_number, line in enumerate(file, 1)
-            if line.strip() and not line.startswith("#")
-        ]
+        all_lines = file.readlines()
+    require_known_format("".join(line for line in all_lines if line.startswith("#")), path)
+    lines = [
+        (line_number, line)
+        for line_number, line in enumerate(all_lines, 1)
+        if line.strip() and not line.startswith("#")
+    ]
     rows = []
     for line_number, line in lines:
         if line == lines[0][1]:

@@ -18,7 +18,7 @@ from . import (
 from .benchmarks import Benchmark
 from .comparisons import Comparison
 from .content import Report
-from .files import InputError, columns_of, open_text
+from .files import InputError, columns_of, open_text, require_known_format
 from .runs import Run
 from .scaling import results, section
 from .scaling.baseline import Baseline
@@ -69,6 +69,7 @@ def kind_of(
         return "run"
     with open_text(path) as file:
         text = file.read(1 << 16)
+    require_known_format(text, path)  # a newer format may lack what identifies it below
     start = text.strip()
     if not start and path.name == runs.METRICS:
         return "run"

@@ -7,14 +7,20 @@
 #include <algorithm>
 #include <cerrno>
 #include <filesystem>
+#include <utility>
 #include <vector>
 
 #include "base/error.hpp"
 #include "base/json.hpp"
+#include "base/stored_format.hpp"
 #include "transport/descriptor.hpp"
 
 namespace tutti::train {
 namespace {
+
+// tools/report reads these formats. A version changes only if an older reader would misread the file.
+constexpr base::StoredFormat metrics_format{"metrics", 1};
+constexpr base::StoredFormat steps_format{"steps", 1};
 
 /// Buffered lines are flushed before the end of the epoch once they exceed this size.
 constexpr std::size_t max_pending_bytes = 1 << 20;
@@ -105,6 +111,7 @@ std::string json_of(const EpochMetrics& metrics, bool classification) {
   json["sent_bytes"] = metrics.sent_bytes;
   add_exchanges(json, metrics.exchanges);
   if (!metrics.advice.empty()) json["advice"] = metrics.advice;
+  base::stamp(json, metrics_format);
   return json.dump();
 }
 
@@ -122,6 +129,7 @@ std::string json_of(const Summary& summary) {
   json["replica_hash"] = fmt::format("{:016x}", summary.replica_hash);
   json["stopped"] = summary.stopped;
   json["checkpoint"] = summary.checkpoint;
+  base::stamp(json, metrics_format);
   return json.dump();
 }
 
@@ -151,12 +159,15 @@ void RunLog::step(const StepResult& result, double seconds) {
   std::string drift;
   if (result.drift.staleness) drift += fmt::format(R"(,"staleness":{:.4g})", *result.drift.staleness);
   if (result.drift.distance) drift += fmt::format(R"(,"replica_distance":{:.4g})", *result.drift.distance);
+  // The log can have millions of lines, so only the first one of each start names the format.
+  const std::string stamp =
+      std::exchange(has_logged_step_, true) ? "" : "," + base::stamp_as_json_members(steps_format);
   add(steps_,
       fmt::format(
           R"({{"step":{},"loss":{:.9g},"step_ms":{:.4f},"compute_ms":{:.4f},"exposed_communication_ms":{:.4f},)"
-          R"("gradient_bytes":{},"sent_bytes":{}{}}})",
+          R"("gradient_bytes":{},"sent_bytes":{}{}{}}})",
           result.step, result.loss, 1e3 * seconds, 1e3 * result.computed, 1e3 * result.exposed,
-          result.gradient_bytes, result.sent_bytes, drift));
+          result.gradient_bytes, result.sent_bytes, drift, stamp));
 }
 
 std::string RunLog::flush() {

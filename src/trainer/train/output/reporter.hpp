@@ -156,6 +156,7 @@ class RunLog {
   File metrics_;
   File journal_;
   File steps_;
+  bool has_logged_step_ = false;
 };
 
 }  // namespace tutti::train

@@ -38,11 +38,11 @@ TEST_CASE("lines are written to their files, and a resumed run appends to them")
 
     CHECK(read(folder.path("run/metrics.jsonl")) == (goes_on ? "m\nm\n" : "m\n"));
     CHECK(read(folder.path("run/journal.jsonl")) == (goes_on ? "j\nj\n" : "j\n"));
-    CHECK_THAT(
-        read(folder.path("run/steps.jsonl")),
-        ContainsSubstring(R"({"step":3,"loss":2.5,"step_ms":500.0000,"compute_ms":250.0000,)"
-                          R"("exposed_communication_ms":125.0000,"gradient_bytes":8,"sent_bytes":4})") &&
-            ContainsSubstring(R"("sent_bytes":0,"staleness":1.5,"replica_distance":0.25})"));
+    CHECK_THAT(read(folder.path("run/steps.jsonl")),
+               ContainsSubstring(R"({"step":3,"loss":2.5,"step_ms":500.0000,"compute_ms":250.0000,)"
+                                 R"("exposed_communication_ms":125.0000,"gradient_bytes":8,"sent_bytes":4,)"
+                                 R"("kind":"steps","format":1,)") &&
+                   ContainsSubstring(R"("sent_bytes":0,"staleness":1.5,"replica_distance":0.25})"));
   }
   RunLog other;
   other.open(folder.path("run"), false, false);

@@ -15,7 +15,7 @@ from typing import TextIO
 
 from .. import links
 from ..command_line import Failure
-from ..files import Record, csv_rows
+from ..files import Record, csv_rows, format_comment
 from .plan import Job
 from .results import COLUMNS, GAPS, Loss, comments_in, companions_of, row_of
 
@@ -27,6 +27,7 @@ def one_line(value: object) -> str:
 def text_of(comments: Mapping[str, str], rows: Iterable[Record]) -> str:
     text = io.StringIO()
     text.writelines(f"# {name}: {value}".rstrip() + "\n" for name, value in comments.items())
+    text.write(format_comment("scaling results") + "\n")
     writer = csv.writer(text, lineterminator="\n")
     writer.writerows([COLUMNS, *([one_line(row.get(name, "")) for name in COLUMNS] for row in rows)])
     return text.getvalue()
@@ -143,6 +144,7 @@ class ResultFile:
         comments = [
             f"# ranks: {job.ranks}",
             *([f"# expected: {self.expected_rate}"] if self.expected_rate else []),
+            format_comment("links"),
         ]
         self.write(self.links_path, "\n".join([*comments, *lines, ""]))
         vars(self).pop("network", None)

@@ -22,6 +22,7 @@ BENCH = "bench"
 WORKLOADS = ("train-weak", "train-strong", "command-weak", "command-strong")
 GAPS = ("lost", "failed", "skipped")
 SELECTED = "selected"  # the variant in which tutti chooses the algorithm
+# The variants that a run measures. A file of another release may have others.
 # The variant "auto" has the method and the codec that the method auto would choose for the measured links.
 TRAINING_VARIANTS = ("dense", "int8", "auto")  # from the simplest
 MODEL_SUFFIX = ".model.csv"
@@ -224,14 +225,13 @@ class ScalingRun:
 
     def workloads(self) -> list[Workload]:
         workloads: dict[tuple[str, float], Workload] = {}
-        for variant in (*TRAINING_VARIANTS, ""):
-            for result in self.results:
-                case = result.case
-                if case.kind in WORKLOADS and case.variant == variant:
-                    workload = workloads.setdefault(
-                        (case.kind, case.size), Workload(case.kind, case.size, {}, self.datatype)
-                    )
-                    workload.variants.setdefault(variant, {})[case.shape] = result
+        results = [result for result in self.results if result.case.kind in WORKLOADS]
+        for result in sorted(results, key=lambda result: place_of(result.case.variant)):
+            case = result.case
+            workload = workloads.setdefault(
+                (case.kind, case.size), Workload(case.kind, case.size, {}, self.datatype)
+            )
+            workload.variants.setdefault(case.variant, {})[case.shape] = result
         return list(workloads.values())
 
     def gaps_of(self, kind: str) -> list[Gap]:
@@ -257,6 +257,12 @@ class ScalingRun:
         others = 1 - 1 / case.shape.ranks
         factor = {"allreduce": 2 * others, "broadcast": 1, "reduce": 1}.get(self.collective, others)
         return factor * case.size / time
+
+
+def place_of(variant: str) -> tuple[int, str]:
+    """Orders the variants from the simplest, followed by those of other releases and by commands."""
+    order = TRAINING_VARIANTS.index(variant) if variant in TRAINING_VARIANTS else len(TRAINING_VARIANTS)
+    return order + (not variant), variant
 
 
 def collective_of(bench_options: str) -> str:
@@ -330,9 +336,10 @@ def row_of(record: Record) -> Row | Gap:
         return Gap(kind, variant.strip(), int(optional_number(record, "ranks") or 0), hosts, record["note"])
     if kind not in (BENCH, *WORKLOADS):
         raise ValueError(f"kind is {kind!r}; expected one of {', '.join((BENCH, *WORKLOADS, *GAPS))}")
-    variants = TRAINING_VARIANTS if kind.startswith("train") else ("",)
-    if kind != BENCH and variant not in variants:
-        raise ValueError(f"variant is {variant!r}; expected {' or '.join(map(repr, variants))}")
+    if kind.startswith("train") and not variant:
+        raise ValueError("variant is ''; expected a name such as 'dense'")
+    if kind.startswith("command") and variant:
+        raise ValueError(f"variant is {variant!r}; expected ''")
     if not hosts and not re.fullmatch("[1-9][0-9]*", record["note"]):
         raise ValueError("hosts is empty; expected names such as h1=0-3;h2=4-7, or their number as the note")
     shape = Shape(len(hosts) or int(record["note"]), math.ceil(positive(record, "ranks")))
@@ -353,9 +360,8 @@ def row_of(record: Record) -> Row | Gap:
 def comments_in(path: Path) -> dict[str, str]:
     """Returns the settings at the top of a file, such as "device": "cpu"."""
     with open_text(path) as file:
-        return {
-            key: text.strip() for key, text in re.findall(r"^# (\w[\w ]*):(.*)", file.read(), re.MULTILINE)
-        }
+        comments = re.findall(r"^# (\w[\w ]*):(.*)", file.read(), re.MULTILINE)
+    return {key: text.strip() for key, text in comments if key != "format"}
 
 
 def read_file(path: Path, name: str, network: Network | None = None) -> ScalingRun:

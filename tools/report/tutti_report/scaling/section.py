@@ -260,8 +260,10 @@ def collective_sections(run: ScalingRun, benchmarks: Sequence[Benchmark]) -> Ite
     yield Section("Algorithms side by side", [note], list(details), has_small_charts=len(details) > 4)
 
 
-def color_of(variant: str) -> int:
-    return TRAINING_VARIANTS.index(variant) if variant else 0
+def color_of(variant: str, workload: Workload) -> int:
+    """The variants of this release have the same colors in all plots."""
+    variants = dict.fromkeys([*TRAINING_VARIANTS, *workload.variants])
+    return list(variants).index(variant) if variant else 0
 
 
 def workload_table(workload: Workload) -> Table:
@@ -292,9 +294,9 @@ def workload_section(workload: Workload) -> Section:
     for variant, results in workload.variants.items():
         label = variant or "measured"
         values = {shape: workload.speedup(result) for shape, result in results.items()}
-        speedups.append(Curve(label, axis.points(values), color_of(variant)))
+        speedups.append(Curve(label, axis.points(values), color_of(variant, workload)))
         values = {shape: 100 * workload.efficiency(result) for shape, result in results.items()}
-        efficiencies.append(Curve(label, axis.points(values), color_of(variant)))
+        efficiencies.append(Curve(label, axis.points(values), color_of(variant, workload)))
         if variant and (options := results[max(results)].rows[0].note):
             notes.append(f"“{variant}” is `{options}`.")
     ideal = {shape: shape.ranks / base.ranks for shape in axis.shapes}
@@ -369,9 +371,9 @@ def workload_prediction(run: ScalingRun, predicted: Workload) -> Lines | str:
         measured = {shape: by_case[each.case] for shape, each in results.items() if each.case in by_case}
         pairs += [(each, results[shape].time) for shape, each in measured.items()]
         values = {shape: 100 * reference.efficiency(each) for shape, each in measured.items()}
-        curves.append(Curve(variant, axis.points(values), color_of(variant)))
+        curves.append(Curve(variant, axis.points(values), color_of(variant, predicted)))
         values = {shape: 100 * reference.efficiency(each) for shape, each in results.items()}
-        curves.append(Curve(f"{variant}, model", axis.points(values), color_of(variant), "model"))
+        curves.append(Curve(f"{variant}, model", axis.points(values), color_of(variant, predicted), "model"))
     if reason := misfit(run, axis, pairs):
         return f"{predicted.title.capitalize()} is not predicted: {reason}."
     caption = f"With {reference.description}. Dashed lines are a model, not a measurement."
