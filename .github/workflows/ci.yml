@@ -33,10 +33,13 @@ jobs:
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
+          fetch-depth: 0  # scripts/lint needs the history to tell which files are new
           persist-credentials: false
       - uses: actions/cache@v4
         with:
-          path: ${{ env.CCACHE_DIR }}
+          path: |
+            ${{ env.CCACHE_DIR }}
+            ~/.cache/tutti/clang-tidy
           key: ccache-${{ github.sha }}
           restore-keys: ccache-
       - run: .ci/run

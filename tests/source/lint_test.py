@@ -2,6 +2,7 @@
 tutti's settings."""
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -14,7 +15,9 @@ FILES = {
     "CMakeLists.txt": """cmake_minimum_required(VERSION 3.25)
         project(small CXX)
         set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
-        add_library(small one.cpp two.cpp)""",
+        add_library(small one.cpp two.cpp)
+        file(GLOB more more/*.cpp)
+        target_sources(small PRIVATE ${more})""",
     "low.hpp": "#include <cstddef>\n",
     "high.hpp": '#include "low.hpp"\n',
     "one.cpp": '#include "high.hpp"\nstd::size_t one = 1;\n',
@@ -53,6 +56,8 @@ def project(tmp_path, monkeypatch):
     os.mkdir("scripts")
     for name in (
         "scripts/lint",
+        "scripts/new_files.py",
+        "scripts/tidy_runs.py",
         ".clang-format",
         ".clang-tidy",
         ".gitignore",
@@ -118,3 +123,64 @@ def test_what_counts_as_changed():
 def test_a_source_outside_the_build_is_named():
     Path("three.cpp").write_text("int three = 3;\n")
     assert "does not build them here: three.cpp" in lint("--only", "compile")
+
+
+def redundant(name):
+    """Returns a function in which clang-tidy finds a fault."""
+    return f"inline bool {name}(int x) {{ return x == x; }}\n"
+
+
+def test_clang_tidy_checks_all_new_files_and_no_others():
+    # In this project, the files of the first commit are the old ones.
+    moved = redundant("moved") + "".join(f"int old_{number};\n" for number in range(20))
+    Path("moved.cpp").write_text(moved)
+    Path("old.hpp").write_text(redundant("old"))
+    git("add", "--all")
+    git("commit", "--quiet", "--amend", "--no-edit")
+    os.remove("moved.cpp")
+    commit({"more/moved.cpp": moved})
+    commit(
+        {
+            "more/moved.cpp": redundant("rewritten"),
+            "more/source.cpp": '#include "../old.hpp"\n#include "of_new.hpp"\n' + redundant("source"),
+            "more/of_new.hpp": redundant("of_new"),
+            "of_old.hpp": redundant("of_old"),
+            "two.cpp": '#include "of_old.hpp"\n' + redundant("two"),
+            "more/of_old.hpp": redundant("unused_namesake"),
+            "tests/not_built.cpp": redundant("not_built"),
+        }
+    )
+    Path("more/uncommitted.cpp").write_text(redundant("uncommitted"))
+    found = re.findall(r"^inline bool (\w+)", lint("--new"), re.MULTILINE)
+    assert sorted(found) == ["not_built", "of_new", "of_old", "source", "uncommitted", "unused_namesake"]
+
+
+def test_clang_tidy_repeats_a_run_unless_it_has_passed_with_the_same_inputs(tmp_path_factory):
+    def lint_new():
+        return lint("--new", XDG_CACHE_HOME=str(tmp_path_factory.getbasetemp() / "cache"))
+
+    commit({"more/new.cpp": '#include "../high.hpp"\n#ifdef FAULT\n' + redundant("same") + "#endif\n"})
+    assert "1 checks passed, 0 failed" in lint_new()
+    assert "0 checks passed, 0 failed" in lint_new()
+    Path("low.hpp").write_text("#define FAULT\n")
+    for _ in range(2):
+        assert "FAILED: clang-tidy more/new.cpp" in lint_new()
+
+
+def test_new_python_needs_types_except_in_tests():
+    untyped = "#!/usr/bin/python3\ndef same(x):\n    return x\n"
+    Path("old.py").write_text(untyped)
+    git("add", "--all")
+    git("commit", "--quiet", "--amend", "--no-edit")
+    commit({"one/run": untyped, "two/run": "#!/usr/bin/python3\ntext: str = 1\n", "tests/new.py": untyped})
+    errors = re.findall(r"^(\S+):\d+: error: .*\[(.*)\]$", lint("--only", "mypy"), re.MULTILINE)
+    assert errors == [("one/run", "no-untyped-def"), ("two/run", "assignment")]
+    Path("tests/new.py").write_text("print(undefined)\n")
+    assert "tests/new.py:1:7: F821" in lint("--only", "ruff")
+
+
+def test_a_shallow_clone_is_refused():
+    commit({"more/new.cpp": redundant("same")})
+    git("clone", "--quiet", "--depth=1", Path.cwd().as_uri(), "clone")
+    result = subprocess.run(["clone/scripts/lint", "--new"], capture_output=True, text=True)
+    assert result.returncode == 1 and "git fetch --unshallow" in result.stderr
