@@ -22,6 +22,7 @@ RELEASE_STEPS = [
     "torch-install",
     "stored",
     "torch-stored",
+    "old-programs",
 ]
 
 PARTS = {
@@ -38,6 +39,7 @@ PARTS = {
     "torch-install": "pip install, from a fresh clone to a step of DDP",
     "stored": "the stores that earlier releases have written into etcd",
     "torch-stored": "their checkpoints of the Trainer and Lightning",
+    "old-programs": "the examples and documented commands of the last release, with today's build",
     "unit": "the other Catch2 programs with more cases and ranks",
     "mpi": "Catch2 programs and bad input on more ranks of MPI",
     "programs": "more signals, terminals, failures and comparisons",

@@ -4,9 +4,10 @@ import contextlib
 import importlib
 import os
 
+from private_node import on_private_node
+
 from stored.corpus import CORPUS, copy_files, read_outcome
 from stored.outcome import assert_same_outcome
-from stored.private_node import on_private_node
 
 # The module has write_KIND(item), which writes files into the working directory, and read_KIND(item), which
 # returns their outcome. Modules are imported on demand, since some need PyTorch.
@@ -53,6 +54,7 @@ def read(item, source, directory):
     """Returns the outcome of the files in `source`, of which it changes only a copy in `directory`."""
     copy_files(source, directory)
     function = function_for("read", item)
+    # A worker calls the ports that an old store names, which other programs may use by now.
     has_addresses = MODULES[item.kind] == "store_items" or item.api == "elastic" or item.kind == "registry"
     with working_in(directory):
         return on_private_node("node2", function, item) if has_addresses else function(item)

@@ -1,8 +1,4 @@
-"""Runs a function with a network and a host name of its own.
-
-An old store names the ports of processes that ended long ago. A worker that opens the store calls these
-ports, which other programs on this machine may use by now.
-"""
+"""Runs a function with a network and a host name of its own, so that it reaches no port of this machine."""
 
 import ctypes
 import multiprocessing

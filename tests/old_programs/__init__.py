@@ -1,0 +1,1 @@
+"""Checks that a program that follows the user documentation of the last release still works."""
