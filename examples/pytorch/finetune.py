@@ -59,8 +59,16 @@ if "RANK" in os.environ and not members:
     torch.distributed.init_process_group("cpu:tutti,cuda:nccl" if torch.cuda.is_available() else "tutti")
 callback = tutti_torch.trainer_callback(options.method, options.codec, across=members)
 checkpoint = tutti_torch.last_checkpoint(options.output)
-# The Trainer would take one more step if it resumed a complete run.
-is_complete = checkpoint and int(checkpoint.rpartition("-")[2]) >= options.steps
+step = int(checkpoint.rpartition("-")[2]) if checkpoint else 0
+if torch.distributed.is_initialized():  # after a kill, some nodes may not have completed the last checkpoint
+    steps = torch.zeros(torch.distributed.get_world_size(), dtype=torch.int64)
+    torch.distributed.all_gather_into_tensor(steps, torch.tensor([step]))
+    if steps.max() - steps.min() > options.save_steps:
+        sys.exit(f"the ranks have checkpoints of the steps {steps.tolist()}; copy the newest to all nodes")
+    if step > steps.min():
+        step = int(steps.min())
+        checkpoint = os.path.join(options.output, f"checkpoint-{step}") if step else None
+is_complete = step >= options.steps  # the Trainer would take one more step if it resumed a complete run
 model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint if is_complete else options.model)
 # Despite save_on_each_node, only rank 0 would write the result. The callback fixes that only during train().
 model.should_save_on_this_rank = bool

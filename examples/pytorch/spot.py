@@ -40,7 +40,9 @@ with tutti_torch.synchronize(model, optimizer, "auto", across=members, steps=ste
             optimizer.step()
             if notice.is_set():
                 break
-        torch.save([part.state_dict() for part in parts], f"{checkpoint}.new")
+        with open(f"{checkpoint}.new", "wb") as file:
+            torch.save([part.state_dict() for part in parts], file)
+            os.fsync(file)  # the instance may lose power
         os.replace(f"{checkpoint}.new", checkpoint)  # a kill never leaves half a file
         if notice.is_set():
             sync.leave()  # finish() would wait for the end of the run

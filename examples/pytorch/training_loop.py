@@ -2,13 +2,15 @@
 
 The loop splits the data, accumulates and clips gradients, uses mixed precision, logs, evaluates and saves.
 The arguments are a directory for checkpoints, and the number of epochs (at most 4) after which to stop.
-If the directory contains a checkpoint, the program resumes from it:
+If the directory contains checkpoints, the program resumes from the newest complete one:
 
     torchrun --standalone --nproc-per-node 2 examples/pytorch/training_loop.py checkpoints 4
 """
 
 import contextlib
 import os
+import pathlib
+import shutil
 import sys
 
 import torch
@@ -16,11 +18,9 @@ import tutti_torch
 from torch import distributed, nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-directory, stop_epoch = sys.argv[1], int(sys.argv[2])
+directory, stop_epoch = pathlib.Path(sys.argv[1]), int(sys.argv[2])
 distributed.init_process_group("tutti")
 rank = distributed.get_rank()
-os.makedirs(directory, exist_ok=True)
-path = f"{directory}/rank-{rank}.pt"
 
 torch.manual_seed(0)
 inputs, test_inputs = torch.randn(8192, 16), torch.randn(1024, 16)
@@ -54,12 +54,33 @@ def train_one_epoch():
     return total_loss / len(loader)
 
 
+def save_checkpoint(parts, step):
+    checkpoint = directory / f"step-{step}"
+    checkpoint.mkdir(parents=True, exist_ok=True)
+    with open(checkpoint / f"rank-{rank}.pt", "wb") as file:
+        torch.save({name: part.state_dict() for name, part in parts.items()}, file)
+        os.fsync(file)
+    distributed.barrier()  # all ranks have saved
+    (checkpoint / "complete").touch()
+    for other in directory.glob("step-*"):
+        if int(other.name.removeprefix("step-")) < step:
+            shutil.rmtree(other, ignore_errors=True)
+
+
+def load_checkpoint(parts):
+    complete = [int(marker.parent.name.removeprefix("step-")) for marker in directory.glob("step-*/complete")]
+    newest = torch.tensor(max(complete, default=0))
+    distributed.all_reduce(newest, distributed.ReduceOp.MAX)  # the nodes may have separate disks
+    path = (directory / f"step-{newest}" if newest else directory) / f"rank-{rank}.pt"
+    if newest or path.exists():
+        for name, state in torch.load(path).items():
+            parts[name].load_state_dict(state)
+
+
 steps = 4 * steps_per_epoch
 with tutti_torch.synchronize(model, optimizer, "local:period=4", "int4", steps=steps, scaler=scaler) as sync:
     parts = {"model": model, "optimizer": optimizer, "scaler": scaler, "sync": sync}
-    if os.path.exists(path):
-        for name, state in torch.load(path).items():
-            parts[name].load_state_dict(state)
+    load_checkpoint(parts)
 
     for epoch in range(sync.step // steps_per_epoch, stop_epoch):
         sampler.set_epoch(epoch)
@@ -69,5 +90,5 @@ with tutti_torch.synchronize(model, optimizer, "local:period=4", "int4", steps=s
             accuracy = (model(test_inputs).argmax(1) == test_labels).float().mean()
         if rank == 0:
             print(f"epoch {epoch}: training loss {loss:.4f}, test accuracy {accuracy:.1%}")
-        torch.save({name: part.state_dict() for name, part in parts.items()}, path)
+        save_checkpoint(parts, sync.step)
 distributed.destroy_process_group()

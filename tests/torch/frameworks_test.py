@@ -3,6 +3,8 @@
 import contextlib
 import copy
 import os
+import pathlib
+import shutil
 import signal
 import socket
 import subprocess
@@ -12,6 +14,7 @@ import warnings
 
 import pytest
 import torch
+from kills_test import die, kill_in_save
 from membership_test import Processes
 from parallelism_test import OVER_TCP
 from programs import ROOT
@@ -67,7 +70,7 @@ def gpt():
 
 
 def fit_trainer(
-    folder, method=METHOD, resume=None, evaluates_at=None, across=None, codec="int4", **arguments
+    folder, method=METHOD, resume=None, evaluates_at=None, saves_at=0, across=None, codec="int4", **arguments
 ):
     """Returns the model, and the number of collectives of the program before each step's end."""
     counts, samples = [], [{"input_ids": row, "labels": row} for row in ROWS]
@@ -76,6 +79,7 @@ def fit_trainer(
         def on_step_end(self, args, state, control, **__):
             counts.append(collectives())
             control.should_evaluate |= state.global_step == evaluates_at
+            control.should_save |= state.global_step == saves_at
 
         def on_evaluate(self, *_, model=None, **__):
             require_equal_replicas(model)
@@ -158,6 +162,42 @@ def test_the_trainer_resumes_without_a_shared_file_system(tmp_path):
         assert torch.equal(values(resumed), values(straight))
 
     run_ranks(2, body)
+
+
+@pytest.mark.long("torch-frameworks")
+@pytest.mark.parametrize(
+    "moment, file, occurrence",
+    [
+        ("between", "checkpoint-8/tutti_rank", 1),
+        ("half", "checkpoint-8/tutti_rank", 1),
+        ("half", "checkpoint-8/rng_state", 1),
+        ("half", "checkpoint-14/rng_state", 2),  # the last step also ends an epoch, and is saved again
+    ],
+)
+def test_the_only_checkpoint_of_the_trainer_survives_a_kill(tmp_path, moment, file, occurrence):
+    seen = []
+    kill = kill_in_save(moment, lambda name: seen.append(file in name) or sum(seen) >= occurrence)
+    saving = {"save_strategy": "steps", "save_steps": 4} if occurrence == 1 else {"save_strategy": "epoch"}
+
+    def killed(rank):
+        set_variables(rank)
+        kill(rank)
+        with pytest.raises(RuntimeError):
+            fit_trainer(tmp_path, save_total_limit=1, saves_at=14, **saving)
+
+    def resumed(rank):
+        set_variables(rank)
+        warnings.filterwarnings("error", "synchronize|tutti: .* does not exist")
+        checkpoint = tutti_torch.last_checkpoint(tmp_path)
+        assert checkpoint.endswith("checkpoint-4" if occurrence == 1 else "checkpoint-14")
+        longer = {"max_steps": 16, "lr_scheduler_type": "constant"} if occurrence == 2 else {}
+        model, _ = fit_trainer(tmp_path, resume=checkpoint, save_total_limit=1, **saving, **longer)
+        if not longer:
+            assert torch.equal(values(model), values(fit_trainer(tmp_path)[0]))
+
+    run_ranks(2, killed, killed=[1])
+    run_ranks(2, resumed)
+    assert len(list(tmp_path.iterdir())) == 1
 
 
 def test_the_trainer_with_bsp_has_its_own_result_and_with_local_says_what_it_changes(tmp_path):
@@ -395,6 +435,37 @@ def test_lightning(tmp_path):
     run_ranks(2, body)
 
 
+@pytest.mark.long("torch-frameworks")
+def test_the_only_checkpoint_of_lightning_survives_a_kill(tmp_path):
+    def fit(**settings):
+        checkpoints = lightning.callbacks.ModelCheckpoint(
+            tmp_path, every_n_train_steps=5, save_last=True, save_top_k=0
+        )
+        return fit_lightning(tutti_torch.lightning_callback(METHOD), checkpoints, **settings)
+
+    def copy_half(source, target):  # a move to another file system is a copy
+        is_second = (tmp_path / "last.ckpt").exists()
+        data = pathlib.Path(source).read_bytes()
+        os.remove(source)
+        pathlib.Path(target).write_bytes(data[: len(data) // 2] if is_second else data)
+        if is_second:
+            die()
+
+    def killed(rank):
+        set_variables(rank)
+        shutil.move = copy_half
+        with pytest.raises(RuntimeError):
+            fit()
+
+    def resumed(rank):
+        set_variables(rank)
+        require_equal_replicas(fit(resume="last"))
+
+    run_ranks(2, killed, killed=[0])
+    assert torch.load(tmp_path / "last.ckpt")["global_step"] == 5
+    run_ranks(2, resumed)
+
+
 def test_lightning_refuses_a_membership(tmp_path):
     def body(_):
         with pytest.raises(ValueError, match=r"cannot be a Membership.* trainer_callback.* synchronize"):
@@ -541,7 +612,9 @@ def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
     hosts = [tmp_path / "host0", tmp_path / "host1"]
     for host in hosts:
         host.mkdir()
-    assert not torch.equal(finetune(20), finetune(24))
+    assert not torch.equal(finetune(20), longer := finetune(24))
+    (hosts[1] / "finetuned/checkpoint-24/trainer_state.json").unlink()  # as if this host had been killed
+    assert torch.equal(finetune(24), longer)
 
 
 def test_trainer_refuses_to_load_the_best_model_of_an_elastic_run(tmp_path):

@@ -6,6 +6,8 @@ import inspect
 import json
 import os
 import pathlib
+import shutil
+import uuid
 import warnings
 from collections.abc import Iterator
 from typing import Any
@@ -20,6 +22,8 @@ from ..membership import Membership
 from ..settings import Codec, Method
 from ..synchronizer import Synchronizer
 from .training import Training
+
+_REPLACED = "_replaced-"  # begins the name of a checkpoint while another one of the same step is written
 
 
 def _calling_trainer(trainer_type: type) -> tuple[Any, str | None]:
@@ -45,15 +49,39 @@ def _state_file(checkpoint: str, rank: int | None = None) -> str:
     return os.path.join(checkpoint, f"tutti_rank_{rank}.pt")
 
 
+def _saves_between_steps(trainer: Any) -> bool:
+    """Whether all ranks are saving a checkpoint that can be resumed. Otherwise a step may be under way."""
+    return trainer.control.should_save and not trainer.args.save_only_model
+
+
 @contextlib.contextmanager
-def _saving_state_first(training: Training, trainer: Any) -> Iterator[None]:
-    """By the time of on_save(), the checkpoint would look complete, and older ones would be deleted."""
-    if trainer.control.should_save and not trainer.args.save_only_model:  # otherwise a step may be under way
-        file = _state_file(os.path.join(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}"))
-        os.makedirs(os.path.dirname(file), exist_ok=True)
-        torch.save(training.sync.state_dict(), file + ".partial")
-        os.replace(file + ".partial", file)
+def _saving_checkpoint(training: Training, trainer: Any) -> Iterator[None]:
+    """Adds this rank's state to a checkpoint, and keeps the Trainer from writing over a complete one.
+
+    By the time of on_save(), the checkpoint would look complete, and older ones would be deleted.
+    """
+    if not _saves_between_steps(trainer):
+        yield
+        return
+    checkpoint = pathlib.Path(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}")
+    if trainer.args.should_save:  # a step can be saved twice, such as at a stop and at the end of its epoch
+        with contextlib.suppress(FileNotFoundError):  # it is new, or another node has moved it
+            checkpoint.rename(checkpoint.with_name(f"{_REPLACED}{uuid.uuid4().hex}-{checkpoint.name}"))
+    trainer.accelerator.wait_for_everyone()
+    checkpoint.mkdir(parents=True, exist_ok=True)
+    torch.save(training.sync.state_dict(), _state_file(str(checkpoint)))
     yield
+    if trainer.args.should_save:
+        for replaced in checkpoint.parent.glob(f"{_REPLACED}*"):
+            shutil.rmtree(replaced, ignore_errors=True)
+
+
+@contextlib.contextmanager
+def _saving_last_file_of_rank(trainer: Any) -> Iterator[None]:
+    """The Trainer would complete a checkpoint, and delete older ones, while other ranks are still writing."""
+    yield
+    if _saves_between_steps(trainer):
+        trainer.accelerator.wait_for_everyone()
 
 
 def _load_state(checkpoint: str) -> StateDict | None:
@@ -82,9 +110,10 @@ def last_checkpoint(folder: str | os.PathLike) -> str | None:
         folder: The `output_dir` of the Trainer.
     """
     by_step = {}
-    for file in pathlib.Path(folder).glob("checkpoint-*/trainer_state.json"):  # the Trainer writes it last
-        with contextlib.suppress(ValueError):
-            by_step[json.loads(file.read_bytes())["global_step"]] = str(file.parent)
+    for name in (f"{_REPLACED}*", "checkpoint-*"):
+        for file in pathlib.Path(folder).glob(f"{name}/trainer_state.json"):  # the Trainer writes it last
+            with contextlib.suppress(ValueError):
+                by_step[json.loads(file.read_bytes())["global_step"]] = str(file.parent)
     return by_step[max(by_step)] if by_step else None
 
 
@@ -186,7 +215,8 @@ def _adapt_trainer(training: Training, trainer: Any, args: Any, is_elastic: bool
     training.wrap(trainer, "evaluate", training.evaluating)
     training.wrap(trainer, "predict", training.evaluating)
     training.wrap(trainer, "save_model", training.saving)
-    training.wrap(trainer, "_save_checkpoint", functools.partial(_saving_state_first, training, trainer))
+    training.wrap(trainer, "_save_checkpoint", functools.partial(_saving_checkpoint, training, trainer))
+    training.wrap(trainer, "_save_rng_state", functools.partial(_saving_last_file_of_rank, trainer))
     _take_over_log(training, trainer, is_elastic)
 
 

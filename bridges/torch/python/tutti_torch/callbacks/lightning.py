@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import math
+import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -25,9 +26,18 @@ def _saving_after_stop(training: Training, trainer: Any) -> Iterator[None]:
         trainer.save_checkpoint(checkpoints.format_checkpoint_name({}, name))
 
 
+def _save_atomically(save: Callable[..., None], checkpoint: StateDict, path: Any, **options: object) -> None:
+    """Lightning moves a file from the temporary directory, which on another file system is a slow copy."""
+    if "://" in str(path):  # not a local file
+        save(checkpoint, path, **options)
+    else:
+        save(checkpoint, f"{path}.partial", **options)
+        os.replace(f"{path}.partial", path)
+
+
 def _adapt_lightning(training: Training, trainer: Any) -> None:
     """Replaces methods of Lightning's Trainer until the run ends."""
-    from lightning.pytorch import callbacks
+    from lightning.pytorch import callbacks, plugins
 
     loop = trainer.fit_loop.epoch_loop
     if any(isinstance(each, getattr(callbacks, "WeightAveraging", ())) for each in trainer.callbacks):
@@ -36,6 +46,10 @@ def _adapt_lightning(training: Training, trainer: Any) -> None:
     else:
         training.wrap(loop.val_loop, "run", training.evaluating)
     training.wrap(trainer, "save_checkpoint", training.saving)
+    writer = trainer.strategy.checkpoint_io
+    if type(writer) is plugins.TorchCheckpointIO:  # other plugins may write later, or elsewhere
+        saving_file = functools.partial(_save_atomically, writer.save_checkpoint)
+        training.replace(writer, "save_checkpoint", saving_file)
     if isinstance(trainer.checkpoint_callback, callbacks.ModelCheckpoint):
         # Lightning calls a ModelCheckpoint last, when the other callbacks have completed the step.
         saving = functools.partial(_saving_after_stop, training, trainer)
