@@ -36,11 +36,6 @@ RegisteredCodecs& registered_codecs() {
   return *all;
 }
 
-bool is_codec_name(std::string_view name) {
-  return !name.empty() && name[0] >= 'a' && name[0] <= 'z' &&
-         name.find_first_not_of("abcdefghijklmnopqrstuvwxyz0123456789-") == std::string_view::npos;
-}
-
 std::unique_ptr<Codec> create_codec(const CodecDescriptor& descriptor, std::string_view given) {
   OptionParser options(fmt::format("codec '{}'", descriptor.name), given);
   std::unique_ptr<Codec> codec = descriptor.make(options);
@@ -111,7 +106,7 @@ void LinearCodec::decode_sums(const TensorSlice& slice, std::span<const float> s
 void register_codec(CodecDescriptor descriptor) {
   const std::string name = descriptor.name;
   base::require(
-      is_codec_name(name),
+      codecs::is_codec_name(name),
       "invalid codec name '{}': expected a lowercase letter, then lowercase letters, digits and hyphens",
       name);
   // "auto" would be mistaken for the method, and reports show uncompressed buckets as "dense".
@@ -138,6 +133,11 @@ Advice delayed_gradient_advice() {
   return {.rate_factor = 4,
           .without_momentum = true,
           .reason = "error feedback accumulates gradients as momentum does"};
+}
+
+bool is_codec_name(std::string_view name) {
+  return !name.empty() && name[0] >= 'a' && name[0] <= 'z' &&
+         name.find_first_not_of("abcdefghijklmnopqrstuvwxyz0123456789-") == std::string_view::npos;
 }
 
 bool is_built_in(std::string_view spec) {

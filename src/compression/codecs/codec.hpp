@@ -36,6 +36,8 @@ Advice delayed_gradient_advice();
 /// Returns the built-in codecs, in the order of their file names. CMake generates this function.
 std::span<const CodecDescriptor> codec_table();
 
+/// Returns whether a codec could have this name.
+bool is_codec_name(std::string_view name);
 /// Returns whether a spec such as "int8:block=128" names a built-in codec.
 bool is_built_in(std::string_view spec);
 /// Returns the built-in or registered codec that a spec names. Throws InvalidArgument that lists all names.

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <array>
 #include <exception>
 #include <iterator>
 #include <sstream>
@@ -17,13 +16,14 @@
 #include "collectives/communicator/internal.hpp"
 #include "synchronizer/checks.hpp"
 #include "synchronizer/saved_state.hpp"
+#include "synchronizer/state_format.hpp"
 
 namespace tutti::synchronizer {
 namespace {
 
 constexpr std::string_view sync_prefix = "sync/";
 constexpr std::string_view program_prefix = "program/";
-constexpr std::string_view elastic_suffix = " in an elastic run";
+constexpr base::StoredFormat checkpoint_format{"checkpoint", 2};
 
 // ---- Tensors
 
@@ -68,12 +68,11 @@ std::vector<std::uint64_t> hashes_of(const Run& run) {
 
 /// Returns a line for each tensor. A checkpoint can be resumed only if all lines are equal.
 std::string describe_tensors(const Run& run) {
-  constexpr std::array roles{"parameter", "buffer", "momentum", "second moment", "statistic"};
   std::string text;
   for (const NamedTensor& each : tensors_of(run)) {
     const Synchronizer::Tensor& tensor = each.entry.tensor;
     const bool is_parameter = tensor.role == Synchronizer::Role::parameter;
-    text += fmt::format("a {} {}of {} elements\n", roles.at(static_cast<std::size_t>(tensor.role)),
+    text += fmt::format("a {} {}of {} elements\n", stored_role(tensor.role).name,
                         is_parameter ? fmt::format("'{}' ", tensor.name) : "", tensor.count);
   }
   return text;
@@ -146,14 +145,6 @@ State collect_tensors(const CheckpointJob& job, State& own) {
 
 // ---- Other jobs
 
-/// Describes the method, the codec and the kind of job. The per-rank entries of a checkpoint are valid only
-/// for the same setting and the same number of ranks.
-std::string setting_of(const Run& run) {
-  const std::string& codec = run.options.reducer.codec;
-  return fmt::format("the method '{}{}{}'{}", run.options.method, codec.empty() ? "" : "+", codec,
-                     run.elastic ? elastic_suffix : "");
-}
-
 void warn_of_lost_program_states(const State& checkpoint, const CheckpointJob& job) {
   const auto hash_of_rank = [&](Rank rank) {
     return base::hash_of(checkpoint.part(State::prefix_of(rank)).part(program_prefix));
@@ -170,11 +161,14 @@ void warn_of_lost_program_states(const State& checkpoint, const CheckpointJob& j
 /// Removes or replaces the per-rank entries if they were saved with another setting or number of ranks.
 /// Returns a remark to append to the log message.
 std::string adapt_to_job(State& checkpoint, const CheckpointJob& job) {
-  const std::string setting = checkpoint.text("setting");
+  const Setting stored = Setting::from_text(checkpoint.text(setting_name));
+  const bool was_elastic = checkpoint.integer("elastic") != 0;
   const std::uint64_t ranks = checkpoint.integer("replicas");
   // The hash also covers options of the parameters, such as `compress`.
-  const bool has_same_setting = setting == setting_of(job.run) &&
-                                checkpoint.integer("sync/model_hash") == hash_of_layout(job.run.parameters);
+  const bool has_same_setting =
+      continued_setting(job.run, stored.text()).means(stored, job.run.world.size()) &&
+      was_elastic == job.run.elastic.has_value() &&
+      checkpoint.integer("sync/model_hash") == hash_of_layout(job.run.parameters);
   if (has_same_setting && std::cmp_equal(ranks, job.ranks.size())) return "";
   warn_of_lost_program_states(checkpoint, job);
   const std::string first_prefix = State::prefix_of(0);
@@ -190,8 +184,10 @@ std::string adapt_to_job(State& checkpoint, const CheckpointJob& job) {
   checkpoint.set_integer("sync/ranks_differ", 0);
   checkpoint.set_integer("sync/run_id", checkpoint.integer(run_id_name));  // an elastic run adopts it
   checkpoint.erase("sync/model_hash");
-  if (setting.ends_with(elastic_suffix))
-    return fmt::format("; it was saved with {}, so all ranks begin at the replica of one worker", setting);
+  const std::string setting = fmt::format("the method '{}'", stored.shortest(job.run.world.size()).text());
+  if (was_elastic)
+    return fmt::format(
+        "; it was saved with {} in an elastic run, so all ranks begin at the replica of one worker", setting);
   return fmt::format("; {} {} saved it with {}, so all ranks begin at the averaged model", ranks,
                      ranks == 1 ? "rank has" : "ranks have", setting);
 }
@@ -205,15 +201,31 @@ State collect_checkpoint(const CheckpointJob& job, const State& program_state, S
   State checkpoint = collect_tensors(job, own);
   checkpoint.add(sync_prefix, saved.common());
   checkpoint.set_integer("step", job.sync.step());
-  checkpoint.set("setting", setting_of(job.run));
+  checkpoint.set(setting_name, job.run.setting().resolved(job.run.world.size()).text());
+  checkpoint.set_integer("elastic", job.run.elastic ? 1 : 0);
   checkpoint.set("tensors", describe_tensors(job.run));
+  base::stamp(checkpoint, checkpoint_format);
   return checkpoint;
 }
 
 void upgrade_checkpoint(State& checkpoint) {
+  const std::uint64_t version = base::version_of(checkpoint, checkpoint_format);
   base::require(
-      checkpoint.contains("setting") && checkpoint.contains("tensors") && checkpoint.contains("step"),
+      checkpoint.contains(setting_name) && checkpoint.contains("tensors") && checkpoint.contains("step"),
       "{} was not written by Synchronizer::checkpoint()", checkpoint.origin());
+  // The entries of save() have a version of their own. restore() upgrades them, after it has verified the
+  // checksum of each rank.
+  State sync = checkpoint.part(sync_prefix);
+  base::version_of(sync, state_format);
+  if (version == checkpoint_format.version) return;
+  // Version 1 has "the method 'SPELLING'", which may be followed by " in an elastic run".
+  const std::string sentence = checkpoint.text(setting_name);
+  const std::size_t begin = sentence.find('\'') + 1;
+  const std::string spelling = sentence.substr(begin, sentence.rfind('\'') - begin);
+  checkpoint.set("sync/setting", spelling);
+  checkpoint.set(setting_name, upgrade_method_of_version_1(sync, Setting::from_text(spelling)).text());
+  checkpoint.set_integer("elastic", sentence.ends_with(" in an elastic run") ? 1 : 0);
+  base::stamp(checkpoint, checkpoint_format);
 }
 
 RestoredCheckpoint restore_checkpoint(const CheckpointJob& job, State checkpoint, Rank source) {

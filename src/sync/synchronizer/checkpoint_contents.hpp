@@ -8,7 +8,9 @@
 
 /// What Synchronizer::checkpoint() stores. Besides the entries of the layer `checkpoints`, a checkpoint has:
 ///
-///     setting              the method, the codec, and whether the run is elastic
+///     format/…             the kind "checkpoint", its version and the release
+///     setting              the resolved method and codec
+///     elastic              1 if a member of an elastic run has saved it, otherwise 0
 ///     tensors              one line that describes each tensor
 ///     model/NAME           the parameters of the averaged model, in the program's types
 ///     buffer/INDEX         the buffers of the averaged model
@@ -32,8 +34,8 @@ struct CheckpointJob {
 /// Returns the common entries on rank 0, and adds those of this rank to `own`. Collective.
 State collect_checkpoint(const CheckpointJob& job, const State& program_state, State& own);
 
-/// Brings a State that has just been loaded to the current version of the format. Throws InvalidArgument if
-/// Synchronizer::checkpoint() has not written it.
+/// Brings a State that has just been loaded to the current version of the format. Throws NewerFormat, or
+/// InvalidArgument if Synchronizer::checkpoint() has not written it.
 void upgrade_checkpoint(State& checkpoint);
 
 struct RestoredCheckpoint {

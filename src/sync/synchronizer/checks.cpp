@@ -7,6 +7,7 @@
 #include <set>
 #include <string>
 #include <string_view>
+#include <utility>
 
 #include "base/error.hpp"
 #include "base/random.hpp"
@@ -16,6 +17,7 @@
 #include "collectives/communicator/state.hpp"
 #include "reducer/states.hpp"
 #include "synchronizer/saved_state.hpp"
+#include "synchronizer/state_format.hpp"
 #include "tutti/catalog.hpp"
 
 namespace tutti::synchronizer {
@@ -46,19 +48,6 @@ void require_same_settings(const Run& run) {
   if (difference.empty()) return;
   base::fail<MismatchError>("the Synchronizers differ: {}; pass the same tensors and options on every rank",
                             difference);
-}
-
-/// `state` is a result of State::for_rank().
-std::uint64_t checksum_of(State state, const Run& run) {
-  // A gathered codec state has its own checksum, and a rank may pass it with or without the arrays. So only
-  // its header is hashed here.
-  const State gathered = reducer::header_of(state.part(gathered_codec_prefix));
-  state.erase(gathered_codec_prefix);
-  state.add(gathered_codec_prefix, gathered);
-  state.set("checksum",
-            fmt::format("{} {} {} {} {}", run.options.method, run.options.reducer.codec, run.state_owner(),
-                        run.elastic ? 0 : run.world.size(), hash_of_layout(run.parameters)));
-  return base::hash_of(state);
 }
 
 std::uint64_t hash_of_values(const Tensors& tensors) {
@@ -167,6 +156,23 @@ void require_valid_for_membership(const SyncOptions& options, std::span<const me
                 "only one of SyncHooks::pack_state and unpack_state is set; set both or neither");
 }
 
+void require_valid_phases(const Run& run, std::span<const methods::Phase> phases) {
+  require_valid_options(run.options, phases);
+  require_valid_fragments(run, phases);
+  if (run.elastic)
+    require_valid_for_membership(run.options, phases);
+  else
+    methods::require_pace_of_known_ranks(phases, run.world.size());
+}
+
+/// States without a checksum could lead the ranks to different settings. Collective.
+void require_same_continuation(const Run& run, const Setting& setting) {
+  const std::string difference = collectives::difference_between_ranks(
+      run.world, {{"the setting", fmt::format("'{}'", setting.text())}});
+  base::require(difference.empty(), "the saved states differ: {}; load the same checkpoint on every rank",
+                difference);
+}
+
 }  // namespace
 
 void require_accessible(const Tensors::Entry& entry, const SyncOptions& options) {
@@ -236,15 +242,26 @@ std::vector<methods::Phase> checked_phases(const Run& run) {
                                   run.options.reducer.seed);
     if (auto* const planning = std::get_if<methods::PlanningPolicy>(&phases.front().policy))
       planning->may_return = may_return(run.options);
-    require_valid_options(run.options, phases);
-    require_valid_fragments(run, phases);
-    if (run.elastic)
-      require_valid_for_membership(run.options, phases);
-    else
-      methods::require_pace_of_known_ranks(phases, run.world.size());
+    require_valid_phases(run, phases);
     if (run.options.reducer.stream) collectives::state_of(run.world).require_devices("a Synchronizer");
   });
   return phases;
+}
+
+Setting continued_setting(const Run& run, std::string_view stored) {
+  return run.given_setting.continuing(Setting::from_text(stored), run.world.size(),
+                                      [&run](auto phases) { require_valid_phases(run, phases); });
+}
+
+StoredRole stored_role(Synchronizer::Role role) {
+  switch (role) {
+    case Synchronizer::Role::parameter: return {0, "parameter"};
+    case Synchronizer::Role::buffer: return {1, "buffer"};
+    case Synchronizer::Role::momentum: return {2, "momentum"};
+    case Synchronizer::Role::second_moment: return {3, "second moment"};
+    case Synchronizer::Role::statistic: return {4, "statistic"};
+  }
+  base::fail<InvalidArgument>("invalid role {} of a tensor", static_cast<int>(role));
 }
 
 std::uint64_t hash_of_layout(const Tensors& tensors) {
@@ -252,24 +269,52 @@ std::uint64_t hash_of_layout(const Tensors& tensors) {
   for (const Tensors::Entry& entry : tensors.entries()) {
     const Synchronizer::Tensor& tensor = entry.tensor;
     hash = base::hash_string(fmt::format("{} {} {} {}{}", tensor.name, tensor.count, tensor.rows,
-                                         static_cast<int>(tensor.role), treatment_of(tensor)),
+                                         stored_role(tensor.role).code, treatment_of(tensor)),
                              hash);
   }
   return hash;
+}
+
+std::uint64_t checksum_of(State state, const Run& run, std::string_view salt) {
+  // A gathered codec state has its own checksum, and a rank may pass it with or without the arrays. So only
+  // its header is hashed here.
+  const State gathered = reducer::header_of(state.part(gathered_codec_prefix));
+  state.erase(gathered_codec_prefix);
+  state.add(gathered_codec_prefix, gathered);
+  state.set("checksum", fmt::format("{}{} {} {}", salt, run.state_owner(), run.elastic ? 0 : run.world.size(),
+                                    hash_of_layout(run.parameters)));
+  return base::hash_of(state);
+}
+
+void add_checksum(State& state, const Run& run) {
+  state.set_integer(State::prefix_of(run.state_owner()) + "checksum",
+                    checksum_of(state.for_rank(run.state_owner()), run));
 }
 
 void add_checksums(State& state, const Run& run, bool with_parameters) {
   const std::string own = State::prefix_of(run.state_owner());
   state.set_integer("model_hash", hash_of_layout(run.parameters));
   if (with_parameters) state.set_integer(own + "parameter_hash", hash_of_values(run.parameters));
-  state.set_integer(own + "checksum", checksum_of(state.for_rank(run.state_owner()), run));
+  add_checksum(state, run);
 }
 
-void require_restorable(const State& state, const Run& run, bool with_parameters) {
+std::string describe_foreign_state(const Run& run) {
+  const std::string saver = run.elastic ? "a process of an elastic run"
+                                        : fmt::format("rank {} of {}", run.world.rank(), run.world.size());
+  return fmt::format(
+      "the saved state is incomplete, or was not saved by {} with the method '{}', the codec '{}' and these "
+      "parameters{}",
+      saver, run.given_setting.method, run.given_setting.codec,
+      run.elastic ? "" : "; each rank must load its own state");
+}
+
+CheckedState checked_state(State state, const Run& run, bool with_parameters) {
   const bool has_step = state.contains("step") && base::is_number(state.entries().at("step"), DType::u64);
   std::uint64_t reference = has_step ? state.integer("step") : 0;
   if (!run.elastic) run.world.broadcast(reference, 0, {.name = "state: step"});
+  Setting setting;
   run.check([&] {
+    upgrade_state(state, run);
     const State own = state.for_rank(run.state_owner());
     base::require(own.integer("step") == reference,
                   "the saved state is of step {}, but that of rank 0 is of step {}; load the same checkpoint "
@@ -281,14 +326,15 @@ void require_restorable(const State& state, const Run& run, bool with_parameters
     const auto has = [&](std::string_view name, const auto& value) {
       return !own.contains(name) || own.integer(name) == value();
     };
-    const std::string saver = run.elastic ? "a process of an elastic run"
-                                          : fmt::format("rank {} of {}", run.world.rank(), run.world.size());
+    base::require(!is_of_others && has("checksum", [&] { return checksum_of(own, run); }), "{}",
+                  describe_foreign_state(run));
+    const std::string stored = own.contains(setting_name) ? own.text(setting_name) : "";
+    setting = continued_setting(run, stored);
     base::require(
-        !is_of_others && has("checksum", [&] { return checksum_of(own, run); }),
-        "the saved state is incomplete, or was not saved by {} with the method '{}', the codec '{}' "
-        "and these parameters{}",
-        saver, run.options.method, run.options.reducer.codec,
-        run.elastic ? "" : "; each rank must load its own state");
+        !own.contains("checksum") || setting.means(Setting::from_text(stored), run.world.size()),
+        "the state was saved with '{}', but this Synchronizer has '{}'; to resume with another method or "
+        "codec, restore only State::common()",
+        Setting::from_text(stored).shortest(run.world.size()).text(), run.given_setting.text());
     base::require(has("model_hash", [&] { return hash_of_layout(run.parameters); }),
                   "the saved state is of another model: its parameters have other names or shapes");
     base::require(
@@ -299,6 +345,8 @@ void require_restorable(const State& state, const Run& run, bool with_parameters
             ? "together with its state"
             : "after the Synchronizer is created, which copies that of rank 0, and before its state");
   });
+  if (!run.elastic) require_same_continuation(run, setting);
+  return {std::move(state), std::move(setting)};
 }
 
 }  // namespace tutti::synchronizer

@@ -4,6 +4,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/settings.hpp"
@@ -30,15 +31,39 @@ base::Settings settings_of(const Run& run);
 /// differ between ranks, and InvalidArgument if they are invalid. Collective.
 std::vector<methods::Phase> checked_phases(const Run& run);
 
+/// Returns the setting with which this run continues one that has stored the text `stored`: the program's
+/// setting, with the stored values of the options that it omits, as far as this job can use them.
+Setting continued_setting(const Run& run, std::string_view stored);
+
+/// A role as files have it. Neither value depends on the enumeration, and neither may change.
+struct StoredRole {
+  int code = 0;
+  std::string_view name;
+};
+
+StoredRole stored_role(Synchronizer::Role role);
+
 /// Returns a hash of the names, sizes and roles of tensors.
 std::uint64_t hash_of_layout(const Tensors& tensors);
 
-/// Adds the hashes that require_restorable() verifies to a state. With `with_parameters`, they include a hash
-/// of the current parameter values.
+/// Returns the checksum of a result of State::for_rank(). It also covers the rank, the number of ranks, the
+/// layout of the parameters, and `salt`.
+std::uint64_t checksum_of(State state, const Run& run, std::string_view salt = {});
+/// Sets the entry "checksum" of this rank.
+void add_checksum(State& state, const Run& run);
+/// Adds the hashes that checked_state() verifies to a state. With `with_parameters`, they include a hash of
+/// the current parameter values.
 void add_checksums(State& state, const Run& run, bool with_parameters);
+/// Returns the error message for a state that does not match its checksum.
+std::string describe_foreign_state(const Run& run);
 
-/// Throws InvalidArgument on all ranks unless every rank has a state that matches its rank, model and
-/// options, and all states were saved at the same step. Collective.
-void require_restorable(const State& state, const Run& run, bool with_parameters);
+struct CheckedState {
+  State state;      ///< in the current version
+  Setting setting;  ///< with which the run continues
+};
+
+/// Upgrades and checks a state. Throws InvalidArgument on all ranks unless every rank has a state that
+/// matches its rank, model and options, and all states were saved at the same step. Collective.
+CheckedState checked_state(State state, const Run& run, bool with_parameters);
 
 }  // namespace tutti::synchronizer

@@ -16,6 +16,7 @@
 #include "synchronizer/checks.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/saved_state.hpp"
+#include "synchronizer/state_format.hpp"
 
 namespace tutti::synchronizer {
 namespace {
@@ -45,16 +46,34 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       has_gpu_gradients_(options.reducer.stream.has_value()),
       own_gradients_(tensors, run_.options, communicator, run_.gpu.get(),
                      has_gpu_gradients_ ? *run_.gpu : workspace::host()),
-      staged_payload_(run_.workspace()),
-      times_calls_(run_.trace != nullptr || (is_lockstep() && depends_on_time())) {
+      staged_payload_(run_.workspace()) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
-  run_.has_rate_scaling = phases_.back().may_scale_learning_rate && options.adam_betas &&
-                          options.steps < methods::GlobalModel::ramp_steps;
-  if (is_elastic) enable_pace();  // the loop of an elastic run must handle jumps of the step anyway
-  choose_workspace(std::nullopt);
+  has_enabled_pace_ = is_elastic;  // the loop of an elastic run must handle jumps of the step anyway
+  adapt_to_phases();
   sent_before_ = communicator.traffic().bytes;
   if (!is_elastic && !options.hooks.defers_broadcast) broadcast_model();
+}
+
+void Driver::adapt_to_phases() {
+  times_calls_ = run_.trace != nullptr || (is_lockstep() && depends_on_time());
+  run_.has_rate_scaling = phases_.back().may_scale_learning_rate && run_.options.adam_betas &&
+                          run_.options.steps < methods::GlobalModel::ramp_steps;
+  if (has_enabled_pace_) enable_pace();
+  choose_workspace(std::nullopt);
+}
+
+void Driver::use_setting(const Setting& setting) {
+  if (setting == run_.setting()) return;
+  run_.options.method = setting.method;
+  run_.codec = run_.options.reducer.codec = setting.codec;
+  phase_ = nullptr;
+  phases_ = checked_phases(run_);
+  adapt_to_phases();
+}
+
+void Driver::follow_setting(std::string_view of_run) {
+  use_setting(continued_setting(run_, of_run));
 }
 
 void Driver::broadcast_model() {
@@ -191,6 +210,7 @@ void Driver::set_batch_size(std::uint64_t own, std::uint64_t global) {
 }
 
 void Driver::enable_pace() {
+  has_enabled_pace_ = true;
   auto* const planning = std::get_if<methods::PlanningPolicy>(&phases_.front().policy);
   if (planning == nullptr || planning->may_skip_steps.has_value()) return;
   base::require(!request_,
@@ -289,6 +309,7 @@ std::pair<State, State> Driver::save_run() {
   // The next phase starts with a new BufferExchange, so it must not restore the state of this one.
   if (phase_ != &methods::phase_at(phases_, run_.step)) own_method.erase(buffers_prefix);
   State common;
+  common.set(setting_name, run_.setting().resolved(run_.world.size()).text());
   common.set_integer("step", run_.step);
   common.set_integer("ranks_differ", run_.replicas == Replicas::identical ? 0 : 1);
   if (run_.elastic && run_.elastic->id != 0) common.set_integer(run_id_name, run_.elastic->id);
@@ -337,6 +358,7 @@ State Driver::save(bool gathers_codec) {
   }
   state.add(State::prefix_of(run_.state_owner()), own);
   state = copied_to_host(state, run_.gpu.get());
+  base::stamp(state, state_format);
   // If the member is a site, SyncHooks::read may be collective over its ranks, while any rank may call save()
   // alone. The parameters are therefore not hashed in that case.
   const bool may_be_site =
@@ -350,7 +372,21 @@ State Driver::save(bool gathers_codec) {
 void Driver::restore(const State& saved) {
   require_own_model("restore()");
   base::require(is_between_steps(), "restore() in the middle of a step; call next() first");
-  require_restorable(saved, run_, is_lockstep());
+  const auto [state, setting] = checked_state(saved, run_, is_lockstep());
+  load(state, setting);
+  if (!setting.means(run_.given_setting, run_.world.size()))
+    run_.inform_user(
+        "checkpoint",
+        fmt::format("the run keeps the options that it was saved with, so '{}' continues as '{}'; "
+                    "to change an option, write it out",
+                    run_.given_setting.text(), setting.text()));
+}
+
+void Driver::restore_portable(const State& state) {
+  load(state, continued_setting(run_, state.contains(setting_name) ? state.text(setting_name) : ""));
+}
+
+void Driver::load(const State& saved, const Setting& setting) {
   const State state = saved.for_rank(run_.state_owner());
   const State gathered = state.part(gathered_codec_prefix);
   const State local = state.part(codec_prefix);
@@ -364,6 +400,7 @@ void Driver::restore(const State& saved) {
     stepper_.reset();
     request_.reset();
     is_given_up_ = false;
+    use_setting(setting);
     if (run_.options.hooks.defers_broadcast && !run_.elastic && saved.owners().empty()) broadcast_model();
     run_.step = state.integer("step");
     run_.updates = state.find_integer("updates").value_or(run_.step);

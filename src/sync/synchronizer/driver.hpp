@@ -121,6 +121,10 @@ class Driver {
   /// Its entries have no owner and no checksum, so any rank of any group can restore them. The function also
   /// works after an error. The large arrays of local SGD are lent instead of copied; see lent_arrays.hpp.
   State save_portable();
+  /// Continues from a portable state, with the setting that it names.
+  void restore_portable(const State& state);
+  /// Switches to the setting of the run, on a rank that only follows the leader of its site.
+  void follow_setting(std::string_view of_run);
   /// Returns only the method's part of the portable state, and so avoids copying the Reducer's residuals.
   State lend_method();
 
@@ -175,6 +179,12 @@ class Driver {
   std::pair<State, State> save_run();
   /// The Reducer of the gradients if it may have codec state, otherwise null.
   Reducer* reducer_with_state();
+  /// Replaces the stepper and the counters by those of a state that has been checked.
+  void load(const State& saved, const Setting& setting);
+  /// Replaces the phases if the setting is a new one. There must be no stepper. Collective in a fixed job.
+  void use_setting(const Setting& setting);
+  /// Derives all that depends on the phases. Collective in a fixed job.
+  void adapt_to_phases();
   void restore_codec(const State& gathered, const State& local);
 
   std::optional<Request> advance(bool has_data);
@@ -204,7 +214,7 @@ class Driver {
   /// GPU gradient buffer for the program while the stepper runs on the host. Allocated on first use.
   Array<float> staged_payload_;
   std::set<std::size_t> downloaded_;  ///< the parameters that ready() has copied in this request
-  bool times_calls_;                  ///< whether the trace or Run::timer needs times
+  bool times_calls_ = false;          ///< whether the trace or Run::timer needs times
   methods::Phase* phase_ = nullptr;   ///< the phase that `stepper_` runs
   std::unique_ptr<Stepper> stepper_;
   std::optional<BufferDriftCheck> buffer_drift_;
@@ -214,6 +224,7 @@ class Driver {
   bool had_data_ = true;                         ///< false if the last call was next_without_data()
   bool is_given_up_ = false;                     ///< whether is_late() has returned true for the open request
   bool has_begun_ = false;
+  bool has_enabled_pace_ = false;
   bool may_be_overdue_ = false;    ///< true from an elastic restore() until the first next()
   bool is_at_sync_point_ = false;  ///< whether next() last returned nothing
   bool has_failed_ = false;

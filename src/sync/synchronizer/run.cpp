@@ -27,6 +27,7 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
     : world(communicator),
       gpu(gpu_of_program(communicator, tensors, given)),
       options(with_codec_of_method(given)),
+      given_setting(setting()),
       parameters(tensors, {Tensors::Role::parameter}, options, world, gpu.get()),
       buffers(tensors, {Tensors::Role::buffer, Tensors::Role::statistic}, options, world, gpu.get()),
       copied_buffers(tensors, {Tensors::Role::buffer}, options, world, gpu.get()),

@@ -20,6 +20,7 @@
 #include "synchronizer/replay.hpp"
 #include "synchronizer/replica_map.hpp"
 #include "synchronizer/same_data.hpp"
+#include "synchronizer/setting.hpp"
 #include "synchronizer/step_timer.hpp"
 #include "synchronizer/tensors.hpp"
 #include "tutti/synchronizer.hpp"
@@ -126,6 +127,9 @@ struct Run : private base::NonCopyable {
   /// choice.
   Workspace& workspace() const { return options.reducer.stream ? *gpu : workspace::host(); }
 
+  /// The method and the codec that the run uses.
+  Setting setting() const { return {options.method, options.reducer.codec}; }
+
   /// See ElasticRun::uploads. Null in a fixed job.
   membership::Uploads* uploads() const { return elastic ? elastic->uploads : nullptr; }
 
@@ -198,6 +202,8 @@ struct Run : private base::NonCopyable {
   Communicator& world;
   const std::unique_ptr<Workspace> gpu;  ///< see gpu_of_program()
   SyncOptions options;                   ///< `options.reducer.stream` is cleared if exchanges run on the host
+  /// What the program has passed. In a resumed run, setting() may have further options.
+  const Setting given_setting;
   const Tensors parameters;
   const Tensors buffers;           ///< `copied_buffers` and `averaged_buffers` together
   const Tensors copied_buffers;    ///< Role::buffer

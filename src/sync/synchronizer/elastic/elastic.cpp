@@ -100,7 +100,7 @@ Driver& Elastic::driver() {
     create_solo_driver();
     State state = *waiting_state_;
     erase_codecs(state);
-    driver_->restore(state);
+    driver_->restore_portable(state);
   }
   if (!driver_)
     base::fail<Error>("this Synchronizer has lost its state in an earlier error; create a new one");
@@ -417,7 +417,7 @@ void Elastic::create_solo_driver() {
 }
 
 void Elastic::continue_from(const State& own) {
-  driver_->restore(own);
+  driver_->restore_portable(own);
   if (wants_stop_) driver_->request_stop();
 }
 

@@ -270,6 +270,7 @@ void Site::broadcast_changes() {
   changes.set_array("written", std::move(bounds));
   changes.set("change", member_.status().change);
   changes.set("plan", plan_);
+  changes.set(setting_name, driver().run().setting().text());
   if (const auto bytes = std::exchange(received_program_state_, std::nullopt))
     changes.set_array("unpacked", std::vector<std::uint8_t>(bytes->begin(), bytes->end()));
   changes = collectives::broadcast_state(step_comm_, changes, 0);
@@ -280,6 +281,7 @@ void Site::broadcast_changes() {
   broadcast(step_comm_, tensors_, ranges, "tensors of a site", 0, workspace_);
   if (is_leader()) return;
   plan_ = changes.text("plan");
+  driver().follow_setting(changes.text(setting_name));
   member_.set_status({.change = changes.text("change")});
   if (!changes.contains("unpacked")) return;
   const std::span<const std::uint8_t> bytes = changes.array<std::uint8_t>("unpacked");

@@ -41,6 +41,11 @@ State counters_of(const State& method) {
   return counters;
 }
 
+/// Returns the setting of a portable state, or "" if a failed transfer has reset the state.
+std::string setting_in(const State& state) {
+  return state.contains(setting_name) ? state.text(setting_name) : "";
+}
+
 /// Summarizes a portable state. With `may_skip_hashing`, a large global model is not read, and the number of
 /// the state's generation stands in for its hash. A state without a generation gets a number that no other
 /// rank has.
@@ -61,7 +66,8 @@ StateSummary summary_of(const Run& run, const State& state, bool may_skip_hashin
       summary.distance = distance_from_global_model(run, method);
     }
   }
-  std::uint64_t hash = base::mix(summary.version) ^ summary.global_model_hash;
+  std::uint64_t hash =
+      base::hash_string(setting_in(state), base::mix(summary.version) ^ summary.global_model_hash);
   if (method.contains(plan_name)) hash = base::hash_string(method.text(plan_name), hash);
   // The parameters must match only under bsp. With a global model, replicas may differ even if `ranks_differ`
   // is 0, since each member may have restored its own checkpoint.
@@ -249,6 +255,15 @@ class StateTransfer {
     return plan.sends_counters ? collectives::broadcast_state(run_.world, counters_, plan.source) : counters_;
   }
 
+  /// Returns the setting of the source. Collective.
+  std::string share_setting(const TransferPlan& plan, std::span<const StateSummary> all) const {
+    const auto has_setting = [&](const StateSummary& each) {
+      return each.setting_hash == source_.setting_hash;
+    };
+    if (std::ranges::all_of(all, has_setting)) return setting_in(own_);
+    return collectives::broadcast_string(run_.world, setting_in(own_), plan.source);
+  }
+
   void commit(const TransferPlan& plan, const State& counters, const Attendance& attendance) {
     const bool receives = own_role(plan) != TransferPlan::Role::keeps_state;
     std::optional<LateMerge> late_merge;
@@ -296,6 +311,7 @@ class StateTransfer {
     StateSummary summary =
         arrival_.has_valid_state ? summary_of(run_, own_, may_skip_hashing) : StateSummary{};
     summary.counters_hash = base::hash_of(counters_);
+    summary.setting_hash = base::hash_string(setting_in(own_), 0);
     if (!may_skip_hashing)
       summary.downloaded_hash = hash_of_global_model(downloaded_, nullptr);
     else if (!downloaded_.empty())
@@ -366,9 +382,11 @@ Transfer transfer_state(const Run& run, State& own, const Arrival& arrival) {
   transfer.catch_up_with(source, all);
   TransferPlan plan = plan_transfer(all, source, is_worth_downloading(run));
   const State counters = transfer.share_counters(plan);
+  std::string setting = transfer.share_setting(plan, all);
   std::vector attendance = gather_attendance(run.world, all, absences_in(own.part(method_prefix)), plan);
   const std::uint64_t sent_bytes = transfer.send(plan);
   transfer.commit(plan, counters, attendance[static_cast<std::size_t>(run.world.rank())]);
+  own.set(setting_name, std::move(setting));
   return {std::move(plan), std::move(attendance), sent_bytes};
 }
 

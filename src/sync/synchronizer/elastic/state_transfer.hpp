@@ -57,11 +57,15 @@ struct Transfer {
 /// three quarters of the bytes. Even the global model is not sent if all receivers have downloaded it, or can
 /// compute it from the record of the one exchange that they have missed.
 ///
+/// All ranks continue with the setting of the source. Their programs have passed the same setting, but the
+/// source may have kept further options from a checkpoint that a newcomer has never seen.
+///
 /// The run continues at the highest step of any rank, so a program never sees its step go back. The steps
 /// that a replica has not taken up to there become its absences, which lower its weight in the next exchange.
 ///
 /// If no rank needs a state, the transfer takes one round trip. It takes one more if the members have already
-/// changed in this period, and one more if the ranks must compare the hashes of large global models.
+/// changed in this period, one more if the ranks must compare the hashes of large global models, and one more
+/// if their settings differ.
 Transfer transfer_state(const Run& run, State& own, const Arrival& arrival);
 
 /// Calls SyncHooks::pack_state for the final model on rank 0, and unpack_state with the result on all other

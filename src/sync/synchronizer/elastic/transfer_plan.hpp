@@ -23,6 +23,8 @@ struct StateSummary {
   std::uint64_t fingerprint = 0;    ///< equal on ranks that can continue together without a transfer
   double distance = 0;              ///< of the replica from the global model, if there is one
   std::uint64_t counters_hash = 0;  ///< of the integers in the method's state that all ranks must agree on
+  std::uint64_t setting_hash =
+      0;  ///< differs if ranks have resumed with other stored options, or without any
   std::uint64_t global_model_hash = 0;  ///< includes the outer momentum; 0 without a global model
   /// The hash of the global model that the rank has downloaded, or has computed from a record.
   std::uint64_t downloaded_hash = 0;

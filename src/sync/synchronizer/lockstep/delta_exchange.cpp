@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <cstring>
 #include <limits>
 #include <utility>
 
@@ -15,6 +14,7 @@
 #include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
 #include "synchronizer/lockstep/catch_up.hpp"
+#include "synchronizer/lockstep/stored_reports.hpp"
 #include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
@@ -604,12 +604,10 @@ void DeltaExchange::save(State& own) {
   if (run_.has_rate_scaling) own.set_real("effective_replicas", replicas_);
   if (!flight_) return;
   const std::size_t i = flight_->fragment;
-  std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
-  std::memcpy(reports.data(), flight_->reports.data(), reports.size());
   own.set_integer(name_in(i, "in_flight_since"), flight_->sent_at);
   own.set_integer(name_in(i, "due"), flight_->due);
   own.set_integer(name_in(i, "is_checked"), flight_->stage == Flight::Stage::checked ? 1 : 0);
-  own.set_array(name_in(i, "reports"), std::move(reports));
+  save_reports(own, name_in(i, "reports"), flight_->reports);
   own.set(name_in(i, "sum_of_deltas"), lent(sum_));
   if (fragments_[i].sum->needs_gathering())
     own.set_integer(name_in(i, "shared_among"), hash_of_top_groups(run_));
@@ -649,9 +647,7 @@ void DeltaExchange::restore(const State& state) {
                      .stage = state.integer(name_in(i, "is_checked")) != 0 ? Flight::Stage::checked
                                                                            : Flight::Stage::received};
     run_.exchanges.add_due(flight_->sent_at);
-    std::vector<std::uint8_t> reports(std::span(flight_->reports).size_bytes());
-    load_array<std::uint8_t>(state, name_in(i, "reports"), reports);
-    std::memcpy(flight_->reports.data(), reports.data(), reports.size());
+    load_reports(state, name_in(i, "reports"), flight_->reports);
     load_array(state, name_in(i, "sum_of_deltas"), sum_.resize(part.range.size()), workspace_);
     if (const std::optional<std::uint64_t> groups = state.find_integer(name_in(i, "shared_among"))) {
       // Each rank has saved only its share of the sum. If the placement of the ranks has changed, the other

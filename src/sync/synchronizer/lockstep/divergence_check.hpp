@@ -11,7 +11,7 @@
 namespace tutti::synchronizer {
 
 /// What a rank tells all other ranks about its delta of one fragment. The reports are allgathered with each
-/// exchange. Checkpoints store them as raw bytes, so the layout is a part of the saved format.
+/// exchange. Checkpoints store the fields that stored_reports.cpp lists.
 struct DeltaReport {
   /// How the norm of the delta compares with earlier exchanges. A rank computes this without communication.
   enum class Size : std::uint8_t {

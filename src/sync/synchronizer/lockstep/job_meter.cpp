@@ -417,18 +417,29 @@ void JobMeter::measure_replicas(ReplicaScope largest) {
 
 // ---- Saved state
 
+namespace {
+
+std::string key_of_codec_time(std::size_t codec) {
+  return fmt::format("measured/codec={}", base::split_spec(methods::planned_codecs.at(codec)).first);
+}
+
+}  // namespace
+
 void JobMeter::save(State& common) const {
   if (own_.negated_latency == absent) return;
   common.set_real("measured/latency", static_cast<double>(-own_.negated_latency));
   for (std::size_t i = 0; i < own_.codec_seconds.size(); ++i)
-    common.set_real(fmt::format("measured/codec {}", i), static_cast<double>(own_.codec_seconds[i]));
+    common.set_real(key_of_codec_time(i), static_cast<double>(own_.codec_seconds[i]));
 }
 
 void JobMeter::restore(const State& state) {
   if (!state.contains("measured/latency")) return;
+  for (std::size_t i = 0; i < own_.codec_seconds.size(); ++i) {
+    if (!state.contains(key_of_codec_time(i))) return;  // the job is then measured again
+  }
   own_.negated_latency = static_cast<float>(-state.real("measured/latency"));
   for (std::size_t i = 0; i < own_.codec_seconds.size(); ++i)
-    own_.codec_seconds[i] = static_cast<float>(state.real(fmt::format("measured/codec {}", i)));
+    own_.codec_seconds[i] = static_cast<float>(state.real(key_of_codec_time(i)));
 }
 
 }  // namespace tutti::synchronizer

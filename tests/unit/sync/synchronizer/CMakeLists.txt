@@ -9,3 +9,4 @@ tutti_test(test_simulated_rounds NOT_QUICK LONG SOURCES simulation/program.cpp s
            LAYERS synchronizer LIBRARIES tutti_simulation)
 tutti_test(test_random_runs THREADS NOT_QUICK LONG SOURCES random/elastic_test.cpp random/fixed_test.cpp random/oracle.cpp random/trainee.cpp random/trial.cpp
            ../../../gpu/fakes/system.cpp LAYERS synchronizer LIBRARIES tutti_fakes)
+tutti_test(test_stored_settings SOURCES stored_settings_test.cpp LAYERS synchronizer LIBRARIES tutti_test_support)
