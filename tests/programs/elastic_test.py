@@ -252,6 +252,22 @@ def test_ranks_die_leave_and_join(tmp_path, store, optimizer):
         run.check_against_undisturbed(*options)
 
 
+def test_a_worker_without_the_checkpoint_gets_the_stored_options(tmp_path):
+    """With this outer momentum, the automatic --momentum is 0, whereas that of plain `local` is 0.9."""
+    plain(tmp_path, 10, "--sync", "local:period=3:outer-momentum=0.9", "--output-dir", "run")
+    with Run(tmp_path, "--sync", "local", "--store", tmp_path / "store") as run:
+        run.add().wait_for("^epoch")
+        run.start(run.command, tmp_path / "other").wait_for("2 ranks continue")
+        run.send(signal.SIGTERM, 0)
+        run.wait_for("1 rank continues")
+        run.send(signal.SIGUSR1, 1)
+        assert run.wait() == [75, 75], run.log
+    assert run.log.count("'local' continues as 'local:period=3:outer-momentum=0.9'") == 1
+    header = (tmp_path / "other/run/checkpoint.tutti").read_bytes()
+    assert re.search(rb'"options/--sync":"local:[^"]*:outer-momentum=0.9:[^"]*:period=3:', header)
+    assert b'"options/--momentum":"0"' in header
+
+
 def test_gpus_hand_on_model_and_optimizer_by_a_join_a_kill_and_a_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr("jobs.TUTTI", FAKE_TUTTI)
     options = ("--device", "cuda", "--shards", 2, "--optimizer", "adam")

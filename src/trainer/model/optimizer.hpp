@@ -49,6 +49,9 @@ class Optimizer : private base::NonCopyable {
   /// Changes the weight decay of all later steps.
   void set_weight_decay(float weight_decay) { options_.weight_decay = weight_decay; }
 
+  /// Changes the momentum of all later steps.
+  void set_momentum(float momentum) { options_.momentum = momentum; }
+
  protected:
   /// Calls update(i) for each parameter that a step changes. If `update` contains copies of the options and
   /// pointers to the arrays, the compiler uses vector instructions.

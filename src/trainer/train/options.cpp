@@ -126,8 +126,8 @@ TrainOptions with_defaults(TrainOptions options, const data::Dataset& train) {
     rate *= row.rate;
     momentum = row.momentum.value_or(momentum);
   }
-  if (!options.lr) options.lr = rounded(rate);
-  if (!options.momentum) options.momentum = momentum;
+  if (!options.lr) options.lr = options.earlier_lr.value_or(rounded(rate));
+  if (!options.momentum) options.momentum = options.earlier_momentum.value_or(momentum);
   return options;
 }
 

@@ -21,6 +21,10 @@ struct TrainOptions {
 
   /// Flags of the options that a resumed run takes from its checkpoint: those that the user has not given.
   std::vector<std::string> inherited = {};
+  /// The values that with_defaults() has chosen earlier in a resumed run. It chooses them again if they are
+  /// set.
+  std::optional<float> earlier_lr = {};
+  std::optional<float> earlier_momentum = {};
 };
 
 /// Parses --order; empty means the session's default. Throws InvalidArgument.

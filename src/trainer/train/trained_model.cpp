@@ -77,7 +77,7 @@ std::optional<PyTorchSequential> pytorch_sequential(const model::ModelShape& sha
 
 TrainedModel::TrainedModel(const State& checkpoint, const std::string& path)
     : format_(format_in(checkpoint)) {
-  take_options(options_, checkpoint, [](const std::string&) { return true; });
+  take_options(options_, checkpoint, 1, [](const std::string&) { return true; });
   const auto parameters = checkpoint.array<float>("parameters");
   shape_ =
       model::with_outputs(model::model_shape(options_.model, options_.activation,

@@ -4,10 +4,12 @@
 
 #include "base/error.hpp"
 #include "base/state.hpp"
+#include "synchronizer/state_format.hpp"
 
 namespace tutti::train {
 
 void upgrade_checkpoint(State& state) {
+  const std::uint64_t version = base::version_of(state, training_format);
   base::require(state.contains("step") && state.contains("parameters"),
                 "{} is not a checkpoint of tutti train: it lacks the entry 'step' or 'parameters'",
                 state.origin());
@@ -17,6 +19,17 @@ void upgrade_checkpoint(State& state) {
   for (const auto& [name, value] : state.entries()) {
     if (name.starts_with("options/") || name.starts_with("identity/")) state.text(name);
   }
+  if (version == training_format.version) return;
+  // Version 1 has the options as the user has spelled them. tutti 0.4 did not store --keep.
+  const bool is_of_0_4 = !state.contains("options/--keep");
+  const synchronizer::Setting setting =
+      synchronizer::upgrade_method_of_version_1(state, setting_in(state), is_of_0_4);
+  if (state.contains("options/--sync")) store_setting(state, setting);
+  // It does not have the values that were chosen, so they are chosen again.
+  for (const char* const flag : {"--lr", "--momentum"}) {
+    if (option_in(state, flag) == "auto") state.set_integer(fmt::format("{}{}", automatic_prefix, flag), 1);
+  }
+  base::stamp(state, training_format);
 }
 
 void add_codec_state(State& checkpoint, State codec) {
@@ -28,6 +41,15 @@ void add_codec_state(State& checkpoint, State codec) {
 std::string option_in(const State& checkpoint, std::string_view flag) {
   const std::string name = fmt::format("options/{}", flag);
   return checkpoint.contains(name) ? checkpoint.text(name) : "";
+}
+
+synchronizer::Setting setting_in(const State& checkpoint) {
+  return {option_in(checkpoint, "--sync"), option_in(checkpoint, "--codec")};
+}
+
+void store_setting(State& checkpoint, const synchronizer::Setting& resolved) {
+  checkpoint.set("options/--sync", resolved.method);
+  checkpoint.set("options/--codec", resolved.codec);
 }
 
 void require_same_identity(const State& found, const State& expected, const std::string& path) {

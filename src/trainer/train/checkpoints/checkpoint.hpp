@@ -3,7 +3,9 @@
 #include <string>
 #include <string_view>
 
+#include "base/stored_format.hpp"
 #include "checkpoints/directory.hpp"
+#include "synchronizer/setting.hpp"
 #include "tutti/state.hpp"
 
 /// A checkpoint is the State of a run. If its results do not depend on time, a run that continues from it
@@ -19,7 +21,13 @@ using checkpoints::position_of;
 using checkpoints::read_position;
 using checkpoints::read_step;
 
-/// Checks the types of all entries that ranks read without agreeing on errors. Throws InvalidArgument.
+inline constexpr base::StoredFormat training_format{"training checkpoint", 2};
+
+/// The entry of this prefix and a flag says that tutti has chosen the value of that option.
+inline constexpr std::string_view automatic_prefix = "automatic/";
+
+/// Brings a State that has just been loaded to the current version of the format, and checks the types of all
+/// entries that ranks read without agreeing on errors. Throws NewerFormat or InvalidArgument.
 void upgrade_checkpoint(State& state);
 
 /// Adds the state of the gradient codec, which is empty if there is none.
@@ -27,6 +35,11 @@ void add_codec_state(State& checkpoint, State codec);
 
 /// Returns the value of an option in the run that wrote the checkpoint. Empty if it is unknown.
 std::string option_in(const State& checkpoint, std::string_view flag);
+
+/// Returns --sync and --codec of the run that wrote the checkpoint.
+synchronizer::Setting setting_in(const State& checkpoint);
+/// Sets these two options of a checkpoint.
+void store_setting(State& checkpoint, const synchronizer::Setting& resolved);
 
 /// Checks that a checkpoint belongs to the current run. Otherwise throws InvalidArgument that names `path`
 /// and the first difference.

@@ -10,6 +10,7 @@
 #include "synchronizer/saved_state.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/run_state.hpp"
+#include "train/checkpoints/stored_options.hpp"
 #include "train/checkpoints/survivors.hpp"
 #include "train/layouts/placement.hpp"
 
@@ -19,12 +20,11 @@ namespace tutti::train {
 /// ModelExecutor::save() brings it up to date.
 State Checkpointer::snapshot(std::size_t step) {
   State checkpoint = state_of_model(setup_.model());
+  base::stamp(checkpoint, training_format);
   checkpoint.set_integer("step", step);
   for (const auto& [flag, value] : values_of(setup_.options(), Agreement::checkpoint))
     checkpoint.set("identity/" + flag, value);
-  for (const auto& [flag, value] : values_of(setup_.options(), Agreement::inherited))
-    checkpoint.set("options/" + flag, value);
-  checkpoint.set("options/--data", setup_.options().data);
+  store_options(checkpoint, setup_.options(), setup_.replica().options(), setup_.world().size());
   checkpoint.set("data_format", to_json(setup_.replica().data().format).dump_sorted());
   // The options alone do not identify these: files may have been renamed or changed.
   checkpoint.set("identity/model", setup_.model().name);
@@ -61,7 +61,7 @@ StepperStart Checkpointer::load(const Resumed& resumed) {
   agreed(setup_.world(), [&] { setup_.replica().executor().load(ModelExecutor::Arrays::all); });
   const State& found = resumed.checkpoint;
   State method = found.part("method/");
-  if (option_in(found, "--sync") != setup_.options().sync) {
+  if (!keeps_method(setup_.options(), found, setup_.world().size())) {
     // A single rank saves these as common state, but other options divide the model in another way.
     method.erase(synchronizer::fragments_prefix);
     method.erase(synchronizer::method_codecs_prefix);
@@ -70,6 +70,7 @@ StepperStart Checkpointer::load(const Resumed& resumed) {
           .updates = found.find_integer("updates").value_or(0),
           .codec_state = found.part("codec/"),
           .method_state = collectives::broadcast_state(setup_.world(), method, resumed.source),
+          .setting = setting_in(found).text(),
           .run_id = found.find_integer(synchronizer::run_id_name).value_or(0)};
 }
 
@@ -80,7 +81,7 @@ std::string Checkpointer::describe(const Resumed& resumed) {
   if (found.contains("replicas") && !restores_rank_states(found))
     text += fmt::format(
         "; it was written by {} ranks with --sync {}, so all ranks start from the model that was tested",
-        found.integer("replicas"), option_in(found, "--sync"));
+        found.integer("replicas"), setting_in(found).shortest(setup_.world().size()).method);
   return text;
 }
 
@@ -94,7 +95,7 @@ std::string Checkpointer::place_of(const Resumed& resumed) {
 /// Per-rank state is usable only with the same rank count and method.
 bool Checkpointer::restores_rank_states(const State& found) const {
   return std::cmp_equal(found.find_integer("replicas").value_or(0), setup_.world().size()) &&
-         option_in(found, "--sync") == setup_.options().sync;
+         keeps_method(setup_.options(), found, setup_.world().size());
 }
 
 void Checkpointer::start(TrainingStepper& stepper, const std::optional<Resumed>& resumed) {

@@ -5,7 +5,9 @@
 #include <algorithm>
 #include <array>
 #include <cstdint>
+#include <optional>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "base/error.hpp"
@@ -22,17 +24,82 @@ bool names_resource(std::string_view flag, std::string_view value) {
   return flag == "--data" || (flag == "--sync" && value.find("address") != std::string_view::npos);
 }
 
+/// An option that with_defaults() chooses if the user does not.
+struct AutomaticOption {
+  std::string_view flag;
+  std::optional<float> TrainOptions::*value;
+  std::optional<float> TrainOptions::*earlier_value;
+};
+
+constexpr std::array automatic_options{
+    AutomaticOption{"--lr", &TrainOptions::lr, &TrainOptions::earlier_lr},
+    AutomaticOption{"--momentum", &TrainOptions::momentum, &TrainOptions::earlier_momentum}};
+
+std::string automatic_key(std::string_view flag) {
+  return fmt::format("{}{}", automatic_prefix, flag);
+}
+
+/// Returns a stored option as a user would write it.
+std::string spelled_option(const State& checkpoint, std::string_view flag, Rank ranks) {
+  if (checkpoint.contains(automatic_key(flag))) return "auto";
+  if (flag == "--sync") return setting_in(checkpoint).shortest(ranks).method;
+  if (flag == "--codec") return setting_in(checkpoint).shortest(ranks).codec;
+  return option_in(checkpoint, flag);
+}
+
+/// Returns --sync and --codec, with the stored values of the options that they omit.
+synchronizer::Setting continued_setting(const TrainOptions& options, const State& checkpoint, Rank ranks) {
+  return synchronizer::Setting{options.sync, options.codec}.continuing(
+      setting_in(checkpoint), ranks, [&](auto phases) {
+        if (!options.elastic) methods::require_pace_of_known_ranks(phases, ranks);
+      });
+}
+
+/// Keeps the automatic values of a checkpoint, unless the user has changed what they were chosen for.
+void keep_automatic_values(TrainOptions& options, const State& checkpoint, Rank ranks) {
+  const auto is_unchanged = [&](const AutomaticOption& option) {
+    return base::text_of(&(options.*option.value)) == spelled_option(checkpoint, option.flag, ranks);
+  };
+  if (!std::ranges::all_of(automatic_options, is_unchanged) ||
+      !continued_setting(options, checkpoint, ranks).means(setting_in(checkpoint), ranks))
+    return;
+  for (const AutomaticOption& option : automatic_options) {
+    if (checkpoint.contains(automatic_key(option.flag)))
+      base::set_option(&(options.*option.earlier_value), "", std::array{option_in(checkpoint, option.flag)});
+  }
+}
+
+/// Appends an option to a list such as "--lr 0.1 --seed 2".
+void append_option(std::string& list, std::string_view flag, const std::string& value) {
+  list += fmt::format("{}{} {}", list.empty() ? "" : " ", flag, base::shell_word(value));
+}
+
 }  // namespace
 
-std::string take_options(TrainOptions& options, const State& checkpoint,
+void store_options(State& checkpoint, const TrainOptions& options, const TrainOptions& chosen, Rank ranks) {
+  for (const auto& [flag, value] : values_of(chosen, Agreement::inherited))
+    checkpoint.set("options/" + flag, value);
+  checkpoint.set("options/--data", options.data);
+  store_setting(checkpoint, synchronizer::Setting{options.sync, options.codec}.resolved(ranks));
+  for (const AutomaticOption& option : automatic_options) {
+    if (!(options.*option.value)) checkpoint.set_integer(automatic_key(option.flag), 1);
+  }
+}
+
+bool keeps_method(const TrainOptions& options, const State& checkpoint, Rank ranks) {
+  return methods::is_same_method(continued_setting(options, checkpoint, ranks).method,
+                                 setting_in(checkpoint).method, ranks);
+}
+
+std::string take_options(TrainOptions& options, const State& checkpoint, Rank ranks,
                          const std::function<bool(const std::string& flag)>& is_wanted) {
   std::string changed;
   for (const TrainOption& option : describe(options)) {
-    if (!is_wanted(option.flag)) continue;
-    const std::string value = option_in(checkpoint, option.flag);
-    if (!checkpoint.contains("options/" + option.flag) || value == base::text_of(option.value)) continue;
+    if (!is_wanted(option.flag) || !checkpoint.contains("options/" + option.flag)) continue;
+    const std::string value = spelled_option(checkpoint, option.flag, ranks);
+    if (value == base::text_of(option.value)) continue;
     base::set_option(option.value, option.form, std::array{value});
-    changed += fmt::format("{}{} {}", changed.empty() ? "" : " ", option.flag, base::shell_word(value));
+    append_option(changed, option.flag, value);
   }
   return changed;
 }
@@ -71,7 +138,16 @@ std::string inherit_options(Communicator& world, TrainOptions& options, const st
           "takes no file or address from another one, so add this option to the command",
           resumed.source, option.flag, base::shell_word(value), run);
     }
-    changed = take_options(options, resumed.checkpoint, is_inherited);
+    changed = take_options(options, resumed.checkpoint, world.size(), is_inherited);
+    keep_automatic_values(options, resumed.checkpoint, world.size());
+    // The workers of an elastic run are compared by their commands. Its Synchronizer adds the stored options,
+    // and passes them on to workers that have no checkpoint.
+    if (options.elastic) return;
+    const synchronizer::Setting setting = continued_setting(options, resumed.checkpoint, world.size());
+    if (std::exchange(options.sync, setting.method) != setting.method)
+      append_option(changed, "--sync", setting.method);
+    if (std::exchange(options.codec, setting.codec) != setting.codec)
+      append_option(changed, "--codec", setting.codec);
   });
   return changed;
 }

@@ -97,6 +97,12 @@ Replica::Replica(Rank rank, Rank ranks, const TrainOptions& options, const Memor
            .total_steps = total_steps_};
 }
 
+void Replica::set_lr_and_momentum(float lr, float momentum) {
+  options_.lr = rate_.base = lr;
+  options_.momentum = model_.optimizer_options.momentum = momentum;
+  model_.optimizer->set_momentum(momentum);
+}
+
 void Replica::set_rank(Rank rank, Rank ranks) {
   shards_ = shards_for(options_, rank, ranks);
   rank_ = reader_ = rank;

@@ -66,6 +66,9 @@ class Replica {
   /// Changes the rank and keeps the loaded data. Call create_model() and select_device() again afterwards.
   void set_rank(Rank rank, Rank ranks);
 
+  /// Replaces --lr and --momentum for all later steps. The model must exist.
+  void set_lr_and_momentum(float lr, float momentum);
+
   /// All layers of the model that --model names, for these data.
   const model::ModelShape& model_shape() const { return shape_; }
 

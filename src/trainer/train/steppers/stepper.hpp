@@ -104,6 +104,7 @@ struct StepperStart {
   State codec_state = {};    ///< of the checkpoint
   State method_state = {};   ///< the common state of the method
   std::string replay = {};   ///< the journal of --replay
+  std::string setting = {};  ///< the method and the codec of the checkpoint
   std::uint64_t run_id = 0;  ///< of the checkpoint of an elastic run
   std::optional<ElasticClient> elastic = {};
 };

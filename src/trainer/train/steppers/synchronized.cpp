@@ -7,6 +7,7 @@
 
 #include "reducer/states.hpp"
 #include "synchronizer/saved_state.hpp"
+#include "synchronizer/state_format.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 #include "train/steppers/stepper.hpp"
 
@@ -61,6 +62,8 @@ class SynchronizedStepper final : public TrainingStepper {
       : context_(context),
         elastic_(std::move(start.elastic)),
         sync_(make_synchronizer(sync_options(context, method, std::move(start.replay)))) {
+    base::stamp(start_, synchronizer::state_format);
+    if (elastic_) start_.set(synchronizer::setting_name, start.setting);
     if (elastic_ && start.run_id != 0) start_.set_integer(synchronizer::run_id_name, start.run_id);
     start_.set_integer("step", start.step);
     start_.set_integer("updates", std::max(start.updates, start.step));
@@ -195,6 +198,9 @@ class SynchronizedStepper final : public TrainingStepper {
 
   std::string pack_state(bool with_optimizer) {
     State state = elastic_->save_progress();
+    // A resumed run keeps its automatic values, which a newcomer without the checkpoint cannot know.
+    const TrainOptions& chosen = context_.replica.options();
+    state.set_array("lr and momentum", std::vector{*chosen.lr, *chosen.momentum});
     if (with_optimizer) {
       context_.replica.executor().save(ModelExecutor::Arrays::optimizer);
       for (const model::StateArray& array : context_.replica.model().optimizer->state())
@@ -210,6 +216,8 @@ class SynchronizedStepper final : public TrainingStepper {
         synchronizer::load_array(optimizer, array.name, array.values);
       context_.replica.executor().load(ModelExecutor::Arrays::optimizer);
     }
+    const std::span<const float> chosen = synchronizer::array_of_size<float>(state, "lr and momentum", 2);
+    context_.replica.set_lr_and_momentum(chosen[0], chosen[1]);
     global_totals_ = local_totals_ = {};
     elastic_->load_progress(state);
   }
@@ -217,6 +225,7 @@ class SynchronizedStepper final : public TrainingStepper {
   void follow_generation() {
     if (!elastic_ || generation_ == elastic_->members.generation()) return;
     generation_ = elastic_->members.generation();
+    skips_steps_ = sync_.traits().skips_steps;  // the run may have options that this command omits
     elastic_->on_generation(sync_.step());
   }
 
@@ -231,6 +240,8 @@ class SynchronizedStepper final : public TrainingStepper {
     checkpoint.add(method_prefix, saved.part(method_prefix));
     checkpoint.set_integer("updates", own_part(saved).integer("updates"));
     if (final_state_) checkpoint.set_integer("final", 1);
+    if (elastic_)
+      store_setting(checkpoint, synchronizer::Setting::from_text(saved.text(synchronizer::setting_name)));
     if (const auto id = saved.find_integer(synchronizer::run_id_name))
       checkpoint.set_integer(synchronizer::run_id_name, *id);
   }
