@@ -43,7 +43,7 @@ endif()
 tutti_set_tests(LABELS unit gpu.selftests unit.core.simd.processor)
 
 # A fresh build has no timings. The slowest tests must start first, or they would run alone at the end.
-tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults programs.scaling
+tutti_set_tests(COST 100 hosts.networks docs.docs programs.elastic programs.faults
                 programs.commands programs.mpi_failures consumer.installed gpu.ptx.ptx source.arm)
 # The ranks of this one compete for the cores, which takes far longer if other tests have one of them.
 tutti_set_tests(RUN_SERIAL TRUE unit.core.mpi.suites)

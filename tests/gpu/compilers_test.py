@@ -7,7 +7,11 @@ import shutil
 import pytest
 from programs import CACHE, CONFIG, ROOT, run, write_program
 
-pytestmark = [pytest.mark.skipif(not CONFIG.ptx, reason="needs nvcc"), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.long("devices"),
+    pytest.mark.skipif(not CONFIG.ptx, reason="needs nvcc"),
+    pytest.mark.timeout(900),
+]
 KERNELS = sorted([*ROOT.glob("cuda/*.cu"), *ROOT.glob("src/**/*.cu")])
 FLAGS = [
     "-std=c++20",
@@ -35,7 +39,6 @@ def oldest_cuda():
     return environment("cuda-12.0", "cuda-nvcc-impl=12.0", "cuda-cudart-dev_linux-64=12.0")
 
 
-@pytest.mark.long("devices")
 @pytest.mark.parametrize("source", KERNELS, ids=lambda path: path.name)
 def test_the_oldest_nvcc_compiles_the_kernels(source):
     cuda = oldest_cuda()
@@ -52,9 +55,6 @@ def test_the_oldest_nvcc_compiles_the_kernels(source):
     )
 
 
-@pytest.mark.skipif(
-    "CI" not in os.environ and not (CACHE / "clang-21").exists(), reason="downloads clang; set CI=true"
-)
 @pytest.mark.parametrize("source", KERNELS, ids=lambda path: path.name)
 def test_clang_accepts_the_kernels(source):
     """Unlike nvcc, it rejects host code that calls a function of the device."""
@@ -72,7 +72,6 @@ def test_clang_accepts_the_kernels(source):
     )
 
 
-@pytest.mark.long("devices")
 def test_a_host_compiler_that_nvcc_cannot_use(tmp_path):
     broken = write_program(tmp_path / "broken++", "exit 1")
     configure = [

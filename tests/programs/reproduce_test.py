@@ -70,6 +70,7 @@ def test_the_page_shows_the_published_results_of_twenty_papers(results):
     )
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "step_ms, loss, verdict",
     [
@@ -104,6 +105,7 @@ def test_the_verdict_follows_from_the_median_of_the_seeds(results, step_ms, loss
     assert f"spark: {verdict}<" in Path("reproduced/spark.svg").read_text()
 
 
+@pytest.mark.long("programs")
 def test_a_baseline_that_has_diverged_confirms_nothing(results):
     baseline = r"^(convergence.py --steps 300;4;none;15;alone;1);.*\n"
     run_of_baseline = re.search(baseline, results.read_text(), re.MULTILINE)[1]
@@ -132,6 +134,7 @@ def test_only_missing_runs_are_made_and_a_failed_one_is_reported(results):
     assert old == kept and ";--layout tensor:grid=2x2;1;4;128;" in new
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "words, name",
     [
@@ -145,6 +148,7 @@ def test_a_paper_is_found_as_people_write_it(results, words, name):
     assert re.findall("^Plot: (.*)", run(REPRODUCE, *words), re.MULTILINE) == [f"reproduced/{name}.svg"]
 
 
+@pytest.mark.long("programs")
 def test_results_that_are_damaged_or_in_use_are_refused(results):
     intact = results.read_bytes()
     for damage in (b"x\n", b"\xff\n", b";1\n", b""):
@@ -155,6 +159,7 @@ def test_results_that_are_damaged_or_in_use_are_refused(results):
     os.close(folder)
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "name, text",
     [
@@ -170,6 +175,7 @@ def test_a_run_that_has_lost_its_last_row_is_refused(results, name, text):
     assert "does not have the expected lines for the run" in run(REPRODUCE, name, status=1)
 
 
+@pytest.mark.long("programs")
 def test_a_machine_that_cannot_keep_the_pace_gets_a_factor_instead_of_a_verdict():
     output = run(REPRODUCE, "sync-switch", env=machine(55), status=1)
     assert "needs 55.0 ms to compute a step, but the pace requires at most 20 ms" in output
@@ -180,6 +186,7 @@ def test_a_machine_that_cannot_keep_the_pace_gets_a_factor_instead_of_a_verdict(
     assert "The claim" in run(REPRODUCE, "sync-switch", "--slowdown", 4, env=machine(55))
 
 
+@pytest.mark.long("programs")
 def test_only_missing_runs_of_timed_experiments_need_the_pace(results):
     page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
     page.write_text(stale := page.read_text().replace("| yes |", "| stale |"))
@@ -191,6 +198,7 @@ def test_only_missing_runs_of_timed_experiments_need_the_pace(results):
     assert "'page.md' was not changed" in output and page.read_text() == stale
 
 
+@pytest.mark.long("programs")
 def test_a_slowdown_scales_all_durations_and_shows_on_the_page(results):
     page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
     Path("data/fashion-mnist").mkdir(parents=True)
@@ -218,6 +226,7 @@ def test_a_slowdown_scales_all_durations_and_shows_on_the_page(results):
         assert figures in text
 
 
+@pytest.mark.long("programs")
 def test_a_verdict_has_the_dates_of_all_its_runs(results):
     origins = results.with_name("origins.jsonl")
     origins.write_text(re.sub(r"\d{4}-\d\d-\d\d", "2001-02-03", origins.read_text()))
@@ -230,6 +239,7 @@ def test_a_verdict_has_the_dates_of_all_its_runs(results):
     assert "measured on an unknown date" in run(REPRODUCE, "narx")
 
 
+@pytest.mark.long("programs")
 def test_bad_input_is_refused_before_anything_runs():
     for arguments, env, text in [
         ([], {}, "expected a name: all, backup-workers"),

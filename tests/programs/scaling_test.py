@@ -186,6 +186,7 @@ def announced_seconds(output):
     return 60 * int(minutes) + int(seconds)
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize("budget", [None, 200, 900])
 def test_the_jobs_fit_the_announced_time(budget):
     output = run(*on_hosts("ab"), *(["--time-budget", f"{budget}s"] if budget else []))
@@ -208,6 +209,7 @@ def test_a_time_budget_ends_a_command_and_keeps_the_rest():
     assert column("ranks", "skipped") == ["2", "3"]
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "env, options, parameters, compute_ms",
     [
@@ -226,6 +228,7 @@ def test_only_the_default_model_shrinks_to_fit(env, options, parameters, compute
         assert (int(row["size"]), float(row["compute_us"])) == (parameters, 1000 * compute_ms * share)
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "options, env, expected",
     [
@@ -241,6 +244,7 @@ def test_a_collective_is_compared_with_what_the_job_has(options, env, expected):
     assert expected in text_of("calls")
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "dead, death, layouts",
     [
@@ -264,6 +268,7 @@ def firewall(host, hosts="abcdefg"):
     return " ".join(f"{other}-{host}" for other in hosts if other != host)
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "blocked, error, lost",
     [
@@ -291,6 +296,7 @@ def test_one_faulty_host_of_many_is_found_with_few_jobs():
     assert column("hosts", "lost") == ["n077"] and text_of("calls").count("alltoall") < 20
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize("host", "abcde")
 def test_a_host_that_fails_only_in_jobs_on_three_hosts_is_found(host):
     run(*on_hosts("abcde"), *SELECTED, status=1, env={"REJECTING": host})
@@ -404,6 +410,7 @@ def test_the_search_for_lost_hosts_has_the_variables_of_the_jobs():
     assert re.search("LD_LIBRARY_PATH=/opt/mpi .*--version", text_of("calls"))
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "mtus", [[0, 0, 9000, 0, 1500, 0], [9000, 4000, 0, 1500, 0], [0] * 100 + [9000] + [0] * 100]
 )
@@ -436,6 +443,7 @@ def test_a_launcher_may_place_the_ranks_itself():
     assert column("hosts", "bench") == ["a=0-2+5;b=3-4;c=6"] and Path("scaling.links.csv").exists()
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "text, options",
     [
@@ -470,6 +478,7 @@ def test_ranks_in_other_places_than_planned_are_refused():
     assert keys() == []
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "text, options, env",
     [
@@ -517,6 +526,7 @@ def test_placeholders_and_the_time_from_the_output():
     ]
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "printed, status, expected",
     [
@@ -561,6 +571,7 @@ def start_command(script):
     return job
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1], ids=lambda number: number.name
 )
@@ -654,6 +665,7 @@ def test_predictions_continue_the_measured_points():
     assert "other.model.csv" not in output
 
 
+@pytest.mark.long("programs")
 @pytest.mark.parametrize(
     "datatype, plan, dense_seconds, auto_seconds",
     [
