@@ -1,5 +1,5 @@
 # Programs that look for inputs that crash a reader. The preset `fuzz` builds them; see CONTRIBUTING.md.
-# Other presets have no libFuzzer, so their target `fuzz` only compiles the sources. CI uses that to notice a changed interface.
+# Other presets have no libFuzzer, so their target `fuzz` only compiles the sources. CI checks them with its flags, to notice a changed interface.
 add_custom_target(fuzz)
 # tutti_fuzz_program(name LAYERS …) defines the program fuzz_<name> from <name>.cpp.
 function(tutti_fuzz_program name)

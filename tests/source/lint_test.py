@@ -16,7 +16,7 @@ FILES = {
         project(small CXX)
         set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
         add_library(small one.cpp two.cpp)
-        file(GLOB more more/*.cpp)
+        file(GLOB more more/*.cpp src/*.cpp)
         target_sources(small PRIVATE ${more})""",
     "low.hpp": "#include <cstddef>\n",
     "high.hpp": '#include "low.hpp"\n',
@@ -30,12 +30,13 @@ def git(*arguments):
     subprocess.run(["git", "-c", "user.name=test", "-c", "user.email=test@localhost", *arguments], check=True)
 
 
-def commit(files):
+def commit(files, are_old=False):
+    """In this project, the old files are those of the first commit."""
     for name, text in files.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
     git("add", "--all")
-    git("commit", "--quiet", "--message", "A change")
+    git("commit", "--quiet", "--message", "A change", *["--amend"] * are_old)
 
 
 def lint(*options, **environment):
@@ -120,6 +121,13 @@ def test_what_counts_as_changed():
     assert "FAILED: compile two.cpp" in lint("--only", "compile", "--all")
 
 
+def test_the_sources_that_have_changed_last_are_compiled():
+    commit({"src/earlier.cpp": "", "src/later.cpp": ""}, are_old=True)
+    for name in ("earlier", "later"):
+        commit({f"src/{name}.cpp": f"std::size_t {name};\n"})
+    assert re.findall("FAILED: (.*)", lint("--only", "compile", "--recent", "1")) == ["compile src/later.cpp"]
+
+
 def test_a_source_outside_the_build_is_named():
     Path("three.cpp").write_text("int three = 3;\n")
     assert "does not build them here: three.cpp" in lint("--only", "compile")
@@ -131,12 +139,8 @@ def redundant(name):
 
 
 def test_clang_tidy_checks_all_new_files_and_no_others():
-    # In this project, the files of the first commit are the old ones.
     moved = redundant("moved") + "".join(f"int old_{number};\n" for number in range(20))
-    Path("moved.cpp").write_text(moved)
-    Path("old.hpp").write_text(redundant("old"))
-    git("add", "--all")
-    git("commit", "--quiet", "--amend", "--no-edit")
+    commit({"moved.cpp": moved, "old.hpp": redundant("old")}, are_old=True)
     os.remove("moved.cpp")
     commit({"more/moved.cpp": moved})
     commit(
@@ -169,9 +173,7 @@ def test_clang_tidy_repeats_a_run_unless_it_has_passed_with_the_same_inputs(tmp_
 
 def test_new_python_needs_types_except_in_tests():
     untyped = "#!/usr/bin/python3\ndef same(x):\n    return x\n"
-    Path("old.py").write_text(untyped)
-    git("add", "--all")
-    git("commit", "--quiet", "--amend", "--no-edit")
+    commit({"old.py": untyped}, are_old=True)
     commit({"one/run": untyped, "two/run": "#!/usr/bin/python3\ntext: str = 1\n", "tests/new.py": untyped})
     errors = re.findall(r"^(\S+):\d+: error: .*\[(.*)\]$", lint("--only", "mypy"), re.MULTILINE)
     assert errors == [("one/run", "no-untyped-def"), ("two/run", "assignment")]
