@@ -63,7 +63,7 @@ def with_origins(table, *names):
     return "\n".join([table, "", *lines])
 
 
-def allreduce_times(choose=median):
+def allreduce_times(choose):
     """Returns microseconds by library and size, as `choose` takes them from the rounds. tutti comes first."""
     settings, results = read("allreduce")
     return {
@@ -72,25 +72,27 @@ def allreduce_times(choose=median):
     }
 
 
-def allreduce_ratios(choose=median):
+def allreduce_ratios(choose):
     """Returns the time of the fastest MPI library divided by tutti's, by size."""
     tutti, *others = allreduce_times(choose).values()
     return {size: min(other[size] for other in others) / tutti[size] for size in tutti}
 
 
 def allreduce():
-    times = allreduce_times()
+    """If a machine has fast and slow phases, the medians of two libraries can come from different phases. So
+    the table compares the fastest rounds with each other, and the slowest ones."""
+    times = allreduce_times(min)
     lines = [
         [size_text(size), *(f"{own[size]:,.{2 if own[size] < 100 else 0}f}" for own in times.values())]
-        + [f"{ratio:.2f}"]
-        for size, ratio in allreduce_ratios().items()
+        + [f"{allreduce_ratios(choose)[size]:.2f}" for choose in (min, max)]
+        for size in times["tutti"]
     ]
-    return with_origins(markdown_table(["Size", *times, "Fastest MPI ÷ tutti"], lines), "allreduce")
+    header = ["Size", *times, "Ratio, fastest rounds", "Ratio, slowest rounds"]
+    return with_origins(markdown_table(header, lines), "allreduce")
 
 
 def plot_allreduce(path):
-    """Plots the fastest rounds. If a machine has fast and slow phases, the medians of two libraries can come
-    from different phases."""
+    """Plots the fastest rounds, as in the table."""
     times = allreduce_times(min)
     if len(times) > 1 + len(MPI_STYLES):
         raise Failure(f"the plot has styles for {len(MPI_STYLES)} MPI libraries, but found {list(times)}")
@@ -113,6 +115,14 @@ def allreduce_other_runs():
     lines = [[run["run"], *(f"{run[size]:.2f}" for size in ("256 KiB", "1 MiB"))] for run in results]
     table = markdown_table(["Run", "Intel MPI ÷ tutti at 256 KiB", "Intel MPI ÷ tutti at 1 MiB"], lines)
     return with_origins(table, "allreduce-other-runs")
+
+
+def operations() -> str:
+    settings, results = read("operations")
+    columns = [(size, index) for size in ("small", "large") for index in range(len(settings["states"]))]
+    header = ["Operations", *(f"{size.title()}, {settings['states'][index]}" for size, index in columns)]
+    lines = [[row["operations"], *(f"{row[size][index]:.2f}" for size, index in columns)] for row in results]
+    return with_origins(markdown_table(header, lines), "operations")
 
 
 def slow_link_table(cell):
@@ -236,6 +246,7 @@ TABLES = {
     "docs/results.md": [
         allreduce,
         allreduce_other_runs,
+        operations,
         slow_link,
         three_sites,
         three_sites_50mbit,
@@ -256,6 +267,15 @@ def phrases():
     machine = read("allreduce")[0]["origin"]["machine"].partition(",")[0]
     other_runs = read("allreduce-other-runs")[1]
     [worst_day] = [run for run in other_runs if "Open MPI 5 at 1 MiB" in run]
+    settings, by_operation = read("operations")
+    [mean] = {f"{ratio:.2f} times the speed" for ratio in settings["mean"]}
+    lagging = [
+        1 / ratio
+        for row in by_operation
+        if row["operations"].startswith(("gather", "send"))
+        for ratio in row["small"] + row["large"]
+    ]
+    lag = f"{min(lagging):.1f} to {max(lagging):.0f} times as long"
     slow, fast = seconds_to_target("three-sites"), seconds_to_target("three-sites-50mbit")
     codecs = read("codec-speed")[1]
     break_even = [row["break_even_gbit"] for row in codecs if row["break_even_gbit"]]
@@ -271,10 +291,9 @@ def phrases():
             f"over {pip['cpu_minutes']} minutes of CPU time",
             fastest,
             slowest,
-            spread,
             f"two ranks on an {machine}",
-            f"Intel MPI {1 / worst_day['1 MiB']:.1f} times as fast",
-            f"{1 / min(run['256 KiB'] for run in other_runs):.1f} times as fast at 256 KiB",
+            mean,
+            lag,
             f"reached the target loss in {slow['tutti']:.0f} s",
             f"zero communication cost, took {slow['limit']:.0f} s",
             f"DeMo, took {slow['demo']:.0f} s",
@@ -290,6 +309,8 @@ def phrases():
             f"only {worst_day['Open MPI 5 at 1 MiB']:.2f} times as fast as Open MPI 5",
             slowest,
             spread,
+            mean,
+            lag,
             f"tutti took {slow['tutti'] - slow['limit']:.0f} s longer than ideal DDP",
         ],
     }
