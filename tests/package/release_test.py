@@ -3,6 +3,7 @@
 import ctypes
 import re
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -24,6 +25,16 @@ def flags_in_help(command):
             re.findall(r"^  (-[-\w]+(?:, -[-\w]+)*)", run(TUTTI, command, "--help"), re.MULTILINE)
         ).split(", ")
     ) - {""}
+
+
+def is_found(version):
+    """Whether find_package() accepts the version file of the build if a project asks for this version."""
+    shutil.copy(BUILD / "tuttiConfigVersion.cmake", ".")
+    Path("tuttiConfig.cmake").touch()  # the real one defines targets, which a script cannot do
+    Path("find.cmake").write_text(
+        f'find_package(tutti {version} QUIET NO_DEFAULT_PATH PATHS .)\nmessage("found: ${{tutti_FOUND}}")'
+    )
+    return "found: 1" in run("cmake", "-P", "find.cmake")
 
 
 @pytest.fixture(scope="module")
@@ -49,9 +60,15 @@ def test_the_documents_have_the_version_of_the_header():
     assert version == VERSION
     assert f"\nversion: {VERSION}\ndate-released: {date}\n" in (ROOT / "CITATION.cff").read_text()
     for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
-        assert set(re.findall(r"find_package\(tutti ([\d.]+)", page.read_text())) <= {
-            VERSION.rpartition(".")[0]
-        }, page
+        assert all(map(is_found, re.findall(r"find_package\(tutti ([\d.]+)", page.read_text()))), page
+
+
+def test_cmake_finds_this_version_for_projects_that_ask_for_an_earlier_one():
+    major, minor, _ = map(int, VERSION.split("."))
+    for earlier in (*(f"{major}.{number}" for number in range(minor + 1)), VERSION):
+        assert is_found(earlier), earlier
+    assert not is_found(f"{major}.{minor + 1}")
+    assert not is_found(f"{major + 1}.0")
 
 
 def test_an_unknown_format_is_refused():
