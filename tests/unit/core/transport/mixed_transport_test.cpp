@@ -1,11 +1,17 @@
 #include "transport/mixed_transport.hpp"
 
 #include <array>
+#include <memory>
+#include <optional>
+#include <string>
+#include <string_view>
 #include <thread>
+#include <utility>
 #include <vector>
 
 #include "support/catch.hpp"
 #include "support/loopback.hpp"
+#include "transport/decorator.hpp"
 
 using namespace tutti;
 using namespace tutti::transport;
@@ -25,6 +31,43 @@ std::vector<std::unique_ptr<Transport>> three_ranks(const Loopback& within, cons
   threads.clear();  // waits for them
   return ranks;
 }
+
+/// Adds its name to a list whenever it sends a control message.
+class Witness final : public Decorator {
+ public:
+  Witness(std::string name, std::vector<std::string>& senders)
+      : Decorator(make_loopback(1, Protocol::eager).endpoints[0]->split(0, 0)),
+        name_(std::move(name)),
+        senders_(senders) {}
+
+  void send_control(const ControlMessage& /*message*/) noexcept override { senders_.push_back(name_); }
+
+  std::string_view name() const override { return name_; }
+
+  RequestId send(Rank peer, Tag tag, const Signature* opening, const void* data, std::size_t bytes) override {
+    return below_->send(peer, tag, opening, data, bytes);
+  }
+
+  RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) override {
+    return below_->receive(peer, tag, opening, data, bytes);
+  }
+
+  RequestId send_message(UserMessage message) override { return below_->send_message(std::move(message)); }
+
+  std::optional<UserMessage> take_message() override { return below_->take_message(); }
+
+  bool test(RequestId id) override { return below_->test(id); }
+
+  bool cancel(RequestId id) noexcept override { return below_->cancel(id); }
+
+  std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
+    return below_->split(color, key, timeout);
+  }
+
+ private:
+  std::string name_;
+  std::vector<std::string>& senders_;
+};
 
 }  // namespace
 
@@ -72,4 +115,18 @@ TEST_CASE("the end of a communicator takes the same way as the point-to-point me
   ranks[0]->send_control({.kind = ControlMessage::Kind::inquiry});
   CHECK(ranks[1]->receive_control().value().kind == ControlMessage::Kind::inquiry);
   CHECK(ranks[1]->receive_control().value().kind == ControlMessage::Kind::closed);
+}
+
+// A rank may exit as soon as it hears of a failure. Only the transport between nodes forwards the report
+// before that, so the others would blame this exit if the report came by the other transport first.
+TEST_CASE("a failure is sent between nodes first, and then within them") {
+  using Kind = ControlMessage::Kind;
+  const Kind kind = GENERATE(Kind::mismatch, Kind::peer_lost, Kind::timeout);
+  const bool has_sent_message = GENERATE(false, true);
+  std::vector<std::string> senders;
+  const auto mixed = make_mixed_transport(std::make_unique<Witness>("within", senders),
+                                          std::make_unique<Witness>("between", senders), 0);
+  if (has_sent_message) CHECK(mixed->test(mixed->send_message({.peer = 0})));
+  mixed->send_control({.kind = kind, .text = "the reason"});
+  CHECK(senders == std::vector<std::string>{"between", "within"});
 }

@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "net/handshake.hpp"
 #include "net/tls.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
@@ -212,7 +213,8 @@ TEST_CASE("strangers neither join nor delay a rendezvous, and its port is closed
   const net::Address address = endpoint(store);
   std::vector<net::Socket> strangers;
   for (int i = 0; i < 200; ++i) strangers.push_back(net::Socket::connect(address, Seconds(20)));
-  for (const std::string& guess : {"TUTTI/06" + std::string(48, 'a'), std::string(100, '\xff')}) {
+  for (const std::string& guess :
+       {std::string(net::protocol_name) + std::string(48, 'a'), std::string(100, '\xff')}) {
     net::Socket stranger = net::Socket::connect(address, Seconds(20));
     stranger.send(std::as_bytes(std::span(guess)));
     std::byte answer{};

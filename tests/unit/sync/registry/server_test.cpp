@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "base/random.hpp"
+#include "net/handshake.hpp"
 #include "registry/client.hpp"
 #include "registry/protocol.hpp"
 #include "support/catch.hpp"
@@ -134,10 +135,10 @@ TEST_CASE("other data on the port does not disturb clients", "[slow]") {
   const Secrets secrets;
   const std::vector<float> parameters(3, 1);
   const std::string padding(100, ' ');  // completes the hello that the server expects
-  std::vector<std::string> noise{"GET / HTTP/1.1\r\nHost: x\r\n\r\n" + padding, "TUTTI/06" + padding,
-                                 std::string("\x16\x03\x01\0\x05\x01\0\0\x01\0", 10),
-                                 std::string("\x16\x03\x01\x40\0", 5) + std::string(16'384, '\x01'),
-                                 std::string(100'000, '\xff')};
+  std::vector<std::string> noise{
+      "GET / HTTP/1.1\r\nHost: x\r\n\r\n" + padding, std::string(net::protocol_name) + padding,
+      std::string("\x16\x03\x01\0\x05\x01\0\0\x01\0", 10),
+      std::string("\x16\x03\x01\x40\0", 5) + std::string(16'384, '\x01'), std::string(100'000, '\xff')};
   std::vector<std::string> requests{"", "\xff\xff\xff\xff", std::string(4, '\0'),
                                     std::string("\x08\0\0\0\x04\0\0\0{}{}", 12)};
   base::Random random(5);
