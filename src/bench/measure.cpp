@@ -5,6 +5,7 @@
 #include <cmath>
 #include <cstring>
 #include <memory>
+#include <mutex>
 #include <span>
 #include <utility>
 
@@ -285,6 +286,8 @@ class Bench {
     if (options_.check && !broadcasts) invalidate(out, in);
     copy_to_device(use_library, in_place, in, out);
     world_.barrier();
+    std::unique_lock lock(collectives::state_of(world_).runtime().progress->lock(), std::defer_lock);
+    if (is_mpi(use_library)) lock.lock();  // a thread of the session calls MPI too
     const Seconds begin = clock_.now();
     for (std::size_t i = 0; i < calls_in_sample(); ++i)
       use_library ? call_library(in.data(), out.data()) : call_tutti(in_place, in.data(), out.data());

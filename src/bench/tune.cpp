@@ -6,6 +6,7 @@
 #include <iterator>
 #include <limits>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <span>
 #include <vector>
@@ -265,6 +266,8 @@ class Racer {
     // The second barrier ensures that no rank still has to wake up.
     world_.barrier();
     world_.barrier();
+    std::unique_lock lock(state().runtime().progress->lock(), std::defer_lock);
+    if (candidate.choice.automatic()) lock.lock();  // a thread of the session calls MPI too
     const Seconds begin = clock_.now();
     if (candidate.choice.automatic()) {
       state().transport().mpi_collectives()->run({.collective = call.collective,

@@ -21,6 +21,7 @@ def fault(name, ranks, *options):
         fault("counts", 3),
         fault("uneven", 2),
         fault("outlive", 3),
+        fault("work_beside_a_group", 2),
         # Without single-copy support, as in most containers, the MPI library copies a long message
         # in many steps.
         fault("own_messages", 2, "--mca", "btl_vader_single_copy_mechanism", "none"),

@@ -316,7 +316,29 @@ Rank groups(bool finalizes) {
   return rank;
 }
 
+/// The session has no background thread. Rank 0 waits in a group without MPI, where the others arrive only
+/// after a call of the session that needs its progress.
+Rank work_beside_a_group() {
+  int provided = 0;
+  MPI_Init_thread(nullptr, nullptr, MPI_THREAD_FUNNELED, &provided);
+  Rank rank = 0;
+  {
+    Session session;
+    rank = session.world().rank();
+    Communicator group = join_from(0, session, nullptr);
+    std::vector<Rank> ones(1 << 20, 1);
+    Work work = session.world().allreduce_async(ones, Op::sum);
+    if (rank > 0) work.wait();
+    group.barrier();
+    work.wait();
+    check(ones == std::vector(ones.size(), group.size()), "wrong sum");
+  }
+  MPI_Finalize();
+  return rank;
+}
+
 Rank run(const std::string& name) {
+  if (name == "work_beside_a_group") return work_beside_a_group();
   if (name == "groups" || name == "groups_and_finalize") return groups(name != "groups");
   if (name == "outlive") return outlive();
   if (name == "own_messages") return own_messages();

@@ -377,9 +377,9 @@ class MpiJob final : public Job {
   }
 
   std::function<void()> poll() const override {
-    // MPI may transfer messages only inside its calls: those between nodes, and those of a program that uses
-    // MPI.
-    if (has_one_node() && initialized_here_ && !shares_mpi_) return {};
+    // MPI may transfer messages only inside its calls, even within a node, and even after their send is
+    // complete.
+    if (size_ == 1 && initialized_here_ && !shares_mpi_) return {};
     return advance_requests;
   }
 

@@ -25,7 +25,7 @@ Network connect_by_tcp(const Job& job, std::string& problem) {
   Network network;
   try {
     network.connections = std::make_shared<transport::TcpConnections>(job.watch());
-    network.transport = transport::make_tcp_transport(network.connections);
+    network.transport = transport::make_tcp_transport(network.connections, job.poll());
   } catch (const Error& error) {
     problem = error.what();
   }
@@ -111,7 +111,8 @@ Network connect_group(const Job& group, const EnclosingJob& enclosing) {
   std::unique_ptr<transport::Transport> mpi = job.make_group_transport(ranks, identity);
   if (group.has_one_node()) return {.transport = std::move(mpi), .uses_mpi = true};
   if (!all_may_use_tcp) return {.transport = std::move(mpi), .costs = enclosing.costs, .uses_mpi = true};
-  return {transport::make_mixed_transport(std::move(mpi), std::move(tcp.transport), group.node_leader()),
+  auto between = transport::make_tcp_transport(tcp.connections, job.poll());
+  return {transport::make_mixed_transport(std::move(mpi), std::move(between), group.node_leader()),
           enclosing.costs, tcp.connections, true};
 }
 

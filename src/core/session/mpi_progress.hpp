@@ -1,22 +1,40 @@
 #pragma once
 
+#include <memory>
+#include <thread>
+
 #include "base/non_copyable.hpp"
 #include "bootstrap/job.hpp"
 
-/// A late rank may itself be waiting for an MPI request of this process, which advances only inside MPI. So
-/// groups that do not use MPI, such as those of an elastic run, also call MPI while they wait.
+namespace tutti::collectives {
+class ProgressEngine;
+}
+
+/// MPI moves data only inside its calls, and can still hold a message whose send is complete. A late rank may
+/// itself be waiting for such a message, or for a request of this process. So this process has to call MPI
+/// also while it does not wait in a communicator of its session.
 namespace tutti {
 
-/// Lets advance_mpi_of_session() call the MPI library of a job. Destroy this object before MPI is finalized.
+/// Lets advance_mpi_of_session() call the MPI library of a job. Groups without MPI, such as those of an
+/// elastic run, do that while they wait. If the job has initialized MPI, a thread also does it several times
+/// per second, for a program that computes or waits outside of tutti.
+///
+/// Destroy this object before MPI is finalized, and before MPI is called without the lock of `engine`.
 class SharedMpiProgress : private base::NonCopyable {
  public:
-  explicit SharedMpiProgress(const bootstrap::Job& job);
+  /// `engine` is that of the job's session. See SessionOptions for `shares_mpi`.
+  SharedMpiProgress(const bootstrap::Job& job, std::shared_ptr<collectives::ProgressEngine> engine,
+                    bool shares_mpi);
   ~SharedMpiProgress();
+
+ private:
+  std::jthread thread_;
 };
 
-/// Lets MPI advance the program's requests. Returns false and does nothing without a session under MPI, or if
-/// the thread level may forbid a call from this thread. Thread-safe; does not block. After true, repeat the
-/// call within bootstrap::mpi_poll_interval.
+/// Lets MPI advance all requests, and advances the session's operations if no background thread does. Returns
+/// false and does nothing without a session under MPI, or if the thread level may forbid a call from this
+/// thread. Thread-safe; waits for no other rank. After true, repeat the call within
+/// bootstrap::mpi_poll_interval.
 bool advance_mpi_of_session();
 
 }  // namespace tutti

@@ -51,15 +51,6 @@ WorldOptions world_options(const bootstrap::Job& job, const SessionOptions& opti
   return {.session = options, .warns_of_idle_fabric = job.uses_mpi() || !find_launcher().offers_mpi};
 }
 
-/// At MPI_THREAD_SERIALIZED, a program keeps its calls of tutti and of MPI apart. Two callers of MPI do not:
-/// the progress thread of a session that has initialized MPI, and the code with which a session shares MPI,
-/// such as mpi4py beside PyTorch.
-bool groups_may_poll_mpi(const bootstrap::Job& job, const SessionOptions& options) {
-  if (!job.uses_mpi()) return false;
-  return job.thread_level() != bootstrap::ThreadLevel::serialized ||
-         (!job.initialized_here() && !options.shares_mpi);
-}
-
 void require_valid(const Rendezvous& rendezvous, const JoinOptions& options) {
   base::require(rendezvous.size > 0 && rendezvous.rank >= 0 && rendezvous.rank < rendezvous.size,
                 "join: rank {} of {} processes; expected ranks from 0 to size - 1", rendezvous.rank,
@@ -145,7 +136,7 @@ class Session::Impl {
     const collectives::CommunicatorState& state = collectives::state_of(*world_);
     runtimes_.add(state.shared_runtime());
     guard_calls(true);
-    if (groups_may_poll_mpi(*job_, options)) shared_progress_.emplace(*job_);
+    if (job_->uses_mpi()) shared_progress_.emplace(*job_, state.runtime().progress, options.shares_mpi);
     job_->on_finalize([this] {
       shared_progress_.reset();
       end_communicators();
@@ -169,6 +160,7 @@ class Session::Impl {
 
   ~Impl() {
     if (has_ended_) return;
+    shared_progress_.reset();  // the waits below call MPI themselves
     // An exception is ending this session. If that is not so on every rank, MPI_Finalize would wait forever.
     // Then MPI is not finalized, and the launcher ends the job because this process exits with an error.
     if (std::uncaught_exceptions() > exceptions_) {

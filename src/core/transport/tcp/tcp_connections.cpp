@@ -352,10 +352,11 @@ void TcpConnections::announce(const std::vector<Rank>& processes, const Header& 
 
 void TcpConnections::announce_failure(const std::vector<Rank>& processes, Rank reporter, const Header& header,
                                       const std::string& text) {
-  const std::string bytes =
-      Relayed{.from = reporter, .subject = processes.front(), .header = header}.encode(text);
   const std::scoped_lock lock(connector_.mutex());
   has_failed_ = has_failed_ || reporter == rank();
+  if (processes.empty()) return;
+  const std::string bytes =
+      Relayed{.from = reporter, .subject = processes.front(), .header = header}.encode(text);
   // The end of this process becomes known through its connections and through the ProcessWatch. The failure
   // takes both paths, so that it arrives first, unless it is queued behind a payload and the tree is slow
   // too.

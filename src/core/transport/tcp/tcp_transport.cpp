@@ -11,13 +11,18 @@
 namespace tutti::transport {
 namespace {
 
+/// Number of unsuccessful tests in a row after which MPI is polled. Short waits end earlier.
+constexpr std::uint32_t tests_between_polls = 64;
+
 /// Messages between some processes of a group. All communicators of the group share its connections. Each has
 /// a number of its own, which is part of the key of its messages.
 class TcpTransport final : public Transport {
  public:
   /// `processes` are in the order of their ranks here.
-  TcpTransport(std::shared_ptr<TcpConnections> connections, std::uint64_t number, std::vector<Rank> processes)
+  TcpTransport(std::shared_ptr<TcpConnections> connections, std::uint64_t number, std::vector<Rank> processes,
+               std::function<void()> poll_mpi)
       : connections_(std::move(connections)),
+        poll_mpi_(std::move(poll_mpi)),
         number_(number),
         processes_(std::move(processes)),
         rank_(rank_of(connections_->rank())) {}
@@ -72,7 +77,11 @@ class TcpTransport final : public Transport {
 
   bool test(RequestId id) override {
     const TcpConnections::Handle message = messages_[id];
-    if (!connections_->test(message)) return false;
+    if (!connections_->test(message)) {
+      if (poll_mpi_ && ++idle_tests_ % tests_between_polls == 0) poll_mpi_();
+      return false;
+    }
+    idle_tests_ = 0;
     if (!message->other) {
       messages_.remove(id);
       return true;
@@ -104,7 +113,7 @@ class TcpTransport final : public Transport {
       if (message.to)
         connections_->send_control(process(*message.to), header, message.text);
       else if (message.is_failure())
-        connections_->announce_failure(processes_, process(rank_), header, message.text);
+        announce_failure(process(rank_), header, message.text);
       else
         connections_->announce(processes_, header, message.text);
     } catch (const std::exception&) {
@@ -129,7 +138,7 @@ class TcpTransport final : public Transport {
     // unless they get the report from this process too, since the reporter may not have reached them yet.
     if (message.is_failure()) {
       try {
-        connections_->announce_failure(processes_, found->peer, found->header, message.text);
+        announce_failure(found->peer, found->header, message.text);
       } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the reporter also tells all ranks
       }
     }
@@ -156,7 +165,7 @@ class TcpTransport final : public Transport {
     std::erase_if(same, [&](Rank peer) { return choice(peer).color != color; });
     std::ranges::stable_sort(same, {}, [&](Rank peer) { return choice(peer).key; });
     std::ranges::transform(same, same.begin(), [this](Rank peer) { return process(peer); });
-    return std::make_unique<TcpTransport>(connections_, number, std::move(same));
+    return std::make_unique<TcpTransport>(connections_, number, std::move(same), poll_mpi_);
   }
 
   std::vector<Rank> lost_ranks() override {
@@ -187,6 +196,13 @@ class TcpTransport final : public Transport {
     return static_cast<Rank>(std::ranges::find(processes_, process) - processes_.begin());
   }
 
+  /// The other processes keep only the first failure of a communicator, so this one tells them only once.
+  void announce_failure(Rank reporter, const TcpConnections::Header& header, const std::string& text) {
+    const std::vector<Rank> nobody;
+    connections_->announce_failure(has_announced_failure_ ? nobody : processes_, reporter, header, text);
+    has_announced_failure_ = true;
+  }
+
   TcpConnections::Header header_of(Tag tag, const Signature* opening, std::size_t bytes) const {
     constexpr std::uint64_t sequences = 1 << 20;
     constexpr std::uint64_t segments = 1 << 16;
@@ -199,21 +215,25 @@ class TcpTransport final : public Transport {
   }
 
   std::shared_ptr<TcpConnections> connections_;
-  std::uint64_t number_;         ///< number of this communicator in the group
-  std::vector<Rank> processes_;  ///< the process of each rank
+  std::function<void()> poll_mpi_;  ///< may be empty
+  std::uint64_t number_;            ///< number of this communicator in the group
+  std::vector<Rank> processes_;     ///< the process of each rank
   Rank rank_;
-  std::uint32_t splits_ = 0;  ///< number of calls of split()
+  std::uint32_t splits_ = 0;      ///< number of calls of split()
+  std::uint32_t idle_tests_ = 0;  ///< calls of test() since a message was complete
+  bool has_announced_failure_ = false;
   base::SlotMap<TcpConnections::Handle> messages_;
 };
 
 }  // namespace
 
-std::unique_ptr<Transport> make_tcp_transport(std::shared_ptr<TcpConnections> connections) {
+std::unique_ptr<Transport> make_tcp_transport(std::shared_ptr<TcpConnections> connections,
+                                              std::function<void()> poll_mpi) {
   std::vector<Rank> all(static_cast<std::size_t>(connections->size()));
   std::iota(all.begin(), all.end(), 0);
   const std::uint64_t number = connections->next_number();
   connections->use_number(number);
-  return std::make_unique<TcpTransport>(std::move(connections), number, std::move(all));
+  return std::make_unique<TcpTransport>(std::move(connections), number, std::move(all), std::move(poll_mpi));
 }
 
 }  // namespace tutti::transport

@@ -6,8 +6,10 @@
 #include <netinet/in.h>
 #include <sys/socket.h>
 
+#include <atomic>
 #include <filesystem>
 #include <fstream>
+#include <functional>
 #include <future>
 #include <map>
 #include <memory>
@@ -33,7 +35,8 @@ using Transports = std::vector<std::unique_ptr<transport::Transport>>;
 /// The ranks in `outside_tree` leave the ProcessWatch, so they have only their direct connections.
 Transports connect_transports(Rank size, const base::NetworkOptions& options = {},
                               std::optional<std::uint64_t> shared_limit = {},
-                              const std::vector<std::size_t>& outside_tree = {}) {
+                              const std::vector<std::size_t>& outside_tree = {},
+                              const std::function<void()>& poll_mpi = {}) {
   std::vector<std::shared_ptr<transport::ProcessWatch>> watches;
   Transports all;
   for (net::AddressBook& book : transport::form_group(size, options)) {
@@ -45,7 +48,7 @@ Transports connect_transports(Rank size, const base::NetworkOptions& options = {
     });
     const auto connections = std::make_shared<transport::TcpConnections>(watches.back());
     if (shared_limit) connections->use_shared_memory(*shared_limit);
-    all.push_back(make_tcp_transport(connections));
+    all.push_back(make_tcp_transport(connections, poll_mpi));
   }
   for (const auto& watch : watches) REQUIRE(watch->await_parent(Seconds(20)).empty());
   for (const std::size_t rank : outside_tree) watches[rank]->leave();
@@ -208,6 +211,31 @@ TEST_CASE("a rank forwards a failure before it can exit, so that its peers learn
     REQUIRE(heard);
     CHECK((heard->kind == kind && heard->from == 0 && heard->text == "the reason"));
     CHECK_FALSE(all[rank]->receive_control());
+  }
+}
+
+TEST_CASE("a rank that has forwarded a failure does not announce its own as well") {
+  Transports all = connect_transports(2, {}, {}, /*outside_tree=*/{0, 1});
+  connect(*all[0], *all[1]);
+  all[0]->send_control({.kind = ControlMessage::Kind::timeout, .text = "the reason"});
+  REQUIRE(eventually([&] { return all[1]->receive_control().has_value(); }));
+  const std::uint64_t before = bytes_in_sockets();
+  const std::string text(10'000, 'x');
+  all[1]->send_control({.kind = ControlMessage::Kind::peer_lost, .text = text});
+  connect(*all[1], *all[0]);  // this message arrives last
+  CHECK(bytes_in_sockets() - before < text.size());
+}
+
+TEST_CASE("a rank that waits in a split lets MPI progress, for which its peer may still be waiting") {
+  std::atomic<int> polls = 0;
+  Transports parts = connect_transports(2, {}, {}, {}, [&] { ++polls; });
+  for (int depth = 0; depth < 2; ++depth) {
+    polls = 0;
+    auto first = std::async(std::launch::async, [&] { return parts[0]->split(0, 0); });
+    CHECK(eventually([&] { return polls > 0; }));
+    auto second = parts[1]->split(0, 0);
+    parts[0] = first.get();
+    parts[1] = std::move(second);
   }
 }
 
