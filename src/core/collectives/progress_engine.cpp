@@ -253,11 +253,13 @@ void ProgressEngine::poll() const {
   if (poll_library_) poll_library_();
 }
 
-/// Like advance_pending(), but lets MPI make progress if no operation did.
+/// Like advance_pending(), but lets MPI make progress if no operation did, unless all have only begun to
+/// wait.
 bool ProgressEngine::advance_all() {
-  const bool progressed = advance_pending();
-  if (!progressed) poll();
-  return progressed;
+  if (advance_pending()) return true;
+  const auto has_waited = [](const auto& pending) { return pending->idle_.passes >= passes_before_poll; };
+  if (pending_.empty() || std::ranges::any_of(pending_, has_waited)) poll();
+  return false;
 }
 
 /// Calls advance_all() unless another thread holds the progress lock.
