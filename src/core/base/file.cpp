@@ -35,21 +35,20 @@ void require_readable_or_missing(const std::filesystem::path& path, const std::e
     fail<SystemError>("cannot read '{}': {}", path.string(), errno_text(number));
 }
 
-/// Removes temporary files that processes of this host have left because they were killed.
+/// Removes temporary files that processes of this host have left because they were killed. It looks at a
+/// limited number of entries, so that writing many files to one directory takes linear time.
 void remove_abandoned(const std::filesystem::path& path) {
+  constexpr int max_entries = 100;
   const std::string begin = fmt::format("{}.{}.", path.filename().string(), host_name());
-  std::vector<std::filesystem::directory_entry> entries;
-  try {
-    entries = list_folder(std::filesystem::absolute(path).parent_path());
-  } catch (const SystemError&) {  // NOLINT(bugprone-empty-catch): the next write tries again
-  }
-  std::error_code ignored;
-  for (const auto& entry : entries) {
-    const std::string name = entry.path().filename().string();
+  std::error_code error;  // the next write tries again
+  std::filesystem::directory_iterator next(path.has_parent_path() ? path.parent_path() : ".", error);
+  for (int seen = 0; !error && next != end(next) && seen < max_entries; ++seen, next.increment(error)) {
+    const std::string name = next->path().filename().string();
     if (!name.starts_with(begin) || !name.ends_with(".new")) continue;
     const int process = std::atoi(name.c_str() + begin.size());
+    std::error_code ignored;
     if (process > 0 && kill(process, 0) != 0 && errno == ESRCH)
-      std::filesystem::remove(entry.path(), ignored);
+      std::filesystem::remove(next->path(), ignored);
   }
 }
 

@@ -16,6 +16,7 @@
 
 #include "base/error.hpp"
 #include "base/huge_pages.hpp"
+#include "base/stored_format.hpp"
 
 namespace tutti {
 namespace {
@@ -29,7 +30,7 @@ using Header = nlohmann::json;
 constexpr std::string_view metadata_key = "__metadata__";
 constexpr std::string_view checksum_key = "tutti.xxh3";
 constexpr std::string_view format_key = "tutti.format";
-constexpr std::string_view file_format = "1";
+constexpr base::StoredFormat file_format{"State", 1};
 constexpr std::string_view header_start = R"({"__metadata__":{"tutti.xxh3":")";
 constexpr std::string_view blank_checksum = "0000000000000000";
 constexpr std::size_t length_bytes = sizeof(std::uint64_t);
@@ -142,9 +143,11 @@ std::vector<StoredArray> read_header(std::string_view text, std::uint64_t data_b
     else if (name != checksum_key)
       state.set(name, value.get<std::string>());
   }
-  base::require(found_format == file_format,
-                "{} has format {}; this version of tutti reads format {} only. Use the version that wrote it",
-                origin, found_format, file_format);
+  std::uint64_t version = 0;
+  std::from_chars(found_format.data(), found_format.data() + found_format.size(), version);
+  base::require(version > 0, "{} is invalid: its '{}' is {}; expected a version", origin, format_key,
+                found_format);
+  base::require_known_version(file_format, version, origin);
   std::vector<StoredArray> arrays;
   for (const auto& [name, entry] : header.items()) {
     if (name != metadata_key) arrays.push_back(read_description(name, entry, origin));
@@ -305,6 +308,13 @@ State State::load(const std::string& path) {
 State State::parse(const std::shared_ptr<const std::string_view>& contents, std::string origin) {
   const std::string_view bytes = *contents;
   const std::uint64_t length = header_length(bytes, bytes.size(), origin);
+  // A later version may compute its checksum in another way. The version follows the checksum in all of them.
+  const std::string before_version = fmt::format(R"(","{}":")", format_key);
+  if (const std::string_view rest = bytes.substr(checksum_end); rest.starts_with(before_version)) {
+    std::uint64_t version = 0;
+    std::from_chars(rest.data() + before_version.size(), rest.data() + rest.size(), version);
+    base::require_known_version(file_format, version, origin);
+  }
   Checksum checksum;
   for (const auto part : {bytes.substr(0, checksum_at), blank_checksum, bytes.substr(checksum_end)})
     checksum.add(bytes_of_text(part));
@@ -326,7 +336,8 @@ namespace base {
 
 StateEncoder::StateEncoder(State state, StreamedArrays streamed) : streamed_(std::move(streamed)) {
   for (const auto& [name, count] : streamed_.sizes) state.erase(name);
-  std::string text = fmt::format(R"({}{}","{}":"{}")", header_start, blank_checksum, format_key, file_format);
+  std::string text =
+      fmt::format(R"({}{}","{}":"{}")", header_start, blank_checksum, format_key, file_format.version);
   for (const auto& [name, value] : state.entries()) {
     if (const auto* const string = std::get_if<std::string>(&value))
       text += fmt::format(",{}:{}", in_quotes(name), in_quotes(*string));
@@ -416,6 +427,8 @@ std::optional<State> peek_integers(const std::string& path) {
       integers.set_integer(each.name, value);
     }
     return integers;
+  } catch (const NewerFormat&) {
+    throw;
   } catch (const InvalidArgument&) {
     return std::nullopt;
   }

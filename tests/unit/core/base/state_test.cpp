@@ -162,5 +162,5 @@ TEST_CASE("a header with the right checksum cannot point outside of its file") {
   CHECK_THROWS_WITH(State::decode(state_file(R"("tutti.format":"1","a":1}})", "")),
                     ContainsSubstring("'a' is not"));
   CHECK_THROWS_WITH(State::decode(state_file(R"("tutti.format":"9"}})", "")),
-                    ContainsSubstring("format 9; this version of tutti reads format 1"));
+                    ContainsSubstring("a newer release of tutti: it has version 9 of the format 'State'"));
 }
